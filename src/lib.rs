@@ -1,4 +1,4 @@
-//! prismesh: a node-local balancer for the Kubernetes API that learns the control plane by gossip.
+//! prismesh: a node-local proxy for the Kubernetes API that learns the control plane by gossip.
 pub mod admin;
 pub mod agent;
 pub mod cli;
@@ -6,6 +6,7 @@ pub mod config;
 pub mod engine;
 pub mod gossip;
 pub mod log;
+pub mod metrics;
 pub mod names;
 pub mod probe;
 pub mod proxy;

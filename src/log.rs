@@ -1,10 +1,10 @@
-//! The process's log: one thread writes lines to standard error, and nothing else in the process ever waits for it.
+//! The log of the process: one thread writes lines to standard error, and no other thread ever waits for it.
 //!
-//! A reader that stalls, a full disk or a closed pipe costs log lines and nothing else. Lines that cannot be queued or written
-//! are dropped and counted ([`dropped`]), and [`trouble`] says why. At exit [`Log::finish`] waits for a bounded time only.
+//! A stalled reader, a full disk or a closed pipe costs log lines and nothing else. Lines that cannot be queued or written are
+//! dropped and counted ([`dropped`]), and [`problem`] says why.
 //!
-//! The queue is written here because `tracing-appender`, whose `non_blocking` does the same, reports at exit with `eprintln!`,
-//! which blocks on the very stream that is stalled, and does not count lines that could not be written.
+//! `tracing-appender` has the same kind of queue. It is not used because at exit it prints to the stream that may be stalled,
+//! and because it does not count lines that could not be written.
 
 use std::io::{self, Write};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -17,38 +17,43 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use tokio::time::Instant;
 
-/// Lines that wait to be written, at most.
-const QUEUE: usize = 1024;
-/// A longer line is cut to this many bytes, so that the queue's memory is bounded (16 MiB).
+/// Maximum number of queued lines.
+const QUEUE_CAPACITY: usize = 1024;
+/// Maximum length of a line in bytes. Longer lines are cut, so that the queue takes at most 16 MiB.
 const MAX_LINE: usize = 16 << 10;
-/// A write that takes longer than this is reported as a stalled reader.
-const STALLED_AFTER: Duration = Duration::from_secs(1);
-/// At exit the queued lines have this long to be written.
-const FINISH_WITHIN: Duration = Duration::from_millis(500);
+/// A write that takes longer is reported as a stalled reader.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long [`Log::finish`] waits for queued lines.
+const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
 
 static LOG: OnceLock<Log> = OnceLock::new();
 
-/// Starts the process's log on standard error; further calls return the same one.
+/// Starts the log of the process on standard error. Further calls return the same log.
 ///
-/// Where standard error or a thread cannot be had, all lines are dropped and counted.
+/// If there is no standard error, or no thread can be started, all lines are dropped and counted.
 pub fn start() -> &'static Log {
     LOG.get_or_init(|| Log::to(io::stderr().as_fd().try_clone_to_owned()))
 }
 
-/// Lines of the process's log that were dropped so far.
+/// Lines that the log of the process has dropped so far.
 pub fn dropped() -> u64 {
     LOG.get().map_or(0, |log| log.state.dropped())
 }
 
-/// Why lines of the process's log cannot be written now, in words; [`None`] while they can.
-pub fn trouble() -> Option<String> {
-    LOG.get().and_then(|log| log.state.trouble())
+/// Why the log of the process cannot be written now, as a sentence; [`None`] while it can.
+pub fn problem() -> Option<String> {
+    LOG.get().and_then(|log| log.state.problem())
+}
+
+/// Several values as one, for a field of the log or for a message.
+pub(crate) fn list(values: impl IntoIterator<Item = impl ToString>) -> String {
+    values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 enum Message {
     Line(Vec<u8>),
-    /// All lines before it are written: answers by hanging up.
-    Flush(#[expect(dead_code, reason = "dropped, which is the answer")] SyncSender<()>),
+    /// The sender is dropped once all earlier lines are written.
+    Flush(#[expect(dead_code, reason = "dropping it is the answer")] SyncSender<()>),
 }
 
 /// A handle on a log.
@@ -67,10 +72,10 @@ struct State {
 /// What the writing thread does now.
 #[derive(Default)]
 enum WriteState {
-    /// The last write succeeded, or there was none.
+    /// It waits for lines. The last write succeeded, or there was none.
     #[default]
     Idle,
-    /// A write is under way since then.
+    /// It has been writing a line since then.
     Writing(Instant),
     /// The last write failed.
     Failed(String),
@@ -78,10 +83,10 @@ enum WriteState {
 
 impl Log {
     fn to(stream: io::Result<OwnedFd>) -> Log {
-        let (queue, messages) = sync_channel(QUEUE);
+        let (queue, messages) = sync_channel(QUEUE_CAPACITY);
         let state = Arc::new(State::default());
         let writer = stream.and_then(|stream| {
-            let writer = Writer { stream, state: Arc::clone(&state), torn: false, reported: 0 };
+            let writer = Writer { stream, state: Arc::clone(&state), line_incomplete: false, reported: 0 };
             std::thread::Builder::new().name("log".to_owned()).spawn(move || writer.run(&messages)).map(drop)
         });
         if let Err(error) = writer {
@@ -90,7 +95,7 @@ impl Log {
         Log { queue, state }
     }
 
-    /// Queues one line, which ends with a line break. Never waits: a line that finds the queue full is dropped and counted.
+    /// Queues one line, which must end with a line break. Never waits: if the queue is full, the line is dropped and counted.
     pub fn line(&self, line: &[u8]) {
         let mut line = line.to_vec();
         if line.len() > MAX_LINE {
@@ -98,21 +103,21 @@ impl Log {
             line.push(b'\n');
         }
         if self.queue.try_send(Message::Line(line)).is_err() {
-            self.state.drop_line();
+            self.state.count_dropped_line();
         }
     }
 
-    /// Waits until the queued lines are written, but no longer than half a second, and not at all for a reader that has stalled.
+    /// Waits until the queued lines are written, at most half a second. Returns at once if the log cannot be written.
     pub fn finish(&self) {
         let (flushed, written) = sync_channel(0);
-        if self.state.trouble().is_none() && self.queue.try_send(Message::Flush(flushed)).is_ok() {
-            // An error either way: the sender is gone once everything is written.
-            let _ = written.recv_timeout(FINISH_WITHIN);
+        if self.state.problem().is_none() && self.queue.try_send(Message::Flush(flushed)).is_ok() {
+            // Always an error: the time is over, or the sender was dropped because everything is written.
+            let _ = written.recv_timeout(FINISH_TIMEOUT);
         }
     }
 }
 
-/// One formatted event is one write.
+/// `tracing-subscriber` writes each event with one call.
 impl Write for &Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.line(line);
@@ -125,7 +130,7 @@ impl Write for &Log {
 }
 
 impl State {
-    fn drop_line(&self) {
+    fn count_dropped_line(&self) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -137,12 +142,12 @@ impl State {
         *self.write.lock().unwrap_or_else(PoisonError::into_inner) = write;
     }
 
-    fn trouble(&self) -> Option<String> {
+    fn problem(&self) -> Option<String> {
         let dropped = self.dropped();
         match &*self.write.lock().unwrap_or_else(PoisonError::into_inner) {
-            WriteState::Writing(since) if since.elapsed() >= STALLED_AFTER => {
+            WriteState::Writing(since) if since.elapsed() >= STALL_TIMEOUT => {
                 let stalled = since.elapsed().as_secs();
-                Some(format!("the log is stalled: its reader has taken nothing for {stalled} s; {dropped} lines were dropped"))
+                Some(format!("the log is stalled: its reader has read nothing for {stalled} s; {dropped} lines were dropped"))
             }
             WriteState::Failed(error) => Some(format!("the log cannot be written: {error}; {dropped} lines were dropped")),
             WriteState::Idle | WriteState::Writing(_) => None,
@@ -154,42 +159,42 @@ impl State {
 struct Writer {
     stream: OwnedFd,
     state: Arc<State>,
-    /// The last line was written in part.
-    torn: bool,
-    /// Dropped lines that the log itself has told of.
+    /// The last line was written in part, and the stream needs a line break.
+    line_incomplete: bool,
+    /// The number of dropped lines that the log itself has reported.
     reported: u64,
 }
 
 impl Writer {
     fn run(mut self, messages: &Receiver<Message>) {
         while let Ok(message) = messages.recv() {
-            self.take(message);
+            self.handle(message);
             loop {
                 match messages.try_recv() {
-                    Ok(message) => self.take(message),
-                    Err(TryRecvError::Empty) => break self.report(),
+                    Ok(message) => self.handle(message),
+                    Err(TryRecvError::Empty) => break self.report_dropped_lines(),
                     Err(TryRecvError::Disconnected) => return,
                 }
             }
         }
     }
 
-    fn take(&mut self, message: Message) {
+    fn handle(&mut self, message: Message) {
         let Message::Line(line) = message else { return };
         self.state.set(WriteState::Writing(Instant::now()));
         match self.write(&line) {
             Ok(()) => self.state.set(WriteState::Idle),
             Err(error) => {
-                self.state.drop_line();
+                self.state.count_dropped_line();
                 self.state.set(WriteState::Failed(error.to_string()));
             }
         }
     }
 
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        if self.torn {
+        if self.line_incomplete {
             self.write_bytes(b"\n")?;
-            self.torn = false;
+            self.line_incomplete = false;
         }
         self.write_bytes(line)
     }
@@ -200,10 +205,10 @@ impl Writer {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
                     rest = rest.get(written..).unwrap_or_default();
-                    self.torn = !rest.is_empty();
+                    self.line_incomplete = !rest.is_empty();
                 }
                 Err(Errno::INTR) => {}
-                // Whoever shares the stream has made it non-blocking. This thread may wait.
+                // Another process that shares the stream has made it non-blocking. This thread may wait.
                 Err(Errno::AGAIN) => drop(poll(&mut [PollFd::new(&self.stream, PollFlags::OUT)], None)?),
                 Err(error) => return Err(error.into()),
             }
@@ -211,8 +216,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Says in the log, once it can be written again, that there is a hole in it.
-    fn report(&mut self) {
+    /// Logs the number of lines that were dropped since the last report, once the log can be written again.
+    fn report_dropped_lines(&mut self) {
         let dropped = self.state.dropped();
         let failed = matches!(*self.state.write.lock().unwrap_or_else(PoisonError::into_inner), WriteState::Failed(_));
         if dropped > self.reported && !failed {
@@ -231,16 +236,16 @@ mod tests {
 
     use super::*;
 
-    fn until(what: &str, so: impl Fn() -> bool) {
+    fn wait_until(what: &str, condition: impl Fn() -> bool) {
         let begun = Instant::now();
-        while !so() {
+        while !condition() {
             assert!(begun.elapsed() < Duration::from_secs(10), "{what}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
     #[test]
-    fn lines_arrive_whole_and_in_order_and_are_there_when_the_log_is_finished() {
+    fn a_finished_log_has_written_all_lines_in_order() {
         let (mut reader, writer) = io::pipe().unwrap();
         let log = Log::to(Ok(writer.into()));
         for number in 0..100 {
@@ -258,40 +263,40 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_reader_costs_counted_lines_and_neither_the_writer_nor_the_end_waits_for_it() {
+    fn a_stalled_reader_costs_lines_and_delays_nothing() {
         let (reader, writer) = io::pipe().unwrap();
         let log = Log::to(Ok(writer.into()));
         let begun = Instant::now();
         let line = [b'x'; 1023].into_iter().chain([b'\n']).collect::<Vec<u8>>();
-        for _ in 0..QUEUE + 1000 {
+        for _ in 0..QUEUE_CAPACITY + 1000 {
             log.line(&line);
         }
-        assert!(log.state.dropped() > 0, "a pipe holds 64 KiB, the queue {QUEUE} lines");
+        assert!(log.state.dropped() > 0, "a pipe holds 64 KiB, the queue {QUEUE_CAPACITY} lines");
         log.finish();
-        assert!(begun.elapsed() < STALLED_AFTER, "{:?}", begun.elapsed());
-        until("the stall is told", || log.state.trouble().is_some_and(|trouble| trouble.contains("stalled")));
+        assert!(begun.elapsed() < STALL_TIMEOUT, "{:?}", begun.elapsed());
+        wait_until("the stall is reported", || log.state.problem().is_some_and(|problem| problem.contains("stalled")));
         let mut lines = BufReader::new(reader).lines();
         assert_eq!(lines.next().unwrap().unwrap().len(), 1023);
         std::thread::spawn(move || lines.for_each(drop));
-        until("it goes on", || log.state.trouble().is_none());
+        wait_until("the log is written again", || log.state.problem().is_none());
         log.finish();
     }
 
     #[test]
-    fn a_log_without_a_reader_drops_and_counts_and_says_why() {
+    fn a_log_without_a_reader_counts_dropped_lines_and_says_why() {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
         let log = Log::to(Ok(writer.into()));
         for _ in 0..10 {
             log.line(b"a line\n");
         }
-        until("all are counted", || log.state.dropped() == 10);
-        assert!(log.state.trouble().unwrap().contains("Broken pipe"));
+        wait_until("all dropped lines are counted", || log.state.dropped() == 10);
+        assert!(log.state.problem().unwrap().contains("Broken pipe"));
         log.finish();
     }
 
     #[test]
-    fn a_stream_that_someone_made_non_blocking_loses_nothing() {
+    fn a_non_blocking_stream_loses_no_lines() {
         let (reader, writer) = io::pipe().unwrap();
         rustix::io::ioctl_fionbio(&writer, true).unwrap();
         let log = Log::to(Ok(writer.into()));
@@ -302,11 +307,11 @@ mod tests {
     }
 
     #[test]
-    fn without_a_stream_everything_is_dropped_and_told() {
+    fn without_a_stream_all_lines_are_dropped_and_reported() {
         let log = Log::to(Err(io::ErrorKind::NotFound.into()));
         log.line(b"a line\n");
         log.finish();
         assert_eq!(log.state.dropped(), 1);
-        assert!(log.state.trouble().is_some());
+        assert!(log.state.problem().is_some());
     }
 }

@@ -1,8 +1,10 @@
-//! Panics and what follows from them: they are counted and told, and the task that panicked is started again.
+//! Panics: each is counted and logged, and the task that panicked is restarted, or the process ends so that it is restarted.
 //!
-//! A panic ends one task, never the process. Tasks whose loss would go unnoticed (gossip, name resolution, the admin server, the
-//! watch over established connections, the writing of what could not be written) run under a [`Supervised`], which starts them again with back-off. Tasks without which the agent is of no use (the engine's
-//! driver, the accept loops) carry an [`Essential`], and their end ends the process with a reason.
+//! | task | after its end or a panic |
+//! |---|---|
+//! | [`Supervised`]: gossip, name resolution, admin port, state directory, peer cache, watch over connections | it restarts after a pause |
+//! | [`Essential`]: the engine's driver, the accept loops | the process ends with the reason |
+//! | one client's connection, one probe | only that connection or probe ends |
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -17,36 +19,36 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// The first pause before a task is started again ...
-const MIN_PAUSE: Duration = Duration::from_secs(1);
-/// ... doubled with each failure up to this. A task that ran for so long begins with the first pause again.
-const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// A failure is shown in `status` for this long.
-const NOTE_FOR: Duration = Duration::from_secs(600);
+/// Pause before a task restarts after its first failure. It doubles with each further failure in a row.
+const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
+/// Maximum of that pause. A task that ran for this long before its failure starts again with the minimum.
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
+/// How long `status` shows a failure.
+const NOTE_LIFETIME: Duration = Duration::from_secs(600);
 
 static HOOKED: AtomicBool = AtomicBool::new(false);
 static PANICS: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
-    /// Whether a [`caught`] is being polled on this thread.
+    /// Whether this thread polls a future in [`catch_panic`].
     static CATCHING: Cell<bool> = const { Cell::new(false) };
-    /// What the hook saw while it was.
-    static SEEN: RefCell<Option<String>> = const { RefCell::new(None) };
+    /// The panic that the hook saw meanwhile.
+    static CAUGHT: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// From now on every panic of this process is counted, and told through the log instead of straight to standard error, where a
-/// stalled reader would stop the thread that panicked. One that [`caught`] catches is told by the caller of [`caught`].
+/// Counts all panics of this process from now on, and writes them to the log instead of standard error, where a stalled reader
+/// would block the thread. A panic in [`catch_panic`] is not logged here: its caller reports it.
 pub fn hook_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         std::panic::set_hook(Box::new(|panic| {
             PANICS.fetch_add(1, Ordering::Relaxed);
-            let told = located(panic);
+            let description = describe_with_location(panic);
             if CATCHING.get() {
-                SEEN.set(Some(told));
+                CAUGHT.set(Some(description));
             } else {
                 let thread = std::thread::current();
-                tracing::error!(thread = thread.name().unwrap_or_default(), "{told}");
+                tracing::error!(thread = thread.name().unwrap_or_default(), "{description}");
             }
             tracing::debug!("backtrace of the panic: {}", std::backtrace::Backtrace::capture());
         }));
@@ -54,26 +56,26 @@ pub fn hook_panics() {
     });
 }
 
-/// Panics of this process since [`hook_panics`]; [`None`] without the hook.
+/// Panics of this process since [`hook_panics`]; [`None`] if that was not called.
 pub fn panics() -> Option<u64> {
     HOOKED.load(Ordering::Relaxed).then(|| PANICS.load(Ordering::Relaxed))
 }
 
-fn located(panic: &PanicHookInfo<'_>) -> String {
-    let what = described(panic.payload());
+fn describe_with_location(panic: &PanicHookInfo<'_>) -> String {
+    let description = describe(panic.payload());
     match panic.location() {
-        Some(at) => format!("{what} ({}:{})", at.file(), at.line()),
-        None => what,
+        Some(at) => format!("{description} ({}:{})", at.file(), at.line()),
+        None => description,
     }
 }
 
-fn described(payload: &(dyn Any + Send)) -> String {
+fn describe(payload: &(dyn Any + Send)) -> String {
     let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-    format!("panicked: {}", text.unwrap_or("for a reason that is no text"))
+    format!("panicked: {}", text.unwrap_or("without a message"))
 }
 
-/// Runs `work` to its end; the error says how it panicked.
-pub async fn caught<T>(work: impl Future<Output = T>) -> Result<T, String> {
+/// Runs a future. A panic becomes an error that describes it.
+pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, String> {
     let mut work = pin!(work);
     poll_fn(|cx| {
         let outer = CATCHING.replace(true);
@@ -81,168 +83,171 @@ pub async fn caught<T>(work: impl Future<Output = T>) -> Result<T, String> {
         CATCHING.set(outer);
         match polled {
             Ok(polled) => polled.map(Ok),
-            Err(payload) => Poll::Ready(Err(SEEN.take().unwrap_or_else(|| described(&*payload)))),
+            Err(payload) => Poll::Ready(Err(CAUGHT.take().unwrap_or_else(|| describe(&*payload)))),
         }
     })
     .await
 }
 
-/// A task that is started again when it ends.
+/// A task that restarts when it ends, and the record of its failures.
 #[derive(Debug)]
 pub struct Supervised {
     name: &'static str,
     restarts: AtomicU64,
     panics: AtomicU64,
-    state: Mutex<Restarts>,
+    history: Mutex<History>,
 }
 
 #[derive(Debug)]
-struct Restarts {
-    began: Instant,
+struct History {
+    started: Instant,
     /// Failures in a row.
     failures: u32,
-    last: Option<(Instant, String)>,
+    /// When the task last failed, and why.
+    last_failure: Option<(Instant, String)>,
 }
 
 impl Supervised {
-    /// A task of this name, which begins now.
+    /// The record of a task that starts now. The name appears in the log, in `status` and in metrics.
     pub fn new(name: &'static str) -> Supervised {
-        let state = Mutex::new(Restarts { began: Instant::now(), failures: 0, last: None });
-        Supervised { name, restarts: AtomicU64::new(0), panics: AtomicU64::new(0), state }
+        let history = Mutex::new(History { started: Instant::now(), failures: 0, last_failure: None });
+        Supervised { name, restarts: AtomicU64::new(0), panics: AtomicU64::new(0), history }
     }
 
-    /// Runs `work` until it ends by itself, and anew after each panic.
-    pub async fn keep<F: Future<Output = ()>>(&self, mut work: impl FnMut() -> F) {
-        while let Err(reason) = caught(work()).await {
+    /// Runs `work` until it returns, and again after each panic.
+    pub async fn run<F: Future<Output = ()>>(&self, mut work: impl FnMut() -> F) {
+        while let Err(reason) = catch_panic(work()).await {
             self.panicked(&reason).await;
         }
     }
 
-    /// The task has panicked: tells it, and waits until it may be started again.
+    /// Records a panic of the task, and completes when the task may restart.
     pub async fn panicked(&self, reason: &str) {
         self.count_panic();
         self.ended(reason).await;
     }
 
-    /// The task has ended: tells it, and waits until it may be started again.
+    /// Records the end of the task, and completes when the task may restart.
     pub async fn ended(&self, reason: &str) {
         sleep(self.failed(reason)).await;
         self.restarted();
     }
 
-    /// The task has ended: tells it, and returns the pause before it may be started again. The first of several failures in a
-    /// row is an ERROR.
+    /// Records the end of the task, and returns the pause before it may restart. Of several failures in a row the first is
+    /// logged as an error.
     pub fn failed(&self, reason: &str) -> Duration {
-        let (first, pause) = self.fail(reason);
+        let (first, delay) = self.record_failure(reason);
         if first {
-            tracing::error!(task = self.name, reason, "the task has ended; it is started again");
+            tracing::error!(task = self.name, reason, "the task has ended and will restart");
         } else {
-            tracing::debug!(task = self.name, reason, ?pause, "the task has ended again");
+            tracing::debug!(task = self.name, reason, delay_s = delay.as_secs_f64(), "the task has ended again");
         }
-        pause
+        delay
     }
 
-    /// The task is started again now.
+    /// Records that the task restarts now.
     pub fn restarted(&self) {
         self.restarts.fetch_add(1, Ordering::Relaxed);
-        self.state().began = Instant::now();
+        self.history().started = Instant::now();
     }
 
-    /// Counts a panic of the task, or of one of its parts.
+    /// Counts a panic of the task, or of a part of it.
     pub fn count_panic(&self) {
         self.panics.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn fail(&self, reason: &str) -> (bool, Duration) {
-        let mut state = self.state();
+    /// Returns whether this is the first failure in a row, and the pause before a restart.
+    fn record_failure(&self, reason: &str) -> (bool, Duration) {
+        let mut history = self.history();
         let now = Instant::now();
-        if now >= state.began + MAX_PAUSE {
-            state.failures = 0;
+        if now >= history.started + MAX_RESTART_DELAY {
+            history.failures = 0;
         }
-        let doublings = state.failures.min(u32::BITS - 1);
-        state.failures = state.failures.saturating_add(1);
-        state.last = Some((now, reason.to_owned()));
-        (doublings == 0, MIN_PAUSE.saturating_mul(1_u32 << doublings).min(MAX_PAUSE))
+        let doublings = history.failures.min(u32::BITS - 1);
+        history.failures = history.failures.saturating_add(1);
+        history.last_failure = Some((now, reason.to_owned()));
+        (doublings == 0, MIN_RESTART_DELAY.saturating_mul(1_u32 << doublings).min(MAX_RESTART_DELAY))
     }
 
-    /// The task's name, as metrics show it.
+    /// The task's name.
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// Starts after the first.
+    /// How often the task has restarted.
     pub fn restarts(&self) -> u64 {
         self.restarts.load(Ordering::Relaxed)
     }
 
-    /// How often it panicked.
+    /// How often the task, or a part of it, has panicked.
     pub fn panics(&self) -> u64 {
         self.panics.load(Ordering::Relaxed)
     }
 
-    /// What a person should know of it: that it failed within the last ten minutes.
+    /// A sentence for the operator, if the task failed within the last ten minutes.
     pub fn note(&self) -> Option<String> {
-        let state = self.state();
-        let (at, reason) = state.last.as_ref().filter(|(at, _)| at.elapsed() < NOTE_FOR)?;
-        let (name, ago, times) = (self.name, at.elapsed().as_secs(), self.restarts());
-        Some(format!("{name} ended {ago} s ago and is started again ({times} times so far): {reason}"))
+        let history = self.history();
+        let (at, reason) = history.last_failure.as_ref().filter(|(at, _)| at.elapsed() < NOTE_LIFETIME)?;
+        let (name, ago, restarts) = (self.name, at.elapsed().as_secs(), self.restarts());
+        Some(format!("{name} ended {ago} s ago and restarts ({restarts} restarts so far): {reason}"))
     }
 
-    fn state(&self) -> MutexGuard<'_, Restarts> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Runs tasks that must not end. When one of them has ended, however that happened, [`Ended`] completes.
+/// Runs tasks without which the agent is of no use. [`Ended`] reports the first one that ends, for whatever reason.
 #[derive(Debug)]
 pub struct Essential {
-    ends: watch::Sender<Option<String>>,
+    ended: watch::Sender<Option<String>>,
 }
 
-/// Completes when a task of an [`Essential`] has ended.
+/// Reports that a task of an [`Essential`] has ended.
 #[derive(Clone, Debug)]
 pub struct Ended(watch::Receiver<Option<String>>);
 
 impl Essential {
-    /// One without a task yet, and what to watch.
+    /// Returns the runner, still without a task, and the report of its tasks' end.
     pub fn new() -> (Essential, Ended) {
-        let (ends, ended) = watch::channel(None);
-        (Essential { ends }, Ended(ended))
+        let (sender, receiver) = watch::channel(None);
+        (Essential { ended: sender }, Ended(receiver))
     }
 
-    /// Runs a task of this name; its panic is the reason that is told.
+    /// Runs a task. `name` appears in the reported reason.
     pub fn run<F: Future<Output = ()>>(&self, name: &'static str, work: F) -> impl Future<Output = ()> + use<F> {
-        let teller = Teller { name, ends: self.ends.clone() };
+        let reporter = EndReporter { name, ended: self.ended.clone() };
         async move {
-            let reason = caught(work).await.err();
-            teller.tell(reason.as_deref().unwrap_or("it returned"));
+            let panic = catch_panic(work).await.err();
+            reporter.report(panic.as_deref().unwrap_or("it returned"));
         }
     }
 }
 
-struct Teller {
+/// Reports the end of one task, also if the task is aborted.
+struct EndReporter {
     name: &'static str,
-    ends: watch::Sender<Option<String>>,
+    ended: watch::Sender<Option<String>>,
 }
 
-impl Teller {
-    fn tell(&self, reason: &str) {
-        self.ends.send_if_modified(|told| {
-            let first = told.is_none();
-            told.get_or_insert_with(|| format!("{} has ended: {reason}", self.name));
+impl EndReporter {
+    fn report(&self, reason: &str) {
+        self.ended.send_if_modified(|ended| {
+            let first = ended.is_none();
+            ended.get_or_insert_with(|| format!("{} has ended: {reason}", self.name));
             first
         });
     }
 }
 
-impl Drop for Teller {
+impl Drop for EndReporter {
     fn drop(&mut self) {
-        self.tell("its task was dropped");
+        self.report("its task was dropped");
     }
 }
 
 impl Ended {
-    /// Completes when a task has ended, and says which and why.
+    /// Completes when a task has ended, and returns its name and the reason.
     pub async fn reason(mut self) -> String {
         match self.0.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
@@ -256,52 +261,52 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_kept_task_is_started_again_after_each_panic_and_not_after_its_end() {
-        let task = Supervised::new("kept");
+    async fn a_task_restarts_after_each_panic_until_it_returns() {
+        let task = Supervised::new("panicking");
         let starts = Cell::new(0);
-        task.keep(|| {
+        task.run(|| {
             starts.set(starts.get() + 1);
             let panics = starts.get() < 3;
             async move { assert!(!panics, "as it was told to") }
         })
         .await;
         assert_eq!((starts.get(), task.panics(), task.restarts()), (3, 2, 2));
-        assert!(task.note().is_some_and(|note| note.contains("kept ended")), "{:?}", task.note());
+        assert!(task.note().is_some_and(|note| note.contains("panicking ended")), "{:?}", task.note());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_fails_again_and_again_is_started_after_ever_longer_pauses() {
+    async fn pauses_between_restarts_double_up_to_a_minute() {
         let task = Supervised::new("names");
         assert_eq!((task.note(), task.restarts()), (None, 0));
         let mut pauses = Vec::new();
         for _ in 0..8 {
-            let begun = Instant::now();
+            let failed = Instant::now();
             task.panicked("panicked: why").await;
-            pauses.push(begun.elapsed().as_secs());
+            pauses.push(failed.elapsed().as_secs());
         }
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
         assert_eq!((task.restarts(), task.panics()), (8, 8));
-        assert!(task.note().unwrap().contains("names ended 60 s ago and is started again (8 times so far): panicked: why"));
-        sleep(MAX_PAUSE).await;
-        let begun = Instant::now();
+        assert!(task.note().unwrap().contains("names ended 60 s ago and restarts (8 restarts so far): panicked: why"));
+        sleep(MAX_RESTART_DELAY).await;
+        let failed = Instant::now();
         task.ended("the socket is gone").await;
-        assert_eq!(begun.elapsed(), MIN_PAUSE, "it had run long enough");
-        sleep(NOTE_FOR).await;
+        assert_eq!(failed.elapsed(), MIN_RESTART_DELAY, "after a run of a minute the pauses begin with the minimum");
+        sleep(NOTE_LIFETIME).await;
         assert_eq!(task.note(), None);
     }
 
     #[tokio::test]
-    async fn a_panic_is_caught_with_its_words_and_what_does_not_panic_is_left_alone() {
-        assert_eq!(caught(async { 7 }).await, Ok(7));
+    async fn a_panic_becomes_an_error_with_its_message() {
+        assert_eq!(catch_panic(async { 7 }).await, Ok(7));
         let number = 7;
-        let told = caught(async { panic!("no {number}") }).await.map(|(): ()| ()).unwrap_err();
-        assert!(told.starts_with("panicked: no 7"), "{told}");
-        let told = caught(async { std::panic::panic_any(7) }).await.map(|(): ()| ()).unwrap_err();
-        assert!(told.starts_with("panicked: for a reason that is no text"), "{told}");
+        let error = catch_panic(async { panic!("no {number}") }).await.map(|(): ()| ()).unwrap_err();
+        assert!(error.starts_with("panicked: no 7"), "{error}");
+        let error = catch_panic(async { std::panic::panic_any(7) }).await.map(|(): ()| ()).unwrap_err();
+        assert!(error.starts_with("panicked: without a message"), "{error}");
     }
 
     #[tokio::test]
-    async fn the_end_of_an_essential_task_is_told_with_its_reason_and_only_the_first_counts() {
+    async fn the_first_essential_task_that_ends_is_reported_with_its_reason() {
         let (essential, ended) = Essential::new();
         let driver = essential.run("the driver", std::future::pending());
         tokio::spawn(essential.run("an accept loop", async { panic!("of a bug") })).await.unwrap();
@@ -311,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_essential_task_that_is_aborted_has_ended_too() {
+    async fn an_aborted_essential_task_is_reported() {
         let (essential, ended) = Essential::new();
         tokio::spawn(essential.run("the driver", std::future::pending())).abort();
         assert_eq!(ended.reason().await, "the driver has ended: its task was dropped");

@@ -1,4 +1,5 @@
-//! The proxy on real sockets when this process has no descriptor left. A test of its own, since it lowers the process's limit.
+//! The proxy on real sockets while this process has no file descriptors left. This test has a process of its own, because it
+//! lowers the limit of the process.
 
 use std::io::{self, Read};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -7,12 +8,12 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use prismesh::engine::event::{ProbeOrder, Probed, Saw, Verdict};
-use prismesh::engine::{Endpoint, Routing, Source, Upstream};
-use prismesh::proxy::{Proxy, Settings, Snapshot, TurnedAway};
+use prismesh::engine::event::{HealthState, ProbeRequest, ProbeResult, UpstreamEvent};
+use prismesh::engine::{Endpoint, Event, Routing, Source, Upstream};
+use prismesh::proxy::{Proxy, ProxyStats, RejectReason};
 use prismesh::world::real::RealDatagram;
 use prismesh::world::real::RealNet;
-use prismesh::world::{BoxFuture, Clock, Found, Net, Prober, ResolveError, Resolver, Store, WallClock, World};
+use prismesh::world::{BoxFuture, Clock, LookupCallback, Net, Prober, ResolveError, Resolver, Store, WallClock, World};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -20,68 +21,74 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 const DESCRIPTORS: u64 = 1024;
-const CROWD: usize = 5;
-const EACH: usize = 1000;
-/// Tells a child of this test whom to crowd.
+/// Child processes that open connections.
+const CROWD_PROCESSES: usize = 5;
+const CONNECTIONS_PER_PROCESS: usize = 1000;
+/// The environment variable that tells a child process where to connect.
 const TARGET: &str = "PRISMESH_TEST_CROWD";
+/// A TLS handshake record.
 const ANSWER: [u8; 7] = [22, 3, 3, 0, 2, 0, 0];
 
 #[test]
-fn without_descriptors_the_listener_survives_and_serves_within_a_second_of_relief() {
+fn the_listener_survives_a_lack_of_descriptors_and_recovers_in_a_second() {
     if let Ok(target) = std::env::var(TARGET) {
-        return crowd(&target);
+        return open_connections(&target);
     }
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = Some(DESCRIPTORS);
     setrlimit(Resource::Nofile, limit).expect("a lower limit");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    // As the agent does by default: those who said half a hello make room before descriptors run out. (A carried connection
-    // takes a third descriptor here, since the apiserver is in this process, too.)
-    let fitting = usize::try_from((DESCRIPTORS - 256) / 3).expect("few");
-    runtime.block_on(exhaust_and_relieve(fitting, |counts| counts.turned_away.contains_key(&TurnedAway::Evicted)));
-    // What a person may set: they do run out. The kernel's queue is full then, and who comes at the moment of relief has its
-    // first packet dropped and sends it again after a second.
-    runtime.block_on(exhaust_and_relieve(20_000, |counts| counts.accept_errors >= 3));
+    // As with the agent's default limit: clients with an incomplete ClientHello are evicted before the descriptors run out. An
+    // established connection takes a third descriptor here, because the apiserver is in this process too.
+    let default_limit = usize::try_from((DESCRIPTORS - 256) / 3).expect("few");
+    runtime.block_on(exhaust_and_recover(default_limit, |counts| counts.rejections.contains_key(&RejectReason::Evicted)));
+    // With a higher limit the descriptors do run out. The kernel's accept queue is full then. A client that connects at the
+    // moment of recovery can lose its first packet, and repeats it after a second.
+    runtime.block_on(exhaust_and_recover(20_000, |counts| counts.accept_errors >= 3));
 }
 
-async fn exhaust_and_relieve(max_connections: usize, exhausted: impl Fn(&Snapshot) -> bool) {
+async fn exhaust_and_recover(max_connections: usize, exhausted: impl Fn(&ProxyStats) -> bool) {
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let apiserver = TcpListener::bind(any).await.expect("listens");
     let (_route, routing) = watch::channel(routing(apiserver.local_addr().expect("bound").into()));
     tokio::spawn(serve(apiserver));
     let listener = RealNet.listen(any).await.expect("listens");
     let port = listener.local_addr().expect("bound");
-    let (say, mut saw) = mpsc::channel(100_000);
-    let proxy = Proxy::start(&world(), vec![listener], routing, Settings { max_connections }, say);
-    ask(port).await.expect("served before");
+    let (events_in, mut events) = mpsc::channel(100_000);
+    let proxy = Proxy::start(&world(), vec![listener], routing, max_connections, events_in);
+    request(port).await.expect("served before");
 
-    let crowd: Vec<Crowd> = (0..CROWD).map(|_| Crowd::gather(port)).collect();
-    let crowded = async {
+    let crowd: Vec<Crowd> = (0..CROWD_PROCESSES).map(|_| Crowd::start(port)).collect();
+    let exhaustion = async {
         while !exhausted(&proxy.stats()) {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(60), crowded).await.expect("the crowd is too small");
-    assert!(proxy.beat().await, "the loop turns");
+    timeout(Duration::from_secs(60), exhaustion).await.expect("too few connections");
+    assert!(proxy.is_responsive().await, "the accept loop responds");
     drop(crowd);
-    let relief = Instant::now();
-    while !matches!(timeout(Duration::from_secs(5), ask(port)).await, Ok(Ok(()))) {
+    let recovery = Instant::now();
+    while !matches!(timeout(Duration::from_secs(5), request(port)).await, Ok(Ok(()))) {
         sleep(Duration::from_millis(10)).await;
     }
-    let (late, counts) = (relief.elapsed(), proxy.stats());
-    // The rule is one second; a shared machine gets five times that.
-    assert!(late < Duration::from_secs(5), "it took {late:?}; {counts:?}");
+    let (took, counts) = (recovery.elapsed(), proxy.stats());
+    // The rule is one second. A shared machine gets five times that.
+    assert!(took < Duration::from_secs(5), "it took {took:?}; {counts:?}");
     assert_eq!(counts.panics, 0);
-    while let Ok((_, saw)) = saw.try_recv() {
-        assert!(matches!(saw, Saw::Connected(_) | Saw::Answered { .. } | Saw::LocalError(_)), "{saw:?} blames an apiserver");
+    while let Ok(event) = events.try_recv() {
+        let Event::Traffic { event, .. } = event else { continue };
+        assert!(
+            matches!(event, UpstreamEvent::Connected(_) | UpstreamEvent::Answered { .. } | UpstreamEvent::LocalError(_)),
+            "{event:?} is evidence against an apiserver"
+        );
     }
 }
 
-/// A process with many connections that say half a hello.
+/// A child process with many connections, each with an incomplete ClientHello.
 struct Crowd(Child);
 
 impl Crowd {
-    fn gather(target: SocketAddr) -> Crowd {
+    fn start(target: SocketAddr) -> Crowd {
         let child = Command::new(std::env::current_exe().expect("this test"))
             .env(TARGET, target.to_string())
             .stdin(Stdio::piped())
@@ -99,18 +106,19 @@ impl Drop for Crowd {
     }
 }
 
-fn crowd(target: &str) {
+/// What the child process does.
+fn open_connections(target: &str) {
     use std::io::Write;
     let connect = |_| {
         let mut stream = std::net::TcpStream::connect(target).ok()?;
         let _ = stream.write_all(&[22, 3, 1]);
         Some(stream)
     };
-    let _streams: Vec<_> = (0..EACH).map_while(connect).collect();
+    let _streams: Vec<_> = (0..CONNECTIONS_PER_PROCESS).map_while(connect).collect();
     let _ = io::stdin().read(&mut [0; 1]);
 }
 
-/// An apiserver that answers whatever it is told.
+/// An apiserver that answers after 100 bytes.
 async fn serve(listener: TcpListener) {
     loop {
         let Ok((mut stream, _)) = listener.accept().await else {
@@ -130,16 +138,16 @@ async fn serve(listener: TcpListener) {
     }
 }
 
-async fn ask(port: SocketAddr) -> io::Result<()> {
+async fn request(port: SocketAddr) -> io::Result<()> {
     let mut stream = TcpStream::connect(port).await?;
-    stream.write_all(&hello()).await?;
+    stream.write_all(&client_hello()).await?;
     let mut answer = [0; ANSWER.len()];
     stream.read_exact(&mut answer).await?;
     assert_eq!(answer, ANSWER);
     Ok(())
 }
 
-fn hello() -> Vec<u8> {
+fn client_hello() -> Vec<u8> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().expect("versions");
     let config = config.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth();
@@ -153,14 +161,14 @@ fn hello() -> Vec<u8> {
 fn routing(endpoint: Endpoint) -> Arc<Routing> {
     let upstream = Upstream {
         endpoint,
-        verdict: Verdict::Ready,
+        state: HealthState::Ready,
         group: 0,
         weight: 1000,
         rtt: None,
-        second_dial: Duration::from_millis(250),
-        // The machine is busy, and lateness is not what is tested here.
-        dial_stay: Duration::from_secs(2),
-        first_byte: Duration::from_secs(60),
+        attempt_delay: Duration::from_millis(250),
+        // Long, because the machine is busy, and delays are not tested here.
+        dial_timeout: Duration::from_secs(2),
+        first_byte_timeout: Duration::from_secs(60),
         sources: vec![Source::Static],
     };
     Arc::new(Routing { upstreams: vec![upstream] })
@@ -178,17 +186,17 @@ fn world() -> World {
     }
 }
 
-/// The seams that the proxy has no use for.
+/// The seams that the proxy does not use.
 struct Unused;
 
 impl Prober for Unused {
-    fn probe(&self, _: ProbeOrder) -> BoxFuture<'_, Probed> {
+    fn probe(&self, _: ProbeRequest) -> BoxFuture<'_, ProbeResult> {
         Box::pin(std::future::pending())
     }
 }
 
 impl Resolver for Unused {
-    fn lookup<'a>(&'a self, _: &'a str, _: Found<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
+    fn lookup<'a>(&'a self, _: &'a str, _: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
         Box::pin(std::future::pending())
     }
 }

@@ -1,5 +1,5 @@
-# 200 nodes, and one of three apiservers hangs: it accepts connections and never answers. Connections to it have to be gone within 10 s
-# (invariant 5) also where a node probes only every 10 s. Takes two to three minutes.
+# One of three apiservers hangs in a cluster of 200 nodes: it accepts connections and does not answer. All connections to it must be
+# gone after 10 s (invariant 5), although each node probes it only every 10 s. The run takes two to three minutes.
 #
 #   cargo run --release -p simulations -- run --cluster docs/simulations/hang-at-200-nodes.yaml
 cluster:

@@ -19,7 +19,7 @@ import (
 	"k8s.io/client-go/kubernetes/scheme"
 )
 
-// apiServerFlags is what one API server is told.
+// apiServerFlags holds the flags of the command apiserver.
 type apiServerFlags struct {
 	listen                    netip.AddrPort
 	etcd                      string
@@ -27,22 +27,22 @@ type apiServerFlags struct {
 	shutdownDelay             time.Duration
 }
 
-// runAPIServer serves CustomResourceDefinitions and their objects until ctx ends and what was under way is done.
+// runAPIServer serves CustomResourceDefinitions and custom resources until ctx ends, and then completes open requests.
 //
-// It is the part of kube-apiserver that is published as a library, and stands on the same generic server: TLS, HTTP/2,
-// watches, health endpoints and shutdown are the real ones. There are no pods, no namespaces, no tokens.
+// This part of kube-apiserver is published as a library. It uses the same generic server, so TLS, HTTP/2, watches, health
+// endpoints and shutdown are those of a real API server. There are no pods, namespaces or tokens.
 func runAPIServer(ctx context.Context, args []string) error {
-	var told apiServerFlags
+	var values apiServerFlags
 	flags := flag.NewFlagSet("apiserver", flag.ExitOnError)
-	flags.TextVar(&told.listen, "listen", netip.AddrPort{}, "where clients connect, `IP:PORT`")
-	flags.StringVar(&told.etcd, "etcd", "", "etcd's `URL`")
-	flags.StringVar(&told.tlsCert, "tls-cert", "", "the server's certificate, a PEM `file`")
-	flags.StringVar(&told.tlsKey, "tls-key", "", "its private key, a PEM `file`")
-	flags.StringVar(&told.clientCA, "client-ca", "", "who signs clients' certificates, a PEM `file`")
-	flags.DurationVar(&told.shutdownDelay, "shutdown-delay", 5*time.Second, "how long /readyz answers 500 after SIGTERM, before the port closes")
+	flags.TextVar(&values.listen, "listen", netip.AddrPort{}, "the address to listen on, `IP:PORT`")
+	flags.StringVar(&values.etcd, "etcd", "", "the `URL` of etcd")
+	flags.StringVar(&values.tlsCert, "tls-cert", "", "a PEM `file` with the server's certificate")
+	flags.StringVar(&values.tlsKey, "tls-key", "", "a PEM `file` with the server's private key")
+	flags.StringVar(&values.clientCA, "client-ca", "", "a PEM `file` with the CA of client certificates")
+	flags.DurationVar(&values.shutdownDelay, "shutdown-delay", 5*time.Second, "how long /readyz answers 500 after SIGTERM before the port closes")
 	parse(flags, args)
 
-	server, err := newAPIServer(told)
+	server, err := newAPIServer(values)
 	if err != nil {
 		return fmt.Errorf("set up the API server: %w", err)
 	}
@@ -52,8 +52,8 @@ func runAPIServer(ctx context.Context, args []string) error {
 	return nil
 }
 
-func newAPIServer(told apiServerFlags) (*genericapiserver.GenericAPIServer, error) {
-	opts := apiServerOptions(told)
+func newAPIServer(values apiServerFlags) (*genericapiserver.GenericAPIServer, error) {
+	opts := apiServerOptions(values)
 	if err := opts.ServerRunOptions.ComponentGlobalsRegistry.Set(); err != nil {
 		return nil, err
 	}
@@ -67,16 +67,16 @@ func newAPIServer(told apiServerFlags) (*genericapiserver.GenericAPIServer, erro
 	if err != nil {
 		return nil, err
 	}
-	// With the services' informer in place, /readyz would wait for ever for services that no one serves.
+	// With an informer for services, /readyz would wait forever, because no server here has services.
 	config.GenericConfig.SharedInformerFactory = nil
 
-	// Schemas of custom resources are published only where version 2 of OpenAPI is on, and kubectl create and apply
-	// check what they send against them.
+	// kubectl create and apply validate objects against published schemas. Those of custom resources are published only if
+	// OpenAPI v2 is enabled.
 	config.GenericConfig.OpenAPIConfig = genericapiserver.DefaultOpenAPIConfig(
 		generatedopenapi.GetOpenAPIDefinitions, openapinamer.NewDefinitionNamer(apiserver.Scheme, scheme.Scheme))
 
 	completed := config.Complete()
-	// The library expects an aggregator in front of it to answer discovery. Here is none, and kubectl needs it.
+	// kubectl needs discovery. The library leaves it to an aggregator, which does not exist here.
 	completed.GenericConfig.EnableDiscovery = true
 	server, err := completed.New(genericapiserver.NewEmptyDelegate())
 	if err != nil {
@@ -85,28 +85,28 @@ func newAPIServer(told apiServerFlags) (*genericapiserver.GenericAPIServer, erro
 	return server.GenericAPIServer, nil
 }
 
-func apiServerOptions(told apiServerFlags) *options.CustomResourceDefinitionsServerOptions {
+func apiServerOptions(values apiServerFlags) *options.CustomResourceDefinitionsServerOptions {
 	opts := options.NewCustomResourceDefinitionsServerOptions(os.Stdout, os.Stderr)
-	opts.ServerRunOptions.ShutdownDelayDuration = told.shutdownDelay
+	opts.ServerRunOptions.ShutdownDelayDuration = values.shutdownDelay
 
 	recommended := opts.RecommendedOptions
-	recommended.Etcd.StorageConfig.Transport.ServerList = []string{told.etcd}
-	recommended.SecureServing.BindAddress = told.listen.Addr().AsSlice()
-	recommended.SecureServing.BindPort = int(told.listen.Port())
-	recommended.SecureServing.ServerCert.CertKey.CertFile = told.tlsCert
-	recommended.SecureServing.ServerCert.CertKey.KeyFile = told.tlsKey
-	recommended.Authentication.ClientCert.ClientCA = told.clientCA
+	recommended.Etcd.StorageConfig.Transport.ServerList = []string{values.etcd}
+	recommended.SecureServing.BindAddress = values.listen.Addr().AsSlice()
+	recommended.SecureServing.BindPort = int(values.listen.Port())
+	recommended.SecureServing.ServerCert.CertKey.CertFile = values.tlsCert
+	recommended.SecureServing.ServerCert.CertKey.KeyFile = values.tlsKey
+	recommended.Authentication.ClientCert.ClientCA = values.clientCA
 	recommended.Features.EnableProfiling = false
 
-	standAlone(recommended)
+	disableDelegation(recommended)
 	return opts
 }
 
-// standAlone takes away what the library would ask of a second, complete API server: who a token belongs to, who may
-// do what, which services, policies and flow schemas there are. What stays is certificates for who (and O=system:masters
-// for may), and health for everyone.
-func standAlone(recommended *genericoptions.RecommendedOptions) {
-	// Inside a pod the library would find that second server by itself, and a test must not talk to it.
+// disableDelegation disables all features for which the library needs a second, complete API server: tokens, authorization
+// rules, services, admission policies and flow schemas. Clients are authenticated by certificate, O=system:masters may do
+// everything, and health endpoints are public.
+func disableDelegation(recommended *genericoptions.RecommendedOptions) {
+	// In a pod, the library would otherwise connect to the API server of the pod's cluster.
 	os.Unsetenv("KUBERNETES_SERVICE_HOST")
 	recommended.Authentication.RemoteKubeConfigFileOptional = true
 	recommended.Authentication.SkipInClusterLookup = true
@@ -114,8 +114,8 @@ func standAlone(recommended *genericoptions.RecommendedOptions) {
 	recommended.CoreAPI = nil
 	recommended.Admission = nil
 	recommended.Features.EnablePriorityAndFairness = false
-	// The only hook between the options and their use. Without CoreAPI there is no factory, and Config asks it for a
-	// lister of services, of use only to conversion webhooks: that one is never started, so it needs no client.
+	// Config requests a lister of services from this factory, which does not exist without CoreAPI. Only conversion webhooks
+	// use the lister, so the factory is never started and needs no client.
 	recommended.ExtraAdmissionInitializers = func(config *genericapiserver.RecommendedConfig) ([]admission.PluginInitializer, error) {
 		config.SharedInformerFactory = informers.NewSharedInformerFactory(nil, 0)
 		return nil, nil

@@ -13,12 +13,12 @@ import (
 	"go.etcd.io/etcd/server/v3/embed"
 )
 
-// runEtcd serves one etcd of one member until ctx ends, and says on standard output when it is ready.
+// runEtcd runs an etcd cluster of one member until ctx ends. It prints a line of JSON when it is ready.
 func runEtcd(ctx context.Context, args []string) error {
 	flags := flag.NewFlagSet("etcd", flag.ExitOnError)
 	var listen netip.AddrPort
-	flags.TextVar(&listen, "listen", netip.AddrPort{}, "where clients connect, `IP:PORT`; in plain text, so keep it on loopback")
-	dir := flags.String("dir", "", "`directory` of the data; what is there already is served again")
+	flags.TextVar(&listen, "listen", netip.AddrPort{}, "the address to listen on, `IP:PORT`; without TLS, so use loopback")
+	dir := flags.String("dir", "", "the data `directory`; existing data is kept")
 	parse(flags, args)
 
 	etcd, err := embed.StartEtcd(etcdConfig(listen, *dir))
@@ -39,7 +39,7 @@ func runEtcd(ctx context.Context, args []string) error {
 		Listen string `json:"listen"`
 	}{"etcd", etcd.Clients[0].Addr().String()}
 	if err := json.NewEncoder(os.Stdout).Encode(ready); err != nil {
-		return fmt.Errorf("say that etcd is ready: %w", err)
+		return fmt.Errorf("report that etcd is ready: %w", err)
 	}
 
 	select {
@@ -58,11 +58,11 @@ func etcdConfig(listen netip.AddrPort, dir string) *embed.Config {
 	config.Dir = dir
 	config.ListenClientUrls = []url.URL{clients}
 	config.AdvertiseClientUrls = []url.URL{clients}
-	// A lone member has no peers: without a listener for them there is one port less to collide.
+	// A single member has no peers. Without a listener for them, one port less can collide.
 	config.ListenPeerUrls = nil
-	// The data need not survive a crash of the machine, and a slow disk must not slow a test.
+	// Test data need not survive a crash of the machine, and a slow disk must not delay tests.
 	config.UnsafeNoFsync = true
-	// gRPC is all that API servers speak.
+	// API servers use gRPC only.
 	config.EnableGRPCGateway = false
 	config.LogLevel = "warn"
 	return config

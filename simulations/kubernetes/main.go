@@ -1,7 +1,7 @@
-// prismesh-kubernetes runs what prismesh balances, small enough for a test: one etcd, or one Kubernetes API server on
-// top of it. Each is a process of its own, so that it can be stopped, killed and frozen like the real thing.
+// prismesh-kubernetes runs one etcd or one Kubernetes API server for the demo and the tests. Each is a separate process,
+// so that it can be suspended and killed.
 //
-// Exit codes: 0 ended as asked, 1 could not start or go on, 2 wrong command line (nothing was started).
+// Exit codes: 0 after a requested shutdown, 1 if it cannot start or continue, 2 for invalid arguments.
 package main
 
 import (
@@ -25,7 +25,7 @@ func main() {
 		os.Exit(2)
 	}
 
-	// The first SIGTERM or SIGINT begins an orderly end, the second ends at once.
+	// The first SIGTERM or SIGINT starts a graceful shutdown, the second one ends the process at once.
 	ctx := genericapiserver.SetupSignalContext()
 	if err := commands[os.Args[1]](ctx, os.Args[2:]); err != nil {
 		fmt.Fprintln(os.Stderr, "prismesh-kubernetes:", err)
@@ -33,21 +33,22 @@ func main() {
 	}
 }
 
-// parse reads the flags of one command, all of which need a value, and starts to watch standard input if told to.
+// parse parses the flags of a command and exits with 2 if one has no value. With -exit-with-stdin it also starts to read
+// standard input.
 func parse(flags *flag.FlagSet, args []string) {
 	exitWithStdin := flags.Bool("exit-with-stdin", false, "exit at once when standard input ends")
-	_ = flags.Parse(args) // flag.ExitOnError: it returns only when all is well
-	var wrong []string
+	_ = flags.Parse(args) // with flag.ExitOnError it returns only if it succeeds
+	var problems []string
 	if flags.NArg() > 0 {
-		wrong = append(wrong, fmt.Sprintf("unexpected argument: %q", flags.Arg(0)))
+		problems = append(problems, fmt.Sprintf("unexpected argument: %q", flags.Arg(0)))
 	}
 	flags.VisitAll(func(f *flag.Flag) {
 		if f.Value.String() == "" {
-			wrong = append(wrong, "flag needed: -"+f.Name)
+			problems = append(problems, "flag needed: -"+f.Name)
 		}
 	})
-	if len(wrong) > 0 {
-		fmt.Fprintln(os.Stderr, strings.Join(wrong, "\n"))
+	if len(problems) > 0 {
+		fmt.Fprintln(os.Stderr, strings.Join(problems, "\n"))
 		flags.Usage()
 		os.Exit(2)
 	}
@@ -56,8 +57,8 @@ func parse(flags *flag.FlagSet, args []string) {
 	}
 }
 
-// exitWhenStdinEnds ties this process to the one that holds the other end of its standard input: however that one
-// dies, the pipe closes and nothing is orphaned. There is nobody left to be orderly for, hence no shutdown delay.
+// exitWhenStdinEnds ends this process when the parent closes its standard input, or dies. It skips the graceful shutdown,
+// because no client is left.
 func exitWhenStdinEnds() {
 	_, _ = io.Copy(io.Discard, os.Stdin)
 	os.Exit(0)

@@ -1,42 +1,46 @@
 #!/usr/bin/env python3
-"""What real API servers do while etcd is frozen, and when they are stopped without a shutdown delay.
+"""Measures what real API servers do while etcd is suspended, and after SIGTERM without a shutdown delay.
 
-The simulator's constants come from here (docs/SIMULATIONS.md). It needs Python 3, curl and openssl, takes two minutes, and is
-told where the built program is: simulations/kubernetes/measure.py target/kubernetes/prismesh-kubernetes
+The simulator's constants come from these measurements (docs/SIMULATIONS.md). The script needs Python 3, curl and openssl,
+and takes two minutes. Its argument is the built program:
+
+    simulations/kubernetes/measure.py target/kubernetes/prismesh-kubernetes
 """
 
-import json, os, pathlib, signal, ssl, subprocess, sys, tempfile, threading, time
+import os, pathlib, signal, ssl, subprocess, sys, tempfile, threading, time
 import http.client, socket
 
 PROGRAM = pathlib.Path(sys.argv[1]).resolve()
 ETCD, SERVERS, PORT = "127.77.0.1", ["127.77.0.2", "127.77.0.3"], 6443
-FROZEN = 25.0
+SUSPENSION = 25.0
+WIDGETS = "/apis/demo.prismesh.dev/v1/widgets"
 
 
-def shell(*words):
-    subprocess.run(words, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+def run(*command):
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
-def certificate(name, *more):
-    shell("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "30",
-          "-subj", name, *more)
+def create_certificate(subject, *options):
+    run("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "30",
+        "-subj", subject, *options)
 
 
-def certificates():
-    certificate("/CN=ca", "-keyout", "ca.key", "-out", "ca.crt")
+def create_certificates():
+    create_certificate("/CN=ca", "-keyout", "ca.key", "-out", "ca.crt")
     signed = ["-CA", "ca.crt", "-CAkey", "ca.key", "-addext", "basicConstraints=critical,CA:FALSE", "-addext"]
     names = ",".join(f"IP:{ip}" for ip in SERVERS)
-    certificate("/CN=apiserver", *signed, "extendedKeyUsage=serverAuth", "-addext", f"subjectAltName={names}",
-                "-keyout", "server.key", "-out", "server.crt")
-    certificate("/O=system:masters/CN=admin", *signed, "extendedKeyUsage=clientAuth", "-keyout", "admin.key", "-out", "admin.crt")
+    create_certificate("/CN=apiserver", *signed, "extendedKeyUsage=serverAuth", "-addext", f"subjectAltName={names}",
+                       "-keyout", "server.key", "-out", "server.crt")
+    create_certificate("/O=system:masters/CN=admin", *signed, "extendedKeyUsage=clientAuth",
+                       "-keyout", "admin.key", "-out", "admin.crt")
 
 
-def start(*words):
-    log = open(f"{words[0]}-{words[2]}.log", "w")
-    return subprocess.Popen([PROGRAM, *words], stdout=log, stderr=log)
+def start(*arguments):
+    log = open(f"{arguments[0]}-{arguments[2]}.log", "w")
+    return subprocess.Popen([PROGRAM, *arguments], stdout=log, stderr=log)
 
 
-def apiserver(ip):
+def start_apiserver(ip):
     return start("apiserver", "--listen", f"{ip}:{PORT}", "--etcd", f"http://{ETCD}:2379", "--tls-cert", "server.crt",
                  "--tls-key", "server.key", "--client-ca", "ca.crt", "--shutdown-delay", "0s")
 
@@ -47,141 +51,142 @@ def connect(ip, timeout):
     return http.client.HTTPSConnection(ip, PORT, context=tls, timeout=timeout)
 
 
-def get(ip, path, timeout=70.0, over=None, method="GET", body=None):
-    """Status (or what failed) and seconds."""
-    begun = time.monotonic()
+def request(ip, path, timeout=70.0, connection=None, method="GET", body=None):
+    """Returns the status, or the name of the error, and the duration in seconds."""
+    begin = time.monotonic()
     try:
-        connection = over or connect(ip, timeout)
+        connection = connection or connect(ip, timeout)
         connection.request(method, path, body=body, headers={"Content-Type": "application/yaml"} if body else {})
-        answer = connection.getresponse()
-        answer.read()
-        told = answer.status
-    except Exception as error:  # whatever it is, it is told
-        told = type(error).__name__
-    return told, time.monotonic() - begun
+        response = connection.getresponse()
+        response.read()
+        result = response.status
+    except Exception as error:  # every error is a result
+        result = type(error).__name__
+    return result, time.monotonic() - begin
 
 
-def until(what, limit=60.0):
-    begun = time.monotonic()
-    while time.monotonic() - begun < limit:
-        if what():
-            return time.monotonic() - begun
+def wait_until(condition, timeout=60.0):
+    """Returns how long it took, or NaN after the timeout."""
+    begin = time.monotonic()
+    while time.monotonic() - begin < timeout:
+        if condition():
+            return time.monotonic() - begin
         time.sleep(0.05)
     return float("nan")
 
 
-def watch(ip, note, limit=100):
-    """A quiet watch over HTTP/2: how it ends, and what was said meanwhile."""
+def watch(ip, results, timeout=100):
+    """Watches over HTTP/2 without any events. Appends curl's exit code, the duration, and the errors and GOAWAY frames."""
     url = f"https://{ip}:{PORT}{WIDGETS}?watch=1"
-    begun = time.monotonic()
-    done = subprocess.run(["curl", "-sSNv", "--http2", "-m", str(limit), "--cacert", "ca.crt", "--cert", "admin.crt",
+    begin = time.monotonic()
+    curl = subprocess.run(["curl", "-sSNv", "--http2", "-m", str(timeout), "--cacert", "ca.crt", "--cert", "admin.crt",
                            "--key", "admin.key", url], capture_output=True, text=True, stdin=subprocess.DEVNULL)
-    lines = [line for line in done.stderr.splitlines() if "GOAWAY" in line.upper() or line.startswith("curl:")]
-    note.append((done.returncode, time.monotonic() - begun, lines))
+    lines = [line for line in curl.stderr.splitlines() if "GOAWAY" in line.upper() or line.startswith("curl:")]
+    results.append((curl.returncode, time.monotonic() - begin, lines))
 
 
-WIDGETS = "/apis/demo.prismesh.dev/v1/widgets"
-
-
-def spread(times):
+def distribution(times):
     times = sorted(times)
-    at = lambda share: times[min(len(times) - 1, int(share * len(times)))]
-    return f"{len(times)} answers: least {times[0]:.2f}, median {at(0.5):.2f}, 90% {at(0.9):.2f}, most {times[-1]:.2f} s"
+    quantile = lambda share: times[min(len(times) - 1, int(share * len(times)))]
+    return (f"{len(times)} answers: minimum {times[0]:.2f}, median {quantile(0.5):.2f}, 90% {quantile(0.9):.2f}, "
+            f"maximum {times[-1]:.2f} s")
 
 
-def frozen(etcd):
-    print(f"== etcd is stopped (SIGSTOP) for {FROZEN:.0f} s")
-    usual = [get(ip, "/readyz")[1] for ip in SERVERS for _ in range(20)]
-    print(f"/readyz before: {spread(usual)}")
-    ended, answers, requests, lock = [], [], [], threading.Lock()
-    threads = [threading.Thread(target=watch, args=(SERVERS[0], ended, FROZEN + 20))]
+def measure_suspended_etcd(etcd):
+    print(f"== etcd is suspended (SIGSTOP) for {SUSPENSION:.0f} s")
+    normal = [request(ip, "/readyz")[1] for ip in SERVERS for _ in range(20)]
+    print(f"/readyz before: {distribution(normal)}")
+    watches, probes, lists, lock = [], [], [], threading.Lock()
+    threads = [threading.Thread(target=watch, args=(SERVERS[0], watches, SUSPENSION + 20))]
     threads[0].start()
     time.sleep(1.0)
     os.kill(etcd.pid, signal.SIGSTOP)
-    begun = time.monotonic()
+    begin = time.monotonic()
 
     def probe(ip):
-        while time.monotonic() - begun < FROZEN:
-            sent = time.monotonic() - begun
-            told, took = get(ip, "/readyz", 20.0)
+        while time.monotonic() - begin < SUSPENSION:
+            result, duration = request(ip, "/readyz", 20.0)
             with lock:
-                answers.append((sent, told, took))
+                probes.append((result, duration))
             time.sleep(0.5)
 
-    def ask(ip, after):
-        time.sleep(after)
-        told = get(ip, WIDGETS, 70.0) if after < 5 else get(ip, WIDGETS + "?resourceVersion=0", 70.0)
+    def list_widgets(ip, delay):
+        """Lists from etcd after a short delay, else from the API server's cache."""
+        time.sleep(delay)
+        result = request(ip, WIDGETS if delay < 5 else WIDGETS + "?resourceVersion=0", 70.0)
         with lock:
-            requests.append((ip, after, *told, time.monotonic() - begun))
+            lists.append((ip, delay, *result))
 
     threads += [threading.Thread(target=probe, args=(ip,)) for ip in SERVERS for _ in range(3)]
-    threads += [threading.Thread(target=ask, args=(ip, after)) for ip in SERVERS for after in (1.0, 6.0)]
+    threads += [threading.Thread(target=list_widgets, args=(ip, delay)) for ip in SERVERS for delay in (1.0, 6.0)]
     for thread in threads[1:]:
         thread.start()
-    time.sleep(FROZEN)
+    time.sleep(SUSPENSION)
     os.kill(etcd.pid, signal.SIGCONT)
-    again = until(lambda: get(SERVERS[0], "/readyz", 5.0)[0] == 200)
+    recovery = wait_until(lambda: request(SERVERS[0], "/readyz", 5.0)[0] == 200)
     for thread in threads:
         thread.join()
-    codes = sorted({str(told) for _, told, _ in answers})
-    for code in codes:
-        print(f"/readyz meanwhile, {code}: {spread([took for _, told, took in answers if str(told) == code])}")
-    print(f"/readyz is 200 again {again:.2f} s after etcd goes on")
-    for ip, after, told, took, at in sorted(requests):
-        print(f"{'a list of etcd' if after < 5 else 'a list of the cache'} at {ip}, asked after {after:.0f} s: {told} after {took:.1f} s")
-    print(f"a quiet watch over all this: curl exit {ended[0][0]} after {ended[0][1]:.1f} s, {ended[0][2]} (28: its own time limit)")
+    for status in sorted({str(result) for result, _ in probes}):
+        print(f"/readyz meanwhile, {status}: {distribution([duration for result, duration in probes if str(result) == status])}")
+    print(f"/readyz answers 200 again {recovery:.2f} s after etcd is resumed")
+    for ip, delay, result, duration in sorted(lists):
+        source = "etcd" if delay < 5 else "the cache"
+        print(f"list from {source} at {ip}, requested after {delay:.0f} s: {result} after {duration:.1f} s")
+    code, duration, lines = watches[0]
+    print(f"a watch without events meanwhile: curl exits with {code} after {duration:.1f} s, {lines} (28 is its own time limit)")
 
 
-def stopped(process, ip):
-    print("== SIGTERM, shutdown delay 0")
-    ended = []
-    watching = threading.Thread(target=watch, args=(ip, ended))
+def measure_sigterm(process, ip):
+    print("== SIGTERM, with a shutdown delay of 0")
+    watches = []
+    watching = threading.Thread(target=watch, args=(ip, watches))
     watching.start()
-    kept = connect(ip, 5.0)
-    print(f"a kept connection before: {get(ip, '/readyz', over=kept)[0]}")
+    idle = connect(ip, 5.0)
+    print(f"an idle connection before: {request(ip, '/readyz', connection=idle)[0]}")
     time.sleep(1.0)
     process.send_signal(signal.SIGTERM)
-    begun = time.monotonic()
+    begin = time.monotonic()
 
-    def refused():
+    def is_refused():
         try:
             socket.create_connection((ip, PORT), 1.0).close()
             return False
         except ConnectionRefusedError:
             return True
 
-    print(f"the port refuses after {until(refused):.2f} s")
-    for wait in (0.0, 2.0, 10.0):
-        time.sleep(wait)
-        told, took = get(ip, WIDGETS, over=kept)
-        print(f"a request on the kept connection {time.monotonic() - begun:.1f} s after SIGTERM: {told} after {took:.2f} s")
+    print(f"new connections are refused after {wait_until(is_refused):.2f} s")
+    for pause in (0.0, 2.0, 10.0):
+        time.sleep(pause)
+        result, duration = request(ip, WIDGETS, connection=idle)
+        print(f"a request on the idle connection {time.monotonic() - begin:.1f} s after SIGTERM: {result} after {duration:.2f} s")
     watching.join()
-    print(f"the watch ended {ended[0][1] - 1.0:.1f} s after SIGTERM: curl exit {ended[0][0]}, {ended[0][2]}")
+    code, duration, lines = watches[0]
+    print(f"the watch ended {duration - 1.0:.1f} s after SIGTERM: curl exits with {code}, {lines}")
     process.wait()
-    print(f"the process ended {time.monotonic() - begun:.1f} s after SIGTERM, with {process.returncode}")
+    print(f"the process exited {time.monotonic() - begin:.1f} s after SIGTERM, with {process.returncode}")
 
 
 def main():
     here = pathlib.Path(__file__).resolve().parent
-    children = []
+    processes = []
     with tempfile.TemporaryDirectory() as directory:
         os.chdir(directory)
-        certificates()
+        create_certificates()
         try:
-            children.append(start("etcd", "--listen", f"{ETCD}:2379", "--dir", "data"))
+            processes.append(start("etcd", "--listen", f"{ETCD}:2379", "--dir", "data"))
             time.sleep(2.0)
-            children += [apiserver(ip) for ip in SERVERS]
+            processes += [start_apiserver(ip) for ip in SERVERS]
             for ip in SERVERS:
-                until(lambda: get(ip, "/readyz", 5.0)[0] == 200)
+                wait_until(lambda: request(ip, "/readyz", 5.0)[0] == 200)
             widget = (here / "widget.yaml").read_bytes()
-            get(SERVERS[0], "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", method="POST", body=widget)
+            request(SERVERS[0], "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", method="POST", body=widget)
             for ip in SERVERS:
-                until(lambda: get(ip, WIDGETS, 5.0)[0] == 200)
-            frozen(children[0])
-            stopped(children[1], SERVERS[0])
+                wait_until(lambda: request(ip, WIDGETS, 5.0)[0] == 200)
+            measure_suspended_etcd(processes[0])
+            measure_sigterm(processes[1], SERVERS[0])
         finally:
-            for child in children:
-                child.kill()
+            for process in processes:
+                process.kill()
 
 
 main()

@@ -1,4 +1,4 @@
-# Something to create and watch. Any spec will do.
+# A custom resource that clients create and watch. Its spec can have any fields.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

@@ -1,18 +1,25 @@
 //! Demonstrations and simulations of prismesh.
 //!
-//! [`lab`] is a small control plane on loopback, whole enough that real agents cannot tell: TLS apiservers with a CA of
-//! their own, an external balancer before them, clients that measure, and faults. Every server and every agent is a
-//! process of its own, a child of the same executable by a hidden subcommand, so that SIGKILL and SIGSTOP are real.
-//! [`demo`] tells a story with it; [`differential`] compares clients of prismesh with clients that do without it;
-//! [`gossip`] measures what gossip costs; `tests/faults.rs` holds
-//! the project's promises to it.
+//! | module | what it does |
+//! |---|---|
+//! | [`lab`] | runs a small control plane on loopback: TLS apiservers, a load balancer, agents, clients and faults |
+//! | [`demo`] | shows prismesh during faults in the lab |
+//! | [`differential`] | compares clients of prismesh in the lab with clients that connect directly |
+//! | [`cluster`] | runs real Kubernetes, created by kubeadm, on machines in namespaces |
+//! | [`mod@bench`] | compares failover and cost with those of KubePrism, HAProxy and nginx |
+//! | [`gossip`] | measures gossip of many real agents |
+//! | [`sim`] | simulates whole clusters in virtual time |
 //!
-//! Linux only: every server and node has a loopback address of its own (127.A.B.x), which other systems do not have.
+//! Each server and agent of the lab is a child process of the same executable, so signals such as SIGKILL and SIGSTOP are real.
+//! Each has a loopback address of its own (127.A.B.x), which exists only on Linux.
 
+pub mod bench;
+pub mod cluster;
 pub mod demo;
 pub mod differential;
 pub mod gossip;
 pub mod lab;
 #[path = "../scenarios/mod.rs"]
-pub mod scenarios;
+mod scenarios;
 pub mod sim;
+mod span;

@@ -1,14 +1,16 @@
-//! `simulations demo`: watch prismesh at work. `simulations run`, `sweep` and so on: whole clusters in virtual time. The hidden
-//! subcommands are the lab's children.
+//! The command line of demonstrations and simulations. Hidden subcommands are the child processes of the lab.
 
 use std::ffi::OsString;
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use simulations::bench;
+use simulations::cluster::{self, observer};
 use simulations::demo;
 use simulations::differential;
 use simulations::gossip;
-use simulations::lab::{apiserver, balancer, children};
+use simulations::lab::{apiserver, load_balancer, process};
 use simulations::sim;
 
 /// Demonstrations and simulations of prismesh.
@@ -20,12 +22,19 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Break a small control plane, piece by piece, and watch who notices.
+    /// Run a small control plane, break parts of it, and show what clients notice.
     Demo(demo::Options),
-    /// Pairs of equal clients, one through prismesh and one direct, while things break.
+    /// Compare clients of prismesh with clients that connect directly, during faults.
     Differential(differential::Options),
-    /// What gossip costs and how fast it is, with real agents, beside its goals.
+    /// Compare failover, cost and latency with those of KubePrism, HAProxy and nginx.
+    Bench(bench::Options),
+    /// Measure the cost and speed of gossip with real agents, and compare them with the goals.
     Gossip(gossip::Options),
+    /// Run a test on real Kubernetes, with machines in namespaces. Needs root and Go.
+    Cluster(cluster::Options),
+    /// Measures one fault for a script of `cluster`.
+    #[command(hide = true)]
+    Observe(observer::Options),
     /// Clusters in virtual time.
     #[command(flatten)]
     Simulated(sim::cli::Command),
@@ -38,29 +47,36 @@ enum Command {
     /// An apiserver of the lab.
     #[command(hide = true)]
     Apiserver(apiserver::Options),
-    /// The external balancer of the lab.
+    /// The load balancer of the lab.
     #[command(hide = true)]
-    Balancer(balancer::Options),
+    LoadBalancer(load_balancer::Options),
 }
 
 fn main() -> ExitCode {
+    // The demo installs this program under the name `prismesh`, so that it needs no package.
+    if std::env::args_os().next().is_some_and(|name| Path::new(&name).ends_with("prismesh")) {
+        return prismesh::cli::main(std::env::args_os());
+    }
     let command = Arguments::parse().command;
-    if matches!(command, Command::Agent { .. } | Command::Balancer(_)) {
-        children::end_with_stdin();
+    if matches!(command, Command::Agent { .. } | Command::LoadBalancer(_)) {
+        process::exit_with_stdin();
     }
     match command {
         Command::Simulated(command) => command.main(),
         Command::Demo(options) => demo::main(&options),
         Command::Differential(options) => differential::main(&options),
+        Command::Bench(options) => bench::main(&options),
         Command::Gossip(options) => gossip::main(&options),
+        Command::Cluster(options) => cluster::main(&options),
+        Command::Observe(options) => child(observer::observe(options)),
         Command::Agent { args } => agent(args),
         Command::Apiserver(options) => child(apiserver::serve(options)),
-        Command::Balancer(options) => child(balancer::serve(options)),
+        Command::LoadBalancer(options) => child(load_balancer::serve(options)),
     }
 }
 
-/// One thread is enough for a child, and three apiservers share two cores with everything else.
-#[expect(clippy::print_stderr, reason = "the parent keeps what its children print")]
+/// Runs a child process in one thread, because the processes of the lab share few cores.
+#[expect(clippy::print_stderr, reason = "the parent captures the output of its children")]
 fn child(serve: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.map_err(anyhow::Error::from).and_then(|runtime| runtime.block_on(serve)) {

@@ -1,9 +1,9 @@
-//! The simulations as people start them: a process a run.
+//! The simulator as a program: one process per run.
 
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Fifty nodes for some seconds: where differences between two runs would show.
+/// Fifty nodes for some seconds, so that differences between two runs would show.
 const FIFTY: &str = "
 cluster:
   zones: [[2, 6], [6, 2]]
@@ -22,21 +22,21 @@ fn simulations(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_simulations")).args(arguments).output().expect("it starts")
 }
 
-fn told(output: &Output) -> String {
+fn printed(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
 fn hash(plan: &Path, seed: &str) -> String {
-    hash_in(&told(&simulations(&["run", "--cluster", plan.to_str().expect("a path"), "--seed", seed])))
+    hash_in(&printed(&simulations(&["run", "--cluster", plan.to_str().expect("a path"), "--seed", seed])))
 }
 
-fn hash_in(told: &str) -> String {
-    let hash = told.split("hash ").nth(1).and_then(|rest| rest.split_whitespace().next());
-    hash.unwrap_or_else(|| panic!("no hash in: {told}")).to_owned()
+fn hash_in(text: &str) -> String {
+    let hash = text.split("hash ").nth(1).and_then(|rest| rest.split_whitespace().next());
+    hash.unwrap_or_else(|| panic!("no hash in: {text}")).to_owned()
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run_and_another_seed_another() {
+fn a_run_depends_only_on_its_seed() {
     let dir = tempfile::tempdir().expect("a directory");
     let plan = dir.path().join("fifty.yaml");
     std::fs::write(&plan, FIFTY).expect("written");
@@ -45,65 +45,74 @@ fn the_same_seed_gives_the_same_run_and_another_seed_another() {
     assert_ne!(first, hash(&plan, "2"));
 }
 
+/// One scenario of each subject. `.ci/run simulations` plays all of them, in an optimised build.
+const SCENARIOS: [&str; 9] = [
+    "no-faults",
+    "apiserver-crashes",
+    "apiserver-hangs",
+    "balancer-drops",
+    "partition-gossip-only",
+    "core-restarts-in-turn",
+    "certificate-expired",
+    "node-restarts",
+    "hostile-forges-endpoint",
+];
+
 #[test]
-fn every_quick_scenario_holds_in_its_smallest_cluster() {
-    let output = simulations(&["sweep", "--seeds", "1", "--smallest", "--wall", "240"]);
-    assert!(output.status.success(), "{}", told(&output));
+fn a_scenario_of_each_subject_passes_in_its_smallest_cluster() {
+    let mut args = vec!["sweep", "--seeds", "1", "--smallest", "--timeout", "600", "--only"];
+    args.extend(SCENARIOS);
+    let output = simulations(&args);
+    assert!(output.status.success(), "{}", printed(&output));
 }
 
 #[test]
 fn a_run_that_fails_prints_the_command_that_repeats_it() {
-    let first = simulations(&["run", "calm", "--smallest", "--seed", "3", "--sabotage", "one-connection"]);
-    let said = told(&first);
-    assert_eq!(first.status.code(), Some(1), "{said}");
-    assert!(said.contains("invariant 1, no needless error"), "{said}");
-    let again = said.split("again:").nth(1).and_then(|rest| rest.split(" -- ").nth(1)).expect("a command");
+    let first = simulations(&["run", "no-faults", "--smallest", "--seed", "3", "--mutator", "one-connection"]);
+    let text = printed(&first);
+    assert_eq!(first.status.code(), Some(1), "{text}");
+    assert!(text.contains("invariant 1, no needless error"), "{text}");
+    let again = text.split("repeat:").nth(1).and_then(|rest| rest.split(" -- ").nth(1)).expect("a command");
     let words: Vec<&str> = again.split_whitespace().collect();
     let second = simulations(&words);
-    assert_eq!((second.status.code(), hash_in(&told(&second))), (Some(1), hash_in(&said)));
+    assert_eq!((second.status.code(), hash_in(&printed(&second))), (Some(1), hash_in(&text)));
 }
 
 #[test]
-fn an_agent_that_never_rests_ends_the_run_with_a_complaint_and_not_never() {
-    let output = simulations(&["sabotages", "--play", "--only", "never-rests"]);
-    assert!(output.status.success(), "{}", told(&output));
+fn a_run_that_exceeds_its_timeout_has_failed() {
+    let output = simulations(&["sweep", "--only", "no-faults", "--seeds", "1", "--timeout", "0"]);
+    assert_eq!(output.status.code(), Some(1), "{}", printed(&output));
+    assert!(printed(&output).contains("not finished after 0 s"), "{}", printed(&output));
 }
 
 #[test]
-fn a_run_that_takes_too_long_on_the_wall_is_ended_and_has_failed() {
-    let output = simulations(&["sweep", "--only", "calm", "--seeds", "1", "--wall", "0"]);
-    assert_eq!(output.status.code(), Some(1), "{}", told(&output));
-    assert!(told(&output).contains("it had not ended after 0 s"), "{}", told(&output));
-}
-
-#[test]
-fn what_a_node_decided_can_be_written_down_and_decided_again() {
+fn a_recorded_event_log_can_be_replayed() {
     let dir = tempfile::tempdir().expect("a directory");
     let logs = dir.path().to_str().expect("a path");
     let output = simulations(&["run", "apiserver-crashes", "--smallest", "--record", logs]);
-    assert!(output.status.success(), "{}", told(&output));
+    assert!(output.status.success(), "{}", printed(&output));
     let mut files: Vec<_> = std::fs::read_dir(dir.path()).expect("there").map(|it| it.expect("an entry").path()).collect();
     files.sort();
     let file = files.first().expect("a log a node").to_str().expect("a path");
     let output = simulations(&["replay", file]);
-    assert!(output.status.success(), "{}", told(&output));
+    assert!(output.status.success(), "{}", printed(&output));
 
     let text = std::fs::read_to_string(file).expect("text");
-    std::fs::write(file, text.replace("\"verdict\":\"ready\"", "\"verdict\":\"draining\"")).expect("written");
+    std::fs::write(file, text.replace("\"state\":\"ready\"", "\"state\":\"draining\"")).expect("written");
     let output = simulations(&["replay", file]);
-    assert!(!output.status.success(), "an effect was forged, and the engine decides otherwise: {}", told(&output));
+    assert!(!output.status.success(), "the engine does not make the changed decision: {}", printed(&output));
 }
 
 #[test]
-fn a_node_explains_itself_at_any_moment() {
-    let output = simulations(&["explain", "calm", "--smallest", "--node", "worker-1", "--at", "20s"]);
-    assert!(output.status.success(), "{}", told(&output));
-    assert!(told(&output).contains("ready"), "{}", told(&output));
-    let output = simulations(&["explain", "calm", "--smallest", "--node", "nobody", "--at", "20s"]);
-    assert_eq!(output.status.code(), Some(2), "{}", told(&output));
+fn a_node_can_be_explained_at_any_time() {
+    let output = simulations(&["explain", "no-faults", "--smallest", "--node", "worker-1", "--at", "20s"]);
+    assert!(output.status.success(), "{}", printed(&output));
+    assert!(printed(&output).contains("ready"), "{}", printed(&output));
+    let output = simulations(&["explain", "no-faults", "--smallest", "--node", "nobody", "--at", "20s"]);
+    assert_eq!(output.status.code(), Some(2), "{}", printed(&output));
 }
 
-/// The only apiserver is gone for a while, which is why clients wait; two other faults have nothing to do with it.
+/// The only apiserver is down for a while, so clients wait. Two other faults have no effect on that.
 const TOO_MUCH: &str = "
 cluster:
   nodes:
@@ -118,21 +127,21 @@ lasts: 20s
 ";
 
 #[test]
-fn a_story_that_fails_is_made_smaller_while_it_still_fails() {
+fn shrink_removes_faults_that_are_not_needed_for_the_failure() {
     let dir = tempfile::tempdir().expect("a directory");
     let (plan, small) = (dir.path().join("plan.yaml"), dir.path().join("small.yaml"));
     std::fs::write(&plan, TOO_MUCH).expect("written");
     let (plan, small) = (plan.to_str().expect("a path"), small.to_str().expect("a path"));
     let output = simulations(&["shrink", "--cluster", plan, "--expect", "first_byte_slowest_ms<=3000", "--out", small]);
-    assert!(output.status.success(), "{}", told(&output));
+    assert!(output.status.success(), "{}", printed(&output));
     let text = std::fs::read_to_string(small).expect("written");
     assert!(text.contains("refusing") && !text.contains("latency") && !text.contains("clock-jump"), "{text}");
 }
 
 #[test]
-fn a_scenario_or_a_file_that_is_not_there_is_wrong_usage() {
-    for arguments in [&["run", "no-such-story"][..], &["run", "--cluster", "/no/such/file.yaml"]] {
+fn an_unknown_scenario_or_file_is_a_usage_error() {
+    for arguments in [&["run", "no-such-scenario"][..], &["run", "--cluster", "/no/such/file.yaml"]] {
         let output = simulations(arguments);
-        assert_eq!(output.status.code(), Some(2), "{}", told(&output));
+        assert_eq!(output.status.code(), Some(2), "{}", printed(&output));
     }
 }

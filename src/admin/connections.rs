@@ -1,15 +1,14 @@
-//! The admin port's connections: how many there may be, and which one goes when there are too many.
+//! The connections of the admin port: a bounded number, with eviction of the oldest.
 //!
-//! A newcomer takes the place of the oldest connection, unless that is a liveness check which is being answered. So neither clients
-//! that do nothing nor clients that ask without end keep anybody out, accepting never waits for a place, and a newcomer has time to say
-//! what it wants.
+//! When the port is full, a new connection evicts the oldest one, unless that one is a liveness check that is being answered. So
+//! neither idle clients nor clients that send requests without end can block others, and accepting never waits.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::CancellationToken;
 
-/// The table of connections.
+/// The table of open connections.
 #[derive(Debug)]
 pub(super) struct Connections {
     max: usize,
@@ -18,29 +17,29 @@ pub(super) struct Connections {
 
 #[derive(Debug, Default)]
 struct Table {
-    next: u64,
+    next_id: u64,
     open: usize,
-    /// Connections that may have to go, the oldest first.
+    /// The connections that may be evicted, the oldest first.
     evictable: BTreeMap<u64, CancellationToken>,
 }
 
-/// A connection's place, free again when dropped.
+/// The permit of one open connection. Dropping it makes room for another connection.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct Permit {
     connections: Arc<Connections>,
-    /// The number of its coming.
-    number: u64,
+    /// Ascending in the order of admission.
+    id: u64,
     evicted: CancellationToken,
 }
 
-/// Whether a newcomer has a place.
+/// Whether a new connection is accepted.
 #[derive(Debug)]
 pub(super) enum Admission {
     /// There was room.
-    Free(Place),
-    /// It takes the place of another connection.
-    Evicting(Place),
-    /// Every one of them is a liveness check that is being answered.
+    Free(Permit),
+    /// Another connection was evicted to make room.
+    Evicting(Permit),
+    /// Every open connection is a liveness check that is being answered.
     Full,
 }
 
@@ -62,39 +61,39 @@ impl Connections {
             let Some((_, oldest)) = table.evictable.pop_first() else { return Admission::Full };
             oldest.cancel();
         }
-        table.next += 1;
-        let place = Place { connections: self.clone(), number: table.next, evicted: CancellationToken::new() };
+        table.next_id += 1;
+        let permit = Permit { connections: self.clone(), id: table.next_id, evicted: CancellationToken::new() };
         drop(table);
-        place.may_go();
-        if room { Admission::Free(place) } else { Admission::Evicting(place) }
+        permit.allow_eviction();
+        if room { Admission::Free(permit) } else { Admission::Evicting(permit) }
     }
 }
 
-impl Place {
-    /// From now on a newcomer may take its place.
-    pub(super) fn may_go(&self) {
+impl Permit {
+    /// Allows new connections to evict this one.
+    pub(super) fn allow_eviction(&self) {
         let mut table = self.connections.lock();
-        // Who is evicted is so under this lock.
+        // Tokens are cancelled under this lock only.
         if !self.evicted.is_cancelled() {
-            table.evictable.insert(self.number, self.evicted.clone());
+            table.evictable.insert(self.id, self.evicted.clone());
         }
     }
 
-    /// From now on it stays.
-    pub(super) fn stays(&self) {
-        self.connections.lock().evictable.remove(&self.number);
+    /// Protects this connection from eviction.
+    pub(super) fn forbid_eviction(&self) {
+        self.connections.lock().evictable.remove(&self.id);
     }
 
-    /// Completes when a newcomer takes this place.
+    /// Completes when this connection was evicted.
     pub(super) async fn evicted(&self) {
         self.evicted.cancelled().await;
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
-        self.stays();
-        // The place of an evicted connection is its successor's.
+        self.forbid_eviction();
+        // The connection that evicted this one is counted in its stead.
         if !self.evicted.is_cancelled() {
             let mut table = self.connections.lock();
             table.open = table.open.saturating_sub(1);

@@ -1,8 +1,8 @@
-//! Whether a request is addressed to this agent.
+//! Protection against DNS rebinding: whether a request's `Host` header names this agent.
 //!
-//! A web page that a person on this node opens can let its own name resolve to this node's address (DNS rebinding), and then
-//! its script may read what is served here, since for the browser it is all one site. Such a request has the page's name in
-//! `Host`. So what tells of the cluster is served only under names that are this agent's own, which no page can have.
+//! A web page that is open in a browser on this node can make its own domain name resolve to this node's address. The browser
+//! then lets the page's script read what the admin port serves. Such a request has the page's domain name in `Host`. So cluster
+//! data is served only to requests that name this agent.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,39 +10,31 @@ use hyper::Request;
 use hyper::header::HOST;
 use hyper::http::uri::Authority;
 
-use super::View;
+use super::Backend;
 
-/// The address at which the admin port is addressed, beside this machine's others and its name.
-#[derive(Clone, Debug)]
-pub struct Own {
-    /// Where it listens.
-    pub listener: SocketAddr,
+/// Whether each name in the request's line and in its `Host` headers is one of this agent's: an address of this machine,
+/// `localhost` or the node's name. `listener` is where the admin port listens. Ports are ignored, because they may have been
+/// forwarded. A request without any name passes: HTTP/1.0 allows it, and no browser sends one.
+pub(super) fn names_this_agent<B>(request: &Request<B>, listener: SocketAddr, backend: &dyn Backend) -> bool {
+    let is_own = |host: &str| is_own_host(host, listener, backend);
+    let in_line = request.uri().authority().map(|authority| is_own(authority.host()));
+    let in_headers = request.headers().get_all(HOST).iter().map(|host| {
+        let authority = host.to_str().ok().and_then(|host| host.parse::<Authority>().ok());
+        // `Host` has no user part.
+        authority.is_some_and(|authority| !authority.as_str().contains('@') && is_own(authority.host()))
+    });
+    in_line.into_iter().chain(in_headers).all(|own| own)
 }
 
-impl Own {
-    /// Whether a request names this agent, or none at all as HTTP/1.0 allows and no browser does. The port does not matter: it
-    /// may have been forwarded.
-    pub(super) fn addressed_by<B>(&self, request: &Request<B>, view: &dyn View) -> bool {
-        let in_line = request.uri().authority().map(|authority| self.is(authority.host(), view));
-        let in_head = request.headers().get_all(HOST).iter().map(|host| {
-            let authority = host.to_str().ok().and_then(|host| host.parse::<Authority>().ok());
-            // `Host` has no user.
-            authority.is_some_and(|authority| !authority.as_str().contains('@') && self.is(authority.host(), view))
-        });
-        in_line.into_iter().chain(in_head).all(|own| own)
+fn is_own_host(host: &str, listener: SocketAddr, backend: &dyn Backend) -> bool {
+    let host = host.strip_suffix('.').unwrap_or(host);
+    let literal = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    match literal.parse::<IpAddr>() {
+        Ok(ip) => is_own_address(ip.to_canonical(), listener.ip().to_canonical(), backend),
+        Err(_) => host.eq_ignore_ascii_case("localhost") || host.eq_ignore_ascii_case(&backend.node_name()),
     }
+}
 
-    fn is(&self, host: &str, view: &dyn View) -> bool {
-        let host = host.strip_suffix('.').unwrap_or(host);
-        let literal = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        match literal.parse::<IpAddr>() {
-            Ok(ip) => self.is_address(ip.to_canonical(), view),
-            Err(_) => host.eq_ignore_ascii_case("localhost") || host.eq_ignore_ascii_case(&view.node()),
-        }
-    }
-
-    fn is_address(&self, ip: IpAddr, view: &dyn View) -> bool {
-        let listener = self.listener.ip().to_canonical();
-        ip == listener || ip.is_loopback() || (listener.is_unspecified() && view.has_address(ip))
-    }
+fn is_own_address(ip: IpAddr, listener: IpAddr, backend: &dyn Backend) -> bool {
+    ip == listener || ip.is_loopback() || (listener.is_unspecified() && backend.has_address(ip))
 }

@@ -1,17 +1,19 @@
-//! Health, metrics and status over HTTP.
+//! The admin port: liveness, readiness, metrics and status over HTTP.
 //!
-//! It shows what a [`View`] tells it, and takes one thing: a removal that is signed with the cluster's signing key (`forget`).
-//! Whatever is not signed so is refused, so a process on this machine changes nothing here without the full keyring.
-//! `/healthz` asks whether the loops turn
-//! (for a liveness check that restarts the agent); `/readyz` whether something can carry (for people and alerts: restarting
-//! the agent because the apiservers are gone would help nobody).
+//! | path | answer |
+//! |---|---|
+//! | `/healthz` | whether the agent works. A liveness check may restart the agent when it fails |
+//! | `/readyz` | whether an apiserver answers. For people and alerts: a restart of the agent does not help here |
+//! | `/metrics` | metrics for Prometheus |
+//! | `/status`, `/peers` | JSON, for the command line |
+//! | `POST /forget` | takes the signed removal of a node, the only request that changes something |
 //!
-//! It shares a process with the data path, so it is bounded: connections, their life, the time for a request's head; a request's
-//! body is read for a removal alone, and is small. And it must answer a liveness check whatever other clients do, since the agent is restarted otherwise: so
-//! a newcomer never waits for a place (`connections`).
+//! The port shares a process with the data path, so its costs are bounded: the number of connections, their lifetime, the time
+//! for a request's head and the size of a request. A liveness check is answered whatever other clients do, because the agent is
+//! restarted otherwise (see `connections`).
 
 use std::convert::Infallible;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -24,9 +26,10 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, JoinSet, yield_now};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::supervise::Supervised;
 use crate::world::{BoxFuture, Listener, Stream};
@@ -34,57 +37,60 @@ use crate::world::{BoxFuture, Listener, Stream};
 mod connections;
 mod forget;
 mod host;
-pub mod metrics;
 pub mod status;
 #[cfg(test)]
 mod tests;
 
-use connections::{Admission, Connections, Place};
-pub use forget::Refused;
-pub use host::Own;
-pub use metrics::Metrics;
-pub use status::Status;
+use crate::metrics::{Format, Metrics};
+use connections::{Admission, Connections, Permit};
+pub use forget::RemovalError;
+pub use status::{PeerStatus, Status};
 
-/// Connections at once; one more takes another one's place (`connections`).
-const CONNECTIONS: usize = 64;
-/// Answers at once of those that cost much, so that a liveness check waits for few of them.
-const LARGE_ANSWERS: usize = 2;
-/// A request's head must be there within this time. An idle kept connection ends after it too.
-const HEAD_WAIT: Duration = Duration::from_secs(2);
-/// A request's head is at most this large.
-const HEAD_BYTES: usize = 16 << 10;
-/// A connection ends after this, whether its client reads or not.
-const CONNECTION_LIFE: Duration = Duration::from_secs(60);
-/// Loops that take longer to answer do not turn.
-const HEALTH_WAIT: Duration = Duration::from_secs(2);
-/// After a failed accept, so that a lack of descriptors does not make this a busy loop.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum number of connections. One more evicts another one.
+const MAX_CONNECTIONS: usize = 64;
+/// Maximum number of expensive answers that are made at the same time, so that a liveness check waits for few of them.
+const MAX_EXPENSIVE_REQUESTS: usize = 2;
+/// Time limit for a request's head. It also ends idle connections.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum size of a request's head in bytes.
+const MAX_HEAD: usize = 16 << 10;
+/// Maximum lifetime of a connection.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+/// Time limit for a health check. An agent that needs longer counts as hung.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for the list of all nodes. A worker asks a control-plane node for it, which sends about a thousand nodes a second.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause after a failed accept, so that a lack of file descriptors does not cause a busy loop.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What there is to see.
-pub trait View: Send + Sync {
-    /// Whether the loops turn: a round trip through each of them. The error says which one does not.
+/// What the admin port serves. The agent implements it. Errors are sentences for the client.
+pub trait Backend: Send + Sync {
+    /// Checks that the agent's main loops respond. The error names the loop that does not.
     fn healthy(&self) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Whether some upstream can carry. The error says why not.
+    /// Whether an apiserver answers.
     fn ready(&self) -> Result<(), String>;
 
-    /// The node and its upstreams, now. The error says who does not answer.
+    /// The answer to `/status`.
     fn status(&self) -> BoxFuture<'_, Result<Status, String>>;
 
-    /// All numbers, now. The error says who does not answer.
+    /// The answer to `/metrics`.
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, String>>;
 
-    /// Takes a signed removal, and says what was done.
-    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, Refused>>;
+    /// All other nodes. A worker asks a control-plane node for those that it does not know.
+    fn peers(&self) -> BoxFuture<'_, Result<Vec<PeerStatus>, String>>;
 
-    /// This node's name, as it is now.
-    fn node(&self) -> String;
+    /// Takes a signed removal. Returns what was done, as a sentence.
+    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, RemovalError>>;
+
+    /// This node's current name.
+    fn node_name(&self) -> String;
 
     /// Whether this machine has the address now.
     fn has_address(&self, ip: IpAddr) -> bool;
 }
 
-/// What the admin port has turned away since its start.
+/// Connections and requests that the admin port has rejected since the agent's start.
 #[derive(Debug, Default)]
 pub struct Rejections {
     evicted: AtomicU64,
@@ -95,51 +101,60 @@ pub struct Rejections {
 
 impl Rejections {
     /// The counts by reason.
-    pub fn counts(&self) -> metrics::Counts {
+    pub fn counts(&self) -> [(&'static str, u64); 4] {
         [("evicted", &self.evicted), ("full", &self.full), ("wrong_host", &self.wrong_host), ("removal", &self.removal)]
             .map(|(reason, count)| (reason, count.load(Ordering::Relaxed)))
-            .into()
     }
 }
 
-/// What each connection needs to know.
+/// What all connections share.
 struct Shared {
-    view: Arc<dyn View>,
-    own: Own,
+    backend: Arc<dyn Backend>,
+    /// Where the admin port listens.
+    address: SocketAddr,
     rejections: Arc<Rejections>,
-    large: Semaphore,
+    expensive_requests: Arc<Semaphore>,
+    /// Separate from the others, because a list of all nodes waits for answers of other nodes.
+    list_requests: Semaphore,
 }
 
-/// Serves `view` on `listener` until the task is aborted; its connections end with it. After a panic it is started again.
+/// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted. Its connections end with
+/// it. The server restarts after a panic.
 pub fn serve(
     listener: Box<dyn Listener>,
-    view: Arc<dyn View>,
-    own: Own,
+    address: SocketAddr,
+    backend: Arc<dyn Backend>,
     rejections: Arc<Rejections>,
     task: Arc<Supervised>,
 ) -> JoinHandle<()> {
-    let shared = Arc::new(Shared { view, own, rejections, large: Semaphore::new(LARGE_ANSWERS) });
-    tokio::spawn(async move { task.keep(|| accept(&*listener, &shared)).await })
+    let shared = Arc::new(Shared {
+        backend,
+        address,
+        rejections,
+        expensive_requests: Arc::new(Semaphore::new(MAX_EXPENSIVE_REQUESTS)),
+        list_requests: Semaphore::new(MAX_EXPENSIVE_REQUESTS),
+    });
+    tokio::spawn(async move { task.run(|| accept(&*listener, &shared)).await })
 }
 
 async fn accept(listener: &dyn Listener, shared: &Arc<Shared>) {
-    let places = Connections::new(CONNECTIONS);
-    let mut connections = JoinSet::new();
+    let connections = Connections::new(MAX_CONNECTIONS);
+    let mut tasks = JoinSet::new();
     loop {
-        while connections.try_join_next().is_some() {}
+        while tasks.try_join_next().is_some() {}
         let mut stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::debug!(%error, "cannot accept an admin connection");
-                sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        let place = match places.admit() {
-            Admission::Free(place) => place,
-            Admission::Evicting(place) => {
+        let permit = match connections.admit() {
+            Admission::Free(permit) => permit,
+            Admission::Evicting(permit) => {
                 shared.rejections.evicted.fetch_add(1, Ordering::Relaxed);
-                place
+                permit
             }
             Admission::Full => {
                 shared.rejections.full.fetch_add(1, Ordering::Relaxed);
@@ -147,34 +162,34 @@ async fn accept(listener: &dyn Listener, shared: &Arc<Shared>) {
                 continue;
             }
         };
-        connections.spawn(converse(stream, place, shared.clone()));
-        // A client that has sent its request with its connection is heard before the next newcomer can take its place.
+        tasks.spawn(serve_connection(stream, permit, shared.clone()));
+        // A request that arrived with its connection is read before the next connection can evict this one.
         yield_now().await;
     }
 }
 
-/// Whether its client went away, took too long or had to go: nobody else has to know.
-async fn converse(stream: Box<dyn Stream>, place: Place, shared: Arc<Shared>) {
+/// Serves a connection until its client closes it, it is evicted or its lifetime is over.
+async fn serve_connection(stream: Box<dyn Stream>, permit: Permit, shared: Arc<Shared>) {
     tokio::select! {
         biased;
-        () = place.evicted() => {}
-        _ = timeout(CONNECTION_LIFE, exchange(stream, &place, &shared)) => {}
+        () = permit.evicted() => {}
+        _ = timeout(CONNECTION_LIFETIME, serve_requests(stream, &permit, &shared)) => {}
     }
 }
 
-async fn exchange(stream: Box<dyn Stream>, place: &Place, shared: &Shared) -> hyper::Result<()> {
+async fn serve_requests(stream: Box<dyn Stream>, permit: &Permit, shared: &Shared) -> hyper::Result<()> {
     let service = service_fn(|request: Request<Incoming>| async move {
         if request.uri().path() == "/healthz" {
-            place.stays();
+            permit.forbid_eviction();
         }
         let answer = answer(request, shared).await;
-        place.may_go();
+        permit.allow_eviction();
         Ok::<_, Infallible>(answer)
     });
     http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_WAIT)
-        .max_buf_size(HEAD_BYTES)
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(MAX_HEAD)
         .serve_connection(TokioIo::new(stream), service)
         .await
 }
@@ -182,9 +197,9 @@ async fn exchange(stream: Box<dyn Stream>, place: &Place, shared: &Shared) -> hy
 type Answer = Response<Full<Bytes>>;
 
 impl Shared {
-    /// The answer to a request that is not addressed to this agent.
-    fn misdirected(&self, request: &Request<Incoming>) -> Option<Answer> {
-        if self.own.addressed_by(request, &*self.view) {
+    /// The answer to a request whose `Host` does not name this agent; [`None`] if it does.
+    fn check_host(&self, request: &Request<Incoming>) -> Option<Answer> {
+        if host::names_this_agent(request, self.address, &*self.backend) {
             return None;
         }
         self.rejections.wrong_host.fetch_add(1, Ordering::Relaxed);
@@ -192,73 +207,86 @@ impl Shared {
     }
 }
 
-const HELP: &str = "prismesh: /healthz (the loops turn), /readyz (something can carry), /metrics (Prometheus), /status (JSON); \
-    POST /forget takes a signed removal\n";
+const HELP: &str = "prismesh: /healthz (the agent works), /readyz (an apiserver answers), /metrics (Prometheus), \
+    /status and /peers (JSON); POST /forget takes a signed removal\n";
 
-const WRONG_HOST: &str = "the request's Host is no name of this agent; ask by its address, as localhost, or by the node's name as the agent knows it\n";
+const WRONG_HOST: &str =
+    "the request's Host does not name this agent: use an address of this machine, localhost or the node's name\n";
 
 async fn answer(request: Request<Incoming>, shared: &Shared) -> Answer {
-    let view = &*shared.view;
+    let backend = &*shared.backend;
     let path = request.uri().path();
     if path == "/forget" {
         return forget::answer(request, shared).await;
     }
-    if !matches!(path, "/" | "/healthz" | "/readyz" | "/metrics" | "/status") {
+    if !matches!(path, "/" | "/healthz" | "/readyz" | "/metrics" | "/status" | "/peers") {
         return text(StatusCode::NOT_FOUND, HELP);
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        return only("GET, HEAD");
+        return method_not_allowed("GET, HEAD");
     }
-    if matches!(path, "/metrics" | "/status")
-        && let Some(refused) = shared.misdirected(&request)
+    if matches!(path, "/metrics" | "/status" | "/peers")
+        && let Some(rejection) = shared.check_host(&request)
     {
-        return refused;
+        return rejection;
     }
     match path {
-        "/healthz" => verdict(
-            timeout(HEALTH_WAIT, view.healthy())
+        "/healthz" => check(
+            timeout(HEALTH_TIMEOUT, backend.healthy())
                 .await
-                .unwrap_or_else(|_| Err(format!("no answer from the loops within {} s", HEALTH_WAIT.as_secs()))),
+                .unwrap_or_else(|_| Err(format!("the agent did not respond within {} s", HEALTH_TIMEOUT.as_secs()))),
         ),
-        "/readyz" => verdict(view.ready()),
+        "/readyz" => check(backend.ready()),
         "/metrics" | "/status" => {
-            // Never closed.
-            let _turn = shared.large.acquire().await;
-            let told = if path == "/metrics" {
-                view.metrics().await.map(|metrics| scrape(&metrics))
+            // The semaphore is never closed.
+            let permit = shared.expensive_requests.clone().acquire_owned().await;
+            let begin = Instant::now();
+            let answer = if path == "/metrics" {
+                backend.metrics().await.map(|metrics| scrape(&metrics, Format::requested(request.headers())))
             } else {
-                view.status().await.map(|now| status(&now))
+                backend.status().await.map(|status| json(&status))
             };
-            told.unwrap_or_else(|reason| verdict(Err(reason)))
+            // The next answer waits as long as this one took. So a client that asks without end leaves time for liveness checks.
+            let pause = begin.elapsed();
+            tokio::spawn(async move {
+                sleep(pause).await;
+                drop(permit);
+            });
+            answer.unwrap_or_else(|reason| check(Err(reason)))
+        }
+        "/peers" => {
+            // The semaphore is never closed.
+            let _permit = shared.list_requests.acquire().await;
+            let peers = timeout(LIST_TIMEOUT, backend.peers()).await;
+            let peers = peers.unwrap_or_else(|_| Err(format!("no list of nodes within {} s", LIST_TIMEOUT.as_secs())));
+            peers.map_or_else(|reason| check(Err(reason)), |peers| json(&peers))
         }
         _ => text(StatusCode::OK, HELP),
     }
 }
 
-fn only(methods: &'static str) -> Answer {
-    let mut refused = text(StatusCode::METHOD_NOT_ALLOWED, format!("only {methods}\n"));
-    refused.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
-    refused
+fn method_not_allowed(allowed: &'static str) -> Answer {
+    let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, format!("only {allowed}\n"));
+    answer.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+    answer
 }
 
-fn verdict(holds: Result<(), String>) -> Answer {
-    match holds {
+/// The answer to a check: 200, or 503 with the reason.
+fn check(result: Result<(), String>) -> Answer {
+    match result {
         Ok(()) => text(StatusCode::OK, "ok\n"),
         Err(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }
 }
 
-fn scrape(metrics: &Metrics) -> Answer {
-    match metrics::encode(metrics) {
-        Ok(encoded) => respond(StatusCode::OK, metrics::CONTENT_TYPE, encoded),
-        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot encode the metrics: {error}\n")),
-    }
+fn scrape(metrics: &Metrics, format: Format) -> Answer {
+    respond(StatusCode::OK, format.content_type(), metrics.encode(format))
 }
 
-fn status(status: &Status) -> Answer {
-    match serde_json::to_vec_pretty(status) {
+fn json(content: &impl Serialize) -> Answer {
+    match serde_json::to_vec_pretty(content) {
         Ok(encoded) => respond(StatusCode::OK, "application/json", encoded),
-        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot encode the status: {error}\n")),
+        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot encode the answer: {error}\n")),
     }
 }
 
@@ -266,9 +294,9 @@ fn text(status: StatusCode, body: impl Into<Bytes>) -> Answer {
     respond(status, "text/plain; charset=utf-8", body)
 }
 
-fn respond(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Answer {
+fn respond(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Answer {
     let mut answer = Response::new(Full::new(body.into()));
     *answer.status_mut() = status;
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     answer
 }

@@ -1,101 +1,144 @@
-//! `/status`: what a node knows, for `prismesh status`, `peers` and `explain`, and for whoever likes JSON.
+//! The JSON of `/status` and `/peers`. The admin server writes these types, and the command line reads them.
 //!
-//! Fields are only ever added; a reader should ignore those that it does not know.
+//! A later version may add fields. Readers ignore fields that they do not know.
 
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::engine::event::{AgentState, ApiserverState, Role, Verdict};
+use crate::engine::event::{AgentState, ApiserverState, HealthState, Role};
 use crate::engine::{Endpoint, Source};
 
-/// A node and what it knows.
+/// A node, the endpoints that it knows and the other nodes that it knows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// Its name.
+    /// The node's name.
     pub node: String,
-    /// Its role.
+    /// Whether the node runs a kube-apiserver.
     pub role: Role,
     /// The cluster's id.
     pub cluster: String,
-    /// Nodes, as far as it knows.
+    /// The number of nodes in the cluster, this one included, as far as this node knows.
     pub cluster_size: u32,
     /// The agent's version.
     pub version: String,
-    /// Where clients connect, with real ports.
+    /// The addresses at which the proxy listens, with the ports that were really bound.
     pub listen: Vec<SocketAddr>,
-    /// Where this is served.
+    /// The name that the certificates of apiservers must cover.
+    #[serde(default)]
+    pub server_name: String,
+    /// The address of the admin port.
     pub admin: SocketAddr,
-    /// Where gossip is received; [`None`] when it is off.
+    /// The address at which other nodes reach this node's gossip; [`None`] when gossip is off.
     pub gossip: Option<SocketAddr>,
-    /// The seeds of the configuration.
+    /// The configured seeds.
+    #[serde(default)]
     pub seeds: Vec<String>,
+    /// The ids of the node's gossip keys, the one in use first.
+    #[serde(default)]
+    pub keys: Vec<String>,
+    /// Whether no core member answers this node.
+    #[serde(default)]
+    pub isolated: bool,
     /// Seconds since the agent started.
     pub started_s_ago: f64,
-    /// All endpoints that it knows, in rank order.
+    /// All known endpoints, the best first.
     pub upstreams: Vec<UpstreamStatus>,
-    /// The other members.
+    /// The other nodes. A worker lists core members only; `/peers` lists all nodes.
     pub peers: Vec<PeerStatus>,
-    /// What a person should know: no CA, a name conflict, an endpoint that was left out.
+    /// Problems that an operator should know of, a sentence each.
     pub notes: Vec<String>,
 }
 
-/// An endpoint, and why it is where it is.
+impl Status {
+    /// Whether a new connection of a client can succeed.
+    pub(crate) fn can_serve(&self) -> bool {
+        self.upstreams.iter().any(UpstreamStatus::can_serve)
+    }
+
+    /// An endpoint of this peer that answers probes.
+    pub(crate) fn answering_endpoint(&self, peer: &PeerStatus) -> Option<Endpoint> {
+        let answering =
+            self.upstreams.iter().filter(|upstream| matches!(upstream.state, HealthState::Ready | HealthState::Draining));
+        answering.map(|upstream| upstream.endpoint).find(|endpoint| peer.endpoints.contains(endpoint))
+    }
+}
+
+/// An endpoint, its rank and the reasons for it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct UpstreamStatus {
-    /// Its address.
+    /// The endpoint's address.
     pub endpoint: Endpoint,
-    /// What the engine holds of it.
-    pub verdict: Verdict,
-    /// Why it is known.
+    /// The endpoint's health state.
+    pub state: HealthState,
+    /// The main evidence for that state.
+    #[serde(default)]
+    pub reason: String,
+    /// Whether this node's kernel has no route to the endpoint, or forbids connections to it.
+    #[serde(default)]
+    pub unreachable: bool,
+    /// Why the endpoint is known.
     pub sources: Vec<Source>,
-    /// The estimated round trip in milliseconds.
+    /// The estimated round trip in milliseconds; [`None`] before it was measured.
     pub rtt_ms: Option<f64>,
-    /// The connections to it that all members gossip.
-    pub load: Option<u32>,
-    /// This node's own established connections.
+    /// The established connections of all nodes to this endpoint; [`None`] when gossip is off.
+    pub cluster_connections: Option<u32>,
+    /// This node's own established connections to this endpoint.
     pub connections: u32,
-    /// It is among those that new connections are given to first.
+    /// Whether new connections go to this endpoint first. Several endpoints can be equally good.
     pub best: bool,
-    /// It may carry traffic.
-    pub carries: bool,
-    /// From which evidence, in words.
+    /// Whether the endpoint may receive connections at all.
+    #[serde(default)]
+    pub eligible: bool,
+    /// The evidence for state and rank, a sentence each.
     pub reasons: Vec<String>,
 }
 
-/// Another member.
+impl UpstreamStatus {
+    pub(crate) fn can_serve(&self) -> bool {
+        self.eligible && !self.unreachable && self.state != HealthState::Down
+    }
+}
+
+/// Another node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PeerStatus {
-    /// Its short id.
+    /// The node's short id, a hash of its name.
     pub node: String,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its role.
+    /// Whether the node runs a kube-apiserver.
     pub role: Role,
-    /// Its agent's state.
+    /// Whether the node is a core member.
+    #[serde(default)]
+    pub core: bool,
+    /// Whether the node's agent runs or is about to stop.
     pub agent: AgentState,
-    /// What it says of its own apiserver; [`None`] unless it is live.
+    /// What the node reports of its own apiserver; [`None`] for a worker, and for a node that is not live.
     pub apiserver: Option<ApiserverState>,
-    /// Where its gossip is received.
+    /// The address of the node's gossip.
     pub address: SocketAddr,
-    /// Gossip hears of it.
+    /// Whether the node is live.
     pub alive: bool,
-    /// The round trip to it in milliseconds.
+    /// The round trip to the node in milliseconds.
     pub rtt_ms: Option<f64>,
-    /// Seconds since something was heard from it.
+    /// Seconds since this node last received something from it.
     pub last_heard_s: Option<f64>,
-    /// Which start of its gossip.
+    /// The start counter of the node's gossip.
+    #[serde(default)]
     pub generation: u64,
-    /// Where it says its apiserver is reached.
+    /// The addresses at which the node's apiserver is reached, as the node reports them.
+    #[serde(default)]
     pub endpoints: Vec<Endpoint>,
-    /// Its agent's version, of a worker.
+    /// The agent's version, if known.
     pub version: Option<String>,
-    /// The ids of its keys, of a worker: the one that seals first.
+    /// The ids of the node's keys, if known. The first one seals.
+    #[serde(default)]
     pub keys: Vec<String>,
     /// Whether a worker holds the full keyring, which it does not need.
     pub full_keyring: Option<bool>,
-    /// Its connections to all endpoints, as it reports them.
+    /// The node's connections to all endpoints, as the node reports them.
     pub connections: Option<u32>,
-    /// Seconds since it was heard last, of one that is not live.
+    /// Seconds since a node that is not live was last heard.
     pub away_s: Option<f64>,
 }

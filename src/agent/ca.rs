@@ -1,87 +1,92 @@
-//! The CA as a file: that one was in force is remembered, and one that is missing is looked for.
+//! The state of the cluster's CA, and a marker on disk that a CA was in force.
 //!
-//! An agent that takes a CA that it cannot read for a CA that does not exist would believe every server that speaks TLS. So the state
-//! directory remembers that there was one. To run without a CA again, remove that file.
+//! Without a CA an agent trusts every server that speaks TLS. So it must not take a CA file that is unreadable for one that was
+//! never configured, not even after a restart. The marker in the state directory tells the two apart. To run without a CA
+//! again, delete it.
 
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use tracing::{error, info, warn};
 
 use crate::config::Config;
-use crate::probe::{Before, Trust};
+use crate::probe::{PreviousCa, Trust};
 use crate::world::Store;
 
-/// A CA that is missing is looked for this often.
-pub(super) const RETRY: Duration = Duration::from_secs(5);
-/// In the state directory: a CA was in force.
+/// How often a missing CA file is looked for.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The marker's name in the state directory.
 const MARKER: &str = "ca-in-force";
-const MARKER_MOST: usize = 4096;
+/// Maximum size of the marker in bytes.
+const MAX_MARKER: usize = 4096;
 
-/// How it stands with the CA.
+/// The state of the cluster's CA.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CaStatus {
     /// Certificates are verified.
     pub in_force: bool,
-    /// One is configured, or was in force, and cannot be read: why.
+    /// Why the file of a CA that is configured, or was in force, cannot be read.
     pub problem: Option<String>,
 }
 
 impl CaStatus {
-    /// Of what probes believe.
+    /// The state of the CA that probes use.
     pub fn of(trust: &Trust) -> CaStatus {
         CaStatus { in_force: trust.has_ca(), problem: trust.problem().map(str::to_owned) }
     }
 
-    /// What `status` says of it, if something is to be said.
+    /// A sentence for the operator, if there is a problem.
     pub(super) fn note(&self) -> Option<String> {
         match (&self.problem, self.in_force) {
             (Some(problem), true) => Some(format!("{problem}; the CA that was read before stays in force")),
             (Some(problem), false) => Some(format!(
-                "{problem}; nothing is verified: configured endpoints carry, those that gossip or the cache names do not, and no \
-                 probe token is sent"
+                "{problem}; nothing can be verified: only configured endpoints receive connections, and probes send no token"
             )),
             (None, true) => None,
-            (None, false) => Some("no CA: apiservers cannot be told from others".to_owned()),
+            (None, false) => Some("no CA is configured: apiservers cannot be verified".to_owned()),
         }
     }
 
-    /// Logs what has changed since.
-    pub(super) fn log(&self, before: &CaStatus) {
+    /// Logs a change from `before`.
+    pub(super) fn log_change(&self, before: &CaStatus) {
         match &self.problem {
             Some(_) if self.problem != before.problem => {
                 let note = self.note().unwrap_or_default();
-                error!(every_s = RETRY.as_secs(), "{note}; it is looked for again and again");
+                error!(retry_s = RETRY_INTERVAL.as_secs(), "{note}; prismesh tries again until the file can be read");
             }
-            None if before.problem.is_some() && self.in_force => info!("the CA is read, and in force"),
+            None if before.problem.is_some() && self.in_force => info!("the CA was read and is in force"),
             _ => {}
         }
     }
 }
 
-/// Whether a CA was in force in an earlier run.
-pub(super) async fn before(store: &dyn Store, config: &Config) -> Before<'static> {
-    match store.read(&marker(config), MARKER_MOST).await {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Before::Nothing,
-        Ok(_) => Before::InForce,
+/// Whether a CA was in force in an earlier run. If that is unknown, the answer is yes, which is the safe one.
+pub(super) async fn previous(store: &dyn Store, config: &Config) -> PreviousCa<'static> {
+    let path = marker(config);
+    match store.read(&path, MAX_MARKER).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => PreviousCa::Never,
+        Ok(_) => PreviousCa::EarlierRun,
         Err(error) => {
-            let path = marker(config);
-            warn!(path = %path.display(), %error, "cannot tell whether a CA was in force before; if none is found now, one is taken to have been");
-            Before::InForce
+            warn!(path = %path.display(), %error, "cannot read whether a CA was in force before; prismesh assumes that one was");
+            PreviousCa::EarlierRun
         }
     }
 }
 
-/// Keeps on disk that a CA is in force.
+/// Writes the marker once a CA is in force.
 pub(super) async fn remember(store: &dyn Store, config: &Config, trust: &Trust) {
-    if !trust.has_ca() || store.read(&marker(config), MARKER_MOST).await.is_ok() {
+    let path = marker(config);
+    if !trust.has_ca() || store.read(&path, MAX_MARKER).await.is_ok() {
         return;
     }
-    let text = "A CA was in force here. While this file exists, an agent that cannot read its CA believes nobody but the endpoints that \
-                are configured.\n";
-    if let Err(error) = store.write(&marker(config), text.as_bytes()).await {
-        let path = marker(config);
-        warn!(path = %path.display(), %error, "cannot remember that a CA is in force: an agent that starts without it will not know");
+    let text =
+        "A CA was in force here. While this file exists, an agent that cannot read its CA trusts configured endpoints only.\n";
+    if let Err(error) = store.write(&path, text.as_bytes()).await {
+        warn!(
+            path = %path.display(), %error,
+            "cannot record that a CA is in force: after a restart without the CA file, prismesh would trust every server"
+        );
     }
 }
 

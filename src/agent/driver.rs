@@ -1,4 +1,4 @@
-//! The engine's driver: one task that brings it events in order and carries out its effects.
+//! The driver: the one task that owns the policy engine, feeds it events in order and carries out its effects.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -6,151 +6,155 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{MissedTickBehavior, interval};
-use tracing::{debug, info, warn};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tracing::{error, info, warn};
 
-use super::decide::Decide;
-use super::endpoints::{self, Own};
-use super::measures::Tally;
+use super::cache::PeerCache;
+use super::counters::Counters;
+use super::endpoints;
+use super::own_listeners::OwnListeners;
+use super::policy_engine::PolicyEngine;
 use crate::config::Config;
-use crate::engine::event::{Notice, Outcome, OwnReport, ProbeOrder, Probed, Reverified, Saw, Verdict};
+use crate::engine::event::{
+    HealthState, NodeReport, Notice, ProbeOutcome, ProbeRequest, ProbeResult, Reverification, UpstreamEvent,
+};
 use crate::engine::policy;
-use crate::engine::{Effect, Endpoint, Event, Explained, Routing, Source};
-use crate::gossip::keys::Keyring;
-use crate::gossip::{self, Gossip, Heard, Say};
+use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
+use crate::gossip::crypto::Keyring;
+use crate::gossip::{self, Gossip, LocalState};
 use crate::names::Resolved;
 use crate::proxy::Proxy;
-use crate::supervise::caught;
-use crate::world::{DatagramSocket, World};
+use crate::supervise::catch_panic;
+use crate::world::{DatagramSocket, Prober, World};
 
-/// How often the proxy's connection counts are read.
-const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the driver checks which addresses this machine has, if a listener accepts connections to all of them.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What others ask of the driver.
-pub(super) enum Order {
-    /// What the engine knows.
-    Explain(oneshot::Sender<Knowledge>),
-    /// A new configuration is in force, and the keys of gossip that belong to it.
+/// What other tasks ask of the driver.
+pub(super) enum Command {
+    /// Send the engine's current knowledge.
+    Explain(oneshot::Sender<EngineStatus>),
+    /// Apply a new configuration, and the keys of gossip that belong to it.
     Configure(Arc<Config>, Option<Keyring>),
-    /// Probes believe another CA; what the last certificate of each endpoint is worth to it.
-    TrustChanged(BTreeMap<Endpoint, Reverified>),
-    /// Gossip begins on this socket with these keys: it had to wait for something.
-    Gossip(Arc<dyn DatagramSocket>, Keyring),
+    /// Probes use another CA. For each endpoint: whether the certificate that it showed last is valid under that CA.
+    TrustChanged(BTreeMap<Endpoint, Reverification>),
+    /// Start gossip, which could not start with the agent.
+    StartGossip(Arc<dyn DatagramSocket>, Keyring),
 }
 
-/// What the engine knows, for people.
+/// The engine's knowledge, for the admin port.
 #[derive(Debug)]
-pub(super) struct Knowledge {
-    pub(super) endpoints: Vec<Explained>,
+pub(super) struct EngineStatus {
+    pub(super) endpoints: Vec<Explanation>,
     pub(super) cluster_size: u32,
-    /// Things worth knowing that are no endpoint.
+    /// A sentence for each endpoint that was left out.
     pub(super) notes: Vec<String>,
 }
 
-/// Where the driver hears from everyone.
-pub(super) struct Ears {
-    pub(super) heard: mpsc::Receiver<Heard>,
-    pub(super) saw: mpsc::Receiver<(Endpoint, Saw)>,
+/// The queues from which the driver receives.
+pub(super) struct Inputs {
+    pub(super) probe_results: mpsc::Receiver<ProbeResult>,
+    pub(super) gossip_events: mpsc::Receiver<Event>,
+    pub(super) proxy_events: mpsc::Receiver<Event>,
     pub(super) resolved: watch::Receiver<Resolved>,
-    pub(super) orders: mpsc::Receiver<Order>,
+    pub(super) commands: mpsc::Receiver<Command>,
 }
 
 pub(super) struct Driver {
-    pub(super) engine: Box<dyn Decide>,
+    pub(super) engine: Box<dyn PolicyEngine>,
     pub(super) world: World,
     pub(super) config: Arc<Config>,
-    pub(super) own: Own,
+    pub(super) own_listeners: OwnListeners,
+    pub(super) inputs: Inputs,
+    pub(super) probe_results: mpsc::Sender<ProbeResult>,
     pub(super) routing: watch::Sender<Arc<Routing>>,
     pub(super) proxy: Proxy,
-    /// Empty while gossip is off, or waits for something.
+    /// Empty while gossip is off or cannot start yet.
     pub(super) gossip: Arc<OnceLock<Gossip>>,
-    pub(super) heard: mpsc::Sender<Heard>,
-    pub(super) tally: Arc<Tally>,
-    pub(super) say: Say,
+    pub(super) gossip_events: mpsc::Sender<Event>,
+    pub(super) cache: Arc<PeerCache>,
+    pub(super) counters: Arc<Counters>,
+    /// What this node published last.
+    pub(super) published: LocalState,
     pub(super) seeds: watch::Sender<gossip::Seeds>,
-    pub(super) connections: BTreeMap<Endpoint, u32>,
 }
 
 impl Driver {
-    /// Runs until all who could ask are gone.
-    pub(super) async fn run(mut self, mut ears: Ears) {
-        let (probed, mut probes) = mpsc::channel::<Probed>(policy::ENDPOINTS);
-        let mut held = self.proxy.held();
-        // The proxy accepts already: who is held since before this task began must be heard of too.
-        held.mark_changed();
-        let mut count = interval(COUNT_INTERVAL);
-        count.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        if !self.config.allow.is_empty() {
-            self.tell(Event::Allowed(self.config.allow.clone()), &probed);
+    /// Runs until the agent and its admin backend are dropped.
+    pub(super) async fn run(mut self) {
+        let mut address_check = interval(ADDRESS_CHECK_INTERVAL);
+        address_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        if !self.config.allow_cidrs.is_empty() {
+            self.dispatch(Event::AllowedNetworks(self.config.allow_cidrs.clone()));
         }
-        self.configured(&ears.resolved.borrow_and_update().clone(), &probed);
+        self.inputs.resolved.mark_unchanged();
+        self.configure_endpoints();
         loop {
             let deadline = self.engine.next_deadline().map(|at| self.world.clock.instant(at));
             let event = tokio::select! {
-                Some(done) = probes.recv() => {
-                    self.tally.probed(done.endpoint, &done.outcome);
-                    Event::Probed(done)
+                Some(result) = self.inputs.probe_results.recv() => {
+                    self.counters.count_probe(result.endpoint, &result.outcome);
+                    Event::ProbeFinished(result)
                 }
-                Some(heard) = ears.heard.recv() => match Self::hear(heard) {
-                    Some(event) => event,
-                    None => continue,
-                },
-                Some((endpoint, saw)) = ears.saw.recv() => Event::Traffic { endpoint, saw },
-                Ok(()) = held.changed() => Event::Held(*held.borrow_and_update()),
-                Ok(()) = ears.resolved.changed() => {
-                    let resolved = ears.resolved.borrow_and_update().clone();
-                    self.configured(&resolved, &probed);
+                Some(event) = self.inputs.gossip_events.recv() => event,
+                Some(event) = self.inputs.proxy_events.recv() => {
+                    if let Event::Traffic { endpoint, event: UpstreamEvent::Connected(duration) } = event {
+                        self.counters.count_dial(endpoint, duration);
+                    }
+                    event
+                }
+                Ok(()) = self.inputs.resolved.changed() => {
+                    self.configure_endpoints();
                     continue;
                 }
-                _ = count.tick() => {
-                    self.count_connections(&probed);
-                    let resolved = ears.resolved.borrow().clone();
-                    self.look_at_addresses(&resolved, &probed);
+                _ = address_check.tick(), if self.own_listeners.depend_on_machine() => {
+                    self.refresh_own_listeners();
                     continue;
                 }
-                order = ears.orders.recv() => {
-                    let Some(order) = order else { return };
-                    let resolved = ears.resolved.borrow().clone();
-                    self.obey(order, &resolved, &probed);
+                command = self.inputs.commands.recv() => {
+                    let Some(command) = command else { return };
+                    self.handle(command);
                     continue;
                 }
-                () = tokio::time::sleep_until(deadline.unwrap_or_else(tokio::time::Instant::now)), if deadline.is_some() => Event::Wake,
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => Event::Wake,
             };
-            self.tell(event, &probed);
+            self.dispatch(event);
         }
     }
 
-    fn obey(&mut self, order: Order, resolved: &Resolved, probed: &mpsc::Sender<Probed>) {
-        match order {
-            Order::Explain(asker) => {
-                let notes = self.left_out(resolved);
+    fn handle(&mut self, command: Command) {
+        match command {
+            Command::Explain(reply) => {
                 let endpoints = self.engine.explain(self.world.clock.now());
-                let knowledge = Knowledge { endpoints, cluster_size: self.engine.cluster_size(), notes };
-                // Whoever asked may have gone.
-                let _ = asker.send(knowledge);
+                self.counters.retain(&endpoints);
+                let (cluster_size, notes) = (self.engine.cluster_size(), self.ignored_endpoints());
+                // The caller may have stopped waiting.
+                let _ = reply.send(EngineStatus { endpoints, cluster_size, notes });
             }
-            Order::TrustChanged(worth) => self.tell(Event::TrustChanged(worth), probed),
-            Order::Configure(config, keyring) => {
-                if config.allow != self.config.allow {
-                    self.tell(Event::Allowed(config.allow.clone()), probed);
+            Command::TrustChanged(reverified) => self.dispatch(Event::TrustChanged(reverified)),
+            Command::Configure(config, keyring) => {
+                if config.allow_cidrs != self.config.allow_cidrs {
+                    self.dispatch(Event::AllowedNetworks(config.allow_cidrs.clone()));
                 }
                 if config.node != self.config.node {
-                    self.tell(Event::Named(config.node.clone()), probed);
+                    self.dispatch(Event::NodeNamed(config.node.clone()));
                 }
                 self.config = config;
-                // After the engine: gossip tells again at once of what a wider `allow` lets in.
+                // After the engine, because gossip at once reports the endpoints that a wider `allow-cidrs` admits.
                 if let (Some(gossip), Some(keyring)) = (self.gossip.get(), keyring) {
-                    gossip.reload(keyring, self.config.allow.clone());
+                    self.cache.set_keyring(keyring.clone());
+                    gossip.reload(keyring, self.config.allow_cidrs.clone());
                 }
-                self.configured(resolved, probed);
+                self.configure_endpoints();
             }
-            Order::Gossip(socket, keyring) => self.gossip(socket, keyring),
+            Command::StartGossip(socket, keyring) => self.start_gossip(socket, keyring),
         }
     }
 
-    /// Begins gossip. A second time changes nothing.
-    pub(super) fn gossip(&mut self, socket: Arc<dyn DatagramSocket>, keyring: Keyring) {
+    /// Starts gossip, unless it runs already.
+    pub(super) fn start_gossip(&mut self, socket: Arc<dyn DatagramSocket>, keyring: Keyring) {
         self.gossip.get_or_init(|| {
+            self.cache.set_keyring(keyring.clone());
             let config = &self.config;
             let given = config.gossip.as_ref();
             let settings = gossip::Settings {
@@ -162,162 +166,144 @@ impl Driver {
                 apiservers: config.apiservers.clone(),
                 keyring,
                 seeds: self.seeds.subscribe(),
-                allow: config.allow.clone(),
-                allow_reports: given.map(|gossip| gossip.allow.clone()).unwrap_or_default(),
-                names_per_address: given.map_or(policy::NAMES_PER_ADDRESS, |gossip| gossip.names_per_address),
+                allow: config.allow_cidrs.clone(),
+                allow_reports: given.map(|gossip| gossip.allow_cidrs.clone()).unwrap_or_default(),
+                names_per_address: given.map_or(policy::COUNTED_NODES_PER_ADDRESS, |gossip| gossip.names_per_address),
+                dead_member_grace: gossip::DEAD_MEMBER_GRACE,
                 state_dir: config.state_dir.clone(),
+                saved: self.cache.gossip.clone(),
             };
-            Gossip::start(&self.world, settings, self.say.clone(), self.heard.clone())
+            Gossip::start(&self.world, settings, self.published.clone(), self.gossip_events.clone())
         });
     }
 
-    fn configured(&mut self, resolved: &Resolved, probed: &mpsc::Sender<Probed>) {
+    /// Passes on the configured seeds and endpoints, with the addresses that their names have now.
+    fn configure_endpoints(&mut self) {
+        let resolved = self.inputs.resolved.borrow().clone();
         let names = self.config.gossip.iter().flat_map(|gossip| &gossip.seeds);
         let addrs = names.clone().filter_map(|seed| resolved.get(seed)).flatten().copied().collect();
-        let seeds = gossip::Seeds { given: names.count() > 0, addrs };
+        let seeds = gossip::Seeds { configured: names.count() > 0, addrs };
         self.seeds.send_if_modified(|before| {
-            let news = *before != seeds;
+            let changed = *before != seeds;
             *before = seeds;
-            news
+            changed
         });
-        // What leaves is watched for as long as it has connections, so they must be known before.
-        self.count_connections(probed);
-        self.tell(Event::Configured(endpoints::configured(&self.config, resolved)), probed);
+        self.dispatch(Event::Configured(endpoints::configured(&self.config, &resolved)));
     }
 
-    /// Endpoints that were refused because they are this agent's own listeners, in words.
-    fn left_out(&self, resolved: &Resolved) -> Vec<String> {
-        let in_words = |(endpoint, source): (Endpoint, Source)| match endpoints::name_of(endpoint, &self.config, resolved) {
+    /// A sentence for each endpoint that was left out because it is one of this agent's own listeners.
+    fn ignored_endpoints(&self) -> Vec<String> {
+        let resolved = self.inputs.resolved.borrow();
+        let explain = |(endpoint, source): (Endpoint, Source)| match endpoints::name_of(endpoint, &self.config, &resolved) {
             Some(name) => format!("{name} is left out: it resolves to this agent's own listener {endpoint}"),
             None => format!("{endpoint} ({}) is left out: it is this agent's own listener", source.as_str()),
         };
-        self.engine.refused_listeners().into_iter().map(in_words).collect()
+        self.engine.ignored_listeners().into_iter().map(explain).collect()
     }
 
-    /// This machine may have got or lost an address at which a wildcard listener answers.
-    fn look_at_addresses(&mut self, resolved: &Resolved, probed: &mpsc::Sender<Probed>) {
-        if !self.own.may_change() {
-            return;
-        }
+    /// Checks again which endpoints lead to this agent: the machine may have gained or lost an address since.
+    fn refresh_own_listeners(&mut self) {
         let known = self.engine.explain(self.world.clock.now());
-        if let Some(own) = self.own.look(known.into_iter().map(|known| known.endpoint), &*self.world.datagram) {
-            self.step(Event::OwnListeners(own), probed);
-            self.configured(resolved, probed);
+        let known = known.into_iter().map(|known| known.endpoint);
+        if let Some(own) = self.own_listeners.update(known, &*self.world.datagram) {
+            self.step(Event::OwnListeners(own));
+            self.configure_endpoints();
         }
     }
 
-    fn count_connections(&mut self, probed: &mpsc::Sender<Probed>) {
-        let now = self.proxy.connections();
-        let gone = self.connections.keys().filter(|endpoint| !now.contains_key(endpoint)).map(|endpoint| (*endpoint, 0));
-        let changes: Vec<(Endpoint, u32)> = now
-            .iter()
-            .map(|(endpoint, open)| (*endpoint, *open))
-            .chain(gone)
-            .filter(|(endpoint, open)| self.connections.get(endpoint).copied().unwrap_or(0) != *open)
-            .collect();
-        self.connections = now;
-        for (endpoint, open) in changes {
-            self.tell(Event::Connections { endpoint, open }, probed);
-        }
-    }
-
-    fn hear(heard: Heard) -> Option<Event> {
-        match heard {
-            Heard::Event(event) => Some(event),
-            // Gossip tells people of it; to the engine a namesake is nothing.
-            Heard::Conflict { .. } | Heard::ConflictOver => None,
-        }
-    }
-
-    fn tell(&mut self, event: Event, probed: &mpsc::Sender<Probed>) {
-        let named = endpoints::named_by(&event);
-        if !named.is_empty()
-            && let Some(own) = self.own.look(named, &*self.world.datagram)
+    /// Passes an event to the engine, after telling it which of the event's endpoints are this agent's own listeners.
+    fn dispatch(&mut self, event: Event) {
+        let endpoints = endpoints::named_by(&event);
+        if !endpoints.is_empty()
+            && let Some(own) = self.own_listeners.update(endpoints, &*self.world.datagram)
         {
-            self.step(Event::OwnListeners(own), probed);
+            self.step(Event::OwnListeners(own));
         }
-        self.step(event, probed);
+        self.step(event);
     }
 
-    fn step(&mut self, event: Event, probed: &mpsc::Sender<Probed>) {
-        self.tally.events.fetch_add(1, Ordering::Relaxed);
+    fn step(&mut self, event: Event) {
+        self.counters.engine_events.fetch_add(1, Ordering::Relaxed);
         for effect in self.engine.handle(self.world.clock.now(), event) {
-            self.carry_out(effect, probed);
+            self.carry_out(effect);
         }
     }
 
-    fn carry_out(&mut self, effect: Effect, probed: &mpsc::Sender<Probed>) {
+    fn carry_out(&mut self, effect: Effect) {
         match effect {
-            Effect::Probe(order) => self.probe(order, probed.clone()),
-            Effect::Route(routing) => {
+            Effect::Probe(request) => self.probe(request),
+            Effect::UpdateRouting(routing) => {
                 self.routing.send_replace(Arc::new(routing));
             }
-            Effect::Reset { endpoint, reason, silent_since, over } => self.proxy.reset(endpoint, reason, silent_since, over),
-            Effect::Release => self.proxy.release(),
-            Effect::Publish { say, urgent } => self.publish(say, urgent),
-            Effect::Remember { endpoints, cluster_size } => {
-                if let Some(gossip) = self.gossip.get() {
-                    gossip.remember(endpoints, cluster_size);
-                }
+            Effect::Reset { endpoint, reason, silent_since, spread } => self.proxy.reset(endpoint, reason, silent_since, spread),
+            Effect::ReleaseClients => self.proxy.release_clients(),
+            Effect::Publish { report, urgent } => self.publish(report, urgent),
+            Effect::SaveEndpoints { endpoints, cluster_size } => self.cache.save_endpoints(&endpoints, cluster_size),
+            Effect::ForgetEndpoint(endpoint) => {
+                self.counters.forget(endpoint);
+                self.proxy.forget(endpoint);
+                self.cache.forget(endpoint);
+                self.world.prober.forget(endpoint);
             }
-            Effect::Notice(notice) => {
-                if let Notice::Left { endpoint, .. } = notice {
-                    self.tally.left(endpoint);
-                    self.world.prober.forget(endpoint);
-                }
-                log(&notice);
-            }
+            Effect::Notice(notice) => log(&notice, &*self.world.prober),
         }
     }
 
-    /// Each probe is answered, or its endpoint would never be probed again: one that panicked was not even tried.
-    fn probe(&self, order: ProbeOrder, probed: mpsc::Sender<Probed>) {
-        let (prober, tally) = (self.world.prober.clone(), self.tally.clone());
-        let (id, endpoint, sent) = (order.id, order.endpoint, self.world.clock.now());
+    /// Starts a probe. The engine gets a result in any case, because it sends no further probe to the endpoint before that. A
+    /// panic counts as an error of this node.
+    fn probe(&self, request: ProbeRequest) {
+        let (prober, counters, results) = (self.world.prober.clone(), self.counters.clone(), self.probe_results.clone());
+        let (id, endpoint, sent) = (request.id, request.endpoint, self.world.clock.now());
         tokio::spawn(async move {
-            let done = caught(prober.probe(order)).await.unwrap_or_else(|reason| {
-                tally.probe_panicked(endpoint, &reason);
-                let outcome = Outcome::LocalError(reason);
-                Probed { id, endpoint, sent, fresh: true, rtt: None, handshake: None, hello_bytes: 0, outcome }
+            let result = catch_panic(prober.probe(request)).await.unwrap_or_else(|reason| {
+                counters.count_probe_panic(endpoint, &reason);
+                let outcome = ProbeOutcome::LocalError(reason);
+                ProbeResult { id, endpoint, sent, fresh: true, rtt: None, handshake: None, hello_bytes: 0, outcome }
             });
-            // The driver may have gone.
-            let _ = probed.send(done).await;
+            // The driver may have ended.
+            let _ = results.send(result).await;
         });
     }
 
-    fn publish(&mut self, report: OwnReport, urgent: bool) {
-        self.say.report = report;
+    fn publish(&mut self, report: NodeReport, urgent: bool) {
+        self.published.report = report;
         if let Some(gossip) = self.gossip.get() {
-            gossip.say(self.say.clone(), urgent);
+            gossip.publish(self.published.clone(), urgent);
         }
     }
 }
 
-fn log(notice: &Notice) {
+fn log(notice: &Notice, prober: &dyn Prober) {
     match notice {
-        Notice::Learnt { endpoint, source } => info!(%endpoint, source = source.as_str(), "endpoint learnt"),
-        Notice::Left { endpoint, reason } => info!(%endpoint, reason, "endpoint left"),
-        Notice::Verdict { endpoint, from, to: to @ Verdict::Down, reason } => {
-            warn!(%endpoint, from = from.as_str(), to = to.as_str(), reason, "verdict changed");
+        Notice::EndpointAdded { endpoint, source } => info!(%endpoint, source = source.as_str(), "endpoint added"),
+        Notice::EndpointRemoved { endpoint, reason } => info!(%endpoint, reason, "endpoint removed"),
+        Notice::HealthChanged { endpoint, from, to: to @ HealthState::Down, reason } => {
+            warn!(%endpoint, from = from.as_str(), to = to.as_str(), reason, "health state changed");
         }
-        Notice::Verdict { endpoint, from, to, reason } => {
-            info!(%endpoint, from = from.as_str(), to = to.as_str(), reason, "verdict changed");
+        Notice::HealthChanged { endpoint, from, to, reason } => {
+            info!(%endpoint, from = from.as_str(), to = to.as_str(), reason, "health state changed");
         }
-        Notice::Best { endpoints, reason } if endpoints.is_empty() => warn!(reason, "no upstream"),
-        Notice::Best { endpoints, reason } => {
+        Notice::BestChanged { endpoints, reason } if endpoints.is_empty() => warn!(reason, "no endpoint may receive connections"),
+        Notice::BestChanged { endpoints, reason } => {
             let best: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
             info!(best = best.join(" "), reason, "best upstream changed");
         }
-        Notice::OwnListener { endpoint, source } => {
+        Notice::OwnListenerIgnored { endpoint, source } => {
             warn!(%endpoint, source = source.as_str(), "endpoint left out: it is this agent's own listener");
         }
-        Notice::Expired(endpoint) => {
-            warn!(%endpoint, "its certificate is outside its validity; it is used only when nothing better answers");
+        Notice::OutageBegan(reason) => error!(reason, "no apiserver can be reached: clients on this node fail"),
+        Notice::OutageEnded(lasted) => info!(outage_s = lasted.as_secs(), "an apiserver can be reached again"),
+        Notice::CertificateExpired(endpoint) => {
+            let reason = prober.validity_problem(*endpoint);
+            warn!(%endpoint, reason, "the certificate is outside its validity period: the endpoint is used only if no other answers");
         }
-        Notice::UnsupportedAlgorithm { endpoint, algorithm, carries } => {
-            let so = if *carries { "it carries all the same, because it is configured" } else { "it carries nothing" };
-            warn!(%endpoint, algorithm, "its certificate cannot be verified, this build cannot check {algorithm}: {so}");
+        Notice::UnsupportedAlgorithm { endpoint, algorithm, eligible } => {
+            let consequence = if *eligible {
+                "the endpoint receives connections nevertheless, because it is configured"
+            } else {
+                "the endpoint receives no connections"
+            };
+            warn!(%endpoint, algorithm, "this build cannot check the algorithm of the endpoint's certificate: {consequence}");
         }
     }
-    debug!(?notice);
 }

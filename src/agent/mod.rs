@@ -1,11 +1,11 @@
-//! The one place that knows everyone: owns the engine, brings it what happened, and turns its effects into work.
+//! The agent: connects the policy engine to the proxy, gossip, probes, name resolution and the admin port.
 //!
-//! [`Agent`] runs over any [`World`]; [`process`] is the agent as a process of a real machine, with sockets, signals and
-//! files. No policy is in here: where a fix looks like one, it belongs into the engine.
+//! [`Agent`] runs over any [`World`], a real or a simulated one. [`process`] adds what belongs to a real process: sockets,
+//! signals, systemd and files that change. One task, the `driver`, owns the engine. It feeds the engine events and carries out
+//! its effects. Nothing here makes policy decisions: those belong in `src/engine`.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, watch};
@@ -13,180 +13,220 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
-use crate::admin;
+use crate::admin::{self, Backend as _};
 use crate::config::{Config, HostPort};
-use crate::engine::event::{AgentState, OwnReport, Reverified, Role};
+use crate::engine::event::{AgentState, NodeReport, Reverification, Role};
 use crate::engine::{Endpoint, Engine, Identity, Routing, policy};
-use crate::gossip::keys::Keyring;
-use crate::gossip::{self, Gossip, Say};
+use crate::gossip::crypto::Keyring;
+use crate::gossip::{self, Gossip, LocalState};
 use crate::names::Names;
-use crate::proxy::{self, Proxy};
+use crate::proxy::Proxy;
 use crate::supervise::{Ended, Essential, Supervised};
 use crate::world::{DatagramSocket, Listener, Store, World};
 
+mod backend;
 mod ca;
-pub mod decide;
+mod cache;
+mod counters;
 mod driver;
 mod endpoints;
-mod measures;
+mod metrics;
+mod own_listeners;
+pub mod policy_engine;
 pub mod process;
+mod retrying_store;
+pub(crate) mod secrets;
 mod sockets;
-mod state;
-mod view;
+#[cfg(test)]
+mod tests;
 
+use backend::{Addresses, AdminBackend, Conditions};
 pub use ca::CaStatus;
-use decide::Decide;
-use driver::{Driver, Ears, Order};
-use endpoints::{Bound, Own};
-use measures::Tally;
-use state::WatchedStore;
-use view::View;
+use cache::PeerCache;
+use counters::Counters;
+use driver::{Command, Driver, Inputs};
+use own_listeners::{BoundListener, OwnListeners};
+use policy_engine::PolicyEngine;
+use retrying_store::RetryingStore;
 
-/// Room for what gossip tells and the proxy saw while the driver is busy; gossip waits beyond it, sightings are dropped and counted.
-const BACKLOG: usize = 1024;
+/// Capacity of each queue to the driver. While one is full, gossip waits, and the proxy drops observations.
+const QUEUE_CAPACITY: usize = 1024;
 
-/// An agent in service.
+/// A running agent.
 ///
-/// Dropping it is a death without a word: nobody is told, what it carries is reset, and within seconds none of its tasks is
-/// left. [`Agent::stop`] is the orderly way.
+/// Dropping it is like a crash: it resets all connections, tells no other node, and ends the agent's tasks within seconds. Use
+/// [`Agent::stop`] to stop in an orderly way.
 pub struct Agent {
     proxy: Proxy,
     gossip: Arc<OnceLock<Gossip>>,
-    orders: mpsc::Sender<Order>,
-    names: watch::Sender<Vec<HostPort>>,
+    commands: mpsc::Sender<Command>,
+    resolved_hosts: watch::Sender<Vec<HostPort>>,
     config: Arc<ArcSwap<Config>>,
-    view: Arc<View>,
+    backend: Arc<AdminBackend>,
     driver_ended: Ended,
+    cache_task: AbortOnDropHandle<()>,
     _names: Names,
     _tasks: [AbortOnDropHandle<()>; 3],
 }
 
-/// Sockets that are bound already, so that nothing about an address can fail any more.
+/// The sockets that an agent serves. They are already bound, so that no address can fail after the start.
 pub struct Sockets {
-    /// Where clients connect.
+    /// The proxy's listeners.
     pub proxy: Vec<Box<dyn Listener>>,
-    /// Health, metrics, status.
+    /// The listener of the admin port.
     pub admin: Box<dyn Listener>,
-    /// Gossip and its keys; [`None`] when it is off, or [has to wait](Agent::begin_gossip).
+    /// The socket and the keys of gossip; [`None`] when gossip is off, or when it cannot start yet.
     pub gossip: Option<(Box<dyn DatagramSocket>, Keyring)>,
 }
 
+/// Something that an agent can serve without, and waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum WaitingFor {
+    /// The keyring of gossip.
+    Keyring,
+    /// A name for this node.
+    NodeName,
+    /// The credentials of probes.
+    ProbeCredentials,
+}
+
+impl WaitingFor {
+    const ALL: [WaitingFor; 3] = [WaitingFor::Keyring, WaitingFor::NodeName, WaitingFor::ProbeCredentials];
+
+    fn as_str(self) -> &'static str {
+        match self {
+            WaitingFor::Keyring => "keyring",
+            WaitingFor::NodeName => "node_name",
+            WaitingFor::ProbeCredentials => "probe_credentials",
+        }
+    }
+}
+
 impl Agent {
-    /// Starts an agent. It serves from now on, with whatever it knows; `max_connections` is its limit. What it asks is its
-    /// engine `within` whatever records or watches it; a plain box puts nothing around it.
+    /// Starts an agent. It serves at once, with the endpoints that it knows.
+    ///
+    /// The proxy accepts at most `max_connections` clients. `wrap_engine` may decorate the policy engine, for example to record
+    /// its events or to inject faults; use `|engine| Box::new(engine)` for none.
     ///
     /// # Errors
-    /// A socket that does not know its own address; nothing was started.
+    /// A socket does not know its own address. Nothing was started.
     pub fn start(
         config: Config,
         world: &World,
         sockets: Sockets,
         max_connections: usize,
-        within: impl FnOnce(Engine) -> Box<dyn Decide>,
+        wrap_engine: impl FnOnce(Engine) -> Box<dyn PolicyEngine>,
     ) -> std::io::Result<Agent> {
-        let bound = sockets.proxy.iter().map(|listener| Bound::of(&**listener)).collect::<Result<Vec<_>, _>>()?;
-        let listening: Vec<SocketAddr> = bound.iter().map(Bound::addr).collect();
-        let admin_addr = sockets.admin.local_addr()?;
-        let gossip_addr = sockets.gossip.as_ref().map(|(socket, _)| socket.local_addr()).transpose()?;
-        let state = Arc::new(WatchedStore::new(world.store.clone()));
-        let world = &World { store: state.clone(), ..world.clone() };
-        let rewriting = AbortOnDropHandle::new(tokio::spawn(state.clone().keep_retrying()));
-        let (routing, routes) = watch::channel(Arc::new(Routing::default()));
-        let (saw, sights) = mpsc::channel(BACKLOG);
-        let (heard, hearing) = mpsc::channel(BACKLOG);
-        let (orders, ordered) = mpsc::channel(BACKLOG);
-        let (names, targets) = watch::channel(targets(&config));
-        let seeds = watch::Sender::new(gossip::Seeds::default());
-        let names_kept = Names::start(world.resolver.clone(), targets);
-        let resolved = names_kept.resolved();
+        let listeners = sockets.proxy.iter().map(|listener| BoundListener::of(&**listener)).collect::<Result<Vec<_>, _>>()?;
+        let addresses = addresses(&sockets, &listeners)?;
+        let store = Arc::new(RetryingStore::new(world.store.clone()));
+        let world = &World { store: store.clone(), ..world.clone() };
+        let retrying = AbortOnDropHandle::new(tokio::spawn(store.clone().keep_retrying()));
+        let (routing, routing_updates) = watch::channel(Arc::new(Routing::default()));
+        let (proxy_events_in, proxy_events) = mpsc::channel(QUEUE_CAPACITY);
+        let (gossip_events_in, gossip_events) = mpsc::channel(QUEUE_CAPACITY);
+        let (commands, commands_out) = mpsc::channel(QUEUE_CAPACITY);
+        let (probe_results_in, probe_results) = mpsc::channel(policy::MAX_ENDPOINTS);
+        let (resolved_hosts, targets) = watch::channel(hosts_to_resolve(&config));
+        let names = Names::start(world.resolver.clone(), targets);
+        let inputs = Inputs { probe_results, gossip_events, proxy_events, resolved: names.resolved(), commands: commands_out };
 
-        let proxy = Proxy::start(world, sockets.proxy, routes.clone(), proxy::Settings { max_connections }, saw);
-        let (gossip, tally) = (Arc::new(OnceLock::new()), Arc::new(Tally::default()));
+        let proxy = Proxy::start(world, sockets.proxy, routing_updates.clone(), max_connections, proxy_events_in);
+        let (gossip, counters) = (Arc::new(OnceLock::new()), Arc::new(Counters::default()));
+        let cache = Arc::new(PeerCache::new(store.clone(), world.wall.clone(), &config.state_dir, &config.cluster));
+        let cache_task = AbortOnDropHandle::new(tokio::spawn(cache.clone().run(gossip_events_in.clone())));
         let config = Arc::new(config);
         let mut driver = Driver {
-            engine: within(Engine::new(identity(&config))),
+            engine: wrap_engine(Engine::new(identity(&config))),
             world: world.clone(),
             config: config.clone(),
-            own: Own::new(bound),
+            own_listeners: OwnListeners::new(listeners),
+            inputs,
+            probe_results: probe_results_in,
             routing,
             proxy: proxy.clone(),
             gossip: gossip.clone(),
-            heard,
-            tally: tally.clone(),
-            say: first_say(&config),
-            seeds,
-            connections: BTreeMap::new(),
+            gossip_events: gossip_events_in,
+            cache: cache.clone(),
+            counters: counters.clone(),
+            published: first_publication(&config),
+            seeds: watch::Sender::new(gossip::Seeds::default()),
         };
         if let Some((socket, keyring)) = sockets.gossip {
-            driver.gossip(socket.into(), keyring);
+            driver.start_gossip(socket.into(), keyring);
         }
-        let ears = Ears { heard: hearing, saw: sights, resolved, orders: ordered };
         let (essential, driver_ended) = Essential::new();
-        let driver = AbortOnDropHandle::new(tokio::spawn(essential.run("the engine's driver", driver.run(ears))));
-        info!(
-            node = %config.node, role = role(&config).as_str(), cluster = %config.cluster,
-            listen = ?listening, admin = %admin_addr, gossip = ?gossip_addr, "prismesh serves"
-        );
+        let driver = AbortOnDropHandle::new(tokio::spawn(essential.run("the engine's driver", driver.run())));
+        log_start(&config, &addresses);
         let config = Arc::new(ArcSwap::from(config));
-        let view = Arc::new(View {
-            addresses: view::Addresses { listen: listening, admin: admin_addr, gossip: gossip_addr },
+        let backend = Arc::new(AdminBackend {
+            addresses,
             world: world.clone(),
             config: config.clone(),
-            orders: orders.clone(),
+            commands: commands.clone(),
             proxy: proxy.clone(),
             gossip: gossip.clone(),
-            routing: routes,
-            unresolved: names_kept.failing(),
-            tally,
+            routing: routing_updates,
+            unresolved: names.unresolved(),
+            counters,
+            conditions: Mutex::new(Conditions::new(&config.load())),
             rejections: Arc::default(),
-            state,
-            names: names_kept.task(),
-            admin: Arc::new(Supervised::new("admin")),
+            store,
+            cache,
+            names_task: names.task(),
+            admin_task: Arc::new(Supervised::new("admin")),
         });
-        let _tasks = [serve_admin(sockets.admin, &view), driver, rewriting];
-        Ok(Agent { proxy, gossip, orders, names, config, view, driver_ended, _names: names_kept, _tasks })
+        let _tasks = [serve_admin(sockets.admin, &backend), driver, retrying];
+        Ok(Agent { proxy, gossip, commands, resolved_hosts, config, backend, driver_ended, cache_task, _names: names, _tasks })
     }
 
-    /// Puts a new configuration in force, as far as it can be without a restart. No connection is dropped.
+    /// Applies a new configuration, except for settings that need a restart. Connections stay.
     pub async fn reload(&self, config: Config, keyring: Option<Keyring>) {
-        self.view.tally.reload_failed(None);
-        self.names.send_replace(targets(&config));
+        self.backend.conditions().reload_error = None;
+        self.resolved_hosts.send_replace(hosts_to_resolve(&config));
         let config = Arc::new(config);
         self.config.store(config.clone());
-        // The driver ends only with the agent.
-        let _ = self.orders.send(Order::Configure(config, keyring)).await;
+        self.command(Command::Configure(config, keyring)).await;
     }
 
-    /// What probes believe, at the start and whenever it is loaded again. Where it has changed, `worth` says what the certificate that
-    /// each endpoint showed last is worth now.
-    pub async fn trust(&self, ca: CaStatus, worth: Option<BTreeMap<Endpoint, Reverified>>) {
-        ca.log(&self.view.ca());
-        *self.view.tally.ca.lock().unwrap_or_else(PoisonError::into_inner) = Some(ca);
-        if let Some(worth) = worth {
-            // The driver ends only with the agent.
-            let _ = self.orders.send(Order::TrustChanged(worth)).await;
+    /// Tells the agent which CA the prober uses, at the start and after each reload. If the CA has changed, `reverified` holds
+    /// for each endpoint whether the certificate that it showed last is valid under the new CA.
+    pub async fn trust_changed(&self, ca: CaStatus, reverified: Option<BTreeMap<Endpoint, Reverification>>) {
+        let before = std::mem::replace(&mut self.backend.conditions().ca, ca.clone());
+        ca.log_change(&before);
+        if let Some(reverified) = reverified {
+            self.command(Command::TrustChanged(reverified)).await;
         }
     }
 
-    /// Begins gossip, where it had to wait for its keys or for this node's name.
-    pub async fn begin_gossip(&self, socket: Box<dyn DatagramSocket>, keyring: Keyring) {
-        // The driver ends only with the agent.
-        let _ = self.orders.send(Order::Gossip(socket.into(), keyring)).await;
+    /// Takes a removal that an administrator has signed, as `POST /forget` does. Returns what was done, as a sentence.
+    ///
+    /// # Errors
+    /// The removal is invalid, or gossip does not run.
+    pub async fn forget(&self, removal: Vec<u8>) -> Result<String, admin::RemovalError> {
+        self.backend.forget(removal).await
     }
 
-    /// What this agent waits for while it serves, in words by a word of a fixed set. Replaces what was said before.
-    pub fn waits_for(&self, missing: BTreeMap<&'static str, String>) {
-        self.view.tally.waits_for(missing);
+    /// Starts gossip that could not start with the agent, because its keys or this node's name were missing.
+    async fn start_gossip(&self, socket: Box<dyn DatagramSocket>, keyring: Keyring) {
+        self.command(Command::StartGossip(socket.into(), keyring)).await;
     }
 
-    /// A reload failed: what was there stays, but for a CA that is good, and the metric and the status say so.
-    pub fn reload_failed(&self, reason: String) {
-        self.view.tally.reload_failed(Some(reason));
+    async fn command(&self, command: Command) {
+        // Fails only after the driver has ended, which ends the process.
+        let _ = self.commands.send(command).await;
     }
 
-    /// Where it keeps what must survive a restart.
-    pub fn store(&self) -> Arc<dyn Store> {
-        self.view.state.clone()
+    /// Records that a reload failed. The configuration before it stays in force.
+    fn reload_failed(&self, reason: String) {
+        let mut conditions = self.backend.conditions();
+        conditions.reload_failures += 1;
+        conditions.reload_error = Some(reason);
+    }
+
+    /// The store for everything that must survive a restart.
+    fn store(&self) -> Arc<dyn Store> {
+        self.backend.store.clone()
     }
 
     /// The configuration in force.
@@ -194,16 +234,16 @@ impl Agent {
         self.config.load_full()
     }
 
-    /// Whether the engine's driver and the accept loops take part.
+    /// Checks that the engine's driver and the accept loops respond.
     ///
     /// # Errors
-    /// Which of them does not, in words.
+    /// The one that does not, in words.
     pub async fn healthy(&self) -> Result<(), String> {
-        self.view.alive().await
+        self.backend.check_health().await
     }
 
-    /// Completes when a task has ended without which this agent is of no use, the engine's driver or an accept loop, and says
-    /// which and why. The process should end then, so that it is started again.
+    /// Completes when the engine's driver or an accept loop has ended, and says which one and why. The process should then end,
+    /// so that it is restarted: the agent is of no use without them.
     pub async fn ended(&self) -> String {
         tokio::select! {
             reason = self.driver_ended.clone().reason() => reason,
@@ -211,37 +251,55 @@ impl Agent {
         }
     }
 
-    /// Says good-bye, serves on until the drain ends or `hurry` is cancelled, and stops.
-    pub async fn stop(self, hurry: CancellationToken) {
-        let farewell = async {
+    /// Stops in an orderly way: tells the other nodes, serves until the drain ends, then closes. Cancelling `force` ends the
+    /// drain at once.
+    pub async fn stop(mut self, force: CancellationToken) {
+        let leave = async {
             if let Some(gossip) = self.gossip.get() {
                 tokio::select! {
                     () = gossip.leave() => {}
-                    () = hurry.cancelled() => {}
+                    () = force.cancelled() => {}
                 }
             }
         };
-        tokio::join!(self.proxy.stop(policy::DRAIN, hurry.clone()), farewell);
+        tokio::join!(self.proxy.stop(policy::DRAIN_TIMEOUT, force.clone()), leave);
+        self.backend.cache.close();
+        force.run_until_cancelled(tokio::time::timeout(cache::DISK_TIMEOUT, &mut self.cache_task)).await;
     }
 }
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        self.proxy.end();
+        self.proxy.close_now();
     }
 }
 
-/// Serves health, metrics and status.
-fn serve_admin(listener: Box<dyn Listener>, view: &Arc<View>) -> AbortOnDropHandle<()> {
-    let own = admin::Own { listener: view.addresses.admin };
-    AbortOnDropHandle::new(admin::serve(listener, view.clone(), own, view.rejections.clone(), view.admin.clone()))
+fn addresses(sockets: &Sockets, listeners: &[BoundListener]) -> std::io::Result<Addresses> {
+    Ok(Addresses {
+        proxy: listeners.iter().map(BoundListener::addr).collect(),
+        admin: sockets.admin.local_addr()?,
+        gossip: sockets.gossip.as_ref().map(|(socket, _)| socket.local_addr()).transpose()?,
+    })
+}
+
+fn log_start(config: &Config, addresses: &Addresses) {
+    info!(
+        node = %config.node, role = role(config).as_str(), cluster = %config.cluster,
+        listen = crate::log::list(&addresses.proxy), admin = %addresses.admin, gossip = addresses.gossip.map(tracing::field::display),
+        "prismesh started"
+    );
+}
+
+fn serve_admin(listener: Box<dyn Listener>, backend: &Arc<AdminBackend>) -> AbortOnDropHandle<()> {
+    let (rejections, task) = (backend.rejections.clone(), backend.admin_task.clone());
+    AbortOnDropHandle::new(admin::serve(listener, backend.addresses.admin, backend.clone(), rejections, task))
 }
 
 fn role(config: &Config) -> Role {
     if config.apiservers.is_empty() { Role::Worker } else { Role::ControlPlane }
 }
 
-/// Who the engine of this configuration is. The seed is drawn anew at each start.
+/// The identity of this node's engine. Its seed differs at each start.
 fn identity(config: &Config) -> Identity {
     Identity {
         name: config.node.clone(),
@@ -250,14 +308,19 @@ fn identity(config: &Config) -> Identity {
     }
 }
 
-/// What the first record says, before anything was probed.
-fn first_say(config: &Config) -> Say {
-    Say { role: role(config), agent: AgentState::Running, endpoints: config.apiservers.clone(), report: OwnReport::default() }
+/// What this node publishes before its first probe has ended.
+fn first_publication(config: &Config) -> LocalState {
+    LocalState {
+        role: role(config),
+        agent: AgentState::Running,
+        endpoints: config.apiservers.clone(),
+        report: NodeReport::default(),
+    }
 }
 
-/// Every host that has to be resolved.
-fn targets(config: &Config) -> Vec<HostPort> {
+/// The hosts of all configured seeds and endpoints.
+fn hosts_to_resolve(config: &Config) -> Vec<HostPort> {
     let seeds = config.gossip.iter().flat_map(|gossip| &gossip.seeds);
-    let endpoints = config.external.iter().chain(&config.endpoints).map(|target| &target.at);
+    let endpoints = config.load_balancers.iter().chain(&config.static_endpoints).map(|target| &target.address);
     seeds.chain(endpoints).cloned().collect()
 }

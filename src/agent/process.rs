@@ -1,4 +1,6 @@
-//! The agent as a process: real sockets, signals, systemd, and files that change under it.
+//! The agent as a process of a real machine: sockets, signals, systemd, and files that change while it runs.
+//!
+//! Signals, files and the watchdog are followed side by side, so that a file system that hangs does not look like a hung agent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,43 +13,48 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use super::ca::{self, CaStatus};
-use super::decide::Decide;
-use super::{Agent, Sockets, sockets};
-use crate::config::{Config, Loaded, Missing, Reload, Setting, Snapshot, Sources};
+use super::policy_engine::PolicyEngine;
+use super::secrets::Secrets;
+use super::{Agent, Sockets, WaitingFor, sockets};
+use crate::config::{Config, Layer, Loaded, MissingFile, Reload, Setting, Snapshot, Sources};
 use crate::engine::Engine;
-use crate::gossip::keys::Keyring;
-use crate::probe::{Before, TlsProber, Trust};
+use crate::gossip::crypto::Keyring;
+use crate::log::list;
+use crate::probe::{PreviousCa, TlsProber};
 use crate::service::{self, Inherited};
 use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 
-/// Files are looked at this often; SIGHUP looks at once.
-const LOOK_INTERVAL: Duration = ca::RETRY;
-/// The same while something is missing.
-const MISSING_INTERVAL: Duration = Duration::from_secs(1);
-/// Descriptors that are not counted on for connections: 64 for probes, gossip, cache and admin, the rest for races.
+/// How often files are checked for changes. SIGHUP checks at once.
+const FILE_CHECK_INTERVAL: Duration = ca::RETRY_INTERVAL;
+/// The same while a file is missing.
+const MISSING_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// File descriptors that connections may not use: 64 for probes, gossip, cache and admin port, the others for connection
+/// attempts.
 const RESERVED_DESCRIPTORS: u64 = 256;
-/// Connections at most, whatever the limit of descriptors: each needs two.
-const MOST_CONNECTIONS: usize = 20_000;
-/// A keyring is smaller than this.
-const KEYRING_MOST: usize = 1 << 20;
+/// Maximum number of pipes for large transfers. Each needs two file descriptors.
+const MAX_PIPES: u64 = 128;
+/// Default for the maximum number of connections. Each needs two file descriptors.
+const DEFAULT_MAX_CONNECTIONS: usize = 20_000;
 
-/// Why a process could not start. Nothing was left behind.
+/// Why [`run`] ended other than by a signal.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// What a person wrote, or a file it names, is wrong.
+    /// The configuration, or a file that it names, is wrong. Nothing was started.
     #[error("{0}")]
     Configuration(String),
-    /// This machine would not let us.
+    /// The operating system refused something, such as a port. Nothing was started.
     #[error("{0}")]
     Machine(String),
-    /// It ran, and a task has ended without which it is of no use.
+    /// The agent ran, and a task without which it is of no use has ended.
     #[error("{0}")]
     Ended(String),
 }
 
-/// Runs an agent until it is told to stop. `files` are those that `loaded` was loaded through. `sources` are loaded again on
-/// SIGHUP and when a watched file has changed; `inherited` are sockets that were passed to this process; `within` is as for
-/// [`Agent::start`].
+/// Runs an agent until SIGTERM or SIGINT.
+///
+/// `loaded` is the configuration, and `files` the snapshot through which it was loaded. `sources` are loaded again on SIGHUP
+/// and when a file has changed. `inherited` are sockets from the service manager. `wrap_engine` is passed to [`Agent::start`].
+/// A signal during the start takes effect after it.
 ///
 /// # Errors
 /// See [`StartError`].
@@ -56,21 +63,24 @@ pub async fn run(
     files: Arc<Snapshot>,
     sources: Sources,
     mut inherited: Inherited,
-    within: impl FnOnce(Engine) -> Box<dyn Decide>,
+    mut signals: Signals,
+    wrap_engine: impl FnOnce(Engine) -> Box<dyn PolicyEngine>,
 ) -> Result<(), StartError> {
     let descriptors = service::raise_descriptor_limit();
-    let Loaded { config, missing, .. } = loaded;
     let machine = |error: std::io::Error| StartError::Machine(error.to_string());
-    // First, so that a signal that comes while this starts is heard when it has started.
-    let mut signals = Signals::new().map_err(machine)?;
     let store: Arc<dyn Store> = Arc::new(real::Files);
     let wall: Arc<dyn WallClock> = Arc::new(real::SystemClock);
     let net: Arc<dyn Net> = Arc::new(real::RealNet);
     let clock = Clock::start();
-    let before = ca::before(&*store, &config).await;
-    let (trust, keyring) = secrets(&config, &missing, &files, &wall, before).await.map_err(StartError::Configuration)?;
+    let previous_ca = ca::previous(&*store, &loaded.config).await;
+    let secrets = Secrets::load(&loaded, files.clone(), wall.clone(), previous_ca).await.map_err(StartError::Configuration)?;
+    for warning in loaded.warnings.iter().chain(&secrets.warning(&loaded.config)) {
+        warn!("{warning}");
+    }
+    let (Secrets { trust, keyring }, Loaded { config, missing, effective: settings, .. }) = (secrets, loaded);
+    let key_ids = describe(keyring.as_ref());
     let fingerprint = config.fingerprint(&*files).await;
-    files.thaw().await;
+    files.release().await;
     let prober = Arc::new(TlsProber::new(net.clone(), clock, trust));
     let world = World {
         datagram: Arc::new(real::RealDatagram),
@@ -83,172 +93,208 @@ pub async fn run(
     };
     let (sockets, gossip) = bind(&config, &world, keyring, &mut inherited).await?;
     for socket in inherited.take_rest() {
-        warn!(
-            "an inherited {socket} is none that the configuration names: it is closed. Name it by FileDescriptorName=, or listen there"
-        );
+        warn!(%socket, "closed an inherited socket: no setting names it. Set its FileDescriptorName=, or configure its address");
     }
-    let most = most_connections(config.max_connections, descriptors);
-    let agent = Agent::start(config, &world, sockets, most, within).map_err(machine)?;
-    agent.trust(CaStatus::of(&prober.trust()), None).await;
+    real::forward::PIPES.set_limit(max_pipes(descriptors));
+    let max_connections = max_connections(config.max_connections, descriptors);
+    let agent = Agent::start(config, &world, sockets, max_connections, wrap_engine).map_err(machine)?;
+    agent.trust_changed(CaStatus::of(&prober.trust()), None).await;
     service::ready();
-    let process = Process { agent: &agent, world: &world, prober: &prober, asked: Notify::new() };
-    let mut followed = Followed { sources, fingerprint, failed: None, missing, gossip, waits: BTreeMap::new() };
-    process.tell_what_is_missing(&mut followed);
-    process.serve(&mut signals, followed).await.inspect_err(|reason| error!(%reason, "prismesh ends, to be started again"))?;
-    service::stopping();
-    info!("stopping: serving on until the drain ends");
-    let hurry = CancellationToken::new();
-    let second = hurry.clone();
-    let _waiting = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(async move {
-        signals.stop().await;
-        second.cancel();
-    }));
-    agent.stop(hurry).await;
-    info!("stopped");
+    let process = Process { agent: &agent, world: &world, prober: &prober, reload_requested: Notify::new() };
+    let mut files =
+        FileState { sources, settings, key_ids, fingerprint, reload_error: None, missing, gossip, waiting: BTreeMap::new() };
+    process.report_missing(&mut files);
+    process.serve(&mut signals, files).await.inspect_err(|reason| error!(%reason, "prismesh ends and should be restarted"))?;
+    stop(agent, signals).await;
     Ok(())
 }
 
-/// A running agent and what it is fed from.
+/// Stops the agent. A second signal ends the drain at once.
+async fn stop(agent: Agent, mut signals: Signals) {
+    service::stopping();
+    info!("stopping: serving until the drain ends");
+    let force = CancellationToken::new();
+    let second_signal = force.clone();
+    let _waiting = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(async move {
+        signals.stop_requested().await;
+        second_signal.cancel();
+    }));
+    agent.stop(force).await;
+    info!("stopped");
+}
+
+/// A running agent and what it was started with.
 struct Process<'a> {
     agent: &'a Agent,
     world: &'a World,
     prober: &'a TlsProber,
-    /// SIGHUP has come.
-    asked: Notify,
+    /// Notified by SIGHUP.
+    reload_requested: Notify,
 }
 
-/// What the sources said when they were last loaded, and what is still missing.
-struct Followed {
+/// The configuration's sources, and what was found when they were last loaded.
+struct FileState {
     sources: Sources,
+    settings: Layer,
+    key_ids: String,
     fingerprint: [u8; 32],
     /// Why the last reload failed.
-    failed: Option<String>,
+    reload_error: Option<String>,
     /// Files that have been missing since the start.
-    missing: Vec<Missing>,
-    /// The socket, while gossip waits for its keys or for this node's name.
+    missing: Vec<MissingFile>,
+    /// The socket of gossip, while gossip waits for its keys or for this node's name.
     gossip: Option<Box<dyn DatagramSocket>>,
-    /// What a person was told of that.
-    waits: BTreeMap<&'static str, String>,
+    /// What was last reported as missing, each with a sentence for the operator.
+    waiting: BTreeMap<WaitingFor, String>,
+}
+
+impl FileState {
+    /// Takes over what a reload has read. Logs each change, and returns the names of all.
+    fn log_changes(&mut self, settings: Layer, keyring: Option<&Keyring>) -> Vec<&'static str> {
+        let mut changed = Vec::new();
+        for (setting, from, to) in self.settings.changes(&settings) {
+            info!(setting = setting.key(), from, to, "setting changed");
+            changed.push(setting.key());
+        }
+        let key_ids = describe(keyring);
+        if key_ids != self.key_ids {
+            info!(from = self.key_ids, to = key_ids, "gossip keys changed");
+            changed.push("gossip keys");
+        }
+        (self.settings, self.key_ids) = (settings, key_ids);
+        changed
+    }
+}
+
+/// The IDs of the keys and their kind.
+fn describe(keyring: Option<&Keyring>) -> String {
+    let Some(keyring) = keyring else { return "none".to_owned() };
+    format!("{} ({})", list(keyring.key_ids()), if keyring.is_full() { "full" } else { "reader" })
 }
 
 impl Process<'_> {
-    /// Serves until a signal says stop, or a task has ended without which the agent is of no use.
-    ///
-    /// Signals, files and the watchdog do not wait for one another: a file system that hangs must not look like a hung agent.
-    async fn serve(&self, signals: &mut Signals, followed: Followed) -> Result<(), StartError> {
+    /// Serves until a signal asks to stop, or a task without which the agent is of no use has ended.
+    async fn serve(&self, signals: &mut Signals, files: FileState) -> Result<(), StartError> {
         tokio::select! {
             () = self.follow_signals(signals) => Ok(()),
-            () = self.follow_files(followed) => Ok(()),
+            () = self.follow_files(files) => Ok(()),
             () = self.feed_watchdog() => Ok(()),
-            () = service::keep_telling() => Ok(()),
+            () = service::retry_notifications() => Ok(()),
             reason = self.agent.ended() => Err(StartError::Ended(reason)),
         }
     }
 
+    /// Completes when a signal asks to stop.
     async fn follow_signals(&self, signals: &mut Signals) {
-        while signals.next().await != Told::Stop {
-            self.asked.notify_one();
+        while signals.next().await != Request::Stop {
+            self.reload_requested.notify_one();
         }
     }
 
-    /// Never ends.
+    /// Notifies the watchdog while the agent is healthy. Never completes.
     async fn feed_watchdog(&self) {
-        let Some(allowed) = service::watchdog() else { return std::future::pending().await };
-        let mut beat = interval(allowed);
-        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let Some(allowed) = service::watchdog_interval() else { return std::future::pending().await };
+        let mut ticks = interval(allowed);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            beat.tick().await;
+            ticks.tick().await;
             match self.agent.healthy().await {
-                Ok(()) => service::alive(),
-                Err(reason) => error!(reason, "not telling the watchdog that all is well"),
+                Ok(()) => service::notify_watchdog(),
+                Err(reason) => error!(reason, "the agent is not healthy: the watchdog is not notified"),
             }
         }
     }
 
-    /// Loads again what has changed, and everything when asked to. Never ends.
-    async fn follow_files(&self, mut followed: Followed) {
+    /// Reloads when a file has changed or SIGHUP asks for it. Never completes.
+    async fn follow_files(&self, mut state: FileState) {
         self.remember_ca().await;
         loop {
-            let pause = if followed.waits.is_empty() { LOOK_INTERVAL } else { MISSING_INTERVAL };
-            let asked = timeout(pause, self.asked.notified()).await.is_ok();
-            followed.sources.look_at_hostname();
+            let pause = if state.waiting.is_empty() { FILE_CHECK_INTERVAL } else { MISSING_FILE_CHECK_INTERVAL };
+            let requested = timeout(pause, self.reload_requested.notified()).await.is_ok();
+            state.sources.refresh_hostname();
             let config = self.agent.config();
             let files = Arc::new(Snapshot::new(self.world.store.clone()));
-            if asked {
+            if requested {
                 service::reloading();
             }
-            let named = config.unnamed() && followed.sources.has_hostname();
-            let changed = asked || named || config.fingerprint(&*files).await != followed.fingerprint;
-            // What made a reload fail may be mended without a change of any file that is watched: a mode, an owner, a file that is named
-            // only since.
-            if changed || followed.failed.is_some() {
-                followed.fingerprint = self.reload(&mut followed, &files, changed).await;
+            let named = config.is_unnamed() && state.sources.has_hostname() && state.reload_error.is_none();
+            let changed = requested || named || config.fingerprint(&*files).await != state.fingerprint;
+            // The cause of a failed reload may be gone although no watched file has changed: a mode, an owner, or a file that
+            // only the new configuration names.
+            if changed || state.reload_error.is_some() {
+                state.fingerprint = self.reload(&mut state, &files, changed).await;
             }
-            if asked {
+            if requested {
                 service::ready();
             }
         }
     }
 
-    /// A good configuration replaces what was there; a bad one is told and counted, again only when something has `changed` or the reason
-    /// is another, and tried again until it is good. Returns the fingerprint of what was read.
-    async fn reload(&self, followed: &mut Followed, files: &Arc<Snapshot>, changed: bool) -> [u8; 32] {
+    /// Loads everything and applies it if it is valid. If not, the agent keeps what it has and tries again at the next check.
+    /// The error is logged and counted once, and again if it differs or if something has `changed`. Returns the fingerprint of
+    /// the files that were read.
+    async fn reload(&self, state: &mut FileState, files: &Arc<Snapshot>, changed: bool) -> [u8; 32] {
         let before = self.agent.config();
-        match self.load(followed, &before, files).await {
-            Ok((reload, missing, (trust, keyring))) => {
-                for setting in reload.restart {
-                    warn!(setting, "changed, but it takes a restart to apply");
+        match self.load(state, &before, files).await {
+            Ok((reload, Loaded { missing, effective, .. }, Secrets { trust, keyring })) => {
+                let mut changed = state.log_changes(effective, keyring.as_ref());
+                for setting in reload.needs_restart {
+                    warn!(setting, "the setting has changed, and takes effect after a restart");
                 }
                 let fingerprint = reload.config.fingerprint(&**files).await;
-                files.thaw().await;
-                followed.failed = None;
-                let named = !reload.config.unnamed();
-                let (ca, worth) = (CaStatus::of(&trust), self.prober.replace(trust).await);
+                files.release().await;
+                state.reload_error = None;
+                let named = !reload.config.is_unnamed();
+                let (ca, reverified) = (CaStatus::of(&trust), self.prober.replace(trust).await);
+                changed.extend(reverified.is_some().then_some("trusted certificates"));
                 self.agent.reload(reload.config, keyring.clone()).await;
-                self.agent.trust(ca, worth).await;
+                self.agent.trust_changed(ca, reverified).await;
                 self.remember_ca().await;
-                info!("configuration reloaded");
-                if let Some((keyring, socket)) = keyring.filter(|_| named).zip(followed.gossip.take_if(|_| named)) {
-                    self.agent.begin_gossip(socket, keyring).await;
+                info!(changed = if changed.is_empty() { "no setting".into() } else { list(changed) }, "configuration reloaded");
+                if let Some(keyring) = keyring.filter(|_| named)
+                    && let Some(socket) = state.gossip.take()
+                {
+                    self.agent.start_gossip(socket, keyring).await;
                 }
-                followed.missing = missing;
-                self.tell_what_is_missing(followed);
+                state.missing = missing;
+                self.report_missing(state);
                 fingerprint
             }
             Err(reason) => {
-                if changed || followed.failed.as_ref() != Some(&reason) {
-                    // Counted first: a reader of the log may ask for the count at once.
+                if changed || state.reload_error.as_ref() != Some(&reason) {
+                    // Counted before it is logged, so that a reader of the log finds it in the metrics.
                     self.agent.reload_failed(reason.clone());
                     error!(
                         reason,
-                        "reload failed: everything stays as it was, but for a CA that is good, and it is tried again and again"
+                        "reload failed: the old configuration stays in force, except for a valid new CA. prismesh tries again"
                     );
-                    followed.failed = Some(reason);
+                    state.reload_error = Some(reason);
                 }
                 if changed {
-                    self.follow_ca(&before, files).await;
+                    self.reload_ca(&before, files).await;
                 }
                 before.fingerprint(&**files).await
             }
         }
     }
 
-    /// Whatever else is wrong, a CA that is replaced is followed: without the new one nobody would be believed in the end.
-    async fn follow_ca(&self, config: &Config, files: &Arc<Snapshot>) {
+    /// Reloads the CA alone. A new CA must take effect even if another file is wrong, because the old one will soon verify no
+    /// apiserver.
+    async fn reload_ca(&self, config: &Config, files: &Arc<Snapshot>) {
         let before = self.prober.trust();
-        let trust = match before.with_ca(&**files, config).await {
+        let trust = match before.with_ca(&**files, &config.with_default_ca(&**files).await).await {
             Ok(trust) => trust,
-            Err(error) => return error!(%error, "the CA stays as it was as well"),
+            Err(error) => return error!(%error, "the CA stays as it was too"),
         };
         let ca = CaStatus::of(&trust);
-        if trust.believes_as(&before) && ca == CaStatus::of(&before) {
+        if trust.is_equivalent_to(&before) && ca == CaStatus::of(&before) {
             return;
         }
-        if !trust.believes_as(&before) {
+        if !trust.is_equivalent_to(&before) {
             info!("the CA was loaded again although the reload failed");
         }
-        let worth = self.prober.replace(trust).await;
-        self.agent.trust(ca, worth).await;
+        let reverified = self.prober.replace(trust).await;
+        self.agent.trust_changed(ca, reverified).await;
         self.remember_ca().await;
     }
 
@@ -256,78 +302,55 @@ impl Process<'_> {
         ca::remember(&*self.agent.store(), &self.agent.config(), &self.prober.trust()).await;
     }
 
-    /// Everything anew. A file that was there must not go missing.
-    async fn load(
-        &self,
-        followed: &Followed,
-        before: &Config,
-        files: &Arc<Snapshot>,
-    ) -> Result<(Reload, Vec<Missing>, Secrets), String> {
-        let Loaded { config, missing, .. } =
-            Config::load(&followed.sources, &**files).await.map_err(|error| error.to_string())?;
-        let known = |one: &&Missing| followed.missing.iter().any(|before| before.setting == one.setting);
-        if let Some(gone) = missing.iter().find(|one| !known(one)) {
+    /// Loads configuration, trust and keyring. A file that was there at the last load must still be there.
+    async fn load(&self, state: &FileState, before: &Config, files: &Arc<Snapshot>) -> Result<(Reload, Loaded, Secrets), String> {
+        let mut loaded = Config::load(&state.sources, &**files).await.map_err(|error| error.to_string())?;
+        let was_missing = |one: &&MissingFile| state.missing.iter().any(|before| before.setting == one.setting);
+        if let Some(gone) = loaded.missing.iter().find(|one| !was_missing(one)) {
             return Err(gone.error.to_string());
         }
-        let reload = before.reload(config);
+        let reload = before.reload(loaded.config);
+        loaded.config = reload.config.clone();
         let trust = self.prober.trust();
-        let secrets = secrets(&reload.config, &missing, files, &self.world.wall, Before::Believed(&trust)).await?;
-        Ok((reload, missing, secrets))
+        let secrets = Secrets::load(&loaded, files.clone(), self.world.wall.clone(), PreviousCa::Loaded(&trust)).await?;
+        if let Some(warning) = secrets.warning(&loaded.config) {
+            warn!("{warning}");
+        }
+        Ok((reload, loaded, secrets))
     }
 
-    /// What the agent serves without, each once in the log, and in `status` and a metric for as long as it lasts.
-    fn tell_what_is_missing(&self, followed: &mut Followed) {
-        let mut waits: BTreeMap<&'static str, String> = BTreeMap::new();
-        for Missing { setting, error } in &followed.missing {
+    /// Reports what the agent waits for: once in the log, and in `status` and the metrics for as long as it lasts.
+    fn report_missing(&self, state: &mut FileState) {
+        let mut waiting = BTreeMap::new();
+        for MissingFile { setting, error } in &state.missing {
             match setting {
-                Setting::Keyring => waits.insert("keyring", format!("gossip waits for its keyring: {error}")),
-                _ => waits.insert("probe_credentials", format!("probes are made without credentials: {error}")),
+                Setting::Keyring => waiting.insert(WaitingFor::Keyring, format!("gossip waits for its keyring: {error}")),
+                _ => waiting.insert(WaitingFor::ProbeCredentials, format!("probes are sent without credentials: {error}")),
             };
         }
-        if followed.gossip.is_some() && self.agent.config().unnamed() {
+        if state.gossip.is_some() && self.agent.config().is_unnamed() {
             let name = &self.agent.config().node;
-            let note = format!("gossip waits for this node's name: the hostname is still {name:?}; or give --node");
-            waits.insert("node_name", note);
+            let note =
+                format!("gossip waits for this node's name: the hostname is still {name:?}. Set the hostname, or give --node");
+            waiting.insert(WaitingFor::NodeName, note);
         }
-        for note in waits.iter().filter(|(what, _)| !followed.waits.contains_key(*what)).map(|(_, note)| note) {
+        if waiting == state.waiting {
+            return;
+        }
+        for note in waiting.iter().filter(|(what, _)| !state.waiting.contains_key(what)).map(|(_, note)| note) {
             warn!("{note}");
         }
-        for what in followed.waits.keys().filter(|what| !waits.contains_key(*what)) {
-            info!(what, "no longer waited for");
+        for what in state.waiting.keys().filter(|what| !waiting.contains_key(what)) {
+            info!(what = what.as_str(), "no longer waiting");
         }
-        if waits != followed.waits {
-            let all: Vec<&str> = waits.values().map(String::as_str).collect();
-            service::status(&all.join("; "));
-            followed.waits.clone_from(&waits);
-            self.agent.waits_for(waits);
-        }
+        let notes: Vec<&str> = waiting.values().map(String::as_str).collect();
+        service::status(&notes.join("; "));
+        state.waiting.clone_from(&waiting);
+        self.agent.backend.conditions().waiting = waiting;
     }
 }
 
-/// What probes trust, and what gossip is sealed with, if there is a keyring.
-type Secrets = (Trust, Option<Keyring>);
-
-/// Reads what probes trust and what gossip is sealed with, without what is missing.
-async fn secrets(
-    config: &Config,
-    missing: &[Missing],
-    files: &Arc<Snapshot>,
-    wall: &Arc<dyn WallClock>,
-    before: Before<'_>,
-) -> Result<Secrets, String> {
-    let lacks = |setting| missing.iter().any(|one| one.setting == setting);
-    let credentials = [Setting::ProbeCert, Setting::ProbeKey, Setting::ProbeTokenFile];
-    let probe_credentials = config.probe_credentials.clone().filter(|_| !credentials.into_iter().any(lacks));
-    let trusting = Config { probe_credentials, ..config.clone() };
-    let trust = Trust::load(files.clone(), wall.clone(), &trusting, before).await.map_err(|error| error.to_string())?;
-    let Some(gossip) = config.gossip.as_ref().filter(|_| !lacks(Setting::Keyring)) else { return Ok((trust, None)) };
-    let wrong = |reason: String| format!("keyring {}: {reason}", gossip.keyring.display());
-    let text = files.read(&gossip.keyring, KEYRING_MOST).await.map_err(|error| wrong(error.to_string()))?;
-    let keyring = Keyring::parse_for(&text, config.is_core()).map_err(|error| wrong(error.to_string()))?;
-    Ok((trust, Some(keyring)))
-}
-
-/// All sockets; that of gossip on its own while gossip has to wait for its keys or for this node's name.
+/// Binds all sockets. The socket of gossip is returned separately if gossip has to wait for its keys or for this node's name.
 async fn bind(
     config: &Config,
     world: &World,
@@ -339,7 +362,7 @@ async fn bind(
         Some(gossip) => Some(sockets::gossip(world, gossip.listen, inherited).await.map_err(machine)?),
         None => None,
     };
-    let keyring = keyring.filter(|_| !config.unnamed());
+    let keyring = keyring.filter(|_| !config.is_unnamed());
     let sockets = Sockets {
         proxy: sockets::proxy(world, config, inherited).await.map_err(machine)?,
         admin: sockets::admin(world, config, inherited).await.map_err(machine)?,
@@ -348,30 +371,46 @@ async fn bind(
     Ok((sockets, gossip))
 }
 
-/// Connections at most: as many as were asked for and as the descriptors allow. With more of them than that, none would be
-/// left for probes and for the admin port just when somebody has to look.
-fn most_connections(wanted: Option<usize>, descriptors: u64) -> usize {
-    let allowed = usize::try_from(descriptors.saturating_sub(RESERVED_DESCRIPTORS) / 2).unwrap_or(usize::MAX).max(1);
-    let wanted = match wanted {
-        Some(wanted) if wanted > allowed => {
-            warn!(wanted, allowed, descriptors, "max-connections lowered: the limit of descriptors (`ulimit -n`) allows no more");
-            wanted
-        }
-        Some(wanted) => wanted,
-        None => MOST_CONNECTIONS,
-    };
-    wanted.min(allowed)
+/// Connections matter more than pipes, so pipes get only a 32nd of the file descriptors beyond the first 1,024.
+fn max_pipes(descriptors: u64) -> u64 {
+    (descriptors.saturating_sub(1024) / 64).min(MAX_PIPES)
 }
 
-/// The signals that a service gets.
-struct Signals {
+/// The maximum number of connections: as configured, but no more than the limit of file descriptors allows. Probes and the
+/// admin port must still get descriptors when all connections are in use.
+fn max_connections(configured: Option<usize>, descriptors: u64) -> usize {
+    let reserved = RESERVED_DESCRIPTORS + 2 * max_pipes(descriptors);
+    let allowed = usize::try_from(descriptors.saturating_sub(reserved) / 2).unwrap_or(usize::MAX).max(1);
+    if let Some(configured) = configured.filter(|configured| *configured > allowed) {
+        warn!(
+            configured,
+            allowed, descriptors, "max-connections lowered: the limit of file descriptors (`ulimit -n`) allows no more"
+        );
+    }
+    configured.unwrap_or(DEFAULT_MAX_CONNECTIONS).min(allowed)
+}
+
+/// The signals that a service receives.
+#[derive(Debug)]
+pub struct Signals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
 }
 
+/// What a signal asks for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Request {
+    Stop,
+    Reload,
+}
+
 impl Signals {
-    fn new() -> std::io::Result<Signals> {
+    /// Installs the handlers.
+    ///
+    /// # Errors
+    /// The operating system refuses one.
+    pub fn new() -> std::io::Result<Signals> {
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -379,23 +418,16 @@ impl Signals {
         })
     }
 
-    async fn next(&mut self) -> Told {
+    /// Completes at SIGTERM or SIGINT.
+    pub(crate) async fn stop_requested(&mut self) {
+        while self.next().await != Request::Stop {}
+    }
+
+    async fn next(&mut self) -> Request {
         tokio::select! {
-            _ = self.terminate.recv() => Told::Stop,
-            _ = self.interrupt.recv() => Told::Stop,
-            _ = self.hangup.recv() => Told::Reload,
+            _ = self.terminate.recv() => Request::Stop,
+            _ = self.interrupt.recv() => Request::Stop,
+            _ = self.hangup.recv() => Request::Reload,
         }
     }
-
-    /// Waits for a signal that says stop.
-    async fn stop(&mut self) {
-        while self.next().await != Told::Stop {}
-    }
-}
-
-/// What a signal says.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Told {
-    Stop,
-    Reload,
 }

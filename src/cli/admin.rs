@@ -1,207 +1,206 @@
-//! Asks a running agent for its status, over its admin port, and brings it a signed removal.
+//! Client of a running agent's admin port.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use clap::Args;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 
-use super::output::{Failure, harmless};
+use super::output::{Failure, printable};
+use crate::admin::{PeerStatus, Status};
 use crate::config::{Config, Layer, Origin, Setting, Sources};
 use crate::world::real;
 
-/// An agent on this machine answers in milliseconds; one that does not within this is stuck.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// A status is at most this long, in bytes: some hundred bytes a node, for more nodes than a cluster has.
-const STATUS_MOST: usize = 64 * 1024 * 1024;
+/// An agent on this machine answers within milliseconds.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The agent of a worker asks for the list of all nodes page by page, for up to 30 s.
+const LIST_TIMEOUT: Duration = Duration::from_secs(35);
+/// Maximum size of an answer: a few hundred bytes a node for a very large cluster.
+const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
 
-/// Which agent.
+/// Options that select the agent.
 #[derive(Debug, Args)]
-pub(super) struct Which {
-    /// Where the agent serves its status [default: as configured, else 127.0.0.1:7446] [env: PRISMESH_ADMIN]
+pub(super) struct AgentOptions {
+    /// The agent's admin address [default: as configured, else 127.0.0.1:7446] [env: PRISMESH_ADMIN]
     #[arg(long, value_name = "IP:PORT")]
     admin: Option<String>,
 
-    /// The agent's configuration, to find its admin port [env: PRISMESH_CONFIG]
+    /// The agent's configuration file [default: /etc/prismesh/config.yaml if it exists] [env: PRISMESH_CONFIG]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-/// Which agent, and how to print.
+/// Options of the commands that print a status.
 #[derive(Debug, Args)]
-pub(super) struct Asked {
+pub(super) struct StatusOptions {
     #[command(flatten)]
-    which: Which,
+    pub(super) agent: AgentOptions,
 
     /// Print JSON
     #[arg(long)]
     pub(super) json: bool,
 }
 
-/// An agent's status, as far as people are shown it; what else it has is ignored.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct AgentStatus {
-    pub(super) node: String,
-    pub(super) role: String,
-    pub(super) cluster: String,
-    pub(super) cluster_size: u64,
-    pub(super) version: String,
-    pub(super) listen: Vec<String>,
-    pub(super) admin: Option<String>,
-    pub(super) gossip: Option<String>,
-    pub(super) seeds: Vec<String>,
-    pub(super) upstreams: Vec<Upstream>,
-    pub(super) peers: Vec<Peer>,
-    pub(super) notes: Vec<String>,
-}
-
-/// An endpoint, in rank order.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Upstream {
-    pub(super) endpoint: String,
-    pub(super) verdict: String,
-    pub(super) sources: Vec<String>,
-    pub(super) rtt_ms: Option<f64>,
-    pub(super) load: Option<u64>,
-    pub(super) connections: u64,
-    pub(super) best: bool,
-    pub(super) reasons: Vec<String>,
-}
-
-/// Another member.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Peer {
-    pub(super) node: String,
-    pub(super) name: String,
-    pub(super) role: String,
-    pub(super) agent: Option<String>,
-    pub(super) apiserver: Option<String>,
-    pub(super) address: Option<String>,
-    pub(super) alive: bool,
-    pub(super) rtt_ms: Option<f64>,
-    pub(super) last_heard_s: Option<f64>,
-    pub(super) generation: Option<u64>,
-    pub(super) version: Option<String>,
-    pub(super) keys: Vec<String>,
-    pub(super) full_keyring: Option<bool>,
-    pub(super) endpoints: Vec<String>,
-    pub(super) connections: Option<u64>,
-    pub(super) away_s: Option<f64>,
-}
-
-impl AgentStatus {
-    /// What to say in place of endpoints where none is known.
-    pub(super) fn no_endpoint(&self) -> &'static str {
-        if self.seeds.is_empty() {
-            "No endpoint is known: give --seed, --external or --endpoint.\n"
-        } else {
-            "No endpoint is known yet: no control plane was heard.\n"
-        }
-    }
-}
-
-/// What was answered: as it came, and as we read it.
-pub(super) struct Answer {
+/// An answer as JSON, with fields that this version does not know, and parsed.
+pub(super) struct ParsedResponse<T> {
     pub(super) json: serde_json::Value,
-    pub(super) status: AgentStatus,
+    pub(super) parsed: T,
 }
 
-impl Asked {
-    /// Asks.
-    pub(super) fn ask(&self) -> Result<Answer, Failure> {
-        runtime()?.block_on(self.which.ask())
+pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<ParsedResponse<T>> {
+    let json: serde_json::Value = serde_json::from_slice(body)?;
+    let parsed = T::deserialize(&json)?;
+    Ok(ParsedResponse { json, parsed })
+}
+
+impl StatusOptions {
+    pub(super) fn status(&self) -> Result<ParsedResponse<Status>, Failure> {
+        runtime()?.block_on(self.agent.client().status())
     }
 }
 
-impl Which {
-    /// Asks for the status.
-    pub(super) async fn ask(&self) -> Result<Answer, Failure> {
-        let admin = self.admin().await?;
-        let request = Request::get("/status").body(Full::default()).context("cannot ask")?;
-        let (code, body) = send(admin, request).await?;
-        if code != StatusCode::OK {
-            return Err(anyhow::anyhow!("cannot ask the agent at {admin}: it answered {code}").into());
+impl AgentOptions {
+    pub(super) fn client(&self) -> AdminClient {
+        let mut flags = Layer::default();
+        if let Some(admin) = &self.admin {
+            flags.set(Setting::Admin, &Origin::Flag(Setting::Admin), [admin.as_str()]);
         }
-        Ok(read(&body).with_context(|| format!("what answers at {admin} is not a prismesh agent that we understand"))?)
+        AdminClient(Sources::from_process(self.config.clone(), flags))
+    }
+}
+
+/// A client of the agent that these sources configure.
+pub(super) struct AdminClient(pub(super) Sources);
+
+impl AdminClient {
+    pub(super) async fn status(&self) -> Result<ParsedResponse<Status>, Failure> {
+        self.get("/status", ANSWER_TIMEOUT, "did not return its status").await
     }
 
-    /// Brings the agent a signed removal.
+    /// All nodes. The agent of a worker asks a core member for them.
+    pub(super) async fn peers(&self) -> Result<ParsedResponse<Vec<PeerStatus>>, Failure> {
+        self.get("/peers", LIST_TIMEOUT, "has no list of all nodes").await
+    }
+
+    pub(super) async fn metrics(&self) -> Result<String, Failure> {
+        let request = Request::get("/metrics").body(Full::default()).context("cannot build the request")?;
+        let (_, body) = self.send(request, ANSWER_TIMEOUT, "did not return its metrics").await?;
+        Ok(String::from_utf8_lossy(&body).into_owned())
+    }
+
+    /// Hands the agent a signed removal.
     pub(super) async fn forget(&self, removal: &[u8]) -> Result<(), Failure> {
-        let admin = self.admin().await?;
         let request = Request::post("/forget").header(CONTENT_TYPE, "application/octet-stream");
-        let request = request.body(Full::from(removal.to_vec())).context("cannot ask")?;
-        let (code, body) = send(admin, request).await?;
-        if code != StatusCode::OK {
-            let said = String::from_utf8_lossy(&body);
-            return Err(
-                anyhow::anyhow!("the agent at {admin} did not take the removal ({code}): {}", harmless(said.trim())).into()
-            );
-        }
+        let request = request.body(Full::from(removal.to_vec())).context("cannot build the request")?;
+        self.send(request, ANSWER_TIMEOUT, "rejected the removal").await?;
         Ok(())
     }
 
-    async fn admin(&self) -> Result<SocketAddr, Failure> {
-        Ok(local(Config::admin_of(&self.sources(), &real::Files).await?))
+    async fn get<T: DeserializeOwned>(&self, path: &str, limit: Duration, failed: &str) -> Result<ParsedResponse<T>, Failure> {
+        let request = Request::get(path).body(Full::default()).context("cannot build the request")?;
+        let (admin, body) = self.send(request, limit, failed).await?;
+        Ok(parse(&body).with_context(|| format!("the server at {admin} is not a prismesh agent of a compatible version"))?)
     }
 
-    /// All that the agent's configuration is made from.
-    pub(super) fn sources(&self) -> Sources {
-        let mut flags = Layer::default();
-        if let Some(admin) = &self.admin {
-            flags.put(Setting::Admin, &Origin::Flag(Setting::Admin), [admin.as_str()]);
+    /// Returns the address of the agent and the body of its answer. `failed` says what it means that the answer is not 200.
+    async fn send(&self, request: Request<Full<Bytes>>, limit: Duration, failed: &str) -> Result<(SocketAddr, Bytes), Failure> {
+        let admin = reachable(Config::admin_of(&self.0, &real::Files).await?);
+        let (code, body) = match tokio::time::timeout(limit, exchange(admin, request)).await {
+            Ok(answer) => answer.with_context(|| format!("cannot connect to the agent at {admin}"))?,
+            Err(_) => return Err(anyhow!("the agent at {admin} did not answer within {} s", limit.as_secs()).into()),
+        };
+        if code != StatusCode::OK {
+            let reason = printable(String::from_utf8_lossy(&body).trim());
+            return Err(anyhow!("the agent at {admin} {failed} ({code}): {reason}").into());
         }
-        Sources::of_process(self.config.clone(), flags)
+        Ok((admin, body))
     }
 }
 
-pub(super) fn read(body: &[u8]) -> anyhow::Result<Answer> {
-    let json: serde_json::Value = serde_json::from_slice(body)?;
-    let status = AgentStatus::deserialize(&json)?;
-    Ok(Answer { json, status })
-}
-
-/// Where a listener on any address is reached from this machine.
-fn local(addr: SocketAddr) -> SocketAddr {
-    let ip = match addr.ip() {
+/// Where a listener is reached from this machine.
+pub(super) fn reachable(listen: SocketAddr) -> SocketAddr {
+    let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
         ip => ip,
     };
-    SocketAddr::new(ip, addr.port())
-}
-
-/// A runtime for one question.
-pub(super) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
-}
-
-/// What an agent answers, within a bounded time.
-async fn send(admin: SocketAddr, request: Request<Full<Bytes>>) -> anyhow::Result<(StatusCode, Bytes)> {
-    match tokio::time::timeout(PATIENCE, exchange(admin, request)).await {
-        Ok(answer) => answer.with_context(|| format!("cannot ask the agent at {admin}")),
-        Err(_) => Err(anyhow::anyhow!("the agent at {admin} did not answer within {} s", PATIENCE.as_secs())),
-    }
+    SocketAddr::new(ip, listen.port())
 }
 
 async fn exchange(admin: SocketAddr, mut request: Request<Full<Bytes>>) -> anyhow::Result<(StatusCode, Bytes)> {
-    let stream = TcpStream::connect(admin).await.context("is it running, and is this its admin port (--admin)?")?;
+    let stream = TcpStream::connect(admin)
+        .await
+        .map_err(|error| anyhow!("{error}; is it running, and is this its admin port (--admin)?"))?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let driver = tokio::spawn(connection);
     request.headers_mut().insert(HOST, admin.to_string().parse()?);
     let answer = sender.send_request(request).await?;
     let code = answer.status();
-    let body = Limited::new(answer.into_body(), STATUS_MOST).collect().await;
+    let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES).collect().await;
     driver.abort();
-    Ok((code, body.map_err(|error| anyhow::anyhow!(error))?.to_bytes()))
+    Ok((code, body.map_err(|error| anyhow!(error))?.to_bytes()))
+}
+
+/// A runtime for a command that does little.
+pub(super) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
+}
+
+#[cfg(test)]
+pub(super) mod testing {
+    use crate::admin::{PeerStatus, Status};
+    use crate::engine::event::{AgentState, Role};
+
+    /// A live node without further details.
+    pub(in crate::cli) fn peer(name: &str, role: Role) -> PeerStatus {
+        PeerStatus {
+            node: format!("id-{name}"),
+            name: name.to_owned(),
+            role,
+            core: role == Role::ControlPlane,
+            agent: AgentState::Running,
+            apiserver: None,
+            address: "10.0.0.1:7447".parse().unwrap(),
+            alive: true,
+            rtt_ms: None,
+            last_heard_s: None,
+            generation: 7,
+            endpoints: Vec::new(),
+            version: None,
+            keys: Vec::new(),
+            full_keyring: None,
+            connections: None,
+            away_s: None,
+        }
+    }
+
+    /// The status of a worker that knows these nodes.
+    pub(in crate::cli) fn status(peers: Vec<PeerStatus>) -> Status {
+        Status {
+            node: "me".to_owned(),
+            role: Role::Worker,
+            cluster: "c".to_owned(),
+            cluster_size: 1,
+            version: "0.1.0".to_owned(),
+            listen: Vec::new(),
+            admin: "127.0.0.1:7446".parse().unwrap(),
+            gossip: None,
+            seeds: Vec::new(),
+            keys: Vec::new(),
+            isolated: false,
+            server_name: "kubernetes".to_owned(),
+            started_s_ago: 1.0,
+            upstreams: Vec::new(),
+            peers,
+            notes: Vec::new(),
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! `prismesh completions`: a script for a shell.
+//! `prismesh completions`: a completion script for a shell.
 
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
@@ -6,7 +6,6 @@ use clap_complete::Shell;
 use super::Cli;
 use super::output::{Failure, print};
 
-/// Prints the script. For bash: `prismesh completions bash > /etc/bash_completion.d/prismesh`.
 #[derive(Debug, Args)]
 pub(super) struct Completions {
     /// The shell

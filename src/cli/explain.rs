@@ -1,57 +1,56 @@
-//! `prismesh explain`: for each endpoint why it stands where it stands, from which evidence.
+//! `prismesh explain`: the state and rank of each endpoint, with the evidence for it.
 
 use std::fmt::Write as _;
 
 use clap::Args;
 
-use super::admin::{AgentStatus, Asked, read};
-use super::output::{Failure, harmless, print};
+use super::admin::{StatusOptions, parse};
+use super::output::{Failure, print, printable};
+use super::status::{no_endpoint, sources};
 use super::table::milliseconds;
+use crate::admin::Status;
 
-/// Shows the reasons.
 #[derive(Debug, Args)]
 pub(super) struct Explain {
     #[command(flatten)]
-    asked: Asked,
+    options: StatusOptions,
 }
 
 impl Explain {
     pub(super) fn execute(self) -> Result<(), Failure> {
-        let answer = self.asked.ask()?;
-        if self.asked.json {
-            let upstreams = answer.json.get("upstreams").cloned().unwrap_or_else(|| serde_json::json!([]));
-            return print(&format!("{upstreams:#}\n"));
+        let answer = self.options.status()?;
+        if self.options.json {
+            return print(&format!("{:#}\n", answer.json["upstreams"]));
         }
-        print(&people(&answer.status))
+        print(&text(&answer.parsed))
     }
 }
 
-/// What `prismesh explain` prints for an agent whose admin port answered `/status` with this.
+/// What `prismesh explain` prints for an agent that answers `/status` with this body.
 ///
 /// # Errors
 ///
-/// It is no status.
-pub fn explained(status: &[u8]) -> anyhow::Result<String> {
-    Ok(people(&read(status)?.status))
+/// The body is not a status.
+pub fn explanation(status: &[u8]) -> anyhow::Result<String> {
+    Ok(text(&parse(status)?.parsed))
 }
 
-fn people(status: &AgentStatus) -> String {
+fn text(status: &Status) -> String {
     let mut text = String::new();
     if status.upstreams.is_empty() {
-        text.push_str(status.no_endpoint());
+        text.push_str(no_endpoint(status));
     }
-    for (place, upstream) in status.upstreams.iter().enumerate() {
+    for (rank, upstream) in (1..).zip(&status.upstreams) {
         let best = if upstream.best { ", best" } else { "" };
-        let head = format!("{}. {}  {}{best}", place + 1, upstream.endpoint, upstream.verdict);
-        let more = format!("known from {}, round trip {}", upstream.sources.join(", "), milliseconds(upstream.rtt_ms));
-        let _ = writeln!(text, "{}\n     {}", harmless(&head), harmless(&more));
+        let _ = writeln!(text, "{rank}. {}  {}{best}", upstream.endpoint, upstream.state.as_str());
+        let _ = writeln!(text, "     known from {}, round trip {}", sources(upstream, ", "), milliseconds(upstream.rtt_ms));
         for reason in &upstream.reasons {
-            let _ = writeln!(text, "   - {}", harmless(reason));
+            let _ = writeln!(text, "   - {}", printable(reason));
         }
     }
-    // What is no endpoint, such as one that was left out, has its reasons too.
+    // A note may explain why a configured endpoint is missing above.
     for note in &status.notes {
-        let _ = writeln!(text, "Note: {}", harmless(note));
+        let _ = writeln!(text, "Note: {}", printable(note));
     }
     text
 }

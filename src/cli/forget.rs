@@ -1,29 +1,28 @@
-//! `prismesh forget`: remove a control plane that is gone for good.
+//! `prismesh forget`: removes a control-plane node that is gone for good.
 //!
-//! The removal is signed here, with the full keyring, and brought to the local agent, which passes it on.
+//! The removal is signed here with the full keyring and handed to the local agent, which distributes it.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 
-use super::admin::{AgentStatus, Peer, Which, runtime};
-use super::keygen::KEYRING_MOST;
-use super::output::{Failure, harmless, print};
-use crate::config::Setting;
+use super::admin::{AgentOptions, runtime};
+use super::output::{Failure, print, printable};
+use crate::admin::{PeerStatus, Status};
+use crate::config::{MAX_FILE_BYTES, Setting};
 use crate::engine::NodeId;
-use crate::gossip::item::{Item, Removal};
-use crate::gossip::keys::Keyring;
+use crate::gossip::crypto::Keyring;
+use crate::gossip::wire::{Item, Removal};
 use crate::world::Store as _;
 use crate::world::real;
 
-/// Removes a control plane from what all nodes know.
 #[derive(Debug, Args)]
 pub(super) struct Forget {
-    /// The control plane, by its name or its id
+    /// The name or ID of the control-plane node
     node: String,
 
-    /// Remove it although it is live, or one of its endpoints answers
+    /// Remove it although it is live or one of its endpoints answers
     #[arg(long)]
     force: bool,
 
@@ -32,144 +31,147 @@ pub(super) struct Forget {
     keyring: Option<PathBuf>,
 
     #[command(flatten)]
-    which: Which,
+    agent: AgentOptions,
 }
 
 impl Forget {
     pub(super) fn execute(self) -> Result<(), Failure> {
         runtime()?.block_on(async {
             let (file, cluster) = self.configured().await?;
-            let keyring = full(&file).await?;
-            let status = self.which.ask().await?.status;
+            let keyring = read_full_keyring(&file).await?;
+            let status = self.agent.client().status().await?.parsed;
             let removal = removal(&status, &self.node, cluster.as_deref(), self.force)?;
             let name = removal.name.clone();
-            let signed = Item::Removal(removal).sign(&keyring, &status.cluster).context("the removal cannot be signed")?;
-            self.which.forget(&signed.bytes).await?;
+            let signed = Item::Removal(removal).sign(&keyring, &status.cluster).context("cannot sign the removal")?;
+            self.agent.client().forget(&signed.bytes).await?;
             print(&format!(
-                "{name} is removed. Every node drops its endpoints, unless another control plane names them, as soon as it hears of\n\
-                 this: within seconds, and a node that is away when it comes back. If prismesh is started again on {name}, it returns.\n",
-                name = harmless(&name)
+                "{name} is removed. Every other node drops its endpoints within seconds, unless\n\
+                 another control-plane node announces them too. A node that is away does so when\n\
+                 it returns. If prismesh is started again on {name}, it joins again.\n",
+                name = printable(&name)
             ))
         })
     }
 
-    /// The keyring's file, and the cluster's id where it is written.
+    /// The file of the keyring, and the cluster's ID if it was set explicitly.
     async fn configured(&self) -> Result<(PathBuf, Option<String>), Failure> {
-        let (layer, _) = self.which.sources().merge(&real::Files).await?;
-        let written = |setting| layer.value(setting).filter(|_| layer.written(setting)).map(|written| written.text.clone());
-        let file = self.keyring.clone().or_else(|| layer.value(Setting::Keyring).map(|written| written.text.clone().into()));
+        let (layer, _) = self.agent.client().0.merge(&real::Files).await?;
+        let file = self.keyring.clone().or_else(|| layer.text(Setting::Keyring).map(PathBuf::from));
         let file = file.ok_or_else(|| anyhow!("no keyring is configured: give the full keyring with --keyring FILE"))?;
-        Ok((file, written(Setting::Cluster)))
+        Ok((file, layer.text(Setting::Cluster).map(str::to_owned)))
     }
 }
 
-/// Reads a full keyring.
-async fn full(path: &Path) -> anyhow::Result<Keyring> {
+async fn read_full_keyring(path: &Path) -> anyhow::Result<Keyring> {
     let text =
-        real::Files.read(path, KEYRING_MOST).await.with_context(|| format!("cannot read the keyring {}", path.display()))?;
+        real::Files.read(path, MAX_FILE_BYTES).await.with_context(|| format!("cannot read the keyring {}", path.display()))?;
     let keyring = Keyring::parse(&text).with_context(|| format!("{} is not a keyring", path.display()))?;
     if !keyring.is_full() {
         bail!(
-            "{} is a reader keyring, which cannot sign; a removal is signed with the full keyring, which control-plane nodes have: \
-             run this there, or give its file with --keyring",
+            "{} is a reader keyring, which cannot sign; run this on a control-plane node, which has the full keyring, or give its \
+             file with --keyring",
             path.display()
         );
     }
     Ok(keyring)
 }
 
-/// The removal of a control plane, as the agent knows it; an error where it must not be, or must be forced.
-fn removal(status: &AgentStatus, node: &str, cluster: Option<&str>, force: bool) -> anyhow::Result<Removal> {
+/// The removal of a control-plane node that the agent knows; an error if it must not be removed, or only with `force`.
+fn removal(status: &Status, node: &str, cluster: Option<&str>, force: bool) -> anyhow::Result<Removal> {
     if let Some(cluster) = cluster.filter(|cluster| *cluster != status.cluster) {
-        bail!("the agent belongs to the cluster {}, and the configuration to {cluster}", harmless(&status.cluster));
+        bail!("the agent belongs to the cluster {}, but {cluster} is configured", printable(&status.cluster));
     }
     if node == status.node || node == NodeId::of(&status.node).as_str() {
-        bail!("{node} is the node of the agent that is asked: stop that agent, then run this on another node");
+        bail!("{node} is the node of the agent that was asked: stop that agent, then run this on another control-plane node");
     }
-    let named = |peer: &&Peer| peer.name == node || peer.node == node;
-    let control_planes: Vec<&Peer> = status.peers.iter().filter(|peer| peer.role != "worker").collect();
-    let Some((peer, generation)) = control_planes.iter().copied().find(named).and_then(|peer| Some((peer, peer.generation?)))
-    else {
-        let names: Vec<&str> = control_planes.iter().map(|peer| peer.name.as_str()).collect();
-        let names = if names.is_empty() { "none".to_owned() } else { harmless(&names.join(", ")) };
-        if status.peers.iter().any(|peer| named(&peer)) {
-            bail!("{node} is a worker: nodes forget a worker by themselves. The control planes that the agent knows: {names}");
+    let is_named = |peer: &&PeerStatus| peer.name == node || peer.node == node;
+    let control_plane: Vec<&PeerStatus> = status.peers.iter().filter(|peer| peer.core).collect();
+    let Some(peer) = control_plane.iter().copied().find(is_named) else {
+        let names: Vec<&str> = control_plane.iter().map(|peer| peer.name.as_str()).collect();
+        let names = if names.is_empty() { "none".to_owned() } else { printable(&names.join(", ")) };
+        if status.peers.iter().any(|peer| is_named(&peer)) {
+            bail!("{node} is a worker, which other nodes forget by themselves. Other control-plane nodes: {names}");
         }
-        bail!("the agent knows no control plane {node}. Those that it knows: {names}");
+        bail!("the agent knows no control-plane node {node}. Other control-plane nodes: {names}");
     };
-    let name = harmless(&peer.name);
+    let name = printable(&peer.name);
+    if !force && status.isolated {
+        bail!("this node is isolated, so it does not know whether {name} is live. Ask another node, or use --force");
+    }
     if !force && peer.alive {
         bail!(
-            "{name} is live: stop its agent first, or give --force. It then leaves, and returns when its agent is started again"
+            "{name} is live: stop its agent first, or use --force. It then leaves, and joins again when its agent is restarted"
         );
     }
-    let answers = |verdict: &str| matches!(verdict, "ready" | "draining");
-    let answering =
-        status.upstreams.iter().find(|upstream| answers(&upstream.verdict) && peer.endpoints.contains(&upstream.endpoint));
-    if let Some(upstream) = answering.filter(|_| !force) {
-        bail!(
-            "{name}'s endpoint {} answers: it may be in use. Stop its apiserver first, or give --force",
-            harmless(&upstream.endpoint)
-        );
+    if let Some(endpoint) = status.answering_endpoint(peer).filter(|_| !force) {
+        bail!("{name}'s endpoint {endpoint} answers, so it may be in use. Stop its apiserver first, or use --force");
     }
-    Ok(Removal { name: peer.name.clone(), generation })
+    Ok(Removal { name: peer.name.clone(), generation: peer.generation })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::admin::Upstream;
+    use std::net::SocketAddr;
+
+    use super::super::admin::testing;
     use super::*;
+    use crate::admin::status::UpstreamStatus;
+    use crate::engine::event::{HealthState, Role};
 
-    fn peer(name: &str, role: &str, alive: bool) -> Peer {
-        Peer {
-            name: name.to_owned(),
-            node: format!("id-{name}"),
-            role: role.to_owned(),
-            alive,
-            generation: Some(7),
-            endpoints: vec![format!("{name}:6443")],
-            ..Peer::default()
-        }
+    fn status(state: HealthState) -> Status {
+        let endpoint = SocketAddr::from(([10, 0, 0, 2], 6443)).into();
+        let gone = PeerStatus { alive: false, endpoints: vec![endpoint], ..testing::peer("cp-2", Role::ControlPlane) };
+        let worker = PeerStatus { alive: false, ..testing::peer("w", Role::Worker) };
+        let upstream = UpstreamStatus {
+            endpoint,
+            state,
+            sources: Vec::new(),
+            rtt_ms: None,
+            cluster_connections: None,
+            connections: 0,
+            best: false,
+            eligible: true,
+            reason: String::new(),
+            unreachable: false,
+            reasons: Vec::new(),
+        };
+        Status { upstreams: vec![upstream], ..testing::status(vec![testing::peer("cp-1", Role::ControlPlane), gone, worker]) }
     }
 
-    fn status(verdict: &str) -> AgentStatus {
-        AgentStatus {
-            node: "me".to_owned(),
-            cluster: "c".to_owned(),
-            peers: vec![peer("cp-1", "control-plane", true), peer("cp-2", "control-plane", false), peer("w", "worker", false)],
-            upstreams: vec![Upstream { endpoint: "cp-2:6443".to_owned(), verdict: verdict.to_owned(), ..Upstream::default() }],
-            ..AgentStatus::default()
-        }
-    }
-
-    fn refused(verdict: &str, node: &str, force: bool) -> String {
-        removal(&status(verdict), node, None, force).unwrap_err().to_string()
+    fn rejected(state: HealthState, node: &str, force: bool) -> String {
+        removal(&status(state), node, None, force).unwrap_err().to_string()
     }
 
     #[test]
-    fn a_control_plane_that_is_away_is_removed_by_name_or_id() {
+    fn a_control_plane_node_that_is_away_is_removed_by_name_or_id() {
         let expected = Removal { name: "cp-2".to_owned(), generation: 7 };
-        assert_eq!(removal(&status("down"), "cp-2", Some("c"), false).unwrap(), expected);
-        assert_eq!(removal(&status("suspect"), "id-cp-2", None, false).unwrap(), expected);
+        assert_eq!(removal(&status(HealthState::Down), "cp-2", Some("c"), false).unwrap(), expected);
+        assert_eq!(removal(&status(HealthState::Suspect), "id-cp-2", None, false).unwrap(), expected);
     }
 
     #[test]
-    fn what_lives_or_answers_has_to_be_forced() {
-        assert!(refused("down", "cp-1", false).contains("is live"));
-        for verdict in ["ready", "draining"] {
-            assert!(refused(verdict, "cp-2", false).contains("cp-2:6443 answers"));
+    fn a_core_member_without_an_apiserver_can_be_removed() {
+        let gone = PeerStatus { alive: false, core: true, ..testing::peer("infra", Role::Worker) };
+        assert_eq!(removal(&testing::status(vec![gone]), "infra", None, false).unwrap().name, "infra");
+    }
+
+    #[test]
+    fn a_node_that_is_live_or_answers_is_removed_by_force_only() {
+        assert!(rejected(HealthState::Down, "cp-1", false).contains("is live"));
+        for state in [HealthState::Ready, HealthState::Draining] {
+            assert!(rejected(state, "cp-2", false).contains("10.0.0.2:6443 answers"));
         }
-        assert_eq!(removal(&status("ready"), "cp-2", None, true).unwrap().name, "cp-2");
-        assert_eq!(removal(&status("down"), "cp-1", None, true).unwrap().name, "cp-1");
+        assert_eq!(removal(&status(HealthState::Ready), "cp-2", None, true).unwrap().name, "cp-2");
+        assert_eq!(removal(&status(HealthState::Down), "cp-1", None, true).unwrap().name, "cp-1");
     }
 
     #[test]
-    fn the_own_node_a_worker_an_unknown_node_and_another_cluster_are_refused_even_by_force() {
+    fn the_own_node_a_worker_and_an_unknown_node_are_rejected_even_by_force() {
         for force in [false, true] {
-            assert!(refused("down", "me", force).contains("stop that agent"));
-            assert!(refused("down", "w", force).contains("is a worker"));
-            assert!(refused("down", "cp-9", force).ends_with("cp-1, cp-2"));
+            assert!(rejected(HealthState::Down, "me", force).contains("stop that agent"));
+            assert!(rejected(HealthState::Down, "w", force).contains("is a worker"));
+            assert!(rejected(HealthState::Down, "cp-9", force).ends_with("cp-1, cp-2"));
         }
-        assert!(removal(&status("down"), "cp-2", Some("d"), true).is_err());
+        assert!(removal(&status(HealthState::Down), "cp-2", Some("d"), true).is_err(), "another cluster");
     }
 }

@@ -6,62 +6,53 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 
+use super::admin::runtime;
 use super::output::{Failure, print};
-use crate::gossip::keys::Keyring;
+use crate::gossip::crypto::Keyring;
 use crate::world::Store as _;
 use crate::world::real;
 
-/// Makes a full keyring with one new key.
 #[derive(Debug, Args)]
 pub(super) struct Keygen {
-    /// The file to make, with mode 0600; one that is there is never overwritten. Without it the keyring goes to standard output
+    /// The file to create, with mode 0600; an existing file is not overwritten. Without it the keyring goes to standard output
     file: Option<PathBuf>,
 }
-
-/// A keyring is at most this long, in bytes.
-pub(super) const KEYRING_MOST: usize = 1024 * 1024;
 
 impl Keygen {
     pub(super) fn execute(self) -> Result<(), Failure> {
         let text = Keyring::generate();
         let Some(path) = self.file else { return print(&text) };
-        make(&path, &text)?;
+        create(&path, &text)?;
         print(&format!(
-            "{path} holds a new full key, readable by its owner only.\n\
-             Next: copy it by a safe way to every core member (each node with --apiserver), and the reader keyring to all other nodes:\n\
-             (umask 077; prismesh key public {path} > {path}.reader)\n\
-             Each node takes its file as --keyring FILE. If the agent runs as a user of its own:\n\
-             chown root:GROUP FILE && chmod 640 FILE, with that user's group. Holders of the full keyring can sign for every control\n\
-             plane; holders of the reader keyring can read gossip and take part as workers.\n",
+            "{path} holds a new full keyring, readable by its owner only.\n\
+             \n\
+             Next:\n\
+             1. Copy it to every control-plane node.\n\
+             2. Make the reader keyring, and copy that to every worker:\n\
+             \x20  (umask 077; prismesh key public {path} > reader-keyring)\n\
+             3. On each node, put its file where the setting `keyring` says. For the package:\n\
+             \x20  install -m 0640 -g prismesh FILE /etc/prismesh/keyring\n\
+             \n\
+             Keep both secret. The full keyring can sign for every control-plane node; the\n\
+             reader keyring can read gossip and take part as a worker.\n",
             path = path.display()
         ))
     }
 }
 
-/// Makes the keyring's directory, if it is missing, so that others can enter it as they can every directory of configuration: the
-/// agent may run as a user of its own. The keyring itself is open to its owner only.
-fn make_directory(path: &Path) -> io::Result<()> {
-    match path.parent() {
-        Some(directory) if !directory.as_os_str().is_empty() => std::fs::create_dir_all(directory),
-        _ => Ok(()),
+fn create(path: &Path, text: &str) -> anyhow::Result<()> {
+    // The directory gets the usual permissions, because the agent may run as another user. Only the keyring itself is secret.
+    if let Some(directory) = path.parent() {
+        std::fs::create_dir_all(directory).with_context(|| format!("cannot create the directory {}", directory.display()))?;
     }
-}
-
-fn make(path: &Path, text: &str) -> anyhow::Result<()> {
-    make_directory(path).with_context(|| format!("cannot make the directory of {}", path.display()))?;
-    let store = real::Files;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().context("cannot start the runtime")?;
-    runtime.block_on(async {
-        match store.mode(path).await {
+    runtime()?.block_on(async {
+        match real::Files.mode(path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error).with_context(|| format!("cannot look at {}", path.display())),
+            Err(error) => return Err(error).with_context(|| format!("cannot access {}", path.display())),
             Ok(_) => {
-                return Err(anyhow!(
-                    "{0} is there already and was not touched; to change its keys: prismesh key add {0}",
-                    path.display()
-                ));
+                return Err(anyhow!("{0} exists and was not changed; to change its keys: prismesh key add {0}", path.display()));
             }
         }
-        store.write(path, text.as_bytes()).await.with_context(|| format!("cannot write {}", path.display()))
+        real::Files.write(path, text.as_bytes()).await.with_context(|| format!("cannot write {}", path.display()))
     })
 }

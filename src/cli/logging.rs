@@ -1,4 +1,4 @@
-//! Logs, to standard error, through the one thread that writes there.
+//! Sets up the log, which goes to standard error through a thread of its own.
 
 use std::io::{self, IsTerminal};
 
@@ -10,12 +10,12 @@ use crate::config::{Config, LogFormat, Setting, Sources};
 use crate::log::Log;
 use crate::world::real;
 
-/// Starts logging to `log` as the configuration says. Where a subscriber is already in place, as in a test, it stays.
+/// Starts logging as configured. A subscriber that is already installed, as in a test, stays.
 pub(super) fn start(config: &Config, log: &'static Log) -> anyhow::Result<()> {
-    let filter = EnvFilter::builder().parse(quieted(&config.log)).context("the log filter")?;
-    // Internal errors would be written to standard error directly, past the thread that may wait for it.
+    let filter = EnvFilter::builder().parse(with_quiet_libraries(&config.log_level)).context("the log filter")?;
+    // Internal errors would go to standard error directly and could block the caller.
     let lines = tracing_subscriber::fmt().with_env_filter(filter).log_internal_errors(false).with_writer(move || log);
-    // An error means that a subscriber is in place.
+    // An error means that a subscriber is installed already.
     let _ = match config.log_format {
         LogFormat::Human => lines.with_ansi(io::stderr().is_terminal()).try_init(),
         LogFormat::Json => lines.json().flatten_event(true).with_current_span(false).with_span_list(false).try_init(),
@@ -23,12 +23,12 @@ pub(super) fn start(config: &Config, log: &'static Log) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Logs for as long as the guard lives, on this thread alone, before the configuration is known: in JSON if a flag or the
-/// environment says so.
-pub(super) async fn early(sources: &Sources, log: &'static Log) -> DefaultGuard {
+/// Logs on this thread for as long as the guard lives, before the configuration file can be read. The format comes from
+/// the flags and the environment.
+pub(super) async fn start_early(sources: &Sources, log: &'static Log) -> DefaultGuard {
     let without_file = Sources { file: None, ..sources.clone() };
     let json = match without_file.merge(&real::Files).await {
-        Ok((layer, _)) => layer.value(Setting::LogFormat).is_some_and(|format| format.text == "json"),
+        Ok((layer, _)) => layer.text(Setting::LogFormat) == Some("json"),
         Err(_) => false,
     };
     let lines = tracing_subscriber::fmt().log_internal_errors(false).with_ansi(false).with_writer(move || log);
@@ -39,10 +39,10 @@ pub(super) async fn early(sources: &Sources, log: &'static Log) -> DefaultGuard 
     }
 }
 
-/// The gossip library tells of every round's trouble, and that of HTTP/2 of every frame; what matters of it this crate tells itself.
-/// Who names one of them gets it all.
-fn quieted(filter: &str) -> String {
+/// Limits the libraries for gossip and HTTP/2, which log every failed round and every frame, to errors unless the
+/// filter names them.
+fn with_quiet_libraries(filter: &str) -> String {
     const LIBRARIES: [&str; 2] = ["chitchat", "h2"];
     let unnamed = LIBRARIES.into_iter().filter(|library| !filter.contains(library));
-    unnamed.fold(filter.to_owned(), |quieted, library| format!("{quieted},{library}=error"))
+    unnamed.fold(filter.to_owned(), |filter, library| format!("{filter},{library}=error"))
 }

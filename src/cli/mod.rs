@@ -1,38 +1,46 @@
-//! The command line: one file a subcommand. It prints, and calls in; what a command means is elsewhere in the library.
+//! The command line, one file for each subcommand. The files parse options and print; the work is done elsewhere in the library.
 //!
-//! Exit codes: 0 it went well, 1 it failed while running, 2 it was called or configured wrongly, and then nothing was started.
+//! Exit codes: 0 success, 1 failure while running, 2 wrong usage or configuration, in which case nothing was started.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 mod admin;
+mod bundle;
 mod completions;
 mod config_check;
+mod doctor;
 mod explain;
 mod forget;
 mod key;
 mod keygen;
+mod kubeconfig;
 mod logging;
+mod manifest;
 mod output;
 mod peers;
 mod record;
+mod resolve;
 mod run;
+mod service_user;
 mod settings;
 mod status;
 mod table;
 
-pub use explain::explained;
+pub use explain::explanation;
 use output::Failure;
 
-/// A node-local balancer for the Kubernetes API that learns the control plane by gossip.
+/// A node-local proxy for the Kubernetes API that discovers the control plane by gossip.
 #[derive(Debug, Parser)]
 #[command(
     name = "prismesh",
     version,
     max_term_width = 110,
-    after_help = "Exit codes: 0 ok, 1 failed while running, 2 wrong usage or configuration."
+    after_help = "Exit codes: 0 success, 1 failure while running, 2 wrong usage or configuration.\n\n\
+                  The packages install guides in /usr/share/doc/prismesh/docs/guides."
 )]
 struct Cli {
     #[command(subcommand)]
@@ -43,45 +51,68 @@ struct Cli {
 enum Command {
     /// Run the agent of this node.
     Run(Box<run::Run>),
-    /// Show this node's agent and its upstreams, best first.
+    /// Show this node's agent and the endpoints that it knows, best first.
+    ///
+    /// `*` marks the endpoints that get new connections first. CONNECTIONS counts the connections from this node,
+    /// CLUSTER those from all nodes. Exits with 1 if no endpoint can take connections.
     Status(status::Status),
-    /// Show the other nodes as gossip sees them.
+    /// Show the other nodes.
+    ///
+    /// The agent of a control-plane node knows all nodes. That of a worker knows the control-plane nodes only, and asks
+    /// one of them for the others if --all is given.
     Peers(peers::Peers),
-    /// Show, for each endpoint, why it stands where it stands.
+    /// Show why each endpoint has its state and rank.
     Explain(explain::Explain),
-    /// Remove a control plane that is gone for good: every node drops what it knows of it.
+    /// Check this node's configuration, network, certificates and clients.
+    ///
+    /// Changes nothing. Run it as root, with the settings of the agent. Exits with 1 if a check fails; warnings do not count.
+    Doctor(Box<doctor::Doctor>),
+    /// Point kubelet and kube-proxy at the agent, or back.
+    #[command(subcommand)]
+    Kubeconfig(kubeconfig::Kubeconfig),
+    /// Print a file for deploying or monitoring prismesh.
+    #[command(subcommand)]
+    Manifest(manifest::Manifest),
+    /// Collect what a bug report needs in one file, without secrets.
+    Bundle(Box<bundle::Bundle>),
+    /// Make all nodes forget a control-plane node that is gone for good.
     Forget(forget::Forget),
     /// Make a new full keyring for gossip.
     Keygen(keygen::Keygen),
-    /// Print the reader keyring, or change the keys of gossip while it runs in three steps: add, promote, remove.
+    /// Print the reader keyring, or rotate the keys of gossip in three steps: add, promote, remove.
     #[command(subcommand)]
     Key(key::Key),
-    /// Look at the configuration.
+    /// Inspect the configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Print a completion script for a shell.
+    ///
+    /// For bash: prismesh completions bash > /etc/bash_completion.d/prismesh
     Completions(completions::Completions),
+    /// Write the manual pages to a directory, for the packages.
+    #[command(hide = true)]
+    Man { directory: PathBuf },
 }
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Print the configuration that `run` would use, and where each value comes from; refuse what `run` would refuse.
+    /// Validate the configuration as `run` does, and print each value with its origin.
     Check(Box<settings::Settings>),
 }
 
-/// Runs the command line `args`, the program's name first, and says how it ended.
+/// Runs the command line `args`, which starts with the program's name, and returns the exit code.
 ///
-/// Writes to standard output and standard error; may start a runtime of its own, so it must not be called from inside one.
+/// Writes to standard output and standard error. Starts a runtime, so it must not be called from within one.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let cli = match Cli::try_parse_from(args) {
-        Ok(cli) => cli,
+    let command = match Cli::try_parse_from(args) {
+        Ok(cli) => cli.command,
         Err(error) => {
-            // Help, version and wrong usage; where nobody reads it there is nobody to tell.
+            // Help, version or wrong usage. A closed output is ignored.
             let _ = error.print();
-            return output::exit_code(error.exit_code());
+            return u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from);
         }
     };
-    output::end(execute(cli.command))
+    output::finish(execute(command))
 }
 
 fn execute(command: Command) -> Result<(), Failure> {
@@ -90,6 +121,11 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Status(status) => status.execute(),
         Command::Peers(peers) => peers.execute(),
         Command::Explain(explain) => explain.execute(),
+        Command::Doctor(doctor) => doctor.execute(),
+        Command::Kubeconfig(kubeconfig) => kubeconfig.execute(),
+        Command::Manifest(manifest) => manifest.execute(),
+        Command::Bundle(bundle) => bundle.execute(),
+        Command::Man { directory } => Ok(clap_mangen::generate_to(Cli::command(), directory).map_err(anyhow::Error::from)?),
         Command::Forget(forget) => forget.execute(),
         Command::Keygen(keygen) => keygen.execute(),
         Command::Key(key) => key.execute(),
@@ -103,7 +139,7 @@ mod tests {
     use clap::CommandFactory;
 
     use super::Cli;
-    use crate::config::Setting;
+    use crate::config::{DefaultValue, Setting};
 
     #[test]
     fn the_command_line_is_consistent() {
@@ -111,13 +147,15 @@ mod tests {
     }
 
     #[test]
-    fn help_names_every_setting_with_its_variable_and_default() {
+    fn help_lists_every_setting_with_its_variable_and_default() {
         let mut command = Cli::command();
         command.build();
         let run = command.find_subcommand_mut("run").unwrap();
         let help = run.render_long_help().to_string().split_whitespace().collect::<Vec<_>>().join(" ");
         for setting in Setting::ALL {
-            for part in [format!("--{setting}"), setting.variable(), setting.about().default.to_owned()] {
+            let about = setting.about();
+            let default = if about.default == DefaultValue::None { String::new() } else { about.default.to_string() };
+            for part in [format!("--{}", about.flag), setting.variable(), default] {
                 assert!(help.contains(&part), "{part} is missing in:\n{help}");
             }
         }

@@ -1,4 +1,4 @@
-//! Printing, and how a command ends.
+//! Output to the terminal, and exit codes.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -6,10 +6,10 @@ use std::process::ExitCode;
 use crate::agent::process::StartError;
 use crate::config::ConfigError;
 
-/// Why a command did not go well.
+/// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
-    /// Wrongly configured or called; nothing was started.
+    /// The configuration is invalid; nothing was started.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The agent could not start.
@@ -18,22 +18,21 @@ pub(super) enum Failure {
     /// It failed while running.
     #[error("{0:#}")]
     Runtime(#[from] anyhow::Error),
-    /// Whoever read our output has gone, as in `prismesh status | head -1`: no failure.
+    /// The reader of the output has closed it, as in `prismesh status | head -1`. This is not an error.
     #[error("the output was closed")]
     Closed,
-    /// It has been told already, and the process ends with this code.
-    #[error("told already")]
-    Told(u8),
+    /// The failure was reported already; the process ends with this code.
+    #[error("reported already")]
+    Reported(u8),
 }
 
 impl Failure {
-    /// The exit code that says so.
     pub(super) fn exit_code(&self) -> u8 {
         match self {
             Failure::Closed => 0,
             Failure::Config(_) | Failure::Start(StartError::Configuration(_)) => 2,
             Failure::Runtime(_) | Failure::Start(_) => 1,
-            Failure::Told(code) => *code,
+            Failure::Reported(code) => *code,
         }
     }
 }
@@ -48,26 +47,21 @@ pub(super) fn print(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Says something to a person, on standard error. A closed one is not worth failing for.
-pub(super) fn say(line: &str) {
+/// Prints a line to standard error, which may be closed.
+pub(super) fn print_error(line: &str) {
     let _ = writeln!(io::stderr().lock(), "prismesh: {line}");
 }
 
-/// Tells a failure, and turns the end of a command into the process's.
-pub(super) fn end(result: Result<(), Failure>) -> ExitCode {
+/// Reports a failure and returns the exit code of the process.
+pub(super) fn finish(result: Result<(), Failure>) -> ExitCode {
     let Err(failure) = result else { return ExitCode::SUCCESS };
-    if !matches!(failure, Failure::Closed | Failure::Told(_)) {
-        say(&failure.to_string());
+    if !matches!(failure, Failure::Closed | Failure::Reported(_)) {
+        print_error(&failure.to_string());
     }
     ExitCode::from(failure.exit_code())
 }
 
-/// An exit code from a number.
-pub(super) fn exit_code(code: i32) -> ExitCode {
-    u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from)
-}
-
-/// Foreign text for a terminal: control characters would move its cursor or change its title.
-pub(super) fn harmless(text: &str) -> String {
-    text.chars().map(|character| if character.is_control() { '\u{fffd}' } else { character }).collect()
+/// Replaces control characters, with which foreign text could control the terminal.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(char::is_control, "\u{fffd}")
 }

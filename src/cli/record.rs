@@ -1,7 +1,7 @@
-//! The event log that `run --record` writes.
+//! The event log of `run --record`.
 //!
-//! The engine's driver must not wait for a disk, so a thread of its own writes, and a disk that cannot keep up ends the log
-//! rather than the service: a log with a hole would not replay. Who is killed leaves a log whose last line may be half.
+//! The engine's driver must not wait for a disk, so a separate thread writes. A log with a gap cannot be replayed, so
+//! recording ends when the disk cannot keep up. If the process is killed, the last line may be incomplete.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -16,44 +16,45 @@ use rustix::fs::OFlags;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::agent::decide::Entry;
+use crate::agent::policy_engine::EventLogEntry;
 use crate::agent::process::StartError;
 
-/// Entries that wait for the disk at most: some seconds of a busy engine.
-const WAITING: usize = 4096;
-/// A disk that does not open the file within this hangs.
-const OPEN: Duration = Duration::from_secs(5);
-/// An agent that ends waits for the disk for as long as it takes something up within each of these ...
-const FAREWELL_STEP: Duration = Duration::from_millis(100);
-/// ... and so many of them at most.
-const FAREWELL_STEPS: usize = 20;
+/// Maximum number of entries that wait for the disk: a few seconds of a busy engine.
+const MAX_QUEUED_ENTRIES: usize = 4096;
+/// How long opening the file may take before the disk counts as hung.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// At exit the process waits while the disk accepts at least one entry in each of these intervals.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of these intervals.
+const MAX_FLUSH_INTERVALS: usize = 20;
 
-/// Where entries go. Dropping it writes what still waits.
+/// The event log. Dropping it writes the queued entries.
 pub(super) struct Recording {
     lines: Option<SyncSender<Vec<u8>>>,
     /// Disconnected once the writing thread has ended.
     ended: Receiver<()>,
-    /// Entries that the disk has taken.
-    taken: Arc<AtomicU64>,
+    /// The number of entries that were written.
+    written: Arc<AtomicU64>,
 }
 
 impl Recording {
-    /// Makes the file, readable by its owner only, or empties the one that is there.
+    /// Creates the file, readable by its owner only, or truncates an existing one.
     ///
     /// # Errors
+    ///
     /// The file cannot be written.
     pub(super) async fn create(path: &Path) -> Result<Recording, StartError> {
-        let wrong = |error: io::Error| {
+        let cannot_write = |error: io::Error| {
             StartError::Configuration(format!(
-                "flag --record: cannot write {}: {error}; name a file in a directory that exists",
+                "flag --record: cannot write {}: {error}; name a file in an existing directory",
                 path.display()
             ))
         };
-        let (lines, written) = sync_channel(WAITING);
+        let (lines, queue) = sync_channel(MAX_QUEUED_ENTRIES);
         let (ending, ended) = sync_channel(0);
         let (opening, opened) = oneshot::channel();
-        let taken = Arc::new(AtomicU64::new(0));
-        let (path, count) = (path.to_owned(), taken.clone());
+        let written = Arc::new(AtomicU64::new(0));
+        let (path, count) = (path.to_owned(), written.clone());
         let thread = std::thread::Builder::new().name("record".to_owned()).spawn(move || {
             let file = match open(&path) {
                 Ok(file) => file,
@@ -61,20 +62,20 @@ impl Recording {
                 Err(error) => return drop(opening.send(Err(error))),
             };
             let _ = opening.send(Ok(()));
-            if let Err(error) = write_all(BufWriter::new(file), &written, &count) {
+            if let Err(error) = write_all(BufWriter::new(file), &queue, &count) {
                 tracing::error!(%error, "the event log has ended: its file cannot be written");
             }
             drop(ending);
         });
         thread.map_err(|error| StartError::Machine(format!("cannot start a thread: {error}")))?;
-        let hangs = || Ok(Err(io::Error::new(io::ErrorKind::TimedOut, "its file system does not answer")));
+        let hangs = || Ok(Err(io::Error::new(io::ErrorKind::TimedOut, "the file system does not respond")));
         let ended_early = |_| Err(io::Error::other("the thread that writes it has ended"));
-        timeout(OPEN, opened).await.unwrap_or_else(|_| hangs()).unwrap_or_else(ended_early).map_err(wrong)?;
-        Ok(Recording { lines: Some(lines), ended, taken })
+        timeout(OPEN_TIMEOUT, opened).await.unwrap_or_else(|_| hangs()).unwrap_or_else(ended_early).map_err(cannot_write)?;
+        Ok(Recording { lines: Some(lines), ended, written })
     }
 
-    /// Writes one entry, soon.
-    pub(super) fn write(&mut self, entry: &Entry) {
+    /// Queues an entry.
+    pub(super) fn write(&mut self, entry: &EventLogEntry) {
         let Some(lines) = &self.lines else { return };
         let reason = match serde_json::to_vec(entry) {
             Ok(mut line) => {
@@ -82,13 +83,13 @@ impl Recording {
                 match lines.try_send(line) {
                     Ok(()) => return,
                     Err(TrySendError::Full(_)) => "the disk cannot keep up".to_owned(),
-                    // The thread that wrote has told why it does no more.
+                    // The writing thread has logged the reason.
                     Err(TrySendError::Disconnected(_)) => return self.lines = None,
                 }
             }
             Err(error) => error.to_string(),
         };
-        tracing::error!(reason, "the event log has ended: it would have had a hole");
+        tracing::error!(reason, "the event log has ended: it would have a gap");
         self.lines = None;
     }
 }
@@ -96,33 +97,33 @@ impl Recording {
 impl Drop for Recording {
     fn drop(&mut self) {
         self.lines = None;
-        for _ in 0..FAREWELL_STEPS {
-            let before = self.taken.load(Ordering::Relaxed);
-            // Nothing is ever sent on this channel: it disconnects when the thread has ended. If the disk hangs, we do not wait.
-            let ended = self.ended.recv_timeout(FAREWELL_STEP) != Err(RecvTimeoutError::Timeout);
-            if ended || self.taken.load(Ordering::Relaxed) == before {
+        for _ in 0..MAX_FLUSH_INTERVALS {
+            let before = self.written.load(Ordering::Relaxed);
+            // This channel carries no messages; it disconnects when the thread has ended.
+            let ended = self.ended.recv_timeout(FLUSH_INTERVAL) != Err(RecvTimeoutError::Timeout);
+            if ended || self.written.load(Ordering::Relaxed) == before {
                 return;
             }
         }
     }
 }
 
-/// Blocks: only for a thread of its own. Of a FIFO the reader is not waited for, at no time.
+/// Opens the file. NONBLOCK avoids waiting for the reader of a FIFO.
 fn open(path: &Path) -> io::Result<File> {
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).map_err(io::Error::other)?;
     File::options().write(true).create(true).truncate(true).mode(0o600).custom_flags(flags).open(path)
 }
 
-/// What is written is on its way to the disk whenever nothing waits.
-fn write_all(mut file: impl Write, lines: &Receiver<Vec<u8>>, taken: &AtomicU64) -> io::Result<()> {
+/// Writes until the queue is closed, and flushes whenever it is empty.
+fn write_all(mut file: impl Write, queue: &Receiver<Vec<u8>>, written: &AtomicU64) -> io::Result<()> {
     let write = |file: &mut dyn Write, line: &[u8]| {
-        taken.fetch_add(1, Ordering::Relaxed);
+        written.fetch_add(1, Ordering::Relaxed);
         file.write_all(line)
     };
-    while let Ok(line) = lines.recv() {
+    while let Ok(line) = queue.recv() {
         write(&mut file, &line)?;
         loop {
-            match lines.try_recv() {
+            match queue.try_recv() {
                 Ok(line) => write(&mut file, &line)?,
                 Err(TryRecvError::Empty) => break,
                 Err(TryRecvError::Disconnected) => return file.flush(),

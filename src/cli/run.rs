@@ -1,111 +1,123 @@
-//! `prismesh run`: configuration, logs, and then the agent.
+//! `prismesh run`: loads the configuration, starts the log, and runs the agent.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
+use super::logging;
 use super::output::Failure;
 use super::record::Recording;
 use super::settings::Settings;
-use super::{config_check, logging};
-use crate::agent::decide::{Decide, Recorded};
-use crate::agent::process::{self, StartError};
-use crate::config::{Loaded, Snapshot, Sources};
+use crate::agent::policy_engine::{PolicyEngine, RecordingEngine};
+use crate::agent::process::{self, Signals, StartError};
+use crate::config::{Config, Loaded, Setting, Snapshot, Sources};
 use crate::log::{self, Log};
 use crate::service::{self, Inherited};
-use crate::supervise::{self, caught};
+use crate::supervise::{self, catch_panic};
 use crate::world::real;
+use crate::world::real::socket_table::{Protocol, listeners};
 
-/// Threads that carry at most: more buy nothing for an apiserver's traffic, and each costs memory on every node.
-const WORKERS: usize = 4;
+/// How often a missing configuration file is looked for.
+const MISSING_FILE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A configuration file that is missing is looked for this often.
-const MISSING_INTERVAL: Duration = Duration::from_secs(1);
-
-/// `prismesh run`.
 #[derive(Debug, Args)]
 pub(super) struct Run {
     #[command(flatten)]
     settings: Settings,
 
-    /// Write every event that the engine is told, and what it answers, to this file as JSON lines, so that what it decided can
-    /// be replayed. About 1 MB a minute in a small cluster; it names nodes and addresses
+    /// Write all events and effects of the engine to this file as JSON lines, so that its decisions can be replayed.
+    /// About 1 MB a minute in a small cluster; contains names and addresses of nodes
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
 }
 
-/// Runs the agent. Nothing in here writes to standard error but the log's own thread, and nothing waits for it.
+/// Runs the agent. Only the thread of the log writes to standard error, so that a blocked terminal or pipe cannot block
+/// the agent.
 pub(super) fn run(run: Run) -> Result<(), Failure> {
-    // Before there are other threads: it changes the environment.
+    // Changes the environment, so it must run before other threads exist.
     let inherited = service::inherited();
     let sources = run.settings.sources();
     let log = log::start();
     supervise::hook_panics();
     let ended = runtime().and_then(|runtime| {
-        let agent = serve(&sources, inherited, run.record.as_deref(), log);
-        let ended = runtime.block_on(caught(agent)).unwrap_or_else(|panic| Err(StartError::Ended(panic).into()));
-        // A blocking call that never returns, on a file system that hangs, is not waited for.
+        let agent = serve(sources, inherited, run.record.as_deref(), log);
+        let ended = runtime.block_on(catch_panic(agent)).unwrap_or_else(|panic| Err(StartError::Ended(panic).into()));
+        // Does not wait for blocking calls, which never return on a file system that hangs.
         runtime.shutdown_background();
         ended
     });
     let ended = ended.map_err(|failure| {
         log.line(format!("prismesh: {failure}\n").as_bytes());
-        Failure::Told(failure.exit_code())
+        Failure::Reported(failure.exit_code())
     });
     log.finish();
     ended
 }
 
+/// One thread forwards more than a node needs, and waking a second one costs CPU: docs/decisions/0010-data-path.md.
 fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    let workers = WORKERS.min(std::thread::available_parallelism().map_or(1, usize::from));
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    Ok(builder.worker_threads(workers).enable_all().build().context("cannot start the runtime")?)
+    Ok(tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")?)
 }
 
-async fn serve(sources: &Sources, inherited: Inherited, record: Option<&Path>, log: &'static Log) -> Result<(), Failure> {
-    // A log, a record or a cache that may grow no further is an error of its writer. Unheard, the signal ends the process.
-    let _too_large = signal(SignalKind::from_raw(libc::SIGXFSZ)).context("cannot hear signals")?;
-    let (loaded, files) = load_once_it_is_there(sources, log).await?;
+async fn serve(mut sources: Sources, inherited: Inherited, record: Option<&Path>, log: &'static Log) -> Result<(), Failure> {
+    // Without a handler this signal ends the process when a file reaches its size limit. With one, the write fails instead.
+    let _file_too_large = signal(SignalKind::from_raw(libc::SIGXFSZ)).context("cannot handle signals")?;
+    // Before any wait: process 1 of a container receives only the signals that it handles.
+    let mut signals = Signals::new().context("cannot handle signals")?;
+    let (loaded, files) = tokio::select! {
+        loaded = wait_for_configuration(&mut sources, log) => loaded?,
+        () = signals.stop_requested() => return Ok(()),
+    };
     logging::start(&loaded.config, log)?;
-    for warning in loaded.warnings.iter().chain(&inherited.warnings) {
+    for warning in &inherited.warnings {
         tracing::warn!("{warning}");
     }
     let recording = match record {
         Some(path) => Some(Recording::create(path).await?),
         None => None,
     };
-    let within = |engine| -> Box<dyn Decide> {
+    let wrap = |engine| -> Box<dyn PolicyEngine> {
         match recording {
             None => Box::new(engine),
-            Some(mut recording) => Box::new(Recorded::new(engine, move |entry| recording.write(entry))),
+            Some(mut recording) => Box::new(RecordingEngine::new(engine, move |entry| recording.write(entry))),
         }
     };
-    Ok(process::run(loaded, files, sources.clone(), inherited, within).await?)
+    Ok(process::run(loaded, files, sources, inherited, signals, wrap).await?)
 }
 
-/// Waits for a configuration file that is missing, or that cannot be read for now. What is wrong in another way is an error.
-async fn load_once_it_is_there(sources: &Sources, log: &'static Log) -> Result<(Loaded, Arc<Snapshot>), Failure> {
-    // Whoever asks for another look gets it, instead of an agent that ends.
-    let mut asked = signal(SignalKind::hangup()).context("cannot hear signals")?;
-    let mut told = false;
+/// Loads the configuration, and waits for a file that is missing or cannot be read at the moment. Other errors are returned.
+async fn wait_for_configuration(sources: &mut Sources, log: &'static Log) -> Result<(Loaded, Arc<Snapshot>), Failure> {
+    // SIGHUP retries at once.
+    let mut hangup = signal(SignalKind::hangup()).context("cannot handle signals")?;
+    let mut is_reported = false;
     loop {
         let files = Arc::new(Snapshot::new(Arc::new(real::Files)));
-        match config_check::load(sources, &*files).await {
-            Err(error) if error.missing => {
-                if !std::mem::replace(&mut told, true) {
-                    let _early = logging::early(sources, log).await;
+        match Config::load(sources, &*files).await {
+            Err(error) if error.is_missing_file => {
+                if !std::mem::replace(&mut is_reported, true) {
+                    let _early = logging::start_early(sources, log).await;
                     tracing::warn!("{error}; waiting for it, and serving nothing until then");
                     service::status(&format!("waiting: {error}"));
                 }
-                let _ = timeout(MISSING_INTERVAL, asked.recv()).await;
+                let _ = timeout(MISSING_FILE_INTERVAL, hangup.recv()).await;
+                sources.refresh_hostname();
+            }
+            // Root cannot use the state directory of the service. If the service runs, that is the better explanation.
+            Err(error) if error.place.ends_with(Setting::StateDir.key()) => {
+                let admin = Config::admin_of(sources, &*files).await?;
+                let mut holders = listeners(Protocol::Tcp, admin).into_iter().flatten();
+                return Err(match holders.find(|holder| holder.is_prismesh() && holder.pid != std::process::id()) {
+                    Some(other) => anyhow!("another prismesh is running (pid {}): see `prismesh status`", other.pid).into(),
+                    None => error.into(),
+                });
             }
             loaded => {
-                if told {
+                if is_reported {
                     service::status("");
                 }
                 return Ok((loaded?, files));

@@ -1,21 +1,20 @@
-//! The settings as flags, made from the table in [`Setting`] so that none is missing.
+//! The flags of `run` and `config check`, made from the table of settings.
 
 use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
-use crate::config::{Layer, Origin, Setting, Sources};
+use crate::config::{DefaultValue, Layer, Origin, Setting, Sources};
 
-/// All settings, and the file that holds more of them.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Every setting can be given as a flag, in the environment, or in the file under the flag's name; flags win over \
-                  environment over file. A list that is given replaces the one below it. Lists in the environment are separated \
-                  by spaces."
+    after_help = "Every setting can be given as a flag, as an environment variable, or in the configuration file. Flags override \
+                  the environment, and the environment overrides the file. A list replaces the whole list of a lower source. \
+                  Lists in the environment are separated by spaces."
 )]
 pub(super) struct Settings {
-    /// A YAML file with settings [env: PRISMESH_CONFIG]
+    /// A YAML file with settings [default: /etc/prismesh/config.yaml if it exists and no cluster is given] [env: PRISMESH_CONFIG]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 
@@ -24,13 +23,12 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// These flags with the environment.
     pub(super) fn sources(self) -> Sources {
-        Sources::of_process(self.config, self.flags.0)
+        Sources::from_process(self.config, self.flags.0)
     }
 }
 
-/// What the flags say.
+/// A flag for each setting.
 #[derive(Debug)]
 struct Flags(Layer);
 
@@ -53,10 +51,10 @@ impl FromArgMatches for Flags {
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         for setting in Setting::ALL {
-            if matches.value_source(setting.name()) == Some(ValueSource::CommandLine)
-                && let Some(values) = matches.get_many::<String>(setting.name())
+            if matches.value_source(setting.key()) == Some(ValueSource::CommandLine)
+                && let Some(values) = matches.get_many::<String>(setting.key())
             {
-                self.0.put(setting, &Origin::Flag(setting), values.cloned());
+                self.0.set(setting, &Origin::Flag(setting), values.cloned());
             }
         }
         Ok(())
@@ -65,32 +63,13 @@ impl FromArgMatches for Flags {
 
 fn argument(setting: Setting) -> Arg {
     let about = setting.about();
-    let default = if about.default.is_empty() { String::new() } else { format!(" [default: {}]", about.default) };
-    let more = if about.many { "; repeatable" } else { "" };
-    Arg::new(about.name)
-        .long(about.name)
+    let default = if about.default == DefaultValue::None { String::new() } else { format!(" [default: {}]", about.default) };
+    let help = about.help.trim_end_matches('.');
+    let repeatable = if about.is_list { "; repeatable" } else { "" };
+    Arg::new(about.key)
+        .long(about.flag)
         .value_name(about.value)
-        .help(format!("{}{more}{default} [env: {}]", about.help, setting.variable()))
-        .help_heading(heading(setting))
-        .action(if about.many { ArgAction::Append } else { ArgAction::Set })
-}
-
-/// Under which heading of the help it stands.
-fn heading(setting: Setting) -> &'static str {
-    match setting {
-        Setting::Cluster | Setting::Node | Setting::Listen | Setting::Admin | Setting::MaxConnections | Setting::StateDir => {
-            "This node"
-        }
-        Setting::GossipListen
-        | Setting::GossipAdvertise
-        | Setting::Seed
-        | Setting::Keyring
-        | Setting::GossipCore
-        | Setting::GossipAllowCidr
-        | Setting::GossipNamesPerAddress
-        | Setting::Allow => "Gossip",
-        Setting::Apiserver | Setting::LocalApiserver | Setting::External | Setting::Endpoint => "API servers",
-        Setting::Ca | Setting::ServerName | Setting::ProbeCert | Setting::ProbeKey | Setting::ProbeTokenFile => "Proof",
-        Setting::LogFormat | Setting::Log => "Logs",
-    }
+        .help(format!("{help}{repeatable}{default} [env: {}]", setting.variable()))
+        .help_heading(about.section)
+        .action(if about.is_list { ArgAction::Append } else { ArgAction::Set })
 }

@@ -1,41 +1,71 @@
-//! `prismesh status`: this node and its upstreams, best first.
+//! `prismesh status`: this node and its endpoints, best first.
 
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use anyhow::anyhow;
 use clap::Args;
 
-use super::admin::{AgentStatus, Asked};
-use super::output::{Failure, harmless, print};
-use super::table::{milliseconds, table};
+use super::admin::StatusOptions;
+use super::output::{Failure, print, printable};
+use super::table::{milliseconds, optional, table};
+use crate::admin;
+use crate::engine::Source;
+use crate::engine::event::HealthState;
 
-/// Shows the agent and its upstreams.
 #[derive(Debug, Args)]
 pub(super) struct Status {
     #[command(flatten)]
-    asked: Asked,
+    options: StatusOptions,
+
+    /// Show it again every second, until Ctrl-C. With --json, one line each time
+    #[arg(short, long)]
+    watch: bool,
 }
 
 impl Status {
     pub(super) fn execute(self) -> Result<(), Failure> {
-        let answer = self.asked.ask()?;
-        print(&if self.asked.json { format!("{:#}\n", answer.json) } else { people(&answer.status) })
+        if self.watch {
+            return self.watch();
+        }
+        let answer = self.options.status()?;
+        let printed = print(&if self.options.json { format!("{:#}\n", answer.json) } else { text(&answer.parsed) });
+        if answer.parsed.can_serve() { printed } else { Err(anyhow!("no endpoint can take connections").into()) }
+    }
+
+    /// Goes on while the agent does not answer, so that a restart can be watched.
+    fn watch(&self) -> Result<(), Failure> {
+        const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+        let can_clear = std::io::stdout().is_terminal() && std::env::var_os("TERM").is_some_and(|name| name != "dumb");
+        let separator = if can_clear { CLEAR_SCREEN } else { "\n" };
+        loop {
+            print(&match self.options.status() {
+                Err(error @ Failure::Config(_)) => return Err(error),
+                Ok(answer) if self.options.json => format!("{}\n", answer.json),
+                Err(error) if self.options.json => format!("{}\n", serde_json::json!({"error": error.to_string()})),
+                Ok(answer) => format!("{separator}{}", text(&answer.parsed)),
+                Err(error) => format!("{separator}{error}\n"),
+            })?;
+            std::thread::sleep(Duration::from_secs(1));
+        }
     }
 }
 
-fn people(status: &AgentStatus) -> String {
-    let gossip = status.gossip.as_deref().unwrap_or("off");
-    let admin = status.admin.as_deref().unwrap_or("-");
-    let head = [
-        ("node", format!("{} ({}), prismesh {}", status.node, status.role, status.version)),
-        ("cluster", format!("{}, {}", status.cluster, nodes(status.cluster_size))),
-        ("listen", status.listen.join(", ")),
-        ("admin", admin.to_owned()),
-        ("gossip", gossip.to_owned()),
+fn text(status: &admin::Status) -> String {
+    let nodes = if status.cluster_size == 1 { "node" } else { "nodes" };
+    let listen: Vec<String> = status.listen.iter().map(ToString::to_string).collect();
+    let gossip = status.gossip.map_or_else(|| "off".to_owned(), |gossip| gossip.to_string());
+    let mut head = vec![
+        ("node", format!("{} ({}), prismesh {}", status.node, status.role.as_str(), status.version)),
+        ("cluster", format!("{}, {} {nodes}", status.cluster, status.cluster_size)),
+        ("listen", listen.join(", ")),
+        ("admin", status.admin.to_string()),
+        ("gossip", gossip),
     ];
-    let mut text: String = head.iter().map(|(what, value)| format!("{what:8} {}\n", harmless(value))).collect();
-    text.extend(status.notes.iter().map(|note| format!("{:8} {}\n", "note", harmless(note))));
-    text.push('\n');
+    head.extend(status.notes.iter().map(|note| ("note", note.clone())));
+    let head: String = head.iter().map(|(name, value)| format!("{name:8} {}\n", printable(value))).collect();
     if status.upstreams.is_empty() {
-        text.push_str(status.no_endpoint());
-        return text;
+        return format!("{head}\n{}", no_endpoint(status));
     }
     let rows: Vec<_> = status
         .upstreams
@@ -43,18 +73,28 @@ fn people(status: &AgentStatus) -> String {
         .map(|upstream| {
             [
                 if upstream.best { "*" } else { "" }.to_owned(),
-                upstream.endpoint.clone(),
-                upstream.verdict.clone(),
-                upstream.sources.join(","),
+                upstream.endpoint.to_string(),
+                upstream.state.as_str().to_owned(),
+                sources(upstream, ","),
                 milliseconds(upstream.rtt_ms),
-                upstream.load.map_or_else(|| "-".to_owned(), |load| load.to_string()),
                 upstream.connections.to_string(),
+                optional(upstream.cluster_connections),
+                optional((upstream.state != HealthState::Ready || upstream.unreachable).then_some(&upstream.reason)),
             ]
         })
         .collect();
-    text + &table(["", "ENDPOINT", "VERDICT", "SOURCE", "ROUND TRIP", "LOAD", "CONNECTIONS"], &rows)
+    format!("{head}\n{}", table(["", "ENDPOINT", "STATE", "SOURCE", "RTT", "CONNECTIONS", "CLUSTER", "REASON"], &rows))
 }
 
-fn nodes(number: u64) -> String {
-    if number == 1 { "1 node".to_owned() } else { format!("{number} nodes") }
+pub(super) fn sources(upstream: &admin::status::UpstreamStatus, separator: &str) -> String {
+    upstream.sources.iter().copied().map(Source::as_str).collect::<Vec<_>>().join(separator)
+}
+
+/// What is printed instead of endpoints if none is known.
+pub(super) fn no_endpoint(status: &admin::Status) -> &'static str {
+    if status.seeds.is_empty() {
+        "No endpoint is known: give --seed, --load-balancer or --static-endpoint.\n"
+    } else {
+        "No endpoint is known yet: no control-plane node has answered.\n"
+    }
 }

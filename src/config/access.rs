@@ -1,55 +1,61 @@
-//! Which files may be trusted: a secret that others can read is none, and a file that others can write says what they want.
+//! Rules about owners and permissions: no other user may read a secret, or write what the agent reads back.
 
 use std::path::Path;
 
 use crate::world::Access;
 
 const ROOT: u32 = 0;
-const WRITE_BY_OTHERS: u32 = 0o022;
-const ANY_BY_OTHER: u32 = 0o007;
+const WRITE_BY_OTHERS: u32 = 0o002;
+const ANY_BY_OTHERS: u32 = 0o007;
+const WRITE_BY_GROUP: u32 = 0o020;
 const ANY_BY_GROUP: u32 = 0o070;
-const WRITE_BY_OTHER: u32 = 0o002;
 
-/// What is wrong, and what would be right.
-pub(super) type Wrong = (String, String);
+/// The problem and how to fix it.
+type Violation = (String, String);
 
-/// Whether a file may hold a secret: it belongs to root or to `user`, who runs prismesh, as do the links that lead to it; only
-/// its owner writes it; and only its owner reads it, or a group that root has chosen.
-pub(super) fn secret(path: &Path, access: &Access, user: u32) -> Result<(), Wrong> {
-    owners(access, user).map_err(|what| {
-        let right =
+/// Checks a file that holds a secret. `user` runs prismesh.
+///
+/// The file and the links that lead to it must belong to root or to `user`. Only the owner may write it. Only the owner
+/// may read it, and a group if the owner is root, because root has chosen that group.
+pub(crate) fn secret(path: &Path, access: &Access, user: u32) -> Result<(), Violation> {
+    check_owners(access, user).map_err(|problem| {
+        let fix =
             "let it belong to the user that runs prismesh, with mode 0600, or to root and that user's group, with mode 0640";
-        (what, right.to_owned())
+        (problem, fix.to_owned())
     })?;
     let Access { owner, mode, .. } = *access;
-    if mode & (WRITE_BY_OTHERS | ANY_BY_OTHER) != 0 || (owner != ROOT && mode & ANY_BY_GROUP != 0) {
-        return Err((format!("is open to others (mode {mode:04o})"), format!("chmod 600 {}", path.display())));
+    let forbidden = ANY_BY_OTHERS | if owner == ROOT { WRITE_BY_GROUP } else { ANY_BY_GROUP };
+    if mode & forbidden != 0 {
+        // A service that does not own the file reads it through its group.
+        let wanted = if owner == user { "600" } else { "640" };
+        return Err((format!("is open to others (mode {mode:04o})"), format!("chmod {wanted} {}", path.display())));
     }
     Ok(())
 }
 
-/// Whether a directory may hold this agent's state: not just anybody can put a file or a link there. Links of other users are not
-/// followed even so, and what the files say is sealed or bounded; so a group may write there.
-pub(super) fn state_directory(access: &Access, user: u32) -> Result<(), Wrong> {
-    let what = match owners(access, user) {
-        Err(what) => what,
-        Ok(()) if access.mode & WRITE_BY_OTHER != 0 => format!("can be written by others (mode {:04o})", access.mode),
+/// Checks the state directory: not every user may create files in it.
+///
+/// A group may, because links of other users are not followed and the content of the files is sealed or bounded.
+pub(crate) fn state_directory(access: &Access, user: u32) -> Result<(), Violation> {
+    let problem = match check_owners(access, user) {
+        Err(problem) => problem,
+        Ok(()) if access.mode & WRITE_BY_OTHERS != 0 => format!("can be written by others (mode {:04o})", access.mode),
         Ok(()) => return Ok(()),
     };
-    let right = "name a directory that belongs to the user that runs prismesh and that no other user can write; one that does not \
-                 exist yet is made";
-    Err((what, right.to_owned()))
+    let fix = "name a directory that belongs to the user that runs prismesh and that no other user can write; a missing \
+               directory is created";
+    Err((problem, fix.to_owned()))
 }
 
-fn owners(access: &Access, user: u32) -> Result<(), String> {
-    let foreign = |owner: &&u32| **owner != ROOT && **owner != user;
-    if let Some(owner) = access.link_owners.iter().find(foreign) {
+fn check_owners(access: &Access, user: u32) -> Result<(), String> {
+    let is_foreign = |owner: u32| owner != ROOT && owner != user;
+    if let Some(owner) = access.link_owners.iter().find(|owner| is_foreign(**owner)) {
         return Err(format!("is reached by a link that belongs to user {owner}"));
     }
-    match Some(&access.owner).filter(foreign) {
-        Some(owner) => Err(format!("belongs to user {owner}, which is neither root nor user {user}, which runs prismesh")),
-        None => Ok(()),
+    if is_foreign(access.owner) {
+        return Err(format!("belongs to user {}, which is neither root nor user {user}, which runs prismesh", access.owner));
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -64,11 +70,11 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_its_owners_or_of_a_group_that_root_chose() {
+    fn only_the_owner_or_a_group_chosen_by_root_may_read_a_secret() {
         for (owner, mode) in [(USER, 0o600), (USER, 0o400), (ROOT, 0o600), (ROOT, 0o640), (ROOT, 0o440), (ROOT, 0o400)] {
             assert_eq!(secret(Path::new("/k"), &access(owner, mode), USER), Ok(()), "{owner} {mode:o}");
         }
-        let refused = [
+        let rejected = [
             (OTHER, 0o600),
             (OTHER, 0o640),
             (USER, 0o640),
@@ -78,14 +84,14 @@ mod tests {
             (ROOT, 0o644),
             (ROOT, 0o642),
         ];
-        for (owner, mode) in refused {
+        for (owner, mode) in rejected {
             assert!(secret(Path::new("/k"), &access(owner, mode), USER).is_err(), "{owner} {mode:o}");
         }
-        assert!(secret(Path::new("/k"), &access(USER, 0o600), ROOT).is_err(), "to root a service's user is somebody else");
+        assert!(secret(Path::new("/k"), &access(USER, 0o600), ROOT).is_err(), "for root, the user of a service is another user");
     }
 
     #[test]
-    fn nobody_else_may_write_into_the_state_directory() {
+    fn no_foreign_user_may_write_into_the_state_directory() {
         for (owner, mode) in [(USER, 0o700), (USER, 0o775), (ROOT, 0o755), (ROOT, 0o2775)] {
             assert_eq!(state_directory(&access(owner, mode), USER), Ok(()), "{owner} {mode:o}");
         }
@@ -95,12 +101,12 @@ mod tests {
     }
 
     #[test]
-    fn a_link_counts_by_its_owner() {
-        for (link, fine) in [(ROOT, true), (USER, true), (OTHER, false)] {
+    fn a_link_of_a_foreign_user_is_rejected() {
+        for (link, accepted) in [(ROOT, true), (USER, true), (OTHER, false)] {
             let access = Access { link_owners: [ROOT, link].into(), ..access(ROOT, 0o440) };
             assert_eq!(
                 (secret(Path::new("/k"), &access, USER).is_ok(), state_directory(&access, USER).is_ok()),
-                (fine, fine),
+                (accepted, accepted),
                 "{link}"
             );
         }

@@ -1,7 +1,7 @@
-//! A CA bundle: as many authorities as can be read.
+//! Parser of CA bundles that skips certificates it cannot use.
 //!
-//! One certificate that cannot be parsed must not take the others with it: a bundle is often put together by scripts, and a node
-//! that believes nobody is out of the cluster. What is left out is named, so that it can be told.
+//! Bundles are often concatenated by scripts. A node that rejected a whole bundle because of one bad certificate would trust no
+//! apiserver. Skipped certificates are returned, so that the caller can log them.
 
 use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
@@ -9,32 +9,33 @@ use rustls_pki_types::pem::{Error, PemObject};
 
 const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
 
-/// The authorities of a bundle.
+/// The usable certificates of a bundle.
 #[derive(Clone, Debug)]
 pub struct Bundle {
-    /// Those that can be used, at least one.
+    /// The trust anchors, at least one.
     pub roots: RootCertStore,
-    /// Those same certificates, in the order of the file.
+    /// The same certificates, in the order of the file.
     pub certificates: Vec<CertificateDer<'static>>,
-    /// A line for each that cannot: which one it is, and why.
-    pub left_out: Vec<String>,
+    /// A line for each certificate that was skipped, with the reason.
+    pub skipped: Vec<String>,
 }
 
 impl Bundle {
-    /// Reads a PEM file.
+    /// Parses a PEM file.
     ///
     /// # Errors
-    /// There is no certificate in it, or none that can be used; the text says which.
+    ///
+    /// The file holds no certificate, or none that can be used.
     pub fn parse(pem: &[u8]) -> Result<Bundle, String> {
-        let mut bundle = Bundle { roots: RootCertStore::empty(), certificates: Vec::new(), left_out: Vec::new() };
+        let mut bundle = Bundle { roots: RootCertStore::empty(), certificates: Vec::new(), skipped: Vec::new() };
         let blocks = blocks(pem);
-        for (place, block) in (1..).zip(&blocks) {
+        for (number, block) in (1..).zip(&blocks) {
             match usable(block, &mut bundle.roots) {
                 Ok(certificate) => bundle.certificates.push(certificate),
-                Err(why) => bundle.left_out.push(format!("certificate {place} of {} cannot be used: {why}", blocks.len())),
+                Err(reason) => bundle.skipped.push(format!("certificate {number} of {} cannot be used: {reason}", blocks.len())),
             }
         }
-        match bundle.left_out.first() {
+        match bundle.skipped.first() {
             _ if !bundle.certificates.is_empty() => Ok(bundle),
             Some(first) => Err(first.clone()),
             None => Err("holds no certificate in PEM".to_owned()),
@@ -42,12 +43,12 @@ impl Bundle {
     }
 }
 
-/// Whether there is a certificate in a PEM file at all, whatever it is good for.
+/// Whether a PEM file holds a certificate, usable as a trust anchor or not.
 pub(super) fn holds_a_certificate(pem: &[u8]) -> bool {
     blocks(pem).into_iter().any(|block| CertificateDer::from_pem_slice(block).is_ok())
 }
 
-/// The file, split where certificates begin. One that lost its end ends where the next begins.
+/// Splits a file where certificates begin, so that one without an end marker does not swallow the next.
 fn blocks(pem: &[u8]) -> Vec<&[u8]> {
     let begins: Vec<usize> = (0..pem.len()).filter(|at| pem[*at..].starts_with(BEGIN)).collect();
     let ends = begins.iter().skip(1).copied().chain([pem.len()]);
@@ -55,13 +56,13 @@ fn blocks(pem: &[u8]) -> Vec<&[u8]> {
 }
 
 fn usable(block: &[u8], roots: &mut RootCertStore) -> Result<CertificateDer<'static>, String> {
-    let certificate = CertificateDer::from_pem_slice(block).map_err(|error| in_words(&error))?;
+    let certificate = CertificateDer::from_pem_slice(block).map_err(|error| describe(&error))?;
     roots.add(certificate.clone()).map_err(|error| error.to_string())?;
     Ok(certificate)
 }
 
-/// Without the bytes that were found or missed.
-fn in_words(error: &Error) -> String {
+/// The parser's own messages print raw bytes.
+fn describe(error: &Error) -> String {
     match error {
         Error::MissingSectionEnd { .. } => "it has no end".to_owned(),
         Error::Base64Decode(_) => "it is not base64".to_owned(),
@@ -79,20 +80,20 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_parsed_is_named_and_the_others_count() {
+    fn a_bad_certificate_is_reported_and_the_others_are_used() {
         let (one, other) = (ca(), ca());
         let not_der = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         let not_base64 = "-----BEGIN CERTIFICATE-----\n!\n-----END CERTIFICATE-----\n";
         let without_end = "-----BEGIN CERTIFICATE-----\nAAAA\n";
         for bad in [not_der, not_base64, without_end] {
             let bundle = Bundle::parse(format!("# old\n{one}{bad}{other}").as_bytes()).unwrap();
-            assert_eq!((bundle.roots.len(), bundle.certificates.len(), bundle.left_out.len()), (2, 2, 1), "{bad}");
-            assert!(bundle.left_out[0].starts_with("certificate 2 of 3 cannot be used: "), "{:?}", bundle.left_out);
+            assert_eq!((bundle.roots.len(), bundle.certificates.len(), bundle.skipped.len()), (2, 2, 1), "{bad}");
+            assert!(bundle.skipped[0].starts_with("certificate 2 of 3 cannot be used: "), "{:?}", bundle.skipped);
         }
     }
 
     #[test]
-    fn a_file_without_any_certificate_that_can_be_used_is_an_error() {
+    fn a_file_without_a_usable_certificate_is_an_error() {
         assert_eq!(Bundle::parse(b"hello").unwrap_err(), "holds no certificate in PEM");
         let cut_off = &ca()[..200];
         assert!(Bundle::parse(cut_off.as_bytes()).unwrap_err().starts_with("certificate 1 of 1 cannot be used: "));

@@ -1,87 +1,78 @@
-//! What is wrong with a configuration, said so that the person who wrote it can mend it.
+//! Errors in a configuration, worded so that an operator can correct them.
 
 use std::fmt;
+use std::io;
 
-/// A configuration that cannot be used. Nothing was bound, written or started.
+/// A configuration that cannot be used.
 ///
-/// Shown as one line: where, what, and what would be right.
+/// It is shown as one line: the place, the problem, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// Where it was written: file and line, environment variable, or flag.
+    /// The file and line, environment variable, or flag.
     pub place: String,
     /// What is wrong there.
-    pub what: String,
-    /// What would be right.
-    pub right: String,
-    /// A file is missing or cannot be read for now: waiting may mend it.
-    pub missing: bool,
+    pub problem: String,
+    /// How to fix it.
+    pub fix: String,
+    /// A file is missing or cannot be read at the moment, so loading again later may succeed.
+    pub is_missing_file: bool,
 }
 
 impl ConfigError {
-    /// This error, as one that waiting may mend.
-    #[must_use]
-    pub(crate) fn missing(self, missing: bool) -> ConfigError {
-        ConfigError { missing, ..self }
-    }
-
-    /// An error at a place.
-    pub(crate) fn new(place: impl fmt::Display, what: impl Into<String>, right: impl Into<String>) -> ConfigError {
+    pub(crate) fn new(place: impl fmt::Display, problem: impl Into<String>, fix: impl Into<String>) -> ConfigError {
         ConfigError {
             place: one_line(&place.to_string()),
-            what: one_line(&what.into()),
-            right: one_line(&right.into()),
-            missing: false,
+            problem: one_line(&problem.into()),
+            fix: one_line(&fix.into()),
+            is_missing_file: false,
         }
+    }
+
+    /// Notes that the error is about a file that could not be read.
+    #[must_use]
+    pub(super) fn unreadable(self, error: &io::Error) -> ConfigError {
+        use io::ErrorKind::{FileTooLarge, InvalidFilename, InvalidInput, IsADirectory, NotADirectory};
+        let is_permanent = matches!(error.kind(), FileTooLarge | InvalidFilename | InvalidInput | IsADirectory | NotADirectory);
+        ConfigError { is_missing_file: !is_permanent, ..self }
     }
 }
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}; {}", self.place, self.what, self.right)
+        write!(f, "{}: {}; {}", self.place, self.problem, self.fix)
     }
 }
 
 impl std::error::Error for ConfigError {}
 
-/// What a value's parser says; the place is added by who knows it.
+/// A value that cannot be parsed. The caller knows its place and makes it a [`ConfigError`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{what}; {right}")]
-pub struct Wrong {
+#[error("{problem}; {fix}")]
+pub struct InvalidValue {
     /// What is wrong.
-    pub what: String,
-    /// What would be right.
-    pub right: String,
+    pub problem: String,
+    /// How to fix it.
+    pub fix: String,
 }
 
-impl Wrong {
-    pub(crate) fn new(what: impl Into<String>, right: impl Into<String>) -> Wrong {
-        Wrong { what: what.into(), right: right.into() }
-    }
-
-    pub(crate) fn at(self, place: impl fmt::Display) -> ConfigError {
-        ConfigError::new(place, self.what, self.right)
+impl InvalidValue {
+    pub(crate) fn new(problem: impl Into<String>, fix: impl Into<String>) -> InvalidValue {
+        InvalidValue { problem: problem.into(), fix: fix.into() }
     }
 }
 
-/// What a person or a file gave, quoted for a message: control characters escaped, long text shortened.
+/// Foreign text, quoted for a message: control characters escaped, long text shortened.
 pub(crate) fn quoted(text: &str) -> String {
-    const MOST: usize = 100;
-    let shown: String = text.chars().take(MOST).collect();
+    const MAX_CHARS: usize = 100;
+    let shown: String = text.chars().take(MAX_CHARS).collect();
     let more = if shown.len() < text.len() { "..." } else { "" };
     format!("\"{}{more}\"", one_line(&shown))
 }
 
-/// One line whatever is in it: line breaks and other control characters are escaped.
+/// Escapes line breaks and other control characters.
 fn one_line(text: &str) -> String {
-    let mut line = String::with_capacity(text.len());
-    for character in text.chars() {
-        if character.is_control() {
-            line.extend(character.escape_default());
-        } else {
-            line.push(character);
-        }
-    }
-    line
+    let escape = |character: char| if character.is_control() { character.escape_default().to_string() } else { character.into() };
+    text.chars().map(escape).collect()
 }
 
 #[cfg(test)]
@@ -89,7 +80,7 @@ mod tests {
     use super::{ConfigError, quoted};
 
     #[test]
-    fn an_error_is_one_line_whatever_was_written() {
+    fn an_error_is_one_line_whatever_the_input_was() {
         let error = ConfigError::new("a\nb", quoted("c\r\nd\u{7}"), "e");
         assert_eq!(error.to_string(), r#"a\nb: "c\r\nd\u{7}"; e"#);
     }

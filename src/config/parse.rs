@@ -1,140 +1,123 @@
-//! The grammar of single values: text in, a valid type or what is wrong with it out.
+//! Parsers of single values: text in, a valid type or [`InvalidValue`] out.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use ipnet::IpNet;
-use rustls_pki_types::ServerName;
+use rustls_pki_types::{DnsName, ServerName};
 use tracing_subscriber::EnvFilter;
 
-use super::error::{Wrong, quoted};
-use super::{Host, HostPort, LogFormat, Target};
-use crate::engine::policy::NODES_OF_AN_ADDRESS;
+use super::error::{InvalidValue, quoted};
+use super::{ConfiguredEndpoint, Host, HostPort, LogFormat};
+use crate::engine::policy::MAX_NODES_PER_ADDRESS;
 
-/// Bytes of a cluster's id at most.
-pub(super) const CLUSTER_MOST: usize = 64;
-/// Bytes of a node's name at most: as Kubernetes has it.
-pub(super) const NODE_MOST: usize = 253;
-/// Bytes of a DNS name at most (RFC 1035).
-const NAME_MOST: usize = 253;
-/// Bytes of one label of a DNS name at most (RFC 1035).
-const LABEL_MOST: usize = 63;
+/// Maximum length of a cluster's ID, in bytes.
+const MAX_CLUSTER_LENGTH: usize = 64;
+/// Maximum length of a node's name, in bytes. Kubernetes has the same limit.
+const MAX_NODE_LENGTH: usize = 253;
 
-/// A cluster's id.
-pub(super) fn cluster(text: &str) -> Result<String, Wrong> {
-    let right = format!("give the cluster an id of 1 to {CLUSTER_MOST} bytes, the same on all its nodes");
-    match text {
-        "" => Err(Wrong::new("the cluster's id is empty", right)),
-        _ if text.len() > CLUSTER_MOST => Err(Wrong::new(format!("the cluster's id has {} bytes", text.len()), right)),
-        _ if text.chars().any(char::is_control) => Err(Wrong::new("the cluster's id has control characters", right)),
-        _ => Ok(text.to_owned()),
-    }
+pub(super) fn cluster(text: &str) -> Result<String, InvalidValue> {
+    let problem = match text {
+        "" => "is empty".to_owned(),
+        _ if text.len() > MAX_CLUSTER_LENGTH => format!("has {} bytes", text.len()),
+        _ if text.chars().any(char::is_control) => "has control characters".to_owned(),
+        _ => return Ok(text.to_owned()),
+    };
+    let fix = format!("give the cluster an ID of 1 to {MAX_CLUSTER_LENGTH} bytes, the same on all its nodes");
+    Err(InvalidValue::new(format!("the cluster's ID {problem}"), fix))
 }
 
-/// A node's name.
-pub(super) fn node(text: &str) -> Result<String, Wrong> {
-    let right = format!("name the node with 1 to {NODE_MOST} printable ASCII characters and no spaces");
-    match text {
-        "" => Err(Wrong::new("the node's name is empty", right)),
-        _ if text.len() > NODE_MOST => Err(Wrong::new(format!("the node's name has {} bytes", text.len()), right)),
-        _ if !text.bytes().all(|byte| byte.is_ascii_graphic()) => {
-            Err(Wrong::new(format!("{} is no node name", quoted(text)), right))
-        }
-        _ => Ok(text.to_owned()),
+pub(super) fn node(text: &str) -> Result<String, InvalidValue> {
+    if (1..=MAX_NODE_LENGTH).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(text.to_owned());
     }
+    let fix = format!("name the node with 1 to {MAX_NODE_LENGTH} printable ASCII characters and no spaces");
+    Err(InvalidValue::new(format!("{} is not a node name", quoted(text)), fix))
 }
 
-/// Whether a name is what a machine is called that nobody has named yet.
+/// Whether a hostname is one that machines have before they are given a name.
 pub(super) fn is_placeholder(name: &str) -> bool {
     let first = name.split('.').next().unwrap_or_default();
     ["", "(none)", "localhost", "localhost4", "localhost6"].iter().any(|placeholder| first.eq_ignore_ascii_case(placeholder))
 }
 
-/// An address where we listen: port 0 is allowed.
-pub(super) fn listen(text: &str) -> Result<SocketAddr, Wrong> {
-    let addr = socket_addr(text, "IP:PORT, such as 127.0.0.1:7445 or [::1]:7445; port 0 takes a free one")?;
+/// An address to listen on. Port 0 is allowed.
+pub(super) fn listen(text: &str) -> Result<SocketAddr, InvalidValue> {
+    let addr = socket_addr(text, "write IP:PORT, such as 127.0.0.1:7445 or [::1]:7445; port 0 takes a free port")?;
     if addr.ip().is_multicast() {
-        return Err(Wrong::new(format!("{addr} is a multicast address"), "write an address of this machine"));
+        return Err(InvalidValue::new(format!("{addr} is a multicast address"), "write an address of this machine"));
     }
     Ok(addr)
 }
 
-/// An address that somebody dials: port 0, and what no host has, are refused.
-pub(super) fn dialled(text: &str) -> Result<SocketAddr, Wrong> {
-    let addr = socket_addr(text, "IP:PORT, such as 10.0.0.11:6443 or [fd00::11]:6443")?;
-    dialled_port(addr.port())?;
-    dialled_ip(addr.ip())?;
+/// An address to dial, which has a port and belongs to one host.
+pub(super) fn destination(text: &str) -> Result<SocketAddr, InvalidValue> {
+    let addr = socket_addr(text, "write IP:PORT, such as 10.0.0.11:6443 or [fd00::11]:6443")?;
+    check_destination(Some(addr.ip()), addr.port())?;
     Ok(addr)
 }
 
-fn dialled_port(port: u16) -> Result<(), Wrong> {
-    if port == 0 {
-        return Err(Wrong::new("port 0 cannot be dialled", "write the port that it listens on, 1 to 65535"));
-    }
-    Ok(())
-}
-
-fn dialled_ip(ip: IpAddr) -> Result<(), Wrong> {
-    let why = if ip.is_unspecified() {
-        "means any address and cannot be dialled"
-    } else if ip.is_multicast() || ip == IpAddr::V4(std::net::Ipv4Addr::BROADCAST) {
-        "is not the address of one host"
-    } else {
-        return Ok(());
+/// `ip` is [`None`] for a name.
+fn check_destination(ip: Option<IpAddr>, port: u16) -> Result<(), InvalidValue> {
+    let problem = match ip {
+        _ if port == 0 => "port 0 cannot be dialled".to_owned(),
+        Some(ip) if ip.is_unspecified() => format!("{ip} means any address and cannot be dialled"),
+        Some(ip) if ip.is_multicast() || ip == Ipv4Addr::BROADCAST => format!("{ip} is not the address of one host"),
+        _ => return Ok(()),
     };
-    Err(Wrong::new(format!("{ip} {why}"), "write an address that one host has"))
+    Err(InvalidValue::new(problem, "write the address of one host and the port that it listens on, 1 to 65535"))
 }
 
-/// An address in canonical form: never an IPv4 address mapped into IPv6.
-fn socket_addr(text: &str, right: &str) -> Result<SocketAddr, Wrong> {
-    let write = format!("write {right}");
-    if let Ok(addr) = SocketAddr::from_str(text) {
-        return Ok(canonical(addr));
+/// An address in canonical form: an IPv4 address is never mapped into IPv6.
+fn socket_addr(text: &str, fix: &str) -> Result<SocketAddr, InvalidValue> {
+    if let Ok(SocketAddr::V6(six)) = text.parse()
+        && six.ip().to_ipv4_mapped().is_none()
+    {
+        // Keeps the scope of a link-local address.
+        return Ok(SocketAddrV6::new(*six.ip(), six.port(), 0, six.scope_id()).into());
     }
-    let (host, port) = split(text).map_err(|what| Wrong::new(what, write.clone()))?;
-    let port = port_number(port, &write)?;
-    match host_ip(host) {
-        Some(ip) => Ok(canonical(SocketAddr::new(ip, port))),
-        None => Err(Wrong::new(format!("{} is not an IP address", quoted(host)), write)),
-    }
+    let (host, port) = host_and_port(text, fix)?;
+    let ip = literal(host).ok_or_else(|| InvalidValue::new(format!("{} is not an IP address", quoted(host)), fix))?;
+    Ok(SocketAddr::new(ip, port))
 }
 
-fn canonical(addr: SocketAddr) -> SocketAddr {
-    match addr {
-        SocketAddr::V6(six) => match six.ip().to_ipv4_mapped() {
-            Some(four) => SocketAddrV4::new(four, six.port()).into(),
-            None => SocketAddrV6::new(*six.ip(), six.port(), 0, six.scope_id()).into(),
-        },
-        SocketAddr::V4(_) => addr,
+/// Splits at the last colon. The host is not empty and contains a colon only inside brackets.
+fn host_and_port<'a>(text: &'a str, fix: &str) -> Result<(&'a str, u16), InvalidValue> {
+    check_single(text)?;
+    if let Some((scheme, _)) = text.split_once("://").filter(|(scheme, _)| scheme.len() <= "https".len()) {
+        return Err(InvalidValue::new(format!("{} is a URL", quoted(text)), format!("leave out {scheme}:// and {fix}")));
     }
-}
-
-/// Splits at the last colon; what stands before it is not empty and holds a colon only inside brackets.
-fn split(text: &str) -> Result<(&str, &str), String> {
-    if text.is_empty() {
-        return Err("the address is empty".to_owned());
-    }
-    if Ipv6Addr::from_str(text).is_ok() {
-        return Err(format!("{} has no port, or no brackets around its IPv6 address", quoted(text)));
-    }
-    match text.rsplit_once(':') {
-        Some((_, port)) if port.contains(']') => Err(format!("{} has no port", quoted(text))),
-        Some(("", _)) => Err(format!("{} has no host", quoted(text))),
+    let invalid = |problem: &str| InvalidValue::new(format!("{} {problem}", quoted(text)), fix);
+    let (host, port) = match text.rsplit_once(':') {
+        _ if text.is_empty() => return Err(InvalidValue::new("the address is empty", fix)),
+        _ if Ipv6Addr::from_str(text).is_ok() => return Err(invalid("has no port, or no brackets around its IPv6 address")),
+        None => return Err(invalid("has no port")),
+        Some((_, port)) if port.contains(']') => return Err(invalid("has no port")),
+        Some(("", _)) => return Err(invalid("has no host")),
         Some((host, _)) if host.contains(':') && !host.starts_with('[') => {
-            Err(format!("{} has more than one colon, and no brackets around an IPv6 address", quoted(text)))
+            return Err(invalid("has more than one colon, and no brackets around an IPv6 address"));
         }
-        Some(parts) => Ok(parts),
-        None => Err(format!("{} has no port", quoted(text))),
-    }
+        Some(parts) => parts,
+    };
+    let number = digits(port).and_then(|port| port.parse().ok());
+    let number = number.ok_or_else(|| InvalidValue::new(format!("{} is not a port, which is 0 to 65535", quoted(port)), fix))?;
+    Ok((host, number))
 }
 
-fn port_number(text: &str, right: &str) -> Result<u16, Wrong> {
-    let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let port = if digits { text.parse().ok() } else { None };
-    port.ok_or_else(|| Wrong::new(format!("{} is not a port, which is 0 to 65535", quoted(text)), right))
+/// Rejects several values that were written as one.
+fn check_single(text: &str) -> Result<(), InvalidValue> {
+    const FIX: &str = "for a list, repeat the flag, write a YAML list in the file, or use spaces in an environment variable";
+    let values = text.split([',', ';', ' ']).filter(|value| value.contains([':', '/', '.']) && !value.contains('='));
+    if values.count() > 1 { Err(InvalidValue::new(format!("{} has several values", quoted(text)), FIX)) } else { Ok(()) }
 }
 
-fn host_ip(host: &str) -> Option<IpAddr> {
+/// The text if it consists of digits: the parsers of the standard library accept a sign too.
+fn digits(text: &str) -> Option<&str> {
+    Some(text).filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
+fn literal(host: &str) -> Option<IpAddr> {
     match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         Some(six) => Ipv6Addr::from_str(six).ok().map(|six| IpAddr::V6(six).to_canonical()),
         None => host.parse().ok().filter(IpAddr::is_ipv4),
@@ -142,131 +125,102 @@ fn host_ip(host: &str) -> Option<IpAddr> {
 }
 
 impl FromStr for HostPort {
-    type Err = Wrong;
+    type Err = InvalidValue;
 
-    /// `name:port`, `1.2.3.4:port` or `[::1]:port`; names in lower case, addresses in canonical form.
-    fn from_str(text: &str) -> Result<HostPort, Wrong> {
-        const RIGHT: &str = "write HOST:PORT, such as cp1.example:6443, 10.0.0.11:6443 or [fd00::11]:6443";
-        let (host, port) = split(text).map_err(|what| Wrong::new(what, RIGHT))?;
-        let port = port_number(port, RIGHT)?;
-        dialled_port(port)?;
-        let host = match host_ip(host) {
-            Some(ip) => {
-                dialled_ip(ip)?;
-                Host::Ip(ip)
+    /// Parses `name:port`, `1.2.3.4:port` or `[::1]:port`. Names become lower case; a final dot, which disables search
+    /// domains, is kept.
+    fn from_str(text: &str) -> Result<HostPort, InvalidValue> {
+        const FIX: &str =
+            "write HOST:PORT, such as cp1.example:6443, 10.0.0.11:6443 or [fd00::11]:6443 (seeds usually have the port 7447)";
+        let (host, port) = host_and_port(text, FIX)?;
+        let ip = literal(host);
+        check_destination(ip, port)?;
+        let host = match ip {
+            Some(ip) => Host::Ip(ip),
+            None if DnsName::try_from(host).is_ok() => Host::Name(host.to_ascii_lowercase()),
+            None => {
+                let numeric = host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+                let problem = if numeric { "is not an IP address" } else { "is neither an address nor a host name" };
+                return Err(InvalidValue::new(format!("{} {problem}", quoted(host)), FIX));
             }
-            None => Host::Name(dns_name(host).map_err(|what| Wrong::new(what, RIGHT))?),
         };
         Ok(HostPort { host, port })
     }
 }
 
-/// A DNS name, in lower case. A final dot, which keeps search domains away, is kept.
-fn dns_name(text: &str) -> Result<String, String> {
-    let labels = text.strip_suffix('.').unwrap_or(text);
-    let fine = |label: &str| {
-        (1..=LABEL_MOST).contains(&label.len())
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-    };
-    if labels.len() > NAME_MOST || !labels.split('.').all(fine) {
-        return Err(format!("{} is neither an address nor a host name", quoted(text)));
-    }
-    let last = labels.rsplit('.').next().unwrap_or_default();
-    if last.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(format!("{} is not an IP address", quoted(text)));
-    }
-    Ok(text.to_ascii_lowercase())
-}
+impl FromStr for ConfiguredEndpoint {
+    type Err = InvalidValue;
 
-impl FromStr for Target {
-    type Err = Wrong;
-
-    /// `HOST:PORT`, and after a comma `server-name=NAME`.
-    fn from_str(text: &str) -> Result<Target, Wrong> {
-        const RIGHT: &str = "write HOST:PORT or HOST:PORT,server-name=NAME, in quotes inside a bracketed YAML list";
-        let Some((at, option)) = text.split_once(',') else {
+    /// Parses `HOST:PORT` or `HOST:PORT,server-name=NAME`.
+    fn from_str(text: &str) -> Result<ConfiguredEndpoint, InvalidValue> {
+        const FIX: &str = "write HOST:PORT or HOST:PORT,server-name=NAME, in quotes inside a bracketed YAML list";
+        check_single(text)?;
+        let Some((address, option)) = text.split_once(',') else {
             if text.starts_with("server-name=") {
-                return Err(Wrong::new(format!("{} has no HOST:PORT before it", quoted(text)), RIGHT));
+                return Err(InvalidValue::new(format!("{} has no HOST:PORT before it", quoted(text)), FIX));
             }
-            return Ok(Target { at: text.parse()?, server_name: None });
+            return Ok(ConfiguredEndpoint { address: text.parse()?, server_name: None });
         };
-        let Some(name) = option.strip_prefix("server-name=") else {
-            return Err(Wrong::new(format!("{} is not an option of an endpoint", quoted(option)), RIGHT));
-        };
-        Ok(Target { at: at.parse()?, server_name: Some(server_name(name)?) })
+        let name = option.strip_prefix("server-name=");
+        let name = name.ok_or_else(|| InvalidValue::new(format!("{} is not an option of an endpoint", quoted(option)), FIX))?;
+        Ok(ConfiguredEndpoint { address: address.parse()?, server_name: Some(server_name(name)?) })
     }
 }
 
 /// A name that a certificate can cover: a DNS name or an address.
-pub(super) fn server_name(text: &str) -> Result<String, Wrong> {
+pub(super) fn server_name(text: &str) -> Result<String, InvalidValue> {
     match ServerName::try_from(text) {
         Ok(_) => Ok(text.to_owned()),
-        Err(_) => Err(Wrong::new(
-            format!("{} is no name that a certificate can cover", quoted(text)),
+        Err(_) => Err(InvalidValue::new(
+            format!("{} is not a name that a certificate can cover", quoted(text)),
             "write a DNS name or an IP address",
         )),
     }
 }
 
-/// A network.
-pub(super) fn network(text: &str) -> Result<IpNet, Wrong> {
-    const RIGHT: &str = "write ADDRESS/PREFIX, such as 10.0.0.0/8 or fd00::/8";
-    text.parse::<IpNet>().map(|net| net.trunc()).map_err(|_| Wrong::new(format!("{} is not a network", quoted(text)), RIGHT))
+pub(super) fn network(text: &str) -> Result<IpNet, InvalidValue> {
+    const FIX: &str = "write ADDRESS/PREFIX, such as 10.0.0.0/8 or fd00::/8";
+    check_single(text)?;
+    let network: Result<IpNet, _> = text.parse();
+    network.map(|net| net.trunc()).map_err(|_| InvalidValue::new(format!("{} is not a network", quoted(text)), FIX))
 }
 
-/// A number of connections.
-pub(super) fn connections(text: &str) -> Result<usize, Wrong> {
-    let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-    match text.parse() {
-        Ok(number) if digits && number > 0 => Ok(number),
-        _ => Err(Wrong::new(format!("{} is not a number of connections", quoted(text)), "write a whole number, 1 or more")),
-    }
+pub(super) fn max_connections(text: &str) -> Result<usize, InvalidValue> {
+    let number = digits(text).and_then(|text| text.parse().ok()).filter(|number| *number > 0);
+    let problem = || format!("{} is not a number of connections", quoted(text));
+    number.ok_or_else(|| InvalidValue::new(problem(), "write a whole number, 1 or more"))
 }
 
-/// True or false.
-pub(super) fn truth(text: &str) -> Result<bool, Wrong> {
-    text.parse().map_err(|_| Wrong::new(format!("{} is neither", quoted(text)), "write true or false"))
+pub(super) fn names_per_address(text: &str) -> Result<usize, InvalidValue> {
+    let number = digits(text).and_then(|text| text.parse().ok()).filter(|number| (1..=MAX_NODES_PER_ADDRESS).contains(number));
+    let problem = || format!("{} is not a number of nodes at one address", quoted(text));
+    number.ok_or_else(|| InvalidValue::new(problem(), format!("write a whole number from 1 to {MAX_NODES_PER_ADDRESS}")))
 }
 
-/// A number of nodes at one address.
-pub(super) fn names(text: &str) -> Result<usize, Wrong> {
-    let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-    match text.parse() {
-        Ok(number) if digits && (1..=NODES_OF_AN_ADDRESS).contains(&number) => Ok(number),
-        _ => Err(Wrong::new(
-            format!("{} is not a number of nodes at one address", quoted(text)),
-            format!("write a whole number from 1 to {NODES_OF_AN_ADDRESS}"),
-        )),
-    }
+pub(super) fn boolean(text: &str) -> Result<bool, InvalidValue> {
+    text.parse().map_err(|_| InvalidValue::new(format!("{} is neither true nor false", quoted(text)), "write true or false"))
 }
 
-/// How logs are written.
-pub(super) fn log_format(text: &str) -> Result<LogFormat, Wrong> {
+pub(super) fn log_format(text: &str) -> Result<LogFormat, InvalidValue> {
     match text {
         "human" => Ok(LogFormat::Human),
         "json" => Ok(LogFormat::Json),
-        _ => Err(Wrong::new(format!("{} is not a log format", quoted(text)), "write human or json")),
+        _ => Err(InvalidValue::new(format!("{} is not a log format", quoted(text)), "write human or json")),
     }
 }
 
-/// What is logged. ASCII only: the filter's own parser panics on some other characters.
-pub(super) fn log(text: &str) -> Result<String, Wrong> {
-    let fine = text.is_ascii() && !text.trim().is_empty();
-    match fine.then(|| EnvFilter::builder().parse(text)) {
-        Some(Ok(_)) => Ok(text.to_owned()),
-        _ => Err(Wrong::new(
-            format!("{} is not a log filter", quoted(text)),
-            "write error, warn, info, debug, trace, or a list such as info,prismesh::gossip=debug",
-        )),
+/// A log filter. Only ASCII, because the filter's own parser panics on some other characters.
+pub(super) fn log_level(text: &str) -> Result<String, InvalidValue> {
+    if text.is_ascii() && !text.trim().is_empty() && EnvFilter::builder().parse(text).is_ok() {
+        return Ok(text.to_owned());
     }
+    let fix = "write error, warn, info, debug, trace, or a list such as info,prismesh::gossip=debug";
+    Err(InvalidValue::new(format!("{} is not a log filter", quoted(text)), fix))
 }
 
-/// A path of a file or directory.
-pub(super) fn path(text: &str) -> Result<std::path::PathBuf, Wrong> {
+pub(super) fn path(text: &str) -> Result<PathBuf, InvalidValue> {
     if text.is_empty() || text.contains('\0') {
-        return Err(Wrong::new(format!("{} is not a path", quoted(text)), "write the path of a file or directory"));
+        return Err(InvalidValue::new(format!("{} is not a path", quoted(text)), "write the path of a file or directory"));
     }
     Ok(text.into())
 }
@@ -278,7 +232,7 @@ mod tests {
     use super::*;
 
     fn host_port(text: &str) -> Result<HostPort, String> {
-        text.parse().map_err(|wrong: Wrong| wrong.to_string())
+        text.parse().map_err(|invalid: InvalidValue| invalid.to_string())
     }
 
     #[test]
@@ -296,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_host_and_port_is_refused_with_what_is_wrong() {
+    fn an_invalid_host_and_port_is_rejected_with_the_reason() {
         for (given, what) in [
             ("", "the address is empty"),
             ("host", "has no port"),
@@ -319,7 +273,7 @@ mod tests {
             ("a..b:1", "neither"),
             ("-a:1", "neither"),
             ("a b:1", "neither"),
-            ("https://a:1", "more than one colon"),
+            ("https://a:1", "is a URL"),
         ] {
             let error = host_port(given).expect_err(given);
             assert!(error.contains(what), "{given:?}: {error}");
@@ -327,11 +281,11 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_may_have_port_0_and_what_is_dialled_may_not() {
+    fn port_0_is_for_listeners_only() {
         assert!(listen("127.0.0.1:0").is_ok());
-        assert!(dialled("127.0.0.1:0").is_err());
+        assert!(destination("127.0.0.1:0").is_err());
         assert!(listen("[::]:7447").is_ok());
-        assert!(dialled("[::]:7447").is_err());
+        assert!(destination("[::]:7447").is_err());
         assert!(listen("localhost:7445").unwrap_err().to_string().contains("is not an IP address"));
         assert!(listen("127.0.0.1:70000").unwrap_err().to_string().contains("is not a port"));
         assert!(listen("239.0.0.1:7447").is_err());
@@ -339,15 +293,15 @@ mod tests {
 
     #[test]
     fn an_endpoint_may_have_a_server_name_of_its_own() {
-        let target: Target = "lb.example:6443,server-name=api.example".parse().unwrap();
-        assert_eq!(target.server_name.as_deref(), Some("api.example"));
+        let endpoint: ConfiguredEndpoint = "lb.example:6443,server-name=api.example".parse().unwrap();
+        assert_eq!(endpoint.server_name.as_deref(), Some("api.example"));
         for bad in ["lb:6443,", "lb:6443,server-name=", "lb:6443,name=x", "server-name=x", "lb:6443,server-name=a b"] {
-            assert!(bad.parse::<Target>().is_err(), "{bad}");
+            assert!(bad.parse::<ConfiguredEndpoint>().is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn names_have_bounds() {
+    fn cluster_ids_and_node_names_are_bounded() {
         assert!(cluster(&"c".repeat(64)).is_ok());
         assert!(cluster(&"c".repeat(65)).is_err());
         assert!(cluster("").is_err());
@@ -365,21 +319,21 @@ mod tests {
         for bad in ["10.0.0.0", "10.0.0.0/33", "fd00::/129", "x/8", ""] {
             assert!(network(bad).is_err(), "{bad:?}");
         }
-        assert_eq!(connections("1").unwrap(), 1);
+        assert_eq!(max_connections("1").unwrap(), 1);
         for bad in ["0", "-1", "+1", "1e3", "", "many", "99999999999999999999999"] {
-            assert!(connections(bad).is_err(), "{bad:?}");
+            assert!(max_connections(bad).is_err(), "{bad:?}");
         }
-        assert_eq!((names("1").unwrap(), names("256").unwrap()), (1, 256));
+        assert_eq!((names_per_address("1").unwrap(), names_per_address("256").unwrap()), (1, 256));
         for bad in ["0", "257", "-1", "+1", "four", ""] {
-            assert!(names(bad).is_err(), "{bad:?}");
+            assert!(names_per_address(bad).is_err(), "{bad:?}");
         }
-        assert_eq!((truth("true").unwrap(), truth("false").unwrap()), (true, false));
+        assert_eq!((boolean("true").unwrap(), boolean("false").unwrap()), (true, false));
         for bad in ["yes", "1", "True", ""] {
-            assert!(truth(bad).is_err(), "{bad:?}");
+            assert!(boolean(bad).is_err(), "{bad:?}");
         }
-        assert!(log("info,prismesh::gossip=debug").is_ok());
-        assert!(log("prismesh=loud").is_err());
-        assert!(log("").is_err());
+        assert!(log_level("info,prismesh::gossip=debug").is_ok());
+        assert!(log_level("prismesh=loud").is_err());
+        assert!(log_level("").is_err());
     }
 
     fn any_host_port() -> impl Strategy<Value = HostPort> {
@@ -387,7 +341,7 @@ mod tests {
             any::<[u8; 4]>().prop_map(IpAddr::from),
             any::<[u8; 16]>().prop_map(|six| IpAddr::from(six).to_canonical())
         ];
-        let ip = ip.prop_filter("a host's address", |ip| dialled_ip(*ip).is_ok());
+        let ip = ip.prop_filter("a host's address", |ip| check_destination(Some(*ip), 1).is_ok());
         let host =
             prop_oneof![ip.prop_map(Host::Ip), "[a-z][a-z0-9]{0,9}(\\.[a-z][a-z0-9-]{0,8}[a-z]){0,3}".prop_map(Host::Name)];
         (host, 1..=u16::MAX).prop_map(|(host, port)| HostPort { host, port })
@@ -395,32 +349,32 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_printed_is_parsed_again(at in any_host_port()) {
+        fn a_displayed_address_parses_to_the_same_address(at in any_host_port()) {
             prop_assert_eq!(at.to_string().parse::<HostPort>().unwrap(), at);
         }
 
         #[test]
         fn no_text_makes_a_parser_panic(text in ".{0,80}") {
-            let _ = text.parse::<Target>();
+            let _ = text.parse::<ConfiguredEndpoint>();
             let _ = listen(&text);
-            let _ = dialled(&text);
+            let _ = destination(&text);
             let _ = network(&text);
             let _ = node(&text);
             let _ = cluster(&text);
-            let _ = log(&text);
+            let _ = log_level(&text);
         }
 
         #[test]
-        fn no_filter_makes_the_filters_parser_panic(text in "[ -~\\t]{0,30}", directive in "[a-z:,=\\[\\]{}\"/*]{0,30}") {
-            let _ = log(&text);
-            let _ = log(&directive);
+        fn no_filter_makes_the_filter_parser_panic(text in "[ -~\\t]{0,30}", directive in "[a-z:,=\\[\\]{}\"/*]{0,30}") {
+            let _ = log_level(&text);
+            let _ = log_level(&directive);
         }
 
         #[test]
-        fn nothing_that_looks_like_an_address_makes_a_parser_panic(text in "[\\[\\]:.,0-9a-f=%-]{0,40}(,server-name=[a-z.]{0,9})?") {
-            if let Ok(target) = text.parse::<Target>() {
-                prop_assert_ne!(target.at.port, 0);
-                prop_assert_eq!(&target.to_string().parse::<Target>().unwrap(), &target);
+        fn no_text_like_an_address_makes_a_parser_panic(text in "[\\[\\]:.,0-9a-f=%-]{0,40}(,server-name=[a-z.]{0,9})?") {
+            if let Ok(endpoint) = text.parse::<ConfiguredEndpoint>() {
+                prop_assert_ne!(endpoint.address.port, 0);
+                prop_assert_eq!(&endpoint.to_string().parse::<ConfiguredEndpoint>().unwrap(), &endpoint);
             }
             let _ = listen(&text);
         }

@@ -1,55 +1,59 @@
-//! What of a new configuration a running agent can take up.
+//! Which changes of a configuration a running agent can apply.
 
 use std::path::PathBuf;
 
 use sha2::{Digest, Sha256};
 
-use super::files::DEFAULT_CA;
 use super::setting::Setting;
-use super::{Config, GossipConfig, ProbeCredentials};
+use super::sources::default_ca_exists;
+use super::{Config, DEFAULT_CA, GossipConfig, MAX_FILE_BYTES, ProbeCredentials};
 use crate::world::Store;
 
-/// What comes of a reload.
+/// The result of a reload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reload {
-    /// What is in force from now on: the new configuration, but for what needs a restart.
+    /// The configuration that applies now: the new one, except for settings that need a restart.
     pub config: Config,
-    /// The settings that were changed and need a restart: they keep what they had.
-    pub restart: Vec<&'static str>,
+    /// Settings that changed and need a restart. They keep their old values.
+    pub needs_restart: Vec<&'static str>,
 }
 
-/// A watched file is read up to this many bytes.
-const WATCHED_MOST: usize = 1024 * 1024;
-
 impl Config {
-    /// What is in force when a running agent with this configuration has loaded `new`.
+    /// Applies `new` to a running agent that has this configuration.
     ///
-    /// A CA that there was is never given up by a reload, because probes would then take anybody for an apiserver: that needs a
-    /// restart.
+    /// A reload never removes the CA, because probes would then accept any server as an apiserver. That needs a restart.
     #[must_use]
     pub fn reload(&self, new: Config) -> Reload {
-        let restart = restart_needed(self, &new);
+        let needs_restart = needs_restart(self, &new);
         let gossip = match (&self.gossip, new.gossip) {
             (Some(old), Some(new)) => Some(GossipConfig { seeds: new.seeds, keyring: new.keyring, ..old.clone() }),
             (old, _) => old.clone(),
         };
-        let keep_ca = self.ca.is_some() && new.ca.is_none();
         let config = Config {
-            node: if self.unnamed() { new.node } else { self.node.clone() },
+            node: if self.is_unnamed() { new.node } else { self.node.clone() },
             gossip,
-            external: new.external,
-            endpoints: new.endpoints,
-            ca: if keep_ca { self.ca.clone() } else { new.ca },
+            load_balancers: new.load_balancers,
+            static_endpoints: new.static_endpoints,
+            ca: new.ca.or_else(|| self.ca.clone()),
             server_name: new.server_name,
             probe_credentials: new.probe_credentials,
-            allow: new.allow,
+            allow_cidrs: new.allow_cidrs,
             file: new.file,
             ..self.clone()
         };
-        Reload { config, restart }
+        Reload { config, needs_restart }
     }
 
-    /// The files whose change is a reason to load again: the configuration itself and what it names.
+    /// This configuration with the default CA, if it has no CA and that file has appeared since.
+    pub async fn with_default_ca(&self, store: &dyn Store) -> Config {
+        let mut config = self.clone();
+        if config.ca.is_none() && default_ca_exists(store).await {
+            config.ca = Some(DEFAULT_CA.into());
+        }
+        config
+    }
+
+    /// The files whose change triggers a reload: the configuration file and the files that it names.
     pub fn watched_files(&self) -> Vec<PathBuf> {
         let mut files: Vec<PathBuf> = self.file.iter().cloned().collect();
         files.extend(self.gossip.as_ref().map(|gossip| gossip.keyring.clone()));
@@ -62,12 +66,11 @@ impl Config {
         files
     }
 
-    /// A hash over the content of the watched files: another one means that something changed. An unreadable file counts as
-    /// missing.
+    /// A hash of the content of all watched files. An unreadable file counts as missing.
     pub async fn fingerprint(&self, store: &dyn Store) -> [u8; 32] {
         let mut hash = Sha256::new();
         for path in self.watched_files() {
-            let content = store.read(&path, WATCHED_MOST).await.ok();
+            let content = store.read(&path, MAX_FILE_BYTES).await.ok();
             hash.update(path.as_os_str().as_encoded_bytes());
             hash.update([0, u8::from(content.is_some())]);
             hash.update(Sha256::digest(content.unwrap_or_default()));
@@ -76,28 +79,29 @@ impl Config {
     }
 }
 
-/// The settings that differ and that a reload does not take up.
-pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
+/// The settings that differ and that a reload does not apply.
+pub(super) fn needs_restart(old: &Config, new: &Config) -> Vec<&'static str> {
     let gossip_listen = |config: &Config| config.gossip.as_ref().map(|gossip| gossip.listen);
     let advertise = |config: &Config| config.gossip.as_ref().and_then(|gossip| gossip.advertise);
+    // Whether gossip is on shows in `gossip-listen` alone.
     let both = old.gossip.as_ref().zip(new.gossip.as_ref());
     let changed = [
         (Setting::Cluster, old.cluster != new.cluster),
-        (Setting::Node, old.node != new.node && !old.unnamed()),
+        (Setting::Node, old.node != new.node && !old.is_unnamed()),
         (Setting::Listen, old.listen != new.listen),
         (Setting::Admin, old.admin != new.admin),
         (Setting::GossipListen, gossip_listen(old) != gossip_listen(new)),
         (Setting::GossipAdvertise, advertise(old) != advertise(new)),
         (Setting::GossipCore, old.is_core() != new.is_core() && old.apiservers.is_empty() == new.apiservers.is_empty()),
-        (Setting::GossipAllowCidr, both.is_some_and(|(old, new)| old.allow != new.allow)),
+        (Setting::GossipAllowCidrs, both.is_some_and(|(old, new)| old.allow_cidrs != new.allow_cidrs)),
         (Setting::GossipNamesPerAddress, both.is_some_and(|(old, new)| old.names_per_address != new.names_per_address)),
-        (Setting::Apiserver, old.apiservers != new.apiservers),
+        (Setting::Apiservers, old.apiservers != new.apiservers),
         (Setting::LocalApiserver, old.local_apiserver != new.local_apiserver),
         (Setting::Ca, old.ca.is_some() && new.ca.is_none()),
         (Setting::MaxConnections, old.max_connections != new.max_connections),
         (Setting::StateDir, old.state_dir != new.state_dir),
         (Setting::LogFormat, old.log_format != new.log_format),
-        (Setting::Log, old.log != new.log),
+        (Setting::LogLevel, old.log_level != new.log_level),
     ];
-    changed.into_iter().filter(|(_, changed)| *changed).map(|(setting, _)| setting.name()).collect()
+    changed.into_iter().filter(|(_, changed)| *changed).map(|(setting, _)| setting.key()).collect()
 }

@@ -1,321 +1,208 @@
-//! Every setting there is, in one table: the flags, the environment variables, the file's keys, `config check` and the
-//! test that holds `docs/CONFIGURATION.md` complete are all made from it, so that none can be forgotten anywhere.
+//! The table of all settings.
 //!
-//! A setting has one name everywhere: `--state-dir`, `state-dir:` in the file, `PRISMESH_STATE_DIR`.
+//! Flags, environment variables, keys of the configuration file, `config check` and the test that keeps
+//! `docs/CONFIGURATION.md` complete are all derived from it. A new setting needs an entry here and a field in
+//! [`Config`](super::Config).
 
 use std::fmt;
 
-/// One setting. The order is the order in which they are printed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[expect(missing_docs, reason = "what each means is in the table below, where people read it too")]
-pub enum Setting {
-    Cluster,
-    Node,
-    Listen,
-    Admin,
-    GossipListen,
-    GossipAdvertise,
-    Seed,
-    Keyring,
-    GossipCore,
-    GossipAllowCidr,
-    GossipNamesPerAddress,
-    Apiserver,
-    LocalApiserver,
-    External,
-    Endpoint,
-    Ca,
-    ServerName,
-    ProbeCert,
-    ProbeKey,
-    ProbeTokenFile,
-    Allow,
-    MaxConnections,
-    StateDir,
-    LogFormat,
-    Log,
-}
-
-/// What there is to say about a setting.
+/// What the rest of the program needs to know about a setting.
 #[derive(Clone, Copy, Debug)]
 pub struct About {
-    /// Which.
-    pub setting: Setting,
-    /// Its name: of the flag without the dashes, and of the key in the file.
-    pub name: &'static str,
-    /// What its value is called in help texts.
+    /// Its key in the configuration file.
+    pub key: &'static str,
+    /// Its flag, without the dashes. The flag of a list is singular, because it is repeated for each item.
+    pub flag: &'static str,
+    /// The placeholder for its value in help texts.
     pub value: &'static str,
-    /// It may be given more than once; a list in the file.
-    pub many: bool,
-    /// What it means, in a sentence or two.
+    /// It has any number of values.
+    pub is_list: bool,
+    /// What it means, in a few sentences.
     pub help: &'static str,
-    /// Its default, in words; empty: not set.
-    pub default: &'static str,
-    /// A reload takes it up; what is not reloadable needs a restart.
-    pub reload: bool,
+    /// The heading of its section in help texts.
+    pub section: &'static str,
+    /// What applies when no source sets it.
+    pub default: DefaultValue,
+    /// A running agent applies a change of it. Otherwise a change needs a restart.
+    pub is_reloadable: bool,
 }
 
-const ONE: bool = false;
-const MANY: bool = true;
-const RESTART: bool = false;
-const RELOAD: bool = true;
-
-const fn about(
-    setting: Setting,
-    name: &'static str,
-    value: &'static str,
-    many: bool,
-    reload: bool,
-    default: &'static str,
-    help: &'static str,
-) -> About {
-    About { setting, name, value, many, help, default, reload }
+/// What applies when no source sets a setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DefaultValue {
+    /// The setting stays unset.
+    None,
+    /// These values, one unless the setting is a list.
+    Fixed(&'static [&'static str]),
+    /// Something that is determined at runtime, as described here.
+    Described(&'static str),
 }
 
-/// How many settings there are.
-const COUNT: usize = 25;
+impl fmt::Display for DefaultValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            DefaultValue::None => f.write_str("none"),
+            DefaultValue::Fixed(values) => f.write_str(&values.join(" and ")),
+            DefaultValue::Described(text) => f.write_str(text),
+        }
+    }
+}
 
-/// The table, in the order of the declaration.
-const TABLE: [About; COUNT] = [
-    about(
-        Setting::Cluster,
-        "cluster",
-        "ID",
-        ONE,
-        RESTART,
-        "",
-        "The cluster's id, 1 to 64 bytes, the same on every node. Required. Nodes of another cluster are not heard",
-    ),
-    about(
-        Setting::Node,
-        "node",
-        "NAME",
-        ONE,
-        RESTART,
-        "the hostname",
-        "This node's name, unique in the cluster, 1 to 253 characters",
-    ),
-    about(
-        Setting::Listen,
-        "listen",
-        "IP:PORT",
-        MANY,
-        RESTART,
-        "127.0.0.1:7445 and [::1]:7445",
-        "Where clients of the Kubernetes API connect. Port 0 takes a free one",
-    ),
-    about(
-        Setting::Admin,
-        "admin",
-        "IP:PORT",
-        ONE,
-        RESTART,
-        "127.0.0.1:7446",
-        "Where health, metrics and status are served, in plain HTTP. Port 0 takes a free one",
-    ),
-    about(
-        Setting::GossipListen,
-        "gossip-listen",
-        "IP:PORT|off",
-        ONE,
-        RESTART,
-        "[::]:7447",
-        "Where gossip is received, UDP. `off`: no gossip, only endpoints that the configuration names",
-    ),
-    about(
-        Setting::GossipAdvertise,
-        "gossip-advertise",
-        "IP:PORT",
-        ONE,
-        RESTART,
-        "found out from the routes",
-        "Where other nodes send gossip to this one. For machines with several networks",
-    ),
-    about(
-        Setting::Seed,
-        "seed",
-        "HOST:PORT",
-        MANY,
-        RELOAD,
-        "",
-        "A member to begin gossip with. Two or three control-plane nodes, the same list on every node",
-    ),
-    about(
-        Setting::Keyring,
-        "keyring",
-        "FILE",
-        ONE,
-        RELOAD,
-        "",
-        "The keys that seal gossip, mode 0600, made by `prismesh keygen`. Required unless gossip is off",
-    ),
-    about(
-        Setting::GossipCore,
-        "gossip-core",
-        "true|false",
-        ONE,
-        RESTART,
-        "true on control-plane nodes, else false",
-        "Be a core member of gossip without an apiserver: for clusters whose control planes cannot run the agent",
-    ),
-    about(
-        Setting::GossipAllowCidr,
-        "gossip-allow-cidr",
-        "CIDR",
-        MANY,
-        RESTART,
-        "any",
-        "Networks of the nodes: what is reported from elsewhere is answered and does not count. For core members",
-    ),
-    about(
-        Setting::GossipNamesPerAddress,
-        "gossip-names-per-address",
-        "N",
-        ONE,
-        RESTART,
-        "4",
-        "Nodes at one address that count for the size of the cluster. Raise it where many are behind one NAT. For core members",
-    ),
-    about(
-        Setting::Apiserver,
-        "apiserver",
-        "IP:PORT",
-        MANY,
-        RESTART,
-        "none: a worker",
-        "Where others reach this node's kube-apiserver, at most 8. Makes the node a control-plane node",
-    ),
-    about(
-        Setting::LocalApiserver,
-        "local-apiserver",
-        "IP:PORT",
-        ONE,
-        RESTART,
-        "the first --apiserver",
-        "Where this node itself reaches its own kube-apiserver. Never told to others",
-    ),
-    about(
-        Setting::External,
-        "external",
-        "HOST:PORT[,server-name=NAME]",
-        MANY,
-        RELOAD,
-        "",
-        "An external load balancer before the apiservers: used when nothing direct is ready",
-    ),
-    about(Setting::Endpoint, "endpoint", "HOST:PORT[,server-name=NAME]", MANY, RELOAD, "", "A kube-apiserver known beforehand"),
-    about(
-        Setting::Ca,
-        "ca",
-        "FILE",
-        ONE,
-        RELOAD,
-        "/etc/kubernetes/pki/ca.crt if that file exists",
-        "The cluster's CA, PEM: what it did not sign gets no traffic",
-    ),
-    about(
-        Setting::ServerName,
-        "server-name",
-        "NAME",
-        ONE,
-        RELOAD,
-        "kubernetes",
-        "The name that apiserver certificates must cover",
-    ),
-    about(
-        Setting::ProbeCert,
-        "probe-cert",
-        "FILE",
-        ONE,
-        RELOAD,
-        "",
-        "A client certificate for probes, PEM, where anonymous access to /readyz is off. With --probe-key",
-    ),
-    about(Setting::ProbeKey, "probe-key", "FILE", ONE, RELOAD, "", "The private key of --probe-cert, PEM"),
-    about(
-        Setting::ProbeTokenFile,
-        "probe-token-file",
-        "FILE",
-        ONE,
-        RELOAD,
-        "",
-        "A bearer token for probes, instead of --probe-cert. Needs a CA",
-    ),
-    about(
-        Setting::Allow,
-        "allow",
-        "CIDR",
-        MANY,
-        RELOAD,
-        "any address that a node may name",
-        "Endpoints learnt by gossip must be in one of these networks",
-    ),
-    about(
-        Setting::MaxConnections,
-        "max-connections",
-        "N",
-        ONE,
-        RESTART,
-        "min(20000, (limit of descriptors - 256) / 2)",
-        "Client connections at most, 1 or more",
-    ),
-    about(
-        Setting::StateDir,
-        "state-dir",
-        "DIR",
-        ONE,
-        RESTART,
-        "/var/lib/prismesh",
-        "Where what must survive a restart is kept: the peer cache and the generation",
-    ),
-    about(Setting::LogFormat, "log-format", "human|json", ONE, RESTART, "human", "How logs are written, to standard error"),
-    about(
-        Setting::Log,
-        "log",
-        "FILTER",
-        ONE,
-        RESTART,
-        "info",
-        "What is logged: error, warn, info, debug, trace, or a tracing filter such as info,prismesh::gossip=debug",
-    ),
+const fn one(key: &'static str, value: &'static str) -> About {
+    About { key, flag: key, value, is_list: false, help: "", section: "", default: DefaultValue::None, is_reloadable: false }
+}
+
+const fn list(key: &'static str, flag: &'static str, value: &'static str) -> About {
+    About { flag, is_list: true, ..one(key, value) }
+}
+
+impl About {
+    const fn default(self, values: &'static [&'static str]) -> About {
+        About { default: DefaultValue::Fixed(values), ..self }
+    }
+
+    const fn default_is(self, description: &'static str) -> About {
+        About { default: DefaultValue::Described(description), ..self }
+    }
+
+    const fn reloadable(self) -> About {
+        About { is_reloadable: true, ..self }
+    }
+}
+
+/// Declares [`Setting`]. The doc comment of a setting is its help text.
+macro_rules! settings {
+    ($($section:literal { $($(#[doc = $help:literal])+ $setting:ident = $about:expr;)+ })+) => {
+        /// A setting. The order is the one in which help texts and `config check` list them.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum Setting {
+            $($($(#[doc = $help])+ $setting,)+)+
+        }
+
+        const COUNT: usize = [$($(Setting::$setting,)+)+].len();
+
+        impl Setting {
+            /// All settings, in order.
+            pub const ALL: [Setting; COUNT] = [$($(Setting::$setting,)+)+];
+
+            /// What there is to know about this setting.
+            pub const fn about(self) -> About {
+                match self {
+                    $($(Setting::$setting => {
+                        About { section: $section, help: concat!($($help),+).trim_ascii(), ..$about }
+                    })+)+
+                }
+            }
+        }
+    };
+}
+
+settings! {
+    "This node" {
+        /// The cluster's ID, 1 to 64 bytes, the same on every node. Required. Gossip of other clusters is ignored.
+        Cluster = one("cluster", "ID");
+        /// This node's name, unique in the cluster, 1 to 253 characters.
+        Node = one("node", "NAME").default_is("the hostname");
+        /// Where clients of the Kubernetes API connect. Port 0 takes a free port.
+        Listen = list("listen", "listen", "IP:PORT").default(&["127.0.0.1:7445", "[::1]:7445"]);
+        /// Where health, metrics and status are served over plain HTTP. Port 0 takes a free port.
+        Admin = one("admin", "IP:PORT").default(&["127.0.0.1:7446"]);
+        /// Maximum number of client connections, 1 or more.
+        MaxConnections = one("max-connections", "N").default_is("20000, or as many as the limit of file descriptors allows");
+        /// Directory for what must survive a restart: the peer cache and the generation.
+        StateDir = one("state-dir", "DIR").default(&["/var/lib/prismesh"]);
+    }
+    "Gossip" {
+        /// Where gossip is received, UDP. `off` turns gossip off: only configured endpoints are used then.
+        GossipListen = one("gossip-listen", "IP:PORT|off").default(&["[::]:7447"]);
+        /// Where other nodes send gossip to this node. For machines with several networks.
+        GossipAdvertise = one("gossip-advertise", "IP:PORT").default_is("determined from the routes");
+        /// A node to join the cluster through. Name two or three control-plane nodes, the same on every node.
+        Seeds = list("seeds", "seed", "HOST:PORT").reloadable();
+        /// The keys that protect gossip, mode 0600, made by `prismesh keygen`. Required unless gossip is off.
+        Keyring = one("keyring", "FILE").reloadable();
+        /// Be a core member of gossip without an apiserver. For clusters whose control-plane nodes cannot run the agent.
+        GossipCore = one("gossip-core", "true|false").default_is("true on control-plane nodes, else false");
+        /// Networks of the nodes. Reports from elsewhere are answered but do not count. For core members.
+        GossipAllowCidrs = list("gossip-allow-cidrs", "gossip-allow-cidr", "CIDR").default_is("any");
+        /// Nodes behind one address that count towards the cluster's size. Raise it where many share a NAT. For core members.
+        GossipNamesPerAddress = one("gossip-names-per-address", "N").default_is("4");
+        /// Networks that endpoints discovered by gossip must be in.
+        AllowCidrs = list("allow-cidrs", "allow-cidr", "CIDR").default_is("any address that a node may announce").reloadable();
+    }
+    "API servers" {
+        /// Where other nodes reach this node's kube-apiserver, at most 8. Makes the node a control-plane node.
+        Apiservers = list("apiservers", "apiserver", "IP:PORT").default_is("none: a worker");
+        /// Where this node reaches its own kube-apiserver. Not announced to other nodes.
+        LocalApiserver = one("local-apiserver", "IP:PORT").default_is("the first --apiserver");
+        /// An external load balancer in front of the apiservers. Used while no apiserver is ready directly.
+        LoadBalancers = list("load-balancers", "load-balancer", "HOST:PORT[,server-name=NAME]").reloadable();
+        /// A kube-apiserver that is used without having been discovered by gossip.
+        StaticEndpoints = list("static-endpoints", "static-endpoint", "HOST:PORT[,server-name=NAME]").reloadable();
+    }
+    "TLS and probes" {
+        /// The cluster's CA certificates, PEM. An endpoint with a certificate that they did not sign gets no traffic.
+        Ca = one("ca", "FILE").default_is("/etc/kubernetes/pki/ca.crt if that file exists").reloadable();
+        /// The name that the certificates of apiservers must cover.
+        ServerName = one("server-name", "NAME").default(&["kubernetes"]).reloadable();
+        /// A client certificate for probes, PEM, where anonymous access to /readyz is off. Needs --probe-key.
+        ProbeCert = one("probe-cert", "FILE").reloadable();
+        /// The private key of --probe-cert, PEM.
+        ProbeKey = one("probe-key", "FILE").reloadable();
+        /// A file with a bearer token for probes, instead of --probe-cert. Needs a CA.
+        ProbeTokenFile = one("probe-token-file", "FILE").reloadable();
+    }
+    "Logs" {
+        /// The format of the log, which goes to standard error.
+        LogFormat = one("log-format", "human|json").default(&["human"]);
+        /// What is logged: error, warn, info, debug, trace, or a filter such as info,prismesh::gossip=debug.
+        LogLevel = one("log-level", "FILTER").default(&["info"]);
+    }
+}
+
+/// Keys of early builds whose new names cannot be found by similarity.
+const RENAMED: [(&str, Setting); 5] = [
+    ("allow", Setting::AllowCidrs),
+    ("endpoint", Setting::StaticEndpoints),
+    ("endpoints", Setting::StaticEndpoints),
+    ("external", Setting::LoadBalancers),
+    ("log", Setting::LogLevel),
 ];
 
 impl Setting {
-    /// All of them.
-    pub const ALL: [Setting; COUNT] = {
-        let mut all = [Setting::Cluster; COUNT];
-        let mut place = 0;
-        while place < COUNT {
-            all[place] = TABLE[place].setting;
-            place += 1;
-        }
-        all
-    };
-
-    /// The setting of this name.
-    pub fn named(name: &str) -> Option<Setting> {
-        Setting::ALL.into_iter().find(|setting| setting.name() == name)
+    /// The setting with this key in the configuration file.
+    pub fn from_key(key: &str) -> Option<Setting> {
+        Setting::ALL.into_iter().find(|setting| setting.key() == key)
     }
 
-    /// Its name.
-    pub const fn name(self) -> &'static str {
-        self.about().name
+    /// Its key in the configuration file.
+    pub const fn key(self) -> &'static str {
+        self.about().key
     }
 
     /// The environment variable that sets it.
     pub fn variable(self) -> String {
-        format!("PRISMESH_{}", self.name().replace('-', "_").to_ascii_uppercase())
+        format!("PRISMESH_{}", self.key().replace('-', "_").to_ascii_uppercase())
     }
 
-    /// What there is to say about it.
-    pub const fn about(self) -> About {
-        TABLE[self as usize]
+    /// The setting that an unknown key most likely means.
+    pub(super) fn closest(key: &str) -> Option<Setting> {
+        const MAX_EDITS: usize = 2;
+        const MAX_LENGTH: usize = 40;
+        if key.len() > MAX_LENGTH {
+            return None;
+        }
+        let key = key.to_ascii_lowercase().replace('_', "-");
+        let edits = |setting: &Setting| strsim::levenshtein(&key, setting.key());
+        let renamed = RENAMED.into_iter().find(|(old, _)| *old == key).map(|(_, setting)| setting);
+        let similar = || Setting::ALL.into_iter().min_by_key(edits);
+        renamed.or_else(|| similar().filter(|setting| edits(setting) <= MAX_EDITS.min(setting.key().len() / 2)))
     }
 }
 
 impl fmt::Display for Setting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+        f.write_str(self.key())
     }
 }
 
@@ -326,15 +213,33 @@ mod tests {
     #[test]
     fn every_setting_is_listed_once_in_the_order_of_its_declaration() {
         assert!(Setting::ALL.is_sorted_by(|one, next| one < next));
-        assert!(Setting::ALL.into_iter().all(|setting| setting.about().setting == setting));
     }
 
     #[test]
-    fn a_setting_has_one_name_everywhere() {
-        assert_eq!(Setting::StateDir.name(), "state-dir");
+    fn key_variable_and_flag_of_a_setting_agree() {
+        assert_eq!(Setting::StateDir.key(), "state-dir");
         assert_eq!(Setting::StateDir.variable(), "PRISMESH_STATE_DIR");
+        assert_eq!((Setting::Seeds.key(), Setting::Seeds.about().flag), ("seeds", "seed"));
         for setting in Setting::ALL {
-            assert_eq!(Setting::named(setting.name()), Some(setting));
+            let about = setting.about();
+            assert_eq!(Setting::from_key(about.key), Some(setting));
+            assert_eq!(about.key.strip_suffix('s').filter(|_| about.is_list).unwrap_or(about.key), about.flag);
         }
+    }
+
+    #[test]
+    fn a_misspelt_or_renamed_key_finds_its_setting() {
+        for (key, setting) in [
+            ("seed", Setting::Seeds),
+            ("state_dir", Setting::StateDir),
+            ("external", Setting::LoadBalancers),
+            ("endpoint", Setting::StaticEndpoints),
+            ("allow", Setting::AllowCidrs),
+            ("log", Setting::LogLevel),
+            ("gossip-allow-cidr", Setting::GossipAllowCidrs),
+        ] {
+            assert_eq!(Setting::closest(key), Some(setting), "{key}");
+        }
+        assert_eq!(Setting::closest("colour"), None);
     }
 }

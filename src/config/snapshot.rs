@@ -1,8 +1,9 @@
-//! Files as they were when they were read first.
+//! A view of the disk in which each file keeps the content that it had when it was first read.
 //!
-//! A configuration, the keys and the trust that belong to it are read one after another, and each may change meanwhile. What is
-//! loaded through one [`Snapshot`] comes from the same bytes as the fingerprint that is made through it
-//! ([`Config::fingerprint`](super::Config::fingerprint)), so that a change while it is loaded is seen at the next look.
+//! A configuration, its keyring and its CA are read one after another, and each may change meanwhile. If all are loaded
+//! through one [`Snapshot`], the fingerprint that is made through it
+//! ([`Config::fingerprint`](super::Config::fingerprint)) covers exactly the bytes that were loaded, so the next check
+//! detects any later change.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,61 +11,53 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
+use zeroize::Zeroizing;
 
+use super::MAX_FILE_BYTES;
 use crate::world::{Access, BoxFuture, Store};
-
-/// A watched file is read up to this many bytes.
-const MAX_WATCHED: usize = 1 << 20;
 
 /// A store that reads each file once.
 pub struct Snapshot {
     store: Arc<dyn Store>,
-    /// What was read; [`None`] once it is [thawed](Snapshot::thaw).
-    read: Mutex<Option<Contents>>,
+    /// [`None`] after [`Snapshot::release`].
+    contents: Mutex<Option<Contents>>,
 }
 
-type Contents = BTreeMap<PathBuf, Result<Vec<u8>, Unreadable>>;
-
-/// An error that can be told more than once.
-#[derive(Clone)]
-struct Unreadable {
-    kind: io::ErrorKind,
-    text: String,
-}
+type Contents = BTreeMap<PathBuf, Result<Zeroizing<Vec<u8>>, Arc<io::Error>>>;
 
 impl Snapshot {
-    /// Nothing has been read yet.
+    /// An empty snapshot of `store`.
     pub fn new(store: Arc<dyn Store>) -> Snapshot {
-        Snapshot { store, read: Mutex::new(Some(BTreeMap::new())) }
+        Snapshot { store, contents: Mutex::new(Some(BTreeMap::new())) }
     }
 
-    /// From now on files are read as they are: for what was loaded through this and reads its file again later.
-    pub async fn thaw(&self) {
-        *self.read.lock().await = None;
+    /// Drops the contents and reads the current files from now on. Needed by whatever was loaded through the snapshot
+    /// and reads its file again later, such as a probe token.
+    pub async fn release(&self) {
+        *self.contents.lock().await = None;
     }
 
-    async fn read_once(&self, path: &Path, most: usize) -> io::Result<Vec<u8>> {
-        let mut read = self.read.lock().await;
-        let Some(known) = read.as_mut() else {
-            drop(read);
-            return self.store.read(path, most).await;
+    async fn read_once(&self, path: &Path, max: usize) -> io::Result<Vec<u8>> {
+        let mut contents = self.contents.lock().await;
+        let Some(known) = contents.as_mut() else {
+            drop(contents);
+            return self.store.read(path, max).await;
         };
         if !known.contains_key(path) {
-            let content = self.store.read(path, most.max(MAX_WATCHED)).await;
-            let content = content.map_err(|error| Unreadable { kind: error.kind(), text: error.to_string() });
-            known.insert(path.to_owned(), content);
+            let content = self.store.read(path, max.max(MAX_FILE_BYTES)).await;
+            known.insert(path.to_owned(), content.map(Zeroizing::new).map_err(Arc::new));
         }
         match known.get(path) {
-            Some(Ok(content)) if content.len() <= most => Ok(content.clone()),
-            Some(Ok(_)) | None => Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {most} bytes"))),
-            Some(Err(error)) => Err(io::Error::new(error.kind, error.text.clone())),
+            Some(Ok(content)) if content.len() <= max => Ok(content.to_vec()),
+            Some(Err(error)) => Err(io::Error::new(error.kind(), error.clone())),
+            _ => Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {max} bytes"))),
         }
     }
 }
 
 impl Store for Snapshot {
-    fn read<'a>(&'a self, path: &'a Path, most: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
-        Box::pin(self.read_once(path, most))
+    fn read<'a>(&'a self, path: &'a Path, max: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
+        Box::pin(self.read_once(path, max))
     }
 
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {

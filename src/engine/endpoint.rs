@@ -1,4 +1,4 @@
-//! Identities: node, endpoint, source.
+//! Identifiers of nodes and endpoints, and the sources of endpoints.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -8,27 +8,27 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// A node's short id: eight lower-case characters, a hash of its name.
+/// A node's short id: eight characters of a-z and 2-7, hashed from its name.
 ///
-/// Short because ids are most of what a gossip digest weighs; the name is in the record.
+/// Ids make up most of a gossip digest, so they must be short. The full name is in the node's record.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NodeId([u8; 8]);
 
 /// The text is not a node id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a node id: eight characters of a-z and 2-7 are expected")]
-pub struct NotANodeId;
+pub struct ParseNodeIdError;
 
 impl NodeId {
     const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
-    /// The id of the node of this name: 40 bits of SHA-256, in base 32.
+    /// The id of the node with this name: 40 bits of its SHA-256, in base 32.
     pub fn of(name: &str) -> NodeId {
         let hash = Sha256::digest(name.as_bytes());
         let bits = hash[..5].iter().fold(0_u64, |bits, byte| (bits << 8) | u64::from(*byte));
         let mut id = [0; 8];
-        for (place, character) in id.iter_mut().enumerate() {
-            *character = Self::ALPHABET[(bits >> (35 - 5 * place) & 31) as usize];
+        for (position, character) in id.iter_mut().enumerate() {
+            *character = Self::ALPHABET[(bits >> (35 - 5 * position) & 31) as usize];
         }
         NodeId(id)
     }
@@ -39,7 +39,7 @@ impl NodeId {
     }
 }
 
-/// In the order of the text, compared as one number: members are looked up by it all the time.
+/// The order of the text. It is compared as one number, because maps are keyed by node ids.
 impl Ord for NodeId {
     fn cmp(&self, other: &NodeId) -> Ordering {
         u64::from_be_bytes(self.0).cmp(&u64::from_be_bytes(other.0))
@@ -53,11 +53,12 @@ impl PartialOrd for NodeId {
 }
 
 impl FromStr for NodeId {
-    type Err = NotANodeId;
+    type Err = ParseNodeIdError;
 
-    fn from_str(text: &str) -> Result<NodeId, NotANodeId> {
-        let id: [u8; 8] = text.as_bytes().try_into().map_err(|_| NotANodeId)?;
-        if id.iter().all(|character| matches!(character, b'a'..=b'z' | b'2'..=b'7')) { Ok(NodeId(id)) } else { Err(NotANodeId) }
+    fn from_str(text: &str) -> Result<NodeId, ParseNodeIdError> {
+        let id: [u8; 8] = text.as_bytes().try_into().map_err(|_| ParseNodeIdError)?;
+        let is_valid = id.iter().all(|character| matches!(character, b'a'..=b'z' | b'2'..=b'7'));
+        if is_valid { Ok(NodeId(id)) } else { Err(ParseNodeIdError) }
     }
 }
 
@@ -73,7 +74,7 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// One `ip:port` where a kube-apiserver may answer, in canonical form: never an IPv4 address mapped into IPv6.
+/// One `ip:port` where a kube-apiserver may answer. An IPv4 address is never stored as mapped into IPv6.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(from = "SocketAddr", into = "SocketAddr")]
 pub struct Endpoint(SocketAddr);
@@ -84,7 +85,7 @@ impl Endpoint {
         self.0
     }
 
-    /// The short name by which reports speak of it.
+    /// The short form that reports use. Computing it takes a SHA-256 hash.
     pub fn tag(self) -> EndpointTag {
         let mut hash = Sha256::new();
         match self.0.ip() {
@@ -121,40 +122,69 @@ impl fmt::Debug for Endpoint {
     }
 }
 
-/// A 32-bit hash of an endpoint's address: reports name what is not their sender's by it.
+/// A 32-bit hash of an endpoint's address. Reports use it to name other nodes' endpoints in four bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EndpointTag(pub u32);
 
-/// Why an endpoint is known.
+/// Why an endpoint is known. An endpoint can have several sources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[serde(rename_all = "snake_case")]
 pub enum Source {
-    /// This node's own apiserver.
+    /// It is this node's own apiserver.
     Local,
-    /// The configuration names it.
+    /// The configuration names it as an apiserver.
     Static,
-    /// Gossip: a member's record names it.
-    Member,
-    /// The external balancer.
-    External,
-    /// The peer cache on disk, or a member that is gone while its apiserver answers on.
-    Cached,
+    /// A core member's record names it.
+    Gossip,
+    /// The configuration names it as the load balancer in front of the apiservers.
+    LoadBalancer,
+    /// The peer cache named it, or the core member that named it is gone.
+    Cache,
 }
 
 impl Source {
-    /// The word people see.
+    /// The name in logs, metrics and CLI output.
     pub fn as_str(self) -> &'static str {
         match self {
             Source::Local => "local",
             Source::Static => "static",
-            Source::Member => "member",
-            Source::External => "external",
-            Source::Cached => "cached",
+            Source::Gossip => "gossip",
+            Source::LoadBalancer => "load_balancer",
+            Source::Cache => "cache",
         }
     }
 
-    /// Whether it may carry traffic before it has proven itself: only what a person wrote may.
-    pub fn carries_unproven(self) -> bool {
-        matches!(self, Source::Local | Source::Static | Source::External)
+    /// Whether the configuration is the source. Only such an endpoint may receive connections before it is verified.
+    pub(super) fn is_configured(self) -> bool {
+        matches!(self, Source::Local | Source::Static | Source::LoadBalancer)
+    }
+}
+
+/// The health state of an endpoint. The order of the variants is the order of preference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum HealthState {
+    /// It answers that it is ready.
+    Ready,
+    /// It answers that it is not ready, or its certificate has expired.
+    Draining,
+    /// It has not shown a certificate that this node could verify.
+    Unverified,
+    /// One probe failed, or traffic or other nodes give evidence against it.
+    Suspect,
+    /// Two consecutive probes of this node failed.
+    Down,
+}
+
+impl HealthState {
+    /// The name in logs, metrics and CLI output.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            HealthState::Ready => "ready",
+            HealthState::Draining => "draining",
+            HealthState::Unverified => "unverified",
+            HealthState::Suspect => "suspect",
+            HealthState::Down => "down",
+        }
     }
 }

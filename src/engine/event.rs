@@ -1,4 +1,4 @@
-//! What the engine is told, and what it asks for. Both are plain data that can be written to a log and replayed.
+//! The engine's interface as plain data: events go in, effects come out. Both can be written to a log and replayed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,121 +6,117 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+pub use super::endpoint::HealthState;
 use super::endpoint::{Endpoint, EndpointTag, NodeId, Source};
-pub use super::order::{ProbeLimits, ProbeOrder};
+pub use super::probing::{ProbeLimits, ProbeRequest};
 use super::selection::Routing;
 use super::time::Moment;
 
 /// One thing that happened.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Event {
-    /// Nothing but time has passed: the deadline the engine asked for has come.
+    /// The deadline that [`Engine::next_deadline`](super::Engine::next_deadline) gave has come.
     Wake,
-    /// The addresses at which this agent's own proxy listens; of a wildcard listener those that are of interest. Replaces what an
-    /// earlier one said, and comes before any event that names one of them as an endpoint.
+    /// All addresses at which this agent's own proxy listens. Replaces the previous set. It must precede any event that names one of
+    /// them as an endpoint. For a wildcard listener, only the addresses that such events name are needed.
     OwnListeners(BTreeSet<Endpoint>),
-    /// This node's name, where it was not known when the engine was made. Told before gossip begins.
-    Named(String),
-    /// All endpoints that the configuration names now, names already resolved. Replaces what an earlier one said.
+    /// This node's name, if it was unknown when the engine was created. Must precede all events from gossip.
+    NodeNamed(String),
+    /// All endpoints that the configuration names, with DNS names resolved. Replaces the previous list.
     Configured(Vec<Configured>),
-    /// What the peer cache on disk held at start. Told first: the engine asks for the cache to be written as soon as it has
-    /// something to keep.
+    /// The content of the peer cache at the start. Must precede all events from gossip: the engine asks for the cache to be
+    /// written as soon as it has verified an endpoint.
     Cached {
-        /// Endpoints that had proven themselves to an earlier run.
+        /// Endpoints that an earlier run verified. Their age is relative to this agent's start.
         endpoints: Vec<CachedEndpoint>,
-        /// The cluster size that run had seen last; 0 if unknown.
+        /// The cluster size that the earlier run saw last; 0 if unknown.
         cluster_size: u32,
     },
-    /// The number of nodes that gossip counts as live, this one included. 1 means that this node hears no other.
+    /// Number of nodes that gossip counts as live, including this one. 1 means that this node is isolated.
     ClusterSize(u32),
-    /// A member's record, new or changed. This node's own record is not told.
+    /// The new or changed record of another core member.
     Record(MemberRecord),
-    /// No record of this member exists any more: its grace has ended.
-    Forgotten(NodeId),
-    /// An administrator has removed this node from the cluster. New connections no longer go to the endpoints that only it named;
-    /// established ones stay. The last verified endpoint stays in use.
-    Removed {
-        /// The node.
+    /// The record of this core member has expired.
+    RecordExpired(NodeId),
+    /// An administrator has removed this node from the cluster. The endpoints that only this node named get no new connections;
+    /// established connections remain. The last verified endpoint remains in use.
+    NodeRemoved {
+        /// The removed node.
         node: NodeId,
     },
-    /// What other nodes report of endpoints' health. Replaces the earlier report.
-    PeerReports {
+    /// What other nodes report about the health of endpoints. Replaces the previous report.
+    FailureReports {
         /// Endpoints that at least [`MIN_REPORTING_NODES`](super::policy::MIN_REPORTING_NODES) other live nodes report as suspect
         /// or down.
         failing: BTreeSet<EndpointTag>,
     },
-    /// The median round trip that other nodes report, for endpoints that this node has not measured itself. Replaces the earlier
-    /// medians. An endpoint that this node has measured may be in it too: own samples outweigh it.
+    /// Median round trips that other nodes report. Replaces the previous medians. They stand in for this node's own samples until
+    /// there are enough of these.
     Priors(BTreeMap<EndpointTag, Duration>),
-    /// All connections that members (this node included) say they hold, by endpoint. Replaces the earlier sums.
-    /// Not told where gossip is off.
-    Loads(BTreeMap<EndpointTag, u32>),
-    /// This node's own established connections to an endpoint, when the number changed.
-    Connections {
-        /// The endpoint.
-        endpoint: Endpoint,
-        /// How many there are now.
-        open: u32,
-    },
+    /// Connections of all nodes together, by endpoint. Replaces the previous sums. Never sent if gossip is off.
+    ClusterConnections(BTreeMap<EndpointTag, u32>),
+    /// This node's own established connections, by endpoint. Replaces the previous numbers.
+    Connections(BTreeMap<Endpoint, u32>),
     /// A probe has ended.
-    Probed(Probed),
-    /// The proxy has seen something of an upstream.
+    ProbeFinished(ProbeResult),
+    /// The proxy has observed something about an upstream.
     Traffic {
         /// The upstream.
         endpoint: Endpoint,
-        /// What was seen.
-        saw: Saw,
+        /// The observation.
+        event: UpstreamEvent,
     },
-    /// How many clients are held now.
-    Held(u32),
-    /// What probes believe has changed. Told of every endpoint that has shown a certificate: what that is worth now.
-    TrustChanged(BTreeMap<Endpoint, Reverified>),
-    /// Endpoints that gossip or the cache names must be in one of these networks; empty: in any. Told first, and when it changes.
-    Allowed(Vec<IpNet>),
+    /// The number of clients in the wait queue has changed.
+    ClientsWaiting(u32),
+    /// The CA that probes trust has changed. For each endpoint that has shown a certificate: how the new CA judges it.
+    TrustChanged(BTreeMap<Endpoint, Reverification>),
+    /// Networks in which endpoints from gossip and the cache must be; empty allows all. Must precede the events that name them, and
+    /// is sent again when the list changes.
+    AllowedNetworks(Vec<IpNet>),
 }
 
-/// An endpoint from the configuration.
+/// An endpoint that the configuration names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configured {
     /// Its address.
     pub endpoint: Endpoint,
-    /// [`Source::Local`], [`Source::Static`] or [`Source::External`].
+    /// [`Source::Local`], [`Source::Static`] or [`Source::LoadBalancer`].
     pub source: Source,
-    /// It was written as a name, so that a balancer may stand behind it.
+    /// The configuration has a DNS name, so there may be a load balancer behind the address.
     pub by_name: bool,
-    /// The name its certificate must cover, where it is not the cluster's ordinary one.
+    /// The name that its certificate must cover, if it differs from the cluster's usual one.
     pub server_name: Option<String>,
 }
 
-/// An endpoint from the peer cache.
+/// A verified endpoint as the peer cache stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CachedEndpoint {
     /// Its address.
     pub endpoint: Endpoint,
-    /// The node it belonged to, if a member's record named it.
+    /// The node whose record named it, if any.
     pub node: Option<NodeId>,
-    /// How long before the agent's start it was last proven.
+    /// Time since it was last verified: up to the agent's start in [`Event::Cached`], up to now in [`Effect::SaveEndpoints`].
     pub age: Duration,
 }
 
-/// What a member says of itself, as far as the engine needs it.
+/// The parts of a core member's record that the engine needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
-    /// Who.
+    /// The node that signed the record.
     pub node: NodeId,
     /// The node's name.
     pub name: String,
-    /// Which start of that member's gossip; a higher one replaces a lower one whatever their versions.
+    /// Start counter of the node's gossip. A higher generation replaces a lower one whatever their versions are.
     pub generation: u64,
-    /// Grows with each change within a generation.
+    /// Counter of the record's changes within a generation.
     pub version: u64,
-    /// Whether it runs an apiserver.
+    /// The node's role.
     pub role: Role,
-    /// Its agent's state.
+    /// The state of the node's agent.
     pub agent: AgentState,
-    /// What it says of its own apiserver; [`None`] for a worker, and before its first probe.
+    /// The state of the node's own apiserver; [`None`] for a worker, and before the node's first probe.
     pub apiserver: Option<ApiserverState>,
-    /// Where others reach its apiserver. Already filtered by what a record may name.
+    /// Addresses at which other nodes reach its apiserver, without those that a record may not name.
     pub endpoints: Vec<Endpoint>,
 }
 
@@ -128,14 +124,14 @@ pub struct MemberRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// It runs a kube-apiserver.
+    /// The node runs a kube-apiserver.
     ControlPlane,
-    /// It does not.
+    /// The node runs none.
     Worker,
 }
 
 impl Role {
-    /// The word people see.
+    /// The name in logs, metrics and CLI output.
     pub fn as_str(self) -> &'static str {
         match self {
             Role::ControlPlane => "control-plane",
@@ -144,250 +140,226 @@ impl Role {
     }
 }
 
-/// An agent's state.
+/// The state of a node's agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AgentState {
     /// In service.
     Running,
-    /// About to stop. Says nothing about the node's apiserver.
+    /// About to stop. This says nothing about the node's apiserver.
     Leaving,
 }
 
-/// What a control-plane node says of its own apiserver.
+/// The state of a control-plane node's apiserver, as that node reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ApiserverState {
     /// It serves.
     Ready,
-    /// It is about to stop, or asks for less.
+    /// It answers that it is not ready, for example because it is about to stop.
     Draining,
     /// It does not answer.
     Down,
 }
 
-/// What a member saw of an endpoint.
+/// What one node reports about one endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observation {
-    /// Which endpoint.
+    /// The endpoint.
     pub endpoint: EndpointTag,
-    /// The round trip it estimates from its own samples; [`None`] before there are any.
+    /// The round trip from the node's own samples; [`None`] before there are any.
     pub rtt: Option<Duration>,
-    /// Its verdict.
-    pub verdict: Verdict,
-    /// Its own established connections there.
+    /// The endpoint's health state at that node.
+    pub state: HealthState,
+    /// The node's own established connections to it.
     pub connections: u32,
 }
 
-/// What the engine holds of an endpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Verdict {
-    /// Answers that it is ready.
-    Ready,
-    /// Answers, and asks for less.
-    Draining,
-    /// Has not shown anything yet.
-    Unproven,
-    /// Something speaks against it.
-    Suspect,
-    /// Own probes failed, twice.
-    Down,
-}
-
-impl Verdict {
-    /// The word people see.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Verdict::Ready => "ready",
-            Verdict::Draining => "draining",
-            Verdict::Unproven => "unproven",
-            Verdict::Suspect => "suspect",
-            Verdict::Down => "down",
-        }
-    }
-}
-
-/// A probe's end.
+/// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Probed {
-    /// The number of the [`ProbeOrder`].
+pub struct ProbeResult {
+    /// The `id` of the [`ProbeRequest`].
     pub id: u64,
     /// The endpoint.
     pub endpoint: Endpoint,
-    /// When it was sent.
+    /// When the probe was sent.
     pub sent: Moment,
-    /// Whether it went over a connection made for it.
+    /// Whether it used a new connection.
     pub fresh: bool,
-    /// One network round trip, as well as this probe could tell: a fresh connection's TCP handshake, or request to answer on a kept one.
+    /// One round trip: of the TCP handshake on a fresh connection, from request to answer on a kept one.
     pub rtt: Option<Duration>,
-    /// From the ClientHello to the end of the TLS handshake; [`None`] on a kept connection, and where it was not completed.
+    /// Duration of the TLS handshake from the ClientHello on; [`None`] on a kept connection, or if it was not completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handshake: Option<Duration>,
-    /// Bytes of the ClientHello that was sent; 0 on a kept connection.
+    /// Size of the ClientHello; 0 on a kept connection.
     #[serde(default)]
     pub hello_bytes: u32,
-    /// What came of it.
-    pub outcome: Outcome,
+    /// How it ended.
+    pub outcome: ProbeOutcome,
 }
 
-/// What came of a probe.
+/// How a probe ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
-    /// An HTTP answer to `GET /readyz` over TLS that passed verification.
+pub enum ProbeOutcome {
+    /// An HTTP answer to `GET /readyz` from a server with a valid certificate.
     Status {
-        /// The HTTP status.
+        /// The HTTP status code.
         code: u16,
-        /// The chain was right but outside its validity.
+        /// The certificate's chain is valid, but its validity period has ended or not begun.
         expired: bool,
     },
-    /// An HTTP answer over TLS from a server whose certificate this node could not verify, and did not find wrong either.
+    /// An HTTP answer from a server whose certificate this node could neither verify nor reject.
     Unverified {
-        /// The HTTP status.
+        /// The HTTP status code.
         code: u16,
-        /// What is missing.
-        lack: Lack,
+        /// Why the certificate could not be verified.
+        reason: UnverifiedReason,
     },
-    /// TLS was right, what came through it was not HTTP.
+    /// The TLS handshake succeeded, but the answer was not HTTP.
     NotHttp,
-    /// Connection refused or reset by the other side, or closed before an answer.
+    /// The peer refused, reset or closed the connection before an answer.
     Refused,
-    /// The dial was not answered in time: the address is silent, or its accept queue is full.
+    /// The dial timed out: nothing answers at the address, or its accept queue is full.
     DialTimedOut,
-    /// Connected, and the TLS handshake was not completed in time.
+    /// The TLS handshake timed out.
     HandshakeTimedOut {
-        /// The peer's kernel acknowledged the whole hello and nothing came back: the process behind it does not get on.
-        /// Otherwise the path loses the hello or the answer.
+        /// The peer's kernel acknowledged the whole ClientHello and sent no data: the process hangs. Otherwise the path loses the
+        /// ClientHello or its answer.
         hung: bool,
     },
-    /// `/readyz` was not answered in time. On a fresh connection the TLS handshake was completed and verified before.
+    /// The answer to `GET /readyz` timed out. On a fresh connection, the TLS handshake had succeeded.
     AnswerTimedOut,
-    /// What answered does not speak TLS.
+    /// The peer does not speak TLS.
     NotTls,
-    /// Not signed by the cluster's CA; the text says what was wrong.
+    /// The certificate is not signed by the cluster's CA; the text gives the error.
     Untrusted(String),
-    /// Signed by the CA, but the name asked for is not covered.
+    /// The certificate is signed by the CA, but does not cover the expected name.
     WrongName(String),
-    /// A kept connection ended before its answer: no evidence.
+    /// A kept connection was closed before an answer. This is no evidence against the endpoint.
     Stale,
-    /// The kernel found no way there, or a rule forbids it; the text names the errno. Evidence against the path only while others
-    /// connect.
+    /// The kernel has no route to the address, or a rule forbids the connection; the text names the errno. This is evidence
+    /// against the endpoint only while another one can be reached.
     Unreachable(String),
-    /// This node could not even try (descriptors, ports, memory): no evidence against the endpoint.
+    /// This node lacked the resources for a probe (file descriptors, ports, memory). This is no evidence against the endpoint.
     LocalError(String),
 }
 
-/// For want of what a certificate could not be verified.
+/// Why a certificate could be neither verified nor rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Lack {
-    /// This build cannot check signatures of this algorithm.
+pub enum UnverifiedReason {
+    /// This build does not support the signature algorithm of this name.
     Algorithm(String),
-    /// There is a CA, or was one, and it cannot be read; the text says why.
+    /// The configured CA cannot be read; the text gives the error.
     Ca(String),
 }
 
-impl Lack {
-    /// In words.
+impl UnverifiedReason {
+    /// A sentence for logs and `explain`.
     pub fn explain(&self) -> String {
         match self {
-            Lack::Algorithm(name) => format!("its certificate cannot be verified: this build cannot check {name}"),
-            Lack::Ca(why) => format!("its certificate cannot be verified: {why}"),
+            UnverifiedReason::Algorithm(name) => {
+                format!("its certificate cannot be verified: this build does not support {name}")
+            }
+            UnverifiedReason::Ca(error) => format!("its certificate cannot be verified: {error}"),
         }
     }
 }
 
-/// What an endpoint's last certificate is worth to a CA that has just come into force.
+/// How a new CA judges the last certificate of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reverified {
-    /// It is signed by it, as it should be.
+pub enum Reverification {
+    /// The CA signed it, and it covers the expected name.
     Verified,
-    /// It is not: the endpoint is no apiserver of this cluster, as far as can be told.
+    /// The CA did not sign it, or it does not cover the expected name; the text gives the error.
     Rejected(String),
-    /// That could not be told.
+    /// It could be neither verified nor rejected.
     Unverified,
 }
 
-/// What the proxy saw of an upstream.
+/// What the proxy observed about an upstream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Saw {
-    /// A dial connected, this long after it was begun.
+pub enum UpstreamEvent {
+    /// A dial connected after this time.
     Connected(Duration),
-    /// The first byte came: a TLS handshake record.
+    /// The first byte arrived, and it belongs to a TLS handshake.
     Answered {
-        /// Bytes of the ClientHello that it answers.
+        /// Size of the ClientHello that was answered.
         hello_bytes: u32,
     },
     /// A dial was refused or reset.
     Refused,
-    /// A dial had not connected when one begun later did: perhaps a single packet was lost.
+    /// A dial that began later connected first. A single lost packet can cause this.
     Overtaken {
-        /// When that was due to be judged.
+        /// When the timer for this was due.
         deadline: Moment,
     },
-    /// A dial had not connected within its stay in the race, in which the kernel repeats a lost packet.
+    /// A dial did not connect within the dial timeout.
     DialTimedOut {
-        /// When its stay ended.
+        /// When the timeout was due.
         deadline: Moment,
     },
-    /// Connected, hello forwarded whole, and no byte within the first-byte delay.
+    /// The upstream received the complete ClientHello and sent nothing within the first-byte timeout.
     NoFirstByte {
-        /// When the delay ended.
+        /// When the timeout was due.
         deadline: Moment,
-        /// Bytes of the ClientHello.
+        /// Size of the ClientHello.
         hello_bytes: u32,
     },
-    /// Reset or closed before its first byte.
+    /// The connection was reset or closed before the upstream's first byte.
     ClosedEarly {
-        /// Bytes of the ClientHello.
+        /// Size of the ClientHello.
         hello_bytes: u32,
     },
-    /// An established connection's own peer left data or keepalives unacknowledged; the connection was reset.
+    /// The peer of an established connection acknowledged nothing any more, and the connection was reset.
     PeerSilent,
-    /// On an established connection a client went on asking for [`policy::UNANSWERED`](super::policy::UNANSWERED), and nothing came back.
+    /// On an established connection, a client kept sending for [`UNANSWERED_TIMEOUT`](super::policy::UNANSWERED_TIMEOUT) without
+    /// any answer.
     Unanswered,
-    /// A whole hello was answered with something that is not TLS.
+    /// The answer to a complete ClientHello was not TLS.
     NotTls,
-    /// The kernel found no way there, or a rule forbids it; the text names the errno.
+    /// The kernel has no route to the address, or a rule forbids the connection; the text names the errno.
     Unreachable(String),
-    /// This node could not dial (descriptors, ports, memory); the text names the errno.
+    /// This node lacked the resources for a dial (file descriptors, ports, memory); the text names the errno.
     LocalError(String),
 }
 
-/// What the engine asks its driver to do.
+/// One thing that the driver must do.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Effect {
-    /// Probe an endpoint.
-    Probe(ProbeOrder),
-    /// Publish this routing to the proxy; it replaces the one before.
-    Route(Routing),
+    /// Send a probe and return its result as [`Event::ProbeFinished`].
+    Probe(ProbeRequest),
+    /// Publish this routing to the proxy. It replaces the previous one.
+    UpdateRouting(Routing),
     /// Reset established connections to an endpoint.
     Reset {
         /// The endpoint.
         endpoint: Endpoint,
-        /// Why.
+        /// The reason to log and count.
         reason: ResetReason,
-        /// Only those that have received no byte since then; [`None`]: all of them.
+        /// Reset only connections that have received nothing since this moment; [`None`] resets all.
         silent_since: Option<Moment>,
-        /// Spread them over this time.
-        over: Duration,
+        /// Spread the resets over this time.
+        spread: Duration,
     },
-    /// Something answers: let held clients dial again.
-    Release,
-    /// Gossip this about the node.
+    /// An endpoint answers: release the waiting clients.
+    ReleaseClients,
+    /// Publish this report by gossip.
     Publish {
-        /// What to say.
-        say: OwnReport,
-        /// The state of this node's own apiserver changed: tell every live member at once.
+        /// The report. It replaces the previous one.
+        report: NodeReport,
+        /// The state of this node's own apiserver has changed: push the report to all live members at once.
         urgent: bool,
     },
-    /// Keep these on disk for the next start.
-    Remember {
-        /// The proven endpoints.
-        endpoints: Vec<Remembered>,
+    /// Write these endpoints to the peer cache for the next start.
+    SaveEndpoints {
+        /// All endpoints to keep. Their age is relative to now.
+        endpoints: Vec<CachedEndpoint>,
         /// The cluster's size.
         cluster_size: u32,
     },
-    /// A person may want to know.
+    /// The endpoint is no longer known: drop its counters and kept connections.
+    ForgetEndpoint(Endpoint),
+    /// Write this to the log. A notice has no other effect.
     Notice(Notice),
 }
 
@@ -395,19 +367,19 @@ pub enum Effect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ResetReason {
-    /// This connection's own peer left data or keepalives unacknowledged.
+    /// The peer acknowledges nothing any more.
     PeerSilent,
-    /// The process behind it hangs: it accepts connections and TLS does not answer, while another apiserver answers.
+    /// The process accepts connections and does not answer TLS, while another apiserver answers.
     Hung,
-    /// The configuration no longer trusts what stands there.
+    /// The configuration no longer trusts the endpoint.
     TrustWithdrawn,
 }
 
 impl ResetReason {
-    /// All of them.
+    /// All variants, for metrics.
     pub const ALL: [ResetReason; 3] = [ResetReason::PeerSilent, ResetReason::Hung, ResetReason::TrustWithdrawn];
 
-    /// The word people see.
+    /// The name in logs and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             ResetReason::PeerSilent => "peer_silent",
@@ -417,77 +389,70 @@ impl ResetReason {
     }
 }
 
-/// What this node says of itself and of what it saw.
+/// What this node reports to the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnReport {
-    /// The state of its own apiserver, for control-plane nodes.
+pub struct NodeReport {
+    /// The state of its own apiserver; [`None`] on workers, and before the first probe.
     pub apiserver: Option<ApiserverState>,
-    /// What it saw of the endpoints it knows, nearest first.
+    /// What it observed about the endpoints that it knows, the nearest first.
     pub observations: Vec<Observation>,
 }
 
-/// A proven endpoint for the cache.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Remembered {
-    /// Its address.
-    pub endpoint: Endpoint,
-    /// The node that names it.
-    pub node: Option<NodeId>,
-    /// How long ago it was last proven, at the time of the effect.
-    pub age: Duration,
-}
-
-/// A change worth a line in the log, once.
+/// A change that is logged once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Notice {
     /// An endpoint became known.
-    Learnt {
+    EndpointAdded {
         /// The endpoint.
         endpoint: Endpoint,
-        /// From where.
+        /// The source that named it.
         source: Source,
     },
     /// An endpoint is no longer known.
-    Left {
+    EndpointRemoved {
         /// The endpoint.
         endpoint: Endpoint,
-        /// Why.
+        /// Why it was removed.
         reason: String,
     },
-    /// A verdict changed.
-    Verdict {
+    /// The health state of an endpoint changed.
+    HealthChanged {
         /// The endpoint.
         endpoint: Endpoint,
-        /// Before.
-        from: Verdict,
-        /// Now.
-        to: Verdict,
-        /// From which evidence.
+        /// The previous state.
+        from: HealthState,
+        /// The new state.
+        to: HealthState,
+        /// The evidence for the new state.
         reason: String,
     },
-    /// The best upstreams changed.
-    Best {
-        /// The best now, all equally good; empty when nothing may carry.
+    /// The set of best upstreams changed.
+    BestChanged {
+        /// The best upstreams, all equally good; empty if no endpoint is eligible.
         endpoints: Vec<Endpoint>,
         /// Why they are the best.
         reason: String,
     },
-    /// A certificate is outside its validity.
-    Expired(Endpoint),
-    /// An endpoint was refused: it is this agent's own listener.
-    OwnListener {
+    /// No endpoint can serve clients any more. The text gives the reason for each.
+    OutageBegan(String),
+    /// An endpoint answers again after an outage of this length.
+    OutageEnded(Duration),
+    /// The validity period of an endpoint's certificate has ended or not begun.
+    CertificateExpired(Endpoint),
+    /// An endpoint was ignored because it is this agent's own listener.
+    OwnListenerIgnored {
         /// The endpoint.
         endpoint: Endpoint,
-        /// From where it became known.
+        /// The source that named it.
         source: Source,
     },
-    /// A certificate cannot be verified, because this build cannot check its algorithm.
+    /// An endpoint's certificate cannot be verified, because this build does not support its algorithm.
     UnsupportedAlgorithm {
         /// The endpoint.
         endpoint: Endpoint,
         /// The algorithm's name.
         algorithm: String,
-        /// It carries all the same, because the configuration names it.
-        carries: bool,
+        /// Whether it receives connections nevertheless, because the configuration names it.
+        eligible: bool,
     },
 }

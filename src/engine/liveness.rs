@@ -1,161 +1,171 @@
-//! When an established connection's own peer counts as silent, so that the connection is reset.
+//! Decides when the peer of an established connection is silent, so that the connection is reset.
 //!
-//! The evidence is the connection's own: what its kernel knows of acknowledgements (`TCP_INFO` on Linux). Whatever answers late,
-//! with an error, or not at all on *other* connections says nothing about this one. A closed window is no silence: its peer
-//! acknowledges the questions whether it is still closed.
+//! The evidence comes from the connection itself: what its kernel knows about acknowledgements (`TCP_INFO` on Linux). Late answers,
+//! errors and timeouts on *other* connections say nothing about this one. A closed receive window is not silence, because the peer
+//! acknowledges the zero-window probes.
 //!
-//! One thing is asked of the address itself: whether it answers a dial. After some seconds without an acknowledgement the kernel
-//! repeats what it sent only every few seconds, so a path that is back would not show on the connection yet. While dials are
-//! answered the connection gets [`PEER_SILENT_WHILE_REACHABLE`]. A dial that is *not* answered never resets anything alone: a full
-//! accept queue drops SYNs as well. Before a connection is reset the address is dialled once more: a path that was down for less than
-//! [`PEER_SILENT`] may be back, and nothing that was sent meanwhile can show it. All of it grants the path the round trips that it needs.
+//! Dials to the same address add one fact: whether the path works. After some seconds without an acknowledgement, the kernel
+//! retransmits only every few seconds, so a path that works again does not show on the connection yet. While dials are answered, the
+//! connection therefore gets [`PEER_SILENCE_TIMEOUT_WHILE_REACHABLE`]. An unanswered dial alone never resets a connection, since a full
+//! accept queue drops SYNs too. Before a reset the address is dialled once more: the path may have recovered since the last
+//! retransmission. On a long path, all of this takes correspondingly longer.
 
 use std::time::Duration;
 
 use super::policy::{
-    DIAL_STAY_ROUND_TRIPS, LAST_DIAL, MIN_WINDOW_PROBES, PEER_DIAL_INTERVAL, PEER_SILENT, PEER_SILENT_WHILE_REACHABLE,
-    ROUND_TRIP_MOST, SECOND_DIAL_PATIENCE, UPSTREAM_KEEPALIVE,
+    DIAL_TIMEOUT_ROUND_TRIPS, FINAL_DIAL_TIMEOUT, MAX_ROUND_TRIP, MIN_ATTEMPT_DELAY_ROUND_TRIPS, MIN_WINDOW_PROBES,
+    PEER_DIAL_INTERVAL, PEER_SILENCE_TIMEOUT, PEER_SILENCE_TIMEOUT_WHILE_REACHABLE, UPSTREAM_KEEPALIVE_IDLE,
 };
 use super::time::Moment;
 
-/// What a connection's kernel says of its peer.
+/// What the kernel knows about the peer of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerState {
-    /// What was sent and is not acknowledged.
-    pub unanswered: Unanswered,
-    /// How long ago the peer last acknowledged anything, or sent something.
+    /// What the peer has not acknowledged.
+    pub unacknowledged: Unacknowledged,
+    /// Time since the peer last acknowledged or sent anything.
     pub since_acknowledged: Duration,
-    /// Bytes that it has acknowledged so far: a peer that hears nothing may go on sending.
+    /// Bytes that the peer has acknowledged in all. A peer that receives nothing may continue to send.
     pub acknowledged_bytes: u64,
-    /// The peer has sent data, even if not all of it has arrived.
+    /// Whether the peer has sent data, even if some of it is missing.
     pub has_sent: bool,
-    /// The round trip, as the kernel estimates it.
+    /// The kernel's estimate of the round trip.
     pub round_trip: Duration,
 }
 
 /// What a peer has not acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unanswered {
-    /// Nothing is to be acknowledged.
+pub enum Unacknowledged {
+    /// Everything is acknowledged.
     Nothing,
-    /// Data, sent for the first time a moment ago.
+    /// Data that was sent once, or that waits for the peer to open its window.
     FreshData,
-    /// Data that was sent more than once.
+    /// Data that was retransmitted.
     Data,
-    /// A keepalive, or several.
+    /// At least one keepalive.
     Keepalives,
-    /// So many questions whether its window is still closed.
+    /// This number of zero-window probes.
     WindowProbes(u32),
 }
 
-/// What was seen of one connection's peer, look by look.
+/// The observations of one connection's peer so far.
 #[derive(Clone, Copy, Debug)]
-pub struct PeerRecord {
-    at: Moment,
+pub struct PeerHistory {
+    observed_at: Moment,
     state: PeerState,
-    /// When data, or a question about a closed window, was first seen unacknowledged; nothing has been acknowledged since.
-    asked_since: Option<Moment>,
+    /// When retransmitted data or a zero-window probe was first seen unacknowledged. Cleared by an acknowledgement.
+    unacknowledged_since: Option<Moment>,
 }
 
-impl PeerRecord {
-    /// After one more look.
-    pub fn after(before: Option<PeerRecord>, now: Moment, state: PeerState) -> PeerRecord {
-        let acknowledged = now.since(Moment::START).saturating_sub(state.since_acknowledged);
-        let same_bytes = before.filter(|before| before.state.acknowledged_bytes == state.acknowledged_bytes);
-        let asked_since = match state.unanswered {
-            Unanswered::Data => Some(same_bytes.and_then(|before| before.asked_since).unwrap_or(now)),
-            Unanswered::WindowProbes(_) => {
-                let asked_before = before.and_then(|before| before.asked_since);
-                Some(asked_before.filter(|since| since.since(Moment::START) >= acknowledged).unwrap_or(now))
+impl PeerHistory {
+    /// Adds an observation to `previous`.
+    pub fn observe(previous: Option<PeerHistory>, now: Moment, state: PeerState) -> PeerHistory {
+        let last_acknowledged = now.since(Moment::START).saturating_sub(state.since_acknowledged);
+        let unacknowledged_since = match state.unacknowledged {
+            Unacknowledged::Data => {
+                let same_bytes = previous.filter(|previous| previous.state.acknowledged_bytes == state.acknowledged_bytes);
+                Some(same_bytes.and_then(|previous| previous.unacknowledged_since).unwrap_or(now))
             }
-            Unanswered::Nothing | Unanswered::FreshData | Unanswered::Keepalives => None,
+            Unacknowledged::WindowProbes(_) => {
+                let since = previous.and_then(|previous| previous.unacknowledged_since);
+                Some(since.filter(|since| since.since(Moment::START) >= last_acknowledged).unwrap_or(now))
+            }
+            Unacknowledged::Nothing | Unacknowledged::FreshData | Unacknowledged::Keepalives => None,
         };
-        PeerRecord { at: now, state, asked_since }
+        PeerHistory { observed_at: now, state, unacknowledged_since }
     }
 
-    /// The round trip to the peer.
+    /// The round trip to the peer, at most [`MAX_ROUND_TRIP`].
     pub fn round_trip(&self) -> Duration {
-        self.state.round_trip.min(ROUND_TRIP_MOST)
+        self.state.round_trip.min(MAX_ROUND_TRIP)
     }
 
-    /// When it was looked at.
-    pub fn at(&self) -> Moment {
-        self.at
+    /// When the last observation was made.
+    pub fn observed_at(&self) -> Moment {
+        self.observed_at
     }
 
-    /// Something was sent again and again, or asked, and is not acknowledged.
-    pub fn is_in_doubt(&self) -> bool {
-        !matches!(self.state.unanswered, Unanswered::Nothing | Unanswered::FreshData)
+    /// Whether retransmitted data, a keepalive or a zero-window probe is unacknowledged.
+    pub fn is_suspect(&self) -> bool {
+        !matches!(self.state.unacknowledged, Unacknowledged::Nothing | Unacknowledged::FreshData)
     }
 
-    /// Whether the connection is to be reset.
-    pub fn is_silent(&self, reach: &Reach) -> bool {
-        if !self.is_in_doubt() {
+    /// Whether nothing was in flight or queued at the last observation.
+    pub fn has_acknowledged_all(&self) -> bool {
+        self.state.unacknowledged == Unacknowledged::Nothing
+    }
+
+    /// Whether the peer is silent, given the dials to its address.
+    pub fn is_silent(&self, dials: &DialHistory) -> bool {
+        if !self.is_suspect() {
             return false;
         }
         let silent_for = self.state.since_acknowledged;
-        let patience = PEER_SILENT + self.round_trip();
-        let acknowledged = self.at.since(Moment::START).saturating_sub(silent_for);
-        let asked_for = self.asked_since.map_or(Duration::ZERO, |since| self.at.since(since));
-        // What is asked of the address counts from when the peer was last heard, or from when this connection first showed a doubt.
-        let since = self.asked_since.unwrap_or(Moment::START + acknowledged);
-        if reach.is_unreachable_since(since) && asked_for >= patience - UPSTREAM_KEEPALIVE {
+        let timeout = PEER_SILENCE_TIMEOUT + self.round_trip();
+        let last_acknowledged = Moment::START + self.observed_at.since(Moment::START).saturating_sub(silent_for);
+        let unacknowledged_for = self.unacknowledged_since.map_or(Duration::ZERO, |since| self.observed_at.since(since));
+        // A dial counts if it began after the peer was last heard, or after data was first seen unacknowledged.
+        let since = self.unacknowledged_since.unwrap_or(last_acknowledged);
+        if dials.is_unreachable_since(since) && unacknowledged_for >= timeout - UPSTREAM_KEEPALIVE_IDLE {
             return true;
         }
-        match self.state.unanswered {
-            Unanswered::WindowProbes(count) => count >= MIN_WINDOW_PROBES && asked_for >= PEER_SILENT_WHILE_REACHABLE,
+        match self.state.unacknowledged {
+            Unacknowledged::WindowProbes(count) => {
+                count >= MIN_WINDOW_PROBES && unacknowledged_for >= PEER_SILENCE_TIMEOUT_WHILE_REACHABLE
+            }
             _ => {
-                let unreachable = reach.is_unreachable_since(Moment::START + acknowledged);
-                (unreachable && silent_for >= patience) || silent_for.max(asked_for) >= PEER_SILENT_WHILE_REACHABLE
+                (dials.is_unreachable_since(last_acknowledged) && silent_for >= timeout)
+                    || silent_for.max(unacknowledged_for) >= PEER_SILENCE_TIMEOUT_WHILE_REACHABLE
             }
         }
     }
 }
 
-/// How long a dial may take to an address that is so far away, before it counts as unanswered.
-pub fn dial_limit(round_trip: Duration) -> Duration {
-    PEER_DIAL_INTERVAL.max(round_trip.saturating_mul(DIAL_STAY_ROUND_TRIPS))
+/// Timeout of a dial to the address of a suspect peer at this distance.
+pub fn dial_timeout(round_trip: Duration) -> Duration {
+    PEER_DIAL_INTERVAL.max(round_trip.saturating_mul(DIAL_TIMEOUT_ROUND_TRIPS))
 }
 
-/// What dials to an address have shown while one of its connections was in doubt.
+/// The dials to an address while one of its connections was suspect.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Reach {
-    dialled: Option<Moment>,
-    answered: Option<Moment>,
-    unanswered: Option<Moment>,
+pub struct DialHistory {
+    last_dial: Option<Moment>,
+    last_answer: Option<Moment>,
+    /// When the last dial began that timed out.
+    last_timeout: Option<Moment>,
 }
 
-impl Reach {
-    /// A dial was begun.
-    pub fn dialled(&mut self, now: Moment) {
-        self.dialled = Some(now);
+impl DialHistory {
+    /// A dial begins.
+    pub fn record_dial(&mut self, now: Moment) {
+        self.last_dial = Some(now);
     }
 
-    /// When the last dial was begun.
-    pub fn last_dialled(&self) -> Option<Moment> {
-        self.dialled
+    /// A dial was answered, by a connection or a refusal.
+    pub fn record_answer(&mut self, now: Moment) {
+        self.last_answer = Some(now);
     }
 
-    /// Whether the address was dialled once more after a connection was first seen silent, and had [`LAST_DIAL`] to answer, or what the path
-    /// needs. The dials before, and the connection's own questions, may all be from a time when the path was down; it may be back since.
-    pub fn was_asked_again(&self, silent_since: Moment, now: Moment, round_trip: Duration) -> bool {
-        let least = LAST_DIAL.max(round_trip.mul_f64(SECOND_DIAL_PATIENCE));
-        self.dialled.is_some_and(|dialled| dialled >= silent_since && now.since(dialled) >= least)
+    /// The dial that began at `begun` timed out.
+    pub fn record_timeout(&mut self, begun: Moment) {
+        self.last_timeout = Some(begun);
     }
 
-    /// A dial was answered, with a connection or a refusal.
-    pub fn answered(&mut self, now: Moment) {
-        self.answered = Some(now);
+    /// When the last dial began.
+    pub fn last_dial(&self) -> Option<Moment> {
+        self.last_dial
     }
 
-    /// A dial that was begun then was not answered in its time.
-    pub fn unanswered(&mut self, begun: Moment) {
-        self.unanswered = Some(begun);
+    /// Whether a dial that began after `silent_since` has had [`FINAL_DIAL_TIMEOUT`] to be answered, or longer on a long path.
+    /// Earlier dials and retransmissions may all date from an interruption that is over.
+    pub fn was_redialled(&self, silent_since: Moment, now: Moment, round_trip: Duration) -> bool {
+        let timeout = FINAL_DIAL_TIMEOUT.max(round_trip.mul_f64(MIN_ATTEMPT_DELAY_ROUND_TRIPS));
+        self.last_dial.is_some_and(|dial| dial >= silent_since && now.since(dial) >= timeout)
     }
 
-    /// A dial begun after this moment was not answered, and none has been answered since.
+    /// Whether a dial that began after `then` timed out, and none was answered since it began.
     fn is_unreachable_since(&self, then: Moment) -> bool {
-        self.unanswered.is_some_and(|begun| begun >= then && self.answered.is_none_or(|answered| answered < begun))
+        self.last_timeout.is_some_and(|begun| begun >= then && self.last_answer.is_none_or(|answer| answer < begun))
     }
 }
 
@@ -167,9 +177,9 @@ mod tests {
         Moment::START + Duration::from_millis(ms)
     }
 
-    fn state(unanswered: Unanswered, ago_ms: u64) -> PeerState {
+    fn state(unacknowledged: Unacknowledged, ago_ms: u64) -> PeerState {
         PeerState {
-            unanswered,
+            unacknowledged,
             since_acknowledged: Duration::from_millis(ago_ms),
             acknowledged_bytes: 7,
             has_sent: false,
@@ -177,141 +187,146 @@ mod tests {
         }
     }
 
-    fn unreachable() -> Reach {
-        Reach { answered: Some(at(0)), unanswered: Some(at(100_000)), ..Reach::default() }
+    fn unreachable() -> DialHistory {
+        DialHistory { last_answer: Some(at(0)), last_timeout: Some(at(100_000)), ..DialHistory::default() }
     }
 
-    fn silent(unanswered: Unanswered, ago_ms: u64, reach: Reach) -> bool {
-        PeerRecord::after(None, at(100_000 + ago_ms), state(unanswered, ago_ms)).is_silent(&reach)
+    fn silent(unacknowledged: Unacknowledged, ago_ms: u64, dials: DialHistory) -> bool {
+        PeerHistory::observe(None, at(100_000 + ago_ms), state(unacknowledged, ago_ms)).is_silent(&dials)
     }
 
     #[test]
-    fn data_or_keepalives_that_nothing_acknowledges_are_silence_after_5_s() {
-        for unanswered in [Unanswered::Data, Unanswered::Keepalives] {
-            assert!(!silent(unanswered, 4_900, unreachable()));
-            assert!(silent(unanswered, 5_000, unreachable()));
+    fn unacknowledged_data_or_keepalives_are_silence_after_5_s() {
+        for unacknowledged in [Unacknowledged::Data, Unacknowledged::Keepalives] {
+            assert!(!silent(unacknowledged, 4_900, unreachable()));
+            assert!(silent(unacknowledged, 5_000, unreachable()));
         }
     }
 
     #[test]
-    fn a_peer_that_goes_on_sending_and_acknowledges_nothing_is_silent_3_s_after_that_was_seen() {
-        let mut record = None;
+    fn a_peer_that_sends_without_acknowledging_is_silent_after_3_s() {
+        let mut history = None;
         let mut silent_at = None;
-        for look in 0..40_u64 {
-            let seen = PeerRecord::after(record, at(200_000 + 250 * look), state(Unanswered::Data, 10));
-            if seen.is_silent(&Reach { unanswered: Some(at(201_000)), ..Reach::default() }) {
-                silent_at.get_or_insert(250 * look);
+        for check in 0..40_u64 {
+            let next = PeerHistory::observe(history, at(200_000 + 250 * check), state(Unacknowledged::Data, 10));
+            if next.is_silent(&DialHistory { last_timeout: Some(at(201_000)), ..DialHistory::default() }) {
+                silent_at.get_or_insert(250 * check);
             }
-            record = Some(seen);
+            history = Some(next);
         }
         assert_eq!(silent_at, Some(3_000));
     }
 
     #[test]
-    fn a_slow_upload_that_is_acknowledged_bit_by_bit_is_no_silence() {
-        let mut record = None;
-        for look in 0..400_u64 {
-            let state = PeerState { acknowledged_bytes: look / 4, ..state(Unanswered::Data, 10) };
-            let seen = PeerRecord::after(record, at(200_000 + 250 * look), state);
-            assert!(!seen.is_silent(&Reach { unanswered: Some(at(201_000)), ..Reach::default() }));
-            record = Some(seen);
+    fn a_slow_upload_with_partial_acknowledgements_is_not_silence() {
+        let mut history = None;
+        for check in 0..400_u64 {
+            let state = PeerState { acknowledged_bytes: check / 4, ..state(Unacknowledged::Data, 10) };
+            let next = PeerHistory::observe(history, at(200_000 + 250 * check), state);
+            assert!(!next.is_silent(&DialHistory { last_timeout: Some(at(201_000)), ..DialHistory::default() }));
+            history = Some(next);
         }
     }
 
     #[test]
-    fn a_connection_on_which_nothing_is_to_be_acknowledged_is_never_silent() {
-        for unanswered in [Unanswered::Nothing, Unanswered::FreshData] {
-            assert!(!silent(unanswered, 3_600_000, unreachable()));
+    fn a_connection_without_unacknowledged_data_is_never_silent() {
+        for unacknowledged in [Unacknowledged::Nothing, Unacknowledged::FreshData] {
+            assert!(!silent(unacknowledged, 3_600_000, unreachable()));
         }
     }
 
     #[test]
-    fn while_the_address_answers_dials_a_connection_gets_15_s() {
-        let reach = Reach { answered: Some(at(104_000)), unanswered: Some(at(103_000)), ..Reach::default() };
-        assert!(!silent(Unanswered::Data, 6_000, reach));
-        assert!(!silent(Unanswered::Data, 14_900, reach));
-        assert!(silent(Unanswered::Data, 15_000, reach));
+    fn while_the_address_answers_dials_the_timeout_is_15_s() {
+        let dials = DialHistory { last_answer: Some(at(104_000)), last_timeout: Some(at(103_000)), ..DialHistory::default() };
+        assert!(!silent(Unacknowledged::Data, 6_000, dials));
+        assert!(!silent(Unacknowledged::Data, 14_900, dials));
+        assert!(silent(Unacknowledged::Data, 15_000, dials));
     }
 
     #[test]
-    fn before_a_reset_the_address_is_dialled_once_more() {
-        let mut reach = Reach::default();
-        let asked_again = |reach: &Reach, now_ms: u64| reach.was_asked_again(at(5_000), at(now_ms), Duration::from_millis(1));
-        assert!(!asked_again(&reach, 9_000));
-        reach.dialled(at(4_999));
-        assert!(!asked_again(&reach, 9_000), "that dial may have been lost before the path was back");
-        reach.dialled(at(5_000));
-        assert!(!asked_again(&reach, 5_100), "it had no time");
-        assert!(asked_again(&reach, 5_250));
+    fn a_reset_requires_one_more_dial_after_the_silence_began() {
+        let mut dials = DialHistory::default();
+        let was_redialled =
+            |dials: &DialHistory, now_ms: u64| dials.was_redialled(at(5_000), at(now_ms), Duration::from_millis(1));
+        assert!(!was_redialled(&dials, 9_000));
+        dials.record_dial(at(4_999));
+        assert!(!was_redialled(&dials, 9_000), "that dial may have been lost before the path recovered");
+        dials.record_dial(at(5_000));
+        assert!(!was_redialled(&dials, 5_100), "the dial has not had enough time");
+        assert!(was_redialled(&dials, 5_250));
     }
 
-    /// What a path of this length needs: the answer to a keepalive, a dial that ends, the answer to the last dial.
+    /// The answer to a keepalive, a dial, and the answer to the last dial each take a round trip.
     #[test]
-    fn a_far_peer_gets_the_round_trips_that_its_path_needs() {
+    fn timeouts_grow_with_the_round_trip() {
         for ms in [250, 500, 1_000] {
             let far = Duration::from_millis(ms);
             let silent = |ago_ms| {
-                let state = PeerState { round_trip: far, ..state(Unanswered::Keepalives, ago_ms) };
-                PeerRecord::after(None, at(100_000 + ago_ms), state).is_silent(&unreachable())
+                let state = PeerState { round_trip: far, ..state(Unacknowledged::Keepalives, ago_ms) };
+                PeerHistory::observe(None, at(100_000 + ago_ms), state).is_silent(&unreachable())
             };
             assert!(!silent(5_000 + ms - 1) && silent(5_000 + ms), "{ms} ms");
-            assert!(dial_limit(far) >= 4 * far);
-            let mut reach = Reach::default();
-            reach.dialled(at(9_000));
-            assert!(!reach.was_asked_again(at(9_000), at(9_000) + far, far), "its answer may be just arriving");
-            assert!(reach.was_asked_again(at(9_000), at(9_000) + 2 * far, far));
+            assert!(dial_timeout(far) >= 4 * far);
+            let mut dials = DialHistory::default();
+            dials.record_dial(at(9_000));
+            assert!(!dials.was_redialled(at(9_000), at(9_000) + far, far), "the answer may still be on its way");
+            assert!(dials.was_redialled(at(9_000), at(9_000) + 2 * far, far));
         }
-        assert_eq!(dial_limit(Duration::from_millis(1)), PEER_DIAL_INTERVAL);
+        assert_eq!(dial_timeout(Duration::from_millis(1)), PEER_DIAL_INTERVAL);
     }
 
     #[test]
-    fn an_unanswered_dial_from_before_the_silence_proves_nothing() {
-        let reach = Reach { unanswered: Some(at(99_999)), ..Reach::default() };
-        assert!(!silent(Unanswered::Data, 6_000, reach));
+    fn a_timed_out_dial_from_before_the_silence_does_not_count() {
+        let dials = DialHistory { last_timeout: Some(at(99_999)), ..DialHistory::default() };
+        assert!(!silent(Unacknowledged::Data, 6_000, dials));
     }
 
     #[test]
-    fn a_window_that_stays_closed_for_10_minutes_and_is_acknowledged_is_no_silence() {
-        let mut record = None;
-        for look in 0..2_400_u64 {
-            let now = at(200_000 + 250 * look);
-            // Each question is acknowledged after a moment, which a look may or may not see.
-            let asked = look % 240 == 0;
-            let unanswered = if asked { Unanswered::WindowProbes(1) } else { Unanswered::Nothing };
-            let seen = PeerRecord::after(record, now, state(unanswered, 250 * (look % 240) + 60_000 * u64::from(asked)));
-            assert!(!seen.is_silent(&unreachable()), "look {look}");
-            record = Some(seen);
+    fn a_closed_window_with_acknowledged_probes_is_not_silence() {
+        let mut history = None;
+        for check in 0..2_400_u64 {
+            let now = at(200_000 + 250 * check);
+            // Each probe is acknowledged after a moment, so only some checks see it unacknowledged.
+            let is_pending = check % 240 == 0;
+            let unacknowledged = if is_pending { Unacknowledged::WindowProbes(1) } else { Unacknowledged::Nothing };
+            let next =
+                PeerHistory::observe(history, now, state(unacknowledged, 250 * (check % 240) + 60_000 * u64::from(is_pending)));
+            assert!(!next.is_silent(&unreachable()), "check {check}");
+            history = Some(next);
         }
     }
 
     #[test]
-    fn while_the_address_answers_dials_a_closed_window_gets_three_questions_and_15_s() {
-        let reach = Reach { answered: Some(at(300_000)), ..Reach::default() };
-        for (questions, silent_from) in [(2, None), (3, Some(15_000)), (6, Some(15_000))] {
-            let (mut record, mut silent_at) = (None, None);
-            for look in 0..80_u64 {
-                let state = state(Unanswered::WindowProbes(questions), 60_000 + 250 * look);
-                let seen = PeerRecord::after(record, at(200_000 + 250 * look), state);
-                if seen.is_silent(&reach) {
-                    silent_at.get_or_insert(250 * look);
+    fn while_reachable_a_closed_window_gets_three_probes_and_15_s() {
+        let dials = DialHistory { last_answer: Some(at(300_000)), ..DialHistory::default() };
+        for (probes, silent_from) in [(2, None), (3, Some(15_000)), (6, Some(15_000))] {
+            let (mut history, mut silent_at) = (None, None);
+            for check in 0..80_u64 {
+                let state = state(Unacknowledged::WindowProbes(probes), 60_000 + 250 * check);
+                let next = PeerHistory::observe(history, at(200_000 + 250 * check), state);
+                if next.is_silent(&dials) {
+                    silent_at.get_or_insert(250 * check);
                 }
-                record = Some(seen);
+                history = Some(next);
             }
-            assert_eq!(silent_at, silent_from, "{questions} questions");
+            assert_eq!(silent_at, silent_from, "{probes} probes");
         }
     }
 
     #[test]
-    fn a_closed_window_whose_peer_falls_silent_is_silence_3_s_after_the_first_question() {
-        let mut record = None;
+    fn a_closed_window_without_acknowledgements_is_silence_after_3_s() {
+        let mut history = None;
         let mut silent_at = None;
-        for look in 0..40_u64 {
-            let seen =
-                PeerRecord::after(record, at(200_000 + 250 * look), state(Unanswered::WindowProbes(2), 60_000 + 250 * look));
-            if seen.is_silent(&Reach { unanswered: Some(at(200_000)), ..Reach::default() }) {
-                silent_at.get_or_insert(250 * look);
+        for check in 0..40_u64 {
+            let next = PeerHistory::observe(
+                history,
+                at(200_000 + 250 * check),
+                state(Unacknowledged::WindowProbes(2), 60_000 + 250 * check),
+            );
+            if next.is_silent(&DialHistory { last_timeout: Some(at(200_000)), ..DialHistory::default() }) {
+                silent_at.get_or_insert(250 * check);
             }
-            record = Some(seen);
+            history = Some(next);
         }
         assert_eq!(silent_at, Some(3_000));
     }

@@ -1,231 +1,268 @@
-//! Every number of the policy, in one place: name, unit, and why it is what it is.
+//! All numbers of the policy: unit, what each one bounds, and why it has this value.
 //!
-//! `docs/ARCHITECTURE.md` argues for them; nothing elsewhere repeats one.
+//! `docs/ARCHITECTURE.md` explains the rules that use them. No other file repeats a value. "Round trip" is the estimated network
+//! round trip to the endpoint concerned.
 
 use std::time::Duration;
 
-/// A client must have sent a whole ClientHello within this time after it was accepted, or, where it does not speak TLS, have been
-/// answered; otherwise it is closed, and no upstream is blamed. Until then it is evicted when its place is needed.
-pub const CLIENT_HELLO: Duration = Duration::from_secs(10);
-/// What is kept of a client's bytes until the upstream's first one. A ClientHello with a post-quantum key share is under 2 KiB.
-pub const REPLAY_BYTES: usize = 16 * 1024;
-/// Replays of one connection's ClientHello.
-pub const REPLAYS_A_CONNECTION: u32 = 2;
-/// A race for whose replay there is no token asks for one again after this.
-pub const REPLAY_AGAIN: Duration = Duration::from_millis(500);
-/// Replay tokens at most.
-pub const REPLAY_TOKENS: u32 = 10;
-/// New connections that refill one replay token.
-pub const CONNECTIONS_A_REPLAY_TOKEN: u32 = 10;
-/// A dial stays in the race for the larger of this ...
-pub const DIAL_STAY: Duration = Duration::from_secs(2);
-/// ... and this many round trips.
-pub const DIAL_STAY_ROUND_TRIPS: u32 = 4;
-/// The second dial begins this many round trips after the first ...
-pub const SECOND_DIAL_ROUND_TRIPS: u32 = 3;
-/// ... but not before this ...
-pub const SECOND_DIAL_LEAST: Duration = Duration::from_millis(10);
-/// ... and not after the larger of this (RFC 8305 recommends 250 ms) ...
-pub const SECOND_DIAL_MOST: Duration = Duration::from_millis(250);
-/// ... and this many round trips: a dial that could not have connected yet is not late.
-pub const SECOND_DIAL_PATIENCE: f64 = 1.5;
-/// So many dials in a row that a later one overtook, none of which connected, are a doubt. Fewer are lost packets: where 5% are lost each
-/// way, two in a row are overtaken once in a hundred dials, and four once in ten thousand.
+// New connections: the ClientHello and its replays.
+
+/// Time for a client to send a complete ClientHello, counted from accept. A client that does not speak TLS must have received an
+/// answer by then. The proxy closes a client that is late and blames no upstream.
+pub const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// Bytes of a client's data that are kept until the upstream's first byte. A ClientHello with a post-quantum key share has less
+/// than 2 KiB.
+pub const MAX_REPLAY_BYTES: usize = 16 * 1024;
+/// Times that the ClientHello of one connection is sent again to another upstream.
+pub const MAX_REPLAYS_PER_CONNECTION: u32 = 2;
+/// Time until a connection asks again for a replay token when there was none.
+pub const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Capacity of the token bucket that limits replays.
+pub const MAX_REPLAY_TOKENS: u32 = 10;
+/// New connections that add one token to the bucket: in the long run there is at most one replay for ten connections.
+pub const CONNECTIONS_PER_REPLAY_TOKEN: u32 = 10;
+
+// New connections: dials.
+
+/// Minimum time before a dial is abandoned. The kernel repeats a lost SYN after 1 s, so one lost packet does not end a dial.
+pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Round trips before a dial is abandoned, if that is longer than [`DIAL_TIMEOUT`].
+pub const DIAL_TIMEOUT_ROUND_TRIPS: u32 = 4;
+/// Attempt delay in round trips: the next upstream is dialled beside one that has not connected by then.
+pub const ATTEMPT_DELAY_ROUND_TRIPS: u32 = 3;
+/// Minimum attempt delay. RFC 8305 allows no less than 10 ms.
+pub const MIN_ATTEMPT_DELAY: Duration = Duration::from_millis(10);
+/// Maximum attempt delay, and the delay while the round trip is unknown. RFC 8305 recommends 250 ms.
+pub const MAX_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// Minimum attempt delay in round trips. It outweighs [`MAX_ATTEMPT_DELAY`], because a dial cannot connect within one round trip of
+/// a distant endpoint.
+pub const MIN_ATTEMPT_DELAY_ROUND_TRIPS: f64 = 1.5;
+/// Consecutive dials that must be overtaken by a later dial before the endpoint becomes suspect. With 5% packet loss each way, two
+/// in a row are overtaken once in a hundred dials, and four in a row once in ten thousand.
 pub const MIN_OVERTAKEN_DIALS: u32 = 4;
-/// In one race the external balancer is dialled again so often, each time after the dial before was refused or closed. Where one of five
-/// apiservers is left, and the balancer does not know and takes them in turn, whoever dials right after one that was answered finds the next
-/// four dead: and held clients are let go at just that moment.
-pub const BALANCER_REDIALS_A_RACE: u32 = 4;
-/// The first byte is expected within this many round trips ...
-pub const FIRST_BYTE_ROUND_TRIPS: u32 = 10;
-/// ... but at least this is granted ...
-pub const FIRST_BYTE_LEAST: Duration = Duration::from_millis(500);
-/// ... and at most the larger of this ...
-pub const FIRST_BYTE_MOST: Duration = Duration::from_secs(2);
-/// ... and this many round trips.
-pub const FIRST_BYTE_MIN_ROUND_TRIPS: u32 = 3;
-/// A client is held this long, from its first byte: client-go gives up a TLS handshake at 10 s.
-pub const HOLD: Duration = Duration::from_secs(8);
-/// Clients held at most.
-pub const HELD_CLIENTS: usize = 1024;
-/// Held clients released at a time.
+/// Maximum re-dials of a load balancer for one client connection, each after the previous dial was refused or closed. With one of
+/// five apiservers alive behind a round-robin balancer, four consecutive dials can fail.
+pub const MAX_LOAD_BALANCER_REDIALS: u32 = 4;
+/// First-byte timeout in round trips: if the upstream has sent nothing by then, the ClientHello is replayed to another one.
+pub const FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 10;
+/// Minimum first-byte timeout. However near an apiserver is, its TLS handshake takes CPU time.
+pub const MIN_FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum first-byte timeout, and the timeout while the round trip is unknown.
+pub const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum first-byte timeout in round trips. It outweighs [`MAX_FIRST_BYTE_TIMEOUT`] for distant endpoints.
+pub const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
+
+// The wait queue.
+
+/// Maximum time in the wait queue, counted from the client's first byte. client-go abandons a TLS handshake after 10 s.
+pub const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Capacity of the wait queue. Further clients are reset.
+pub const MAX_WAITING_CLIENTS: usize = 1024;
+/// Clients released from the wait queue at once, so that a returning apiserver does not receive all of them together.
 pub const RELEASE_BATCH: usize = 32;
-/// Between two batches of released clients.
-pub const RELEASE_PAUSE: Duration = Duration::from_millis(10);
-/// An agent that stops serves this long.
-pub const DRAIN: Duration = Duration::from_secs(5);
-/// A connection younger than this when the drain ends may finish until it has this age.
-pub const DRAIN_YOUNG: Duration = Duration::from_secs(1);
-/// Upstream side: an idle connection asks its peer's kernel this often whether it is there. The rule for a silent peer builds on it: on a
-/// living connection the last acknowledgement is never much older than this.
-pub const UPSTREAM_KEEPALIVE: Duration = Duration::from_secs(2);
-/// Between two keepalives that are not acknowledged.
+/// Time between two batches of released clients.
+pub const RELEASE_BATCH_INTERVAL: Duration = Duration::from_millis(10);
+
+// Shutdown.
+
+/// Time for which a stopping agent continues to serve.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Age that a connection may reach even if [`DRAIN_TIMEOUT`] ends first, so that a request that has just begun can finish.
+pub const DRAIN_MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
+
+// Established connections: keepalives and silent peers.
+
+/// Idle time after which the kernel sends a keepalive to an upstream. On a live connection the last acknowledgement is therefore
+/// never much older than this, which [`PEER_SILENCE_TIMEOUT`] relies on.
+pub const UPSTREAM_KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
+/// Time between two unacknowledged keepalives to an upstream.
 pub const UPSTREAM_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// After so many keepalives without an acknowledgement the kernel ends the connection by itself: a backstop, longer than
-/// [`PEER_SILENT_WHILE_REACHABLE`], for what is not looked at before.
-pub const MAX_UPSTREAM_KEEPALIVES: u32 = 20;
-/// A peer is silent when it has acknowledged nothing for so long although something was sent that asks for it, and dials to its
-/// address are not answered either. It has had [`UPSTREAM_KEEPALIVE`] less to answer: 3 s, as long as a virtual machine pauses while it
-/// is moved. Together with the gaps between two looks the connection is gone within 6 s.
-pub const PEER_SILENT: Duration = Duration::from_millis(5_000);
-/// The same where dials to the address are answered, so that only this connection's packets are lost: as with heavy loss, or a device on the
-/// way that has forgotten the connection.
-pub const PEER_SILENT_WHILE_REACHABLE: Duration = Duration::from_secs(15);
-/// With a closed window, the kernel asks at growing gaps: so many of its questions must be unanswered where dials are answered.
+/// Unacknowledged keepalives after which the kernel ends an upstream connection. This is a fallback, and therefore slower than
+/// [`PEER_SILENCE_TIMEOUT_WHILE_REACHABLE`].
+pub const UPSTREAM_KEEPALIVE_PROBES: u32 = 20;
+/// Time without an acknowledgement after which a peer is silent, if its address does not answer dials either. The peer has had
+/// [`UPSTREAM_KEEPALIVE_IDLE`] less to answer, so it may pause for 3 s, as a virtual machine does during live migration. The
+/// connection is reset within 6 s.
+pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_millis(5_000);
+/// Time without an acknowledgement after which a peer is silent although its address answers dials. Then only this connection loses
+/// its packets: through heavy loss, or because a device on the path has dropped its state.
+pub const PEER_SILENCE_TIMEOUT_WHILE_REACHABLE: Duration = Duration::from_secs(15);
+/// Unacknowledged zero-window probes before a peer with a closed window can be silent while its address answers dials. The kernel
+/// sends them at growing intervals.
 pub const MIN_WINDOW_PROBES: u32 = 3;
-/// A balancer has noticed by itself within this time that an apiserver behind it does not answer: kubespray's HAProxy needs 6 s, the load
-/// balancers of clouds up to 30 s.
-pub const BALANCER_NOTICES: Duration = Duration::from_secs(60);
-/// Established connections are looked at this often.
-pub const PEER_LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// A connection on which the client has said something and nothing has come back for so long is looked at each time.
-pub const PEER_LOOK_AFTER: Duration = Duration::from_secs(1);
-/// Of the other connections to an endpoint the quietest one is looked at this often; all of them while one has something unacknowledged.
+/// Time within which a load balancer stops choosing an apiserver that does not answer. kubespray's HAProxy needs 6 s, the load
+/// balancers of cloud providers up to 30 s.
+pub const LOAD_BALANCER_DETECTION_TIME: Duration = Duration::from_secs(60);
+/// Time between two checks of the established connections.
+pub const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Time without an answer to a client's data after which a connection is part of every check.
+pub const PEER_CHECK_AFTER: Duration = Duration::from_secs(1);
+/// Time between two checks of the quietest of the remaining connections to an endpoint. If it has unacknowledged data, all
+/// connections to this endpoint are checked.
 pub const PEER_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// While a peer leaves something unacknowledged its address is dialled this often, and each dial may take as long.
+/// Time between two dials to the address of a peer that leaves data unacknowledged, and minimum timeout of such a dial.
 pub const PEER_DIAL_INTERVAL: Duration = Duration::from_secs(1);
-/// The dial that is made before a connection is reset has so long to be answered.
-pub const LAST_DIAL: Duration = Duration::from_millis(200);
-/// Client side keepalive; no user timeout there, a client may stop reading for as long as it likes.
-pub const CLIENT_KEEPALIVE: Duration = Duration::from_secs(30);
-/// Between two keepalive probes of a client ...
+/// Minimum time for the answer to the last dial before a connection is reset.
+pub const FINAL_DIAL_TIMEOUT: Duration = Duration::from_millis(200);
+/// Idle time after which the kernel sends a keepalive to a client. There is no user timeout on this side, because a client may stop
+/// reading for as long as it likes.
+pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+/// Time between two unacknowledged keepalives to a client.
 pub const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// ... and after so many without an answer it is gone: a minute in all, where the kernel's defaults (9, 75 s apart) take twelve.
+/// Unacknowledged keepalives after which the kernel ends a client connection: one minute in all. The kernel's defaults (9 keepalives,
+/// 75 s apart) take twelve.
 pub const CLIENT_KEEPALIVE_PROBES: u32 = 3;
 
-/// Each phase of a probe (dial, TLS handshake, answer) may take the larger of this ...
-pub const PROBE_PHASE: Duration = Duration::from_secs(1);
-/// ... and this many round trips ...
-pub const PROBE_PHASE_ROUND_TRIPS: u32 = 4;
-/// ... but at most this, which is also what a patient probe grants: of an endpoint that was never measured while nothing answers, and of one
-/// that fails now and then, because its path may have become longer than all it had before.
-pub const MAX_PROBE_PHASE: Duration = Duration::from_secs(5);
-/// One of so many probes of an endpoint that fails is a patient one.
-pub const PATIENT_PROBE_EVERY: u32 = 4;
-/// A probe dials again, beside the dials that are under way, each time this share of the dial's limit has passed: a lost SYN is
-/// repeated only after 1 s. It is more than a round trip, since a limit is at least four.
-pub const PROBE_DIALS: u32 = 3;
-/// A probe whose end was not told by now never ends: another one is sent, and its own says nothing any more.
-pub const PROBE_GIVEN_UP: Duration = Duration::from_secs(20);
-/// One node's probes of one endpoint are at least this far apart in quiet ...
-pub const PROBE_INTERVAL_LEAST: Duration = Duration::from_secs(1);
-/// ... and all nodes together make at most this many of them a second.
-pub const PROBES_A_SECOND: u32 = 20;
-/// A control-plane node's probes of its own apiserver.
-pub const PROBE_INTERVAL_LOCAL: Duration = Duration::from_millis(250);
-/// Jitter of every interval, as a share of it.
+// Probes: timeouts.
+
+/// Minimum timeout of each phase of a probe (dial, TLS handshake, answer).
+pub const MIN_PROBE_PHASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Round trips for each phase of a probe, if that is longer than [`MIN_PROBE_PHASE_TIMEOUT`].
+pub const PROBE_PHASE_TIMEOUT_ROUND_TRIPS: u32 = 4;
+/// Maximum timeout of each phase of a probe. It also applies to an endpoint that was never measured while no endpoint answers, and
+/// to one in [`LONG_TIMEOUT_EVERY`] probes of a failing endpoint, because the path may have become longer.
+pub const MAX_PROBE_PHASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Failing probes of which one gets the maximum timeout.
+pub const LONG_TIMEOUT_EVERY: u32 = 4;
+/// Dials of one probe. They start evenly spread over the dial timeout, because the kernel repeats a lost SYN only after 1 s.
+pub const MAX_DIALS_PER_PROBE: u32 = 3;
+/// Time after which a probe without a result counts as lost. The endpoint is probed again, and a late result is ignored.
+pub const PROBE_LOST_AFTER: Duration = Duration::from_secs(20);
+
+// Probes: intervals.
+
+/// Minimum interval of a node's periodic probes of one endpoint.
+pub const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Periodic probes per second that one endpoint receives from all nodes together. The interval grows with the cluster accordingly.
+pub const MAX_PROBES_PER_SECOND: u32 = 20;
+/// Longest time between two probes of an endpoint that has connections, or while clients wait, however large the cluster claims to be.
+pub const MAX_PROBE_GAP_IN_USE: Duration = Duration::from_secs(60);
+/// Interval of a control-plane node's probes of its own apiserver.
+pub const LOCAL_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// Jitter of every interval, as a share of its length in both directions.
 pub const PROBE_JITTER: f64 = 0.2;
-/// Above this interval connections are not kept between probes.
-pub const PROBE_KEEP_BELOW: Duration = Duration::from_secs(30);
-/// One of so many ordinary probes in a row goes over a fresh connection: its handshake tells how far the endpoint is, and a request how long
-/// the apiserver thinks as well.
-pub const HANDSHAKE_EVERY: usize = 4;
-/// The same of a node's own apiserver. It is near, so its distance decides nothing, and it is asked several times a second.
-pub const LOCAL_HANDSHAKE_EVERY: u64 = 16;
-/// A kept probe connection is renewed after this, ± the jitter.
-pub const PROBE_RENEW: Duration = Duration::from_secs(300);
-/// The second of two failures that make `down` is sent this long after the first was sent.
-pub const CONFIRM_AFTER: Duration = Duration::from_secs(1);
-/// Unproven endpoints are probed with back-off to this.
-pub const UNPROVEN_BACKOFF_MOST: Duration = Duration::from_secs(300);
-/// The gap between the two successes that end `down` ...
+/// Longest interval over which a probe connection is kept open for the next probe.
+pub const MAX_KEPT_PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// Consecutive periodic probes of which one uses a fresh connection. Its TCP handshake measures the network round trip; a request on
+/// a kept connection also includes the apiserver's own work.
+pub const FRESH_PROBE_EVERY: usize = 4;
+/// The same for the node's own apiserver. Its distance decides nothing, and it is probed several times a second.
+pub const LOCAL_FRESH_PROBE_EVERY: u64 = 16;
+/// Age at which a kept probe connection is replaced, ± [`PROBE_JITTER`].
+pub const PROBE_CONNECTION_LIFETIME: Duration = Duration::from_secs(300);
+/// Time from the first failed probe to the probe that confirms it, both measured when they are sent.
+pub const CONFIRM_DELAY: Duration = Duration::from_secs(1);
+/// Maximum interval of the exponential backoff for endpoints that were never verified.
+pub const MAX_UNVERIFIED_PROBE_INTERVAL: Duration = Duration::from_secs(300);
+/// Time between the two successful probes that end `down`.
 pub const RECOVERY_GAP: Duration = Duration::from_millis(200);
-/// ... doubled with each return to `down` within this ...
+/// Period in which each return to `down` doubles [`RECOVERY_GAP`].
 pub const FLAP_WINDOW: Duration = Duration::from_secs(300);
-/// ... up to this.
-pub const RECOVERY_GAP_MOST: Duration = Duration::from_millis(3200);
-/// A time-out handled later than this after its deadline tells of a stalled agent, not of the endpoint.
-pub const STALE_TIMEOUT: Duration = Duration::from_millis(500);
-/// While clients are held, endpoints are probed at least this far apart ...
-pub const HELD_PROBE_INTERVAL_LEAST: Duration = Duration::from_millis(500);
-/// ... and this many nodes share a second of it.
-pub const HELD_NODES_A_SECOND: u32 = 100;
-/// A probe that evidence prompts comes at least this long after the one before: that one may have said it all.
-pub const PROMPT_GAP: Duration = Duration::from_millis(200);
-/// Confirming probes are spread over one second for this many nodes.
-pub const CONFIRM_NODES_A_SECOND: u32 = 100;
-/// So many other nodes must report an endpoint as suspect or down before their reports count: one node alone may have a broken path.
+/// Maximum of the doubled [`RECOVERY_GAP`].
+pub const MAX_RECOVERY_GAP: Duration = Duration::from_millis(3200);
+/// Lateness up to which a timeout counts as evidence. One that is handled later shows that this agent was stalled.
+pub const MAX_TIMER_LATENESS: Duration = Duration::from_millis(500);
+/// Minimum probe interval while clients wait.
+pub const MIN_PROBE_INTERVAL_WHILE_WAITING: Duration = Duration::from_millis(500);
+/// Probes per second that one endpoint receives from all nodes together while clients wait on all of them.
+pub const PROBING_NODES_PER_SECOND_WHILE_WAITING: u32 = 100;
+/// Minimum time between a probe and the next one that evidence prompts: the first may already have shown the same.
+pub const MIN_PROMPTED_PROBE_GAP: Duration = Duration::from_millis(200);
+/// Nodes that send a prompted probe within one second. Larger clusters spread these probes over a longer time.
+pub const CONFIRMING_NODES_PER_SECOND: u32 = 100;
+
+// The cluster.
+
+/// Other nodes that must report an endpoint as suspect or down before their reports count. A single node may have a broken path.
 pub const MIN_REPORTING_NODES: usize = 2;
-/// Nodes that confirm what other nodes report, on average over the endpoints of a cluster; all nodes of a cluster of up to this size.
+/// Average number of nodes that probe an endpoint because other nodes report that it fails. In a smaller cluster all nodes do.
 pub const CONFIRMING_NODES: u32 = 5;
-/// The cluster's size is the largest number of live names in this time.
+/// Period whose largest number of live nodes is the cluster's size.
 pub const SIZE_WINDOW: Duration = Duration::from_secs(900);
 
-/// A server whose last certificate a new CA rejects has this long to show another one, before its connections are reset: a dial and a
-/// handshake over a path of 1,000 ms, or one lost packet.
-pub const REJECTED_LOOK: Duration = Duration::from_secs(3);
+// Resets.
 
-/// The TLS handshake of a probe that confirms a hang may take this long: a slow process is not hung.
-pub const HUNG_HANDSHAKE: Duration = Duration::from_secs(3);
-/// Failed handshakes in a row that confirm a hang ...
+/// Time for a server to show another certificate after a new CA has rejected its last one; then its connections are reset. It
+/// suffices for a dial and a handshake over a path with a round trip of 1 s, or with one lost packet.
+pub const REJECTED_CERTIFICATE_GRACE: Duration = Duration::from_secs(3);
+/// Minimum timeout for the TLS handshake of a probe that confirms a hang: a slow process does not hang.
+pub const HUNG_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Consecutive probes without a TLS handshake that confirm a hang.
 pub const MIN_HUNG_PROBES: u32 = 2;
-/// ... and behind a name or a load balancer, where two in a row may have met one of several apiservers.
-pub const MIN_HUNG_PROBES_OF_A_BALANCER: u32 = 3;
-/// An established connection to a hung process is reset only when it has received nothing for this long, counted from when a probe was
-/// sent that did not get its handshake.
-pub const HUNG_RESET_AFTER: Duration = Duration::from_secs(4);
-/// A client that has gone on asking for this long without an answer is evidence. A kubelet asks each 10 s.
-pub const UNANSWERED: Duration = Duration::from_secs(8);
-/// Resets are spread over this.
+/// The same for a load balancer or a DNS name: two probes in a row may have reached the same one of several apiservers.
+pub const MIN_HUNG_PROBES_LOAD_BALANCER: u32 = 3;
+/// Time without a received byte after which a connection to a hung process is reset, counted from when a failed probe was sent.
+pub const HUNG_RESET_DELAY: Duration = Duration::from_secs(4);
+/// Time for which a client must have continued to send without an answer before that counts as evidence. A kubelet sends a request
+/// every 10 s.
+pub const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(8);
+/// Period over which resets are spread, so that the clients do not reconnect all at once.
 pub const RESET_SPREAD: Duration = Duration::from_secs(1);
-/// What traffic holds against an endpoint, and probes cannot refute because their hello is smaller, is tried again after this.
-pub const TRAFFIC_DOUBT: Duration = Duration::from_secs(60);
+/// Lifetime of a suspicion that no probe can refute, because the client's ClientHello was larger than a probe's.
+pub const TRAFFIC_SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A member's endpoint leaves when no record names it and probes have failed for this long.
-pub const MEMBER_GONE: Duration = Duration::from_secs(60);
-/// A cached endpoint leaves this long after its last proof.
-pub const CACHED_GONE: Duration = Duration::from_secs(7 * 24 * 3600);
-/// An endpoint that has to go gets no new connections, and is known for so much longer: a dial that had begun ([`DIAL_STAY`],
-/// [`FIRST_BYTE_MOST`]) may still become a connection, which is told within a second.
-pub const DEPARTURE: Duration = Duration::from_secs(5);
-/// Nodes at one address that count for the cluster's size, unless the configuration says otherwise.
-pub const NAMES_PER_ADDRESS: usize = 4;
-/// Nodes at one address that a core member holds at most.
-pub const NODES_OF_AN_ADDRESS: usize = 256;
-/// Endpoints a member may name.
-pub const ENDPOINTS_A_MEMBER: usize = 8;
-/// Endpoints in all.
-pub const ENDPOINTS: usize = 64;
+// Known endpoints.
 
-/// An upstream enters the band at or below the larger of this many lowest estimates ...
+/// Time of failed probes after which an endpoint that no record names is removed.
+pub const UNNAMED_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time since the last verification after which a cached endpoint is removed.
+pub const CACHED_ENDPOINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Minimum time for which a terminating endpoint stays known. A dial that has already begun ([`DIAL_TIMEOUT`],
+/// [`MAX_FIRST_BYTE_TIMEOUT`]) may still become a connection, which the proxy reports within a second.
+pub const TERMINATION_GRACE: Duration = Duration::from_secs(5);
+/// Default number of nodes at one address that count towards the cluster's size.
+pub const COUNTED_NODES_PER_ADDRESS: usize = 4;
+/// Nodes at one address that a core member stores.
+pub const MAX_NODES_PER_ADDRESS: usize = 256;
+/// Endpoints that one core member's record may name.
+pub const MAX_ENDPOINTS_PER_MEMBER: usize = 8;
+/// Endpoints that are known at once. Configured endpoints are accepted beyond this number.
+pub const MAX_ENDPOINTS: usize = 64;
+
+// Ranking. An upstream is in the latency band if its round trip exceeds the lowest by no more than a slack. With L as the lowest:
+// slack = max(clamp((FACTOR - 1) * L, MIN_SLACK, MAX_SLACK), SHARE * L)
+// The slack to enter the band is smaller than the slack to stay in it (hysteresis).
+
+/// To enter the band: multiple of the lowest round trip.
 pub const BAND_ENTER_FACTOR: f64 = 1.5;
-/// ... and the lowest plus this ...
-pub const BAND_ENTER_SLACK: Duration = Duration::from_millis(1);
-/// ... but never above the lowest plus the larger of this ...
+/// To enter the band: minimum slack. Differences below 1 ms do not matter to a client.
+pub const MIN_BAND_ENTER_SLACK: Duration = Duration::from_millis(1);
+/// To enter the band: maximum slack that [`BAND_ENTER_FACTOR`] can give.
 pub const MAX_BAND_ENTER_SLACK: Duration = Duration::from_millis(5);
-/// ... and this share of it.
+/// To enter the band: slack as a share of the lowest round trip, because jitter grows with the length of the path.
 pub const BAND_ENTER_SHARE: f64 = 0.1;
-/// It leaves above the larger of this many lowest estimates ...
+/// To stay in the band: multiple of the lowest round trip.
 pub const BAND_LEAVE_FACTOR: f64 = 2.0;
-/// ... and the lowest plus this ...
-pub const BAND_LEAVE_SLACK: Duration = Duration::from_millis(2);
-/// ... and always above the lowest plus the larger of this: what is farther by so much is farther ...
+/// To stay in the band: minimum slack.
+pub const MIN_BAND_LEAVE_SLACK: Duration = Duration::from_millis(2);
+/// To stay in the band: maximum slack that [`BAND_LEAVE_FACTOR`] can give.
 pub const MAX_BAND_LEAVE_SLACK: Duration = Duration::from_millis(9);
-/// ... and this share of it: jitter grows with the path. With 9 ms alone, two apiservers at 100 ms with 20% jitter took turns as the best 7 times
-/// in two minutes.
+/// To stay in the band: slack as a share of the lowest round trip. With 9 ms alone, two apiservers at 100 ms with 20% jitter
+/// replaced each other as the best one 7 times in two minutes.
 pub const BAND_LEAVE_SHARE: f64 = 0.2;
-/// Weight at least: an endpoint with much more load than its neighbours.
-pub const WEIGHT_LEAST: f64 = 0.7;
-/// Weight at most: one with much less.
-pub const WEIGHT_MOST: f64 = 1.4;
-/// Fair shares of new connections that one upstream of a band gets at most.
-pub const SHARE_MOST: f64 = 1.6;
-/// Share of its weight that an endpoint starts with when it joins or recovers ...
-pub const RAMP_FROM: f64 = 0.1;
-/// ... growing to the whole over this time.
-pub const RAMP: Duration = Duration::from_secs(30);
-/// The routing is renewed this often while a ramp lasts.
-pub const RAMP_STEP: Duration = Duration::from_secs(1);
-/// No round trip is longer: nothing of ours waits longer for one, and what is reported may be anything.
-pub const ROUND_TRIP_MOST: Duration = Duration::from_secs(10);
-/// Nearest peers whose reports stand in for own samples.
-pub const PRIOR_PEERS: usize = 5;
-/// A record is written at most this often but for a change of state.
+/// Minimum weight of an upstream, for one with many more connections than the others in its group.
+pub const MIN_WEIGHT: f64 = 0.7;
+/// Maximum weight of an upstream, for one with far fewer connections than the others.
+pub const MAX_WEIGHT: f64 = 1.4;
+/// Maximum share of new connections for one upstream of a group, in fair shares (1 / size of the group).
+pub const MAX_SHARE: f64 = 1.6;
+/// Share of its weight with which an endpoint begins slow start.
+pub const SLOW_START_MIN_WEIGHT: f64 = 0.1;
+/// Duration of slow start, over which the weight grows linearly.
+pub const SLOW_START: Duration = Duration::from_secs(30);
+/// Time between two updates of the routing during a slow start.
+pub const SLOW_START_STEP: Duration = Duration::from_secs(1);
+/// Maximum round trip. Longer samples and reports are cut to it, because no timeout is longer and a report may contain any value.
+pub const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
+
+// Reports to the cluster.
+
+/// Minimum time between two reports without a change of a health state.
 pub const PUBLISH_INTERVAL: Duration = Duration::from_secs(10);
-/// Two reports because of verdicts, or of the state of this node's own apiserver, are at least this far apart ...
-pub const VERDICTS_APART: Duration = Duration::from_secs(1);
-/// ... and those because of verdicts so far that all nodes together make this many a second, each of which goes to every node;
-/// but at most [`PUBLISH_INTERVAL`].
-pub const VERDICT_REPORTS_A_SECOND: u32 = 20;
-/// Observations in a record, nearest first: a record holds 512 bytes.
-pub const OBSERVATIONS: usize = 16;
+/// Minimum time between two reports because of a health state, or because of the node's own apiserver.
+pub const MIN_HEALTH_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Reports per second that all nodes together send because of health states. Every node receives each of them, so larger clusters
+/// wait longer between two, up to [`PUBLISH_INTERVAL`].
+pub const MAX_HEALTH_REPORTS_PER_SECOND: u32 = 20;
+/// Endpoints in one report, the nearest first. A report must fit into one datagram.
+pub const MAX_OBSERVATIONS: usize = 16;

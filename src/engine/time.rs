@@ -1,14 +1,13 @@
-//! The engine's own clock reading: it is told the time and never asks for it.
+//! The engine's notion of time. The driver passes the current time with every event; the engine never reads a clock.
 
-use std::ops::{Add, AddAssign, Sub};
+use std::ops::{Add, AddAssign};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 /// A point in time: nanoseconds since the agent's start.
 ///
-/// A type of its own because [`std::time::Instant`] can neither be written to a log nor made up by
-/// a test. 64 bits of nanoseconds last for 584 years.
+/// Unlike [`std::time::Instant`], it can be written to a log and created by a test. It lasts for 584 years. Arithmetic saturates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Moment(u64);
 
@@ -26,7 +25,7 @@ impl Moment {
         self.0
     }
 
-    /// The time from `earlier` to `self`; zero if `earlier` is the later one.
+    /// The time from `earlier` to `self`; zero if `earlier` is later.
     pub const fn since(self, earlier: Moment) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -35,26 +34,17 @@ impl Moment {
 impl Add<Duration> for Moment {
     type Output = Moment;
 
-    fn add(self, span: Duration) -> Moment {
-        Moment(self.0.saturating_add(nanos(span)))
+    fn add(self, duration: Duration) -> Moment {
+        Moment(self.0.saturating_add(nanos(duration)))
     }
 }
 
 impl AddAssign<Duration> for Moment {
-    fn add_assign(&mut self, span: Duration) {
-        *self = *self + span;
+    fn add_assign(&mut self, duration: Duration) {
+        *self = *self + duration;
     }
 }
 
-impl Sub<Duration> for Moment {
-    type Output = Moment;
-
-    /// Stops at the agent's start.
-    fn sub(self, span: Duration) -> Moment {
-        Moment(self.0.saturating_sub(nanos(span)))
-    }
-}
-
-fn nanos(span: Duration) -> u64 {
-    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
+fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

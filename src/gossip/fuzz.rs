@@ -1,53 +1,52 @@
-//! The door of the fuzz targets in `tests/fuzz`: what lies behind a seal, with the seal already open. Nobody else has a use for it.
-//!
-//! Only who holds a key can send what is tried here. That is no reason to trust it.
+//! Entry points of the fuzz targets in `tests/fuzz`: they pass in what was sealed or signed, as a holder of a key could send it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::cache::Cache;
-use super::codec;
-use super::envelope::{Kind, Opened};
-use super::exchange::{Exchange, Me};
-use super::fragment::Assembler;
-use super::item::{Item, read};
-use super::keys::Keyring;
-use super::packet::Packet;
-use crate::engine::NodeId;
+use super::core::{CoreMessage, Reassembler};
+use super::crypto::{DatagramKind, Keyring, OpenedDatagram};
+use super::exchange::{Exchange, ExchangeConfig};
+use super::stats::Stats;
+use super::wire::{Item, decode_item};
+use super::{SavedState, codec};
+use crate::engine::policy;
 
-/// The one sender's session.
-const SESSION: u64 = 7;
-
-/// One core member, as far as it decodes.
+/// A core member that receives datagrams, but does not run chitchat.
 pub struct Receiver {
-    assembler: Assembler,
+    reassembler: Reassembler,
     exchange: Exchange,
+    stats: Arc<Stats>,
     now: Instant,
 }
 
 impl Default for Receiver {
     fn default() -> Receiver {
-        let now = Instant::now();
-        let me = Me { node: NodeId::of("fuzz"), name: "fuzz".to_owned(), core: true, version: String::new() };
-        let mut exchange = Exchange::new(now, me, Keyring::random(), "fuzz", Arc::default());
+        let (now, stats) = (Instant::now(), Arc::<Stats>::default());
+        let config = ExchangeConfig {
+            cluster: "fuzz".to_owned(),
+            name: "fuzz".to_owned(),
+            core: true,
+            names_per_address: policy::COUNTED_NODES_PER_ADDRESS,
+            allow_reports: Vec::new(),
+        };
+        let mut exchange = Exchange::new(now, config, Keyring::random(), Arc::clone(&stats));
         exchange.begin(now, 1, SocketAddr::from((Ipv4Addr::new(10, 0, 0, 1), 7447)));
-        Receiver { assembler: Assembler::new(), exchange, now }
+        Receiver { reassembler: Reassembler::default(), exchange, stats, now }
     }
 }
 
 impl Receiver {
-    /// Takes what was in one datagram, as each kind.
+    /// Takes the plaintext of a datagram, as each kind.
     pub fn take(&mut self, plaintext: &[u8]) {
-        if let Some(Packet::Part(part)) = Packet::decode(plaintext) {
-            // Whether it is whole now is all the same here.
-            let _ = self.assembler.take(self.now, SESSION, part);
-        }
         let from = SocketAddr::from((Ipv4Addr::new(10, 0, 0, 2), 7447));
-        for kind in Kind::ALL {
-            let opened = Opened { kind, key: self.exchange.catalog.keyring().primary().id(), plaintext: plaintext.to_vec() };
-            self.exchange.receive(self.now, from, &opened, plaintext.len());
+        if let Ok(Some(message)) = self.reassembler.take(self.now, plaintext, &self.stats) {
+            let _ = CoreMessage::decode(&message);
+        }
+        for kind in DatagramKind::ALL {
+            let key = self.exchange.catalog.keyring().primary().id();
+            self.exchange.receive(self.now, from, &OpenedDatagram { kind, key, plaintext: plaintext.to_vec() });
         }
         self.exchange.tick(self.now);
         drop(self.exchange.take_sends());
@@ -55,12 +54,12 @@ impl Receiver {
     }
 }
 
-/// Decodes what was sealed in a cache file. Whether it is one.
+/// Whether this is gossip's part of the peer cache.
 pub fn cache(plaintext: &[u8]) -> bool {
-    codec::decode::<Cache>(plaintext).is_some()
+    codec::decode::<SavedState>(plaintext).is_some()
 }
 
-/// Decodes what was signed, as one of the kinds.
+/// Decodes the body of a signed item, as one of the three kinds.
 pub fn item(kind: u8, body: &[u8]) -> Option<Item> {
-    read(kind % 3 + 1, body)
+    decode_item(kind % 3 + 1, body)
 }

@@ -1,53 +1,36 @@
-//! How a node finds apiservers when nothing outside the cluster works: it must not depend on anything that may be missing then,
-//! not on DNS (seeds arrive resolved), not on a seed (what was known is kept on disk and asked again and again), not on the
-//! time of day, not on the library's task, which is started again when it ends.
+//! Gossip: how a node finds the apiservers when nothing outside the cluster answers.
 //!
-//! *Core members*, the control planes, gossip with one another by chitchat, and each signs what it says of itself. *Workers*
-//! exchange small datagrams with every core member: a [Report](message::Report) is answered by an
-//! [Update](message::Update). What a node believes of a control plane therefore comes only from who holds the signing key,
-//! whoever brought it.
+//! So it does not depend on DNS (seeds arrive resolved), on any seed (known addresses are stored and asked again), on the time of
+//! day, or on chitchat's task (which is restarted).
+//!
+//! *Core members*, the control planes, gossip with each other by chitchat, and each signs a record about itself. *Workers* send a
+//! [`Report`](wire::Report) to every core member every few seconds and get an [`Update`](wire::Update). What a node believes
+//! about a control plane is therefore signed by a holder of the full keyring, whichever node delivered it.
 //!
 //! ```text
-//!   Gossip ──commands──▶ node ──────▶ core (chitchat, on core members)
-//!      ▲                 │  ▲            │ ▲
-//!    Heard ◀── outbox ◀──┘  │            ▼ │ fragment
-//!                        exchange ──── envelope ── UDP
-//!                 catalog, reporter, workers
+//!   Gossip ──Command──▶ node ──────▶ core (chitchat)
+//!      ▲                 │  ▲           │
+//!   engine::Event ◀──────┘  ▼           ▼
+//!                        exchange ─── crypto, wire ─── UDP socket
 //! ```
 //!
-//! It never blocks a thread and takes its time from tokio alone, so a paused clock drives it.
+//! No thread is blocked, and all timers are tokio's, so a paused clock drives everything.
 
-mod address;
-pub mod cache;
-pub mod catalog;
 mod codec;
-mod codes;
-mod contacts;
-mod cookie;
 mod core;
-pub mod departed;
-pub mod envelope;
-pub mod exchange;
-mod fragment;
+pub mod crypto;
+mod exchange;
 #[doc(hidden)]
 pub mod fuzz;
-mod identity;
-mod isolation;
-pub mod item;
-pub mod keys;
-pub mod message;
-mod naming;
+mod metrics;
 mod node;
-mod outbox;
-mod packet;
-pub mod reporter;
-mod starts;
+pub(crate) mod ping;
 pub mod stats;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
-pub mod workers;
+pub mod wire;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -57,24 +40,26 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use self::exchange::{Exchange, Me};
-pub use self::exchange::{ForgetError, Forgotten};
-pub use self::keys::{KeyId, Keyring, KeyringError};
+pub use self::crypto::{KeyId, Keyring, KeyringError};
+pub use self::exchange::{AcceptedRemoval, ForgetError, ListError, SavedState};
+use self::exchange::{Exchange, ExchangeConfig};
+pub use self::metrics::add_metrics;
 pub use self::stats::{DropReason, Stats};
+use self::wire::AgentInfo;
 use crate::engine::Event;
 use crate::engine::endpoint::{Endpoint, NodeId};
-use crate::engine::event::{AgentState, ApiserverState, OwnReport, Remembered, Role};
+use crate::engine::event::{AgentState, ApiserverState, NodeReport, Role};
 use crate::supervise::Supervised;
 use crate::world::{DatagramSocket, World};
 
-/// Between two rounds of gossip.
+/// Time between two rounds of chitchat.
 pub const INTERVAL: Duration = Duration::from_millis(250);
-/// A dead member is kept this long by the library. This module's own tests wait for its end more than once, and shorten it.
-const GRACE: Duration = if cfg!(test) { Duration::from_secs(60) } else { Duration::from_secs(15 * 60) };
-/// How long [`Gossip::leave`] takes at most.
-const LEAVE_WITHIN: Duration = Duration::from_secs(3);
+/// How long chitchat keeps a dead member, unless the settings say otherwise.
+pub const DEAD_MEMBER_GRACE: Duration = Duration::from_secs(15 * 60);
+/// Maximum time of [`Gossip::leave`].
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What gossip is started with.
 #[derive(Clone)]
@@ -83,204 +68,209 @@ pub struct Settings {
     pub cluster: String,
     /// This node's name.
     pub name: String,
-    /// It is a core member: it signs a record, and gossips with the others. Needs a full keyring.
+    /// Whether this node is a core member. That needs a full keyring.
     pub core: bool,
-    /// Already bound; may be inherited. It is never shut down, only dropped.
+    /// A bound socket, which may be inherited. It is only dropped, never shut down.
     pub socket: Arc<dyn DatagramSocket>,
-    /// Where others are to send, if a person said so.
+    /// Where other nodes reach this one; [`None`]: gossip finds the address.
     pub advertise: Option<SocketAddr>,
-    /// Where others reach this node's apiserver.
+    /// Where other nodes reach this node's apiserver.
     pub apiservers: Vec<SocketAddr>,
     /// The keys.
     pub keyring: Keyring,
-    /// Members to begin with, as they are at any time.
+    /// The seeds, as they are resolved now.
     pub seeds: watch::Receiver<Seeds>,
-    /// Endpoints in records must be in one of these; empty: any that a record may name.
+    /// Endpoints in records have to be in one of these networks; empty: in any.
     pub allow: Vec<IpNet>,
     /// Networks whose Reports count on a core member; empty: any.
     pub allow_reports: Vec<IpNet>,
-    /// Nodes at one address that count for the cluster's size on a core member.
+    /// Maximum number of nodes at one address that count for the cluster's size.
     pub names_per_address: usize,
-    /// Where generation and peer cache are kept.
+    /// How long chitchat keeps a dead member: [`DEAD_MEMBER_GRACE`], and less in tests that wait for its end.
+    pub dead_member_grace: Duration,
+    /// The directory of the file with the last generation.
     pub state_dir: PathBuf,
+    /// What survives a restart. Gossip waits until the caller has set what the last process saved, and then keeps it up to date.
+    pub saved: watch::Sender<Option<SavedState>>,
 }
 
-/// Members to begin with.
+/// Nodes to start with.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seeds {
-    /// Whether any is configured.
-    pub given: bool,
-    /// The addresses that they have.
+    /// Whether any seed is configured.
+    pub configured: bool,
+    /// The addresses to which the seeds resolve.
     pub addrs: Vec<SocketAddr>,
 }
 
 /// What this node publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Say {
-    /// Its role.
+pub struct LocalState {
+    /// Whether it runs an apiserver.
     pub role: Role,
-    /// Its agent's state.
+    /// The agent's state.
     pub agent: AgentState,
-    /// Where others reach its apiserver.
+    /// Where other nodes reach its apiserver.
     pub endpoints: Vec<SocketAddr>,
-    /// What it says of its apiserver, and what it saw of others.
-    pub report: OwnReport,
+    /// The state of its apiserver, and its observations of endpoints.
+    pub report: NodeReport,
 }
 
-/// What gossip tells the agent.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Heard {
-    /// Something for the engine: [`Event::Cached`] (always, and first), [`Event::Record`], [`Event::Forgotten`],
-    /// [`Event::ClusterSize`], [`Event::PeerReports`], [`Event::Priors`], [`Event::Loads`].
-    Event(Event),
-    /// Another machine uses this node's name.
-    Conflict {
-        /// Where this node is.
-        ours: SocketAddr,
-        /// Where the other one is.
-        theirs: SocketAddr,
-    },
-    /// No other machine uses this node's name any more.
-    ConflictOver,
-}
-
-/// Another member, for people.
+/// Another node, as `prismesh peers` shows it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberStatus {
-    /// Its node id.
+    /// Its id.
     pub node: NodeId,
     /// Its name.
     pub name: String,
     /// Its role.
     pub role: Role,
+    /// Whether it is a core member.
+    pub core: bool,
     /// Its agent's state.
     pub agent: AgentState,
-    /// What it says of its apiserver; [`None`] unless it is live.
+    /// The state of its apiserver; [`None`] if the node is not live.
     pub apiserver: Option<ApiserverState>,
     /// Its gossip address.
     pub address: SocketAddr,
-    /// Where it says its apiserver is reached, whether or not a record may name that.
+    /// The endpoints in its record, including those that no record may name.
     pub endpoints: Vec<Endpoint>,
     /// Whether it is live.
     pub alive: bool,
     /// The smoothed round trip to it, in milliseconds.
     pub rtt_ms: Option<f64>,
-    /// Seconds since its heartbeat was last seen to advance; [`None`] while only others told of it.
+    /// Seconds since it was last heard; [`None`] if only other nodes have heard it.
     pub last_heard_s: Option<f64>,
-    /// Which start of its gossip.
+    /// Its generation.
     pub generation: u64,
-    /// Its agent's version, of a worker that has said it.
-    pub version: Option<String>,
-    /// The ids of its keys, the one that seals first, of a worker that has said them.
-    pub keys: Vec<KeyId>,
-    /// Whether a worker holds the full keyring, which it does not need.
-    pub full_keyring: Option<bool>,
-    /// Its connections to all endpoints, as it reports them.
+    /// What it tells about its agent, if known.
+    pub info: Option<AgentInfo>,
+    /// Its connections to all endpoints, if it is live.
     pub connections: Option<u32>,
-    /// Seconds since it was heard last, of one that is not live.
+    /// Seconds since it was last heard, if it is not live.
     pub away_s: Option<f64>,
 }
 
 /// A handle on gossip, cheap to clone. Gossip ends when the last one is dropped.
 #[derive(Clone)]
 pub struct Gossip {
+    /// Unbounded: only the agent sends commands, and few.
     commands: mpsc::UnboundedSender<Command>,
     shared: Arc<Shared>,
 }
 
-/// What the agent asks for. It is few and ours, so the queue has no bound.
+/// What the agent asks for. Larger arguments are in [`Shared`], so that they outlive a restart of the task.
 enum Command {
-    Say(Say, bool),
-    Remember(Vec<Remembered>, u32),
-    Reload(Keyring, Vec<IpNet>),
-    Forget(Vec<u8>, oneshot::Sender<Result<Forgotten, ForgetError>>),
-    Leave(oneshot::Sender<()>),
+    Publish {
+        urgent: bool,
+    },
+    Reload,
+    Forget(Vec<u8>, oneshot::Sender<Result<AcceptedRemoval, ForgetError>>),
+    List(oneshot::Sender<Result<Vec<MemberStatus>, ListError>>),
+    Leave,
     #[cfg(test)]
-    EndLife,
+    StopChitchat,
+    #[cfg(test)]
+    Panic,
 }
 
-/// What can be read from outside at any time.
+/// What the handles and the task share.
 struct Shared {
     node: NodeId,
-    name: String,
     stats: Arc<Stats>,
-    advertised: Mutex<Option<SocketAddr>>,
-    said: Mutex<Say>,
     exchange: Mutex<Exchange>,
-    /// What gossip is started with again after a panic: keys and networks as of the last reload.
+    state: Mutex<LocalState>,
+    /// With the keys and networks of the last reload.
     settings: Mutex<Settings>,
-    /// What people should know, by subject.
+    /// Notes for `prismesh status`, by subject.
     notes: Mutex<BTreeMap<&'static str, String>>,
-    /// What was last to be kept on disk, for the same.
-    remembered: Mutex<Option<(Vec<Remembered>, u32)>>,
     task: Supervised,
 }
 
+impl Shared {
+    fn exchange(&self) -> MutexGuard<'_, Exchange> {
+        unpoisoned(&self.exchange)
+    }
+
+    fn set_note(&self, subject: &'static str, note: Option<String>) {
+        let mut notes = unpoisoned(&self.notes);
+        match note {
+            Some(note) => notes.insert(subject, note),
+            None => notes.remove(subject),
+        };
+    }
+}
+
 impl Gossip {
-    /// Starts gossip and returns at once. It waits by itself for an address that can be advertised.
-    pub fn start(world: &World, settings: Settings, first: Say, heard: mpsc::Sender<Heard>) -> Gossip {
-        let node = NodeId::of(&settings.name);
+    /// Starts gossip and returns at once. If this node has no address yet, gossip waits for one.
+    pub fn start(world: &World, settings: Settings, state: LocalState, events: mpsc::Sender<Event>) -> Gossip {
         let stats: Arc<Stats> = Arc::default();
-        let version = env!("CARGO_PKG_VERSION").to_owned();
-        let me = Me { node, name: settings.name.clone(), core: settings.core, version };
-        let mut exchange = Exchange::new(Instant::now(), me, settings.keyring.clone(), &settings.cluster, Arc::clone(&stats));
-        exchange.count_only(settings.names_per_address, settings.allow_reports.clone());
-        let shared = Arc::new(Shared {
-            node,
+        let config = ExchangeConfig {
+            cluster: settings.cluster.clone(),
             name: settings.name.clone(),
+            core: settings.core,
+            names_per_address: settings.names_per_address,
+            allow_reports: settings.allow_reports.clone(),
+        };
+        let exchange = Exchange::new(Instant::now(), config, settings.keyring.clone(), Arc::clone(&stats));
+        let shared = Arc::new(Shared {
+            node: NodeId::of(&settings.name),
             stats,
-            advertised: Mutex::new(None),
-            said: Mutex::new(first),
             exchange: Mutex::new(exchange),
+            state: Mutex::new(state),
             settings: Mutex::new(settings),
             notes: Mutex::default(),
-            remembered: Mutex::new(None),
             task: Supervised::new("gossip"),
         });
-        let (commands, orders) = mpsc::unbounded_channel();
-        tokio::spawn(node::keep_running(world.clone(), Arc::clone(&shared), orders, heard));
+        let (commands, receiver) = mpsc::unbounded_channel();
+        tokio::spawn(node::keep_running(world.clone(), Arc::clone(&shared), receiver, events));
         Gossip { commands, shared }
     }
 
-    /// Publishes at once, unless it is what was said last. If `urgent`, or if a control plane's state or addresses change,
-    /// every live member is told directly as well. Each write costs every member work: not to say too much is the caller's
-    /// business, which has it from the engine.
-    pub fn say(&self, say: Say, urgent: bool) {
-        self.order(Command::Say(say, urgent));
+    /// Publishes this state, if it is new. Other nodes learn at once of a change of the record, and soon of changed observations
+    /// if a health state differs or if it is `urgent`. Each change costs every member work; the engine limits how often it
+    /// publishes.
+    pub fn publish(&self, state: LocalState, urgent: bool) {
+        *unpoisoned(&self.shared.state) = state;
+        self.send(Command::Publish { urgent });
     }
 
-    /// Keeps these on disk for the next start: at once if it is other endpoints than before, else within seconds.
-    pub fn remember(&self, endpoints: Vec<Remembered>, cluster_size: u32) {
-        self.order(Command::Remember(endpoints, cluster_size));
-    }
-
-    /// Takes other keys and another list of allowed networks. What is on disk is sealed anew at once.
+    /// Replaces the keys and the allowed networks.
     pub fn reload(&self, keyring: Keyring, allow: Vec<IpNet>) {
-        self.order(Command::Reload(keyring, allow));
+        let mut settings = unpoisoned(&self.shared.settings);
+        (settings.keyring, settings.allow) = (keyring, allow);
+        drop(settings);
+        self.send(Command::Reload);
     }
 
-    /// Takes a removal that an administrator has signed, and tells all others of it.
-    pub async fn forget(&self, item: Vec<u8>) -> Result<Forgotten, ForgetError> {
-        let (done, answer) = oneshot::channel();
-        self.order(Command::Forget(item, done));
-        answer.await.unwrap_or(Err(ForgetError::NotRunning))
+    /// Takes a removal that an administrator has signed, and spreads it.
+    pub async fn forget(&self, item: Vec<u8>) -> Result<AcceptedRemoval, ForgetError> {
+        let (done, result) = oneshot::channel();
+        self.send(Command::Forget(item, done));
+        result.await.unwrap_or(Err(ForgetError::NotRunning))
     }
 
-    /// Publishes that this agent is leaving, waits two intervals so that it is heard, and ends gossip.
+    /// Publishes that this agent leaves, waits two intervals so that the others hear it, and ends gossip.
     pub async fn leave(&self) {
-        let (done, left) = oneshot::channel();
-        self.order(Command::Leave(done));
-        let _ = tokio::time::timeout(LEAVE_WITHIN, left).await;
+        self.send(Command::Leave);
+        let _ = timeout(LEAVE_TIMEOUT, self.commands.closed()).await;
     }
 
-    /// The other nodes, for people: on a core member all that are heard, on a worker the core members.
+    /// The other nodes that this node knows: on a core member all, on a worker the core members.
     pub fn members(&self) -> Vec<MemberStatus> {
-        unpoisoned(&self.shared.exchange).members(Instant::now())
+        self.shared.exchange().members(Instant::now())
     }
 
-    /// Workers that hold the full keyring without need; [`None`] on a worker, to which none reports.
-    pub fn workers_with_full_keyring(&self) -> Option<usize> {
-        unpoisoned(&self.shared.exchange).workers_with_full_keyring()
+    /// All other nodes. A worker gets them from a core member, page by page.
+    pub async fn all_members(&self) -> Result<Vec<MemberStatus>, ListError> {
+        let (done, list) = oneshot::channel();
+        self.send(Command::List(done));
+        list.await.unwrap_or(Err(ListError::NotRunning))
+    }
+
+    /// The ids of this node's keys, the one in use first.
+    pub fn key_ids(&self) -> Vec<KeyId> {
+        self.shared.exchange().catalog.keyring().key_ids()
     }
 
     /// The counters.
@@ -288,28 +278,28 @@ impl Gossip {
         Arc::clone(&self.shared.stats)
     }
 
-    /// Notes for people: an isolation and its cause, another machine with this node's name, this node's removal.
+    /// Notes for `prismesh status`: an isolation and its cause, a name conflict, this node's removal.
     pub fn notes(&self) -> Vec<String> {
         unpoisoned(&self.shared.notes).values().cloned().collect()
     }
 
-    /// How the task that gossips fares.
+    /// The task that runs gossip.
     pub fn task(&self) -> &Supervised {
         &self.shared.task
     }
 
-    /// The address that is advertised; [`None`] while there is none.
+    /// The address that other nodes use for this one; [`None`] while there is none.
     pub fn advertised(&self) -> Option<SocketAddr> {
-        *unpoisoned(&self.shared.advertised)
+        self.shared.exchange().own_addr
     }
 
-    fn order(&self, command: Command) {
-        // Fails only when gossip has ended: then nobody is there to be told.
+    fn send(&self, command: Command) {
+        // Fails only if gossip has ended.
         let _ = self.commands.send(command);
     }
 }
 
-/// Locks. A panic elsewhere under the lock left at worst a half-updated table of hearsay, which the next round repairs.
+/// Locks. A panic under the lock has left at worst a table that is updated in part, which later messages repair.
 fn unpoisoned<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,31 +1,34 @@
-//! A network in memory, machines on it, and what a test wants to know of a node: for this module's tests only.
+//! A network in memory, machines, and running nodes, for the tests of this module.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use rand::RngExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::keys::Keyring;
-use super::{Gossip, Heard, Say, Seeds, Settings, unpoisoned};
+use super::{Gossip, LocalState, SavedState, Seeds, Settings, unpoisoned};
 use crate::engine::Event;
 use crate::engine::endpoint::{EndpointTag, NodeId};
-use crate::engine::event::{AgentState, MemberRecord, OwnReport, Role};
-use crate::world::testing::Nothing;
+use crate::engine::event::{AgentState, MemberRecord, NodeReport, Role};
+use crate::gossip::crypto::Keyring;
+use crate::gossip::wire::View;
+use crate::world::testing::{Disk, Unused, Wall};
 use crate::world::*;
 
-/// Where every machine's gossip is.
+/// The gossip port of every machine.
 pub(super) const PORT: u16 = 7447;
 pub(super) const CLUSTER: &str = "test";
-/// Between two looks at a node that says nothing.
-const LOOK: Duration = Duration::from_millis(10);
+/// Short, because tests wait for its end.
+pub(super) const DEAD_MEMBER_GRACE: Duration = Duration::from_secs(60);
+/// How often a condition is checked without an event.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A network: delivers at once, unless the way is cut.
+/// A network without delay, whose links can be cut.
 #[derive(Clone, Default)]
 pub(super) struct Lan(Arc<Mutex<Wires>>);
 
@@ -33,23 +36,30 @@ pub(super) struct Lan(Arc<Mutex<Wires>>);
 struct Wires {
     sockets: HashMap<SocketAddr, mpsc::UnboundedSender<(SocketAddr, Vec<u8>)>>,
     cut: BTreeSet<(IpAddr, IpAddr)>,
+    loss: f64,
 }
 
 impl Lan {
-    /// Cuts the ways between all of these and all of those.
+    /// Cuts the links between the one group and the other.
     pub(super) fn cut(&self, these: &[IpAddr], those: &[IpAddr]) {
         let ways = these.iter().flat_map(|a| those.iter().flat_map(|b| [(*a, *b), (*b, *a)]));
         unpoisoned(&self.0).cut.extend(ways);
     }
 
-    pub(super) fn mend(&self) {
+    /// Sets the share of datagrams that are lost.
+    pub(super) fn lose(&self, share: f64) {
+        unpoisoned(&self.0).loss = share;
+    }
+
+    pub(super) fn heal(&self) {
         unpoisoned(&self.0).cut.clear();
     }
 
-    /// Delivers as if `from` had sent it.
+    /// Sends a datagram with this source address.
     pub(super) fn inject(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         let wires = unpoisoned(&self.0);
         if !wires.cut.contains(&(from.ip(), to.ip()))
+            && rand::rng().random_range(0.0..1.0) >= wires.loss
             && let Some(socket) = wires.sockets.get(&to)
         {
             let _ = socket.send((from, bytes.to_vec()));
@@ -71,7 +81,7 @@ pub(super) struct LanSocket {
 
 impl DatagramSocket for LanSocket {
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        // As on a real machine: bound to any address.
+        // A wildcard address, as on a real machine.
         Ok(SocketAddr::from(([0, 0, 0, 0], self.addr.port())))
     }
 
@@ -80,65 +90,14 @@ impl DatagramSocket for LanSocket {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
+    fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>> {
         Box::pin(async move {
             let received = self.receiver.lock().await.recv().await;
             let Some((from, bytes)) = received else { return std::future::pending().await };
             let len = bytes.len().min(buffer.len());
             buffer[..len].copy_from_slice(&bytes[..len]);
-            Ok((len, from))
+            Ok(Received::new(len, from))
         })
-    }
-}
-
-/// Files in memory, and a disk that can be full.
-#[derive(Default)]
-pub(super) struct Disk {
-    pub(super) files: Mutex<BTreeMap<PathBuf, Vec<u8>>>,
-    pub(super) full: Mutex<bool>,
-    pub(super) writes: AtomicU64,
-}
-
-impl Disk {
-    pub(super) fn file(&self, name: &str) -> Option<Vec<u8>> {
-        unpoisoned(&self.files).get(&Path::new("/state").join(name)).cloned()
-    }
-
-    pub(super) fn put(&self, name: &str, bytes: Vec<u8>) {
-        unpoisoned(&self.files).insert(Path::new("/state").join(name), bytes);
-    }
-}
-
-impl Store for Disk {
-    fn read<'a>(&'a self, path: &'a Path, most: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
-        let found = unpoisoned(&self.files).get(path).cloned().ok_or(io::ErrorKind::NotFound.into());
-        let bytes = found.and_then(|bytes| if bytes.len() > most { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(bytes) });
-        Box::pin(std::future::ready(bytes))
-    }
-
-    fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
-        let full = *unpoisoned(&self.full);
-        if !full {
-            self.writes.fetch_add(1, Ordering::Relaxed);
-            unpoisoned(&self.files).insert(path.to_owned(), bytes.to_vec());
-        }
-        Box::pin(std::future::ready(if full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }))
-    }
-
-    fn mode<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        Box::pin(async move { Ok(0o600) })
-    }
-}
-
-/// The time of day: tokio's, from a date that a test chooses.
-pub(super) struct Wall {
-    began: Instant,
-    pub(super) date: Mutex<Duration>,
-}
-
-impl WallClock for Wall {
-    fn now(&self) -> SystemTime {
-        UNIX_EPOCH + *unpoisoned(&self.date) + self.began.elapsed()
     }
 }
 
@@ -153,18 +112,19 @@ impl Datagram for Routes {
         Box::pin(std::future::ready(Ok(Box::new(socket) as Box<dyn DatagramSocket>)))
     }
 
-    fn source_towards(&self, _: SocketAddr) -> io::Result<IpAddr> {
+    fn source_address_for(&self, _: SocketAddr) -> io::Result<IpAddr> {
         unpoisoned(&self.ip).ok_or(io::ErrorKind::NetworkUnreachable.into())
     }
 }
 
-/// A machine: its disk, clock and address outlive what runs on it.
+/// A machine. Its disk, clock and address outlive the agent on it.
 pub(super) struct Machine {
     pub(super) lan: Lan,
     pub(super) name: String,
     pub(super) ip: Arc<Mutex<Option<IpAddr>>>,
     pub(super) disk: Arc<Disk>,
     pub(super) wall: Arc<Wall>,
+    saved: watch::Sender<Option<SavedState>>,
     pub(super) role: Role,
 }
 
@@ -178,15 +138,20 @@ pub(super) fn at(host: u8) -> SocketAddr {
 
 impl Machine {
     pub(super) fn new(lan: &Lan, host: u8, role: Role) -> Machine {
-        let wall = Wall { began: Instant::now(), date: Mutex::new(Duration::from_secs(1_800_000_000)) };
         Machine {
             lan: lan.clone(),
             name: format!("node-{host}"),
             ip: Arc::new(Mutex::new(Some(ip(host)))),
             disk: Arc::default(),
-            wall: Arc::new(wall),
+            wall: Arc::default(),
+            saved: watch::Sender::new(Some(SavedState::default())),
             role,
         }
+    }
+
+    pub(super) fn lose_disk(&self) {
+        unpoisoned(&self.disk.files).clear();
+        self.saved.send_replace(Some(SavedState::default()));
     }
 
     pub(super) fn ip(&self) -> IpAddr {
@@ -197,17 +162,17 @@ impl Machine {
         SocketAddr::new(self.ip(), 6443)
     }
 
-    pub(super) fn say(&self) -> Say {
+    pub(super) fn state(&self) -> LocalState {
         let endpoints = if self.role == Role::ControlPlane { vec![self.endpoint()] } else { Vec::new() };
-        Say { role: self.role, agent: AgentState::Running, endpoints, report: OwnReport::default() }
+        LocalState { role: self.role, agent: AgentState::Running, endpoints, report: NodeReport::default() }
     }
 
     pub(super) fn world(&self) -> World {
         World {
             datagram: Arc::new(Routes { lan: self.lan.clone(), ip: Arc::clone(&self.ip) }),
-            net: Arc::new(Nothing),
-            prober: Arc::new(Nothing),
-            resolver: Arc::new(Nothing),
+            net: Arc::new(Unused),
+            prober: Arc::new(Unused),
+            resolver: Arc::new(Unused),
             store: Arc::clone(&self.disk) as Arc<dyn Store>,
             wall: Arc::clone(&self.wall) as Arc<dyn WallClock>,
             clock: Clock::start(),
@@ -223,11 +188,13 @@ impl Machine {
             advertise: None,
             apiservers: Vec::new(),
             keyring: keyring.clone(),
-            seeds: watch::channel(Seeds { given: !seeds.is_empty(), addrs: seeds.to_vec() }).1,
+            seeds: watch::channel(Seeds { configured: !seeds.is_empty(), addrs: seeds.to_vec() }).1,
             allow: Vec::new(),
             allow_reports: Vec::new(),
             names_per_address: 4,
+            dead_member_grace: DEAD_MEMBER_GRACE,
             state_dir: PathBuf::from("/state"),
+            saved: self.saved.clone(),
         }
     }
 
@@ -236,86 +203,84 @@ impl Machine {
     }
 
     pub(super) fn start_with(&self, settings: Settings) -> Node {
-        Node::start(&self.world(), settings, self.say())
+        Node::start(&self.world(), settings, self.state())
     }
 }
 
-/// A running node, and all that it has told.
+/// A running node, and the events that it has sent.
 pub(super) struct Node {
     pub(super) gossip: Gossip,
-    heard: mpsc::Receiver<Heard>,
-    pub(super) all: Vec<Heard>,
+    events: mpsc::Receiver<Event>,
+    pub(super) all: Vec<Event>,
     pub(super) records: BTreeMap<NodeId, MemberRecord>,
     pub(super) cluster_size: u32,
     pub(super) failing: BTreeSet<EndpointTag>,
     pub(super) priors: BTreeMap<EndpointTag, Duration>,
-    pub(super) loads: BTreeMap<EndpointTag, u32>,
+    pub(super) connections: BTreeMap<EndpointTag, u32>,
 }
 
 impl Node {
-    pub(super) fn start(world: &World, settings: Settings, say: Say) -> Node {
-        let (sender, heard) = mpsc::channel(16);
-        let gossip = Gossip::start(world, settings, say, sender);
+    pub(super) fn start(world: &World, settings: Settings, state: LocalState) -> Node {
+        let (sender, events) = mpsc::channel(16);
+        let gossip = Gossip::start(world, settings, state, sender);
         Node {
             gossip,
-            heard,
+            events,
             all: Vec::new(),
             records: BTreeMap::new(),
             cluster_size: 0,
             failing: BTreeSet::new(),
             priors: BTreeMap::new(),
-            loads: BTreeMap::new(),
+            connections: BTreeMap::new(),
         }
     }
 
-    fn note(&mut self, heard: Heard) {
-        if let Heard::Event(event) = &heard {
-            match event {
-                Event::Record(record) => {
-                    self.records.insert(record.node, record.clone());
-                }
-                Event::ClusterSize(nodes) => self.cluster_size = *nodes,
-                Event::Forgotten(node) | Event::Removed { node } => {
-                    self.records.remove(node);
-                }
-                Event::PeerReports { failing } => self.failing.clone_from(failing),
-                Event::Priors(priors) => self.priors.clone_from(priors),
-                Event::Loads(loads) => self.loads.clone_from(loads),
-                _ => {}
+    fn take(&mut self, event: Event) {
+        match &event {
+            Event::Record(record) => {
+                self.records.insert(record.node, record.clone());
             }
+            Event::ClusterSize(nodes) => self.cluster_size = *nodes,
+            Event::RecordExpired(node) | Event::NodeRemoved { node } => {
+                self.records.remove(node);
+            }
+            Event::FailureReports { failing } => self.failing.clone_from(failing),
+            Event::Priors(priors) => self.priors.clone_from(priors),
+            Event::ClusterConnections(connections) => self.connections.clone_from(connections),
+            _ => {}
         }
-        self.all.push(heard);
+        self.all.push(event);
     }
 
-    /// Takes in what was told so far.
+    /// Receives the events that are there.
     pub(super) fn catch_up(&mut self) {
-        while let Ok(heard) = self.heard.try_recv() {
-            self.note(heard);
+        while let Ok(event) = self.events.try_recv() {
+            self.take(event);
         }
     }
 
-    /// Listens until this holds; panics if it does not within `within`. Gives the time it took.
+    /// Receives events until the condition holds, and returns how long that took. Panics after `within`.
     pub(super) async fn until(&mut self, within: Duration, what: &str, mut holds: impl FnMut(&Node) -> bool) -> Duration {
         let began = Instant::now();
         self.catch_up();
         while !holds(self) {
             let left = within.saturating_sub(began.elapsed());
-            // Who is live changes without a word where one node takes another's place.
-            match tokio::time::timeout(left.min(LOOK), self.heard.recv()).await {
-                Ok(Some(heard)) => self.note(heard),
+            // The set of live members can change without an event, if its size stays the same.
+            match tokio::time::timeout(left.min(CHECK_INTERVAL), self.events.recv()).await {
+                Ok(Some(event)) => self.take(event),
                 Ok(None) => panic!("gossip ended before: {what}"),
-                Err(_) if left > LOOK => {}
+                Err(_) if left > CHECK_INTERVAL => {}
                 Err(_) => panic!("not within {within:?}: {what}; {} live, records {:?}", self.cluster_size, self.records),
             }
         }
         began.elapsed()
     }
 
-    /// Lets time pass while listening.
+    /// Receives events for this time.
     pub(super) async fn idle(&mut self, span: Duration) {
         let over = Instant::now() + span;
-        while let Ok(Some(heard)) = tokio::time::timeout_at(over, self.heard.recv()).await {
-            self.note(heard);
+        while let Ok(Some(event)) = tokio::time::timeout_at(over, self.events.recv()).await {
+            self.take(event);
         }
         self.catch_up();
     }
@@ -326,14 +291,22 @@ impl Node {
 
     pub(super) fn sees(&self, name: &str) -> bool {
         let (node, shared) = (NodeId::of(name), &self.gossip.shared);
-        node == shared.node || unpoisoned(&shared.exchange).is_live(Instant::now(), node)
+        node == shared.node || shared.exchange().is_live(Instant::now(), node)
     }
 
-    /// Whether every control plane's endpoint is known.
+    /// Whether it knows the endpoints of all these control planes.
     pub(super) fn knows(&self, machines: &[&Machine]) -> bool {
         machines.iter().all(|machine| {
             let record = self.record(&machine.name);
             record.is_some_and(|record| record.endpoints.iter().any(|endpoint| endpoint.addr() == machine.endpoint()))
         })
+    }
+}
+
+impl View {
+    /// A view without content.
+    pub(crate) fn new(author: NodeId, generation: u64, number: u64) -> View {
+        let (live, connections, failing, round_trips) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        View { author, generation, number, live, cluster_size: 0, connections, failing, round_trips }
     }
 }

@@ -1,9 +1,9 @@
-//! What is known of one name: the addresses of each family, and when to ask again.
+//! The state of one name: its addresses in each family, and when to look it up again.
 //!
-//! An answer of DNS need not be the whole truth: round-robin records, load balancers and large sets are answered in subsets that take
-//! turns. So an address stays until it has been missing from [`MISSED_ANSWERS`] answers in a row and for [`MISSED_FOR`]: what
-//! left and joined with each answer would have no connections, no history and no share of new clients. What stands in a file is
-//! complete and replaces what was known at once.
+//! A DNS answer may be incomplete. Round-robin records, load balancers and large sets are answered with subsets that take
+//! turns. If addresses came and went with each answer, their endpoints would lose their connections and their history. So an
+//! address stays until [`MAX_MISSES`] answers in a row lack it and [`MISSING_ADDRESS_TIMEOUT`] has passed. An answer from a
+//! file such as `/etc/hosts` is complete and replaces all addresses at once.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,134 +12,142 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::log::list;
 use crate::world::{Family, Lookup};
 
-/// After a failure the name is asked for again after this ...
-const RETRY_LEAST: Duration = Duration::from_secs(1);
-/// ... doubled with each further failure up to this, or to the TTL of the other family's answer ...
-const RETRY_MOST: Duration = Duration::from_secs(30);
-/// ... but while it has no address at all only up to this: it may be all that this node could connect to.
-const RETRY_WITHOUT: Duration = Duration::from_secs(2);
-/// A resolver that says less is not asked more often.
-const TTL_LEAST: Duration = Duration::from_secs(1);
-/// An address that answers leave out stays for so long ...
-const MISSED_FOR: Duration = Duration::from_secs(300);
-/// ... and for so many of them.
-const MISSED_ANSWERS: u32 = 3;
-/// Of one answer at most this many addresses are used, the numerically first.
-const ADDRESSES_AN_ANSWER: usize = 16;
-/// Of one family at most this many are kept, the last seen.
-const ADDRESSES_A_FAMILY: usize = 32;
+/// Pause after a failed look-up. It doubles with each further failure in a row.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum of that pause. If the other family has answered, its TTL is the maximum.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Maximum of that pause while the name has no address at all: the node may have no other way to an apiserver.
+const MAX_RETRY_DELAY_WITHOUT_ADDRESS: Duration = Duration::from_secs(2);
+/// Lower bound for the TTL of an answer.
+const MIN_TTL: Duration = Duration::from_secs(1);
+/// How long an address stays at least although answers lack it.
+const MISSING_ADDRESS_TIMEOUT: Duration = Duration::from_secs(300);
+/// How many answers in a row may lack an address before it can go.
+const MAX_MISSES: u32 = 3;
+/// Maximum number of addresses used from one answer: the lowest ones.
+const MAX_ADDRESSES_PER_ANSWER: usize = 16;
+/// Maximum number of addresses kept for each family: the last seen ones.
+const MAX_ADDRESSES_PER_FAMILY: usize = 32;
 
-/// What is known of one name.
-pub(super) struct Known {
+/// The state of one name.
+pub(super) struct NameState {
     families: [Addresses; 2],
-    /// The look-up under way.
+    /// The number of the look-up under way.
     pub(super) lookup: Option<u64>,
-    /// When to ask again; [`None`] while a look-up is under way.
+    /// When to look the name up again; [`None`] while a look-up is under way.
     pub(super) due: Option<Instant>,
 }
 
 /// The addresses of one family.
 #[derive(Default)]
 struct Addresses {
-    seen: BTreeMap<IpAddr, Seen>,
-    /// What the look-up under way has told.
-    told: Option<Result<Duration, String>>,
-    /// Why it could not be looked up last, and how often in a row.
-    failing: Option<(String, u32)>,
+    known: BTreeMap<IpAddr, LastSeen>,
+    /// The TTL, or the error, that the look-up under way has brought for this family.
+    answer: Option<Result<Duration, String>>,
+    /// Why the last look-up failed, and how many have failed in a row.
+    failure: Option<(String, u32)>,
 }
 
-/// When an answer had an address last.
-struct Seen {
+/// When an answer last held an address.
+struct LastSeen {
     at: Instant,
-    /// Answers since then.
-    missed: u32,
+    /// Answers since then, which lacked it.
+    misses: u32,
 }
 
-impl Known {
-    pub(super) fn new(due: Instant) -> Known {
-        Known { families: Default::default(), lookup: None, due: Some(due) }
+impl NameState {
+    pub(super) fn new(due: Instant) -> NameState {
+        NameState { families: Default::default(), lookup: None, due: Some(due) }
     }
 
-    /// A look-up begins.
-    pub(super) fn begin(&mut self, lookup: u64) {
+    pub(super) fn start_lookup(&mut self, lookup: u64) {
         self.lookup = Some(lookup);
         self.due = None;
-        self.families.iter_mut().for_each(|family| family.told = None);
+        self.families.iter_mut().for_each(|family| family.answer = None);
     }
 
-    /// One family's answer.
-    pub(super) fn learn(&mut self, name: &str, family: Family, answer: Result<Lookup, String>) {
+    /// Takes the answer for one family.
+    pub(super) fn handle_answer(&mut self, name: &str, family: Family, answer: Result<Lookup, String>) {
         let before = self.addrs();
-        let others = Family::ALL.iter().any(|other| *other != family && !self.families[*other as usize].seen.is_empty());
+        let other_has_addresses =
+            Family::ALL.iter().any(|other| *other != family && !self.families[*other as usize].known.is_empty());
         let addresses = &mut self.families[family as usize];
-        addresses.told = Some(match answer {
-            // A name without addresses is a mistake of whoever serves it: what is known of it stays.
-            Ok(lookup) if lookup.addrs.is_empty() && !others => Ok(lookup.ttl),
+        addresses.answer = Some(match answer {
+            // A name without any address is a mistake in the zone. The known addresses stay.
+            Ok(lookup) if lookup.addrs.is_empty() && !other_has_addresses => Ok(lookup.ttl),
             Ok(lookup) => {
-                addresses.learn(&lookup);
+                addresses.merge(&lookup);
                 Ok(lookup.ttl)
             }
             Err(reason) => Err(reason),
         });
         let addrs = self.addrs();
         if addrs != before {
-            tracing::info!(name, ?addrs, ?before, "the name resolves");
+            tracing::info!(name, addrs = list(addrs), before = list(before), "the addresses of a name have changed");
         }
     }
 
-    /// The look-up has ended; what it has told nothing of has failed for this reason. Returns how many families failed.
-    pub(super) fn end(&mut self, name: &str, reason: &str) -> u64 {
+    /// Ends the look-up and schedules the next one. Families without an answer have failed for this reason. Returns how many
+    /// have failed.
+    pub(super) fn end_lookup(&mut self, name: &str, reason: &str) -> u64 {
         self.lookup = None;
-        if self.addrs().is_empty() && self.families.iter().all(|family| matches!(family.told, Some(Ok(_)))) {
-            self.families.iter_mut().for_each(|family| family.told = Some(Err("the name has no address".to_owned())));
+        if self.addrs().is_empty() && self.families.iter().all(|family| matches!(family.answer, Some(Ok(_)))) {
+            self.families.iter_mut().for_each(|family| family.answer = Some(Err("the name has no address".to_owned())));
         }
         let (mut failed, mut recovered) = (Vec::new(), Vec::new());
         let (mut failures, mut ttl, mut retry) = (0, None, None);
         for (family, addresses) in Family::ALL.iter().zip(&mut self.families) {
-            match addresses.told.take().unwrap_or_else(|| Err(reason.to_owned())) {
-                Ok(kept) => {
-                    ttl = ttl.min(Some(kept)).or(Some(kept));
-                    recovered.extend(addresses.failing.take().map(|_| family.as_str()));
+            match addresses.answer.take().unwrap_or_else(|| Err(reason.to_owned())) {
+                Ok(answered) => {
+                    ttl = ttl.min(Some(answered)).or(Some(answered));
+                    recovered.extend(addresses.failure.take().map(|_| family.as_str()));
                 }
                 Err(reason) => {
                     failures += 1;
-                    let before = addresses.failing.as_ref().map_or(0, |(_, times)| *times);
+                    let before = addresses.failure.as_ref().map_or(0, |(_, times)| *times);
                     if before == 0 {
                         failed.push((family.as_str(), reason.clone()));
                     }
-                    let wait = RETRY_LEAST.saturating_mul(1 << before.min(16));
-                    retry = retry.min(Some(wait)).or(Some(wait));
-                    addresses.failing = Some((reason, before.saturating_add(1)));
+                    let delay = MIN_RETRY_DELAY.saturating_mul(1 << before.min(16));
+                    retry = retry.min(Some(delay)).or(Some(delay));
+                    addresses.failure = Some((reason, before.saturating_add(1)));
                 }
             }
         }
         for (family, reason) in failed {
-            tracing::warn!(name, family, reason, kept = ?self.addrs(), "cannot resolve the name; what is known of it is kept");
+            tracing::warn!(
+                name,
+                family,
+                reason,
+                kept = list(self.addrs()),
+                "cannot resolve a name; its known addresses stay in use"
+            );
         }
         for family in recovered {
-            tracing::info!(name, family, addrs = ?self.addrs(), "the name resolves again");
+            tracing::info!(name, family, addrs = list(self.addrs()), "the name resolves again");
         }
-        let most = match ttl {
-            Some(ttl) => ttl.max(TTL_LEAST),
-            None if self.addrs().is_empty() => RETRY_WITHOUT,
-            None => RETRY_MOST,
+        let max = match ttl {
+            Some(ttl) => ttl.max(MIN_TTL),
+            None if self.addrs().is_empty() => MAX_RETRY_DELAY_WITHOUT_ADDRESS,
+            None => MAX_RETRY_DELAY,
         };
-        self.due = Some(Instant::now() + retry.unwrap_or(most).min(most));
+        self.due = Some(Instant::now() + retry.unwrap_or(max).min(max));
         failures
     }
 
-    /// All addresses, sorted.
+    /// All addresses: IPv4 first, each family sorted.
     pub(super) fn addrs(&self) -> Vec<IpAddr> {
-        self.families.iter().flat_map(|family| family.seen.keys().copied()).collect()
+        self.families.iter().flat_map(|family| family.known.keys().copied()).collect()
     }
 
-    /// What cannot be looked up, and why.
+    /// Why the name cannot be resolved, for each family whose last look-up failed.
     pub(super) fn problem(&self) -> Option<String> {
         let failing = Family::ALL.iter().zip(&self.families).filter_map(|(family, addresses)| {
-            let (reason, times) = addresses.failing.as_ref()?;
-            let kept = addresses.seen.len();
+            let (reason, times) = addresses.failure.as_ref()?;
+            let kept = addresses.known.len();
             Some(format!("{}: {reason} ({times} times in a row, {kept} addresses kept)", family.as_str()))
         });
         let failing: Vec<String> = failing.collect();
@@ -148,21 +156,22 @@ impl Known {
 }
 
 impl Addresses {
-    fn learn(&mut self, lookup: &Lookup) {
+    /// Adds the addresses of an answer, and removes those that have been missing for too long.
+    fn merge(&mut self, lookup: &Lookup) {
         let now = Instant::now();
         let mut addrs: Vec<IpAddr> = lookup.addrs.iter().map(IpAddr::to_canonical).collect();
         addrs.sort();
         addrs.dedup();
-        addrs.truncate(ADDRESSES_AN_ANSWER);
-        self.seen.values_mut().for_each(|seen| seen.missed += 1);
-        self.seen.extend(addrs.into_iter().map(|addr| (addr, Seen { at: now, missed: 0 })));
-        self.seen.retain(|_, seen| {
-            let lately = seen.missed < MISSED_ANSWERS || now.duration_since(seen.at) < MISSED_FOR;
-            seen.missed == 0 || (lately && !lookup.complete)
+        addrs.truncate(MAX_ADDRESSES_PER_ANSWER);
+        self.known.values_mut().for_each(|seen| seen.misses += 1);
+        self.known.extend(addrs.into_iter().map(|addr| (addr, LastSeen { at: now, misses: 0 })));
+        self.known.retain(|_, seen| {
+            let recent = seen.misses < MAX_MISSES || now.duration_since(seen.at) < MISSING_ADDRESS_TIMEOUT;
+            seen.misses == 0 || (recent && !lookup.complete)
         });
-        while self.seen.len() > ADDRESSES_A_FAMILY {
-            let oldest = self.seen.iter().min_by_key(|(addr, seen)| (seen.at, Reverse(**addr))).map(|(addr, _)| *addr);
-            self.seen.retain(|addr, _| Some(*addr) != oldest);
+        while self.known.len() > MAX_ADDRESSES_PER_FAMILY {
+            let oldest = self.known.iter().min_by_key(|(addr, seen)| (seen.at, Reverse(**addr))).map(|(addr, _)| *addr);
+            self.known.retain(|addr, _| Some(*addr) != oldest);
         }
     }
 }

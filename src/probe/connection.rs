@@ -1,4 +1,4 @@
-//! One connection to one endpoint: dialled, verified, asked.
+//! One connection to one endpoint: dial, TLS handshake, requests.
 
 use std::io;
 use std::pin::Pin;
@@ -15,22 +15,21 @@ use tokio::time::{Instant, interval_at, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::http::{Answer, Http};
+use super::http::{Http, Response};
 use super::outcome;
 use super::trust::Trust;
-use super::verify::Seen;
+use super::verify::ObservedCertificate;
 use crate::engine::Endpoint;
-use crate::engine::event::{Outcome, ProbeOrder};
-use crate::engine::liveness::{PeerState, Unanswered};
+use crate::engine::event::{ProbeOutcome, ProbeRequest};
+use crate::engine::liveness::{PeerState, Unacknowledged};
 use crate::engine::policy;
 use crate::world::{Net, Stream};
 
-/// Dials, and beside the dials that are under way once more each time a share of the limit has passed
-/// ([`policy::PROBE_DIALS`]). The duration is the round trip of the dial that connected. Ends with the first that connects, or with
-/// the last error. Never ends by the limit: the caller's timer does that.
+/// Dials, and starts further dials beside the first, up to [`policy::MAX_DIALS_PER_PROBE`] within the limit, in case a packet is
+/// lost. Returns the first connection and the round trip of its dial, or the last error. The caller enforces the limit.
 pub(super) async fn dial(net: &dyn Net, to: Endpoint, limit: Duration) -> io::Result<(Box<dyn Stream>, Duration)> {
-    let mut dials = FuturesUnordered::from_iter([timed(net, to)]);
-    let mut again = interval_at(Instant::now() + limit / policy::PROBE_DIALS, limit / policy::PROBE_DIALS);
+    let mut dials = FuturesUnordered::from_iter([timed_connect(net, to)]);
+    let mut again = interval_at(Instant::now() + limit / policy::MAX_DIALS_PER_PROBE, limit / policy::MAX_DIALS_PER_PROBE);
     loop {
         tokio::select! {
             biased;
@@ -39,106 +38,103 @@ pub(super) async fn dial(net: &dyn Net, to: Endpoint, limit: Duration) -> io::Re
                     return connected;
                 }
             }
-            _ = again.tick() => dials.push(timed(net, to)),
+            _ = again.tick() => dials.push(timed_connect(net, to)),
         }
     }
 }
 
-async fn timed(net: &dyn Net, to: Endpoint) -> io::Result<(Box<dyn Stream>, Duration)> {
+async fn timed_connect(net: &dyn Net, to: Endpoint) -> io::Result<(Box<dyn Stream>, Duration)> {
     let begun = Instant::now();
     let stream = net.connect(to.addr()).await?;
     Ok((stream, begun.elapsed()))
 }
 
-/// A connection over which `/readyz` can be asked, again and again.
+/// A connection that can send `GET /readyz` repeatedly.
 pub(super) struct Connection {
     http: Http,
     server_name: Option<String>,
-    seen: Arc<Seen>,
-    used: Instant,
-    renew: Instant,
+    certificate: Arc<ObservedCertificate>,
+    last_used: Instant,
+    /// New probes need a new connection from then on.
+    expires_at: Instant,
 }
 
 impl Connection {
-    /// Shakes hands on a stream that has just connected, within the order's limit. The size of the ClientHello is written to `hello_bytes`.
+    /// Completes the TLS handshake within the request's limit. Writes the size of the ClientHello to `hello_bytes`.
     pub(super) async fn open(
         stream: Box<dyn Stream>,
-        order: &ProbeOrder,
+        request: &ProbeRequest,
         trust: &Trust,
         hello_bytes: &mut u32,
-    ) -> Result<Connection, Outcome> {
-        let own = order.server_name.as_deref();
-        let name = trust.name(own).ok_or_else(|| Outcome::LocalError(format!("{own:?} is not a name")))?;
-        let (tls, seen) = trust.tls();
-        let stream = shake_hands(TlsConnector::from(tls), name, stream, order.limits.handshake, hello_bytes).await?;
-        // Read only now: a token is of no use before the other side has proven itself.
-        let authorization = trust.authorization(&seen).await;
+    ) -> Result<Connection, ProbeOutcome> {
+        let own_name = request.server_name.as_deref();
+        let name =
+            trust.server_name_for(own_name).ok_or_else(|| ProbeOutcome::LocalError("the server name is invalid".to_owned()))?;
+        let (config, certificate) = trust.connection_config();
+        let stream = handshake(TlsConnector::from(config), name, stream, request.limits.handshake, hello_bytes).await?;
+        // The token is read only now, because it must not be sent before the server is verified.
+        let authorization = trust.authorization(&certificate).await;
         let alpn = stream.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
-        let http = Http::over(stream, alpn.as_deref(), order.endpoint.to_string(), authorization).await?;
+        let http = Http::over(stream, alpn.as_deref(), request.endpoint.to_string(), authorization).await?;
         let now = Instant::now();
-        Ok(Connection {
-            http,
-            server_name: order.server_name.clone(),
-            used: now,
-            renew: now + trust.valid_for(&seen).unwrap_or(Duration::MAX).min(jittered(policy::PROBE_RENEW)),
-            seen,
-        })
+        let lifetime = jittered(policy::PROBE_CONNECTION_LIFETIME);
+        let expires_at = now + trust.remaining_validity(&certificate).unwrap_or(Duration::MAX).min(lifetime);
+        Ok(Connection { http, server_name: request.server_name.clone(), certificate, last_used: now, expires_at })
     }
 
-    /// What an answer with this status says, coming from a server with this certificate.
-    pub(super) fn outcome(&self, code: u16) -> Outcome {
-        match self.seen.lack() {
-            Some(lack) => Outcome::Unverified { code, lack },
-            None => Outcome::Status { code, expired: self.seen.expired() },
+    /// The outcome of a probe that was answered with this status.
+    pub(super) fn outcome(&self, code: u16) -> ProbeOutcome {
+        match self.certificate.unverified_reason() {
+            Some(reason) => ProbeOutcome::Unverified { code, reason },
+            None => ProbeOutcome::Status { code, expired: self.certificate.is_expired() },
         }
     }
 
-    /// What it says that a new connection's answer did not come in time. The handshake of a certificate that could not be verified
-    /// shows nothing, so that it counts as the answer that asks for less.
-    pub(super) fn late(&self) -> Outcome {
-        match self.seen.lack() {
-            Some(lack) => Outcome::Unverified { code: 503, lack },
-            None => Outcome::AnswerTimedOut,
+    /// The outcome of a probe whose new connection was not answered in time. If the certificate could not be verified, the
+    /// handshake proves nothing, and the outcome is the same as for a server that is not ready.
+    pub(super) fn timeout_outcome(&self) -> ProbeOutcome {
+        match self.certificate.unverified_reason() {
+            Some(reason) => ProbeOutcome::Unverified { code: 503, reason },
+            None => ProbeOutcome::AnswerTimedOut,
         }
     }
 
-    /// What its server has shown.
-    pub(super) fn seen(&self) -> &Seen {
-        &self.seen
+    /// The certificate that the server presented.
+    pub(super) fn certificate(&self) -> &ObservedCertificate {
+        &self.certificate
     }
 
-    /// When it was used last.
-    pub(super) fn used(&self) -> Instant {
-        self.used
+    pub(super) fn last_used(&self) -> Instant {
+        self.last_used
     }
 
-    /// Whether it may be used for a probe now that asks for this name.
-    pub(super) fn serves(&self, server_name: Option<&str>, now: Instant) -> bool {
-        now < self.renew && self.server_name.as_deref() == server_name
+    /// Whether a probe may use this connection now, if the certificate has to cover this name.
+    pub(super) fn can_serve(&self, server_name: Option<&str>, now: Instant) -> bool {
+        now < self.expires_at && self.server_name.as_deref() == server_name
     }
 
-    /// Asks, and waits for the answer's head.
-    pub(super) async fn ask(&mut self) -> Result<Answer, Outcome> {
-        self.used = Instant::now();
-        self.http.ask().await
+    /// Sends the request, and waits for the head of the response.
+    pub(super) async fn get_readyz(&mut self) -> Result<Response, ProbeOutcome> {
+        self.last_used = Instant::now();
+        self.http.get_readyz().await
     }
 
-    /// Reads what is left of an answer. [`None`] if the connection cannot be used again.
-    pub(super) async fn settle(mut self, answer: Answer) -> Option<Connection> {
-        self.http.settle(answer).await.then_some(self)
+    /// Reads the rest of a response. Returns [`None`] if the connection cannot be used again.
+    pub(super) async fn finish(mut self, response: Response) -> Option<Connection> {
+        self.http.finish(response).await.then_some(self)
     }
 }
 
-/// Completes the TLS handshake. Where it does not come in time, the kernel tells whether the process behind the connection hangs or
-/// the path loses what is as large as a ClientHello or an answer to it.
-async fn shake_hands(
+/// Completes the TLS handshake. If it times out, the kernel's state tells whether the process hangs, or the path loses packets of
+/// the size of a ClientHello or its answer.
+async fn handshake(
     connector: TlsConnector,
     name: ServerName<'static>,
     stream: Box<dyn Stream>,
     limit: Duration,
     hello_bytes: &mut u32,
-) -> Result<TlsStream<Measured>, Outcome> {
-    let mut connecting = connector.connect(name, Measured { stream, hello_bytes: 0, heard: false });
+) -> Result<TlsStream<HelloCounter>, ProbeOutcome> {
+    let mut connecting = connector.connect(name, HelloCounter { stream, hello_bytes: 0, has_received: false });
     match timeout(limit, &mut connecting).await {
         Ok(Ok(stream)) => {
             *hello_bytes = stream.get_ref().0.hello_bytes;
@@ -146,37 +142,37 @@ async fn shake_hands(
         }
         Ok(Err(error)) => Err(outcome::of_stream(&error)),
         Err(_) => {
-            let peer = connecting.get_ref().and_then(|measured| measured.stream.peer());
-            Err(Outcome::HandshakeTimedOut { hung: peer.as_ref().is_none_or(hangs) })
+            let peer = connecting.get_ref().and_then(|counter| counter.stream.peer());
+            Err(ProbeOutcome::HandshakeTimedOut { hung: peer.as_ref().is_none_or(is_hung) })
         }
     }
 }
 
-/// The kernel has all of the hello, and the process has said nothing at all.
-fn hangs(peer: &PeerState) -> bool {
-    peer.unanswered == Unanswered::Nothing && !peer.has_sent
+/// The kernel has acknowledged the ClientHello, and the process has sent nothing.
+fn is_hung(peer: &PeerState) -> bool {
+    peer.unacknowledged == Unacknowledged::Nothing && !peer.has_sent
 }
 
-/// A stream that counts what is written before the other side says something: the ClientHello.
-struct Measured {
+/// A stream that counts the bytes written before the first answer, which are the ClientHello.
+struct HelloCounter {
     stream: Box<dyn Stream>,
     hello_bytes: u32,
-    heard: bool,
+    has_received: bool,
 }
 
-impl AsyncRead for Measured {
+impl AsyncRead for HelloCounter {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        self.heard |= buffer.filled().len() > before;
+        self.has_received |= buffer.filled().len() > before;
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Measured {
+impl AsyncWrite for HelloCounter {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let count = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
-        if !self.heard {
+        if !self.has_received {
             self.hello_bytes = self.hello_bytes.saturating_add(u32::try_from(count).unwrap_or(u32::MAX));
         }
         Poll::Ready(Ok(count))
@@ -191,7 +187,7 @@ impl AsyncWrite for Measured {
     }
 }
 
-/// Spread, so that a cluster's connections are not all renewed in one moment.
+/// Randomised, so that the connections of a cluster are not renewed at the same time.
 fn jittered(span: Duration) -> Duration {
     span.mul_f64(1.0 + policy::PROBE_JITTER * rand::rng().random_range(-1.0..=1.0))
 }

@@ -17,25 +17,26 @@ use tokio::io::{AsyncRead, AsyncWrite, BufWriter};
 use tokio::time::{Instant, timeout_at};
 
 use super::outcome;
-use crate::engine::event::Outcome;
+use crate::engine::event::ProbeOutcome;
 
-/// What ALPN offers, as client-go does.
+/// The protocols offered by ALPN, as client-go does.
 pub(super) const ALPN: [&[u8]; 2] = [HTTP2, b"http/1.1"];
 const HTTP2: &[u8] = b"h2";
 
 const PATH: &str = "/readyz";
-/// Who asks: what an apiserver's audit log shows.
+/// Identifies probes in the audit log of an apiserver.
 const AGENT: &str = concat!("prismesh/", env!("CARGO_PKG_VERSION"));
 
-/// An answer's head is at most this large; an apiserver's has about 300 bytes.
-const HEAD_BYTES: u16 = 16 << 10;
-/// A body longer than this is not read to its end: a failing `/readyz` lists its checks in 2 to 4 KiB.
-const BODY_BYTES: usize = 64 << 10;
-/// A body that has not come this long after its head costs the connection, not the probe. It usually comes in the same segment.
-const BODY_WAIT: Duration = Duration::from_millis(100);
+/// Maximum size of a response's head. That of an apiserver has about 300 bytes.
+const MAX_HEAD_BYTES: u16 = 16 << 10;
+/// Longer bodies are not read to their end. A failing `/readyz` lists its checks in 2 to 4 KiB.
+const MAX_BODY_BYTES: usize = 64 << 10;
+/// Time for the body after the head. If it is exceeded, the connection is closed; the probe still counts. The body usually
+/// arrives in the same segment.
+const BODY_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// An answer whose head is in hand and whose body has not been read.
-pub(super) struct Answer {
+/// A response of which only the head was read.
+pub(super) struct Response {
     pub(super) status: StatusCode,
     body: Body,
 }
@@ -45,10 +46,10 @@ enum Body {
     Http2(h2::RecvStream),
 }
 
-/// A connection's HTTP.
+/// The HTTP client of one connection. Uses HTTP/2 if ALPN selected it, otherwise HTTP/1.1.
 pub(super) struct Http {
     sender: Sender,
-    /// Moves the connection's bytes. [`None`] once it has ended.
+    /// Reads and writes the connection while it is polled. [`None`] once the connection has ended.
     driver: Option<Driver>,
     authority: String,
     authorization: Option<HeaderValue>,
@@ -59,32 +60,32 @@ enum Sender {
     Http2(h2::client::SendRequest<Bytes>),
 }
 
-type Driver = Pin<Box<dyn Future<Output = Result<(), Outcome>> + Send>>;
+type Driver = Pin<Box<dyn Future<Output = Result<(), ProbeOutcome>> + Send>>;
 
 impl Http {
-    /// Speaks what was chosen by ALPN. Nothing is waited for.
+    /// Prepares the client. Does not wait for the server.
     pub(super) async fn over<S>(
         stream: S,
         alpn: Option<&[u8]>,
         authority: String,
         authorization: Option<HeaderValue>,
-    ) -> Result<Http, Outcome>
+    ) -> Result<Http, ProbeOutcome>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let (sender, driver): (_, Driver) = if alpn == Some(HTTP2) {
-            // What a connection begins with comes in several writes, each of which would be a segment.
+            // HTTP/2 begins a connection with several writes, each of which would be a segment.
             let stream = BufWriter::new(stream);
             let (sender, connection) = h2::client::Builder::new()
                 .enable_push(false)
-                .max_header_list_size(HEAD_BYTES.into())
+                .max_header_list_size(MAX_HEAD_BYTES.into())
                 .handshake(stream)
                 .await
                 .map_err(|error| outcome::of_http2(&error))?;
             (Sender::Http2(sender), Box::pin(connection.map_err(|error| outcome::of_http2(&error))))
         } else {
             let (sender, connection) = http1::Builder::new()
-                .max_buf_size(HEAD_BYTES.into())
+                .max_buf_size(MAX_HEAD_BYTES.into())
                 .handshake(TokioIo::new(stream))
                 .await
                 .map_err(|error| outcome::of_http1(&error))?;
@@ -93,18 +94,19 @@ impl Http {
         Ok(Http { sender, driver: Some(driver), authority, authorization })
     }
 
-    /// Asks, and waits for the answer's head. Where the connection ends meanwhile, its end tells more than the question's does.
-    pub(super) async fn ask(&mut self) -> Result<Answer, Outcome> {
-        let (answer, ended) = match &mut self.sender {
+    /// Sends the request, and waits for the head of the response. If the connection ends meanwhile, its error is returned,
+    /// because it is more precise than that of the request.
+    pub(super) async fn get_readyz(&mut self) -> Result<Response, ProbeOutcome> {
+        let (response, ended) = match &mut self.sender {
             Sender::Http1(sender) => {
                 let request = request(Version::HTTP_11, &self.authority, self.authorization.as_ref(), Empty::new())?;
                 let exchange = async {
                     sender.ready().await?;
                     sender.send_request(request).await
                 };
-                let (answer, ended) = drive(&mut self.driver, exchange).await;
-                let answer = answer.map_err(|error| outcome::of_http1(&error));
-                (answer.map(|answer| Answer { status: answer.status(), body: Body::Http1(answer.into_body()) }), ended)
+                let (response, ended) = drive(&mut self.driver, exchange).await;
+                let response = response.map_err(|error| outcome::of_http1(&error));
+                (response.map(|response| Response { status: response.status(), body: Body::Http1(response.into_body()) }), ended)
             }
             Sender::Http2(sender) => {
                 let request = request(Version::HTTP_2, &self.authority, self.authorization.as_ref(), ())?;
@@ -112,39 +114,39 @@ impl Http {
                     poll_fn(|context| sender.poll_ready(context)).await?;
                     sender.send_request(request, true)?.0.await
                 };
-                let (answer, ended) = drive(&mut self.driver, exchange).await;
-                let answer = answer.map_err(|error| outcome::of_http2(&error));
-                (answer.map(|answer| Answer { status: answer.status(), body: Body::Http2(answer.into_body()) }), ended)
+                let (response, ended) = drive(&mut self.driver, exchange).await;
+                let response = response.map_err(|error| outcome::of_http2(&error));
+                (response.map(|response| Response { status: response.status(), body: Body::Http2(response.into_body()) }), ended)
             }
         };
-        answer.map_err(|error| ended.unwrap_or(error))
+        response.map_err(|error| ended.unwrap_or(error))
     }
 
-    /// Reads what is left of an answer. False if the connection cannot be used again.
-    pub(super) async fn settle(&mut self, answer: Answer) -> bool {
+    /// Reads the rest of a response. Returns false if the connection cannot be used again.
+    pub(super) async fn finish(&mut self, response: Response) -> bool {
         let sender = &mut self.sender;
         let rest = async {
-            match answer.body {
-                Body::Http1(body) => drop(Limited::new(body, BODY_BYTES).collect().await.ok()?),
-                Body::Http2(body) => read(body).await?,
+            match response.body {
+                Body::Http1(body) => drop(Limited::new(body, MAX_BODY_BYTES).collect().await.ok()?),
+                Body::Http2(body) => read_body(body).await?,
             }
             match sender {
                 Sender::Http1(sender) => sender.ready().await.ok(),
                 Sender::Http2(sender) => poll_fn(|context| sender.poll_ready(context)).await.ok(),
             }
         };
-        let settled = timeout_at(Instant::now() + BODY_WAIT, drive(&mut self.driver, rest)).await;
-        matches!(settled, Ok((Some(()), _))) && self.driver.is_some()
+        let finished = timeout_at(Instant::now() + BODY_TIMEOUT, drive(&mut self.driver, rest)).await;
+        matches!(finished, Ok((Some(()), _))) && self.driver.is_some()
     }
 }
 
-/// Reads a body to its end, if that is near.
-async fn read(mut body: h2::RecvStream) -> Option<()> {
+/// Reads a body to its end. Returns [`None`] if it is too long.
+async fn read_body(mut body: h2::RecvStream) -> Option<()> {
     let mut bytes = 0;
     while let Some(part) = body.data().await {
         let count = part.ok()?.len();
         bytes += count;
-        if bytes > BODY_BYTES {
+        if bytes > MAX_BODY_BYTES {
             return None;
         }
         body.flow_control().release_capacity(count).ok()?;
@@ -152,7 +154,12 @@ async fn read(mut body: h2::RecvStream) -> Option<()> {
     Some(())
 }
 
-fn request<B>(version: Version, authority: &str, authorization: Option<&HeaderValue>, body: B) -> Result<Request<B>, Outcome> {
+fn request<B>(
+    version: Version,
+    authority: &str,
+    authorization: Option<&HeaderValue>,
+    body: B,
+) -> Result<Request<B>, ProbeOutcome> {
     let request = if version == Version::HTTP_2 {
         Request::get(format!("https://{authority}{PATH}"))
     } else {
@@ -163,15 +170,15 @@ fn request<B>(version: Version, authority: &str, authorization: Option<&HeaderVa
         .header(USER_AGENT, AGENT)
         .header(ACCEPT, "*/*")
         .body(body)
-        .map_err(|error| Outcome::LocalError(error.to_string()))?;
+        .map_err(|error| ProbeOutcome::LocalError(error.to_string()))?;
     if let Some(authorization) = authorization {
         request.headers_mut().insert(AUTHORIZATION, authorization.clone());
     }
     Ok(request)
 }
 
-/// Does `work` while moving the connection's bytes; also tells how the connection ended badly meanwhile.
-async fn drive<T>(driver: &mut Option<Driver>, work: impl Future<Output = T>) -> (T, Option<Outcome>) {
+/// Completes `work` while polling the connection. Also returns the error with which the connection ended meanwhile, if it did.
+async fn drive<T>(driver: &mut Option<Driver>, work: impl Future<Output = T>) -> (T, Option<ProbeOutcome>) {
     let mut work = pin!(work);
     let mut ended = None;
     let done = poll_fn(|context| {

@@ -1,17 +1,20 @@
-//! One probe of one endpoint: `GET /readyz` over TLS, and what came of it.
+//! Health checks: one probe is a `GET /readyz` over TLS.
 //!
-//! A bare TCP check would call a hung apiserver healthy (its kernel still accepts), and a TLS handshake for each probe would
-//! fill the apiserver's log and cost it a signature. So the question is a real one, and the connection is kept between
-//! questions: a probe of a healthy endpoint is one small request on a connection that is already there.
+//! A TCP check would count a hung apiserver as healthy, because its kernel still accepts connections. A TLS handshake for each
+//! probe would cost the apiserver a signature and fill its log. The prober therefore sends real requests, and keeps the
+//! connection for the next probe.
 //!
-//! What this promises:
-//! - each phase of a probe (dial, TLS handshake, answer) ends within its limit, and the outcome says which one did not;
-//! - an answer counts only if the certificate was verified against [`Trust`]; without a CA, that a handshake was completed;
-//! - what this node could not even try ([`Outcome::LocalError`]) is never blamed on the endpoint;
-//! - a kept connection that ends before its answer is [`Outcome::Stale`], no evidence: whoever ordered the probe repeats it.
+//! What it guarantees:
 //!
-//! No task is spawned: a kept connection is polled only while a probe uses it, so that the number of connections and tasks
-//! is bounded by the endpoints that are probed. Policy (when to probe, what an outcome means) is the engine's.
+//! - Each phase of a probe (dial, TLS handshake, answer) ends within its limit. The outcome tells which phase exceeded it.
+//! - An answer counts only if the certificate was verified ([`Trust`]). Without a CA, a completed TLS handshake suffices.
+//! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`], which says nothing about the
+//!   endpoint.
+//! - If a kept connection closes before its answer, the outcome is [`ProbeOutcome::Stale`]. This is no evidence either; the
+//!   caller repeats the probe.
+//!
+//! The prober spawns no tasks: a kept connection is polled only while a probe uses it. When to probe and what an outcome means
+//! is the engine's decision.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,13 +23,14 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use crate::engine::Endpoint;
-use crate::engine::event::{Outcome, ProbeOrder, Probed};
+use crate::engine::event::{ProbeOutcome, ProbeRequest, ProbeResult};
 use crate::engine::policy;
 use crate::world::{BoxFuture, Clock, Net, Prober};
 
 mod algorithms;
 mod connection;
 mod http;
+mod inspection;
 mod outcome;
 mod presented;
 #[cfg(test)]
@@ -35,17 +39,18 @@ mod trust;
 mod verify;
 
 use connection::Connection;
-use presented::Certificate;
-pub use trust::{Before, Trust, TrustError};
+pub(crate) use inspection::Inspection;
+use presented::PresentedCertificate;
+pub use trust::{PreviousCa, Trust, TrustError};
 
-/// A kept connection that no probe has used for this long belongs to an endpoint that is probed no more.
-/// Connections are kept only where probes are at most this far apart, jitter and all.
-const KEPT_UNUSED: Duration = Duration::from_secs(2 * policy::PROBE_KEEP_BELOW.as_secs());
+/// A connection that was idle for this long is closed: its endpoint is no longer probed. Connections are kept only where the
+/// probe interval is at most half of this.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(2 * policy::MAX_KEPT_PROBE_INTERVAL.as_secs());
 
-/// Certificates seen longer ago than this are forgotten: a probed endpoint shows its certificate at least this often.
-const CERTIFICATE_REMEMBERED: Duration = Duration::from_secs(12 * policy::PROBE_RENEW.as_secs());
+/// Certificates older than this are dropped: a probed endpoint presents its certificate more often.
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(12 * policy::PROBE_CONNECTION_LIFETIME.as_secs());
 
-/// The real prober.
+/// The prober of the agent.
 pub struct TlsProber {
     net: Arc<dyn Net>,
     clock: Clock,
@@ -54,100 +59,103 @@ pub struct TlsProber {
 
 struct State {
     trust: Arc<Trust>,
-    kept: BTreeMap<Endpoint, Connection>,
-    certificates: BTreeMap<Endpoint, Certificate>,
+    /// The kept connections that no probe uses now.
+    idle: BTreeMap<Endpoint, Connection>,
+    certificates: BTreeMap<Endpoint, PresentedCertificate>,
 }
 
-/// What one probe measured beside its outcome.
+/// What one probe measures beside its outcome.
 #[derive(Default)]
-struct Measured {
+struct Measurements {
     rtt: Option<Duration>,
     handshake: Option<Duration>,
     hello_bytes: u32,
 }
 
 impl TlsProber {
-    /// A prober that dials through `net` and believes what `trust` says.
+    /// A prober that dials through `net`.
     pub fn new(net: Arc<dyn Net>, clock: Clock, trust: Trust) -> TlsProber {
-        let state = State { trust: Arc::new(trust), kept: BTreeMap::new(), certificates: BTreeMap::new() };
+        let state = State { trust: Arc::new(trust), idle: BTreeMap::new(), certificates: BTreeMap::new() };
         TlsProber { net, clock, state: Mutex::new(state) }
     }
 
-    /// What is believed now.
+    /// The trust that new probes use.
     pub fn trust(&self) -> Arc<Trust> {
         self.state().trust.clone()
     }
 
-    async fn run(&self, order: ProbeOrder) -> Probed {
+    async fn run(&self, request: ProbeRequest) -> ProbeResult {
         let begun = Instant::now();
-        let (trust, kept) = self.begin(&order, begun);
+        let (trust, kept) = self.take_connection(&request, begun);
         let fresh = kept.is_none();
-        let mut seen = Measured::default();
-        let outcome = match self.ask(&order, &trust, kept, &mut seen).await {
+        let mut measured = Measurements::default();
+        let outcome = match self.get_readyz(&request, &trust, kept, &mut measured).await {
             Err(outcome) => outcome,
-            Ok((connection, answer)) => {
-                let outcome = self.as_trusted_now(connection.outcome(answer.status.as_u16()), &order, &trust, connection.seen());
-                if order.keep
-                    && let Some(connection) = connection.settle(answer).await
+            Ok((connection, response)) => {
+                let outcome = connection.outcome(response.status.as_u16());
+                let outcome = self.reverify(outcome, &request, &trust, connection.certificate());
+                if request.keep
+                    && let Some(connection) = connection.finish(response).await
                 {
-                    self.keep(order.endpoint, &trust, connection);
+                    self.keep_connection(request.endpoint, &trust, connection);
                 }
                 outcome
             }
         };
-        Probed {
-            id: order.id,
-            endpoint: order.endpoint,
+        ProbeResult {
+            id: request.id,
+            endpoint: request.endpoint,
             sent: self.clock.moment(begun),
             fresh,
-            rtt: seen.rtt,
-            handshake: seen.handshake,
-            hello_bytes: seen.hello_bytes,
+            rtt: measured.rtt,
+            handshake: measured.handshake,
+            hello_bytes: measured.hello_bytes,
             outcome,
         }
     }
 
-    /// Asks over the kept connection, or over a new one. Each phase has its own limit.
-    async fn ask(
+    /// Sends the request over the kept connection, or over a new one. Each phase has its own limit.
+    async fn get_readyz(
         &self,
-        order: &ProbeOrder,
+        request: &ProbeRequest,
         trust: &Arc<Trust>,
         kept: Option<Connection>,
-        seen: &mut Measured,
-    ) -> Result<(Connection, http::Answer), Outcome> {
+        measured: &mut Measurements,
+    ) -> Result<(Connection, http::Response), ProbeOutcome> {
+        let limits = &request.limits;
         if let Some(mut connection) = kept {
-            let asked = Instant::now();
-            let answer = timeout(order.limits.answer, connection.ask()).await.map_err(|_| Outcome::AnswerTimedOut)?;
-            // Whatever ended it (an idle time-out, even with a word of farewell) says nothing about a new one.
-            let answer = answer.map_err(|_| Outcome::Stale)?;
-            seen.rtt = Some(asked.elapsed());
-            return Ok((connection, answer));
+            let sent = Instant::now();
+            let response = timeout(limits.answer, connection.get_readyz()).await.map_err(|_| ProbeOutcome::AnswerTimedOut)?;
+            // A server may close an idle connection, even with a last message. That says nothing about new connections.
+            let response = response.map_err(|_| ProbeOutcome::Stale)?;
+            measured.rtt = Some(sent.elapsed());
+            return Ok((connection, response));
         }
-        let dialled = timeout(order.limits.dial, connection::dial(&*self.net, order.endpoint, order.limits.dial)).await;
-        let (stream, round_trip) = dialled.map_err(|_| Outcome::DialTimedOut)?.map_err(|error| outcome::of_dial(&error))?;
-        seen.rtt = Some(round_trip);
+        let dialled = timeout(limits.dial, connection::dial(&*self.net, request.endpoint, limits.dial)).await;
+        let (stream, round_trip) = dialled.map_err(|_| ProbeOutcome::DialTimedOut)?.map_err(|error| outcome::of_dial(&error))?;
+        measured.rtt = Some(round_trip);
         let begun = Instant::now();
-        let opened = Connection::open(stream, order, trust, &mut seen.hello_bytes).await;
-        let mut connection = opened?;
-        seen.handshake = Some(begun.elapsed());
-        self.note_certificate(order, connection.seen());
-        let answer = timeout(order.limits.answer, connection.ask()).await.map_err(|_| connection.late())??;
-        Ok((connection, answer))
+        let mut connection = Connection::open(stream, request, trust, &mut measured.hello_bytes).await?;
+        measured.handshake = Some(begun.elapsed());
+        self.record_certificate(request, connection.certificate());
+        let response = timeout(limits.answer, connection.get_readyz()).await.map_err(|_| connection.timeout_outcome())??;
+        Ok((connection, response))
     }
 
-    /// What holds for this probe: the trust of now, and the kept connection if it may be used.
-    fn begin(&self, order: &ProbeOrder, now: Instant) -> (Arc<Trust>, Option<Connection>) {
+    /// The current trust, and the kept connection to the endpoint if the probe may use it.
+    fn take_connection(&self, request: &ProbeRequest, now: Instant) -> (Arc<Trust>, Option<Connection>) {
         let mut state = self.state();
-        state.kept.retain(|_, connection| now.saturating_duration_since(connection.used()) < KEPT_UNUSED);
-        let kept = state.kept.remove(&order.endpoint);
-        let usable = kept.filter(|connection| !order.fresh && connection.serves(order.server_name.as_deref(), now));
+        state.idle.retain(|_, connection| now.saturating_duration_since(connection.last_used()) < MAX_IDLE_TIME);
+        let kept = state.idle.remove(&request.endpoint);
+        let usable = kept.filter(|connection| !request.fresh && connection.can_serve(request.server_name.as_deref(), now));
         (state.trust.clone(), usable)
     }
 
-    fn keep(&self, endpoint: Endpoint, trust: &Arc<Trust>, connection: Connection) {
+    /// Keeps a connection for the next probe, unless the trust has changed since it was verified.
+    fn keep_connection(&self, endpoint: Endpoint, trust: &Arc<Trust>, connection: Connection) {
         let mut state = self.state();
         if Arc::ptr_eq(&state.trust, trust) {
-            state.kept.insert(endpoint, connection);
+            state.idle.insert(endpoint, connection);
         }
     }
 
@@ -157,18 +165,23 @@ impl TlsProber {
 }
 
 impl Prober for TlsProber {
-    fn probe(&self, order: ProbeOrder) -> BoxFuture<'_, Probed> {
-        Box::pin(self.run(order))
+    fn probe(&self, request: ProbeRequest) -> BoxFuture<'_, ProbeResult> {
+        Box::pin(self.run(request))
     }
 
     fn forget(&self, endpoint: Endpoint) {
         let mut state = self.state();
-        state.kept.remove(&endpoint);
+        state.idle.remove(&endpoint);
         state.certificates.remove(&endpoint);
     }
 
-    fn certificates(&self) -> BTreeMap<Endpoint, i64> {
+    fn validity_problem(&self, endpoint: Endpoint) -> Option<String> {
         let state = self.state();
-        state.certificates.iter().filter_map(|(endpoint, shown)| Some((*endpoint, shown.not_after?))).collect()
+        state.trust.validity_problem(&state.certificates.get(&endpoint)?.chain)
+    }
+
+    fn certificate_expiry(&self) -> BTreeMap<Endpoint, i64> {
+        let state = self.state();
+        state.certificates.iter().filter_map(|(endpoint, certificate)| Some((*endpoint, certificate.not_after?))).collect()
     }
 }

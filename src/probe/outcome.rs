@@ -1,84 +1,87 @@
-//! From errors to what they say about an endpoint. Whose fault an error of the kernel's is, [`Fault`] says for all.
+//! Converts errors to probe outcomes. [`ConnectionError`] classifies those of the kernel.
 
 use std::error::Error as _;
 use std::io;
 
 use rustls::{AlertDescription, CertificateError};
 
-use crate::engine::event::Outcome;
-use crate::world::fault::Fault;
+use crate::engine::event::ProbeOutcome;
+use crate::world::connection_error::ConnectionError;
 
-/// What an error of the kernel's says, at a dial or later.
-pub(super) fn of_dial(error: &io::Error) -> Outcome {
-    match Fault::of(error) {
-        Fault::Refused => Outcome::Refused,
-        Fault::TimedOut => Outcome::DialTimedOut,
-        Fault::Unreachable(why) => Outcome::Unreachable(why),
-        Fault::Local(why) => Outcome::LocalError(why),
+/// The outcome for an error of a dial, or of a connection later.
+pub(super) fn of_dial(error: &io::Error) -> ProbeOutcome {
+    match ConnectionError::from(error) {
+        ConnectionError::Refused => ProbeOutcome::Refused,
+        ConnectionError::TimedOut => ProbeOutcome::DialTimedOut,
+        ConnectionError::Unreachable(why) => ProbeOutcome::Unreachable(why),
+        ConnectionError::Local(why) => ProbeOutcome::LocalError(why),
     }
 }
 
-/// What a connection that ended says: of the handshake, and later.
-pub(super) fn of_stream(error: &io::Error) -> Outcome {
+/// The outcome for an error of an established stream, during the TLS handshake or later.
+pub(super) fn of_stream(error: &io::Error) -> ProbeOutcome {
     match tls_error(error) {
         Some(error) => of_tls(error),
         None if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::TimedOut => of_dial(error),
-        None => Outcome::Refused,
+        None => ProbeOutcome::Refused,
     }
 }
 
-/// What TLS says went wrong.
-pub(super) fn of_tls(error: &rustls::Error) -> Outcome {
+/// The outcome for an error of the TLS library.
+pub(super) fn of_tls(error: &rustls::Error) -> ProbeOutcome {
     match error {
-        rustls::Error::InvalidMessage(_) => Outcome::NotTls,
+        rustls::Error::InvalidMessage(_) => ProbeOutcome::NotTls,
         rustls::Error::InvalidCertificate(error) => of_certificate(error),
-        // It speaks TLS, and something that is not HTTP through it.
+        // The server speaks TLS, but no HTTP.
         rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol) | rustls::Error::NoApplicationProtocol => {
-            Outcome::NotHttp
+            ProbeOutcome::NotHttp
         }
-        // It speaks TLS and does not want to, or not as we do: a failure, and no proof that it is not an apiserver of ours.
-        _ => Outcome::Refused,
+        // The server speaks TLS and rejects the handshake. It may still be an apiserver of this cluster.
+        _ => ProbeOutcome::Refused,
     }
 }
 
-fn of_certificate(error: &CertificateError) -> Outcome {
+fn of_certificate(error: &CertificateError) -> ProbeOutcome {
     match error {
-        CertificateError::NotValidForName => Outcome::WrongName("the certificate does not cover the name".to_owned()),
-        CertificateError::NotValidForNameContext { .. } => Outcome::WrongName(bounded(error)),
-        CertificateError::UnknownIssuer => Outcome::Untrusted("not signed by the cluster's CA".to_owned()),
-        // What is left behind when a cluster is set up anew: its CA is another, and is called the same.
-        CertificateError::BadSignature => Outcome::Untrusted("not signed by the cluster's CA but by one of its name".to_owned()),
-        _ => Outcome::Untrusted(bounded(error)),
+        CertificateError::NotValidForName => ProbeOutcome::WrongName("the certificate does not cover the name".to_owned()),
+        CertificateError::NotValidForNameContext { .. } => ProbeOutcome::WrongName(bounded(error)),
+        CertificateError::UnknownIssuer => ProbeOutcome::Untrusted("not signed by the cluster's CA".to_owned()),
+        // A cluster that was set up anew has a new CA with the same name.
+        CertificateError::BadSignature => {
+            ProbeOutcome::Untrusted("not signed by the cluster's CA but by one of its name".to_owned())
+        }
+        _ => ProbeOutcome::Untrusted(bounded(error)),
     }
 }
 
-/// A certificate may hold hundreds of names; a log line should not.
+/// Limits the length: a certificate may contain hundreds of names.
 fn bounded(error: &CertificateError) -> String {
-    const MOST: usize = 300;
-    let text = error.to_string();
-    if text.chars().count() <= MOST { text } else { text.chars().take(MOST).chain(['…']).collect() }
+    const MAX_LENGTH: usize = 300;
+    // The library prints the certificate's names as Rust values.
+    let text = ["DnsName(", "IpAddress(", ")", "\""].iter().fold(error.to_string(), |text, syntax| text.replace(syntax, ""));
+    if text.chars().count() <= MAX_LENGTH { text } else { text.chars().take(MAX_LENGTH).chain(['…']).collect() }
 }
 
-/// What a failed exchange of HTTP/1.1 says, or the end of its connection.
-pub(super) fn of_http1(error: &hyper::Error) -> Outcome {
+/// The outcome for an error of an HTTP/1.1 request or connection.
+pub(super) fn of_http1(error: &hyper::Error) -> ProbeOutcome {
     if let Some(io) = error.source().and_then(|source| source.downcast_ref::<io::Error>()) {
         return of_stream(io);
     }
     if error.is_incomplete_message() || error.is_canceled() || error.is_closed() || error.is_shutdown() {
-        return Outcome::Refused;
+        return ProbeOutcome::Refused;
     }
-    // What is left is an answer that cannot be parsed, is too large, or came unasked.
-    Outcome::NotHttp
+    // The remaining errors concern responses that are invalid, too large or unexpected.
+    ProbeOutcome::NotHttp
 }
 
-/// What a failed exchange of HTTP/2 says, or the end of its connection.
-pub(super) fn of_http2(error: &h2::Error) -> Outcome {
+/// The outcome for an error of an HTTP/2 request or connection.
+pub(super) fn of_http2(error: &h2::Error) -> ProbeOutcome {
     match error.get_io() {
         Some(io) => of_stream(io),
-        // What our side found wrong with it.
-        None if error.is_library() => Outcome::NotHttp,
-        // It answers no more, and says so: with a farewell or a reset of the stream.
-        None => Outcome::Refused,
+        // This side found a protocol error.
+        None if error.is_library() => ProbeOutcome::NotHttp,
+        // The server refuses to answer, by a GOAWAY or a stream reset.
+        None => ProbeOutcome::Refused,
     }
 }
 

@@ -1,4 +1,4 @@
-//! The certificates that endpoints have shown last, and what they are worth when what is trusted changes.
+//! The certificates that endpoints presented last, and their verification after a change of the trust.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,118 +8,120 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::trust::Trust;
-use super::verify::{Chain, Judged, Seen};
-use super::{CERTIFICATE_REMEMBERED, TlsProber};
+use super::verify::{Chain, ChainStatus, ObservedCertificate};
+use super::{CERTIFICATE_LIFETIME, TlsProber};
 use crate::engine::Endpoint;
-use crate::engine::event::{Outcome, ProbeOrder, Reverified};
+use crate::engine::event::{ProbeOutcome, ProbeRequest, Reverification};
 use crate::engine::policy;
 use crate::world::Net;
 
-/// What an endpoint has shown last. A chain has at most 64 KiB, as much as the TLS library takes.
+/// The certificate that an endpoint presented last. The TLS library limits a chain to 64 KiB.
 #[derive(Clone)]
-pub(super) struct Certificate {
-    chain: Chain,
-    /// The name that it had to cover, where it was not the cluster's ordinary one.
+pub(super) struct PresentedCertificate {
+    pub(super) chain: Chain,
+    /// The name that it had to cover, if not the cluster's default.
     server_name: Option<String>,
     /// In seconds since 1970.
     pub(super) not_after: Option<i64>,
-    seen: Instant,
+    presented_at: Instant,
 }
 
 impl TlsProber {
-    /// Believes this from now on, and tells what the certificate that each endpoint showed last is worth to it; [`None`] if nothing
-    /// has changed in whom it believes. Connections made under the old trust are dropped.
+    /// Replaces the trust. New probes use it at once. Closes the kept connections, because they were verified with the old trust.
+    /// Then verifies the certificate that each endpoint presented last. Returns [`None`] if the new trust accepts the same
+    /// certificates.
     ///
-    /// Certificates are verified without I/O. Only where one is rejected the server is asked, within
-    /// [`policy::REJECTED_LOOK`], whether it shows another one by now: servers read theirs again when it is renewed, and connections
-    /// that were made before show nothing of it.
-    pub async fn replace(&self, trust: Trust) -> Option<BTreeMap<Endpoint, Reverified>> {
+    /// Certificates are verified without I/O. Only the endpoints of rejected ones are dialled, for at most
+    /// [`policy::REJECTED_CERTIFICATE_GRACE`]: a server may have loaded a new certificate, which existing connections do not
+    /// show.
+    pub async fn replace(&self, trust: Trust) -> Option<BTreeMap<Endpoint, Reverification>> {
         let trust = Arc::new(trust);
-        let (before, mut shown) = {
-            let state = self.state();
-            (state.trust.clone(), state.certificates.clone())
-        };
-        let worth = if trust.believes_as(&before) { None } else { Some(self.worth(&trust, &mut shown).await) };
-        let dropped = {
+        let (before, idle) = {
             let mut state = self.state();
-            state.trust = trust;
-            for (endpoint, certificate) in shown {
-                state.certificates.entry(endpoint).and_modify(|known| {
-                    if known.seen < certificate.seen {
-                        *known = certificate;
-                    }
-                });
-            }
-            std::mem::take(&mut state.kept)
+            (std::mem::replace(&mut state.trust, trust.clone()), std::mem::take(&mut state.idle))
         };
-        drop(dropped);
-        worth
-    }
-
-    async fn worth(&self, trust: &Arc<Trust>, shown: &mut BTreeMap<Endpoint, Certificate>) -> BTreeMap<Endpoint, Reverified> {
-        let of = |certificate: &Certificate| reverified(trust.judge(&certificate.chain, certificate.server_name.as_deref()));
-        let mut worth: BTreeMap<_, _> = shown.iter().map(|(endpoint, certificate)| (*endpoint, of(certificate))).collect();
-        let mut looks = JoinSet::new();
-        for (endpoint, certificate) in shown.iter().filter(|(endpoint, _)| matches!(worth[*endpoint], Reverified::Rejected(_))) {
-            looks.spawn(look(self.net.clone(), *endpoint, certificate.server_name.clone(), trust.clone()));
+        drop(idle);
+        if trust.is_equivalent_to(&before) {
+            return None;
         }
-        while let Some(looked) = looks.join_next().await {
-            let Ok((endpoint, Some(seen))) = looked else { continue };
-            worth.insert(endpoint, if seen.lack().is_none() { Reverified::Verified } else { Reverified::Unverified });
-            if let Some(certificate) = shown.get_mut(&endpoint) {
-                let server_name = certificate.server_name.take();
-                *certificate = Certificate::of(&seen, server_name);
+        let certificates = self.state().certificates.clone();
+        let mut fetches = JoinSet::new();
+        for (endpoint, certificate) in certificates {
+            if matches!(certificate.reverify(&trust), Reverification::Rejected(_)) {
+                fetches.spawn(fetch_certificate(self.net.clone(), endpoint, certificate.server_name, trust.clone()));
             }
         }
-        worth
+        while let Some(fetched) = fetches.join_next().await {
+            if let Ok((endpoint, Some(certificate))) = fetched {
+                self.state().certificates.entry(endpoint).and_modify(|known| *known = certificate);
+            }
+        }
+        let certificates = self.state().certificates.clone();
+        Some(certificates.into_iter().map(|(endpoint, certificate)| (endpoint, certificate.reverify(&trust))).collect())
     }
 
-    /// A probe that was under way when the trust changed tells what its answer is worth to the one of now.
-    pub(super) fn as_trusted_now(&self, outcome: Outcome, order: &ProbeOrder, under: &Arc<Trust>, seen: &Seen) -> Outcome {
+    /// Adjusts the outcome of a probe if the trust has changed while the probe was running.
+    pub(super) fn reverify(
+        &self,
+        outcome: ProbeOutcome,
+        request: &ProbeRequest,
+        trust_of_probe: &Arc<Trust>,
+        observed: &ObservedCertificate,
+    ) -> ProbeOutcome {
         let trust = self.state().trust.clone();
-        let Outcome::Status { code, .. } = outcome else { return outcome };
-        if Arc::ptr_eq(&trust, under) {
+        let ProbeOutcome::Status { code, .. } = outcome else { return outcome };
+        if Arc::ptr_eq(&trust, trust_of_probe) {
             return outcome;
         }
-        match trust.judge(&seen.chain(), order.server_name.as_deref()) {
-            Ok(Judged::Right { expired }) => Outcome::Status { code, expired },
-            Ok(Judged::Unverified(lack)) => Outcome::Unverified { code, lack },
+        match trust.verify(&observed.chain(), request.server_name.as_deref()) {
+            Ok(ChainStatus::Trusted { expired }) => ProbeOutcome::Status { code, expired },
+            Ok(ChainStatus::Unverified(reason)) => ProbeOutcome::Unverified { code, reason },
             Err(rejected) => rejected,
         }
     }
 
-    pub(super) fn note_certificate(&self, order: &ProbeOrder, seen: &Seen) {
-        let certificate = Certificate::of(seen, order.server_name.clone());
-        let now = certificate.seen;
+    pub(super) fn record_certificate(&self, request: &ProbeRequest, observed: &ObservedCertificate) {
+        let certificate = PresentedCertificate::new(observed, request.server_name.clone());
+        let now = certificate.presented_at;
         let mut state = self.state();
-        state.certificates.retain(|_, shown| now.saturating_duration_since(shown.seen) < CERTIFICATE_REMEMBERED);
-        state.certificates.insert(order.endpoint, certificate);
+        state.certificates.retain(|_, known| now.saturating_duration_since(known.presented_at) < CERTIFICATE_LIFETIME);
+        state.certificates.insert(request.endpoint, certificate);
     }
 }
 
-impl Certificate {
-    fn of(seen: &Seen, server_name: Option<String>) -> Certificate {
-        Certificate { chain: seen.chain(), server_name, not_after: seen.not_after(), seen: Instant::now() }
+impl PresentedCertificate {
+    fn new(observed: &ObservedCertificate, server_name: Option<String>) -> PresentedCertificate {
+        PresentedCertificate {
+            chain: observed.chain(),
+            server_name,
+            not_after: observed.not_after(),
+            presented_at: Instant::now(),
+        }
+    }
+
+    fn reverify(&self, trust: &Trust) -> Reverification {
+        match trust.verify(&self.chain, self.server_name.as_deref()) {
+            Ok(ChainStatus::Trusted { .. }) => Reverification::Verified,
+            Ok(ChainStatus::Unverified(_)) => Reverification::Unverified,
+            Err(ProbeOutcome::Untrusted(reason) | ProbeOutcome::WrongName(reason)) => Reverification::Rejected(reason),
+            Err(_) => Reverification::Unverified,
+        }
     }
 }
 
-fn reverified(judged: Result<Judged, Outcome>) -> Reverified {
-    match judged {
-        Ok(Judged::Right { .. }) => Reverified::Verified,
-        Ok(Judged::Unverified(_)) => Reverified::Unverified,
-        Err(Outcome::Untrusted(why) | Outcome::WrongName(why)) => Reverified::Rejected(why),
-        Err(_) => Reverified::Unverified,
-    }
-}
-
-/// What a server shows now; [`None`] if that is rejected too, or does not come in time.
-async fn look(net: Arc<dyn Net>, endpoint: Endpoint, own: Option<String>, trust: Arc<Trust>) -> (Endpoint, Option<Arc<Seen>>) {
-    let shakes_hands = async {
-        let name = trust.name(own.as_deref())?;
+/// The certificate that a server presents now; [`None`] if it is rejected too, or does not arrive in time.
+async fn fetch_certificate(
+    net: Arc<dyn Net>,
+    endpoint: Endpoint,
+    server_name: Option<String>,
+    trust: Arc<Trust>,
+) -> (Endpoint, Option<PresentedCertificate>) {
+    let handshake = async {
+        let name = trust.server_name_for(server_name.as_deref())?;
         let stream = net.connect(endpoint.addr()).await.ok()?;
-        let (tls, seen) = trust.tls();
-        TlsConnector::from(tls).connect(name, stream).await.ok()?;
-        Some(seen)
+        let (config, observed) = trust.connection_config();
+        TlsConnector::from(config).connect(name, stream).await.ok()?;
+        Some(PresentedCertificate::new(&observed, server_name.clone()))
     };
-    (endpoint, timeout(policy::REJECTED_LOOK, shakes_hands).await.ok().flatten())
+    (endpoint, timeout(policy::REJECTED_CERTIFICATE_GRACE, handshake).await.ok().flatten())
 }

@@ -1,4 +1,4 @@
-//! Whom a probe believes, and how it introduces itself.
+//! Which servers a probe trusts, and which credentials it sends.
 
 use std::fmt;
 use std::io;
@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use hyper::header::HeaderValue;
-use rustls::client::{ClientConfig, Resumption, WebPkiServerVerifier};
+use rustls::client::{ClientConfig, Resumption, WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -16,182 +16,217 @@ use tokio::time::timeout;
 
 use super::http::ALPN;
 use super::outcome;
-use super::verify::{Authorities, Authority, Chain, Judged, Seen, Verifier, judge};
+use super::verify::{CaBundle, CaState, Chain, ChainStatus, ObservedCertificate, Verifier, describe_invalidity, verify_chain};
 use crate::config::{Bundle, Config, ProbeCredentials};
-use crate::engine::event::Outcome;
+use crate::engine::event::ProbeOutcome;
 use crate::world::{Store, WallClock};
 
-/// A CA bundle, certificate or key file is at most this large; public bundles of the whole web are a quarter of it.
-const PEM_BYTES: usize = 1 << 20;
-/// A token file is at most this large; a service account's token has about 1 KiB.
-const TOKEN_BYTES: usize = 16 << 10;
-/// A token that cannot be read within this time (a hanging network file system) is taken from memory.
-const TOKEN_WAIT: Duration = Duration::from_millis(200);
+/// Maximum size of a CA, certificate or key file. The public CA bundle of a Linux distribution is a quarter of this.
+const MAX_PEM_BYTES: usize = 1 << 20;
+/// Maximum size of a token file. A service account's token has about 1 KiB.
+const MAX_TOKEN_BYTES: usize = 16 << 10;
+/// If the token file cannot be read within this time, as on a network file system that hangs, the previous token is used.
+const TOKEN_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Whom a probe believes (the CA and the name), and how it introduces itself (client certificate or token).
+/// Which servers a probe trusts (CA and server name), and its own credentials (client certificate or token).
 #[derive(Clone)]
 pub struct Trust {
-    tls: ClientConfig,
-    authority: Authority,
-    /// A CA is configured, or was in force, and could not be read: why.
+    client_config: ClientConfig,
+    ca: CaState,
+    /// Why the CA that is or was configured could not be read.
     problem: Option<String>,
     provider: Arc<CryptoProvider>,
     server_name: ServerName<'static>,
     token: Option<Arc<Token>>,
-    wall: Arc<dyn WallClock>,
+    pub(super) wall: Arc<dyn WallClock>,
 }
 
-/// What is known of the CA when it is loaded.
+/// What is known about the CA before it is loaded.
 #[derive(Clone, Copy, Debug)]
-pub enum Before<'t> {
-    /// Nothing: there never was one, as far as is known.
-    Nothing,
-    /// One was in force in an earlier run of the agent.
-    InForce,
-    /// This is what is believed so far: a CA that cannot be read any more stays in force.
-    Believed(&'t Trust),
+pub enum PreviousCa<'t> {
+    /// As far as is known, there never was a CA.
+    Never,
+    /// A CA was in use in an earlier run of the agent.
+    EarlierRun,
+    /// This trust is in use. If its CA can no longer be read, it stays in use.
+    Loaded(&'t Trust),
 }
 
-/// The trust could not be loaded; what was believed before stays.
+/// The trust could not be loaded. The previous one stays in use.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
     /// A file could not be read.
     #[error("cannot read {what} {}: {source}", path.display())]
     Unreadable {
-        /// Which file.
+        /// The kind of file.
         what: &'static str,
-        /// Where.
+        /// Its path.
         path: PathBuf,
-        /// Why.
+        /// The error.
         source: io::Error,
     },
-    /// A file does not hold what it should.
+    /// A file has the wrong content.
     #[error("{what} {}: {problem}", path.display())]
     Malformed {
-        /// Which file.
+        /// The kind of file.
         what: &'static str,
-        /// Where.
+        /// Its path.
         path: PathBuf,
-        /// What is wrong, and what would be right.
+        /// What is wrong, and what is expected.
         problem: String,
     },
-    /// The name that certificates must cover is neither a DNS name nor an address.
+    /// The configured server name is neither a DNS name nor an IP address.
     #[error("{0:?} is not a name that a certificate can cover: a DNS name or an IP address is expected")]
     ServerName(String),
-    /// A token without a CA would go to any address that a member names.
+    /// Without a CA, a token would be sent to any address that gossip names.
     #[error("a probe token needs a CA: without one it would be sent to any address that a member names")]
     TokenWithoutCa,
-    /// The TLS library refused.
+    /// The TLS library returned an error.
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
 }
 
 impl Trust {
-    /// Reads the files that the configuration names. A CA that cannot be read is no error: see [`Trust::problem`].
+    /// Loads the files that the configuration names. A CA that cannot be read is no error, see [`Trust::problem`].
     ///
     /// # Errors
-    /// A file that is readable and wrong, or a credential that cannot be read.
+    /// A file has the wrong content, or a credential cannot be read.
     pub async fn load(
         store: Arc<dyn Store>,
         wall: Arc<dyn WallClock>,
         config: &Config,
-        before: Before<'_>,
+        previous: PreviousCa<'_>,
     ) -> Result<Trust, TrustError> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let (authority, problem) = authority(&*store, config, &provider, before).await?;
+        let (ca, problem) = load_ca(&*store, config, &provider, previous).await?;
         let server_name = server_name(&config.server_name).ok_or_else(|| TrustError::ServerName(config.server_name.clone()))?;
-        let verifier = Verifier { authority: authority.clone(), provider: provider.clone(), seen: Arc::default() };
-        let builder = ClientConfig::builder_with_details(provider.clone(), Arc::new(TimeOfDay(wall.clone())))
-            .with_safe_default_protocol_versions()?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut tls = match &config.probe_credentials {
+        let builder = config_builder(&ca, &provider, &wall)?;
+        let mut client_config = match &config.probe_credentials {
             Some(ProbeCredentials::Certificate { cert, key }) => {
                 let (certificates, private) = read_identity(&*store, cert, key).await?;
                 builder.with_client_auth_cert(certificates, private).map_err(|error| malformed(CERTIFICATE, cert, &error))?
             }
             _ => builder.with_no_client_auth(),
         };
-        tls.alpn_protocols = ALPN.map(<[u8]>::to_vec).to_vec();
-        // A resumed session shows no certificate, so that nothing would be verified or noted.
-        tls.resumption = Resumption::disabled();
+        client_config.alpn_protocols = ALPN.map(<[u8]>::to_vec).to_vec();
+        // The server presents no certificate when a session is resumed.
+        client_config.resumption = Resumption::disabled();
         let token = match &config.probe_credentials {
-            Some(ProbeCredentials::Token(_)) if matches!(authority, Authority::Anybody) => {
+            Some(ProbeCredentials::Token(_)) if matches!(ca, CaState::NeverConfigured) => {
                 return Err(TrustError::TokenWithoutCa);
             }
             Some(ProbeCredentials::Token(path)) => Some(Arc::new(Token::load(store, path).await?)),
             _ => None,
         };
-        Ok(Trust { tls, authority, problem, provider, server_name, token, wall })
+        Ok(Trust { client_config, ca, problem, provider, server_name, token, wall })
     }
 
-    /// The same with the CA as its file is now, however it stands with the other files.
+    /// The trust of a client with the kubeconfig at `path`. The CA, the certificate and its key are PEM.
+    pub(crate) fn of_client(
+        wall: Arc<dyn WallClock>,
+        path: &Path,
+        ca: &[u8],
+        identity: Option<&(Vec<u8>, Vec<u8>)>,
+        name: &str,
+    ) -> Result<Trust, TrustError> {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let ca = CaState::Loaded(Arc::new(parse_ca(path, ca, &provider)?));
+        let server_name = server_name(name).ok_or_else(|| TrustError::ServerName(name.to_owned()))?;
+        let builder = config_builder(&ca, &provider, &wall)?;
+        let mut client_config = match identity {
+            Some((certificates, key)) => {
+                let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| malformed("the client key of", path, "not PEM"))?;
+                builder
+                    .with_client_auth_cert(CertificateDer::pem_slice_iter(certificates).map_while(Result::ok).collect(), key)?
+            }
+            None => builder.with_no_client_auth(),
+        };
+        client_config.resumption = Resumption::disabled();
+        Ok(Trust { client_config, ca, problem: None, provider, server_name, token: None, wall })
+    }
+
+    /// Loads only the CA again, and keeps the rest.
     ///
     /// # Errors
-    /// A file that is readable and wrong.
+    /// The CA file has the wrong content.
     pub async fn with_ca(&self, store: &dyn Store, config: &Config) -> Result<Trust, TrustError> {
-        let (authority, problem) = authority(store, config, &self.provider, Before::Believed(self)).await?;
-        Ok(Trust { authority, problem, ..self.clone() })
+        let (ca, problem) = load_ca(store, config, &self.provider, PreviousCa::Loaded(self)).await?;
+        Ok(Trust { ca, problem, ..self.clone() })
     }
 
     /// Whether certificates are verified against a CA.
     pub fn has_ca(&self) -> bool {
-        matches!(self.authority, Authority::Known(_))
+        matches!(self.ca, CaState::Loaded(_))
     }
 
-    /// Why the CA that is configured, or was in force, could not be read. If one was believed before, it stays in force.
+    /// Why the CA that is or was configured could not be read. A CA that was loaded before stays in use.
     pub fn problem(&self) -> Option<&str> {
         self.problem.as_deref()
     }
 
-    /// There may be a CA to come: none is in force, or its file cannot be read any more.
-    pub fn wants_ca(&self) -> bool {
-        !self.has_ca() || self.problem.is_some()
-    }
-
-    /// Verifies what a server has shown, without asking it again.
-    pub(super) fn judge(&self, chain: &Chain, own: Option<&str>) -> Result<Judged, Outcome> {
-        let Some(((end_entity, intermediates), name)) = chain.split_first().zip(self.name(own)) else {
-            return Err(Outcome::LocalError("nothing was shown".to_owned()));
+    /// Verifies a chain that a server presented earlier. `override_name` replaces the configured server name.
+    pub(super) fn verify(&self, chain: &Chain, override_name: Option<&str>) -> Result<ChainStatus, ProbeOutcome> {
+        let Some(((end_entity, intermediates), name)) = chain.split_first().zip(self.server_name_for(override_name)) else {
+            return Err(ProbeOutcome::LocalError("no certificate was presented".to_owned()));
         };
-        let judged = judge(&self.authority, end_entity, intermediates, &name, time_of_day(&*self.wall));
-        judged.map_err(|error| outcome::of_tls(&error))
+        let status = verify_chain(&self.ca, end_entity, intermediates, &name, time_of_day(&*self.wall));
+        status.map_err(|error| outcome::of_tls(&error))
     }
 
-    /// TLS for one connection; what its verification saw is noted in the second.
-    pub(super) fn tls(&self) -> (Arc<ClientConfig>, Arc<Seen>) {
-        let seen = Arc::new(Seen::default());
-        let verifier = Verifier { authority: self.authority.clone(), provider: self.provider.clone(), seen: seen.clone() };
-        let mut tls = self.tls.clone();
-        tls.dangerous().set_certificate_verifier(Arc::new(verifier));
-        (Arc::new(tls), seen)
+    /// The TLS configuration of one connection. The second value receives what its verification finds out.
+    pub(super) fn connection_config(&self) -> (Arc<ClientConfig>, Arc<ObservedCertificate>) {
+        let observed = Arc::new(ObservedCertificate::default());
+        let verifier = Verifier { ca: self.ca.clone(), provider: self.provider.clone(), observed: observed.clone() };
+        let mut config = self.client_config.clone();
+        config.dangerous().set_certificate_verifier(Arc::new(verifier));
+        (Arc::new(config), observed)
     }
 
-    /// How long a certificate is still valid; [`None`] if it is not, or that cannot be read.
-    pub(super) fn valid_for(&self, seen: &Seen) -> Option<Duration> {
-        let ends = u64::try_from(seen.not_after()?).ok()?;
-        ends.checked_sub(time_of_day(&*self.wall).as_secs()).filter(|left| *left > 0).map(Duration::from_secs)
+    /// As [`Trust::connection_config`], but for HTTP/1.1, and the handshake succeeds with any certificate.
+    pub(super) fn inspection_config(&self) -> (Arc<ClientConfig>, Arc<ObservedCertificate>) {
+        let mut lenient = Trust { ca: CaState::NeverConfigured, ..self.clone() };
+        lenient.client_config.alpn_protocols.clear();
+        lenient.connection_config()
     }
 
-    /// Whether another one believes the same authorities and the same name, so that nothing has to be verified again.
-    pub fn believes_as(&self, other: &Trust) -> bool {
-        let same = match (&self.authority, &other.authority) {
-            (Authority::Anybody, Authority::Anybody) | (Authority::Missing(_), Authority::Missing(_)) => true,
-            (Authority::Known(one), Authority::Known(another)) => one.certificates == another.certificates,
+    /// Describes the first certificate that is outside its validity period: of this chain, or else of the CA if that matters.
+    pub(super) fn validity_problem(&self, chain: &Chain) -> Option<String> {
+        let now = time_of_day(&*self.wall);
+        let first = |certificates: &Chain| certificates.iter().find_map(|certificate| describe_invalidity(certificate, now));
+        first(chain).map(|problem| format!("the certificate {problem}")).or_else(|| {
+            let CaState::Loaded(ca) = &self.ca else { return None };
+            let matters = |_: &String| matches!(self.verify(chain, None), Ok(ChainStatus::Trusted { expired: true }));
+            first(&ca.certificates).filter(matters).map(|problem| format!("the CA's certificate {problem}"))
+        })
+    }
+
+    /// How long the certificate remains valid; [`None`] if it has expired, or its validity is unknown.
+    pub(super) fn remaining_validity(&self, observed: &ObservedCertificate) -> Option<Duration> {
+        let end = u64::try_from(observed.not_after()?).ok()?;
+        end.checked_sub(time_of_day(&*self.wall).as_secs()).filter(|left| *left > 0).map(Duration::from_secs)
+    }
+
+    /// Whether both accept the same certificates: they have the same CA and server name.
+    pub fn is_equivalent_to(&self, other: &Trust) -> bool {
+        let same = match (&self.ca, &other.ca) {
+            (CaState::NeverConfigured, CaState::NeverConfigured) | (CaState::Unavailable(_), CaState::Unavailable(_)) => true,
+            (CaState::Loaded(one), CaState::Loaded(another)) => one.certificates == another.certificates,
             _ => false,
         };
         same && self.server_name == other.server_name
     }
 
-    /// The name to ask for: the order's own, or the cluster's ordinary one. [`None`] if it is no name.
-    pub(super) fn name(&self, own: Option<&str>) -> Option<ServerName<'static>> {
-        own.map_or_else(|| Some(self.server_name.clone()), server_name)
+    /// The name that the certificate must cover: `override_name`, or the configured one. [`None`] if it is invalid.
+    pub(super) fn server_name_for(&self, override_name: Option<&str>) -> Option<ServerName<'static>> {
+        override_name.map_or_else(|| Some(self.server_name.clone()), server_name)
     }
 
-    /// The `Authorization` header for one connection: only to a server with a valid certificate of a CA that is known.
-    pub(super) async fn authorization(&self, seen: &Seen) -> Option<HeaderValue> {
+    /// The `Authorization` header for one connection. The token is sent only to servers with a valid certificate of a known CA.
+    pub(super) async fn authorization(&self, observed: &ObservedCertificate) -> Option<HeaderValue> {
         match &self.token {
-            Some(token) if self.has_ca() && seen.lack().is_none() && !seen.expired() => Some(token.header().await),
+            Some(token) if self.has_ca() && observed.unverified_reason().is_none() && !observed.is_expired() => {
+                Some(token.header().await)
+            }
             _ => None,
         }
     }
@@ -208,53 +243,65 @@ const CERTIFICATE: &str = "the probe certificate";
 const KEY: &str = "the probe key";
 const TOKEN: &str = "the probe token file";
 
+fn config_builder(
+    ca: &CaState,
+    provider: &Arc<CryptoProvider>,
+    wall: &Arc<dyn WallClock>,
+) -> Result<rustls::ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
+    let verifier = Verifier { ca: ca.clone(), provider: provider.clone(), observed: Arc::default() };
+    let builder = ClientConfig::builder_with_details(provider.clone(), Arc::new(WallTime(wall.clone())));
+    Ok(builder.with_safe_default_protocol_versions()?.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
+}
+
 fn server_name(text: &str) -> Option<ServerName<'static>> {
     ServerName::try_from(text.to_owned()).ok()
 }
 
-async fn read(store: &dyn Store, what: &'static str, path: &Path, most: usize) -> Result<Vec<u8>, TrustError> {
-    store.read(path, most).await.map_err(|source| TrustError::Unreadable { what, path: path.to_owned(), source })
+async fn read(store: &dyn Store, what: &'static str, path: &Path, max_bytes: usize) -> Result<Vec<u8>, TrustError> {
+    store.read(path, max_bytes).await.map_err(|source| TrustError::Unreadable { what, path: path.to_owned(), source })
 }
 
 fn malformed(what: &'static str, path: &Path, problem: &(impl ToString + ?Sized)) -> TrustError {
     TrustError::Malformed { what, path: path.to_owned(), problem: problem.to_string() }
 }
 
-/// Whom to believe, and why the CA could not be read if it could not.
-async fn authority(
+/// Loads the CA. The second value says why it could not be read, if it could not.
+async fn load_ca(
     store: &dyn Store,
     config: &Config,
     provider: &Arc<CryptoProvider>,
-    before: Before<'_>,
-) -> Result<(Authority, Option<String>), TrustError> {
+    previous: PreviousCa<'_>,
+) -> Result<(CaState, Option<String>), TrustError> {
     let problem = match &config.ca {
-        Some(path) => match store.read(path, PEM_BYTES).await {
-            Ok(pem) => return Ok((Authority::Known(Arc::new(authorities(path, &pem, provider)?)), None)),
+        Some(path) => match store.read(path, MAX_PEM_BYTES).await {
+            Ok(pem) => return Ok((CaState::Loaded(Arc::new(parse_ca(path, &pem, provider)?)), None)),
             Err(error) if error.kind() == io::ErrorKind::FileTooLarge => return Err(malformed(CA, path, &error)),
             Err(error) => format!("the CA file {} cannot be read: {error}", path.display()),
         },
-        None => match before {
-            Before::Nothing => return Ok((Authority::Anybody, None)),
-            Before::Believed(trust) if matches!(trust.authority, Authority::Anybody) => return Ok((Authority::Anybody, None)),
+        None => match previous {
+            PreviousCa::Never => return Ok((CaState::NeverConfigured, None)),
+            PreviousCa::Loaded(trust) if matches!(trust.ca, CaState::NeverConfigured) => {
+                return Ok((CaState::NeverConfigured, None));
+            }
             _ => "a CA was in force here before, and none is configured or found any more".to_owned(),
         },
     };
-    let authority = match before {
-        Before::Believed(Trust { authority: known @ Authority::Known(_), .. }) => known.clone(),
-        _ => Authority::Missing(problem.clone()),
+    let ca = match previous {
+        PreviousCa::Loaded(Trust { ca: known @ CaState::Loaded(_), .. }) => known.clone(),
+        _ => CaState::Unavailable(problem.clone()),
     };
-    Ok((authority, Some(problem)))
+    Ok((ca, Some(problem)))
 }
 
-fn authorities(path: &Path, pem: &[u8], provider: &Arc<CryptoProvider>) -> Result<Authorities, TrustError> {
-    let Bundle { roots, certificates, left_out } = Bundle::parse(pem).map_err(|what| malformed(CA, path, &what))?;
-    for line in left_out {
-        tracing::warn!(path = %path.display(), "the CA bundle: {line}; the others count");
+fn parse_ca(path: &Path, pem: &[u8], provider: &Arc<CryptoProvider>) -> Result<CaBundle, TrustError> {
+    let Bundle { roots, certificates, skipped } = Bundle::parse(pem).map_err(|what| malformed(CA, path, &what))?;
+    for line in skipped {
+        tracing::warn!(path = %path.display(), problem = line, "a certificate of the CA bundle is skipped; the others count");
     }
-    let chain = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .build()
         .map_err(|error| malformed(CA, path, &error))?;
-    Ok(Authorities { chain, certificates, provider: provider.clone() })
+    Ok(CaBundle { verifier, certificates, provider: provider.clone() })
 }
 
 async fn read_identity(
@@ -263,7 +310,7 @@ async fn read_identity(
     key: &Path,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TrustError> {
     let certificates = read_certificates(store, CERTIFICATE, cert).await?;
-    let pem = read(store, KEY, key, PEM_BYTES).await?;
+    let pem = read(store, KEY, key, MAX_PEM_BYTES).await?;
     let private = PrivateKeyDer::from_pem_slice(&pem)
         .map_err(|error| malformed(KEY, key, &format!("{error}; a PEM private key is expected")))?;
     Ok((certificates, private))
@@ -274,7 +321,7 @@ async fn read_certificates(
     what: &'static str,
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, TrustError> {
-    let pem = read(store, what, path, PEM_BYTES).await?;
+    let pem = read(store, what, path, MAX_PEM_BYTES).await?;
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem)
         .collect::<Result<_, _>>()
         .map_err(|error| malformed(what, path, &format!("{error}; PEM certificates are expected")))?;
@@ -284,34 +331,34 @@ async fn read_certificates(
     Ok(certificates)
 }
 
-/// A bearer token that its issuer replaces now and then.
+/// A bearer token in a file, which its issuer replaces from time to time.
 struct Token {
     store: Arc<dyn Store>,
     path: PathBuf,
-    last: Mutex<Last>,
+    last: Mutex<LastToken>,
 }
 
-struct Last {
+struct LastToken {
     header: HeaderValue,
-    unreadable: bool,
+    is_unreadable: bool,
 }
 
 impl Token {
     async fn load(store: Arc<dyn Store>, path: &Path) -> Result<Token, TrustError> {
-        let bytes = read(&*store, TOKEN, path, TOKEN_BYTES).await?;
+        let bytes = read(&*store, TOKEN, path, MAX_TOKEN_BYTES).await?;
         let header = bearer(&bytes).ok_or_else(|| malformed(TOKEN, path, "one line of printable ASCII is expected"))?;
-        Ok(Token { store, path: path.to_owned(), last: Mutex::new(Last { header, unreadable: false }) })
+        Ok(Token { store, path: path.to_owned(), last: Mutex::new(LastToken { header, is_unreadable: false }) })
     }
 
-    /// What the file says now; where it cannot be read, what it said last: an unreadable token must not make endpoints fail.
+    /// The header with the current token, or with the previous one if the file cannot be read: that must not make endpoints fail.
     async fn header(&self) -> HeaderValue {
-        let read = timeout(TOKEN_WAIT, self.store.read(&self.path, TOKEN_BYTES)).await;
+        let read = timeout(TOKEN_READ_TIMEOUT, self.store.read(&self.path, MAX_TOKEN_BYTES)).await;
         let now = read.ok().and_then(Result::ok).and_then(|bytes| bearer(&bytes));
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        if now.is_none() && !last.unreadable {
+        if now.is_none() && !last.is_unreadable {
             tracing::warn!(path = %self.path.display(), "the probe token cannot be read; the last one is used");
         }
-        last.unreadable = now.is_none();
+        last.is_unreadable = now.is_none();
         if let Some(header) = now {
             last.header = header;
         }
@@ -329,22 +376,22 @@ fn bearer(bytes: &[u8]) -> Option<HeaderValue> {
     Some(header)
 }
 
-/// rustls asks the time of day through our own seam.
-struct TimeOfDay(Arc<dyn WallClock>);
+/// Lets rustls read the time of day through the seam.
+struct WallTime(Arc<dyn WallClock>);
 
-impl fmt::Debug for TimeOfDay {
+impl fmt::Debug for WallTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TimeOfDay")
+        f.write_str("WallTime")
     }
 }
 
-impl TimeProvider for TimeOfDay {
+impl TimeProvider for WallTime {
     fn current_time(&self) -> Option<UnixTime> {
         Some(time_of_day(&*self.0))
     }
 }
 
-/// A clock before 1970 is as wrong as one at 1970; both are outside every validity.
+/// Times before 1970 become 1970, which is outside the validity of every certificate as well.
 fn time_of_day(wall: &dyn WallClock) -> UnixTime {
     UnixTime::since_unix_epoch(wall.now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }

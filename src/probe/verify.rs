@@ -1,9 +1,9 @@
-//! Verification of an apiserver's certificate that tells a wrong clock from a wrong certificate.
+//! Verification of an apiserver's certificate, which distinguishes a wrong clock from a wrong certificate.
 //!
-//! A node whose clock lost its battery sees every certificate outside its validity. To refuse them all would take the cluster
-//! away from that node; to skip verification would let anybody in. So a chain that fails for its validity alone is verified once
-//! more at a time when it was valid: signatures, purposes and names are held to as strictly as ever, and the probe tells
-//! the engine that the certificate has expired.
+//! For a node with a wrong clock, every certificate may be outside its validity. Rejecting them all would disconnect the node
+//! from the cluster, and skipping verification would admit any server. If only the validity of a chain is wrong, it is therefore
+//! verified again for a time at which it was valid. Signatures, purposes and names remain mandatory, and the engine learns that
+//! the certificate has expired.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,97 +14,95 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
 use super::algorithms;
-use crate::engine::event::Lack;
+use crate::engine::event::UnverifiedReason;
 
-/// Intermediates whose validity is tried. Cluster PKIs have none or one.
-const INTERMEDIATES: usize = 4;
+/// Maximum number of intermediate certificates whose validity is considered. Cluster PKIs have none or one.
+const MAX_INTERMEDIATES: usize = 4;
 
-/// Whom a probe believes.
+/// What is known of the cluster's CA.
 #[derive(Clone, Debug)]
-pub(super) enum Authority {
-    /// There never was a CA, and any certificate will do whose key signed the handshake.
-    Anybody,
-    /// The CA that is in force.
-    Known(Arc<Authorities>),
-    /// There is a CA, or was one, and it cannot be read; the text says why. Nothing can be verified.
-    Missing(String),
+pub(super) enum CaState {
+    /// No CA was ever configured. Every certificate is accepted if its key signed the handshake.
+    NeverConfigured,
+    Loaded(Arc<CaBundle>),
+    /// A CA is or was configured, and cannot be read; the text says why. No certificate can be verified.
+    Unavailable(String),
 }
 
-/// The certificates of a CA bundle.
+/// The certificates of a CA file.
 #[derive(Debug)]
-pub(super) struct Authorities {
-    pub(super) chain: Arc<WebPkiServerVerifier>,
+pub(super) struct CaBundle {
+    pub(super) verifier: Arc<WebPkiServerVerifier>,
     pub(super) certificates: Vec<CertificateDer<'static>>,
     pub(super) provider: Arc<CryptoProvider>,
 }
 
-impl Authorities {
-    /// Those that are within their validity, which the TLS library does not look at; [`None`]: all are.
-    fn in_time(&self, now: UnixTime) -> Option<Vec<&CertificateDer<'static>>> {
-        let covers = |certificate: &&CertificateDer<'static>| validity(certificate).is_none_or(|validity| validity.covers(now));
-        let those: Vec<_> = self.certificates.iter().filter(covers).collect();
-        (those.len() < self.certificates.len()).then_some(those)
+impl CaBundle {
+    /// The certificates that are valid now, which the TLS library does not check; [`None`] if all are.
+    fn currently_valid(&self, now: UnixTime) -> Option<Vec<&CertificateDer<'static>>> {
+        let is_valid = |certificate: &&CertificateDer<'static>| validity(certificate).is_none_or(|validity| validity.covers(now));
+        let valid: Vec<_> = self.certificates.iter().filter(is_valid).collect();
+        (valid.len() < self.certificates.len()).then_some(valid)
     }
 
-    /// Whether one of those that are within their validity vouches for it, now.
-    fn vouches_in_time(
+    /// Whether the chain can be verified now with those CA certificates that are valid now.
+    fn verifies_with_valid_certificates(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
         now: UnixTime,
     ) -> bool {
-        let Some(those) = self.in_time(now) else { return true };
-        if those.contains(&end_entity) {
+        let Some(valid) = self.currently_valid(now) else { return true };
+        if valid.contains(&end_entity) {
             return true;
         }
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(those.into_iter().cloned());
-        let chain = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone()).build();
-        chain.is_ok_and(|chain| chain.verify_server_cert(end_entity, intermediates, server_name, &[], now).is_ok())
+        roots.add_parsable_certificates(valid.into_iter().cloned());
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone()).build();
+        verifier.is_ok_and(|verifier| verifier.verify_server_cert(end_entity, intermediates, server_name, &[], now).is_ok())
     }
 }
 
-/// The certificates that a server has shown, its own first.
+/// The certificates that a server presented, its own first.
 pub(super) type Chain = Vec<CertificateDer<'static>>;
 
-/// What verification saw of one connection's certificate.
+/// What the verification of one connection found out.
 #[derive(Debug, Default)]
-pub(super) struct Seen(Mutex<Sight>);
+pub(super) struct ObservedCertificate(Mutex<Observation>);
 
 #[derive(Clone, Debug, Default)]
-struct Sight {
+struct Observation {
     chain: Chain,
-    expired: bool,
+    is_expired: bool,
     not_after: Option<i64>,
-    lack: Option<Lack>,
+    unverified_reason: Option<UnverifiedReason>,
 }
 
-impl Seen {
-    /// The chain is right but outside its validity.
-    pub(super) fn expired(&self) -> bool {
-        self.sight().expired
+impl ObservedCertificate {
+    /// Whether the chain is trusted but outside its validity.
+    pub(super) fn is_expired(&self) -> bool {
+        self.lock().is_expired
     }
 
-    /// When the certificate ends, in seconds since 1970.
+    /// The end of the certificate's validity, in seconds since 1970.
     pub(super) fn not_after(&self) -> Option<i64> {
-        self.sight().not_after
+        self.lock().not_after
     }
 
-    /// For want of what it could not be verified, if it could not.
-    pub(super) fn lack(&self) -> Option<Lack> {
-        self.sight().lack.clone()
+    /// Why the certificate could not be verified; [`None`] if it was verified.
+    pub(super) fn unverified_reason(&self) -> Option<UnverifiedReason> {
+        self.lock().unverified_reason.clone()
     }
 
-    /// What the server has shown.
     pub(super) fn chain(&self) -> Chain {
-        self.sight().chain.clone()
+        self.lock().chain.clone()
     }
 
-    fn sight(&self) -> MutexGuard<'_, Sight> {
+    fn lock(&self) -> MutexGuard<'_, Observation> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -112,15 +110,15 @@ impl Seen {
 /// The verifier of one connection.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    pub(super) authority: Authority,
+    pub(super) ca: CaState,
     pub(super) provider: Arc<CryptoProvider>,
-    pub(super) seen: Arc<Seen>,
+    pub(super) observed: Arc<ObservedCertificate>,
 }
 
 impl Verifier {
-    /// The handshake's signature; where this build cannot check it, that is noted, and what came over the connection is as good as
+    /// Accepts a handshake whose signature this build does not support, and records that. The connection then counts as
     /// unverified.
-    fn signed(
+    fn accept_unsupported(
         &self,
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
@@ -128,12 +126,12 @@ impl Verifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         let unsupported = match &verified {
             Ok(_) => None,
-            // Only a key that cannot be checked excuses a signature that cannot.
-            Err(_) if algorithms::NOT_VERIFIED.contains(&dss.scheme) => algorithms::of_key_in(cert),
+            // An unsupported signature scheme is accepted only together with an unsupported key.
+            Err(_) if algorithms::UNSUPPORTED_SCHEMES.contains(&dss.scheme) => algorithms::unsupported_key_in_certificate(cert),
             Err(error) => algorithms::unsupported(error, std::iter::once(cert), &[]),
         };
         let Some(name) = unsupported else { return verified };
-        self.seen.sight().lack.get_or_insert(Lack::Algorithm(name));
+        self.observed.lock().unverified_reason.get_or_insert(UnverifiedReason::Algorithm(name));
         Ok(HandshakeSignatureValid::assertion())
     }
 }
@@ -147,15 +145,15 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let judged = judge(&self.authority, end_entity, intermediates, server_name, now)?;
-        let own = validity(end_entity);
-        let not_after = own.as_ref().map(|validity| validity.not_after);
-        let (expired, lack) = match judged {
-            Judged::Right { expired } => (expired, None),
-            Judged::Unverified(lack) => (own.is_some_and(|validity| !validity.covers(now)), Some(lack)),
+        let status = verify_chain(&self.ca, end_entity, intermediates, server_name, now)?;
+        let validity = validity(end_entity);
+        let not_after = validity.as_ref().map(|validity| validity.not_after);
+        let (is_expired, unverified_reason) = match status {
+            ChainStatus::Trusted { expired } => (expired, None),
+            ChainStatus::Unverified(reason) => (validity.is_some_and(|validity| !validity.covers(now)), Some(reason)),
         };
-        let chain = std::iter::once(end_entity).chain(intermediates).map(|shown| shown.clone().into_owned()).collect();
-        *self.seen.sight() = Sight { chain, expired, not_after, lack };
+        let chain = std::iter::once(end_entity).chain(intermediates).map(|presented| presented.clone().into_owned()).collect();
+        *self.observed.lock() = Observation { chain, is_expired, not_after, unverified_reason };
         Ok(ServerCertVerified::assertion())
     }
 
@@ -166,7 +164,7 @@ impl ServerCertVerifier for Verifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        self.signed(cert, dss, verify_tls12_signature(message, cert, dss, algorithms))
+        self.accept_unsupported(cert, dss, verify_tls12_signature(message, cert, dss, algorithms))
     }
 
     fn verify_tls13_signature(
@@ -176,80 +174,90 @@ impl ServerCertVerifier for Verifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        self.signed(cert, dss, verify_tls13_signature(message, cert, dss, algorithms))
+        self.accept_unsupported(cert, dss, verify_tls13_signature(message, cert, dss, algorithms))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         let verified = self.provider.signature_verification_algorithms.supported_schemes();
-        verified.into_iter().chain(algorithms::NOT_VERIFIED).collect()
+        verified.into_iter().chain(algorithms::UNSUPPORTED_SCHEMES).collect()
     }
 }
 
-/// What a chain is worth.
-pub(super) enum Judged {
-    /// It is signed as it should be.
-    Right {
-        /// But outside its validity.
+/// The result for a chain that was not rejected.
+pub(super) enum ChainStatus {
+    /// The chain is signed by the cluster's CA.
+    Trusted {
+        /// The chain is outside its validity.
         expired: bool,
     },
-    /// It could not be verified, and was not found wrong either.
-    Unverified(Lack),
+    /// The chain could not be verified, and nothing wrong was found.
+    Unverified(UnverifiedReason),
 }
 
-/// Verifies a chain. Does no I/O.
-pub(super) fn judge(
-    authority: &Authority,
+/// Verifies a chain without I/O.
+///
+/// # Errors
+/// The chain is rejected.
+pub(super) fn verify_chain(
+    ca: &CaState,
     end_entity: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     server_name: &ServerName<'_>,
     now: UnixTime,
-) -> Result<Judged, Error> {
-    let own = validity(end_entity);
-    let authorities = match authority {
-        Authority::Anybody => return Ok(Judged::Right { expired: own.is_some_and(|validity| !validity.covers(now)) }),
-        Authority::Missing(why) => return Ok(Judged::Unverified(Lack::Ca(why.clone()))),
-        Authority::Known(authorities) => authorities,
+) -> Result<ChainStatus, Error> {
+    let own_validity = validity(end_entity);
+    let bundle = match ca {
+        CaState::NeverConfigured => {
+            return Ok(ChainStatus::Trusted { expired: own_validity.is_some_and(|validity| !validity.covers(now)) });
+        }
+        CaState::Unavailable(reason) => return Ok(ChainStatus::Unverified(UnverifiedReason::Ca(reason.clone()))),
+        CaState::Loaded(bundle) => bundle,
     };
-    let at = |time| match authorities.certificates.iter().any(|known| known == end_entity) {
-        true => verify_itself(end_entity, server_name, time),
-        false => authorities.chain.verify_server_cert(end_entity, intermediates, server_name, &[], time).map(drop),
+    let verify_at = |time| match bundle.certificates.iter().any(|known| known == end_entity) {
+        true => verify_bundled(end_entity, server_name, time),
+        false => bundle.verifier.verify_server_cert(end_entity, intermediates, server_name, &[], time).map(drop),
     };
-    let right =
-        |expired| Judged::Right { expired: expired || !authorities.vouches_in_time(end_entity, intermediates, server_name, now) };
-    verify_but_for_validity(at, now, own.as_ref(), intermediates).map(right).or_else(|error| {
-        let shown = std::iter::once(end_entity).chain(intermediates);
-        algorithms::unsupported(&error, shown, &authorities.certificates)
-            .map(|name| Judged::Unverified(Lack::Algorithm(name)))
+    let trusted = |expired| ChainStatus::Trusted {
+        expired: expired || !bundle.verifies_with_valid_certificates(end_entity, intermediates, server_name, now),
+    };
+    verify_ignoring_validity(verify_at, now, own_validity.as_ref(), intermediates).map(trusted).or_else(|error| {
+        let presented = std::iter::once(end_entity).chain(intermediates);
+        algorithms::unsupported(&error, presented, &bundle.certificates)
+            .map(|name| ChainStatus::Unverified(UnverifiedReason::Algorithm(name)))
             .ok_or(error)
     })
 }
 
-/// Verifies a certificate that stands in the bundle itself, as one that signed itself does: nobody has to vouch for it. The TLS library
-/// takes none for a server's that may sign others.
-fn verify_itself(certificate: &CertificateDer<'_>, server_name: &ServerName<'_>, time: UnixTime) -> Result<(), Error> {
+/// Verifies a server certificate that is itself in the CA file, such as a self-signed one. The TLS library rejects server
+/// certificates that may sign others.
+fn verify_bundled(certificate: &CertificateDer<'_>, server_name: &ServerName<'_>, time: UnixTime) -> Result<(), Error> {
     verify_server_name(&ParsedCertificate::try_from(certificate)?, server_name)?;
     let validity = validity(certificate).ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))?;
     if validity.covers(time) { Ok(()) } else { Err(Error::InvalidCertificate(CertificateError::Expired)) }
 }
 
-/// Verifies with `at`, now and, where the validity alone is wrong, at another time. Tells whether that was needed.
+/// Verifies with `verify_at`, first for now. If only the validity is wrong, it tries other times, and returns true if one of them
+/// succeeds.
 ///
-/// If the validities of a path's certificates overlap at all, the overlap ends where one of them ends; so it is enough to try
-/// the end of each. The error is what is wrong beside the validity, if something is.
-fn verify_but_for_validity(
-    at: impl Fn(UnixTime) -> Result<(), Error>,
+/// If the validities of a chain's certificates overlap, the overlap ends when one of them ends. It is therefore enough to try the
+/// end of each.
+///
+/// # Errors
+/// What is wrong beside the validity, or the validity if no time succeeds.
+fn verify_ignoring_validity(
+    verify_at: impl Fn(UnixTime) -> Result<(), Error>,
     now: UnixTime,
-    own: Option<&Validity>,
+    own_validity: Option<&Validity>,
     intermediates: &[CertificateDer<'_>],
 ) -> Result<bool, Error> {
-    let mut wrong = match at(now) {
+    let mut wrong = match verify_at(now) {
         Err(error) if is_about_validity(&error) => error,
         verified => return verified.map(|()| false),
     };
-    let others = intermediates.iter().take(INTERMEDIATES).filter_map(validity);
-    for ends in own.map(|own| own.not_after).into_iter().chain(others.map(|other| other.not_after)) {
-        let Ok(ends) = u64::try_from(ends) else { continue };
-        match at(UnixTime::since_unix_epoch(Duration::from_secs(ends))) {
+    let others = intermediates.iter().take(MAX_INTERMEDIATES).filter_map(validity);
+    for end in own_validity.into_iter().map(|own| own.not_after).chain(others.map(|other| other.not_after)) {
+        let Ok(end) = u64::try_from(end) else { continue };
+        match verify_at(UnixTime::since_unix_epoch(Duration::from_secs(end))) {
             Ok(()) => return Ok(true),
             Err(error) if is_about_validity(&wrong) => wrong = error,
             Err(_) => {}
@@ -270,7 +278,20 @@ fn is_about_validity(error: &Error) -> bool {
     )
 }
 
-/// Seconds since 1970, both inclusive.
+/// Says how a certificate is outside its validity period, with both times; [`None`] if it is not.
+pub(super) fn describe_invalidity(certificate: &CertificateDer<'_>, now: UnixTime) -> Option<String> {
+    let Validity { not_before, not_after } = validity(certificate).filter(|validity| !validity.covers(now))?;
+    let now = i64::try_from(now.as_secs()).ok()?;
+    let (problem, limit) =
+        if now > not_after { ("expired at", not_after) } else { ("is not yet valid: it begins at", not_before) };
+    let utc = |seconds| {
+        let time = ASN1Time::from_timestamp(seconds).ok()?.to_datetime();
+        Some(format!("{}T{:02}:{:02}:{:02}Z", time.date(), time.hour(), time.minute(), time.second()))
+    };
+    Some(format!("{problem} {}, and this node's clock says {}", utc(limit)?, utc(now)?))
+}
+
+/// In seconds since 1970. Both ends are inclusive.
 struct Validity {
     not_before: i64,
     not_after: i64,
@@ -282,7 +303,7 @@ impl Validity {
     }
 }
 
-/// [`None`] if it cannot be read; whether it is good for anything is not decided here.
+/// The validity of a certificate; [`None`] if it cannot be parsed.
 fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let validity = parsed.validity();

@@ -1,4 +1,4 @@
-//! The accept loops: nothing that happens to a client or to this node ends one, but for the stop of the proxy.
+//! The accept loops. Neither a client nor a lack of resources on this node ends one; only the stop of the proxy does.
 
 use std::io;
 use std::sync::Arc;
@@ -7,132 +7,137 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::clients::{Admission, Place};
-use super::stats::TurnedAway;
+use super::clients::ConnectionPermit;
+use super::stats::RejectReason;
 use super::{Shared, session};
-use crate::supervise::caught;
+use crate::supervise::catch_panic;
 use crate::world::{Listener, Stream};
 
-/// After an error (no descriptors, no memory) this long passes until the next try: short enough that relief is seen at once,
-/// long enough that waiting costs no core.
-const PAUSE: Duration = Duration::from_millis(5);
+/// Pause after a failed accept (no file descriptors, no memory): short enough to recover at once, long enough not to burn a core.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// Connections taken from the backlog at most once the drain is over: as many as the kernel keeps there.
-const LAST_ONES: usize = 4096;
+/// Maximum number of connections taken from the backlog when the listener closes. The kernel queues no more than that.
+const MAX_BACKLOG: usize = 4096;
 
-/// A question whether the loop turns.
-pub(super) type Beat = oneshot::Sender<()>;
-
-/// Panics in a row, without a client accepted between them, after which the loop ends: the process has to be started again.
+/// The loop ends after this many panics without an accepted client between them, so that the process is restarted.
 const MAX_PANICS: u32 = 10;
 
-/// Accepts clients until `closing`. A panic is counted, and the loop goes on, unless nothing else happens any more.
-pub(super) async fn accept(
+/// Sent to an accept loop, which answers it to show that it is not stuck.
+pub(super) type HealthPing = oneshot::Sender<()>;
+
+/// Accepts clients until `closing` is cancelled. The listener is only closed, never shut down: an inherited socket continues to
+/// listen for its owner.
+///
+/// # Panics
+/// After [`MAX_PANICS`] panics in a row.
+pub(super) async fn run(
     shared: Arc<Shared>,
     listener: Box<dyn Listener>,
-    mut beats: mpsc::Receiver<Beat>,
+    mut pings: mpsc::Receiver<HealthPing>,
     closing: CancellationToken,
 ) {
-    let mut door = Door { shared, listener, failing: false, panics: 0 };
-    while let Err(reason) = caught(door.turn(&mut beats, &closing)).await {
-        door.shared.stats.count(|counts| counts.panics += 1);
-        door.panics += 1;
-        if door.panics == 1 {
-            tracing::error!(reason, "accepting a client panicked; the accept loop goes on");
+    let mut accept_loop = AcceptLoop { shared, listener, is_failing: false, panics: 0 };
+    while let Err(reason) = catch_panic(accept_loop.run(&mut pings, &closing)).await {
+        accept_loop.shared.stats.count(|counts| counts.panics += 1);
+        accept_loop.panics += 1;
+        if accept_loop.panics == 1 {
+            tracing::error!(reason, "accepting a client panicked; the accept loop continues");
         }
-        if door.panics >= MAX_PANICS {
-            // The process is told by the end of this task.
+        if accept_loop.panics >= MAX_PANICS {
             std::panic::resume_unwind(Box::new(reason));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
-    // Closed, never shut down: an inherited socket goes on listening for its owner.
 }
 
-struct Door {
+struct AcceptLoop {
     shared: Arc<Shared>,
     listener: Box<dyn Listener>,
-    failing: bool,
+    /// The last accept failed, and that was logged.
+    is_failing: bool,
     /// Panics since a client was last accepted.
     panics: u32,
 }
 
-impl Door {
-    async fn turn(&mut self, beats: &mut mpsc::Receiver<Beat>, closing: &CancellationToken) {
+impl AcceptLoop {
+    async fn run(&mut self, pings: &mut mpsc::Receiver<HealthPing>, closing: &CancellationToken) {
         loop {
             let accepted = tokio::select! {
                 biased;
-                Some(beat) = beats.recv() => {
-                    let _ = beat.send(());
+                Some(ping) = pings.recv() => {
+                    let _ = ping.send(());
                     continue;
                 }
                 () = closing.cancelled() => break,
                 accepted = self.listener.accept() => accepted,
             };
-            if !self.accepted(accepted.map(|(client, _)| client)) {
-                tokio::time::sleep(PAUSE).await;
+            if !self.handle_accepted(accepted.map(|(client, _)| client)) {
+                tokio::time::sleep(RETRY_DELAY).await;
+            } else if self.shared.clients.is_full() {
+                // Before the next eviction, accepted clients get their ClientHello read, and evicted ones free their descriptors.
+                tokio::task::yield_now().await;
             }
         }
-        self.last_ones().await;
+        self.drain_backlog().await;
     }
 
-    /// Takes in the connections that the kernel has completed already: closing the listener would reset them. The kernel is
-    /// asked itself. Polling [`Listener::accept`] would not do: it is pending also when this task's turn is over, or when the
-    /// runtime has not heard yet that there is a connection.
-    async fn last_ones(&mut self) {
-        for _ in 0..LAST_ONES {
-            let Some(accepted) = self.listener.accept_now().transpose() else { break };
-            if !self.accepted(accepted.map(|(client, _)| client)) {
+    /// Accepts the connections that the kernel has completed already: closing the listener would reset them.
+    ///
+    /// [`Listener::accept`] cannot tell whether there are any. It is also pending when this task's budget is used up, or when the
+    /// runtime has not yet received the readiness event.
+    async fn drain_backlog(&mut self) {
+        for _ in 0..MAX_BACKLOG {
+            let Some(accepted) = self.listener.try_accept().transpose() else { break };
+            if !self.handle_accepted(accepted.map(|(client, _)| client)) {
                 break;
             }
-            // The connections that were accepted so far are served meanwhile.
+            // Let the tasks of the accepted connections run.
             tokio::task::coop::consume_budget().await;
         }
     }
 
-    /// False if it is better to wait a little.
-    fn accepted(&mut self, accepted: io::Result<Box<dyn Stream>>) -> bool {
+    /// Returns false if the caller should wait before it accepts again.
+    fn handle_accepted(&mut self, accepted: io::Result<Box<dyn Stream>>) -> bool {
         match accepted {
             Ok(client) => {
-                (self.failing, self.panics) = (false, 0);
+                (self.is_failing, self.panics) = (false, 0);
                 admit(&self.shared, client);
                 true
             }
             Err(error) => {
                 self.shared.stats.count(|counts| counts.accept_errors += 1);
-                // A client that went away in the queue is its own affair.
-                let of_this_node = !matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset);
-                if of_this_node && !std::mem::replace(&mut self.failing, true) {
-                    tracing::warn!(%error, "cannot accept connections; trying again until it works");
+                // The client may close its connection while it is still queued. That is no failure of this node.
+                let is_local = !matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset);
+                if is_local && !std::mem::replace(&mut self.is_failing, true) {
+                    tracing::warn!(%error, "cannot accept connections; retrying until it works");
                 }
-                !of_this_node
+                !is_local
             }
         }
     }
 }
 
 fn admit(shared: &Arc<Shared>, mut client: Box<dyn Stream>) {
-    shared.stats.count(|counts| counts.accepted += 1);
     match shared.clients.admit() {
-        Admission::Full => {
-            shared.stats.turned_away(TurnedAway::Full);
-            client.reset_on_drop();
+        Some(permit) => {
+            tokio::spawn(serve(shared.clone(), client, permit));
         }
-        Admission::Admitted(place) => {
-            tokio::spawn(serve(shared.clone(), client, place));
+        None => {
+            shared.stats.count_rejection(RejectReason::MaxConnections);
+            client.reset_on_drop();
         }
     }
 }
 
-async fn serve(shared: Arc<Shared>, client: Box<dyn Stream>, place: Place) {
-    let _panics = CountPanic(shared.clone());
-    session::serve(shared, client, place).await;
+async fn serve(shared: Arc<Shared>, client: Box<dyn Stream>, permit: ConnectionPermit) {
+    let _panics = CountPanic(&shared);
+    session::serve(&shared, client, &permit).await;
 }
 
 /// Counts a panic that unwinds through it.
-struct CountPanic(Arc<Shared>);
+struct CountPanic<'s>(&'s Shared);
 
-impl Drop for CountPanic {
+impl Drop for CountPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.stats.count(|counts| counts.panics += 1);
@@ -142,18 +147,18 @@ impl Drop for CountPanic {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{Scene, pair};
+    use super::super::testing::{Fixture, pair};
     use super::*;
 
-    /// What an idle connection costs beside its sockets, its meter and its place in the table.
-    const TASK_MOST: usize = 2048;
+    /// Memory of an idle connection, beside its sockets, its statistics and its entry in the table of clients.
+    const MAX_TASK_BYTES: usize = 768;
 
     #[tokio::test]
-    async fn the_task_of_a_carried_connection_is_small() {
-        let shared = Scene::of(&[]).proxy.shared;
-        let Admission::Admitted(place) = shared.clients.admit() else { panic!("there is room") };
-        let task = serve(shared, Box::new(pair().0), place);
+    async fn the_task_of_a_connection_is_small() {
+        let shared = Fixture::new(&[]).proxy.shared;
+        let permit = shared.clients.admit().expect("there is room");
+        let task = serve(shared, Box::new(pair().0), permit);
         let size = size_of_val(&task);
-        assert!(size <= TASK_MOST, "it has {size} bytes");
+        assert!(size <= MAX_TASK_BYTES, "it has {size} bytes");
     }
 }

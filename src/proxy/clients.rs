@@ -1,48 +1,52 @@
-//! The connected clients: how many there may be, which of them are silent so far, and what is carried where.
+//! The table of connected clients: enforces the connection limit, and knows which connections lead to which upstream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use super::stats::RejectReason;
 use crate::engine::{Endpoint, Moment, policy};
-use crate::world::Meter;
+use crate::world::ConnectionStats;
 
 /// The table of clients.
 #[derive(Debug)]
 pub(super) struct Clients {
-    most: usize,
+    max_connections: usize,
     table: Mutex<Table>,
     open: watch::Sender<usize>,
-    /// The drain is over: who is old enough is reset.
+    /// The number of established connections to each upstream that has some.
+    connections: watch::Sender<BTreeMap<Endpoint, u32>>,
+    /// The drain is over. Connections are reset once they are [`policy::DRAIN_MIN_CONNECTION_AGE`] old.
     pub(super) closing: CancellationToken,
-    /// Everyone is reset.
-    pub(super) at_once: CancellationToken,
+    /// After `closing`: resets all connections, whatever their age.
+    pub(super) reset_all: CancellationToken,
 }
 
 #[derive(Debug, Default)]
 struct Table {
-    next: u64,
+    next_id: u64,
     open: usize,
-    /// Clients that have neither sent a whole ClientHello nor been answered, the longest-waiting first.
+    /// Clients that may be evicted, oldest first: they have neither sent a complete ClientHello nor been answered.
     silent: BTreeMap<u64, CancellationToken>,
-    carried: BTreeMap<Endpoint, Carriage>,
-    /// Endpoints that trust was withdrawn from, until they are routed again.
+    traffic: BTreeMap<Endpoint, EndpointTraffic>,
+    /// Endpoints whose trust was withdrawn, until they are routed again.
     distrusted: BTreeSet<Endpoint>,
 }
 
-/// What is and was carried to one upstream.
+/// The connections to one upstream.
 #[derive(Debug, Default)]
-struct Carriage {
-    open: BTreeMap<u64, Arc<Meter>>,
-    past: Totals,
-    /// When a connection that has ended since last received something.
-    past_heard: Option<Moment>,
+struct EndpointTraffic {
+    open: BTreeMap<u64, Arc<ConnectionStats>>,
+    /// Bytes of connections that have closed.
+    closed: Totals,
+    /// When a connection that has closed last received something.
+    closed_last_received: Option<Moment>,
 }
 
-/// Bytes each way.
+/// Connections and bytes of one upstream.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Totals {
     pub(super) open: u32,
@@ -50,39 +54,24 @@ pub(super) struct Totals {
     pub(super) to_client: u64,
 }
 
-/// Whether a newcomer has a place.
+/// The right of one client to be connected. Dropping it makes room for another client.
 #[derive(Debug)]
-pub(super) enum Admission {
-    /// It has, perhaps that of the client that had been silent for longest.
-    Admitted(Place),
-    /// Everyone is busy.
-    Full,
-}
-
-/// A client's place, free again when dropped.
-#[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct ConnectionPermit {
     clients: Arc<Clients>,
-    number: u64,
-    opened: Instant,
+    id: u64,
+    accepted_at: Instant,
     evicted: CancellationToken,
 }
 
-/// Why a client has to go.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Leave {
-    Evicted,
-    Stopped,
-}
-
 impl Clients {
-    pub(super) fn new(most: usize) -> Arc<Clients> {
+    pub(super) fn new(max_connections: usize) -> Arc<Clients> {
         Arc::new(Clients {
-            most,
+            max_connections,
             table: Mutex::default(),
             open: watch::Sender::new(0),
+            connections: watch::Sender::default(),
             closing: CancellationToken::new(),
-            at_once: CancellationToken::new(),
+            reset_all: CancellationToken::new(),
         })
     }
 
@@ -90,150 +79,165 @@ impl Clients {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives a newcomer a place.
-    pub(super) fn admit(self: &Arc<Clients>) -> Admission {
+    /// Issues a permit. At the limit it evicts the client that has been silent for longest; [`None`] if no client is silent.
+    pub(super) fn admit(self: &Arc<Clients>) -> Option<ConnectionPermit> {
         let mut table = self.lock();
-        if table.open >= self.most {
-            let Some((_, longest)) = table.silent.pop_first() else { return Admission::Full };
-            longest.cancel();
+        if table.open >= self.max_connections {
+            let (_, oldest) = table.silent.pop_first()?;
+            oldest.cancel();
         } else {
             table.open += 1;
         }
-        let number = table.next;
-        table.next += 1;
+        let id = table.next_id;
+        table.next_id += 1;
         let evicted = CancellationToken::new();
-        table.silent.insert(number, evicted.clone());
+        table.silent.insert(id, evicted.clone());
         self.open.send_replace(table.open);
-        Admission::Admitted(Place { clients: self.clone(), number, opened: Instant::now(), evicted })
+        Some(ConnectionPermit { clients: self.clone(), id, accepted_at: Instant::now(), evicted })
     }
 
-    /// How many are connected.
+    /// The number of connected clients, whatever their phase.
     pub(super) fn open(&self) -> usize {
         self.lock().open
     }
 
-    /// Completes when nobody is connected.
-    pub(super) async fn none(&self) {
-        let _ = self.open.subscribe().wait_for(|open| *open == 0).await;
-    }
-
-    /// What is carried now, by upstream.
-    pub(super) fn connections(&self) -> BTreeMap<Endpoint, u32> {
-        self.totals()
-            .into_iter()
-            .filter(|(_, totals)| totals.open > 0)
-            .map(|(endpoint, totals)| (endpoint, totals.open))
-            .collect()
-    }
-
-    /// Bytes carried so far, by upstream.
-    pub(super) fn totals(&self) -> BTreeMap<Endpoint, Totals> {
-        self.lock().carried.iter().map(|(endpoint, carriage)| (*endpoint, carriage.totals())).collect()
-    }
-
-    /// Whether something is carried there now.
-    pub(super) fn carries(&self, endpoint: Endpoint) -> bool {
-        self.lock().carried.get(&endpoint).is_some_and(|carriage| !carriage.open.is_empty())
-    }
-
-    /// The connections to an endpoint.
-    pub(super) fn meters(&self, endpoint: Endpoint) -> Vec<Arc<Meter>> {
-        self.lock().carried.get(&endpoint).into_iter().flat_map(|carriage| carriage.open.values()).cloned().collect()
-    }
-
-    /// Whether something was received from an endpoint since then, over a connection that is open or has ended.
-    pub(super) fn heard_since(&self, endpoint: Endpoint, since: Moment) -> bool {
-        self.lock().carried.get(&endpoint).is_some_and(|carriage| carriage.heard().is_some_and(|heard| heard > since))
-    }
-
-    /// Shows all connections of each endpoint that has some.
-    pub(super) fn visit(&self, mut see: impl FnMut(Endpoint, &mut dyn Iterator<Item = &Arc<Meter>>)) {
-        let table = self.lock();
-        for (endpoint, carriage) in table.carried.iter().filter(|(_, carriage)| !carriage.open.is_empty()) {
-            see(*endpoint, &mut carriage.open.values());
-        }
+    /// Whether the limit of connections is reached.
+    pub(super) fn is_full(&self) -> bool {
+        self.open() >= self.max_connections
     }
 
     /// Completes when a client is connected.
-    pub(super) async fn some(&self) {
+    pub(super) async fn any_open(&self) {
         let _ = self.open.subscribe().wait_for(|open| *open > 0).await;
     }
 
-    /// Trust in an endpoint is withdrawn. Of very many such endpoints those that nothing is carried to are forgotten.
+    /// Completes when no client is connected.
+    pub(super) async fn all_closed(&self) {
+        let _ = self.open.subscribe().wait_for(|open| *open == 0).await;
+    }
+
+    /// The number of established connections to each upstream that has some.
+    pub(super) fn watch_connections(&self) -> watch::Receiver<BTreeMap<Endpoint, u32>> {
+        self.connections.subscribe()
+    }
+
+    /// To be called while the table is locked.
+    fn update_connections(&self, endpoint: Endpoint, traffic: &EndpointTraffic) {
+        let open = u32::try_from(traffic.open.len()).unwrap_or(u32::MAX);
+        self.connections.send_modify(|all| {
+            if open > 0 {
+                all.insert(endpoint, open);
+            } else {
+                all.remove(&endpoint);
+            }
+        });
+    }
+
+    /// Connections and bytes by upstream. Bytes include those of closed connections.
+    pub(super) fn totals(&self) -> BTreeMap<Endpoint, Totals> {
+        self.lock().traffic.iter().map(|(endpoint, traffic)| (*endpoint, traffic.totals())).collect()
+    }
+
+    /// Whether an upstream has established connections.
+    pub(super) fn has_connections(&self, endpoint: Endpoint) -> bool {
+        self.lock().traffic.get(&endpoint).is_some_and(|traffic| !traffic.open.is_empty())
+    }
+
+    /// The established connections to an upstream.
+    pub(super) fn connections_to(&self, endpoint: Endpoint) -> Vec<Arc<ConnectionStats>> {
+        self.lock().traffic.get(&endpoint).into_iter().flat_map(|traffic| traffic.open.values()).cloned().collect()
+    }
+
+    /// Whether any connection, open or closed, has received something from an upstream after that moment.
+    pub(super) fn has_received_since(&self, endpoint: Endpoint, since: Moment) -> bool {
+        self.lock().traffic.get(&endpoint).is_some_and(|traffic| traffic.last_received().is_some_and(|last| last > since))
+    }
+
+    /// Calls `visit` with the established connections of each upstream that has some. The table is locked meanwhile.
+    pub(super) fn for_each_upstream(&self, mut visit: impl FnMut(Endpoint, &mut dyn Iterator<Item = &Arc<ConnectionStats>>)) {
+        let table = self.lock();
+        for (endpoint, traffic) in table.traffic.iter().filter(|(_, traffic)| !traffic.open.is_empty()) {
+            visit(*endpoint, &mut traffic.open.values());
+        }
+    }
+
+    /// Records that trust in an endpoint was withdrawn. If there are too many such endpoints, those without connections are
+    /// dropped.
     pub(super) fn distrust(&self, endpoint: Endpoint) {
-        let Table { distrusted, carried, .. } = &mut *self.lock();
-        if distrusted.len() > policy::ENDPOINTS {
-            distrusted.retain(|known| carried.get(known).is_some_and(|carriage| !carriage.open.is_empty()));
+        let Table { distrusted, traffic, .. } = &mut *self.lock();
+        if distrusted.len() > policy::MAX_ENDPOINTS {
+            distrusted.retain(|known| traffic.get(known).is_some_and(|traffic| !traffic.open.is_empty()));
         }
         distrusted.insert(endpoint);
     }
 
-    /// Whether trust in an endpoint was withdrawn. It is trusted again once it is routed.
-    pub(super) fn distrusts(&self, endpoint: Endpoint, routed: bool) -> bool {
+    /// Whether trust in an endpoint was withdrawn. An endpoint that is routed again is trusted again.
+    pub(super) fn is_distrusted(&self, endpoint: Endpoint, is_routed: bool) -> bool {
         let mut table = self.lock();
-        if routed {
+        if is_routed {
             table.distrusted.remove(&endpoint);
         }
         table.distrusted.contains(&endpoint)
     }
 
-    /// Drops the totals of endpoints that nothing is carried to.
-    pub(super) fn forget_idle(&self) {
-        self.lock().carried.retain(|_, carriage| !carriage.open.is_empty());
+    /// Drops the totals of the selected upstreams, unless they have established connections.
+    pub(super) fn drop_idle_totals(&self, is_selected: impl Fn(Endpoint) -> bool) {
+        self.lock().traffic.retain(|endpoint, traffic| !is_selected(*endpoint) || !traffic.open.is_empty());
     }
 }
 
-impl Carriage {
-    fn heard(&self) -> Option<Moment> {
-        self.open.values().map(|meter| meter.last_from_upstream()).max().max(self.past_heard)
+impl EndpointTraffic {
+    fn last_received(&self) -> Option<Moment> {
+        self.open.values().map(|connection| connection.last_from_upstream()).max().max(self.closed_last_received)
     }
 
     fn totals(&self) -> Totals {
-        self.open.values().fold(self.past, |sum, meter| Totals {
+        self.open.values().fold(self.closed, |sum, connection| Totals {
             open: sum.open + 1,
-            to_upstream: sum.to_upstream + meter.to_upstream(),
-            to_client: sum.to_client + meter.to_client(),
+            to_upstream: sum.to_upstream + connection.to_upstream(),
+            to_client: sum.to_client + connection.to_client(),
         })
     }
 }
 
-impl Place {
+impl ConnectionPermit {
     /// When the client was accepted.
-    pub(super) fn opened(&self) -> Instant {
-        self.opened
+    pub(super) fn accepted_at(&self) -> Instant {
+        self.accepted_at
     }
 
-    /// The client has sent a whole ClientHello, or was answered: it is evicted no more.
-    pub(super) fn asked(&self) {
-        self.clients.lock().silent.remove(&self.number);
+    /// Protects the client from eviction, because it has sent a complete ClientHello or was answered.
+    pub(super) fn protect(&self) {
+        self.clients.lock().silent.remove(&self.id);
     }
 
-    /// Enters what is carried into the table, for as long as the guard lives.
-    pub(super) fn carry(&self, endpoint: Endpoint, meter: Arc<Meter>) -> Carrying<'_> {
-        self.clients.lock().carried.entry(endpoint).or_default().open.insert(self.number, meter);
-        Carrying { place: self, endpoint }
+    /// Lists the connection under its upstream until the guard is dropped.
+    pub(super) fn forwarding(&self, endpoint: Endpoint, stats: Arc<ConnectionStats>) -> ForwardingGuard<'_> {
+        let mut table = self.clients.lock();
+        let traffic = table.traffic.entry(endpoint).or_default();
+        traffic.open.insert(self.id, stats);
+        self.clients.update_connections(endpoint, traffic);
+        ForwardingGuard { permit: self, endpoint }
     }
 
-    /// Completes when the client has to go.
-    pub(super) async fn leave(&self) -> Leave {
+    /// Completes when the proxy has to reset the connection: with [`RejectReason::Evicted`] or [`RejectReason::Shutdown`].
+    pub(super) async fn reset_requested(&self) -> RejectReason {
         let clients = &self.clients;
         tokio::select! {
-            () = self.evicted.cancelled() => return Leave::Evicted,
+            () = self.evicted.cancelled() => return RejectReason::Evicted,
             () = clients.closing.cancelled() => {}
         }
-        tokio::select! {
-            () = tokio::time::sleep_until(self.opened + policy::DRAIN_YOUNG) => {}
-            () = clients.at_once.cancelled() => {}
-        }
-        Leave::Stopped
+        // Boxed, so that the timer takes no memory until the agent stops.
+        let _ = Box::pin(timeout_at(self.accepted_at + policy::DRAIN_MIN_CONNECTION_AGE, clients.reset_all.cancelled())).await;
+        RejectReason::Shutdown
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut table = self.clients.lock();
-        table.silent.remove(&self.number);
-        // The place of an evicted client is its successor's.
+        table.silent.remove(&self.id);
+        // The client that evicted this one took over its share of the limit.
         if !self.evicted.is_cancelled() {
             table.open = table.open.saturating_sub(1);
             self.clients.open.send_replace(table.open);
@@ -241,21 +245,22 @@ impl Drop for Place {
     }
 }
 
-/// A connection that is being carried.
+/// Keeps an established connection in the table.
 #[derive(Debug)]
-pub(super) struct Carrying<'p> {
-    place: &'p Place,
+pub(super) struct ForwardingGuard<'p> {
+    permit: &'p ConnectionPermit,
     endpoint: Endpoint,
 }
 
-impl Drop for Carrying<'_> {
+impl Drop for ForwardingGuard<'_> {
     fn drop(&mut self) {
-        let mut table = self.place.clients.lock();
-        let Some(carriage) = table.carried.get_mut(&self.endpoint) else { return };
-        if let Some(meter) = carriage.open.remove(&self.place.number) {
-            carriage.past.to_upstream += meter.to_upstream();
-            carriage.past.to_client += meter.to_client();
-            carriage.past_heard = carriage.past_heard.max(Some(meter.last_from_upstream()));
+        let mut table = self.permit.clients.lock();
+        let Some(traffic) = table.traffic.get_mut(&self.endpoint) else { return };
+        if let Some(connection) = traffic.open.remove(&self.permit.id) {
+            traffic.closed.to_upstream += connection.to_upstream();
+            traffic.closed.to_client += connection.to_client();
+            traffic.closed_last_received = traffic.closed_last_received.max(Some(connection.last_from_upstream()));
+            self.permit.clients.update_connections(self.endpoint, traffic);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The dials of one race that are under way.
+//! The dials of one race that are in flight.
 
 use std::future::poll_fn;
 use std::io;
@@ -7,97 +7,98 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::engine::event::Verdict;
+use crate::engine::event::HealthState;
 use crate::engine::{Endpoint, Upstream};
 use crate::world::{BoxFuture, Net, Stream};
 
-/// An upstream, as a race needs it.
+/// An upstream that a race may dial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Candidate {
+pub(super) struct DialTarget {
     pub(super) endpoint: Endpoint,
-    /// What was held of it when it was lined up.
-    pub(super) verdict: Verdict,
-    pub(super) second_dial: Duration,
-    pub(super) dial_stay: Duration,
-    pub(super) first_byte: Duration,
-    /// So often may one race dial it again that it refused or closed.
-    pub(super) redials: u32,
+    /// Its health state when the race ranked it.
+    pub(super) state: HealthState,
+    pub(super) attempt_delay: Duration,
+    pub(super) dial_timeout: Duration,
+    pub(super) first_byte_timeout: Duration,
+    /// How often one race may dial it again after it refused or closed.
+    pub(super) max_redials: u32,
 }
 
-impl From<&Upstream> for Candidate {
-    fn from(upstream: &Upstream) -> Candidate {
-        Candidate {
+impl From<&Upstream> for DialTarget {
+    fn from(upstream: &Upstream) -> DialTarget {
+        DialTarget {
             endpoint: upstream.endpoint,
-            verdict: upstream.verdict,
-            second_dial: upstream.second_dial,
-            dial_stay: upstream.dial_stay,
-            first_byte: upstream.first_byte,
-            redials: upstream.redials_a_race(),
+            state: upstream.state,
+            attempt_delay: upstream.attempt_delay,
+            dial_timeout: upstream.dial_timeout,
+            first_byte_timeout: upstream.first_byte_timeout,
+            max_redials: upstream.max_redials(),
         }
     }
 }
 
-/// A dial under way.
+/// A dial in flight.
 pub(super) struct Dial<'n> {
-    pub(super) to: Candidate,
-    pub(super) begun: Instant,
+    pub(super) candidate: DialTarget,
+    pub(super) started: Instant,
     connecting: BoxFuture<'n, io::Result<Box<dyn Stream>>>,
 }
 
 impl Dial<'_> {
-    /// Who has not connected by now leaves the race.
-    pub(super) fn leaves(&self) -> Instant {
-        self.begun + self.to.dial_stay
+    /// When the dial timeout passes.
+    pub(super) fn deadline(&self) -> Instant {
+        self.started + self.candidate.dial_timeout
     }
 }
 
-/// The dials under way, in the order in which they were begun.
+/// The dials in flight, in the order in which they started.
 pub(super) struct Dials<'n> {
     net: &'n dyn Net,
-    flying: Vec<Dial<'n>>,
-    next: Instant,
+    in_flight: Vec<Dial<'n>>,
+    next_start: Instant,
 }
 
 impl<'n> Dials<'n> {
     pub(super) fn new(net: &'n dyn Net) -> Dials<'n> {
-        Dials { net, flying: Vec::new(), next: Instant::now() }
+        Dials { net, in_flight: Vec::new(), next_start: Instant::now() }
     }
 
-    pub(super) fn begin(&mut self, to: Candidate) {
-        let begun = Instant::now();
-        self.next = begun + to.second_dial;
-        self.flying.push(Dial { to, begun, connecting: self.net.connect(to.endpoint.addr()) });
+    pub(super) fn start(&mut self, candidate: DialTarget) {
+        let started = Instant::now();
+        self.next_start = started + candidate.attempt_delay;
+        self.in_flight.push(Dial { candidate, started, connecting: self.net.connect(candidate.endpoint.addr()) });
     }
 
-    pub(super) fn none(&self) -> bool {
-        self.flying.is_empty()
+    pub(super) fn is_empty(&self) -> bool {
+        self.in_flight.is_empty()
     }
 
-    /// Whether it is being dialled.
-    pub(super) fn includes(&self, endpoint: Endpoint) -> bool {
-        self.flying.iter().any(|dial| dial.to.endpoint == endpoint)
+    pub(super) fn contains(&self, endpoint: Endpoint) -> bool {
+        self.in_flight.iter().any(|dial| dial.candidate.endpoint == endpoint)
     }
 
-    /// When the next dial may be begun beside those that fly: at once where none does, or the latest was refused.
-    pub(super) fn next(&self) -> Instant {
-        if self.none() { Instant::now() } else { self.next }
+    /// When the next dial may start: after the attempt delay of the newest one, or at once if that one has failed or none is in
+    /// flight.
+    pub(super) fn next_start(&self) -> Instant {
+        if self.is_empty() { Instant::now() } else { self.next_start }
     }
 
-    /// When the first of them has to leave the race.
-    pub(super) fn leave(&self) -> Option<Instant> {
-        self.flying.iter().map(Dial::leaves).min()
+    /// When the first dial timeout passes.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.in_flight.iter().map(Dial::deadline).min()
     }
 
-    /// The next dial that ends, the earliest begun first. Never completes when none flies. Cancel-safe.
-    pub(super) async fn ended(&mut self) -> (Dial<'n>, io::Result<Box<dyn Stream>>) {
+    /// Waits for the next dial that connects or fails; the one that started first if several have. Never completes while none is
+    /// in flight. Cancel-safe.
+    pub(super) async fn finished(&mut self) -> (Dial<'n>, io::Result<Box<dyn Stream>>) {
         poll_fn(|cx| {
-            for place in 0..self.flying.len() {
-                let Some(dial) = self.flying.get_mut(place) else { break };
+            for index in 0..self.in_flight.len() {
+                let Some(dial) = self.in_flight.get_mut(index) else { break };
                 if let Poll::Ready(connected) = dial.connecting.as_mut().poll(cx) {
-                    if place + 1 == self.flying.len() {
-                        self.next = Instant::now();
+                    if index + 1 == self.in_flight.len() {
+                        self.next_start = Instant::now();
                     }
-                    return Poll::Ready((self.flying.remove(place), connected));
+                    return Poll::Ready((self.in_flight.remove(index), connected));
                 }
             }
             Poll::Pending
@@ -105,10 +106,10 @@ impl<'n> Dials<'n> {
         .await
     }
 
-    /// Takes out those that `wanted` does not name.
-    pub(super) fn keep(&mut self, mut wanted: impl FnMut(&Dial<'n>) -> bool) -> Vec<Dial<'n>> {
-        let (kept, out) = std::mem::take(&mut self.flying).into_iter().partition(|dial| wanted(dial));
-        self.flying = kept;
-        out
+    /// Removes and returns the dials for which `keep` is false.
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&Dial<'n>) -> bool) -> Vec<Dial<'n>> {
+        let (kept, removed) = std::mem::take(&mut self.in_flight).into_iter().partition(|dial| keep(dial));
+        self.in_flight = kept;
+        removed
     }
 }

@@ -1,19 +1,21 @@
-//! The data path: accept, race, carry, reset, hold.
+//! The data path: accepts clients, finds an upstream for each of them, and forwards bytes.
 //!
-//! A client of this node's port never pays for an apiserver that died a moment ago. It is not connected to *an* upstream and
-//! told of the failure; its bytes are looked at first, and as long as they are a ClientHello, which changes nothing until it
-//! is answered, they go to whoever answers. So the proxy hides failures that no health check has noticed yet, and the engine
-//! may take its time to be sure. What it cannot hide is a connection that was answered: from then on it carries bytes and
-//! nothing else.
+//! A client should not notice that an apiserver died a moment ago. A TLS ClientHello has no effect until it is answered, so the
+//! proxy may send the same one to several upstreams until one of them answers. This hides failures that no health check has
+//! noticed yet. Once an upstream has answered, the proxy only forwards bytes.
 //!
-//! The engine is never asked: each new connection reads the newest [`Routing`], and what is seen of upstreams goes back as
-//! [`Saw`], dropped (and counted) rather than waited for.
+//! The steps of one client, and their modules:
 //!
-//! What happens to one client, in order: `accept` gives it a place, `session` waits for its first byte, `race` finds its
-//! upstream (`dial`, then `trial`), `hold` keeps it while there is none, the world's [`Net::carry`] does the rest, and
-//! `watch_peers` looks whether the upstream's kernel still acknowledges.
+//! 1. `accept` accepts the connection, and `clients` issues its permit.
+//! 2. `session` reads the ClientHello. `client_hello` parses it, and `replay_buffer` keeps it.
+//! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the one that connects (`attempt`). The first upstream that
+//!    answers wins. `replay_budget` limits replays, and `loop_guard` detects connections that come back to this agent.
+//! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then races again.
+//! 5. [`Net::forward`] copies bytes in both directions. `watch_peers` resets connections whose peer no longer acknowledges.
+//!
+//! The proxy never waits for the engine. Each new connection reads the newest [`Routing`], and `events` tells the engine what the
+//! proxy observes.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,56 +24,51 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::accept::Beat;
-use self::bucket::Bucket;
+use self::accept::HealthPing;
 use self::clients::Clients;
-use self::echoes::Echoes;
-use self::hold::Hold;
+use self::loop_guard::LoopGuard;
+use self::replay_budget::ReplayBudget;
 use self::stats::Stats;
-pub use self::stats::{DialEnd, Snapshot, TurnedAway, UpstreamCounts};
-use crate::engine::event::{ResetReason, Saw};
-use crate::engine::{Endpoint, Moment, Routing, policy};
+pub use self::stats::{DialOutcome, ProxyStats, RejectReason, UpstreamCounts};
+use self::wait_queue::WaitQueue;
+use crate::engine::event::{ResetReason, UpstreamEvent};
+use crate::engine::{Endpoint, Event, Moment, Routing, policy};
 use crate::supervise::{Ended, Essential, Supervised};
 use crate::world::{Clock, Listener, Net, World};
 
 mod accept;
-mod bucket;
+mod attempt;
+pub mod client_hello;
 mod clients;
 mod dial;
-mod echoes;
-pub mod hello;
-mod hold;
+mod events;
+mod loop_guard;
 mod race;
-mod said;
+mod replay_budget;
+mod replay_buffer;
 mod session;
 mod stats;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
-mod trial;
+mod wait_queue;
 mod watch_peers;
 
-/// An accept loop answers within this time, or something is very wrong.
-const BEAT: Duration = Duration::from_secs(1);
-/// Before a reset for a hang it is looked this often whether any connection to that endpoint has received something.
-const LOOKED_AT_ALL: Duration = Duration::from_millis(50);
-/// A connection that is reset is gone within this time.
-const LAST_WORD: Duration = Duration::from_secs(1);
+/// An accept loop that does not answer a [`HealthPing`] within this time counts as stuck.
+const HEALTH_PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// During resets for a hang: minimum interval between scans of all connections to the endpoint for received data.
+const RECEIVED_SCAN_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for connections to close after a reset was requested.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the proxy is told once.
-#[derive(Clone, Copy, Debug)]
-pub struct Settings {
-    /// Client connections at most.
-    pub max_connections: usize,
-}
-
-/// The running proxy.
+/// The running proxy. Clones share it.
 #[derive(Clone)]
 pub struct Proxy {
     shared: Arc<Shared>,
-    beats: Arc<[mpsc::Sender<Beat>]>,
-    doors: TaskTracker,
+    health_pings: Arc<[mpsc::Sender<HealthPing>]>,
+    accept_loops: TaskTracker,
+    /// Stops the accept loops.
     closing: CancellationToken,
     ended: Ended,
     watch_task: Arc<Supervised>,
@@ -82,156 +79,160 @@ struct Shared {
     net: Arc<dyn Net>,
     clock: Clock,
     routing: watch::Receiver<Arc<Routing>>,
-    saw: mpsc::Sender<(Endpoint, Saw)>,
+    events: mpsc::Sender<Event>,
     stats: Stats,
-    hold: Arc<Hold>,
-    bucket: Bucket,
+    wait_queue: Arc<WaitQueue>,
+    replay_budget: ReplayBudget,
     clients: Arc<Clients>,
-    echoes: Arc<Echoes>,
+    loop_guard: Arc<LoopGuard>,
 }
 
 impl Proxy {
-    /// Starts to accept. With an empty routing clients are held.
+    /// Starts to accept clients. While the routing is empty, clients wait in the queue.
     ///
     /// Must be called within a tokio runtime.
     pub fn start(
         world: &World,
         listeners: Vec<Box<dyn Listener>>,
         routing: watch::Receiver<Arc<Routing>>,
-        settings: Settings,
-        saw: mpsc::Sender<(Endpoint, Saw)>,
+        max_connections: usize,
+        events: mpsc::Sender<Event>,
     ) -> Proxy {
         let shared = Arc::new(Shared {
             net: world.net.clone(),
             clock: world.clock,
             routing,
-            saw,
+            events,
             stats: Stats::default(),
-            hold: Hold::new(),
-            bucket: Bucket::default(),
-            clients: Clients::new(settings.max_connections),
-            echoes: Arc::default(),
+            wait_queue: WaitQueue::new(),
+            replay_budget: ReplayBudget::default(),
+            clients: Clients::new(max_connections),
+            loop_guard: Arc::default(),
         });
-        let (doors, closing) = (TaskTracker::new(), CancellationToken::new());
+        shared.start_reporting();
+        let (accept_loops, closing) = (TaskTracker::new(), CancellationToken::new());
         let (essential, ended) = Essential::new();
-        let open = |listener| {
-            let (ask, beats) = mpsc::channel(1);
-            let accepting = accept::accept(shared.clone(), listener, beats, closing.clone());
-            doors.spawn(essential.run("an accept loop", accepting));
-            ask
+        let start_accepting = |listener| {
+            let (sender, pings) = mpsc::channel(1);
+            let accepting = accept::run(shared.clone(), listener, pings, closing.clone());
+            accept_loops.spawn(essential.run("an accept loop", accepting));
+            sender
         };
-        let beats = listeners.into_iter().map(open).collect();
-        doors.close();
+        let health_pings = listeners.into_iter().map(start_accepting).collect();
+        accept_loops.close();
         let watch_task = Arc::new(Supervised::new("connections"));
         let (watched, watching, closed) = (shared.clone(), watch_task.clone(), closing.clone());
-        tokio::spawn(async move { watching.keep(|| watch_peers::run(watched.clone(), closed.clone())).await });
-        Proxy { shared, beats, doors, closing, ended, watch_task }
+        tokio::spawn(async move { watching.run(|| watch_peers::run(watched.clone(), closed.clone())).await });
+        Proxy { shared, health_pings, accept_loops, closing, ended, watch_task }
     }
 
-    /// What completes when an accept loop has ended, also by [`Proxy::stop`].
+    /// Completes when an accept loop has ended, for whatever reason, [`Proxy::stop`] included.
     pub fn ended(&self) -> Ended {
         self.ended.clone()
     }
 
-    /// How the watch over established connections fares.
+    /// The task that watches the peers of established connections.
     pub fn watch_task(&self) -> &Supervised {
         &self.watch_task
     }
 
-    /// How many clients are held now.
-    pub fn held(&self) -> watch::Receiver<u32> {
-        self.shared.hold.count()
+    /// Releases the clients that wait now, [`policy::RELEASE_BATCH`] at a time. To be called when an endpoint starts to answer.
+    pub fn release_clients(&self) {
+        self.shared.wait_queue.release();
     }
 
-    /// Something answers: who is held may dial again, [`policy::RELEASE_BATCH`] at a time.
-    pub fn release(&self) {
-        self.shared.hold.release();
-    }
-
-    /// Resets the established connections to an endpoint (all of them, where `silent_since` is [`None`]), spread evenly over `over`. With
-    /// `silent_since` none is reset once something was received from there since then: whatever accepts and does not answer there, what serves
-    /// established connections lives.
+    /// Resets the established connections to an endpoint, spread evenly over `over`.
+    ///
+    /// With `silent_since`, resetting stops as soon as any connection to the endpoint has received something after that moment:
+    /// the endpoint then still serves established connections, even if it does not answer new ones.
     pub fn reset(&self, endpoint: Endpoint, reason: ResetReason, silent_since: Option<Moment>, over: Duration) {
         if reason == ResetReason::TrustWithdrawn {
             self.shared.clients.distrust(endpoint);
         }
-        let meters = self.shared.clients.meters(endpoint);
-        let Ok(count) = u32::try_from(meters.len()) else { return };
+        let connections = self.shared.clients.connections_to(endpoint);
+        let Ok(count) = u32::try_from(connections.len()) else { return };
         let shared = self.shared.clone();
         tokio::spawn(async move {
-            let (begin, mut looked) = (Instant::now(), None);
-            for (turn, meter) in (0_u32..).zip(meters) {
-                sleep_until(begin + over.mul_f64(f64::from(turn) / f64::from(count))).await;
-                // To look at all of very many at each turn would take longer than the turns.
-                let all = looked.is_none_or(|looked: Instant| looked.elapsed() >= LOOKED_AT_ALL);
-                looked = if all { Some(Instant::now()) } else { looked };
-                let heard = |since| meter.last_from_upstream() > since || (all && shared.clients.heard_since(endpoint, since));
-                if silent_since.is_some_and(heard) {
-                    tracing::info!(%endpoint, "fresh connections are not answered, and established ones are: no more is reset");
+            let (begun, mut last_scan) = (Instant::now(), None);
+            for (turn, connection) in (0_u32..).zip(connections) {
+                sleep_until(begun + over.mul_f64(f64::from(turn) / f64::from(count))).await;
+                // With very many connections, a scan at each turn would take longer than the turns.
+                let scan = last_scan.is_none_or(|last: Instant| last.elapsed() >= RECEIVED_SCAN_INTERVAL);
+                last_scan = if scan { Some(Instant::now()) } else { last_scan };
+                let has_received = |since| {
+                    connection.last_from_upstream() > since || (scan && shared.clients.has_received_since(endpoint, since))
+                };
+                if silent_since.is_some_and(has_received) {
+                    tracing::info!(%endpoint, "stopped resetting connections: the endpoint still serves established ones");
                     return;
                 }
-                meter.end(Some(reason));
+                connection.request_reset(Some(reason));
             }
         });
     }
 
-    /// Established connections now, by upstream.
-    pub fn connections(&self) -> BTreeMap<Endpoint, u32> {
-        self.shared.clients.connections()
-    }
-
-    /// Stops. Goes on accepting and serving for `drain`, but not when nobody is connected, nor once `hurry` is cancelled;
-    /// then closes the listeners, gives connections younger than [`policy::DRAIN_YOUNG`] the rest of that age, and resets what
-    /// is left. After `hurry` nobody is given time.
-    pub async fn stop(&self, drain: Duration, hurry: CancellationToken) {
+    /// Stops the proxy in three steps:
+    ///
+    /// 1. It continues to accept and serve clients for `drain`, or until no client is connected.
+    /// 2. It closes the listeners. Each connection is reset once it is [`policy::DRAIN_MIN_CONNECTION_AGE`] old.
+    /// 3. It resets what is left.
+    ///
+    /// Cancelling `force` ends the first two steps at once.
+    pub async fn stop(&self, drain: Duration, force: CancellationToken) {
         let clients = &self.shared.clients;
         tokio::select! {
             () = sleep(drain) => {}
-            () = hurry.cancelled() => {}
-            () = clients.none() => {}
+            () = force.cancelled() => {}
+            () = clients.all_closed() => {}
         }
         self.closing.cancel();
-        self.doors.wait().await;
+        self.accept_loops.wait().await;
         clients.closing.cancel();
         tokio::select! {
-            () = sleep(policy::DRAIN_YOUNG + LAST_WORD) => {}
-            () = hurry.cancelled() => {}
-            () = clients.none() => {}
+            () = sleep(policy::DRAIN_MIN_CONNECTION_AGE + CLOSE_TIMEOUT) => {}
+            () = force.cancelled() => {}
+            () = clients.all_closed() => {}
         }
-        clients.at_once.cancel();
-        // Who is not gone by now goes with the process.
-        let _ = timeout(LAST_WORD, clients.none()).await;
+        clients.reset_all.cancel();
+        // Connections that are still open after this end with the process.
+        let _ = timeout(CLOSE_TIMEOUT, clients.all_closed()).await;
     }
 
-    /// Closes the listeners and resets everybody, now.
-    pub fn end(&self) {
+    /// Closes the listeners and resets all connections, without waiting for either.
+    pub fn close_now(&self) {
         self.closing.cancel();
         self.shared.clients.closing.cancel();
-        self.shared.clients.at_once.cancel();
+        self.shared.clients.reset_all.cancel();
     }
 
-    /// Whether all accept loops answer.
-    pub async fn beat(&self) -> bool {
+    /// Whether all accept loops respond within a second. A proxy that was stopped counts as responsive.
+    pub async fn is_responsive(&self) -> bool {
         if self.closing.is_cancelled() {
             return true;
         }
         let all = async {
-            for ask in self.beats.iter() {
-                let (beat, answered) = oneshot::channel();
-                if ask.send(beat).await.is_err() || answered.await.is_err() {
+            for pings in self.health_pings.iter() {
+                let (ping, answered) = oneshot::channel();
+                if pings.send(ping).await.is_err() || answered.await.is_err() {
                     return false;
                 }
             }
             true
         };
-        timeout(BEAT, all).await.unwrap_or(false)
+        timeout(HEALTH_PING_TIMEOUT, all).await.unwrap_or(false)
     }
 
-    /// What has been counted so far.
-    pub fn stats(&self) -> Snapshot {
-        let mut counts = self.shared.stats.so_far();
+    /// Drops the counts of an endpoint that the engine no longer knows.
+    pub fn forget(&self, endpoint: Endpoint) {
+        self.shared.clients.drop_idle_totals(|other| other == endpoint);
+        self.shared.stats.count(|counts| drop(counts.upstreams.remove(&endpoint)));
+    }
+
+    /// All counts up to now.
+    pub fn stats(&self) -> ProxyStats {
+        let mut counts = self.shared.stats.snapshot();
         counts.clients = self.shared.clients.open();
-        counts.held = *self.shared.hold.count().borrow();
+        counts.clients_waiting = *self.shared.wait_queue.watch_len().borrow();
         for (endpoint, totals) in self.shared.clients.totals() {
             let upstream = counts.upstreams.entry(endpoint).or_default();
             upstream.open = totals.open;
@@ -243,34 +244,28 @@ impl Proxy {
 }
 
 impl Shared {
-    /// Tells the engine what was seen. A busy engine misses it, and the next one will say the same.
-    fn saw(&self, endpoint: Endpoint, saw: Saw) {
-        if self.saw.try_send((endpoint, saw)).is_err() {
-            self.stats.count(|counts| counts.sightings_dropped += 1);
+    /// Whether trust in an endpoint was withdrawn and the routing has not named it again since. An upstream may answer a client
+    /// after its trust was withdrawn.
+    fn is_distrusted(&self, endpoint: Endpoint) -> bool {
+        let is_routed = self.routing.borrow().state(endpoint).is_some();
+        self.clients.is_distrusted(endpoint, is_routed)
+    }
+
+    /// Counts a finished dial, and reports what it showed.
+    fn dial_finished(&self, endpoint: Endpoint, outcome: DialOutcome, event: Option<UpstreamEvent>) {
+        self.count_upstream(endpoint, |counts| *counts.dials.entry(outcome).or_default() += 1);
+        if let Some(event) = event {
+            self.report(endpoint, event);
         }
     }
 
-    /// Whether trust in an endpoint was withdrawn, and the routing does not have it again: an upstream that was on trial meanwhile may
-    /// have answered since.
-    fn distrusts(&self, endpoint: Endpoint) -> bool {
-        let routed = self.routing.borrow().verdict(endpoint).is_some();
-        self.clients.distrusts(endpoint, routed)
-    }
-
-    /// Counts a dial's end, and tells what it showed.
-    fn dialled(&self, endpoint: Endpoint, end: DialEnd, saw: Option<Saw>) {
-        self.upstream(endpoint, |counts| *counts.dials.entry(end).or_default() += 1);
-        if let Some(saw) = saw {
-            self.saw(endpoint, saw);
-        }
-    }
-
-    /// Changes one upstream's counts. Addresses come and go for as long as the agent runs; when there are very many, those that
-    /// nothing is carried to are forgotten.
-    fn upstream(&self, endpoint: Endpoint, change: impl FnOnce(&mut UpstreamCounts)) {
-        if self.stats.upstream(endpoint, change) {
-            self.clients.forget_idle();
-            self.stats.count(|counts| counts.upstreams.retain(|known, _| *known == endpoint || self.clients.carries(*known)));
+    /// Changes the counts of one upstream. If there are counts of too many upstreams, those without connections are dropped.
+    fn count_upstream(&self, endpoint: Endpoint, change: impl FnOnce(&mut UpstreamCounts)) {
+        if self.stats.count_upstream(endpoint, change) {
+            self.clients.drop_idle_totals(|_| true);
+            self.stats.count(|counts| {
+                counts.upstreams.retain(|known, _| *known == endpoint || self.clients.has_connections(*known));
+            });
         }
     }
 }

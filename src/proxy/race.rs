@@ -1,27 +1,27 @@
-//! One client's race, from its first byte to its upstream's.
+//! The race of one client's connection attempts, in the manner of Happy Eyeballs (RFC 8305).
 //!
-//! The race has two stages for each upstream. A *dial* is in the race until it connects, is refused or has had its time; the
-//! first to connect ends that stage for all. A *trial* is a connected upstream that has been sent what the client said; the
-//! first to answer with a TLS handshake record wins. Connecting alone wins nothing, since the kernel of a hung apiserver
-//! connects as well as any.
+//! Each upstream passes two stages. A *dial* is in flight until it connects, fails or times out. The first dial to connect ends
+//! the others. The connected upstream becomes an [`Attempt`]: it is sent the client's bytes, and wins when it answers with a TLS
+//! handshake record. A connection alone proves nothing, because the kernel of a hung apiserver still accepts.
 //!
-//! Moving on to one more upstream costs nothing when the one before refused, closed, reset, became `down`, or has answered
-//! with something else than a handshake: nobody is working on the client's hello then. While one is merely silent, one more
-//! means one more handshake for the control plane, and that is paid from the bucket.
+//! When does the race move on to one more upstream?
 //!
-//! A balancer that refused or closed is dialled again, after all others, some times: another apiserver may be behind its next
-//! connection.
+//! | the upstream | then |
+//! |---|---|
+//! | refuses, closes, resets, or answers with something else than a TLS handshake | at once: it no longer works on the ClientHello |
+//! | becomes `down` | at once, if there is an untried upstream that is not `down` |
+//! | was `down` already when it was dialled | as above, but the attempt continues beside the new one: the upstream may be recovering |
+//! | is silent for the first-byte timeout | if the replay budget allows: one more TLS handshake is load for the control plane |
 //!
-//! Who was `down` already when it was dialled is on trial because nobody better was left, and may just be coming back. It is
-//! not given up for being `down`: another one is asked beside it, as soon as there is one that this race has not tried.
+//! A load balancer that refused or closed is dialled again after all others ([`DialTarget::max_redials`]), because its next
+//! connection may lead to another apiserver.
 //!
-//! A close before the first byte is not passed on while the client's bytes may still be sent elsewhere: with nobody left the
-//! client is held. That is what an external balancer does that has lost its last backend, and what an apiserver does that is
-//! just stopping; in both cases something will answer soon. So it is with what is not TLS. An alert is an answer, and is passed on when nobody is left who
-//! could give a better one.
+//! If no upstream is left, the client waits, even if an upstream closed the connection or did not answer with TLS: a load
+//! balancer without backends and an apiserver that is just stopping do that, and something usually answers within seconds. A TLS
+//! alert is an answer, and reaches the client if no upstream answers better.
 //!
-//! What the client has said beyond one ClientHello, or instead of one, is never sent twice: the race is then over for all but
-//! one upstream, and whatever that one does is passed on.
+//! Only a ClientHello is ever replayed. Once the client has sent anything else, one upstream remains, and the client receives
+//! whatever that one does.
 
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
@@ -33,136 +33,136 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Shared;
-use super::dial::{Candidate, Dial, Dials};
-use super::echoes::Echo;
-use super::hello::{ALERT, HANDSHAKE};
-use super::said::Said;
-use super::stats::DialEnd;
-use super::trial::{Heard, Trial};
-use crate::engine::event::{Saw, Verdict};
+use super::attempt::{Attempt, AttemptEvent};
+use super::client_hello::{ALERT, HANDSHAKE};
+use super::dial::{Dial, DialTarget, Dials};
+use super::loop_guard::LoopEntry;
+use super::replay_buffer::ReplayBuffer;
+use super::stats::DialOutcome;
+use crate::engine::event::{HealthState, UpstreamEvent};
 use crate::engine::{Endpoint, Routing, policy};
 use crate::world::Stream;
-use crate::world::fault::Fault;
+use crate::world::connection_error::ConnectionError;
 
 /// How a race ended.
-pub(super) enum End {
-    /// An upstream answered, or what it did is to be passed on.
-    Answered(Winner),
-    /// Nothing is left to try: hold the client.
-    Nothing,
-    /// The client went away.
-    Gone,
-    /// The only upstream that may have the client's bytes closed.
-    Closed,
-    /// It reset.
-    Reset,
+pub(super) enum RaceOutcome {
+    Won(Winner),
+    /// The client has to wait.
+    NoUpstreamLeft,
+    ClientClosed,
+    /// The only upstream that may have the client's bytes closed its connection.
+    UpstreamClosed,
+    /// The only upstream that may have the client's bytes reset its connection.
+    UpstreamReset,
 }
 
 /// The upstream that serves the client.
 pub(super) struct Winner {
     pub(super) endpoint: Endpoint,
     pub(super) stream: Box<dyn Stream>,
-    /// What it began with.
-    pub(super) head: Vec<u8>,
-    /// How much of what the client said it has.
+    /// What the upstream has sent so far.
+    pub(super) first_bytes: Vec<u8>,
+    /// The number of the client's bytes that the upstream was sent.
     pub(super) forwarded: usize,
 }
 
-/// What a client brings to each of its races.
-pub(super) struct Runner<'a> {
+/// What a client keeps from one race to the next.
+pub(super) struct ClientContext<'a> {
     pub(super) client: &'a mut Box<dyn Stream>,
-    pub(super) said: Said,
+    pub(super) buffer: ReplayBuffer,
+    /// Replays so far.
     pub(super) replays: u32,
-    /// Its hold ends then.
-    pub(super) patience: Instant,
-    /// Where else its hello is being forwarded, if it has said one.
-    pub(super) echo: Option<Echo>,
+    /// The client does not wait in the queue any longer than this.
+    pub(super) wait_deadline: Instant,
+    /// The entry of the current race, if the client sent a ClientHello.
+    pub(super) loop_entry: Option<LoopEntry>,
 }
 
 /// A race.
 pub(super) struct Race<'a, 'c> {
     shared: &'a Shared,
     routing: watch::Receiver<Arc<Routing>>,
-    runner: &'a mut Runner<'c>,
-    /// Who is dialled next.
-    waiting: VecDeque<Candidate>,
-    /// Who is not dialled again in this race unless it recovers, and the worst that was held of it since it was dialled.
-    tried: Vec<(Endpoint, Verdict)>,
-    /// Dials so far of a balancer that had refused or closed.
+    context: &'a mut ClientContext<'c>,
+    /// Upstreams to dial, the next one first.
+    candidates: VecDeque<DialTarget>,
+    /// Upstreams that this race does not dial again unless they recover, with their worst health state since they were dialled.
+    tried: Vec<(Endpoint, HealthState)>,
     redials: u32,
     dials: Dials<'a>,
     /// In the order in which they connected.
-    trials: Vec<Trial>,
-    /// One more connection is wanted.
-    wanting: bool,
-    /// There was no token for one more; it is asked for again then.
-    refused_until: Option<Instant>,
+    attempts: Vec<Attempt>,
+    /// The race needs one more connection.
+    wants_connection: bool,
+    /// The replay budget was empty; the race asks again at this time.
+    next_budget_check: Option<Instant>,
 }
 
-enum Event<'n> {
+enum RaceEvent<'n> {
     Dialled(Dial<'n>, io::Result<Box<dyn Stream>>),
-    Heard(usize, Heard),
+    /// Of the attempt with this index.
+    Attempt(usize, AttemptEvent),
+    /// The client sent something, or closed its side (`false`).
     Client(io::Result<bool>),
-    Rerouted,
-    Due,
+    RoutingChanged,
+    DeadlinePassed,
 }
 
 impl<'a, 'c> Race<'a, 'c> {
-    /// A race down the routing as it is now.
-    pub(super) fn new(shared: &'a Shared, runner: &'a mut Runner<'c>) -> Race<'a, 'c> {
+    /// A race over the upstreams of the newest routing.
+    pub(super) fn new(shared: &'a Shared, context: &'a mut ClientContext<'c>) -> Race<'a, 'c> {
         let mut race = Race {
             shared,
             routing: shared.routing.clone(),
-            runner,
-            waiting: VecDeque::new(),
+            context,
+            candidates: VecDeque::new(),
             tried: Vec::new(),
             redials: 0,
             dials: Dials::new(&*shared.net),
-            trials: Vec::new(),
-            wanting: true,
-            refused_until: None,
+            attempts: Vec::new(),
+            wants_connection: true,
+            next_budget_check: None,
         };
-        race.line_up();
+        race.rank_candidates();
         race
     }
 
-    /// Runs it.
-    pub(super) async fn run(mut self) -> End {
+    pub(super) async fn run(mut self) -> RaceOutcome {
         loop {
-            self.dial_on();
-            if let Some(end) = self.nobody_left() {
-                return end;
+            self.start_due_dials();
+            if let Some(outcome) = self.outcome_if_nothing_is_pending() {
+                return outcome;
             }
-            let event = self.next().await;
-            if let Some(end) = self.handle(event) {
+            let event = self.next_event().await;
+            if let Some(outcome) = self.handle(event) {
                 self.drop_dials(|_| false);
-                return end;
+                return outcome;
             }
         }
     }
 
-    /// Puts those that were not tried in the routing's order.
-    fn line_up(&mut self) {
+    /// Lists the upstreams that were not tried, in the order of the routing.
+    fn rank_candidates(&mut self) {
         let routing = self.routing.borrow_and_update().clone();
         let order = routing.order(|below| rand::random_range(0..below.max(1)));
-        let mut waiting: Vec<Candidate> = order.into_iter().map(Candidate::from).collect();
-        waiting.retain(|next| !self.has_tried(next.endpoint));
-        if let Some(echo) = &self.runner.echo {
-            echo.prefer_others(&mut waiting, |next| next.endpoint, |next| next.verdict);
+        let mut candidates: Vec<DialTarget> = order.into_iter().map(DialTarget::from).collect();
+        candidates.retain(|next| !self.has_tried(next.endpoint));
+        if let Some(entry) = &self.context.loop_entry {
+            entry.prefer_others(&mut candidates, |next| next.endpoint, |next| next.state);
         }
-        self.waiting = waiting.into();
+        self.candidates = candidates.into();
     }
 
-    fn line_up_again(&mut self, next: Candidate) {
-        self.tried.retain(|(tried, _)| *tried != next.endpoint);
-        self.waiting.push_back(next);
+    /// Lets the race dial an upstream again, after all others.
+    fn requeue(&mut self, candidate: DialTarget) {
+        self.tried.retain(|(tried, _)| *tried != candidate.endpoint);
+        self.candidates.push_back(candidate);
     }
 
-    /// It refused or closed, or might as well have.
-    fn disappointed_by(&mut self, candidate: Candidate) {
-        if self.redials < candidate.redials {
+    /// An upstream refused, closed, or gave a useless answer.
+    fn attempt_failed(&mut self, candidate: DialTarget) {
+        if self.redials < candidate.max_redials {
             self.redials += 1;
-            self.line_up_again(candidate);
+            self.requeue(candidate);
         }
     }
 
@@ -170,280 +170,299 @@ impl<'a, 'c> Race<'a, 'c> {
         self.tried.iter().any(|(tried, _)| *tried == endpoint)
     }
 
-    /// Begins the dials that are due.
-    fn dial_on(&mut self) {
-        while self.wanting && self.dials.next() <= Instant::now() {
-            let Some(next) = self.waiting.pop_front() else { return };
-            self.tried.push((next.endpoint, next.verdict));
-            self.dials.begin(next);
+    fn start_due_dials(&mut self) {
+        while self.wants_connection && self.dials.next_start() <= Instant::now() {
+            let Some(next) = self.candidates.pop_front() else { return };
+            self.tried.push((next.endpoint, next.state));
+            self.dials.start(next);
         }
     }
 
-    /// The end, when nothing can come any more.
-    fn nobody_left(&mut self) -> Option<End> {
-        if !self.dials.none() || self.trials.iter().any(Trial::is_open) {
+    /// Ends the race when neither a dial nor an attempt is pending. The first upstream that answered at all, if only with an
+    /// alert, wins.
+    fn outcome_if_nothing_is_pending(&mut self) -> Option<RaceOutcome> {
+        if !self.dials.is_empty() || self.attempts.iter().any(Attempt::is_pending) {
             return None;
         }
-        let Some(trial) = (!self.trials.is_empty()).then(|| self.trials.remove(0)) else { return Some(End::Nothing) };
-        Some(End::Answered(won(trial)))
+        if self.attempts.is_empty() {
+            return Some(RaceOutcome::NoUpstreamLeft);
+        }
+        Some(RaceOutcome::Won(self.attempts.remove(0).into()))
     }
 
-    /// Dials come first and timers last, so that an agent that was stopped for a while takes nobody's silence for granted.
-    async fn next(&mut self) -> Event<'a> {
-        let due = self.due();
-        let Race { routing, runner, dials, trials, .. } = self;
-        let Runner { client, said, .. } = &mut **runner;
-        let talk = poll_fn(|cx| {
-            for (place, trial) in trials.iter_mut().enumerate() {
-                if let Poll::Ready(heard) = trial.poll(cx, said) {
-                    return Poll::Ready(Event::Heard(place, heard));
+    /// Handles finished dials first and deadlines last: after a pause of the whole process, answers that have arrived meanwhile
+    /// count before timeouts.
+    async fn next_event(&mut self) -> RaceEvent<'a> {
+        let deadline = self.next_deadline();
+        let Race { routing, context, dials, attempts, .. } = self;
+        let ClientContext { client, buffer, .. } = &mut **context;
+        let streams = poll_fn(|cx| {
+            for (index, attempt) in attempts.iter_mut().enumerate() {
+                if let Poll::Ready(event) = attempt.poll(cx, buffer) {
+                    return Poll::Ready(RaceEvent::Attempt(index, event));
                 }
             }
-            said.poll_more(cx, client).map(Event::Client)
+            buffer.poll_read_more(cx, client).map(RaceEvent::Client)
         });
         tokio::select! {
             biased;
-            (dial, connected) = dials.ended() => Event::Dialled(dial, connected),
-            event = talk => event,
-            () = changed(routing) => Event::Rerouted,
-            () = until(due) => Event::Due,
+            (dial, connected) = dials.finished() => RaceEvent::Dialled(dial, connected),
+            event = streams => event,
+            () = routing_changed(routing) => RaceEvent::RoutingChanged,
+            () = sleep_until(deadline) => RaceEvent::DeadlinePassed,
         }
     }
 
-    /// When something has to be done though nothing happens.
-    fn due(&self) -> Option<Instant> {
-        let next_dial = (self.wanting && !self.waiting.is_empty()).then(|| self.dials.next());
-        let first_bytes = self.trials.iter().filter_map(Trial::due);
-        let next_token = self.refused_until.filter(|_| self.replay_is_wanted());
-        first_bytes.chain(next_dial).chain(self.dials.leave()).chain(next_token).min()
+    fn next_deadline(&self) -> Option<Instant> {
+        let next_dial = (self.wants_connection && !self.candidates.is_empty()).then(|| self.dials.next_start());
+        let first_bytes = self.attempts.iter().filter_map(Attempt::first_byte_deadline);
+        let budget = self.next_budget_check.filter(|_| self.wants_replay());
+        first_bytes.chain(next_dial).chain(self.dials.next_deadline()).chain(budget).min()
     }
 
-    fn handle(&mut self, event: Event<'a>) -> Option<End> {
+    fn handle(&mut self, event: RaceEvent<'a>) -> Option<RaceOutcome> {
         match event {
-            Event::Dialled(dial, Ok(stream)) => self.connected(&dial, stream),
-            Event::Dialled(dial, Err(error)) => self.refused(&dial, &error),
-            Event::Heard(place, heard) => return self.heard(place, heard),
-            Event::Client(Err(_)) => return Some(End::Gone),
-            // Without more from the client there will be no TLS session; another protocol may half-close and wait.
-            Event::Client(Ok(false)) if self.runner.said.is_tls() => return Some(End::Gone),
-            Event::Client(Ok(_)) => self.settle(),
-            Event::Rerouted => self.rerouted(),
-            Event::Due => self.judge(),
+            RaceEvent::Dialled(dial, Ok(stream)) => self.handle_connected(&dial, stream),
+            RaceEvent::Dialled(dial, Err(error)) => self.handle_dial_error(&dial, &error),
+            RaceEvent::Attempt(index, event) => return self.handle_attempt(index, event),
+            RaceEvent::Client(Err(_)) => return Some(RaceOutcome::ClientClosed),
+            // A TLS client that closes its side has given up. A client of another protocol may still wait for the answer.
+            RaceEvent::Client(Ok(false)) if self.context.buffer.is_tls() => return Some(RaceOutcome::ClientClosed),
+            RaceEvent::Client(Ok(_)) => self.keep_one_if_not_replayable(),
+            RaceEvent::RoutingChanged => self.handle_routing_change(),
+            RaceEvent::DeadlinePassed => self.handle_deadlines(),
         }
         None
     }
 
-    /// The first to connect ends the other dials; they may be dialled again if it disappoints.
-    fn connected(&mut self, dial: &Dial<'_>, stream: Box<dyn Stream>) {
+    /// Ends the other dials. Their upstreams are dialled again if this one fails.
+    fn handle_connected(&mut self, dial: &Dial<'_>, stream: Box<dyn Stream>) {
         let now = Instant::now();
-        self.shared.dialled(dial.to.endpoint, DialEnd::Connected, Some(Saw::Connected(now - dial.begun)));
-        for loser in self.dials.keep(|_| false) {
-            let overtaken = loser.begun < dial.begun;
+        let connected = UpstreamEvent::Connected(now - dial.started);
+        self.shared.dial_finished(dial.candidate.endpoint, DialOutcome::Connected, Some(connected));
+        for loser in self.dials.retain(|_| false) {
+            let was_overtaken = loser.started < dial.started;
             let deadline = self.shared.clock.moment(now);
-            let (end, saw) =
-                if overtaken { (DialEnd::Overtaken, Some(Saw::Overtaken { deadline })) } else { (DialEnd::Dropped, None) };
-            self.shared.dialled(loser.to.endpoint, end, saw);
-            self.line_up_again(loser.to);
+            let (outcome, event) = if was_overtaken {
+                (DialOutcome::Overtaken, Some(UpstreamEvent::Overtaken { deadline }))
+            } else {
+                (DialOutcome::Dropped, None)
+            };
+            self.shared.dial_finished(loser.candidate.endpoint, outcome, event);
+            self.requeue(loser.candidate);
         }
-        if let Some(echo) = &mut self.runner.echo {
-            echo.forwards(dial.to.endpoint);
+        if let Some(entry) = &mut self.context.loop_entry {
+            entry.record_forwarded(dial.candidate.endpoint);
         }
-        self.trials.push(Trial::new(dial.to, stream));
-        self.wanting = false;
-        self.settle();
+        self.attempts.push(Attempt::new(dial.candidate, stream));
+        self.wants_connection = false;
+        self.keep_one_if_not_replayable();
     }
 
-    fn refused(&mut self, dial: &Dial<'_>, error: &io::Error) {
-        let (end, saw) = match Fault::of(error) {
-            Fault::Refused => (DialEnd::Refused, Saw::Refused),
-            Fault::TimedOut => (DialEnd::TimedOut, Saw::DialTimedOut { deadline: self.shared.clock.moment(Instant::now()) }),
-            Fault::Unreachable(why) => (DialEnd::Unreachable, Saw::Unreachable(why)),
-            Fault::Local(why) => (DialEnd::LocalError, Saw::LocalError(why)),
+    fn handle_dial_error(&mut self, dial: &Dial<'_>, error: &io::Error) {
+        let (outcome, event) = match ConnectionError::from(error) {
+            ConnectionError::Refused => (DialOutcome::Refused, UpstreamEvent::Refused),
+            ConnectionError::TimedOut => {
+                let deadline = self.shared.clock.moment(Instant::now());
+                (DialOutcome::TimedOut, UpstreamEvent::DialTimedOut { deadline })
+            }
+            ConnectionError::Unreachable(reason) => (DialOutcome::Unreachable, UpstreamEvent::Unreachable(reason)),
+            ConnectionError::Local(reason) => (DialOutcome::LocalError, UpstreamEvent::LocalError(reason)),
         };
-        self.shared.dialled(dial.to.endpoint, end, Some(saw));
-        if end == DialEnd::Refused {
-            self.disappointed_by(dial.to);
+        self.shared.dial_finished(dial.candidate.endpoint, outcome, Some(event));
+        if outcome == DialOutcome::Refused {
+            self.attempt_failed(dial.candidate);
         }
     }
 
-    fn heard(&mut self, place: usize, heard: Heard) -> Option<End> {
-        let said = &mut self.runner.said;
-        match heard {
-            Heard::Forwarded => {
-                if let Some(trial) = self.trials.get(place).filter(|_| !said.replayable()) {
-                    said.forget(trial.forwarded);
+    fn handle_attempt(&mut self, index: usize, event: AttemptEvent) -> Option<RaceOutcome> {
+        let buffer = &mut self.context.buffer;
+        match event {
+            AttemptEvent::Forwarded => {
+                if let Some(attempt) = self.attempts.get(index).filter(|_| !buffer.is_replayable()) {
+                    buffer.discard_before(attempt.forwarded);
                 }
                 None
             }
-            Heard::Bytes(head) => self.answered(place, head),
-            Heard::Closed => self.closed(place, End::Closed),
-            Heard::Reset => self.closed(place, End::Reset),
+            AttemptEvent::FirstBytes(bytes) => self.handle_answer(index, bytes),
+            AttemptEvent::Closed => self.handle_close(index, RaceOutcome::UpstreamClosed),
+            AttemptEvent::Reset => self.handle_close(index, RaceOutcome::UpstreamReset),
         }
     }
 
-    fn answered(&mut self, place: usize, head: Vec<u8>) -> Option<End> {
-        let kind = head.first().copied();
-        let handshake = kind == Some(HANDSHAKE);
-        let trial = self.trials.get_mut(place)?;
-        trial.spoke = Some(head);
-        if handshake {
-            // What comes late refutes nothing that is held against it for its lateness.
-            let hello_bytes = if trial.late { 0 } else { self.runner.said.hello_bytes() };
-            self.shared.saw(trial.to.endpoint, Saw::Answered { hello_bytes });
-        } else if kind != Some(ALERT) && self.runner.said.asks() {
-            self.shared.saw(trial.to.endpoint, Saw::NotTls);
+    fn handle_answer(&mut self, index: usize, first_bytes: Vec<u8>) -> Option<RaceOutcome> {
+        let record_type = first_bytes.first().copied();
+        let is_handshake = record_type == Some(HANDSHAKE);
+        let buffer = &self.context.buffer;
+        let is_not_tls = !is_handshake && record_type != Some(ALERT) && buffer.is_exactly_one_hello();
+        let attempt = self.attempts.get_mut(index)?;
+        attempt.answer = Some(first_bytes);
+        if is_handshake {
+            // A late answer must not refute the suspicion that its lateness caused. It reports a ClientHello of 0 bytes.
+            let hello_bytes = if attempt.is_late { 0 } else { buffer.hello_bytes() };
+            self.shared.report(attempt.candidate.endpoint, UpstreamEvent::Answered { hello_bytes });
+        } else if is_not_tls {
+            self.shared.report(attempt.candidate.endpoint, UpstreamEvent::NotTls);
         }
-        if handshake || !self.runner.said.replayable() {
-            return Some(End::Answered(won(self.trials.remove(place))));
+        if is_handshake || !buffer.is_replayable() {
+            return Some(RaceOutcome::Won(self.attempts.remove(index).into()));
         }
-        if kind != Some(ALERT) && self.runner.said.asks() {
-            // A TLS client can do nothing with it: as good as a close.
-            let trial = self.trials.remove(place);
-            self.disappointed_by(trial.to);
+        if is_not_tls {
+            // Useless for a TLS client.
+            let attempt = self.attempts.remove(index);
+            self.attempt_failed(attempt.candidate);
         }
-        self.wanting |= !self.trials.iter().any(Trial::is_open);
+        self.wants_connection |= !self.attempts.iter().any(Attempt::is_pending);
         None
     }
 
-    /// A close blames the upstream only if it had a whole hello to answer.
-    fn closed(&mut self, place: usize, end: End) -> Option<End> {
-        let newest = place + 1 == self.trials.len();
-        let trial = self.trials.remove(place);
-        let (said, shared) = (&self.runner.said, self.shared);
-        if said.asks() {
-            shared.upstream(trial.to.endpoint, |counts| counts.closed_early += 1);
-            shared.saw(trial.to.endpoint, Saw::ClosedEarly { hello_bytes: said.hello_bytes() });
+    /// `outcome` applies if the client's bytes may not be sent to another upstream.
+    fn handle_close(&mut self, index: usize, outcome: RaceOutcome) -> Option<RaceOutcome> {
+        let is_newest = index + 1 == self.attempts.len();
+        let attempt = self.attempts.remove(index);
+        let (buffer, shared) = (&self.context.buffer, self.shared);
+        // Without a complete ClientHello, the close is no evidence against the upstream.
+        if buffer.is_exactly_one_hello() {
+            shared.count_upstream(attempt.candidate.endpoint, |counts| counts.closed_early += 1);
+            shared.report(attempt.candidate.endpoint, UpstreamEvent::ClosedEarly { hello_bytes: buffer.hello_bytes() });
         }
-        // Half a hello is answered by nobody, however long one tries.
-        let hopeless = !said.asks() && self.runner.patience <= Instant::now();
-        if hopeless || !said.replayable() {
-            return Some(end);
+        // No upstream answers half a ClientHello, however long the race lasts.
+        let is_hopeless = !buffer.is_exactly_one_hello() && self.context.wait_deadline <= Instant::now();
+        if is_hopeless || !buffer.is_replayable() {
+            return Some(outcome);
         }
-        self.wanting |= newest || !self.trials.iter().any(Trial::is_open);
-        self.disappointed_by(trial.to);
+        self.wants_connection |= is_newest || !self.attempts.iter().any(Attempt::is_pending);
+        self.attempt_failed(attempt.candidate);
         None
     }
 
-    /// Once the client's bytes may not be sent to one more, the newest of those that have them is the only one left.
-    fn settle(&mut self) {
-        if self.runner.said.replayable() {
+    /// Once the client's bytes may not be sent to one more upstream, only the newest attempt continues.
+    fn keep_one_if_not_replayable(&mut self) {
+        if self.context.buffer.is_replayable() {
             return;
         }
-        if let Some(newest) = self.trials.iter().rposition(Trial::is_open) {
-            let only = self.trials.swap_remove(newest);
-            self.runner.said.forget(only.forwarded);
-            self.trials = vec![only];
-            self.wanting = false;
+        if let Some(newest) = self.attempts.iter().rposition(Attempt::is_pending) {
+            let only = self.attempts.swap_remove(newest);
+            self.context.buffer.discard_before(only.forwarded);
+            self.attempts = vec![only];
+            self.wants_connection = false;
             self.drop_dials(|_| false);
         }
     }
 
-    /// Timers: dials leave the race, first bytes are missed.
-    fn judge(&mut self) {
+    fn handle_deadlines(&mut self) {
         let (now, shared) = (Instant::now(), self.shared);
-        for dial in self.dials.keep(|dial| now < dial.leaves()) {
-            let deadline = shared.clock.moment(dial.leaves());
-            shared.dialled(dial.to.endpoint, DialEnd::TimedOut, Some(Saw::DialTimedOut { deadline }));
+        for dial in self.dials.retain(|dial| now < dial.deadline()) {
+            let deadline = shared.clock.moment(dial.deadline());
+            let event = UpstreamEvent::DialTimedOut { deadline };
+            shared.dial_finished(dial.candidate.endpoint, DialOutcome::TimedOut, Some(event));
         }
-        for trial in &mut self.trials {
-            let Some(due) = trial.due().filter(|due| *due <= now) else { continue };
-            trial.late = true;
-            shared.upstream(trial.to.endpoint, |counts| counts.no_first_byte += 1);
-            let hello_bytes = self.runner.said.hello_bytes();
-            shared.saw(trial.to.endpoint, Saw::NoFirstByte { deadline: shared.clock.moment(due), hello_bytes });
+        for attempt in &mut self.attempts {
+            let Some(deadline) = attempt.first_byte_deadline().filter(|deadline| *deadline <= now) else { continue };
+            attempt.is_late = true;
+            shared.count_upstream(attempt.candidate.endpoint, |counts| counts.no_first_byte += 1);
+            let hello_bytes = self.context.buffer.hello_bytes();
+            let event = UpstreamEvent::NoFirstByte { deadline: shared.clock.moment(deadline), hello_bytes };
+            shared.report(attempt.candidate.endpoint, event);
         }
         self.replay_if_late();
     }
 
-    /// One more upstream for a hello that all who have it leave unanswered.
+    /// Moves on to one more upstream if all attempts are late and the replay budget allows it.
     fn replay_if_late(&mut self) {
-        if self.replay_is_wanted() && self.refused_until.is_none_or(|until| until <= Instant::now()) {
-            self.wanting = self.may_replay();
+        if self.wants_replay() && self.next_budget_check.is_none_or(|next| next <= Instant::now()) {
+            self.wants_connection = self.take_from_budget();
         }
     }
 
-    fn replay_is_wanted(&self) -> bool {
-        let all_are_late = !self.trials.is_empty() && self.trials.iter().all(|trial| trial.late || !trial.is_open());
-        let runner = &*self.runner;
-        let may = runner.said.replayable() && runner.replays < policy::REPLAYS_A_CONNECTION && !self.waiting.is_empty();
-        all_are_late && may && !self.wanting
+    fn wants_replay(&self) -> bool {
+        let all_are_late =
+            !self.attempts.is_empty() && self.attempts.iter().all(|attempt| attempt.is_late || !attempt.is_pending());
+        let context = &*self.context;
+        let may_replay =
+            context.buffer.is_replayable() && context.replays < policy::MAX_REPLAYS_PER_CONNECTION && !self.candidates.is_empty();
+        all_are_late && may_replay && !self.wants_connection
     }
 
-    /// Takes a token for one more upstream, or asks for it again later. A refusal counts once a race.
-    fn may_replay(&mut self) -> bool {
-        let paid = self.shared.bucket.take();
-        self.runner.replays += u32::from(paid);
-        let counts_as_refused = !paid && self.refused_until.is_none();
+    /// Returns false if the budget is empty. The race asks again later, but counts as limited only once.
+    fn take_from_budget(&mut self) -> bool {
+        let is_granted = self.shared.replay_budget.try_take();
+        self.context.replays += u32::from(is_granted);
+        let is_first_refusal = !is_granted && self.next_budget_check.is_none();
         self.shared.stats.count(|counts| {
-            counts.replays += u64::from(paid);
-            counts.replays_refused += u64::from(counts_as_refused);
+            counts.replays += u64::from(is_granted);
+            counts.replays_limited += u64::from(is_first_refusal);
         });
-        self.refused_until = (!paid).then(|| Instant::now() + policy::REPLAY_AGAIN);
-        paid
+        self.next_budget_check = (!is_granted).then(|| Instant::now() + policy::REPLAY_RETRY_DELAY);
+        is_granted
     }
 
-    /// A new routing: who is not in it any more is not dialled any more, and who is down is not waited for.
-    fn rerouted(&mut self) {
+    fn handle_routing_change(&mut self) {
         let routing = self.routing.borrow_and_update().clone();
-        self.drop_dials(|dial| routing.verdict(dial.to.endpoint).is_some());
-        self.forgive(&routing);
-        self.leave_the_dead(&routing);
-        self.line_up();
+        self.drop_dials(|dial| routing.state(dial.candidate.endpoint).is_some());
+        self.allow_recovered(&routing);
+        self.abandon_down_upstreams(&routing);
+        self.rank_candidates();
         self.replay_if_late();
     }
 
-    /// Who disappointed this race, was thought ill of, and answers again may be tried again.
-    fn forgive(&mut self, routing: &Routing) {
-        let Race { tried, trials, dials, .. } = self;
+    /// Lets the race dial upstreams again that failed in it, were suspect or `down`, and have recovered.
+    fn allow_recovered(&mut self, routing: &Routing) {
+        let Race { tried, attempts, dials, .. } = self;
         tried.retain_mut(|(endpoint, worst)| {
-            let now = routing.verdict(*endpoint).unwrap_or(Verdict::Down);
-            let recovered = now <= Verdict::Draining && *worst > Verdict::Draining;
+            let now = routing.state(*endpoint).unwrap_or(HealthState::Down);
+            let has_recovered = now <= HealthState::Draining && *worst > HealthState::Draining;
             *worst = now.max(*worst);
-            let busy = dials.includes(*endpoint) || trials.iter().any(|trial| trial.to.endpoint == *endpoint);
-            busy || !recovered
+            let is_busy = dials.contains(*endpoint) || attempts.iter().any(|attempt| attempt.candidate.endpoint == *endpoint);
+            is_busy || !has_recovered
         });
     }
 
-    /// Moves on from upstreams that are down, if there is one that is not and has not disappointed this race. Those that became
-    /// so since they were dialled are left; who was so before gets company.
-    fn leave_the_dead(&mut self, routing: &Routing) {
-        let mut others = routing.upstreams.iter().filter(|upstream| upstream.verdict != Verdict::Down);
-        if !self.runner.said.replayable() || !others.any(|upstream| !self.has_tried(upstream.endpoint)) {
+    /// Moves on from upstreams that are `down`, if there is an untried upstream that is not. Attempts whose upstream became
+    /// `down` since it was dialled are abandoned; those whose upstream was `down` before continue.
+    fn abandon_down_upstreams(&mut self, routing: &Routing) {
+        let mut others = routing.upstreams.iter().filter(|upstream| upstream.state != HealthState::Down);
+        if !self.context.buffer.is_replayable() || !others.any(|upstream| !self.has_tried(upstream.endpoint)) {
             return;
         }
-        let down = |trial: &Trial| routing.verdict(trial.to.endpoint).is_none_or(|verdict| verdict == Verdict::Down);
-        let known = |trial: &Trial| trial.to.verdict == Verdict::Down && routing.verdict(trial.to.endpoint).is_some();
-        let before = self.trials.len();
-        self.trials.retain(|trial| !trial.is_open() || !down(trial) || known(trial));
-        let hopeless = self.trials.iter().all(|trial| !trial.is_open() || down(trial));
-        self.wanting |= hopeless && before > 0;
+        let state = |attempt: &Attempt| routing.state(attempt.candidate.endpoint);
+        let is_down = |attempt: &Attempt| state(attempt).is_none_or(|state| state == HealthState::Down);
+        let was_down = |attempt: &Attempt| attempt.candidate.state == HealthState::Down && state(attempt).is_some();
+        let before = self.attempts.len();
+        self.attempts.retain(|attempt| !attempt.is_pending() || !is_down(attempt) || was_down(attempt));
+        let all_are_down = self.attempts.iter().all(|attempt| !attempt.is_pending() || is_down(attempt));
+        self.wants_connection |= all_are_down && before > 0;
     }
 
     fn drop_dials(&mut self, keep: impl FnMut(&Dial<'a>) -> bool) {
-        for dial in self.dials.keep(keep) {
-            self.shared.dialled(dial.to.endpoint, DialEnd::Dropped, None);
+        for dial in self.dials.retain(keep) {
+            self.shared.dial_finished(dial.candidate.endpoint, DialOutcome::Dropped, None);
         }
     }
 }
 
-fn won(trial: Trial) -> Winner {
-    Winner {
-        endpoint: trial.to.endpoint,
-        stream: trial.stream,
-        head: trial.spoke.unwrap_or_default(),
-        forwarded: trial.forwarded,
+impl From<Attempt> for Winner {
+    fn from(attempt: Attempt) -> Winner {
+        Winner {
+            endpoint: attempt.candidate.endpoint,
+            stream: attempt.stream,
+            first_bytes: attempt.answer.unwrap_or_default(),
+            forwarded: attempt.forwarded,
+        }
     }
 }
 
-async fn changed(routing: &mut watch::Receiver<Arc<Routing>>) {
+/// Never completes once the sender is gone.
+async fn routing_changed(routing: &mut watch::Receiver<Arc<Routing>>) {
     if routing.changed().await.is_err() {
         pending::<()>().await;
     }
 }
 
-async fn until(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due).await,
+/// Never completes without a deadline.
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => pending().await,
     }
 }

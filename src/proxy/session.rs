@@ -1,193 +1,202 @@
 //! One client, from its accepted connection to its end.
 
+use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::Shared;
-use super::clients::{Leave, Place};
-use super::echoes::Echo;
-use super::race::{End, Race, Runner, Winner};
-use super::said::Said;
-use super::stats::TurnedAway;
+use super::clients::{ConnectionPermit, ForwardingGuard};
+use super::loop_guard::LoopEntry;
+use super::race::{ClientContext, Race, RaceOutcome, Winner};
+use super::replay_buffer::ReplayBuffer;
+use super::stats::RejectReason;
 use crate::engine::event::ResetReason;
-use crate::engine::policy;
-use crate::world::{Carried, Meter, Stream};
+use crate::engine::{Endpoint, policy};
+use crate::world::{BoxFuture, ConnectionStats, ForwardResult, Stream};
 
-/// How the time before an upstream's first byte ended.
-enum Outcome {
-    /// An upstream serves the client, which has said more than that upstream was sent.
-    Carry(Winner, Said),
-    /// The client's connection is closed in an orderly way.
+/// What follows the search for an upstream.
+enum NextStep {
+    /// Forward bytes between the client and this upstream. The buffer holds what the upstream was not sent yet.
+    Forward(Winner, ReplayBuffer),
+    /// Close the client's connection in order.
     Close,
-    /// It is reset.
+    /// Reset it.
     Reset,
 }
 
+/// A connection whose bytes are only forwarded from now on.
+struct Established<'p> {
+    endpoint: Endpoint,
+    stats: Arc<ConnectionStats>,
+    forwarding: BoxFuture<'static, ForwardResult>,
+    _listed: ForwardingGuard<'p>,
+}
+
 /// Serves one client.
-pub(super) async fn serve(shared: Arc<Shared>, mut client: Box<dyn Stream>, place: Place) {
-    // In a box of its own: what is needed before the first byte is given back before the carrying, which lasts.
-    let served = Box::pin(before_first_byte(&shared, &mut client, &place));
-    let outcome = tokio::select! {
-        biased;
-        leave = place.leave() => {
-            shared.stats.turned_away(if leave == Leave::Evicted { TurnedAway::Evicted } else { TurnedAway::Stopped });
-            Outcome::Reset
-        }
-        outcome = served => outcome,
-    };
-    match outcome {
-        Outcome::Carry(winner, said) => {
-            place.asked();
-            carry(&shared, client, winner, said, &place).await;
-        }
-        Outcome::Reset => client.reset_on_drop(),
-        Outcome::Close => {}
-    }
-}
-
-async fn before_first_byte(shared: &Arc<Shared>, client: &mut Box<dyn Stream>, place: &Place) -> Outcome {
-    let silent_until = place.opened() + policy::CLIENT_HELLO;
-    let mut said = Said::default();
-    while said.is_partial() {
-        match timeout_at(silent_until, said.more(client)).await {
-            Ok(Ok(true)) => {}
-            Ok(_) => return Outcome::Close,
-            Err(_) => return turn_away(shared, TurnedAway::Silent, Outcome::Close),
-        }
-    }
-    shared.bucket.refill();
-    let asked = said.is_hello();
-    let patience = Instant::now() + policy::HOLD;
-    let race = race_and_hold(shared, Runner { client, said, replays: 0, patience, echo: None });
-    if asked {
-        place.asked();
-        return race.await;
-    }
-    // Any byte can begin what is not TLS, so it buys nothing: until it is answered such a client is as good as silent.
-    match timeout_at(silent_until, race).await {
-        Ok(outcome) => outcome,
-        Err(_) => turn_away(shared, TurnedAway::Silent, Outcome::Close),
-    }
-}
-
-/// Races until an upstream answers, held in between.
-async fn race_and_hold(shared: &Arc<Shared>, mut runner: Runner<'_>) -> Outcome {
-    let mut seat = None;
-    loop {
-        let releases = shared.hold.releases();
-        runner.echo = match enter(shared, &mut runner).await {
-            Ok(echo) => echo,
-            Err(outcome) => return outcome,
-        };
-        match Race::new(shared, &mut runner).run().await {
-            End::Answered(winner) => return Outcome::Carry(winner, runner.said),
-            End::Gone | End::Closed => return Outcome::Close,
-            End::Reset => return Outcome::Reset,
-            End::Nothing => {}
-        }
-        runner.echo = None;
-        if seat.is_none() {
-            seat = shared.hold.seat();
-        }
-        let Some(seat) = &seat else { return turn_away(shared, TurnedAway::HoldFull, Outcome::Reset) };
-        shared.stats.count(|counts| counts.holds += 1);
-        let patience = runner.patience;
-        tokio::select! {
-            biased;
-            () = gone(&mut runner) => return Outcome::Close,
-            () = tokio::time::sleep_until(patience) => return turn_away(shared, TurnedAway::HoldOver, Outcome::Reset),
-            () = seat.released(releases) => {}
-        }
-    }
-}
-
-/// Enters a race with a whole hello among those that are run with the same one.
-async fn enter(shared: &Arc<Shared>, runner: &mut Runner<'_>) -> Result<Option<Echo>, Outcome> {
-    if !runner.said.is_hello() {
-        return Ok(None);
-    }
-    let (mut echo, came_back) = shared.echoes.enter(runner.said.hello());
-    if came_back {
-        shared.echoes.tell();
-        shared.stats.count(|counts| counts.repeated_hellos += 1);
-    }
-    let patience = runner.patience;
+pub(super) async fn serve(shared: &Arc<Shared>, client: Box<dyn Stream>, permit: &ConnectionPermit) {
+    let mut reset_requested = pin!(permit.reset_requested().fuse());
+    // Boxed, so that the memory of the search is freed before forwarding, which can last for days.
+    let Some(mut connection) = Box::pin(establish(shared, client, permit, &mut reset_requested)).await else { return };
     tokio::select! {
         biased;
-        () = echo.turn() => Ok(Some(echo)),
-        () = gone(runner) => Err(Outcome::Close),
-        () = tokio::time::sleep_until(patience) => Err(turn_away(shared, TurnedAway::HoldOver, Outcome::Reset)),
-    }
-}
-
-/// Completes when a held client goes away. What it says meanwhile is kept.
-async fn gone(runner: &mut Runner<'_>) {
-    if runner.said.ended() {
-        return;
-    }
-    while let Ok(true) = runner.said.more(runner.client).await {}
-}
-
-fn turn_away(shared: &Shared, why: TurnedAway, how: Outcome) -> Outcome {
-    shared.stats.turned_away(why);
-    how
-}
-
-/// Carries bytes both ways until the end.
-async fn carry(shared: &Shared, mut client: Box<dyn Stream>, winner: Winner, said: Said, place: &Place) {
-    let Winner { endpoint, mut stream, head, forwarded } = winner;
-    let meter = Arc::new(Meter::new(shared.clock));
-    let carrying = place.carry(endpoint, meter.clone());
-    shared.upstream(endpoint, |counts| counts.opened += 1);
-    if shared.distrusts(endpoint) {
-        meter.end(Some(ResetReason::TrustWithdrawn));
-    }
-    let carried = async {
-        let caught_up = catch_up(&mut client, &mut stream, &meter, head, (said, forwarded)).await;
-        match caught_up {
-            None => shared.net.carry(client, stream, meter.clone()).await,
-            Some(failed) => {
-                client.reset_on_drop();
-                stream.reset_on_drop();
-                failed
+        result = &mut connection.forwarding => {
+            if let (ForwardResult::Reset, Some(Some(reason))) = (result, connection.stats.reset_reason()) {
+                shared.count_upstream(connection.endpoint, |counts| *counts.resets.entry(reason).or_default() += 1);
             }
         }
-    };
-    let mut carried = pin!(carried);
-    tokio::select! {
-        biased;
-        ended = &mut carried => if let (Carried::Ended, Some(Some(reason))) = (ended, meter.end_reason()) {
-            shared.upstream(endpoint, |counts| *counts.resets.entry(reason).or_default() += 1);
-        },
-        _ = place.leave() => {
-            shared.stats.turned_away(TurnedAway::Stopped);
-            meter.end(None);
-            carried.await;
+        reason = reset_requested => {
+            shared.stats.count_rejection(reason);
+            connection.stats.request_reset(None);
+            connection.forwarding.await;
         }
     }
-    drop(carrying);
 }
 
-/// Passes on what was read before the carrying: the upstream's first bytes, and what the client said that the upstream was not
-/// sent yet. [`None`]: done.
-async fn catch_up(
-    client: &mut Box<dyn Stream>,
-    upstream: &mut Box<dyn Stream>,
-    meter: &Meter,
-    head: Vec<u8>,
-    (said, forwarded): (Said, usize),
-) -> Option<Carried> {
-    let rest = said.after(forwarded);
-    meter.count_to_client(head.len());
-    meter.count_to_upstream(forwarded + rest.len());
-    // An upstream that takes no more may still have said something; the carrying finds out what became of it.
-    let both = async { tokio::join!(client.write_all(&head), upstream.write_all(rest)).0 };
+/// Finds an upstream, and passes on what was buffered until then. [`None`] if the client's connection has ended without one.
+async fn establish<'p>(
+    shared: &Arc<Shared>,
+    mut client: Box<dyn Stream>,
+    permit: &'p ConnectionPermit,
+    reset_requested: &mut (impl Future<Output = RejectReason> + Unpin),
+) -> Option<Established<'p>> {
+    let next = tokio::select! {
+        biased;
+        reason = &mut *reset_requested => reject(shared, reason, NextStep::Reset),
+        next = find_upstream(shared, &mut client, permit) => next,
+    };
+    let (Winner { endpoint, mut stream, first_bytes, forwarded }, buffer) = match next {
+        NextStep::Forward(winner, buffer) => (winner, buffer),
+        NextStep::Close => return None,
+        NextStep::Reset => {
+            client.reset_on_drop();
+            return None;
+        }
+    };
+    permit.protect();
+    let stats = Arc::new(ConnectionStats::new(shared.clock));
+    let listed = permit.forwarding(endpoint, stats.clone());
+    if shared.is_distrusted(endpoint) {
+        stats.request_reset(Some(ResetReason::TrustWithdrawn));
+    }
+    // Forwarding starts in any case, and carries out a reset that was requested.
     tokio::select! {
         biased;
-        () = meter.ended() => Some(Carried::Ended),
-        told = both => told.is_err().then_some(Carried::ClientFailed),
+        () = stats.reset_requested() => {}
+        sent = send_buffered(&mut client, &mut stream, &stats, &first_bytes, (&buffer, forwarded)) => if sent.is_err() {
+            stats.request_reset(None);
+        },
+        reason = reset_requested => {
+            shared.stats.count_rejection(reason);
+            stats.request_reset(None);
+        }
     }
+    Some(Established { endpoint, forwarding: shared.net.forward(client, stream, stats.clone()), stats, _listed: listed })
+}
+
+/// Reads the ClientHello and races until an upstream answers.
+async fn find_upstream(shared: &Arc<Shared>, client: &mut Box<dyn Stream>, permit: &ConnectionPermit) -> NextStep {
+    let hello_deadline = permit.accepted_at() + policy::CLIENT_HELLO_TIMEOUT;
+    let mut buffer = ReplayBuffer::default();
+    while buffer.is_partial_hello() {
+        match timeout_at(hello_deadline, buffer.read_more(client)).await {
+            Ok(Ok(true)) => {}
+            Ok(_) => return NextStep::Close,
+            Err(_) => return reject(shared, RejectReason::Silent, NextStep::Close),
+        }
+    }
+    shared.replay_budget.refill();
+    let has_hello = buffer.has_complete_hello();
+    let wait_deadline = Instant::now() + policy::CLIENT_WAIT_TIMEOUT;
+    let race = race_and_wait(shared, ClientContext { client, buffer, replays: 0, wait_deadline, loop_entry: None });
+    if has_hello {
+        permit.protect();
+        return race.await;
+    }
+    // Any byte can begin another protocol than TLS. Until it is answered, such a client therefore counts as silent.
+    match timeout_at(hello_deadline, race).await {
+        Ok(next) => next,
+        Err(_) => reject(shared, RejectReason::Silent, NextStep::Close),
+    }
+}
+
+/// Races until an upstream answers. After each failed race the client waits in the queue.
+async fn race_and_wait(shared: &Arc<Shared>, mut context: ClientContext<'_>) -> NextStep {
+    let mut slot = None;
+    loop {
+        let releases = shared.wait_queue.releases();
+        context.loop_entry = match enter_loop_guard(shared, &mut context).await {
+            Ok(entry) => entry,
+            Err(next) => return next,
+        };
+        match Race::new(shared, &mut context).run().await {
+            RaceOutcome::Won(winner) => return NextStep::Forward(winner, context.buffer),
+            RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return NextStep::Close,
+            RaceOutcome::UpstreamReset => return NextStep::Reset,
+            RaceOutcome::NoUpstreamLeft => {}
+        }
+        context.loop_entry = None;
+        if slot.is_none() {
+            slot = shared.wait_queue.reserve();
+        }
+        let Some(slot) = &slot else { return reject(shared, RejectReason::QueueFull, NextStep::Reset) };
+        shared.stats.count(|counts| counts.client_waits += 1);
+        let deadline = context.wait_deadline;
+        tokio::select! {
+            biased;
+            () = closed_by_client(&mut context) => return NextStep::Close,
+            () = tokio::time::sleep_until(deadline) => return reject(shared, RejectReason::QueueTimeout, NextStep::Reset),
+            () = slot.wait(releases) => {}
+        }
+    }
+}
+
+/// Enters the client's ClientHello, if it sent one, and waits until a race with it may start.
+async fn enter_loop_guard(shared: &Arc<Shared>, context: &mut ClientContext<'_>) -> Result<Option<LoopEntry>, NextStep> {
+    if !context.buffer.has_complete_hello() {
+        return Ok(None);
+    }
+    let (mut entry, is_loop) = shared.loop_guard.enter(context.buffer.complete_hello());
+    if is_loop {
+        shared.loop_guard.warn_once();
+        shared.stats.count(|counts| counts.looped_connections += 1);
+    }
+    let deadline = context.wait_deadline;
+    tokio::select! {
+        biased;
+        () = entry.acquire() => Ok(Some(entry)),
+        () = closed_by_client(context) => Err(NextStep::Close),
+        () = tokio::time::sleep_until(deadline) => Err(reject(shared, RejectReason::QueueTimeout, NextStep::Reset)),
+    }
+}
+
+/// Completes when a waiting client closes its connection. Keeps what the client sends meanwhile.
+async fn closed_by_client(context: &mut ClientContext<'_>) {
+    if context.buffer.is_eof() {
+        return;
+    }
+    while let Ok(true) = context.buffer.read_more(context.client).await {}
+}
+
+fn reject(shared: &Shared, reason: RejectReason, next: NextStep) -> NextStep {
+    shared.stats.count_rejection(reason);
+    next
+}
+
+/// Sends the upstream's first bytes to the client, and the rest of the client's bytes to the upstream.
+async fn send_buffered(
+    client: &mut Box<dyn Stream>,
+    upstream: &mut Box<dyn Stream>,
+    stats: &ConnectionStats,
+    first_bytes: &[u8],
+    (buffer, forwarded): (&ReplayBuffer, usize),
+) -> io::Result<()> {
+    let rest = buffer.bytes_from(forwarded);
+    stats.count_to_client(first_bytes.len());
+    stats.count_to_upstream(forwarded + rest.len());
+    // A failed write to the upstream is ignored: it may have sent more before, and forwarding will find out that it is gone.
+    tokio::join!(client.write_all(first_bytes), upstream.write_all(rest)).0
 }

@@ -1,165 +1,210 @@
-//! What the proxy has counted since its start, for metrics and status.
+//! The proxy's counts since its start, for metrics and `/status`.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, policy};
+use crate::metrics::{Kind, Metrics};
 
 /// How a dial ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum DialEnd {
-    /// It connected.
+pub enum DialOutcome {
+    /// The upstream accepted the connection.
     Connected,
-    /// The other side refused.
+    /// The upstream refused or reset the connection.
     Refused,
-    /// The kernel found no way there, or a rule forbids it.
+    /// The kernel has no route to the address, or a rule forbids the connection.
     Unreachable,
-    /// One begun later connected first.
+    /// A dial that started later connected first.
     Overtaken,
-    /// It had not connected within its stay in the race.
+    /// The dial did not connect within its timeout.
     TimedOut,
-    /// This node could not even try.
+    /// This node lacked the resources for the dial.
     LocalError,
-    /// Given up because it was not needed any more; says nothing about the upstream.
+    /// The dial was cancelled because it was not needed any more. This says nothing about the upstream.
     Dropped,
 }
 
-impl DialEnd {
-    /// The word people see.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            DialEnd::Connected => "connected",
-            DialEnd::Refused => "refused",
-            DialEnd::Unreachable => "unreachable",
-            DialEnd::Overtaken => "overtaken",
-            DialEnd::TimedOut => "timed-out",
-            DialEnd::LocalError => "local-error",
-            DialEnd::Dropped => "dropped",
-        }
-    }
-}
-
-/// Why a client was turned away by us.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum TurnedAway {
-    /// It sent no whole ClientHello in time, or no TLS and was not answered: closed.
-    Silent,
-    /// It was silent so far and its place was needed for a newcomer: reset.
-    Evicted,
-    /// There are as many connections as may be, all in use: reset.
-    Full,
-    /// As many clients are held as may be: reset.
-    HoldFull,
-    /// Nothing answered while it was held: reset.
-    HoldOver,
-    /// The agent stopped: reset.
-    Stopped,
-}
-
-impl TurnedAway {
-    /// All of them.
-    pub const ALL: [TurnedAway; 6] = [
-        TurnedAway::Silent,
-        TurnedAway::Evicted,
-        TurnedAway::Full,
-        TurnedAway::HoldFull,
-        TurnedAway::HoldOver,
-        TurnedAway::Stopped,
+impl DialOutcome {
+    /// All outcomes.
+    pub const ALL: [DialOutcome; 7] = [
+        DialOutcome::Connected,
+        DialOutcome::Refused,
+        DialOutcome::Unreachable,
+        DialOutcome::Overtaken,
+        DialOutcome::TimedOut,
+        DialOutcome::LocalError,
+        DialOutcome::Dropped,
     ];
 
-    /// The word people see.
+    /// The value of the metric's label.
     pub fn as_str(self) -> &'static str {
         match self {
-            TurnedAway::Silent => "silent",
-            TurnedAway::Evicted => "evicted",
-            TurnedAway::Full => "full",
-            TurnedAway::HoldFull => "hold-full",
-            TurnedAway::HoldOver => "hold-over",
-            TurnedAway::Stopped => "stopped",
+            DialOutcome::Connected => "connected",
+            DialOutcome::Refused => "refused",
+            DialOutcome::Unreachable => "unreachable",
+            DialOutcome::Overtaken => "overtaken",
+            DialOutcome::TimedOut => "timed_out",
+            DialOutcome::LocalError => "local_error",
+            DialOutcome::Dropped => "dropped",
         }
     }
 }
 
-/// Counts at one moment. Everything grows but for what says "now".
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Snapshot {
-    /// By upstream.
-    pub upstreams: BTreeMap<Endpoint, UpstreamCounts>,
-    /// Clients accepted.
-    pub accepted: u64,
-    /// Client connections now, in whatever phase.
-    pub clients: usize,
-    /// Times a client was held.
-    pub holds: u64,
-    /// Clients held now.
-    pub held: u32,
-    /// ClientHellos sent to one more upstream, each paid with a token.
-    pub replays: u64,
-    /// Replays not made for want of a token.
-    pub replays_refused: u64,
-    /// ClientHellos that came while the same one was being forwarded.
-    pub repeated_hellos: u64,
-    /// Clients turned away.
-    pub turned_away: BTreeMap<TurnedAway, u64>,
-    /// Failures to accept.
-    pub accept_errors: u64,
-    /// Tasks that panicked.
-    pub panics: u64,
-    /// Sightings that the engine was too busy to take.
-    pub sightings_dropped: u64,
+/// Why the proxy rejected a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum RejectReason {
+    /// The client sent no complete ClientHello in time, or something else than TLS that no upstream answered. Its connection was
+    /// closed.
+    Silent,
+    /// The connection limit was reached, and this silent client had to make room for a new one. Its connection was reset.
+    Evicted,
+    /// The connection limit was reached, and no client was silent. The new connection was reset.
+    MaxConnections,
+    /// No endpoint answered, and the wait queue was full. The connection was reset.
+    QueueFull,
+    /// No endpoint answered while the client waited. Its connection was reset.
+    QueueTimeout,
+    /// The agent stopped. The connection was reset.
+    Shutdown,
 }
 
-/// Counts of one upstream.
+impl RejectReason {
+    /// All reasons.
+    pub const ALL: [RejectReason; 6] = [
+        RejectReason::Silent,
+        RejectReason::Evicted,
+        RejectReason::MaxConnections,
+        RejectReason::QueueFull,
+        RejectReason::QueueTimeout,
+        RejectReason::Shutdown,
+    ];
+
+    /// The value of the metric's label.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            RejectReason::Silent => "silent",
+            RejectReason::Evicted => "evicted",
+            RejectReason::MaxConnections => "max_connections",
+            RejectReason::QueueFull => "queue_full",
+            RejectReason::QueueTimeout => "queue_timeout",
+            RejectReason::Shutdown => "shutdown",
+        }
+    }
+}
+
+/// The counts at one moment. All of them only grow, except for those that say "now".
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProxyStats {
+    /// Counts by upstream.
+    pub upstreams: BTreeMap<Endpoint, UpstreamCounts>,
+    /// Client connections now, whatever their phase.
+    pub clients: usize,
+    /// How often a client entered the wait queue. One client may do so several times.
+    pub client_waits: u64,
+    /// Clients in the wait queue now.
+    pub clients_waiting: u32,
+    /// ClientHellos that were replayed because an upstream was silent.
+    pub replays: u64,
+    /// Replays that the replay budget did not allow.
+    pub replays_limited: u64,
+    /// Connections that came back to this agent.
+    pub looped_connections: u64,
+    /// Rejected clients by reason.
+    pub rejections: BTreeMap<RejectReason, u64>,
+    /// Failures to accept a connection.
+    pub accept_errors: u64,
+    /// Panics of tasks that accept or serve clients.
+    pub panics: u64,
+    /// Events that were dropped because the engine was busy.
+    pub events_dropped: u64,
+}
+
+impl ProxyStats {
+    /// Adds the metrics that do not belong to one upstream.
+    pub fn add_client_metrics(&self, metrics: &mut Metrics) {
+        metrics.gauge("prismesh_client_connections", "Open connections of clients", self.clients as u64);
+        let help = "Clients that wait because no apiserver answers";
+        metrics.gauge("prismesh_clients_waiting", help, u64::from(self.clients_waiting));
+        let help = "Clients that had to wait because no apiserver answered";
+        metrics.counter("prismesh_client_waits_total", help, self.client_waits);
+        let rejections =
+            RejectReason::ALL.map(|reason| ([reason.as_str().to_owned()], self.rejections.get(&reason).copied().unwrap_or(0)));
+        metrics.add(Kind::Counter, "prismesh_client_rejections_total", "Clients that the proxy rejected", ["reason"], rejections);
+        let help = "ClientHellos that were sent to one more apiserver because the first one did not answer in time";
+        metrics.counter("prismesh_client_hello_replays_total", help, self.replays);
+        let help = "ClientHellos that were not sent to one more apiserver because the limit of such replays was reached";
+        metrics.counter("prismesh_client_hello_replays_limited_total", help, self.replays_limited);
+        let help = "Connections that came back to this agent through one of its endpoints";
+        metrics.counter("prismesh_looped_connections_total", help, self.looped_connections);
+        metrics.counter("prismesh_accept_errors_total", "Connections that the proxy failed to accept", self.accept_errors);
+    }
+}
+
+/// The counts of one upstream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UpstreamCounts {
-    /// Dials by how they ended.
-    pub dials: BTreeMap<DialEnd, u64>,
-    /// Connections whose client it served.
-    pub opened: u64,
-    /// Such connections now.
+    /// Finished dials by outcome.
+    pub dials: BTreeMap<DialOutcome, u64>,
+    /// Established connections now.
     pub open: u32,
-    /// Connected, and silent for the first-byte delay.
+    /// Connections without an answer within the first-byte timeout.
     pub no_first_byte: u64,
-    /// Connected, and closed or reset before its first byte.
+    /// Connections that the upstream closed or reset before its first byte.
     pub closed_early: u64,
-    /// Bytes from clients, those of open connections included.
+    /// Bytes from clients, including those of open connections.
     pub to_upstream: u64,
-    /// Bytes to clients, those of open connections included.
+    /// Bytes to clients, including those of open connections.
     pub to_client: u64,
-    /// Established connections that were reset, by why.
+    /// Established connections that the proxy reset, by reason.
     pub resets: BTreeMap<ResetReason, u64>,
 }
 
-/// Endpoints that counts are kept of: addresses come and go for as long as the agent runs.
-const UPSTREAMS_MOST: usize = 4 * policy::ENDPOINTS;
+/// Maximum number of upstreams with counts. A dial can still end after its endpoint was forgotten.
+const MAX_UPSTREAMS: usize = 4 * policy::MAX_ENDPOINTS;
 
-/// The counts as they grow.
+/// Minimum time between two log lines about rejections for one reason.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
 #[derive(Debug, Default)]
-pub(super) struct Stats(Mutex<Snapshot>);
+pub(super) struct Stats {
+    counts: Mutex<ProxyStats>,
+    /// When a rejection for each reason was last logged.
+    logged: Mutex<BTreeMap<RejectReason, Instant>>,
+}
 
 impl Stats {
-    fn lock(&self) -> MutexGuard<'_, Snapshot> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, ProxyStats> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The counts so far, but for what is "now" or belongs to connections that are still open.
-    pub(super) fn so_far(&self) -> Snapshot {
+    /// The counts without those of open connections and those that say "now".
+    pub(super) fn snapshot(&self) -> ProxyStats {
         self.lock().clone()
     }
 
-    pub(super) fn count(&self, change: impl FnOnce(&mut Snapshot)) {
+    pub(super) fn count(&self, change: impl FnOnce(&mut ProxyStats)) {
         change(&mut self.lock());
     }
 
-    pub(super) fn turned_away(&self, why: TurnedAway) {
-        self.count(|counts| *counts.turned_away.entry(why).or_default() += 1);
+    pub(super) fn count_rejection(&self, reason: RejectReason) {
+        let total = *self.lock().rejections.entry(reason).and_modify(|total| *total += 1).or_insert(1);
+        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        // The end of the drain is part of every normal stop.
+        if reason != RejectReason::Shutdown && logged.get(&reason).is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
+            logged.insert(reason, Instant::now());
+            tracing::warn!(reason = reason.as_str(), total, "rejected a client; logged once a minute for each reason");
+        }
     }
 
-    /// Changes one upstream's counts. True if counts are kept of too many upstreams.
-    pub(super) fn upstream(&self, endpoint: Endpoint, change: impl FnOnce(&mut UpstreamCounts)) -> bool {
+    /// Changes the counts of one upstream. Returns true if there are counts of too many upstreams.
+    pub(super) fn count_upstream(&self, endpoint: Endpoint, change: impl FnOnce(&mut UpstreamCounts)) -> bool {
         let mut counts = self.lock();
         change(counts.upstreams.entry(endpoint).or_default());
-        counts.upstreams.len() > UPSTREAMS_MOST
+        counts.upstreams.len() > MAX_UPSTREAMS
     }
 }

@@ -1,6 +1,5 @@
-//! A world in memory for the proxy's tests: scripted upstreams, clients, and a clock that may stand still.
+//! An in-memory network for the proxy's tests: scripted upstreams, and clients.
 
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -14,85 +13,84 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use super::{Proxy, Settings};
-use crate::engine::event::{Saw, Verdict};
-use crate::engine::{Endpoint, Routing, Source, Upstream, policy};
-use crate::world::real::carry::carry;
-use crate::world::testing::Nothing;
-use crate::world::{BoxFuture, Carried, Clock, Listener, Meter, Net, Stream, World};
+use super::Proxy;
+use crate::engine::event::{HealthState, UpstreamEvent};
+use crate::engine::{Endpoint, Event, Routing, Source, Upstream, policy};
+use crate::world::real::forward::forward;
+use crate::world::testing::Unused;
+use crate::world::{BoxFuture, Clock, ConnectionStats, ForwardResult, Listener, Net, Stream, World};
 
 /// How an upstream behaves.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Play {
-    /// Answers a hello with a handshake record that names its port, then echoes.
+pub(super) enum Behaviour {
+    /// Answers a ClientHello with a handshake record that contains the upstream's port, then echoes.
     Answers,
-    /// The same, but echoes nothing.
+    /// Answers a ClientHello, but echoes nothing.
     AnswersOnce,
-    /// The same, but late.
+    /// Answers after a delay, then echoes.
     AnswersAfter(Duration),
-    /// Connects late, then answers.
+    /// Accepts the connection after a delay, then answers and echoes.
     ConnectsAfter(Duration),
     /// Echoes from the first byte.
     Echoes,
-    /// Accepts and says nothing.
+    /// Accepts and sends nothing.
     Silent,
-    /// Refuses connections.
     Refuses,
-    /// Its address drops everything.
-    Drops,
-    /// Accepts and closes, having read what was said.
+    /// Dials time out.
+    DropsPackets,
+    /// Closes after the first bytes from the client.
     Closes,
-    /// Accepts, and closes after a while.
+    /// Accepts, and closes after a delay.
     ClosesAfter(Duration),
-    /// Accepts and resets.
+    /// Resets after the first bytes from the client.
     Resets,
-    /// Says a TLS alert.
-    Alerts,
-    /// Says something that is not TLS.
-    Chats,
-    /// This node has no descriptor left.
+    /// Answers with a TLS alert.
+    SendsAlert,
+    /// Answers in plain text.
+    SpeaksPlainText,
+    /// Dials fail because this node lacks memory.
     LocalError,
-    /// One after the other, a dial each, and from the beginning again: a balancer.
-    Turns(&'static [Play]),
-    /// A bug.
+    /// A load balancer: each dial gets the next of these behaviours.
+    RoundRobin(&'static [Behaviour]),
+    /// Dials panic.
     Panics,
 }
 
-/// One dial, and what became of it.
+/// One dial, and what became of the connection.
 #[derive(Clone, Debug)]
-pub(super) struct Visit {
+pub(super) struct DialRecord {
     pub(super) port: u16,
-    pub(super) after: Duration,
-    pub(super) got: Vec<u8>,
-    /// How the proxy ended it.
-    pub(super) ended: Option<Ended>,
+    pub(super) at: Duration,
+    pub(super) received: Vec<u8>,
+    /// How the proxy closed the connection.
+    pub(super) end: Option<StreamEnd>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ended {
-    Fin,
+pub(super) enum StreamEnd {
+    Closed,
     Reset,
 }
 
-/// The upstreams, by port.
-pub(super) struct Town {
+/// The network of scripted upstreams, which are identified by their port.
+pub(super) struct FakeNet {
     start: Instant,
-    plays: Mutex<BTreeMap<u16, Play>>,
-    visits: Arc<Mutex<Vec<Visit>>>,
+    behaviours: Mutex<BTreeMap<u16, Behaviour>>,
+    dials: Arc<Mutex<Vec<DialRecord>>>,
 }
 
-/// A proxy in a town.
-pub(super) struct Scene {
-    pub(super) town: Arc<Town>,
+/// A proxy in front of scripted upstreams.
+pub(super) struct Fixture {
+    pub(super) net: Arc<FakeNet>,
     pub(super) proxy: Proxy,
     pub(super) clock: Clock,
-    pub(super) route: watch::Sender<Arc<Routing>>,
-    pub(super) door: mpsc::UnboundedSender<io::Result<MemStream>>,
-    saw: mpsc::Receiver<(Endpoint, Saw)>,
+    pub(super) routing: watch::Sender<Arc<Routing>>,
+    pub(super) incoming: mpsc::UnboundedSender<io::Result<MemStream>>,
+    events: mpsc::Receiver<Event>,
 }
 
-pub(super) const SECOND_DIAL: Duration = Duration::from_millis(50);
-pub(super) const FIRST_BYTE: Duration = Duration::from_millis(500);
+pub(super) const ATTEMPT_DELAY: Duration = Duration::from_millis(50);
+pub(super) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -102,112 +100,131 @@ pub(super) fn endpoint(port: u16) -> Endpoint {
     SocketAddr::from(([10, 0, 0, 1], port)).into()
 }
 
-/// Ready upstreams in this order.
+/// A routing of ready upstreams, best first.
 pub(super) fn ready(ports: &[u16]) -> Arc<Routing> {
-    ranked(&ports.iter().map(|port| (*port, Verdict::Ready)).collect::<Vec<_>>())
+    ranked(&ports.iter().map(|port| (*port, HealthState::Ready)).collect::<Vec<_>>())
 }
 
-/// Upstreams in this order.
-pub(super) fn ranked(upstreams: &[(u16, Verdict)]) -> Arc<Routing> {
-    let upstream = |(group, (port, verdict)): (u32, &(u16, Verdict))| Upstream {
+/// A routing of upstreams in these health states, best first.
+pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
+    let upstream = |(group, (port, state)): (u32, &(u16, HealthState))| Upstream {
         endpoint: endpoint(*port),
-        verdict: *verdict,
+        state: *state,
         group,
         weight: 1000,
         rtt: None,
-        second_dial: SECOND_DIAL,
-        dial_stay: policy::DIAL_STAY,
-        first_byte: FIRST_BYTE,
+        attempt_delay: ATTEMPT_DELAY,
+        dial_timeout: policy::DIAL_TIMEOUT,
+        first_byte_timeout: FIRST_BYTE_TIMEOUT,
         sources: vec![Source::Static],
     };
     Arc::new(Routing { upstreams: (0..).zip(upstreams).map(upstream).collect() })
 }
 
-/// The same, of which this one is the external balancer.
-pub(super) fn with_balancer(balancer: u16, ports: &[u16]) -> Arc<Routing> {
+/// A routing of ready upstreams, one of which is the load balancer.
+pub(super) fn with_load_balancer(load_balancer: u16, ports: &[u16]) -> Arc<Routing> {
     let mut routing = Arc::unwrap_or_clone(ready(ports));
-    for upstream in routing.upstreams.iter_mut().filter(|upstream| upstream.endpoint == endpoint(balancer)) {
-        upstream.sources = vec![Source::External];
+    for upstream in routing.upstreams.iter_mut().filter(|upstream| upstream.endpoint == endpoint(load_balancer)) {
+        upstream.sources = vec![Source::LoadBalancer];
     }
     routing.into()
 }
 
-impl Scene {
-    /// A proxy before these upstreams, which are ready, best first.
-    pub(super) fn of(plays: &[(u16, Play)]) -> Scene {
-        Scene::with(plays, 100, 1000)
+impl Fixture {
+    /// All upstreams are ready, the first one is the best.
+    pub(super) fn new(behaviours: &[(u16, Behaviour)]) -> Fixture {
+        Fixture::with_limits(behaviours, 100, 1000)
     }
 
-    pub(super) fn with(plays: &[(u16, Play)], max_connections: usize, sightings: usize) -> Scene {
-        let town =
-            Arc::new(Town { start: Instant::now(), plays: Mutex::new(plays.iter().copied().collect()), visits: Arc::default() });
-        let (route, routing) = watch::channel(ready(&plays.iter().map(|(port, _)| *port).collect::<Vec<_>>()));
-        let (door, visitors) = mpsc::unbounded_channel();
-        let (say, saw) = mpsc::channel(sightings);
+    pub(super) fn with_limits(behaviours: &[(u16, Behaviour)], max_connections: usize, max_events: usize) -> Fixture {
+        let ports: Vec<u16> = behaviours.iter().map(|(port, _)| *port).collect();
+        let behaviours = Mutex::new(behaviours.iter().copied().collect());
+        let net = Arc::new(FakeNet { start: Instant::now(), behaviours, dials: Arc::default() });
+        let (routing, routing_receiver) = watch::channel(ready(&ports));
+        let (incoming, accepted) = mpsc::unbounded_channel();
+        let (event_sender, events) = mpsc::channel(max_events);
         let clock = Clock::start();
         let world = World {
-            datagram: Arc::new(Nothing),
-            net: town.clone(),
-            prober: Arc::new(Nothing),
-            resolver: Arc::new(Nothing),
-            store: Arc::new(Nothing),
-            wall: Arc::new(Nothing),
+            datagram: Arc::new(Unused),
+            net: net.clone(),
+            prober: Arc::new(Unused),
+            resolver: Arc::new(Unused),
+            store: Arc::new(Unused),
+            wall: Arc::new(Unused),
             clock,
         };
-        let listener = Box::new(MemListener(tokio::sync::Mutex::new(visitors)));
-        let proxy = Proxy::start(&world, vec![listener], routing, Settings { max_connections }, say);
-        Scene { town, proxy, clock, route, door, saw }
+        let listener = Box::new(MemListener(tokio::sync::Mutex::new(accepted)));
+        let proxy = Proxy::start(&world, vec![listener], routing_receiver, max_connections, event_sender);
+        Fixture { net, proxy, clock, routing, incoming, events }
     }
 
-    /// A client that has connected.
+    /// A client that has connected and sent nothing.
     pub(super) fn client(&self) -> MemStream {
         let (near, far) = pair();
-        self.door.send(Ok(far)).expect("the listener is open");
+        self.incoming.send(Ok(far)).expect("the listener is open");
         near
     }
 
-    /// A client that has said hello.
-    pub(super) async fn greeter(&self) -> MemStream {
+    /// A client that has sent a ClientHello.
+    pub(super) async fn client_with_hello(&self) -> MemStream {
         let mut client = self.client();
         client.write_all(&hello()).await.expect("written");
         client
     }
 
-    /// A client that is served, and by which port.
-    pub(super) async fn served(&self) -> (MemStream, u16) {
-        let mut client = self.greeter().await;
-        let port = answer(&mut client).await.expect("an answer");
+    /// A client that was answered, and the port of its upstream.
+    pub(super) async fn served_client(&self) -> (MemStream, u16) {
+        let mut client = self.client_with_hello().await;
+        let port = read_answer(&mut client).await.expect("an answer");
         (client, port)
     }
 
-    /// What the engine was told so far.
-    pub(super) fn sightings(&mut self) -> Vec<(u16, Saw)> {
-        std::iter::from_fn(|| self.saw.try_recv().ok()).map(|(endpoint, saw)| (endpoint.addr().port(), saw)).collect()
+    /// The number of clients in the wait queue.
+    pub(super) fn clients_waiting(&self) -> watch::Receiver<u32> {
+        self.proxy.shared.wait_queue.watch_len()
+    }
+
+    /// The number of established connections to each upstream that has some.
+    pub(super) fn connections(&self) -> BTreeMap<Endpoint, u32> {
+        self.proxy.shared.clients.watch_connections().borrow().clone()
+    }
+
+    /// The events that the engine has received since the last call.
+    pub(super) fn all_events(&mut self) -> Vec<Event> {
+        std::iter::from_fn(|| self.events.try_recv().ok()).collect()
+    }
+
+    /// As [`Fixture::all_events`], but only the observations of upstreams.
+    pub(super) fn events(&mut self) -> Vec<(u16, UpstreamEvent)> {
+        let observation = |event| match event {
+            Event::Traffic { endpoint, event } => Some((endpoint.addr().port(), event)),
+            _ => None,
+        };
+        self.all_events().into_iter().filter_map(observation).collect()
     }
 }
 
-impl Town {
-    pub(super) fn now_plays(&self, port: u16, play: Play) {
-        self.plays.lock().expect("whole").insert(port, play);
+impl FakeNet {
+    pub(super) fn set_behaviour(&self, port: u16, behaviour: Behaviour) {
+        self.behaviours.lock().expect("not poisoned").insert(port, behaviour);
     }
 
     /// All dials so far, in order.
-    pub(super) fn visits(&self) -> Vec<Visit> {
-        self.visits.lock().expect("whole").clone()
+    pub(super) fn dials(&self) -> Vec<DialRecord> {
+        self.dials.lock().expect("not poisoned").clone()
     }
 
-    /// Whom the proxy dialled, in order.
-    pub(super) fn dialled(&self) -> Vec<u16> {
-        self.visits().iter().map(|visit| visit.port).collect()
+    /// The ports of all dials so far, in order.
+    pub(super) fn dialled_ports(&self) -> Vec<u16> {
+        self.dials().iter().map(|dial| dial.port).collect()
     }
 
-    /// The dials to one upstream.
-    pub(super) fn visits_to(&self, port: u16) -> Vec<Visit> {
-        self.visits().into_iter().filter(|visit| visit.port == port).collect()
+    pub(super) fn dials_to(&self, port: u16) -> Vec<DialRecord> {
+        self.dials().into_iter().filter(|dial| dial.port == port).collect()
     }
 }
 
-/// What the upstream at this port answers.
+/// The handshake record with which the upstream at this port answers.
 pub(super) fn server_hello(port: u16) -> [u8; 7] {
     let [high, low] = port.to_be_bytes();
     [22, 3, 3, 0, 2, high, low]
@@ -215,19 +232,19 @@ pub(super) fn server_hello(port: u16) -> [u8; 7] {
 
 pub(super) const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
 
-/// Reads a server's hello: whose it is.
-pub(super) async fn answer(client: &mut MemStream) -> io::Result<u16> {
-    let mut said = [0; 7];
-    client.read_exact(&mut said).await?;
-    assert_eq!(said[..5], [22, 3, 3, 0, 2]);
-    Ok(u16::from_be_bytes([said[5], said[6]]))
+/// Reads an upstream's answer, and returns the port of the upstream.
+pub(super) async fn read_answer(client: &mut MemStream) -> io::Result<u16> {
+    let mut answer = [0; 7];
+    client.read_exact(&mut answer).await?;
+    assert_eq!(answer[..5], [22, 3, 3, 0, 2]);
+    Ok(u16::from_be_bytes([answer[5], answer[6]]))
 }
 
-/// Whatever comes until the end, and how it ends.
-pub(super) async fn to_the_end(stream: &mut MemStream) -> (Vec<u8>, Ended) {
+/// Reads until the connection is closed. Returns the bytes, and how it was closed.
+pub(super) async fn read_to_close(stream: &mut MemStream) -> (Vec<u8>, StreamEnd) {
     let mut bytes = Vec::new();
-    let ended = if stream.read_to_end(&mut bytes).await.is_ok() { Ended::Fin } else { Ended::Reset };
-    (bytes, ended)
+    let end = if stream.read_to_end(&mut bytes).await.is_ok() { StreamEnd::Closed } else { StreamEnd::Reset };
+    (bytes, end)
 }
 
 /// A ClientHello with these extensions.
@@ -251,84 +268,89 @@ pub(super) fn hello_with(extensions: &[u16]) -> Vec<u8> {
     record
 }
 
-/// A ClientHello.
-pub(super) fn hello_bytes() -> u32 {
-    u32::try_from(hello().len()).unwrap()
-}
-
 pub(super) fn hello() -> Vec<u8> {
     hello_with(&[0, 43])
 }
 
-impl Net for Town {
+pub(super) fn hello_bytes() -> u32 {
+    u32::try_from(hello().len()).unwrap()
+}
+
+impl Net for FakeNet {
     fn listen(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        let mut play = self.plays.lock().expect("whole").get(&to.port()).copied().unwrap_or(Play::Drops);
-        if let Play::Turns(plays) = play {
-            play = plays[self.visits_to(to.port()).len() % plays.len()];
+        let scripted = self.behaviours.lock().expect("not poisoned").get(&to.port()).copied();
+        let mut behaviour = scripted.unwrap_or(Behaviour::DropsPackets);
+        if let Behaviour::RoundRobin(backends) = behaviour {
+            behaviour = backends[self.dials_to(to.port()).len() % backends.len()];
         }
-        let place = {
-            let mut visits = self.visits.lock().expect("whole");
-            visits.push(Visit { port: to.port(), after: self.start.elapsed(), got: Vec::new(), ended: None });
-            visits.len() - 1
+        let index = {
+            let mut dials = self.dials.lock().expect("not poisoned");
+            dials.push(DialRecord { port: to.port(), at: self.start.elapsed(), received: Vec::new(), end: None });
+            dials.len() - 1
         };
-        let visits = self.visits.clone();
+        let dials = self.dials.clone();
         Box::pin(async move {
-            match play {
-                Play::Refuses => return Err(io::ErrorKind::ConnectionRefused.into()),
-                Play::Drops => std::future::pending().await,
-                Play::LocalError => return Err(io::ErrorKind::OutOfMemory.into()),
-                Play::ConnectsAfter(delay) => sleep(delay).await,
-                Play::Panics => panic!("a bug in the world"),
+            match behaviour {
+                Behaviour::Refuses => return Err(io::ErrorKind::ConnectionRefused.into()),
+                Behaviour::DropsPackets => std::future::pending().await,
+                Behaviour::LocalError => return Err(io::ErrorKind::OutOfMemory.into()),
+                Behaviour::ConnectsAfter(delay) => sleep(delay).await,
+                Behaviour::Panics => panic!("as scripted"),
                 _ => {}
             }
             let (near, far) = pair();
-            tokio::spawn(Actor { port: to.port(), stream: far, visits, place }.act(play));
+            tokio::spawn(FakeUpstream { port: to.port(), stream: far, dials, index }.run(behaviour));
             Ok(Box::new(near) as Box<dyn Stream>)
         })
     }
 
-    fn carry(&self, client: Box<dyn Stream>, upstream: Box<dyn Stream>, meter: Arc<Meter>) -> BoxFuture<'static, Carried> {
-        Box::pin(carry(client, upstream, meter))
+    fn forward(
+        &self,
+        client: Box<dyn Stream>,
+        upstream: Box<dyn Stream>,
+        stats: Arc<ConnectionStats>,
+    ) -> BoxFuture<'static, ForwardResult> {
+        Box::pin(forward(client, upstream, stats))
     }
 }
 
-struct Actor {
+struct FakeUpstream {
     port: u16,
     stream: MemStream,
-    visits: Arc<Mutex<Vec<Visit>>>,
-    place: usize,
+    dials: Arc<Mutex<Vec<DialRecord>>>,
+    index: usize,
 }
 
-impl Actor {
-    async fn act(mut self, play: Play) {
-        match play {
-            Play::Closes => drop(self.listen().await),
-            Play::ClosesAfter(delay) => sleep(delay).await,
-            Play::Resets => {
-                self.listen().await;
+impl FakeUpstream {
+    async fn run(mut self, behaviour: Behaviour) {
+        match behaviour {
+            Behaviour::Closes => drop(self.read().await),
+            Behaviour::ClosesAfter(delay) => sleep(delay).await,
+            Behaviour::Resets => {
+                self.read().await;
                 self.stream.reset_on_drop();
             }
-            Play::Silent => while self.listen().await.is_some() {},
-            Play::Echoes => self.echo().await,
-            Play::Alerts => {
-                self.listen().await;
+            Behaviour::Silent => while self.read().await.is_some() {},
+            Behaviour::Echoes => self.echo().await,
+            Behaviour::SendsAlert => {
+                self.read().await;
                 let _ = self.stream.write_all(&ALERT).await;
-                while self.listen().await.is_some() {}
+                while self.read().await.is_some() {}
             }
-            Play::Chats => {
-                self.listen().await;
+            Behaviour::SpeaksPlainText => {
+                self.read().await;
                 let _ = self.stream.write_all(b"HTTP/1.0 400 Bad Request\r\n\r\n").await;
-                while self.listen().await.is_some() {}
+                while self.read().await.is_some() {}
             }
-            Play::AnswersOnce => {
+            Behaviour::AnswersOnce => {
                 self.answer(Duration::ZERO).await;
-                while self.listen().await.is_some() {}
+                while self.read().await.is_some() {}
             }
-            Play::AnswersAfter(delay) => {
+            Behaviour::AnswersAfter(delay) => {
                 self.answer(delay).await;
                 self.echo().await;
             }
@@ -340,10 +362,10 @@ impl Actor {
     }
 
     async fn answer(&mut self, delay: Duration) {
-        let mut got = 0;
-        while got < hello().len() {
-            match self.listen().await {
-                Some(bytes) => got += bytes.len(),
+        let mut received = 0;
+        while received < hello().len() {
+            match self.read().await {
+                Some(bytes) => received += bytes.len(),
                 None => return,
             }
         }
@@ -352,23 +374,23 @@ impl Actor {
     }
 
     async fn echo(&mut self) {
-        while let Some(bytes) = self.listen().await {
+        while let Some(bytes) = self.read().await {
             let _ = self.stream.write_all(&bytes).await;
         }
         let _ = self.stream.shutdown().await;
     }
 
-    async fn listen(&mut self) -> Option<Vec<u8>> {
+    async fn read(&mut self) -> Option<Vec<u8>> {
         let mut bytes = vec![0; 4096];
         let read = self.stream.read(&mut bytes).await;
-        let mut visits = self.visits.lock().expect("whole");
-        let visit = visits.get_mut(self.place).expect("entered");
+        let mut dials = self.dials.lock().expect("not poisoned");
+        let dial = dials.get_mut(self.index).expect("recorded");
         match read {
-            Ok(0) => visit.ended = Some(Ended::Fin),
-            Err(_) => visit.ended = Some(Ended::Reset),
+            Ok(0) => dial.end = Some(StreamEnd::Closed),
+            Err(_) => dial.end = Some(StreamEnd::Reset),
             Ok(count) => {
                 bytes.truncate(count);
-                visit.got.extend(&bytes);
+                dial.received.extend(&bytes);
                 return Some(bytes);
             }
         }
@@ -428,10 +450,6 @@ impl Stream for MemStream {
     fn reset_on_drop(&mut self) {
         self.resets = true;
     }
-
-    fn into_any(self: Box<Self>) -> Box<dyn Any + Send> {
-        self
-    }
 }
 
 struct MemListener(tokio::sync::Mutex<mpsc::UnboundedReceiver<io::Result<MemStream>>>);
@@ -450,7 +468,7 @@ impl Listener for MemListener {
         })
     }
 
-    fn accept_now(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>> {
+    fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>> {
         let Some(Ok(visitor)) = self.0.try_lock().ok().map(|mut visitors| visitors.try_recv()) else { return Ok(None) };
         Ok(Some((Box::new(visitor?), endpoint(1).addr())))
     }

@@ -1,178 +1,207 @@
-//! Looks at the peers of established connections, and resets those whose kernel has fallen silent.
+//! Watches the peers of established connections, and resets connections whose peer acknowledges nothing any more.
 //!
-//! The rule is [`liveness`](crate::engine::liveness)'s. Here is only who is looked at, which is kept cheap: a connection whose client has
-//! asked and got nothing, at each look; of the others the quietest one of each endpoint, now and then; and all of an endpoint's
-//! while one of them is in doubt. Meanwhile the address is dialled, without a byte, to learn whether it answers at all.
+//! [`liveness`](crate::engine::liveness) has the rules. This module decides which connections to check, because each check costs
+//! a system call:
+//!
+//! - each connection whose client waits for an answer, at every tick until its bytes are acknowledged;
+//! - of the others, one of each endpoint now and then: the one that has received nothing for longest;
+//! - all connections of an endpoint while one of them is suspect. Meanwhile the address is dialled, to learn whether it
+//!   answers at all. No data is sent.
+//!
+//! While only samples are due, the ticks between them are left out, so that idle connections wake the agent once a second.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::Shared;
-use crate::engine::event::{ResetReason, Saw};
-use crate::engine::liveness::{Reach, dial_limit};
-use crate::engine::policy::{PEER_LOOK_AFTER, PEER_LOOK_INTERVAL, PEER_SAMPLE_INTERVAL, UNANSWERED};
+use crate::engine::event::{ResetReason, UpstreamEvent};
+use crate::engine::liveness::{DialHistory, PeerHistory, dial_timeout};
+use crate::engine::policy::{PEER_CHECK_AFTER, PEER_CHECK_INTERVAL, PEER_SAMPLE_INTERVAL, UNANSWERED_TIMEOUT};
 use crate::engine::{Endpoint, Moment};
-use crate::world::Meter;
-use crate::world::fault::Fault;
+use crate::world::ConnectionStats;
+use crate::world::connection_error::ConnectionError;
 
-/// What is known of one endpoint's connections as a whole.
+/// What is known of all connections to one endpoint.
 #[derive(Default)]
-struct Watched {
-    /// When one of its connections was last seen in doubt.
-    in_doubt: Option<Moment>,
-    sampled: Option<Moment>,
-    /// Since when some connection has counted as silent.
+struct EndpointPeers {
+    /// When one of the connections was last suspect.
+    last_suspect: Option<Moment>,
+    /// When one of the quiet connections was last checked.
+    last_sample: Option<Moment>,
+    /// Since when at least one connection has counted as silent.
     silent_since: Option<Moment>,
-    /// The longest round trip that its connections show.
+    /// The longest round trip of the connections.
     round_trip: Duration,
-    reach: Reach,
+    dials: DialHistory,
+    /// The connection that the last tick sampled.
+    sampled: Option<Arc<ConnectionStats>>,
+    /// The last tick found a connection that needs more than samples, or may soon.
+    is_busy: bool,
 }
 
-/// A dial has ended, or not been answered in its time.
-struct Dialled {
+struct DialResult {
     endpoint: Endpoint,
-    begun: Moment,
-    /// [`None`]: this node could not dial.
+    started: Moment,
+    /// Whether the address answered; [`None`] if this node could not dial.
     answered: Option<bool>,
 }
 
-/// Runs until the proxy closes.
+/// Runs until `closing` is cancelled.
 pub(super) async fn run(shared: Arc<Shared>, closing: CancellationToken) {
-    let mut watcher = Watcher { shared, endpoints: BTreeMap::new(), dials: mpsc::channel(64) };
-    let mut looks = interval(PEER_LOOK_INTERVAL);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        let open = async {
-            watcher.shared.clients.some().await;
-            looks.tick().await;
-        };
-        tokio::select! {
-            () = open => watcher.look(),
-            () = closing.cancelled() => return,
+    let mut watcher = Watcher { shared, endpoints: BTreeMap::new(), dial_results: mpsc::channel(64) };
+    let clock = watcher.shared.clock;
+    let watching = async {
+        loop {
+            watcher.shared.clients.any_open().await;
+            let now = clock.now();
+            watcher.tick(now);
+            // The tasks of the sampled connections run their checks.
+            tokio::task::yield_now().await;
+            let is_quiet = watcher.endpoints.values().all(|peers| peers.is_quiet(now));
+            sleep_until(clock.instant(now + if is_quiet { PEER_SAMPLE_INTERVAL } else { PEER_CHECK_INTERVAL })).await;
         }
-    }
+    };
+    closing.run_until_cancelled(watching).await;
 }
 
 struct Watcher {
     shared: Arc<Shared>,
-    endpoints: BTreeMap<Endpoint, Watched>,
-    dials: (mpsc::Sender<Dialled>, mpsc::Receiver<Dialled>),
+    endpoints: BTreeMap<Endpoint, EndpointPeers>,
+    dial_results: (mpsc::Sender<DialResult>, mpsc::Receiver<DialResult>),
 }
 
 impl Watcher {
-    fn look(&mut self) {
-        let now = self.shared.clock.now();
-        self.hear_of_dials(now);
-        let mut seen = BTreeMap::new();
+    fn tick(&mut self, now: Moment) {
+        self.record_dial_results(now);
+        let mut endpoints = BTreeMap::new();
         let mut events = Vec::new();
         let before = &mut self.endpoints;
-        self.shared.clients.visit(|endpoint, meters| {
-            let mut watched = before.remove(&endpoint).unwrap_or_default();
-            watched.look(now, meters, |event| events.push((endpoint, event)));
-            seen.insert(endpoint, watched);
+        // All endpoints are sampled at the same ticks.
+        let last_sample = before.values().find_map(|peers| peers.last_sample);
+        self.shared.clients.for_each_upstream(|endpoint, connections| {
+            let mut peers = before.remove(&endpoint).unwrap_or_else(|| EndpointPeers { last_sample, ..EndpointPeers::default() });
+            peers.check(now, connections, |event| events.push((endpoint, event)));
+            endpoints.insert(endpoint, peers);
         });
-        self.endpoints = seen;
+        self.endpoints = endpoints;
         for (endpoint, event) in events {
-            self.shared.saw(endpoint, event);
+            self.shared.report(endpoint, event);
         }
-        self.dial_those_in_doubt(now);
+        self.dial_suspects(now);
     }
 
-    fn hear_of_dials(&mut self, now: Moment) {
-        while let Ok(Dialled { endpoint, begun, answered }) = self.dials.1.try_recv() {
-            let Some(watched) = self.endpoints.get_mut(&endpoint) else { continue };
+    fn record_dial_results(&mut self, now: Moment) {
+        while let Ok(DialResult { endpoint, started, answered }) = self.dial_results.1.try_recv() {
+            let Some(peers) = self.endpoints.get_mut(&endpoint) else { continue };
             match answered {
-                Some(true) => watched.reach.answered(now),
-                Some(false) => watched.reach.unanswered(begun),
+                Some(true) => peers.dials.record_answer(now),
+                Some(false) => peers.dials.record_timeout(started),
                 None => {}
             }
         }
     }
 
-    fn dial_those_in_doubt(&mut self, now: Moment) {
-        for (endpoint, watched) in &mut self.endpoints {
-            let limit = dial_limit(watched.round_trip);
-            let due = watched
-                .reach
-                .last_dialled()
-                .is_none_or(|then| now.since(then) >= limit || watched.silent_since.is_some_and(|since| then < since));
-            if !due || watched.in_doubt.is_none_or(|then| now.since(then) > PEER_LOOK_INTERVAL) {
+    /// Dials the endpoints with suspect connections: again after each dial timeout, and once more when a connection falls silent.
+    fn dial_suspects(&mut self, now: Moment) {
+        for (endpoint, peers) in &mut self.endpoints {
+            let limit = dial_timeout(peers.round_trip);
+            let is_due = peers
+                .dials
+                .last_dial()
+                .is_none_or(|last| now.since(last) >= limit || peers.silent_since.is_some_and(|since| last < since));
+            if !is_due || peers.last_suspect.is_none_or(|last| now.since(last) > PEER_CHECK_INTERVAL) {
                 continue;
             }
-            watched.reach.dialled(now);
-            let (shared, endpoint, told) = (self.shared.clone(), *endpoint, self.dials.0.clone());
+            peers.dials.record_dial(now);
+            let (shared, endpoint, results) = (self.shared.clone(), *endpoint, self.dial_results.0.clone());
             tokio::spawn(async move {
                 let answered = match timeout(limit, shared.net.connect(endpoint.addr())).await {
                     Ok(Ok(_)) => Some(true),
-                    Ok(Err(error)) => answers(&error),
+                    Ok(Err(error)) => shows_answer(&error),
                     Err(_) => Some(false),
                 };
-                // Where so many wait to be heard, one more or less is no matter.
-                let _ = told.try_send(Dialled { endpoint, begun: now, answered });
+                // If the channel is full, one result less does no harm.
+                let _ = results.try_send(DialResult { endpoint, started: now, answered });
             });
         }
     }
 }
 
-impl Watched {
-    fn look(&mut self, now: Moment, meters: &mut dyn Iterator<Item = &Arc<Meter>>, mut tell: impl FnMut(Saw)) {
-        let sample = self.sampled.is_none_or(|then| now.since(then) >= PEER_SAMPLE_INTERVAL);
-        let all = self.in_doubt.is_some_and(|then| now.since(then) <= PEER_SAMPLE_INTERVAL);
-        let mut quietest: Option<&Arc<Meter>> = None;
-        let mut silent = false;
+impl EndpointPeers {
+    /// Evaluates the last checks, and requests new ones.
+    fn check(
+        &mut self,
+        now: Moment,
+        connections: &mut dyn Iterator<Item = &Arc<ConnectionStats>>,
+        mut report: impl FnMut(UpstreamEvent),
+    ) {
+        let takes_sample = self.last_sample.is_none_or(|last| now.since(last) >= PEER_SAMPLE_INTERVAL);
+        let checks_all = self.last_suspect.is_some_and(|last| now.since(last) <= PEER_SAMPLE_INTERVAL);
+        let mut quietest: Option<&Arc<ConnectionStats>> = None;
+        let mut any_silent = false;
         self.round_trip = Duration::ZERO;
-        for meter in meters {
-            silent |= self.judge(now, meter, &mut tell);
-            let asks = meter.unanswered_since().is_some_and(|since| now.since(since) >= PEER_LOOK_AFTER);
-            if asks && meter.turns_unanswered(UNANSWERED) {
-                tell(Saw::Unanswered);
+        self.is_busy = checks_all;
+        for connection in connections {
+            any_silent |= self.reset_if_silent(now, connection, &mut report);
+            let is_waiting = connection.unanswered_since().is_some_and(|since| now.since(since) >= PEER_CHECK_AFTER);
+            if is_waiting && connection.newly_unanswered(UNANSWERED_TIMEOUT) {
+                report(UpstreamEvent::Unanswered);
             }
-            if all || asks {
-                meter.look();
-            } else if sample && quietest.is_none_or(|quiet| meter.last_from_upstream() < quiet.last_from_upstream()) {
-                quietest = Some(meter);
+            let is_unacknowledged = connection.unanswered_since().is_some() && !connection.is_acknowledged();
+            self.is_busy |= is_unacknowledged;
+            if checks_all || is_waiting && is_unacknowledged {
+                connection.request_peer_check();
+            } else if takes_sample && quietest.is_none_or(|quiet| connection.last_from_upstream() < quiet.last_from_upstream()) {
+                quietest = Some(connection);
             }
         }
-        self.silent_since = silent.then(|| self.silent_since.unwrap_or(now));
-        if sample {
-            self.sampled = Some(now);
-            quietest.into_iter().for_each(|meter| meter.look());
+        self.silent_since = any_silent.then(|| self.silent_since.unwrap_or(now));
+        if takes_sample {
+            self.last_sample = Some(now);
         }
+        self.sampled = quietest.inspect(|connection| connection.request_peer_check()).cloned();
     }
 
-    /// What was seen at the last look. An older one says nothing any more. Whether its peer counts as silent.
-    fn judge(&mut self, now: Moment, meter: &Meter, tell: &mut impl FnMut(Saw)) -> bool {
-        let Some(record) = meter.peer().filter(|record| now.since(record.at()) <= 2 * PEER_LOOK_INTERVAL) else { return false };
-        self.round_trip = self.round_trip.max(record.round_trip());
-        if record.is_in_doubt() {
-            self.in_doubt = Some(now);
+    /// Whether the tick at `now` and the result of its sample leave nothing to do before the next sample.
+    fn is_quiet(&self, now: Moment) -> bool {
+        let sample = self.sampled.as_ref().and_then(|connection| connection.peer());
+        let is_healthy = sample.is_some_and(|peer| peer.observed_at() >= now && !peer.is_suspect());
+        is_healthy && !self.is_busy && self.last_suspect != Some(now)
+    }
+
+    /// Returns whether the connection's peer counts as silent, judged by its last check if that is recent.
+    fn reset_if_silent(&mut self, now: Moment, connection: &ConnectionStats, report: &mut impl FnMut(UpstreamEvent)) -> bool {
+        let is_recent = |peer: &PeerHistory| now.since(peer.observed_at()) <= 2 * PEER_CHECK_INTERVAL;
+        let Some(peer) = connection.peer().filter(is_recent) else { return false };
+        self.round_trip = self.round_trip.max(peer.round_trip());
+        if peer.is_suspect() {
+            self.last_suspect = Some(now);
         }
-        let silent = record.is_silent(&self.reach) && meter.end_reason().is_none();
-        if silent && self.silent_since.is_some_and(|since| self.reach.was_asked_again(since, now, record.round_trip())) {
-            meter.end(Some(ResetReason::PeerSilent));
-            tell(Saw::PeerSilent);
+        let is_silent = peer.is_silent(&self.dials) && connection.reset_reason().is_none();
+        if is_silent && self.silent_since.is_some_and(|since| self.dials.was_redialled(since, now, peer.round_trip())) {
+            connection.request_reset(Some(ResetReason::PeerSilent));
+            report(UpstreamEvent::PeerSilent);
         }
-        silent
+        is_silent
     }
 }
 
-/// Whether a failed dial shows that the address answers; [`None`]: this node could not dial.
-fn answers(error: &std::io::Error) -> Option<bool> {
-    match Fault::of(error) {
-        Fault::Refused => Some(true),
-        Fault::TimedOut | Fault::Unreachable(_) => Some(false),
-        Fault::Local(_) => None,
+/// Whether a failed dial shows that the address answers; [`None`] if this node could not dial.
+fn shows_answer(error: &std::io::Error) -> Option<bool> {
+    match ConnectionError::from(error) {
+        ConnectionError::Refused => Some(true),
+        ConnectionError::TimedOut | ConnectionError::Unreachable(_) => Some(false),
+        ConnectionError::Local(_) => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::any::Any;
     use std::io;
     use std::pin::Pin;
     use std::sync::atomic::{AtomicU32, Ordering};
@@ -181,38 +210,34 @@ mod tests {
     use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
     use super::*;
-    use crate::engine::liveness::{PeerState, Unanswered};
+    use crate::engine::liveness::{PeerState, Unacknowledged};
     use crate::world::{Clock, Stream};
 
-    /// A stream whose kernel says this of its peer, and how often it was asked.
-    struct Says(Unanswered, AtomicU32);
+    /// A stream that reports this state of its peer, and counts the checks.
+    struct FakeStream(Unacknowledged, AtomicU32);
 
-    impl Stream for Says {
+    impl Stream for FakeStream {
         fn reset_on_drop(&mut self) {}
 
         fn peer(&self) -> Option<PeerState> {
             self.1.fetch_add(1, Ordering::Relaxed);
             Some(PeerState {
-                unanswered: self.0,
+                unacknowledged: self.0,
                 since_acknowledged: Duration::from_secs(3),
                 acknowledged_bytes: 0,
                 has_sent: true,
                 round_trip: Duration::ZERO,
             })
         }
-
-        fn into_any(self: Box<Self>) -> Box<dyn Any + Send> {
-            self
-        }
     }
 
-    impl AsyncRead for Says {
+    impl AsyncRead for FakeStream {
         fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
             Poll::Pending
         }
     }
 
-    impl AsyncWrite for Says {
+    impl AsyncWrite for FakeStream {
         fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, _: &[u8]) -> Poll<io::Result<usize>> {
             Poll::Pending
         }
@@ -227,19 +252,39 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_of_many_quiet_connections_is_looked_at_each_second_and_all_while_one_is_in_doubt() {
-        for (says, asked) in [(Unanswered::Nothing, 1 + 1), (Unanswered::Keepalives, 1 + 3 * 5)] {
+    async fn one_quiet_connection_is_checked_at_a_time_and_all_while_one_is_suspect() {
+        for (state, expected) in [(Unacknowledged::Nothing, 1 + 1), (Unacknowledged::Keepalives, 1 + 3 * 5)] {
             let clock = Clock::start();
-            let connections: Vec<_> = (0..5).map(|_| (Arc::new(Meter::new(clock)), Says(says, AtomicU32::new(0)))).collect();
-            let mut watched = Watched::default();
-            // The first look samples one, the second hears what was said to it; from then on all are looked at.
+            let connections: Vec<_> =
+                (0..5).map(|_| (Arc::new(ConnectionStats::new(clock)), FakeStream(state, AtomicU32::new(0)))).collect();
+            let mut peers = EndpointPeers::default();
+            // The first tick requests one check, the second sees its result. From then on all are checked if that one is suspect.
             for _ in 0..5 {
-                watched.look(clock.now(), &mut connections.iter().map(|(meter, _)| meter), |_| {});
-                connections.iter().for_each(|(meter, stream)| meter.look_if_asked(stream));
-                tokio::time::sleep(PEER_LOOK_INTERVAL).await;
+                peers.check(clock.now(), &mut connections.iter().map(|(stats, _)| stats), |_| {});
+                connections.iter().for_each(|(stats, stream)| stats.check_peer_if_requested(stream));
+                tokio::time::sleep(PEER_CHECK_INTERVAL).await;
             }
-            let times: u32 = connections.iter().map(|(_, stream)| stream.1.load(Ordering::Relaxed)).sum();
-            assert_eq!(times, asked, "{says:?}");
+            let checks: u32 = connections.iter().map(|(_, stream)| stream.1.load(Ordering::Relaxed)).sum();
+            assert_eq!(checks, expected, "{state:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_spoke_last_is_checked_until_it_is_acknowledged() {
+        for (state, expected, is_quiet) in [(Unacknowledged::Nothing, 5 + 1, true), (Unacknowledged::FreshData, 5 * 5, false)] {
+            let clock = Clock::start();
+            tokio::time::sleep(PEER_CHECK_AFTER).await;
+            let (connections, stream) =
+                ([(); 5].map(|()| Arc::new(ConnectionStats::new(clock))), FakeStream(state, AtomicU32::new(0)));
+            connections.iter().for_each(|stats| stats.count_to_upstream(1));
+            tokio::time::sleep(PEER_CHECK_AFTER).await;
+            let mut peers = EndpointPeers::default();
+            for _ in 0..5 {
+                tokio::time::sleep(PEER_CHECK_INTERVAL).await;
+                peers.check(clock.now(), &mut connections.iter(), |_| {});
+                connections.iter().for_each(|stats| stats.check_peer_if_requested(&stream));
+            }
+            assert_eq!((stream.1.load(Ordering::Relaxed), peers.is_quiet(clock.now())), (expected, is_quiet), "{state:?}");
         }
     }
 }

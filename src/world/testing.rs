@@ -1,40 +1,43 @@
-//! Stand-ins for seams, for the tests of those who need a whole [`World`](super::World) and use a part of it.
+//! Implementations of the seams for tests that need a whole [`World`](super::World) but use only a part of it.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 
 use super::{
-    BoxFuture, Carried, Datagram, DatagramSocket, Found, Listener, Meter, Net, Prober, ResolveError, Resolver, Store, Stream,
-    WallClock,
+    BoxFuture, ConnectionStats, Datagram, DatagramSocket, ForwardResult, Listener, LookupCallback, Net, Prober, ResolveError,
+    Resolver, Store, Stream, WallClock,
 };
-use crate::engine::event::{ProbeOrder, Probed};
+use crate::engine::event::{ProbeRequest, ProbeResult};
 
-/// A seam that is not used: it refuses, or never comes back.
-pub(crate) struct Nothing;
+/// A seam that the test does not use. Its methods fail or never complete.
+pub(crate) struct Unused;
 
 fn refused<'a, T: Send + 'a>() -> BoxFuture<'a, io::Result<T>> {
     Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
 }
 
-impl Datagram for Nothing {
+impl Datagram for Unused {
     fn bind(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
         refused()
     }
 
-    fn source_towards(&self, _: SocketAddr) -> io::Result<IpAddr> {
+    fn source_address_for(&self, _: SocketAddr) -> io::Result<IpAddr> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
 
-impl Net for Nothing {
+impl Net for Unused {
     fn listen(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         refused()
     }
@@ -43,24 +46,24 @@ impl Net for Nothing {
         refused()
     }
 
-    fn carry(&self, _: Box<dyn Stream>, _: Box<dyn Stream>, _: Arc<Meter>) -> BoxFuture<'static, Carried> {
-        Box::pin(std::future::ready(Carried::Ended))
+    fn forward(&self, _: Box<dyn Stream>, _: Box<dyn Stream>, _: Arc<ConnectionStats>) -> BoxFuture<'static, ForwardResult> {
+        Box::pin(std::future::ready(ForwardResult::Reset))
     }
 }
 
-impl Prober for Nothing {
-    fn probe(&self, _: ProbeOrder) -> BoxFuture<'_, Probed> {
+impl Prober for Unused {
+    fn probe(&self, _: ProbeRequest) -> BoxFuture<'_, ProbeResult> {
         Box::pin(std::future::pending())
     }
 }
 
-impl Resolver for Nothing {
-    fn lookup<'a>(&'a self, _: &'a str, _: Found<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
+impl Resolver for Unused {
+    fn lookup<'a>(&'a self, _: &'a str, _: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
         Box::pin(std::future::pending())
     }
 }
 
-impl Store for Nothing {
+impl Store for Unused {
     fn read<'a>(&'a self, _: &'a Path, _: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
         refused()
     }
@@ -74,13 +77,13 @@ impl Store for Nothing {
     }
 }
 
-impl WallClock for Nothing {
+impl WallClock for Unused {
     fn now(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH
     }
 }
 
-/// Any byte stream as a [`Stream`] that is only ever closed.
+/// Makes a [`Stream`] of any byte stream. It cannot be reset.
 pub(crate) struct Plain<S>(pub(crate) S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Plain<S> {
@@ -105,8 +108,76 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Plain<S> {
 
 impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any> Stream for Plain<S> {
     fn reset_on_drop(&mut self) {}
+}
 
-    fn into_any(self: Box<Self>) -> Box<dyn Any + Send> {
-        self
+/// Files in memory, on a disk that can be full.
+#[derive(Default)]
+pub(crate) struct Disk {
+    pub(crate) files: Mutex<BTreeMap<PathBuf, Vec<u8>>>,
+    pub(crate) full: Mutex<bool>,
+    pub(crate) writes: AtomicU64,
+    pub(crate) read_time: Mutex<Duration>,
+}
+
+impl Disk {
+    pub(crate) fn file(&self, name: &str) -> Option<Vec<u8>> {
+        self.files.lock().unwrap().get(&Path::new("/state").join(name)).cloned()
     }
+
+    pub(crate) fn put(&self, name: &str, bytes: Vec<u8>) {
+        self.files.lock().unwrap().insert(Path::new("/state").join(name), bytes);
+    }
+}
+
+impl Store for Disk {
+    fn read<'a>(&'a self, path: &'a Path, max: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
+        let found = self.files.lock().unwrap().get(path).cloned().ok_or(io::ErrorKind::NotFound.into());
+        let bytes = found.and_then(|bytes| if bytes.len() > max { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(bytes) });
+        let read_time = *self.read_time.lock().unwrap();
+        Box::pin(async move {
+            if !read_time.is_zero() {
+                tokio::time::sleep(read_time).await;
+            }
+            bytes
+        })
+    }
+
+    fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
+        let full = *self.full.lock().unwrap();
+        if !full {
+            self.writes.fetch_add(1, Ordering::Relaxed);
+            self.files.lock().unwrap().insert(path.to_owned(), bytes.to_vec());
+        }
+        Box::pin(std::future::ready(if full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }))
+    }
+
+    fn mode<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
+        Box::pin(async move { Ok(0o600) })
+    }
+}
+
+/// The time of day: tokio's time after a date that the test sets.
+pub(crate) struct Wall {
+    began: Instant,
+    pub(crate) date: Mutex<Duration>,
+}
+
+impl WallClock for Wall {
+    fn now(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + *self.date.lock().unwrap() + self.began.elapsed()
+    }
+}
+
+impl Default for Wall {
+    fn default() -> Wall {
+        Wall { began: Instant::now(), date: Mutex::new(Duration::from_secs(1_800_000_000)) }
+    }
+}
+
+/// The directories of `tests/samples`, one for each release.
+pub(crate) fn released_samples() -> Vec<PathBuf> {
+    let entries = Path::new("tests/samples").read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let releases: Vec<PathBuf> = entries.filter(|path| path.is_dir()).collect();
+    assert!(!releases.is_empty());
+    releases
 }

@@ -1,5 +1,5 @@
-//! Real API servers: Kubernetes' own server library, built with Go when asked for; something for watches to see; and
-//! `kubectl` among the clients, where it is installed.
+//! The additional clients of `demo --kubernetes`: one that changes an object, so that watches have events, and `kubectl`,
+//! where it is installed.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -8,116 +8,106 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hyper::Method;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::stage::{PATIENCE, Paths};
-use super::voice::Voice;
-use crate::lab::apiserver::WATCH_PERIOD;
-use crate::lab::ca::Pair;
-use crate::lab::client::Target;
+use super::clients::{Paths, REQUEST_TIMEOUT};
+use super::terminal::Terminal;
+use crate::lab::ca::CertificateFiles;
 use crate::lab::cluster::Cluster;
-use crate::lab::kubernetes::{self, Built, WIDGETS, create, request, served};
+use crate::lab::kubernetes::{self, Build, WIDGETS, create_widget, update_widget, wait_until_served};
 
-const WIDGET: &str = r#"{"apiVersion":"demo.prismesh.dev/v1","kind":"Widget","metadata":{"name":"demo"},"spec":{"beat":0}}"#;
-/// Between two tries.
-const AGAIN: Duration = Duration::from_millis(200);
-/// Between two runs of `kubectl get`: each costs a tenth of a second of a core.
-const KUBECTL_PERIOD: Duration = Duration::from_secs(1);
+const WIDGET: &str = "demo";
+/// Delay before a `kubectl get --watch` that has ended is started again.
+const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
+/// Interval between two runs of `kubectl get`. Each takes a core for a tenth of a second.
+const KUBECTL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Builds the program with the API servers; [`None`] if it cannot be, and says why.
-pub(super) async fn build(voice: &Voice) -> Result<Option<PathBuf>> {
-    voice.say("Building the Kubernetes API servers (minutes at the first time, seconds later) ...");
+/// Builds the program that runs the API servers. If that is impossible, prints the reason and returns [`None`].
+pub(super) async fn build(terminal: &Terminal) -> Result<Option<PathBuf>> {
+    terminal.print("Building the Kubernetes API servers. This takes minutes the first time, and seconds later.");
     Ok(match kubernetes::build().await? {
-        Built::Program(program) => Some(program),
-        Built::Not(why) => {
-            voice.alarm(&format!("demo --kubernetes: {why}"));
+        Build::Program(program) => Some(program),
+        Build::Unavailable(reason) => {
+            terminal.error(&format!("demo --kubernetes is not possible: {reason}"));
             None
         }
     })
 }
 
-/// What the clients ask for.
+/// The paths that all clients request.
 pub(super) fn paths() -> Paths {
     Paths { get: WIDGETS.to_owned(), watch: format!("{WIDGETS}?watch=true") }
 }
 
-/// Those who take part only where the API is real. They leave when dropped.
-pub(super) struct Guests {
+/// Clients that need real API servers. They use the agent of the last node.
+pub(super) struct KubernetesClients {
     writer: JoinHandle<()>,
     kubectl: Option<Kubectl>,
 }
 
-impl Guests {
-    /// Defines widgets, makes one, changes it all the time so that watches have something to see, and starts kubectl.
-    pub(super) async fn welcome(cluster: &Cluster, voice: &Voice) -> Result<Guests> {
+impl KubernetesClients {
+    /// Creates a widget on the API servers, and starts the clients.
+    pub(super) async fn start(cluster: &Cluster, terminal: &Terminal) -> Result<KubernetesClients> {
         let last = cluster.nodes.len() - 1;
-        let target = cluster.through(last, WIDGETS)?;
-        kubernetes::define_widgets(&target).await?;
-        create(&target, WIDGETS, "application/json", WIDGET).await?;
+        let client = cluster.agent_client(last, WIDGETS)?;
+        kubernetes::define_widgets(&client).await?;
+        create_widget(&client, WIDGET, 1).await?;
         for apiserver in &cluster.apiservers {
-            served(&target.at(apiserver.addr)).await?;
+            wait_until_served(&client.with_addr(apiserver.addr)).await?;
         }
-        let writer = tokio::spawn(write(target));
+        let writer = tokio::spawn(update_widget(WIDGET, vec![client], REQUEST_TIMEOUT));
         let kubectl = Kubectl::start(cluster, last).await?;
         if kubectl.is_none() {
-            voice.say("kubectl is not installed: it does not take part.");
+            terminal.print("kubectl is not installed, so the demo runs without it.");
         }
-        Ok(Guests { writer, kubectl })
+        Ok(KubernetesClients { writer, kubectl })
     }
 
-    /// What came of them; false if one failed.
-    pub(super) fn tell(&self, voice: &Voice) -> bool {
+    /// Prints the results of kubectl. Returns false if a command failed.
+    pub(super) fn report(&self, terminal: &Terminal) -> bool {
         let Some(kubectl) = &self.kubectl else { return true };
-        let counts = &kubectl.counts;
         let count = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
-        let (gets, failed, retried) = (count(&counts.gets), count(&counts.failed), count(&counts.retried));
-        let (lines, begun) = (count(&counts.lines), count(&counts.watches));
+        let Counters { gets, failed, retried, watches, events } = &*kubectl.counters;
         let text = format!(
-            "Through prismesh as well: kubectl get {gets} times ({failed} failed, {retried} retried); kubectl get --watch saw {lines} changes, begun {begun} times."
+            "kubectl, with prismesh: {} of {} `kubectl get` failed, {} were repeated; `kubectl get --watch` printed {} changes \
+             and was started {} times.",
+            count(failed),
+            count(gets),
+            count(retried),
+            count(events),
+            count(watches)
         );
-        let good = failed == 0 && gets > 0 && lines > 0;
-        if good {
-            voice.say(&text);
+        let succeeded = count(failed) == 0 && count(gets) > 0 && count(events) > 0;
+        if succeeded {
+            terminal.print(&text);
         } else {
-            voice.alarm(&text);
+            terminal.error(&text);
         }
-        good
+        succeeded
     }
 }
 
-impl Drop for Guests {
+impl Drop for KubernetesClients {
     fn drop(&mut self) {
         self.writer.abort();
     }
 }
 
-/// Changes the widget again and again. Whether a change arrives is not counted: watches show it.
-async fn write(target: Target) {
-    let path = format!("{WIDGETS}/demo");
-    for beat in 1_u64.. {
-        let patch = format!(r#"{{"spec":{{"beat":{beat}}}}}"#);
-        let _ = target.send(request(Method::PATCH, &path, "application/merge-patch+json", patch), PATIENCE).await;
-        sleep(WATCH_PERIOD).await;
-    }
-}
-
-/// What kubectl did.
 #[derive(Default)]
-struct Counts {
+struct Counters {
     gets: AtomicUsize,
     failed: AtomicUsize,
     retried: AtomicUsize,
     watches: AtomicUsize,
-    lines: AtomicUsize,
+    events: AtomicUsize,
 }
 
-/// `kubectl get` again and again, and `kubectl get --watch`, begun anew when it ends.
+/// Runs `kubectl get` at intervals, and `kubectl get --watch` again whenever it ends.
 struct Kubectl {
-    counts: Arc<Counts>,
+    counters: Arc<Counters>,
     tasks: [JoinHandle<()>; 2],
 }
 
@@ -130,11 +120,12 @@ impl Kubectl {
         }
         let config = cluster.dir().join("kubeconfig");
         let node = cluster.nodes.get(node).context("no such node")?;
-        let client = cluster.client.as_ref().context("a client certificate")?;
-        std::fs::write(&config, kubeconfig(&node.proxy().to_string(), &cluster.ca.certificate(), client))?;
-        let counts = Arc::new(Counts::default());
-        let tasks = [tokio::spawn(get(config.clone(), Arc::clone(&counts))), tokio::spawn(watch(config, Arc::clone(&counts)))];
-        Ok(Some(Kubectl { counts, tasks }))
+        let certificate = cluster.client_certificate.as_ref().context("a client certificate")?;
+        std::fs::write(&config, kubeconfig(&node.proxy().to_string(), &cluster.ca.cert_file(), certificate))?;
+        let counters = Arc::new(Counters::default());
+        let tasks =
+            [tokio::spawn(get(config.clone(), Arc::clone(&counters))), tokio::spawn(watch(config, Arc::clone(&counters)))];
+        Ok(Some(Kubectl { counters, tasks }))
     }
 }
 
@@ -144,7 +135,7 @@ impl Drop for Kubectl {
     }
 }
 
-fn kubeconfig(server: &str, ca: &Path, client: &Pair) -> String {
+fn kubeconfig(server: &str, ca: &Path, client: &CertificateFiles) -> String {
     let (ca, cert, key) = (ca.display(), client.cert.display(), client.key.display());
     format!(
         "apiVersion: v1\nkind: Config\ncurrent-context: demo\n\
@@ -161,34 +152,34 @@ fn kubectl(config: &Path, args: &[&str]) -> Command {
     command
 }
 
-/// As a careful script does: each once more if it failed.
-async fn get(config: PathBuf, counts: Arc<Counts>) {
+/// Repeats a command that failed once, as a careful script does.
+async fn get(config: PathBuf, counters: Arc<Counters>) {
     loop {
-        let once = || kubectl(&config, &["get", "widgets", "-o", "name"]).stdout(Stdio::null()).status();
-        let good = |status: std::io::Result<std::process::ExitStatus>| status.is_ok_and(|status| status.success());
-        let mut answered = good(once().await);
-        if !answered {
-            counts.retried.fetch_add(1, Ordering::Relaxed);
-            answered = good(once().await);
+        let run = || kubectl(&config, &["get", "widgets", "-o", "name"]).stdout(Stdio::null()).status();
+        let is_success = |status: std::io::Result<std::process::ExitStatus>| status.is_ok_and(|status| status.success());
+        let mut succeeded = is_success(run().await);
+        if !succeeded {
+            counters.retried.fetch_add(1, Ordering::Relaxed);
+            succeeded = is_success(run().await);
         }
-        counts.gets.fetch_add(1, Ordering::Relaxed);
-        counts.failed.fetch_add(usize::from(!answered), Ordering::Relaxed);
-        sleep(KUBECTL_PERIOD).await;
+        counters.gets.fetch_add(1, Ordering::Relaxed);
+        counters.failed.fetch_add(usize::from(!succeeded), Ordering::Relaxed);
+        sleep(KUBECTL_INTERVAL).await;
     }
 }
 
-async fn watch(config: PathBuf, counts: Arc<Counts>) {
+async fn watch(config: PathBuf, counters: Arc<Counters>) {
     loop {
-        counts.watches.fetch_add(1, Ordering::Relaxed);
+        counters.watches.fetch_add(1, Ordering::Relaxed);
         let child = kubectl(&config, &["get", "widgets", "--watch", "-o", "name"]).stdout(Stdio::piped()).spawn();
         if let Ok(mut child) = child
             && let Some(stdout) = child.stdout.take()
         {
             let mut lines = BufReader::new(stdout).lines();
             while matches!(lines.next_line().await, Ok(Some(_))) {
-                counts.lines.fetch_add(1, Ordering::Relaxed);
+                counters.events.fetch_add(1, Ordering::Relaxed);
             }
         }
-        sleep(AGAIN).await;
+        sleep(WATCH_RESTART_DELAY).await;
     }
 }

@@ -1,207 +1,235 @@
-//! The demo: a small control plane is broken, piece by piece, and mended; on every node a client as kubelet is one reaches
-//! it through prismesh, beside another that uses the external balancer, so that the difference shows.
+//! The demo: a small control plane whose parts fail one after another. On every node one client reaches the API through
+//! prismesh, and another one through the load balancer, so that the output shows the difference.
 //!
-//! It promises to end by itself, to leave nothing behind, and to fail if a request through prismesh failed.
+//! The demo ends by itself, leaves no process behind, and fails if a request through prismesh failed.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
-use crate::lab::cluster::{Cluster, MOST_NODES, Plan};
-use kubernetes::Guests;
-use report::{Report, Span};
+use crate::cluster::{self, MAX_WORKERS};
+use crate::lab::cluster::{Cluster, ClusterConfig, MAX_NODES};
+use crate::lab::process::wait_for_signal;
+use clients::{Demo, Paths};
+use kubernetes::KubernetesClients;
+use report::{PhaseTimes, Report};
 use script::Phase;
-use stage::{Paths, Stage};
-use voice::{Goal, Voice};
+use terminal::{Reaction, Terminal};
 
+pub mod clients;
 mod kubernetes;
 pub mod report;
 pub mod script;
-pub mod stage;
-mod voice;
+mod terminal;
 
-/// Nodes with an apiserver.
 const CONTROL_PLANES: u8 = 3;
-/// Between two looks at the agents.
-const LOOK: Duration = Duration::from_millis(250);
-/// Looks a second.
-const LOOKS_A_SECOND: u32 = 4;
-/// What was started again is awaited for so long.
-const BACK_WITHIN: Duration = Duration::from_secs(30);
-/// What is still under way when the story is over may end.
-const LAST_ANSWERS: Duration = Duration::from_secs(4);
+/// Interval between two requests for the status of all agents.
+const STATUS_INTERVAL: Duration = Duration::from_millis(250);
+const STATUSES_PER_SECOND: u32 = 4;
+/// A phase in which something is started again lasts until all nodes use it, but no longer than this.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for the requests that are pending after the last phase.
+const FINAL_REQUESTS_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What the demo takes.
+/// Command line of `simulations demo`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Nodes, three of them with an apiserver
-    #[arg(long, default_value_t = 6, value_name = "N", value_parser = clap::value_parser!(u8).range(i64::from(CONTROL_PLANES)..=i64::from(MOST_NODES)))]
+    /// Number of nodes, of which three run an apiserver
+    #[arg(long, default_value_t = 6, value_name = "N", value_parser = clap::value_parser!(u8).range(i64::from(CONTROL_PLANES)..=i64::from(MAX_NODES)))]
     pub nodes: u8,
-    /// Which apiserver meets which fate, and in which order; drawn if not given
+    /// Determines which apiserver fails in which way, and the order; random by default
     #[arg(long, value_name = "S")]
     pub seed: Option<u64>,
-    /// Half a minute instead of a whole one
+    /// Take half a minute instead of a minute
     #[arg(long)]
     pub fast: bool,
-    /// Write the table here, as JSON
+    /// Write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
-    /// Use real Kubernetes API servers (builds them with Go at first: minutes)
-    #[arg(long)]
-    pub kubernetes: bool,
+    /// Use real Kubernetes; builds it with Go, which takes minutes the first time
+    #[arg(long, value_name = "PARTS", num_args = 0..=1, require_equals = true, default_missing_value = "apiservers")]
+    pub kubernetes: Option<Kubernetes>,
 }
 
-/// Runs the demo. 0: nothing failed through prismesh; 1: something did; 2: it could not begin.
+/// How much of Kubernetes is real.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Kubernetes {
+    /// API servers and etcd
+    Apiservers,
+    /// A whole kubeadm cluster whose load balancer dies. Needs root
+    Cluster,
+}
+
+/// Runs the demo. Exit codes: 0 no request through prismesh failed; 1 one did, or the demo was aborted; 2 it could not start.
 pub fn main(options: &Options) -> ExitCode {
-    let mut voice = Voice::new();
+    let mut terminal = Terminal::new();
+    if options.kubernetes == Some(Kubernetes::Cluster) {
+        let workers = (options.nodes - CONTROL_PLANES).max(2).next_multiple_of(2);
+        if workers > MAX_WORKERS || options.fast || options.seed.is_some() || options.json.is_some() {
+            terminal.error(&format!("--kubernetes=cluster takes only --nodes, up to {}", CONTROL_PLANES + MAX_WORKERS));
+            return ExitCode::from(2);
+        }
+        return cluster::main(&cluster::Options {
+            script: "demo".into(),
+            arguments: vec![workers.to_string()],
+            kubernetes: None,
+        });
+    }
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            voice.alarm(&format!("cannot start: {error}"));
+            terminal.error(&format!("The demo cannot start: {error}"));
             return ExitCode::from(2);
         }
     };
-    let ended = runtime.block_on(async {
-        // Dropping the story ends all of its children.
+    let result = runtime.block_on(async {
+        // Dropping the demo ends all its processes.
         tokio::select! {
-            ended = run(options, &mut voice) => ended,
-            signal = interrupted() => signal,
+            result = run(options, &mut terminal) => result,
+            signal = wait_for_signal() => signal,
         }
     });
-    match ended {
+    match result {
         Ok(code) => code,
         Err(error) => {
-            voice.alarm(&format!("the demo could not go on: {error:#}"));
+            terminal.error(&format!("The demo was aborted: {error:#}"));
             ExitCode::FAILURE
         }
     }
 }
 
-/// Ctrl-C and its like: the exit code that a shell expects.
-pub(crate) async fn interrupted() -> Result<ExitCode> {
-    let mut terminated = signal(SignalKind::terminate())?;
-    let mut hung_up = signal(SignalKind::hangup())?;
-    Ok(tokio::select! {
-        _ = tokio::signal::ctrl_c() => ExitCode::from(130),
-        _ = terminated.recv() => ExitCode::from(143),
-        _ = hung_up.recv() => ExitCode::from(129),
-    })
-}
-
-async fn run(options: &Options, voice: &mut Voice) -> Result<ExitCode> {
-    let program = std::env::current_exe().context("where am I?")?;
-    let mut plan = Plan::ordinary(program);
-    plan.workers = options.nodes - CONTROL_PLANES;
-    if options.kubernetes {
-        match kubernetes::build(voice).await? {
-            Some(program) => plan.kubernetes = Some(program),
+async fn run(options: &Options, terminal: &mut Terminal) -> Result<ExitCode> {
+    let program = std::env::current_exe().context("cannot find this executable")?;
+    let mut config = ClusterConfig::new(program);
+    config.workers = options.nodes - CONTROL_PLANES;
+    if options.kubernetes.is_some() {
+        match kubernetes::build(terminal).await? {
+            Some(program) => config.kubernetes = Some(program),
             None => return Ok(ExitCode::from(2)),
         }
     }
     let seed = options.seed.unwrap_or_else(|| rand::random_range(1..1000));
-    let cluster = Cluster::start(plan).await?;
-    introduce(voice, &cluster, options, seed);
-    let guests = if options.kubernetes { Some(Guests::welcome(&cluster, voice).await?) } else { None };
-    let paths = if options.kubernetes { kubernetes::paths() } else { Paths::ordinary() };
-    let mut stage = Stage::set(cluster, &paths)?;
-    let apiservers: Vec<String> = stage.cluster.apiservers.iter().map(|apiserver| apiserver.name.clone()).collect();
-    voice.begin();
-    let mut spans = Vec::new();
-    for phase in script::story(seed, &apiservers, options.fast) {
-        spans.push(play(voice, &mut stage, &phase).await?);
-        if let Some(death) = stage.cluster.unexpected_death() {
-            anyhow::bail!("nobody asked for this: {death}");
+    let cluster = Cluster::start(config).await?;
+    introduce(terminal, &cluster, options, seed);
+    let kubernetes_clients =
+        if options.kubernetes.is_some() { Some(KubernetesClients::start(&cluster, terminal).await?) } else { None };
+    let paths = if options.kubernetes.is_some() { kubernetes::paths() } else { Paths::default() };
+    let mut demo = Demo::start(cluster, &paths)?;
+    let apiservers: Vec<String> = demo.cluster.apiservers.iter().map(|apiserver| apiserver.name.clone()).collect();
+    terminal.start_clock();
+    let mut phases = Vec::new();
+    for phase in script::phases(seed, &apiservers, options.fast) {
+        phases.push(play(terminal, &mut demo, &phase).await?);
+        if let Some(exit) = demo.cluster.unexpected_exit() {
+            anyhow::bail!("{exit}");
         }
     }
-    last_answers(&stage).await;
-    let report = Report::of(&stage, &spans, seed, options.kubernetes);
-    finish(voice, &stage, &report, guests.as_ref(), options)
+    wait_for_pending_requests(&demo).await;
+    let report = Report::new(&demo, &phases, seed, options.kubernetes.is_some());
+    finish(terminal, &demo, &report, kubernetes_clients.as_ref(), options)
 }
 
-fn introduce(voice: &Voice, cluster: &Cluster, options: &Options, seed: u64) {
+fn introduce(terminal: &Terminal, cluster: &Cluster, options: &Options, seed: u64) {
     let nodes = cluster.nodes.len();
-    let whose = if options.kubernetes { "real Kubernetes API servers" } else { "apiservers" };
-    let flags = format!("{}{}", if options.fast { " --fast" } else { "" }, if options.kubernetes { " --kubernetes" } else { "" });
-    voice.say(&format!(
-        "Three {whose}, an external load balancer before them, and {nodes} nodes with a prismesh agent each: all on this machine\n\
-         ({}), each a process of its own. On every node a client behaves as a kubelet does, with a long-lived watch and new requests\n\
-         all the time, through prismesh on the node's localhost port. Beside it another one uses the external balancer directly.\n\
-         api-1 {nodes}/{nodes} means: {nodes} of {nodes} nodes would send a new connection there.\n\
-         (The same story again: demo --seed {seed} --nodes {nodes}{flags})",
-        cluster.subnet().cidr(),
+    let kind = if options.kubernetes.is_some() { "real Kubernetes API servers" } else { "small stand-ins for kube-apiserver" };
+    let flags = format!(
+        "{}{}",
+        if options.fast { " --fast" } else { "" },
+        if options.kubernetes.is_some() { " --kubernetes" } else { "" }
+    );
+    terminal.print(&format!(
+        "This demo runs a small Kubernetes control plane on this machine, in {subnet}, and breaks one part of it after another:\n\
+         \n  \
+           3 apiservers: api-1, api-2 and api-3, {kind}\n  \
+           1 load balancer (LB) in front of them\n  \
+           {nodes} nodes, each with a prismesh agent that knows all of these\n\
+         \n\
+         On each node two clients send requests and keep a watch open, like a kubelet. One connects to the prismesh agent on \
+         its node (\"with prismesh\"), the other one to the load balancer (\"without prismesh\").\n\
+         \n\
+         Each line shows how many of the {nodes} nodes would send a new connection to each endpoint, and the requests of the \
+         last second.\n\
+         \n\
+         To repeat this run: demo --seed {seed} --nodes {nodes}{flags}",
+        subnet = cluster.subnet().cidr(),
     ));
 }
 
-/// Plays one phase; tells how things stand each second, and when the agents have noticed.
-async fn play(voice: &Voice, stage: &mut Stage, phase: &Phase) -> Result<Span> {
-    voice.announce(&phase.told);
+/// Plays one phase. Prints a line each second, and another one when the agents have reacted.
+async fn play(terminal: &mut Terminal, demo: &mut Demo, phase: &Phase) -> Result<PhaseTimes> {
+    terminal.announce(&phase.description);
     let from = Instant::now();
-    stage.act(phase.act)?;
-    let mut goal = Goal::of(phase.act, stage);
-    let (end, latest) = (from + phase.lasts, from + BACK_WITHIN.max(phase.lasts));
-    let mut ticks = interval(LOOK);
+    demo.act(phase.action)?;
+    let mut expected = Reaction::to(phase.action, &demo.cluster);
+    let (end, latest_end) = (from + phase.duration, from + RECOVERY_TIMEOUT.max(phase.duration));
+    let mut ticks = interval(STATUS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
-    let mut looks = 0;
+    let mut tick = 0;
     loop {
-        // The next thing breaks when the last one is mended: a real apiserver takes its time to start.
-        let until = if matches!(goal, Some(Goal::Back(..))) { latest } else { end };
+        // The next failure comes only after this recovery. A real API server needs some time to start.
+        let until = if matches!(expected, Some(Reaction::InUse { .. })) { latest_end } else { end };
         tokio::select! {
             _ = ticks.tick() => {}
             () = sleep_until(until) => break,
         }
-        let statuses = stage.statuses().await;
-        if let Some(text) = goal.as_ref().and_then(|goal| goal.reached(&statuses, stage.cluster.nodes.len())) {
-            voice.noticed(from.elapsed(), &text);
-            goal = None;
+        let statuses = demo.statuses().await;
+        if let Some(text) =
+            expected.as_ref().and_then(|reaction| reaction.describe_if_complete(&statuses, demo.cluster.nodes.len()))
+        {
+            terminal.reaction(from.elapsed(), &text);
+            expected = None;
         }
-        looks += 1;
-        if looks % LOOKS_A_SECOND == 0 {
-            voice.second(stage, &statuses, Instant::now() - Duration::from_secs(1));
+        tick += 1;
+        if tick % STATUSES_PER_SECOND == 0 {
+            terminal.second(demo, &statuses);
         }
     }
-    Ok(Span { name: phase.name.clone(), from, to: Instant::now() })
+    Ok(PhaseTimes { name: phase.name.clone(), from, to: Instant::now() })
 }
 
-/// Everything works again: what is under way ends soon, or counts as failed.
-async fn last_answers(stage: &Stage) {
-    let deadline = Instant::now() + LAST_ANSWERS;
-    let now = Instant::now();
-    while Instant::now() < deadline {
-        let waiting = [&stage.prismesh, &stage.direct].iter().any(|way| way.tally.waiting_since(now.elapsed()) > 0);
-        if !waiting {
+/// Everything works again after the last phase, so the pending requests end soon. Those that do not count as failed.
+async fn wait_for_pending_requests(demo: &Demo) {
+    let begin = Instant::now();
+    while begin.elapsed() < FINAL_REQUESTS_TIMEOUT {
+        if [&demo.prismesh, &demo.load_balancer].iter().all(|group| group.log.pending_longer_than(begin.elapsed()) == 0) {
             break;
         }
-        sleep(LOOK).await;
+        sleep(STATUS_INTERVAL).await;
     }
 }
 
-fn finish(voice: &Voice, stage: &Stage, report: &Report, guests: Option<&Guests>, options: &Options) -> Result<ExitCode> {
-    voice.say("");
-    voice.say(&report.table());
+fn finish(
+    terminal: &Terminal,
+    demo: &Demo,
+    report: &Report,
+    kubernetes_clients: Option<&KubernetesClients>,
+    options: &Options,
+) -> Result<ExitCode> {
+    terminal.print("");
+    terminal::print(&report.table(terminal.columns()));
     if let Some(file) = &options.json {
         let json = serde_json::to_vec_pretty(report)?;
         std::fs::write(file, json).with_context(|| format!("cannot write {}", file.display()))?;
     }
-    let guests_failed = guests.is_some_and(|guests| !guests.tell(voice));
-    let (with, without) = (&report.total.prismesh, &report.total.direct);
-    let told = format!(
-        "Through prismesh {} of {} requests failed; through the external balancer {} of {}.",
+    let kubectl_succeeded = kubernetes_clients.is_none_or(|clients| clients.report(terminal));
+    let (with, without) = (&report.total.prismesh, &report.total.load_balancer);
+    let summary = format!(
+        "With prismesh, {} of {} requests failed. Without it, {} of {} failed.",
         with.failed, with.requests, without.failed, without.requests
     );
-    if report.passed && !guests_failed {
-        voice.say(&told);
+    if report.passed && kubectl_succeeded {
+        terminal.print(&summary);
         return Ok(ExitCode::SUCCESS);
     }
-    voice.alarm(&told);
+    terminal.error(&summary);
     let begin = Instant::now() - Duration::from_secs(24 * 3600);
-    for request in stage.prismesh.tally.since(begin).iter().filter(|request| !request.answered()).take(10) {
-        let why = request.failure().map_or("still waiting for its answer", |failure| failure.why.as_str());
-        voice.alarm(&format!("  after {:?}: {why}", request.took()));
+    for request in demo.prismesh.log.since(begin).iter().filter(|request| !request.succeeded()).take(10) {
+        let reason = request.error().map_or("no response yet", |error| error.message.as_str());
+        terminal.error(&format!("  after {:?}: {reason}", request.took()));
     }
     Ok(ExitCode::FAILURE)
 }

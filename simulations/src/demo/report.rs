@@ -1,4 +1,4 @@
-//! The table at the end, and the same as JSON.
+//! The results of the demo, as a table and as JSON.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -6,15 +6,17 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::stage::{Stage, Way};
-use crate::lab::tally::Request;
+use super::clients::{ClientGroup, Demo};
+use crate::lab::request_log::Request;
 
-/// A watch whose lines come each 200 ms is not silent before this.
-const WORTH_TELLING: Duration = Duration::from_millis(500);
+/// Shorter gaps of a watch are not shown. A line comes every 200 ms.
+const MIN_SHOWN_GAP: Duration = Duration::from_millis(500);
+/// Width of the table. Narrower terminals get a list instead.
+const TABLE_COLUMNS: usize = 74;
 
-/// A phase that is over.
+/// A phase that was played.
 #[derive(Clone, Debug)]
-pub struct Span {
+pub struct PhaseTimes {
     /// Its name.
     pub name: String,
     /// When it began.
@@ -23,108 +25,149 @@ pub struct Span {
     pub to: Instant,
 }
 
-/// What the demo found.
+/// The results.
 #[derive(Debug, Serialize)]
 pub struct Report {
     /// No request through prismesh failed.
     pub passed: bool,
-    /// Tells the same story again.
+    /// Seed that repeats the run.
     pub seed: u64,
-    /// Nodes, each with a client either way.
+    /// Number of nodes.
     pub nodes: usize,
-    /// Real API servers.
+    /// Whether the API servers were real ones.
     pub kubernetes: bool,
-    /// A phase a row.
+    /// One row for each phase.
     pub phases: Vec<Row>,
     /// All phases together.
     pub total: Row,
 }
 
-/// A row of the table.
+/// The results of a phase.
 #[derive(Debug, Serialize)]
 pub struct Row {
-    /// The phase.
+    /// Name of the phase.
     pub phase: String,
-    /// How long it lasted.
+    /// Its duration.
     pub seconds: f64,
-    /// Clients through prismesh.
+    /// Clients that used prismesh.
     pub prismesh: Cell,
-    /// Clients of the external balancer.
-    pub direct: Cell,
+    /// Clients that used the load balancer.
+    pub load_balancer: Cell,
 }
 
-/// What the clients of one way saw in one phase. A request belongs to the phase in which it began.
+/// The results of a group of clients in a phase. A request belongs to the phase in which it began.
 #[derive(Debug, Serialize)]
 pub struct Cell {
-    /// Requests, each over a new TLS connection.
+    /// Number of requests. Each used a new TLS connection.
     pub requests: usize,
-    /// Those that ended with an error, or not at all.
+    /// Those that ended with an error or did not end.
     pub failed: usize,
-    /// Those that were reset and sent once more, as client-go does.
+    /// Those that were sent again, as client-go does after a reset.
     pub retried: usize,
-    /// The slowest, in milliseconds.
+    /// Duration of the slowest request.
     pub slowest_ms: u64,
-    /// The longest time in which a watch was without a line, in milliseconds. Lines come each 200 ms.
+    /// Longest time without a line on one of the watches.
     pub longest_watch_silence_ms: u64,
 }
 
 impl Report {
-    /// Counts. Requests still under way have failed.
-    pub fn of(stage: &Stage, spans: &[Span], seed: u64, kubernetes: bool) -> Report {
-        let phases: Vec<Row> = spans.iter().map(|span| Row::of(stage, span)).collect();
-        let whole = spans.first().zip(spans.last()).map(|(first, last)| (first.from, last.to));
-        let (from, to) = whole.unwrap_or((Instant::now(), Instant::now()));
-        let total = Row::of(stage, &Span { name: "in all".to_owned(), from, to });
+    /// Evaluates all phases. Pending requests count as failed.
+    pub fn new(demo: &Demo, phases: &[PhaseTimes], seed: u64, kubernetes: bool) -> Report {
+        let rows: Vec<Row> = phases.iter().map(|phase| Row::new(demo, phase)).collect();
+        let bounds = phases.first().zip(phases.last()).map(|(first, last)| (first.from, last.to));
+        let (from, to) = bounds.unwrap_or((Instant::now(), Instant::now()));
+        let total = Row::new(demo, &PhaseTimes { name: "total".to_owned(), from, to });
         let passed = total.prismesh.failed == 0 && total.prismesh.requests > 0;
-        Report { passed, seed, nodes: stage.cluster.nodes.len(), kubernetes, phases, total }
+        Report { passed, seed, nodes: demo.cluster.nodes.len(), kubernetes, phases: rows, total }
     }
 
-    /// For people.
-    pub fn table(&self) -> String {
+    /// A table, or a list for less than 74 columns.
+    pub fn table(&self, columns: usize) -> String {
+        let rows = || self.phases.iter().chain([&self.total]);
         let mut text = String::new();
-        let head = "requests  failed  retried  slowest   watch silent";
-        let _ = writeln!(text, "{:18} | {:^47} | {:^47}", "", "through prismesh", "through the external balancer");
-        let _ = writeln!(text, "{:18} | {head} | {head}", "phase");
-        let line = "-".repeat(47);
-        let _ = writeln!(text, "{}-+-{line}-+-{line}", "-".repeat(18));
-        for row in self.phases.iter().chain([&self.total]) {
-            let _ = writeln!(text, "{:18} | {} | {}", row.phase, row.prismesh.columns(), row.direct.columns());
+        if columns < TABLE_COLUMNS {
+            for Row { phase, prismesh, load_balancer, .. } in rows() {
+                let _ = writeln!(text, "{phase}\n  prismesh: {}\n  without:  {}", prismesh.sentence(), load_balancer.sentence());
+            }
+            return text;
         }
+        let head = "   failed slowest    gap";
+        let _ = writeln!(text, "{:20} | {:^24} | {:^24}", "", "with prismesh", "without prismesh");
+        let _ = writeln!(text, "{:20} | {head} | {head}", "phase");
+        let _ = writeln!(text, "{0}-+-{1}-+-{1}", "-".repeat(20), "-".repeat(24));
+        for Row { phase, prismesh, load_balancer, .. } in rows() {
+            let _ = writeln!(text, "{phase:20} | {} | {}", prismesh.columns(), load_balancer.columns());
+        }
+        let _ = writeln!(text, "\nfailed: requests that failed, of those that began in the phase");
+        let _ = writeln!(text, "gap: longest time without an event on a watch; events come every 0.2 s");
         text
     }
 }
 
 impl Row {
-    fn of(stage: &Stage, span: &Span) -> Row {
+    fn new(demo: &Demo, phase: &PhaseTimes) -> Row {
         Row {
-            phase: span.name.clone(),
-            seconds: (span.to - span.from).as_secs_f64(),
-            prismesh: Cell::of(&stage.prismesh, span),
-            direct: Cell::of(&stage.direct, span),
+            phase: phase.name.clone(),
+            seconds: (phase.to - phase.from).as_secs_f64(),
+            prismesh: Cell::new(&demo.prismesh, phase),
+            load_balancer: Cell::new(&demo.load_balancer, phase),
         }
     }
 }
 
 impl Cell {
-    fn of(way: &Way, span: &Span) -> Cell {
-        let requests = way.tally.between(span.from, span.to);
+    fn new(group: &ClientGroup, phase: &PhaseTimes) -> Cell {
+        let requests = group.log.between(phase.from, phase.to);
         Cell {
             requests: requests.len(),
-            failed: requests.iter().filter(|request| !request.answered()).count(),
+            failed: requests.iter().filter(|request| !request.succeeded()).count(),
             retried: requests.iter().filter(|request| request.retried).count(),
             slowest_ms: millis(requests.iter().map(Request::took).max().unwrap_or_default()),
-            longest_watch_silence_ms: millis(way.longest_silence(span.from, span.to)),
+            longest_watch_silence_ms: millis(group.longest_watch_gap(phase.from, phase.to)),
         }
     }
 
+    /// Exactly 24 columns, unless there are more than 9,999 requests.
     fn columns(&self) -> String {
-        let slowest = format!("{} ms", self.slowest_ms);
-        let silence = Duration::from_millis(self.longest_watch_silence_ms);
-        let silence = if silence < WORTH_TELLING { "-".to_owned() } else { format!("{:.1} s", silence.as_secs_f64()) };
-        format!("{:8}  {:6}  {:7}  {slowest:>8}  {silence:>12}", self.requests, self.failed, self.retried)
+        let failed = format!("{}/{}", self.failed, self.requests);
+        format!("{failed:>9} {:>7} {:>6}", self.slowest(), self.gap().unwrap_or_else(|| "-".to_owned()))
+    }
+
+    fn sentence(&self) -> String {
+        let gap = self.gap().map(|gap| format!(", gap {gap}")).unwrap_or_default();
+        format!("{}/{} failed, slowest {}{gap}", self.failed, self.requests, self.slowest())
+    }
+
+    fn slowest(&self) -> String {
+        match self.slowest_ms {
+            ms @ ..1_000 => format!("{ms} ms"),
+            ms => format!("{:.2} s", Duration::from_millis(ms).as_secs_f64()),
+        }
+    }
+
+    fn gap(&self) -> Option<String> {
+        let gap = Duration::from_millis(self.longest_watch_silence_ms);
+        (gap >= MIN_SHOWN_GAP).then(|| format!("{:.1} s", gap.as_secs_f64()))
     }
 }
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_fits_80_columns_and_the_list_fits_60() {
+        let cell = || Cell { requests: 1560, failed: 1560, retried: 9, slowest_ms: 19_987, longest_watch_silence_ms: 10_200 };
+        let row = |phase: &str| Row { phase: phase.to_owned(), seconds: 5.0, prismesh: cell(), load_balancer: cell() };
+        let phases = vec![row("load balancer killed")];
+        let report = Report { passed: false, seed: 1, nodes: 6, kubernetes: false, phases, total: row("total") };
+        for columns in [80, 60] {
+            let table = report.table(columns);
+            assert!(table.lines().all(|line| line.len() <= columns), "{table}");
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! What a client does on its connection, and whether that ended as it would have where nothing breaks.
+//! What a client does on its connection. An exchange succeeds if it ends as it would have without a fault.
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -15,97 +15,92 @@ use hyper::header::{CONNECTION, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
-use tokio_rustls::client::TlsStream;
 
-use super::draw::{Kind, World};
-use super::real::BEAT;
-use crate::lab::apiserver::WATCH_PERIOD;
-use crate::lab::client::Noting;
+use super::kubernetes::CHANGING_WIDGET;
+use super::trial::{ApiserverKind, ClientKind};
+use crate::lab::apiserver::WATCH_INTERVAL;
+use crate::lab::client::Connection;
 use crate::lab::kubernetes::WIDGETS;
 
-/// A client's connection.
-pub(super) type Stream = TlsStream<Noting<TcpStream>>;
-/// As `kubectl` says who it asks.
 const HOST: (&str, &str) = ("host", "kubernetes");
-/// A client that reads slowly has a kernel's buffer of this size.
-pub(super) const SMALL_WINDOW: u32 = 16 * 1024;
-/// The large answer.
-const LIST: u64 = 6_000_000;
-/// A large request.
-const UPLOAD: u64 = 20_000_000;
-/// The same to a real API server, which takes 3 MiB at most.
-const REAL_UPLOAD: u64 = 2_500_000;
-/// A part of a large request.
-const PART: usize = 64 * 1024;
-/// Between two short requests, and between two lines of an exec.
+/// Receive buffer of a client that reads slowly, in bytes.
+pub(super) const SMALL_RECEIVE_BUFFER: u32 = 16 * 1024;
+const LIST_BYTES: u64 = 6_000_000;
+const UPLOAD_BYTES: u64 = 20_000_000;
+/// Real API servers accept 3 MiB at most.
+const KUBERNETES_UPLOAD_BYTES: u64 = 2_500_000;
+const UPLOAD_FRAME_BYTES: usize = 64 * 1024;
+/// Delay between two short requests, and between two lines of an `exec`.
 const PAUSE: Duration = Duration::from_millis(300);
-/// Between two looks of a slow reader.
-const SIP: Duration = Duration::from_millis(100);
+/// Delay between two reads of a client that reads slowly.
+const SLOW_READ_INTERVAL: Duration = Duration::from_millis(100);
 
 type Sender = http1::SendRequest<BoxBody<Bytes, Infallible>>;
 
-/// Does all of it. What came of it in words, or why not all of it came.
-pub(super) async fn exchange(kind: Kind, world: World, stream: Stream, lasts: Duration) -> Result<String> {
-    let small = kind == Kind::SlowList;
+/// Performs the whole exchange. Returns a description of the result.
+pub(super) async fn run(
+    kind: ClientKind,
+    apiservers: ApiserverKind,
+    connection: Connection,
+    duration: Duration,
+) -> Result<String> {
     let mut builder = http1::Builder::new();
-    if small {
-        builder.max_buf_size(SMALL_WINDOW as usize);
+    if kind == ClientKind::SlowList {
+        builder.max_buf_size(SMALL_RECEIVE_BUFFER as usize);
     }
-    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+    let (mut sender, connection) = builder.handshake(TokioIo::new(connection)).await?;
     let mut connection = pin!(connection.with_upgrades());
-    let mut exchanged = pin!(act(kind, world, sender, lasts));
+    let mut exchange = pin!(async {
+        match apiservers {
+            ApiserverKind::Lab => with_lab(kind, &mut sender, duration).await,
+            ApiserverKind::Kubernetes => with_kubernetes(kind, &mut sender, duration).await,
+        }
+    });
     let mut open = true;
     loop {
         tokio::select! {
-            exchanged = &mut exchanged => return exchanged,
-            // What it failed of, the exchange will say.
+            result = &mut exchange => return result,
+            // The exchange reports why the connection failed.
             _ = &mut connection, if open => open = false,
         }
     }
 }
 
-async fn act(kind: Kind, world: World, mut sender: Sender, lasts: Duration) -> Result<String> {
-    match world {
-        World::Lab => lab(kind, &mut sender, lasts).await,
-        World::Kubernetes => kubernetes(kind, &mut sender, lasts).await,
+async fn with_lab(kind: ClientKind, sender: &mut Sender, duration: Duration) -> Result<String> {
+    let ms = duration.as_millis();
+    match kind {
+        ClientKind::QuietWatch => read_lines(get(sender, &format!("/quiet?ms={ms}")).await?, 2).await,
+        ClientKind::EventWatch => {
+            let expected = 1 + ms / WATCH_INTERVAL.as_millis();
+            read_lines(get(sender, &format!("/events?ms={ms}")).await?, expected).await
+        }
+        ClientKind::LongRequest => read_whole(get(sender, &format!("/slow?ms={ms}")).await?).await,
+        ClientKind::Upload => {
+            let response = post(sender, "/upload", UPLOAD_BYTES, duration).await?;
+            let received = response.into_body().collect().await?.to_bytes();
+            let received = String::from_utf8_lossy(&received);
+            ensure!(received == UPLOAD_BYTES.to_string(), "{received} of {UPLOAD_BYTES} B arrived");
+            Ok(format!("{UPLOAD_BYTES} B"))
+        }
+        ClientKind::SlowList => read_slowly(get(sender, &format!("/bulk?bytes={LIST_BYTES}")).await?, duration).await,
+        ClientKind::Exec => exec(sender, duration).await,
+        ClientKind::ShortRequests => short_requests(sender, "/short", duration).await,
     }
 }
 
-async fn lab(kind: Kind, sender: &mut Sender, lasts: Duration) -> Result<String> {
-    let ms = lasts.as_millis();
+/// A response with an error status counts as a success, if it is complete: real API servers send some while etcd is suspended.
+async fn with_kubernetes(kind: ClientKind, sender: &mut Sender, duration: Duration) -> Result<String> {
+    let watch = |name| format!("{WIDGETS}?watch=true&timeoutSeconds={}&fieldSelector=metadata.name={name}", duration.as_secs());
+    let dry_run = format!("{WIDGETS}?dryRun=All");
     match kind {
-        Kind::QuietWatch => lines(get(sender, &format!("/quiet?ms={ms}")).await?, 2).await,
-        Kind::EventWatch => {
-            let expected = 1 + ms / WATCH_PERIOD.as_millis();
-            lines(get(sender, &format!("/events?ms={ms}")).await?, expected).await
-        }
-        Kind::LongRequest => whole(get(sender, &format!("/slow?ms={ms}")).await?).await,
-        Kind::Upload => {
-            let response = post(sender, "/upload", UPLOAD, lasts).await?;
-            let body = response.into_body().collect().await?.to_bytes();
-            ensure!(body == UPLOAD.to_string().as_bytes(), "{} B arrived of {UPLOAD}", String::from_utf8_lossy(&body));
-            Ok(format!("{UPLOAD} B"))
-        }
-        Kind::SlowList => slowly(get(sender, &format!("/bulk?bytes={LIST}")).await?, lasts).await,
-        Kind::Exec => exec(sender, lasts).await,
-        Kind::ShortRequests => short_requests(sender, "/short", lasts).await,
-    }
-}
-
-/// Whatever real API servers answer is an answer: while etcd is frozen, say, it may be an error. What counts is that it comes, whole.
-async fn kubernetes(kind: Kind, sender: &mut Sender, lasts: Duration) -> Result<String> {
-    let watch = |name| format!("{WIDGETS}?watch=true&timeoutSeconds={}&fieldSelector=metadata.name={name}", lasts.as_secs());
-    let dry = format!("{WIDGETS}?dryRun=All");
-    match kind {
-        Kind::QuietWatch => whole(get(sender, &watch("nothing")).await?).await,
-        Kind::EventWatch => whole(get(sender, &watch(BEAT)).await?).await,
-        Kind::LongRequest => whole(post(sender, &dry, REAL_UPLOAD, lasts).await?).await,
-        Kind::Upload => whole(post(sender, &dry, REAL_UPLOAD, lasts / 2).await?).await,
-        Kind::SlowList => slowly(get(sender, WIDGETS).await?, lasts).await,
-        Kind::Exec => bail!("no real API server of this lab has pods"),
-        Kind::ShortRequests => short_requests(sender, &format!("{WIDGETS}/{BEAT}"), lasts).await,
+        ClientKind::QuietWatch => read_whole(get(sender, &watch("nothing")).await?).await,
+        ClientKind::EventWatch => read_whole(get(sender, &watch(CHANGING_WIDGET)).await?).await,
+        ClientKind::LongRequest => read_whole(post(sender, &dry_run, KUBERNETES_UPLOAD_BYTES, duration).await?).await,
+        ClientKind::Upload => read_whole(post(sender, &dry_run, KUBERNETES_UPLOAD_BYTES, duration / 2).await?).await,
+        ClientKind::SlowList => read_slowly(get(sender, WIDGETS).await?, duration).await,
+        ClientKind::Exec => bail!("the real API servers have no pods"),
+        ClientKind::ShortRequests => short_requests(sender, &format!("{WIDGETS}/{CHANGING_WIDGET}"), duration).await,
     }
 }
 
@@ -113,13 +108,19 @@ async fn get(sender: &mut Sender, path: &str) -> Result<Response<Incoming>> {
     send(sender, Request::get(path).header(HOST.0, HOST.1).body(Full::default().boxed())?).await
 }
 
+/// Sends a large body at an even pace.
+async fn post(sender: &mut Sender, path: &str, bytes: u64, duration: Duration) -> Result<Response<Incoming>> {
+    let request = Request::post(path).header(HOST.0, HOST.1).header("content-type", "application/json");
+    send(sender, request.body(PacedBody::new(bytes, duration).boxed())?).await
+}
+
 async fn send(sender: &mut Sender, request: Request<BoxBody<Bytes, Infallible>>) -> Result<Response<Incoming>> {
     sender.ready().await.context("before the request")?;
     sender.send_request(request).await.context("no answer")
 }
 
-/// All lines of a watch, in order, and its end.
-async fn lines(response: Response<Incoming>, expected: u128) -> Result<String> {
+/// Reads a watch to its end. Its lines are numbered from 1.
+async fn read_lines(response: Response<Incoming>, expected: u128) -> Result<String> {
     let mut body = response.into_body();
     let (mut text, mut lines) = (Vec::new(), 0_u128);
     while let Some(frame) = body.frame().await {
@@ -130,107 +131,99 @@ async fn lines(response: Response<Incoming>, expected: u128) -> Result<String> {
             ensure!(line == lines.to_string(), "line {lines} is {line:?}");
         }
     }
-    ensure!(lines == expected, "{lines} lines of {expected}");
+    ensure!(lines == expected, "{lines} of {expected} lines");
     Ok(format!("{lines} lines"))
 }
 
-/// A large request that is sent at an even pace.
-async fn post(sender: &mut Sender, path: &str, bytes: u64, lasts: Duration) -> Result<Response<Incoming>> {
-    let request = Request::post(path).header(HOST.0, HOST.1).header("content-type", "application/json");
-    send(sender, request.body(Paced::new(bytes, lasts).boxed())?).await
-}
-
-/// An answer, to its end.
-async fn whole(response: Response<Incoming>) -> Result<String> {
+async fn read_whole(response: Response<Incoming>) -> Result<String> {
     let status = response.status();
-    let body = response.into_body().collect().await.context("the answer broke off")?.to_bytes();
+    let body = response.into_body().collect().await.context("the response is incomplete")?.to_bytes();
     Ok(format!("{status}, {} B", body.len()))
 }
 
-/// An answer that is read at an even pace, so that a large one takes that long.
-async fn slowly(response: Response<Incoming>, lasts: Duration) -> Result<String> {
+/// Reads a response at an even pace, so that one of [`LIST_BYTES`] takes `duration`.
+async fn read_slowly(response: Response<Incoming>, duration: Duration) -> Result<String> {
     let (status, length) = (response.status(), response.headers().get("content-length").cloned());
     let mut body = response.into_body();
-    let (begun, mut read) = (Instant::now(), 0_u64);
+    let (begin, mut read) = (Instant::now(), 0_u64);
     loop {
-        let share = begun.elapsed().as_secs_f64() / lasts.as_secs_f64();
-        while share >= 1.0 || (read as f64) <= LIST as f64 * share {
+        let share = begin.elapsed().as_secs_f64() / duration.as_secs_f64();
+        while share >= 1.0 || (read as f64) <= LIST_BYTES as f64 * share {
             let Some(frame) = body.frame().await else { return Ok(format!("{status}, {read} B of {length:?}")) };
             read += frame.with_context(|| format!("after {read} B"))?.data_ref().map_or(0, Bytes::len) as u64;
         }
-        sleep(SIP).await;
+        sleep(SLOW_READ_INTERVAL).await;
     }
 }
 
-/// Sends a line now and then, and wants each back.
-async fn exec(sender: &mut Sender, lasts: Duration) -> Result<String> {
+/// Sends lines of different lengths to a server that returns each of them.
+async fn exec(sender: &mut Sender, duration: Duration) -> Result<String> {
     let request = Request::post("/exec").header(HOST.0, HOST.1).header(CONNECTION, "Upgrade").header(UPGRADE, "echo");
     let response = send(sender, request.body(Full::default().boxed())?).await?;
     ensure!(response.status() == StatusCode::SWITCHING_PROTOCOLS, "answered {}", response.status());
     let mut stream = TokioIo::new(hyper::upgrade::on(response).await?);
-    let begun = Instant::now();
-    let mut sent = 0_u64;
-    while begun.elapsed() < lasts {
-        let length = 1 + usize::try_from(sent * 397 % 3_000)?;
-        let text = format!("{sent:>length$}\n");
-        stream.write_all(text.as_bytes()).await.with_context(|| format!("line {sent}"))?;
+    let begin = Instant::now();
+    let mut lines = 0_u64;
+    while begin.elapsed() < duration {
+        let length = 1 + usize::try_from(lines * 397 % 3_000)?;
+        let text = format!("{lines:>length$}\n");
+        stream.write_all(text.as_bytes()).await.with_context(|| format!("line {lines}"))?;
         stream.flush().await?;
-        let mut back = vec![0; text.len()];
-        stream.read_exact(&mut back).await.with_context(|| format!("line {sent}"))?;
-        ensure!(back == text.as_bytes(), "line {sent} came back as something else");
-        sent += 1;
+        let mut echo = vec![0; text.len()];
+        stream.read_exact(&mut echo).await.with_context(|| format!("line {lines}"))?;
+        ensure!(echo == text.as_bytes(), "line {lines} was returned with other content");
+        lines += 1;
         sleep(PAUSE).await;
     }
     stream.shutdown().await.context("at the end")?;
-    ensure!(stream.read(&mut [0; 1]).await.context("at the end")? == 0, "more came back than was sent");
-    Ok(format!("{sent} lines"))
+    ensure!(stream.read(&mut [0; 1]).await.context("at the end")? == 0, "more was returned than was sent");
+    Ok(format!("{lines} lines"))
 }
 
-async fn short_requests(sender: &mut Sender, path: &str, lasts: Duration) -> Result<String> {
-    let (begun, mut answered) = (Instant::now(), 0_u64);
-    while begun.elapsed() < lasts {
-        let asked = async { anyhow::Ok(get(sender, path).await?.into_body().collect().await?) };
-        asked.await.with_context(|| format!("request {answered}"))?;
-        answered += 1;
+async fn short_requests(sender: &mut Sender, path: &str, duration: Duration) -> Result<String> {
+    let (begin, mut responses) = (Instant::now(), 0_u64);
+    while begin.elapsed() < duration {
+        let exchange = async { anyhow::Ok(get(sender, path).await?.into_body().collect().await?) };
+        exchange.await.with_context(|| format!("request {responses}"))?;
+        responses += 1;
         sleep(PAUSE).await;
     }
-    if answered == 0 {
-        bail!("nothing was asked");
-    }
-    Ok(format!("{answered} answers"))
+    ensure!(responses > 0, "no request was sent");
+    Ok(format!("{responses} responses"))
 }
 
-/// Many bytes, all at once or at an even pace.
-struct Paced {
+/// A body of zeros that is sent at an even pace.
+struct PacedBody {
     sent: u64,
     bytes: u64,
-    begun: Instant,
-    lasts: Duration,
-    waits: Option<Pin<Box<Sleep>>>,
+    begin: Instant,
+    duration: Duration,
+    next_frame: Option<Pin<Box<Sleep>>>,
 }
 
-impl Paced {
-    fn new(bytes: u64, lasts: Duration) -> Paced {
-        Paced { sent: 0, bytes, begun: Instant::now(), lasts, waits: None }
+impl PacedBody {
+    fn new(bytes: u64, duration: Duration) -> PacedBody {
+        PacedBody { sent: 0, bytes, begin: Instant::now(), duration, next_frame: None }
     }
 }
 
-impl Body for Paced {
+impl Body for PacedBody {
     type Data = Bytes;
     type Error = Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let part = (PART as u64).min(self.bytes - self.sent);
-        if part == 0 {
+        static ZEROS: [u8; UPLOAD_FRAME_BYTES] = [0; UPLOAD_FRAME_BYTES];
+        let length = (UPLOAD_FRAME_BYTES as u64).min(self.bytes - self.sent);
+        if length == 0 {
             return Poll::Ready(None);
         }
-        let due = self.begun + self.lasts.mul_f64(self.sent as f64 / self.bytes as f64);
-        let waits = self.waits.get_or_insert_with(|| Box::pin(sleep_until(due)));
-        std::task::ready!(waits.as_mut().poll(cx));
-        self.waits = None;
-        self.sent += part;
-        static NOUGHTS: [u8; PART] = [0; PART];
-        Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(&NOUGHTS).slice(..usize::try_from(part).unwrap_or_default())))))
+        let due = self.begin + self.duration.mul_f64(self.sent as f64 / self.bytes as f64);
+        let next_frame = self.next_frame.get_or_insert_with(|| Box::pin(sleep_until(due)));
+        std::task::ready!(next_frame.as_mut().poll(cx));
+        self.next_frame = None;
+        self.sent += length;
+        let data = Bytes::from_static(&ZEROS).slice(..usize::try_from(length).unwrap_or_default());
+        Poll::Ready(Some(Ok(Frame::data(data))))
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -1,4 +1,4 @@
-//! Lets a trial's faults happen, and writes down when they really began and ended.
+//! Injects the faults of a trial, and records when they really began and ended.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,177 +8,181 @@ use anyhow::{Context, Result};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::draw::{Break, Fault};
-use super::exempt::{Harm, What};
-use super::stage::Servers;
-use crate::lab::children::Process;
-use crate::lab::netns::{Loss, Way};
+use super::exemption::{Outage, OutageKind};
+use super::servers::{Server, Servers};
+use super::trial::{Fault, FaultKind};
+use crate::lab::netns::{Direction, PacketLoss};
+use crate::lab::process::Process;
 
-/// Between two looks whether a process that was told to stop has ended.
-const LOOK: Duration = Duration::from_millis(10);
+/// How often terminated processes are checked for their exit.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A terminated process may close its connections this long before it exits.
+const SHUTDOWN_TIME: Duration = Duration::from_secs(1);
 
-/// A process that stops in good order ends its connections so long before it ends itself.
-const FAREWELL: Duration = Duration::from_secs(1);
-
-/// What was done to the apiservers so far.
+/// The outages so far. Clones share the record.
 #[derive(Clone, Default)]
-pub(super) struct Record(Arc<Mutex<Vec<Harm>>>);
+pub(super) struct OutageLog(Arc<Mutex<Vec<Outage>>>);
 
-impl Record {
-    /// A copy.
-    pub(super) fn harms(&self) -> Vec<Harm> {
+impl OutageLog {
+    pub(super) fn outages(&self) -> Vec<Outage> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn change(&self, change: impl FnOnce(&mut Vec<Harm>)) {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+    fn begin(&self, apiserver: usize, kind: OutageKind, from: Duration) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Outage { apiserver, kind, from, to: None });
     }
 
-    fn begins(&self, apiserver: usize, what: What, from: Duration) {
-        self.change(|harms| harms.push(Harm { apiserver, what, from, to: None }));
-    }
-
-    fn ends(&self, apiserver: usize, what: What, to: Duration) {
-        self.change(|harms| {
-            // Two of one kind do not overlap on one apiserver, but for losses, where the oldest may end for the other.
-            let open = harms.iter_mut().find(|harm| harm.apiserver == apiserver && harm.what == what && harm.to.is_none());
-            if let Some(harm) = open {
-                harm.to = Some(to);
-            }
-        });
+    fn end(&self, apiserver: usize, kind: OutageKind, to: Duration) {
+        let mut outages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Only packet losses in different directions can overlap. Which of them ends first does not matter.
+        let open = |outage: &&mut Outage| outage.apiserver == apiserver && outage.kind == kind && outage.to.is_none();
+        if let Some(outage) = outages.iter_mut().find(open) {
+            outage.to = Some(to);
+        }
     }
 }
 
-/// Lets all of them happen, and waits for processes that were told to stop until `done`.
-pub(super) async fn play(
+/// Injects all faults. Then waits for terminated processes to exit, until `done` is cancelled.
+pub(super) async fn inject(
     faults: &[Fault],
     servers: &mut Servers,
     began: Instant,
-    record: &Record,
+    log: &OutageLog,
     done: &CancellationToken,
 ) -> Result<()> {
-    let mut moves: Vec<(Duration, usize, bool)> = Vec::new();
+    let mut steps: Vec<(Duration, usize, bool)> = Vec::new();
     for (index, fault) in faults.iter().enumerate() {
-        moves.push((fault.begins, index, true));
-        moves.push((fault.begins + fault.lasts, index, false));
+        steps.push((fault.start, index, true));
+        steps.push((fault.start + fault.duration, index, false));
     }
-    moves.sort();
+    steps.sort();
     let losses = faults.iter().map(|_| Vec::new()).collect();
-    let mut scene = Scene { servers, record, began, losses, stopping: Vec::new() };
-    for (at, index, begins) in moves {
+    let mut injector = FaultInjector { servers, log, began, losses, terminated: Vec::new() };
+    for (at, index, begins) in steps {
         let mut due = pin!(sleep_until(began + at));
-        while timeout(LOOK, &mut due).await.is_err() {
-            scene.look_after_those_that_stop()?;
+        while timeout(POLL_INTERVAL, &mut due).await.is_err() {
+            injector.check_terminated()?;
         }
         let fault = &faults[index];
-        for apiserver in fault.on.iter().copied() {
-            let moved = if begins { scene.begin(index, fault, apiserver) } else { scene.end(index, fault, apiserver) };
-            moved.with_context(|| format!("{fault}"))?;
+        for apiserver in fault.apiservers.iter().copied() {
+            let result = if begins { injector.begin(index, fault, apiserver) } else { injector.end(index, fault, apiserver) };
+            result.with_context(|| format!("{fault}"))?;
         }
     }
-    while !scene.stopping.is_empty() && timeout(LOOK, done.cancelled()).await.is_err() {
-        scene.look_after_those_that_stop()?;
+    while !injector.terminated.is_empty() && timeout(POLL_INTERVAL, done.cancelled()).await.is_err() {
+        injector.check_terminated()?;
     }
     Ok(())
 }
 
-/// An apiserver that was told to stop.
-struct Stopping {
+/// An apiserver that has received SIGTERM.
+struct Terminated {
     apiserver: usize,
-    ended: bool,
-    /// The fault is over: once it has ended it is started again.
-    comes_back: bool,
+    exited: bool,
+    /// The fault is over, so the apiserver is started again once it has exited.
+    restart: bool,
 }
 
-struct Scene<'a> {
+struct FaultInjector<'a> {
     servers: &'a mut Servers,
-    record: &'a Record,
+    log: &'a OutageLog,
     began: Instant,
-    /// Packets that each fault drops.
-    losses: Vec<Vec<(usize, Loss)>>,
-    stopping: Vec<Stopping>,
+    /// For each fault, the apiservers whose packets it drops.
+    losses: Vec<Vec<(usize, PacketLoss)>>,
+    terminated: Vec<Terminated>,
 }
 
-impl Scene<'_> {
-    fn look_after_those_that_stop(&mut self) -> Result<()> {
+impl FaultInjector<'_> {
+    fn server(&mut self, index: usize) -> Result<&mut Server> {
+        self.servers.all.get_mut(index).context("no such apiserver")
+    }
+
+    fn etcd(&mut self) -> Result<&mut Process> {
+        self.servers.etcd.as_mut().context("there is no etcd")
+    }
+
+    fn check_terminated(&mut self) -> Result<()> {
         let now = self.began.elapsed();
-        for stopping in &mut self.stopping {
-            let server = self.servers.all.get_mut(stopping.apiserver).context("no such apiserver")?;
-            if !stopping.ended && server.process.as_mut().is_none_or(|process| process.ended().is_some()) {
-                stopping.ended = true;
-                self.record.begins(stopping.apiserver, What::Dead, now.saturating_sub(FAREWELL));
+        for terminated in &mut self.terminated {
+            let server = self.servers.all.get_mut(terminated.apiserver).context("no such apiserver")?;
+            if !terminated.exited && server.process.as_mut().is_none_or(|process| process.exit_status().is_some()) {
+                terminated.exited = true;
+                self.log.begin(terminated.apiserver, OutageKind::Exited, now.saturating_sub(SHUTDOWN_TIME));
             }
-            if stopping.ended && stopping.comes_back {
+            if terminated.exited && terminated.restart {
                 server.start()?;
-                self.record.ends(stopping.apiserver, What::Dead, now);
+                self.log.end(terminated.apiserver, OutageKind::Exited, now);
             }
         }
-        self.stopping.retain(|stopping| !(stopping.ended && stopping.comes_back));
+        self.terminated.retain(|terminated| !(terminated.exited && terminated.restart));
         Ok(())
     }
 
     fn begin(&mut self, index: usize, fault: &Fault, apiserver: usize) -> Result<()> {
         let now = self.began.elapsed();
-        let server = self.servers.all.get_mut(apiserver).context("no such apiserver")?;
-        let ip = server.addr.ip();
-        let mut drop_packets = |ways: &[Way]| {
-            self.record.begins(apiserver, What::Silent, now);
-            for way in ways {
-                self.losses[index].push((apiserver, Loss::of(ip, *way)?));
-            }
-            anyhow::Ok(())
-        };
-        match fault.what {
-            Break::Drop(way) => drop_packets(&[way])?,
-            Break::DropBoth => drop_packets(&[Way::Towards, Way::From])?,
-            Break::Stop => {
-                // One that has ended because it was told to has nothing to stop.
-                if server.process.as_mut().is_some_and(|process| process.stop().is_ok()) {
-                    self.record.begins(apiserver, What::Stopped, now);
+        match fault.kind {
+            FaultKind::PacketLoss(direction) => self.drop_packets(index, apiserver, &[direction])?,
+            FaultKind::Unreachable => self.drop_packets(index, apiserver, &[Direction::To, Direction::From])?,
+            FaultKind::Suspended => {
+                // A process that was terminated may have exited.
+                if self.server(apiserver)?.process.as_mut().is_some_and(|process| process.suspend().is_ok()) {
+                    self.log.begin(apiserver, OutageKind::Suspended, now);
                 }
             }
-            Break::Kill => {
-                self.record.begins(apiserver, What::Dead, now);
-                self.stopping.retain(|stopping| stopping.apiserver != apiserver);
-                server.process.as_mut().context("it is not running")?.kill();
+            FaultKind::Killed => {
+                self.log.begin(apiserver, OutageKind::Exited, now);
+                self.terminated.retain(|terminated| terminated.apiserver != apiserver);
+                self.server(apiserver)?.process.as_mut().context("it is not running")?.kill();
             }
-            Break::Graceful => {
-                server.tell_to_stop();
-                self.stopping.push(Stopping { apiserver, ended: false, comes_back: false });
+            FaultKind::Terminated => {
+                self.server(apiserver)?.terminate();
+                self.terminated.push(Terminated { apiserver, exited: false, restart: false });
             }
-            Break::ReadyzLate(by) => server.be(|mood| mood.readyz_delay_ms = whole_ms(by))?,
-            Break::AnswersLate(by) => server.be(|mood| mood.answer_delay_ms = whole_ms(by))?,
-            Break::PortClosed => server.be(|mood| mood.port_closed = true)?,
-            Break::ReadsNothing => server.be(|mood| mood.reads_nothing = true)?,
-            Break::EtcdFrozen => self.servers.etcd.as_mut().context("there is no etcd")?.stop()?,
+            FaultKind::SlowReadyz(delay) => {
+                self.server(apiserver)?.change(|behaviour| behaviour.readyz_delay_ms = whole_ms(delay))?;
+            }
+            FaultKind::SlowResponses(delay) => {
+                self.server(apiserver)?.change(|behaviour| behaviour.response_delay_ms = whole_ms(delay))?;
+            }
+            FaultKind::PortClosed => self.server(apiserver)?.change(|behaviour| behaviour.port_closed = true)?,
+            FaultKind::NotReading => self.server(apiserver)?.change(|behaviour| behaviour.stop_reading = true)?,
+            FaultKind::EtcdSuspended => self.etcd()?.suspend()?,
+        }
+        Ok(())
+    }
+
+    fn drop_packets(&mut self, fault: usize, apiserver: usize, directions: &[Direction]) -> Result<()> {
+        let ip = self.server(apiserver)?.addr.ip();
+        self.log.begin(apiserver, OutageKind::PacketLoss, self.began.elapsed());
+        for direction in directions {
+            self.losses[fault].push((apiserver, PacketLoss::start(ip, *direction)?));
         }
         Ok(())
     }
 
     fn end(&mut self, index: usize, fault: &Fault, apiserver: usize) -> Result<()> {
-        let server = self.servers.all.get_mut(apiserver).context("no such apiserver")?;
-        match fault.what {
-            Break::Drop(_) | Break::DropBoth => {
+        match fault.kind {
+            FaultKind::PacketLoss(_) | FaultKind::Unreachable => {
                 self.losses[index].retain(|(of, _)| *of != apiserver);
-                self.record.ends(apiserver, What::Silent, self.began.elapsed());
+                self.log.end(apiserver, OutageKind::PacketLoss, self.began.elapsed());
             }
-            Break::Stop => {
-                let _ = server.process.as_mut().map(Process::go_on);
-                self.record.ends(apiserver, What::Stopped, self.began.elapsed());
+            FaultKind::Suspended => {
+                let _ = self.server(apiserver)?.process.as_mut().map(Process::resume);
+                self.log.end(apiserver, OutageKind::Suspended, self.began.elapsed());
             }
-            Break::Kill => {
-                server.start()?;
-                self.record.ends(apiserver, What::Dead, self.began.elapsed());
+            FaultKind::Killed => {
+                self.server(apiserver)?.start()?;
+                self.log.end(apiserver, OutageKind::Exited, self.began.elapsed());
             }
-            Break::Graceful => {
-                let told = self.stopping.iter_mut().filter(|stopping| stopping.apiserver == apiserver);
-                told.for_each(|stopping| stopping.comes_back = true);
+            FaultKind::Terminated => {
+                let terminated = self.terminated.iter_mut().filter(|terminated| terminated.apiserver == apiserver);
+                terminated.for_each(|terminated| terminated.restart = true);
             }
-            Break::ReadyzLate(_) => server.be(|mood| mood.readyz_delay_ms = 0)?,
-            Break::AnswersLate(_) => server.be(|mood| mood.answer_delay_ms = 0)?,
-            Break::PortClosed => server.be(|mood| mood.port_closed = false)?,
-            Break::ReadsNothing => server.be(|mood| mood.reads_nothing = false)?,
-            Break::EtcdFrozen => self.servers.etcd.as_mut().context("there is no etcd")?.go_on()?,
+            FaultKind::SlowReadyz(_) => self.server(apiserver)?.change(|behaviour| behaviour.readyz_delay_ms = 0)?,
+            FaultKind::SlowResponses(_) => self.server(apiserver)?.change(|behaviour| behaviour.response_delay_ms = 0)?,
+            FaultKind::PortClosed => self.server(apiserver)?.change(|behaviour| behaviour.port_closed = false)?,
+            FaultKind::NotReading => self.server(apiserver)?.change(|behaviour| behaviour.stop_reading = false)?,
+            FaultKind::EtcdSuspended => self.etcd()?.resume()?,
         }
         Ok(())
     }

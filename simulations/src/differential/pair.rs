@@ -1,6 +1,6 @@
-//! A pair of equal clients. One connects through prismesh; the certificate that it is shown tells which apiserver prismesh chose, and
-//! the other uses its own connection there. Since it is not known before which one that will be, the other has dialled all of them at the
-//! same moment.
+//! A pair of equal clients. One connects through prismesh, and the certificate that it receives shows which apiserver prismesh
+//! chose. The other one uses a direct connection to the same apiserver. The choice is not known in advance, so direct
+//! connections to all apiservers are started at the same moment, and those to the others are dropped.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,154 +10,149 @@ use tokio::process::Command;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::draw::{Kind, Pair, World};
-use super::exchange::{SMALL_WINDOW, Stream, exchange};
-use super::exempt;
-use super::faults::Record;
-use crate::lab::client::{FirstByte, Target};
-use crate::lab::status::page;
+use super::exchange::{self, SMALL_RECEIVE_BUFFER};
+use super::exemption::exemption;
+use super::faults::OutageLog;
+use super::trial::{ApiserverKind, ClientKind, Pair};
+use crate::lab::client::{Client, Connection};
+use crate::lab::status::admin_page;
 
-/// client-go gives up a dial or a TLS handshake after this.
-const CONNECT: Duration = Duration::from_secs(10);
+/// client-go gives up a connection or a TLS handshake after this time.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a pair needs to know of its trial.
+/// What a pair has to know about its trial.
 #[derive(Clone)]
-pub(super) struct Scene {
-    pub(super) world: World,
+pub(super) struct TrialContext {
+    pub(super) apiservers: ApiserverKind,
     pub(super) began: Instant,
-    /// Nobody waits longer.
-    pub(super) until: Duration,
-    pub(super) through: Target,
-    pub(super) direct: Vec<Target>,
+    /// Clients that have not ended by then have failed.
+    pub(super) deadline: Duration,
+    pub(super) proxied: Client,
+    /// A client for each apiserver.
+    pub(super) direct: Vec<Client>,
+    /// The certificate of each apiserver.
     pub(super) certificates: Vec<rustls::pki_types::CertificateDer<'static>>,
     pub(super) admin: SocketAddr,
-    pub(super) record: Record,
+    pub(super) outages: OutageLog,
 }
 
-/// How one client of a pair fared.
+/// How a client ended.
 #[derive(Clone, Debug)]
-pub(super) struct Side {
-    /// Its own address.
+pub(super) struct ClientResult {
+    /// Its own address, if it was connected.
     pub(super) local: Option<SocketAddr>,
-    /// When it ended, since the trial's begin.
+    /// When it ended, after the start of the trial.
     pub(super) at: Duration,
-    /// What came of it, or why not all did.
-    pub(super) came: Result<String, String>,
+    pub(super) result: Result<String, String>,
 }
 
-/// How a pair fared.
+/// How both clients of a pair ended.
 #[derive(Clone, Debug)]
-pub(super) struct Fared {
+pub(super) struct PairResult {
     pub(super) pair: Pair,
-    /// When both began to connect.
-    pub(super) begun: Duration,
-    pub(super) through: Side,
-    /// Beside each apiserver that prismesh chose, or could have chosen, the direct client's fate there.
-    pub(super) direct: Vec<(usize, Side)>,
-    /// What kernel and agent told when the client of prismesh had failed.
-    pub(super) state: Option<String>,
+    /// When both started to connect.
+    pub(super) connected: Duration,
+    pub(super) proxied: ClientResult,
+    /// The direct client of the apiserver that prismesh chose, or of each apiserver if it chose none.
+    pub(super) direct: Vec<(usize, ClientResult)>,
+    /// Sockets and agent at the moment when the client of prismesh had failed.
+    pub(super) diagnostics: Option<String>,
 }
 
-/// Plays it.
-pub(super) async fn play(pair: Pair, scene: Scene) -> Fared {
-    sleep_until(scene.began + pair.begins).await;
-    let begun = scene.began.elapsed();
-    let dials: Vec<JoinHandle<Result<Stream>>> =
-        scene.direct.iter().map(|target| tokio::spawn(connect(sized(target, pair.kind)))).collect();
-    let through = match connect(sized(&scene.through, pair.kind)).await {
-        Ok(stream) => stream,
-        Err(error) => return unconnected(pair, &scene, begun, &error, dials).await,
+/// Runs both clients to their end.
+pub(super) async fn run(pair: Pair, context: TrialContext) -> PairResult {
+    sleep_until(context.began + pair.start).await;
+    let connected = context.began.elapsed();
+    let connecting: Vec<JoinHandle<Result<Connection>>> =
+        context.direct.iter().map(|client| tokio::spawn(connect(client.clone(), pair.kind))).collect();
+    let proxied = match connect(context.proxied.clone(), pair.kind).await {
+        Ok(connection) => connection,
+        Err(error) => return without_connection(pair, &context, connected, &error, connecting).await,
     };
-    let Some(chosen) = scene.chosen(&through) else {
-        let error = anyhow::anyhow!("the certificate is none of the apiservers'");
-        return unconnected(pair, &scene, begun, &error, dials).await;
+    let Some(chosen) = context.apiserver_of(&proxied) else {
+        let error = anyhow::anyhow!("the certificate belongs to none of the apiservers");
+        return without_connection(pair, &context, connected, &error, connecting).await;
     };
-    let mut own = None;
-    for (index, dial) in dials.into_iter().enumerate() {
-        if index == chosen { own = Some(dial) } else { dial.abort() }
+    let mut direct = None;
+    for (index, task) in connecting.into_iter().enumerate() {
+        if index == chosen { direct = Some(task) } else { task.abort() }
     }
-    let direct = match own {
-        Some(dial) => dial.await.context("it panicked").and_then(|dialled| dialled),
+    let direct = match direct {
+        Some(task) => join(task).await,
         None => Err(anyhow::anyhow!("there is no such apiserver")),
     };
-    let one = async {
-        let side = scene.side(pair, Ok(through)).await;
-        let state = match side.came {
-            Err(_) if scene.is_worth_a_look(chosen, begun, side.at) => Some(scene.state(chosen).await),
-            _ => None,
-        };
-        (side, state)
+    let proxied = async {
+        let result = context.exchange(pair, Ok(proxied)).await;
+        let is_exempt = || exemption(&context.outages.outages(), chosen, connected, result.at).is_some();
+        let diagnostics = if result.result.is_err() && !is_exempt() { Some(context.diagnostics(chosen).await) } else { None };
+        (result, diagnostics)
     };
-    let ((through, state), direct) = tokio::join!(one, scene.side(pair, direct));
-    Fared { pair, begun, through, direct: vec![(chosen, direct)], state }
+    let ((proxied, diagnostics), direct) = tokio::join!(proxied, context.exchange(pair, direct));
+    PairResult { pair, connected, proxied, direct: vec![(chosen, direct)], diagnostics }
 }
 
-/// The client of prismesh got no connection: what became of those who dialled directly?
-async fn unconnected(
+/// The client of prismesh was not connected. It is compared with the direct connections to all apiservers.
+async fn without_connection(
     pair: Pair,
-    scene: &Scene,
-    begun: Duration,
+    context: &TrialContext,
+    connected: Duration,
     error: &anyhow::Error,
-    dials: Vec<JoinHandle<Result<Stream>>>,
-) -> Fared {
-    let through = scene.failed(None, error);
-    let state = scene.state(0).await;
+    connecting: Vec<JoinHandle<Result<Connection>>>,
+) -> PairResult {
+    let proxied = context.failure(None, error);
+    let diagnostics = context.diagnostics(0).await;
     let mut direct = Vec::new();
-    for (index, dial) in dials.into_iter().enumerate() {
-        let dialled = dial.await.context("it panicked").and_then(|dialled| dialled);
-        let at = scene.began.elapsed();
-        let came = dialled.map(|_| "connected".to_owned()).map_err(|error| format!("{error:#}"));
-        direct.push((index, Side { local: None, at, came }));
+    for (index, task) in connecting.into_iter().enumerate() {
+        let connection = join(task).await;
+        let at = context.began.elapsed();
+        let result = connection.map(|_| "connected".to_owned()).map_err(|error| format!("{error:#}"));
+        direct.push((index, ClientResult { local: None, at, result }));
     }
-    Fared { pair, begun, through, direct, state: Some(state) }
+    PairResult { pair, connected, proxied, direct, diagnostics: Some(diagnostics) }
 }
 
-fn sized(target: &Target, kind: Kind) -> Target {
-    let mut target = target.clone();
-    target.receive_buffer = (kind == Kind::SlowList).then_some(SMALL_WINDOW);
-    target
+async fn join(task: JoinHandle<Result<Connection>>) -> Result<Connection> {
+    task.await.context("the client panicked")?
 }
 
-async fn connect(target: Target) -> Result<Stream> {
-    timeout(CONNECT, target.connect(&FirstByte::default())).await.with_context(|| format!("no handshake in {CONNECT:?}"))?
+async fn connect(mut client: Client, kind: ClientKind) -> Result<Connection> {
+    client.receive_buffer = (kind == ClientKind::SlowList).then_some(SMALL_RECEIVE_BUFFER);
+    let connection = timeout(CONNECT_TIMEOUT, client.connect()).await;
+    connection.with_context(|| format!("no handshake within {CONNECT_TIMEOUT:?}"))?
 }
 
-impl Scene {
-    fn chosen(&self, stream: &Stream) -> Option<usize> {
-        let shown = stream.get_ref().1.peer_certificates()?.first()?;
-        self.certificates.iter().position(|certificate| certificate == shown)
+impl TrialContext {
+    fn apiserver_of(&self, connection: &Connection) -> Option<usize> {
+        let presented = connection.get_ref().1.peer_certificates()?.first()?;
+        self.certificates.iter().position(|certificate| certificate == presented)
     }
 
-    async fn side(&self, pair: Pair, connected: Result<Stream>) -> Side {
-        let stream = match connected {
-            Ok(stream) => stream,
-            Err(error) => return self.failed(None, &error),
+    async fn exchange(&self, pair: Pair, connection: Result<Connection>) -> ClientResult {
+        let connection = match connection {
+            Ok(connection) => connection,
+            Err(error) => return self.failure(None, &error),
         };
-        let local = stream.get_ref().0.get_ref().local_addr().ok();
-        let until = self.began + self.until;
-        let exchanged = timeout_at(until, exchange(pair.kind, self.world, stream, pair.lasts)).await;
-        match exchanged.unwrap_or_else(|_| Err(anyhow::anyhow!("it did not end"))) {
-            Ok(came) => Side { local, at: self.began.elapsed(), came: Ok(came) },
-            Err(error) => self.failed(local, &error),
+        let local = connection.get_ref().0.get_ref().local_addr().ok();
+        let exchange = exchange::run(pair.kind, self.apiservers, connection, pair.duration);
+        let result = timeout_at(self.began + self.deadline, exchange).await;
+        match result.unwrap_or_else(|_| Err(anyhow::anyhow!("it did not end"))) {
+            Ok(result) => ClientResult { local, at: self.began.elapsed(), result: Ok(result) },
+            Err(error) => self.failure(local, &error),
         }
     }
 
-    fn failed(&self, local: Option<SocketAddr>, error: &anyhow::Error) -> Side {
-        Side { local, at: self.began.elapsed(), came: Err(format!("{error:#}")) }
+    fn failure(&self, local: Option<SocketAddr>, error: &anyhow::Error) -> ClientResult {
+        ClientResult { local, at: self.began.elapsed(), result: Err(format!("{error:#}")) }
     }
 
-    fn is_worth_a_look(&self, chosen: usize, begun: Duration, at: Duration) -> bool {
-        exempt::exemption(&self.record.harms(), chosen, begun, at).is_none()
-    }
-
-    /// What the kernel knows of all connections to that apiserver, and what the agent says of itself.
-    async fn state(&self, chosen: usize) -> String {
-        let addr = self.direct.get(chosen).map_or_else(String::new, |target| target.addr.to_string());
+    /// The kernel's view of all connections to an apiserver, and the agent's status.
+    async fn diagnostics(&self, apiserver: usize) -> String {
+        let addr = self.direct.get(apiserver).map_or_else(String::new, |client| client.addr.to_string());
         let sockets = Command::new("ss").args(["-tinoH", "dst", &addr]).kill_on_drop(true).output().await;
         let sockets =
             sockets.map_or_else(|error| error.to_string(), |output| String::from_utf8_lossy(&output.stdout).into_owned());
-        let status = page(self.admin, "/status").await.unwrap_or_else(|error| format!("{error:#}"));
-        let metrics = page(self.admin, "/metrics").await.unwrap_or_else(|error| format!("{error:#}"));
+        let status = admin_page(self.admin, "/status").await.unwrap_or_else(|error| format!("{error:#}"));
+        let metrics = admin_page(self.admin, "/metrics").await.unwrap_or_else(|error| format!("{error:#}"));
         let resets: Vec<&str> = metrics.lines().filter(|line| line.starts_with("prismesh_upstream_resets_total")).collect();
         format!("sockets to {addr}:\n{sockets}\nresets: {}\nstatus: {status}", resets.join(", "))
     }

@@ -1,4 +1,4 @@
-//! What was found, as text and as JSON.
+//! The results of the differential test, as text and as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -6,25 +6,23 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::draw::{APISERVERS, Kind, Trial, World};
-use super::exempt::Exemption;
-use super::judge::Verdict;
-use super::pair::{Fared, Side};
-use super::play::Played;
+use super::comparison::Comparison;
+use super::exemption::Exemption;
+use super::pair::{ClientResult, PairResult};
+use super::runner::TrialResult;
+use super::trial::{APISERVERS, ApiserverKind, ClientKind, Trial};
 
-/// A trial during which this machine stood still for longer is not judged: clients and agents lose what others kept only because of whose
-/// turn it was.
-const STANDSTILL: Duration = Duration::from_secs(1);
-/// Lines of the agent's log that are shown of a difference.
+/// A trial is not evaluated if this process was not scheduled for longer: which clients fail then depends on the scheduler.
+const MAX_STALL: Duration = Duration::from_secs(1);
+/// Lines of the agent's log that are shown with a difference.
 const LOG_LINES: usize = 60;
 
-/// Prints.
-pub(super) fn say(text: &str) {
+pub(super) fn print(text: &str) {
     use std::io::Write as _;
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
-/// How pairs fared.
+/// Number of pairs by result.
 #[derive(Clone, Debug, Default, Serialize)]
 struct Counts {
     pairs: u64,
@@ -35,19 +33,20 @@ struct Counts {
     exempt: BTreeMap<Exemption, u64>,
 }
 
-/// All of it.
+/// The results of all trials.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     seed: u64,
-    trials: BTreeMap<World, u64>,
-    /// Trials beside these that were not judged.
-    stood_still: u64,
-    /// Trials in which a pair was exempt because of a silent kernel or a process that hung.
+    /// Number of trials that were evaluated.
+    trials: BTreeMap<ApiserverKind, u64>,
+    /// Number of trials that were not, because this machine was stalled.
+    not_evaluated: u64,
+    /// Number of trials in which a pair was exempt as `silent` or `hung`.
     trials_with_exemptions: u64,
-    kinds: BTreeMap<Kind, Counts>,
-    /// A line each.
+    kinds: BTreeMap<ClientKind, Counts>,
+    /// One line for each pair.
     pairs: Vec<String>,
-    /// Each with all that is known of it.
+    /// Full descriptions.
     differences: Vec<String>,
 }
 
@@ -56,7 +55,7 @@ impl Report {
         Report {
             seed,
             trials: BTreeMap::new(),
-            stood_still: 0,
+            not_evaluated: 0,
             trials_with_exemptions: 0,
             kinds: BTreeMap::new(),
             pairs: Vec::new(),
@@ -65,101 +64,104 @@ impl Report {
     }
 
     pub(super) fn passed(&self) -> bool {
-        self.differences.is_empty() && !self.kinds.is_empty() && self.stood_still <= self.judged()
+        self.differences.is_empty() && !self.kinds.is_empty() && self.not_evaluated <= self.evaluated()
     }
 
-    fn judged(&self) -> u64 {
+    fn evaluated(&self) -> u64 {
         self.trials.values().sum()
     }
 
-    /// Counts a trial. What is to be said about it.
-    pub(super) fn add(&mut self, played: &Played) -> String {
-        let mut told = told(played);
-        if played.stalled > STANDSTILL {
-            self.stood_still += 1;
-            let _ = write!(told, " | NOT JUDGED: this machine stood still for {:?}", played.stalled);
-            return told;
+    /// Adds the results of a trial, and returns a description of them.
+    pub(super) fn add(&mut self, result: &TrialResult) -> String {
+        let mut text = summarise(result);
+        if result.longest_stall > MAX_STALL {
+            self.not_evaluated += 1;
+            let _ = write!(text, " | NOT EVALUATED: this machine was stalled for {:?}", result.longest_stall);
+            return text;
         }
-        *self.trials.entry(played.trial.world).or_default() += 1;
+        *self.trials.entry(result.trial.apiservers).or_default() += 1;
         let before = self.differences.len();
-        for (fared, verdict) in &played.pairs {
-            self.pairs.push(line(played, fared, verdict));
-            let counts = self.kinds.entry(fared.pair.kind).or_default();
+        for (pair, comparison) in &result.pairs {
+            self.pairs.push(pair_line(result, pair, comparison));
+            let counts = self.kinds.entry(pair.pair.kind).or_default();
             counts.pairs += 1;
-            match verdict {
-                Verdict::BothSurvived => counts.both_survived += 1,
-                Verdict::BothFailed => counts.both_failed += 1,
-                Verdict::DirectFailedAlone => counts.direct_failed_alone += 1,
-                Verdict::Exempt(why) => *counts.exempt.entry(*why).or_default() += 1,
-                Verdict::Difference(_) => {
+            match comparison {
+                Comparison::BothSurvived => counts.both_survived += 1,
+                Comparison::BothFailed => counts.both_failed += 1,
+                Comparison::DirectFailedAlone => counts.direct_failed_alone += 1,
+                Comparison::Exempt(exemption) => *counts.exempt.entry(*exemption).or_default() += 1,
+                Comparison::Difference(_) => {
                     counts.prismesh_failed_alone += 1;
-                    self.differences.push(self.difference(played, fared, verdict));
+                    self.differences.push(self.describe_difference(result, pair, comparison));
                 }
             }
         }
-        if let Some(complaint) = &played.complaint {
-            self.differences.push(format!("trial {} of seed {}: {complaint}", played.trial.number, self.seed));
+        if let Some(error) = &result.agent_error {
+            self.differences.push(format!("trial {} of seed {}: {error}", result.trial.number, self.seed));
         }
-        let wanted = |(_, verdict): &(Fared, Verdict)| matches!(verdict, Verdict::Exempt(Exemption::Silent | Exemption::Hung));
-        self.trials_with_exemptions += u64::from(played.pairs.iter().any(wanted));
+        let exempt = |(_, comparison): &(PairResult, Comparison)| {
+            matches!(comparison, Comparison::Exempt(Exemption::Silent | Exemption::Hung))
+        };
+        self.trials_with_exemptions += u64::from(result.pairs.iter().any(exempt));
         for difference in &self.differences[before..] {
-            let _ = write!(told, "\n{difference}");
+            let _ = write!(text, "\n{difference}");
         }
-        told
+        text
     }
 
-    fn difference(&self, played: &Played, fared: &Fared, verdict: &Verdict) -> String {
-        let Played { trial, harms, log, stalled, .. } = played;
-        let mut text = format!("trial {} of seed {}, {}: {verdict}\n", trial.number, self.seed, fared.pair.kind);
-        let _ = writeln!(text, "  began to connect at {:.2} s, lasts {:?}", fared.begun.as_secs_f64(), fared.pair.lasts);
-        let _ = writeln!(text, "  through prismesh: {}", fate(&fared.through));
-        for (apiserver, side) in &fared.direct {
-            let _ = writeln!(text, "  direct, api-{}: {}", apiserver + 1, fate(side));
+    fn describe_difference(&self, result: &TrialResult, pair: &PairResult, comparison: &Comparison) -> String {
+        let TrialResult { trial, outages, agent_log, longest_stall, .. } = result;
+        let mut text = format!("trial {} of seed {}, {}: {comparison}\n", trial.number, self.seed, pair.pair.kind);
+        let _ = writeln!(text, "  connected at {:.2} s, for {:?}", pair.connected.as_secs_f64(), pair.pair.duration);
+        let _ = writeln!(text, "  with prismesh: {}", describe_client(&pair.proxied));
+        for (apiserver, client) in &pair.direct {
+            let _ = writeln!(text, "  direct, api-{}: {}", apiserver + 1, describe_client(client));
         }
         for fault in &trial.faults {
-            let _ = writeln!(text, "  fault: {fault}");
+            let _ = writeln!(text, "  planned fault: {fault}");
         }
-        for harm in harms {
-            let to = harm.to.map_or("its end".to_owned(), |to| format!("{:.3} s", to.as_secs_f64()));
-            let _ =
-                writeln!(text, "  really: api-{} {:?} {:.3} s to {to}", harm.apiserver + 1, harm.what, harm.from.as_secs_f64());
+        for outage in outages {
+            let (number, from) = (outage.apiserver + 1, outage.from.as_secs_f64());
+            let to = outage.to.map_or("the end".to_owned(), |to| format!("{:.3} s", to.as_secs_f64()));
+            let _ = writeln!(text, "  actual fault: api-{number} {:?} {from:.3} s to {to}", outage.kind);
         }
-        let _ = writeln!(text, "  this machine stood still for {stalled:?} at most");
-        let _ = writeln!(text, "  state when it had failed: {}", fared.state.as_deref().unwrap_or("not looked at"));
-        // Each notice is told twice, and the other time in plain words.
-        let lines: Vec<&str> = log.lines().filter(|line| !line.contains("notice=")).collect();
+        let _ = writeln!(text, "  longest stall of this machine: {longest_stall:?}");
+        let _ = writeln!(text, "  state after the failure: {}", pair.diagnostics.as_deref().unwrap_or("not recorded"));
+        // At log level debug each notice is logged a second time in its internal form.
+        let lines: Vec<&str> = agent_log.lines().filter(|line| !line.contains("notice=")).collect();
         for line in &lines[lines.len().saturating_sub(LOG_LINES)..] {
             let _ = writeln!(text, "  log: {line}");
         }
         text
     }
 
-    /// The end.
+    /// The table that is printed at the end.
     pub(super) fn summary(&self) -> String {
-        let trials: Vec<String> = self.trials.iter().map(|(world, count)| format!("{count} {world}")).collect();
+        let trials: Vec<String> = self.trials.iter().map(|(apiservers, count)| format!("{count} {apiservers}")).collect();
         let mut text = format!(
-            "\nseed {}: {} trials ({}), {} of them with exemptions; {} more were not judged, because this machine stood still\n\n",
+            "\nseed {}: {} trials ({}), {} of them with exemptions; {} more were not evaluated, because this machine was \
+             stalled\n\n",
             self.seed,
-            self.judged(),
+            self.evaluated(),
             trials.join(", "),
             self.trials_with_exemptions,
-            self.stood_still
+            self.not_evaluated
         );
         let _ = writeln!(
             text,
-            "{:<15} {:>6} {:>9} {:>7} {:>7} {:>9} {:>7} {:>7} {:>7}",
+            "{:<14} {:>5} {:>8} {:>6} {:>6} {:>8} {:>7} {:>5} {:>5}",
             "", "pairs", "both", "both", "direct", "prismesh", "exempt:", "", ""
         );
         let _ = writeln!(
             text,
-            "{:<15} {:>6} {:>9} {:>7} {:>7} {:>9} {:>7} {:>7} {:>7}",
-            "", "", "survived", "failed", "alone", "alone", "silent", "hung", "dead"
+            "{:<14} {:>5} {:>8} {:>6} {:>6} {:>8} {:>7} {:>5} {:>5}",
+            "", "", "survived", "failed", "failed", "failed", "silent", "hung", "dead"
         );
         for (kind, counts) in &self.kinds {
-            let exempt = |why| counts.exempt.get(&why).copied().unwrap_or_default();
+            let exempt = |exemption| counts.exempt.get(&exemption).copied().unwrap_or_default();
             let _ = writeln!(
                 text,
-                "{:<15} {:>6} {:>9} {:>7} {:>7} {:>9} {:>7} {:>7} {:>7}",
+                "{:<14} {:>5} {:>8} {:>6} {:>6} {:>8} {:>7} {:>5} {:>5}",
                 kind.to_string(),
                 counts.pairs,
                 counts.both_survived,
@@ -172,42 +174,53 @@ impl Report {
             );
         }
         let _ = write!(text, "\n{} differences", self.differences.len());
-        if self.stood_still > self.judged() {
-            text.push_str(", and this machine stood still too often for that to mean something");
+        if self.not_evaluated > self.evaluated() {
+            text.push_str(", but too few trials were evaluated for a result");
         }
         text
     }
 }
 
-fn line(played: &Played, fared: &Fared, verdict: &Verdict) -> String {
-    let direct = fared.direct.iter().map(|(chosen, side)| format!("direct, api-{}: {}", chosen + 1, fate(side)));
-    let (Trial { number, world, .. }, kind) = (&played.trial, fared.pair.kind);
-    let direct: Vec<String> = direct.collect();
-    format!("{number} {world}, {kind}: {verdict} | through prismesh: {} | {}", fate(&fared.through), direct.join(" | "))
+fn pair_line(result: &TrialResult, pair: &PairResult, comparison: &Comparison) -> String {
+    let direct: Vec<String> = pair
+        .direct
+        .iter()
+        .map(|(apiserver, client)| format!("direct, api-{}: {}", apiserver + 1, describe_client(client)))
+        .collect();
+    let (Trial { number, apiservers, .. }, kind) = (&result.trial, pair.pair.kind);
+    let proxied = describe_client(&pair.proxied);
+    format!("{number} {apiservers}, {kind}: {comparison} | with prismesh: {proxied} | {}", direct.join(" | "))
 }
 
-fn fate(side: &Side) -> String {
-    let local = side.local.map_or("never connected".to_owned(), |local| format!("from {local}"));
-    let came = match &side.came {
-        Ok(came) => format!("all of it came ({came})"),
-        Err(why) => format!("failed ({why})"),
+fn describe_client(client: &ClientResult) -> String {
+    let local = client.local.map_or("not connected".to_owned(), |local| format!("from {local}"));
+    let result = match &client.result {
+        Ok(result) => format!("succeeded ({result})"),
+        Err(error) => format!("failed ({error})"),
     };
-    format!("{local}, {came} at {:.3} s", side.at.as_secs_f64())
+    format!("{local}, {result} at {:.3} s", client.at.as_secs_f64())
 }
 
-fn told(played: &Played) -> String {
+fn summarise(result: &TrialResult) -> String {
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
-    for (_, verdict) in &played.pairs {
-        let name = if let Verdict::Difference(_) = verdict { "DIFFERENT".to_owned() } else { verdict.to_string() };
+    for (_, comparison) in &result.pairs {
+        let name = if let Comparison::Difference(_) = comparison { "DIFFERENT".to_owned() } else { comparison.to_string() };
         *counts.entry(name).or_default() += 1;
     }
-    let counts: Vec<String> = counts.into_iter().map(|(verdict, count)| format!("{count} {verdict}")).collect();
-    let faults: Vec<String> = played.trial.faults.iter().map(ToString::to_string).collect();
-    let Trial { number, world, .. } = played.trial;
-    let chosen = (0..APISERVERS).map(|apiserver| {
-        let led_there = |(fared, _): &&(Fared, Verdict)| matches!(fared.direct.as_slice(), [(chosen, _)] if *chosen == apiserver);
-        played.pairs.iter().filter(led_there).count().to_string()
-    });
-    let chosen = chosen.collect::<Vec<_>>().join(" ");
-    format!("trial {number:>3} {world}: {} | pairs at each apiserver: {chosen} | {}", counts.join(", "), faults.join("; "))
+    let counts: Vec<String> = counts.into_iter().map(|(name, count)| format!("{count} {name}")).collect();
+    let faults: Vec<String> = result.trial.faults.iter().map(ToString::to_string).collect();
+    let Trial { number, apiservers, .. } = result.trial;
+    let pairs_per_apiserver: Vec<String> = (0..APISERVERS)
+        .map(|apiserver| {
+            let chosen =
+                |(pair, _): &&(PairResult, Comparison)| matches!(pair.direct.as_slice(), [(chosen, _)] if *chosen == apiserver);
+            result.pairs.iter().filter(chosen).count().to_string()
+        })
+        .collect();
+    format!(
+        "trial {number:>3} {apiservers}: {} | pairs at each apiserver: {} | {}",
+        counts.join(", "),
+        pairs_per_apiserver.join(" "),
+        faults.join("; ")
+    )
 }

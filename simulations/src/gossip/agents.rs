@@ -1,190 +1,222 @@
-//! prismesh: a cluster of the lab, whose first nodes are its core members.
+//! Measures prismesh in a cluster of the lab, whose first nodes are the core members.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use prismesh::gossip::Keyring;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-use super::figures::{Check, Figure, Measured};
-use super::kernel::{Memory, memory};
-use super::{BATCH, CLOSE_LOOK, LOOK, NEW_NODES, Options, PATIENCE, SAMPLE, idle, mean, median_and_slowest, millis, sample};
-use crate::lab::children::Process;
-use crate::lab::cluster::{ADMIN_PORT, Cluster, FIRST_NODE_HOST, MOST_NODES, Node, PROXY_PORT, Plan};
-use crate::lab::status::{Status, page};
+use super::figures::{Figure, Measurements, Plausibility};
+use super::light_workers::LightWorkers;
+use super::{
+    NEW_NODES, NODES_PER_BATCH, NODES_PER_SAMPLE, Options, POLL_INTERVAL, PRECISE_POLL_INTERVAL, WAIT_TIMEOUT, idle, mean,
+    median_and_slowest, millis, sample,
+};
+use crate::lab::cluster::{ADMIN_PORT, Cluster, ClusterConfig, FIRST_NODE_HOST, MAX_NODES, Node, PROXY_PORT};
+use crate::lab::process::{Process, run_to_exit};
+use crate::lab::procfs::{Memory, cpu, memory};
+use crate::lab::status::{Status, admin_page};
+use crate::lab::testing::wait_until;
 
-/// Agents without gossip: the mean of several, since an idle one uses little.
-const OFF_AGENTS: u8 = 4;
-/// The first host of the subnet that is no node of the cluster.
-const FIRST_FREE_HOST: u8 = FIRST_NODE_HOST + MOST_NODES;
-/// Headers of IPv4 and UDP.
-const HEADERS: u64 = 28;
-/// After the agents' counters were read, their CPU time is not read before this.
-const BREATH: Duration = Duration::from_millis(200);
+/// Number of agents without gossip. An idle agent uses little CPU, so the mean of several is taken.
+const AGENTS_WITHOUT_GOSSIP: u8 = 4;
+/// The first host of the subnet after those of the cluster's nodes.
+const FIRST_FREE_HOST: u8 = FIRST_NODE_HOST + MAX_NODES;
+/// Bytes of the IPv4 and UDP headers.
+const HEADER_BYTES: u64 = 28;
+/// Delay after the metrics were read, so that the CPU time for that is not measured.
+const DELAY_AFTER_METRICS: Duration = Duration::from_millis(200);
 
-/// Measures everything, and says what it knows so far where something fails.
-pub(super) async fn measure(options: &Options, measured: &mut Measured, check: &mut Check) -> Result<()> {
-    let mut bench = Bench::start(options).await?;
-    sleep(Duration::from_millis(options.settle)).await;
-    bench.idle(options.measured_for(), measured, check).await.context("while idle")?;
-    bench.new_workers(measured).await.context("new workers")?;
-    bench.leaving(measured).await.context("a core member leaves")?;
-    bench.crash(measured).await.context("the agent of a core member is killed")?;
-    bench.draining(measured).await.context("an apiserver drains")?;
-    match bench.cluster.unexpected_death() {
-        Some(death) => anyhow::bail!("this was not asked for: {death}"),
+/// Takes all measurements. After an error, `measurements` has those that were complete.
+pub(super) async fn measure(options: &Options, measurements: &mut Measurements, plausibility: &mut Plausibility) -> Result<()> {
+    let mut benchmark = Benchmark::start(options).await?;
+    let keyring = Keyring::parse(&std::fs::read(&benchmark.reader_keyring)?)?;
+    let mut light_workers = LightWorkers::new(options.light_workers, &benchmark.cluster, &keyring)?;
+    benchmark.start_light_workers(&mut light_workers).await?;
+    sleep(Duration::from_millis(options.settle_ms)).await;
+    benchmark.idle(options.idle_duration(), measurements, plausibility).await.context("while idle")?;
+    benchmark.new_workers(measurements).await.context("new workers")?;
+    if options.light_workers > 0 {
+        let (took, cpu) = benchmark.start_light_workers(&mut light_workers).await?;
+        measurements.extend([(Figure::Restart, millis(took)), (Figure::RestartCpu, cpu)]);
+        // A core member would have to list all workers for each poll of its status, which would distort the other times.
+        return Ok(());
+    }
+    benchmark.leaving(measurements).await.context("a core member leaves")?;
+    benchmark.crash(measurements).await.context("the agent of a core member is killed")?;
+    benchmark.draining(measurements).await.context("an apiserver drains")?;
+    match benchmark.cluster.unexpected_exit() {
+        Some(exit) => anyhow::bail!("{exit}"),
         None => Ok(()),
     }
 }
 
-struct Bench {
+struct Benchmark {
     cluster: Cluster,
-    /// Core members are the first nodes.
+    /// Number of core members. They are the first nodes.
     core: usize,
-    reader: PathBuf,
-    off: Vec<Process>,
-    new: u8,
+    reader_keyring: PathBuf,
+    without_gossip: Vec<Process>,
+    new_workers: u8,
 }
 
-impl Bench {
-    /// All agents run and know the core members.
-    async fn start(options: &Options) -> Result<Bench> {
-        let program = std::env::current_exe().context("where am I?")?;
+impl Benchmark {
+    /// Starts all agents, and waits until they know the core members.
+    async fn start(options: &Options) -> Result<Benchmark> {
+        let program = std::env::current_exe().context("cannot find this executable")?;
         let workers = options.nodes - options.core;
-        let plan = Plan { program: program.clone(), control_planes: options.core, workers, external: false, kubernetes: None };
-        let mut cluster = Cluster::lay_out(plan)?;
+        let config = ClusterConfig {
+            program: program.clone(),
+            control_planes: options.core,
+            workers,
+            load_balancer: false,
+            kubernetes: None,
+        };
+        let mut cluster = Cluster::prepare(config)?;
         let core = usize::from(options.core);
-        let reader = reader_keyring(&cluster, &program)?;
+        let reader_keyring = create_reader_keyring(&cluster, &program)?;
         let seed = cluster.nodes.first().context("there are nodes")?.gossip();
         for (index, node) in cluster.nodes.iter_mut().enumerate() {
             node.seeds = if index == 0 { Vec::new() } else { vec![seed] };
             if index >= core {
-                node.keyring.clone_from(&reader);
+                node.keyring.clone_from(&reader_keyring);
             }
         }
         for index in 0..core {
             cluster.start_apiserver(index)?;
         }
         for index in 0..core {
-            cluster.apiserver_ready(index).await?;
+            cluster.wait_for_apiserver(index).await?;
         }
-        let mut bench = Bench { cluster, core, reader, off: Vec::new(), new: 0 };
-        for host in 0..OFF_AGENTS {
-            let agent = bench.start_without_gossip(host)?;
-            bench.off.push(agent);
+        let mut benchmark = Benchmark { cluster, core, reader_keyring, without_gossip: Vec::new(), new_workers: 0 };
+        for number in 0..AGENTS_WITHOUT_GOSSIP {
+            let agent = benchmark.start_without_gossip(number)?;
+            benchmark.without_gossip.push(agent);
         }
-        let nodes: Vec<usize> = (0..bench.cluster.nodes.len()).collect();
+        let nodes: Vec<usize> = (0..benchmark.cluster.nodes.len()).collect();
         let (core, workers) = nodes.split_at(core);
-        bench.start_agents(core).await?;
-        for batch in workers.chunks(BATCH) {
-            bench.start_agents(batch).await?;
+        benchmark.start_agents(core).await?;
+        for batch in workers.chunks(NODES_PER_BATCH) {
+            benchmark.start_agents(batch).await?;
         }
-        Ok(bench)
+        Ok(benchmark)
     }
 
-    /// Starts these, and waits until they know that all core members are live.
+    /// Starts the agents of these nodes, and waits until they consider all core members live.
     async fn start_agents(&mut self, nodes: &[usize]) -> Result<()> {
         for index in nodes {
             self.cluster.start_agent(*index)?;
         }
         let core = self.core;
-        let settled = known_to_all(self.asked(nodes), move |status| status.live_core_members() >= core).await;
-        if let Some(death) = self.cluster.unexpected_death() {
-            anyhow::bail!("{death}");
+        let settled = wait_for_all(self.admin_addrs(nodes), move |status| status.live_core_members() >= core).await;
+        if let Some(exit) = self.cluster.unexpected_exit() {
+            anyhow::bail!("{exit}");
         }
         settled.map(drop)
     }
 
-    /// An agent that is told of the apiservers instead of hearing of them.
+    /// Returns how long the core members took to answer all of them, and the CPU of the busiest one, in percent of a core.
+    async fn start_light_workers(&mut self, workers: &mut LightWorkers) -> Result<(Duration, f64)> {
+        let core = self.core;
+        let mut used = || self.cluster.nodes[..core].iter_mut().map(|node| cpu(node.agent()?.pid())).collect::<Result<Vec<_>>>();
+        let (began, before) = (Instant::now(), used()?);
+        workers.start();
+        wait_until(WAIT_TIMEOUT, async || workers.are_answered_by(core)).await.context("a light worker gets no answer")?;
+        let busiest =
+            used()?.into_iter().zip(before).map(|(after, before)| after.saturating_sub(before)).max().unwrap_or_default();
+        Ok((began.elapsed(), 100.0 * busiest.div_duration_f64(began.elapsed())))
+    }
+
+    /// Starts an agent that is configured with the apiservers.
     fn start_without_gossip(&self, number: u8) -> Result<Process> {
         let name = format!("off-{}", number + 1);
-        let at = |port| self.cluster.subnet().at(FIRST_FREE_HOST + number, port).to_string();
+        let addr = |port| self.cluster.subnet().addr(FIRST_FREE_HOST + number, port).to_string();
         let state = self.cluster.dir().join(format!("{name}-state"));
-        let ca = self.cluster.ca.certificate();
+        let ca = self.cluster.ca.cert_file();
         let mut args: Vec<std::ffi::OsString> =
             ["agent", "run", "--cluster", "lab", "--gossip-listen", "off"].map(Into::into).into();
-        let (listen, admin) = (at(PROXY_PORT), at(ADMIN_PORT));
+        let (listen, admin) = (addr(PROXY_PORT), addr(ADMIN_PORT));
         args.extend(["--node", &name, "--listen", &listen, "--admin", &admin].map(Into::into));
         args.extend(["--state-dir".into(), state.into(), "--ca".into(), ca.into()]);
         for apiserver in &self.cluster.apiservers {
-            args.extend(["--endpoint".into(), apiserver.addr.to_string().into()]);
+            args.extend(["--static-endpoint".into(), apiserver.addr.to_string().into()]);
         }
-        self.cluster.spawn(&name, args)
+        self.cluster.start_subcommand(&name, args)
     }
 
-    /// Where these nodes are asked.
-    fn asked(&self, nodes: &[usize]) -> Vec<SocketAddr> {
+    fn admin_addrs(&self, nodes: &[usize]) -> Vec<SocketAddr> {
         nodes.iter().filter_map(|index| self.cluster.nodes.get(*index)).map(Node::admin).collect()
     }
 
-    /// Bytes, packets, CPU and memory while nothing happens.
-    async fn idle(&mut self, span: Duration, measured: &mut Measured, check: &mut Check) -> Result<()> {
-        let mut pids: Vec<u32> = self.off.iter().map(Process::pid).collect();
+    /// Measures traffic, CPU and memory of idle agents.
+    async fn idle(&mut self, duration: Duration, measurements: &mut Measurements, plausibility: &mut Plausibility) -> Result<()> {
+        let mut pids: Vec<u32> = self.without_gossip.iter().map(Process::pid).collect();
         let off = pids.len();
         for node in &mut self.cluster.nodes {
             pids.push(node.agent()?.pid());
         }
-        let before = self.counted().await?;
-        sleep(BREATH).await;
-        let idle = idle::watch(&pids, span).await?;
-        let after = self.counted().await?;
-        let sent: Vec<Sent> = before.iter().zip(&after).map(|(before, after)| after.since(before)).collect();
-        *check = Check { agents_udp_per_second: Some(sent.iter().map(|sent| sent.packets).sum()), ..idle.check };
+        let before = self.read_counters().await?;
+        sleep(DELAY_AFTER_METRICS).await;
+        let idle = idle::measure(&pids, duration).await?;
+        let after = self.read_counters().await?;
+        let sent: Vec<SendRate> = before.iter().zip(&after).map(|(before, after)| after.rate_since(before)).collect();
+        let agents_udp_per_second = Some(sent.iter().map(|sent| sent.packets).sum());
+        *plausibility = Plausibility { agents_udp_per_second, ..idle.plausibility };
 
         let (core, workers) = sent.split_at(self.core);
         let worker_bytes = mean(workers.iter().map(|sent| sent.bytes));
         let worker_packets = mean(workers.iter().map(|sent| sent.packets));
-        measured.insert(Figure::WorkerSent, worker_bytes);
-        measured.insert(Figure::WorkerPackets, worker_packets);
+        measurements.insert(Figure::WorkerSent, worker_bytes);
+        measurements.insert(Figure::WorkerPackets, worker_packets);
         if worker_packets > 0.0 {
-            measured.insert(Figure::WorkerPacketSize, worker_bytes / worker_packets);
+            measurements.insert(Figure::WorkerPacketSize, worker_bytes / worker_packets);
         }
-        measured.insert(Figure::CoreSent, mean(core.iter().map(|sent| sent.bytes)) / 1_000.0);
-        measured.insert(Figure::CorePackets, mean(core.iter().map(|sent| sent.packets)));
+        measurements.insert(Figure::CoreSent, mean(core.iter().map(|sent| sent.bytes)) / 1_000.0);
+        measurements.insert(Figure::CorePackets, mean(core.iter().map(|sent| sent.packets)));
 
         let memory: Vec<Memory> = pids.iter().map(|pid| memory(*pid)).collect::<Result<_>>()?;
-        let rows = [
+        let groups = [
             (0..off, Figure::OffCpu, Figure::OffPss, None),
             (off..off + self.core, Figure::CoreCpu, Figure::CorePss, Some(Figure::CoreRss)),
             (off + self.core..pids.len(), Figure::WorkerCpu, Figure::WorkerPss, Some(Figure::WorkerRss)),
         ];
-        for (range, cpu, pss, rss) in rows {
+        for (range, cpu, pss, rss) in groups {
             let megabytes = |of: fn(&Memory) -> u64| mean(memory[range.clone()].iter().map(|memory| of(memory) as f64 / 1e6));
-            measured.insert(cpu, mean(idle.cpu[range.clone()].iter().copied()));
-            measured.insert(pss, megabytes(|memory| memory.proportional));
+            measurements.insert(cpu, mean(idle.cpu[range.clone()].iter().copied()));
+            measurements.insert(pss, megabytes(|memory| memory.proportional));
             if let Some(rss) = rss {
-                measured.insert(rss, megabytes(|memory| memory.resident));
+                measurements.insert(rss, megabytes(|memory| memory.resident));
             }
         }
-        // They are of no more use.
-        self.off.clear();
+        // They are not needed any more.
+        self.without_gossip.clear();
         Ok(())
     }
 
-    /// What all agents have sent so far.
-    async fn counted(&self) -> Result<Vec<Counted>> {
-        let mut counted = Vec::new();
+    async fn read_counters(&self) -> Result<Vec<SendCounter>> {
+        let mut counters = Vec::new();
         for node in &self.cluster.nodes {
-            let metrics = page(node.admin(), "/metrics").await.with_context(|| node.name.clone())?;
-            let out = |name: &str| {
+            let metrics = admin_page(node.admin(), "/metrics").await.with_context(|| node.name.clone())?;
+            let sent = |name: &str| {
                 let name = format!("prismesh_gossip_{name}_total{{direction=\"out\"}} ");
                 let value = metrics.lines().find_map(|line| line.strip_prefix(name.as_str()));
                 let number = value.and_then(|value| value.trim().parse::<u64>().ok());
                 number.with_context(|| format!("{} has no metric {name}", node.name))
             };
-            let packets = out("datagrams")?;
-            counted.push(Counted { at: Instant::now(), packets, bytes: out("bytes")? + HEADERS * packets });
+            let packets = sent("datagrams")?;
+            counters.push(SendCounter { at: Instant::now(), packets, bytes: sent("bytes")? + HEADER_BYTES * packets });
         }
-        Ok(counted)
+        Ok(counters)
     }
 
-    /// New workers, one after the other, with a core member for their seed and then with a worker.
-    async fn new_workers(&mut self, measured: &mut Measured) -> Result<()> {
+    /// Starts new workers one after another, first with a core member as their seed, then with a worker.
+    async fn new_workers(&mut self, measurements: &mut Measurements) -> Result<()> {
         let seeds =
             [(0, Figure::JoinByCore, Figure::JoinByCoreSlowest), (self.core, Figure::JoinByWorker, Figure::JoinByWorkerSlowest)];
         for (seed, median, slowest) in seeds {
@@ -194,172 +226,167 @@ impl Bench {
                 times.push(self.new_worker(seed).await?);
             }
             if let Some(times) = median_and_slowest(times) {
-                measured.insert(median, times.0);
-                measured.insert(slowest, times.1);
+                measurements.insert(median, times.0);
+                measurements.insert(slowest, times.1);
             }
         }
         Ok(())
     }
 
-    /// From the start of a process to the moment when it knows the records of all core members. It is gone afterwards.
+    /// Measures the time from the start of a new worker until it has the records of all core members. Stops it afterwards.
     async fn new_worker(&mut self, seed: SocketAddr) -> Result<Duration> {
         let index = self.cluster.nodes.len();
-        let host = FIRST_FREE_HOST + OFF_AGENTS + self.new;
-        self.new += 1;
+        let host = FIRST_FREE_HOST + AGENTS_WITHOUT_GOSSIP + self.new_workers;
+        self.new_workers += 1;
         self.cluster.nodes.push(Node {
-            name: format!("new-{}", self.new),
-            ip: self.cluster.subnet().host(host),
+            name: format!("new-{}", self.new_workers),
+            ip: self.cluster.subnet().ip(host),
             apiserver: None,
             seeds: vec![seed],
-            external: None,
+            load_balancer: None,
             flags: Vec::new(),
             cluster: "lab".to_owned(),
-            keyring: self.reader.clone(),
+            keyring: self.reader_keyring.clone(),
             agent: None,
         });
         let admin = self.cluster.nodes[index].admin();
         let began = Instant::now();
         self.cluster.start_agent(index)?;
         let core = self.core;
-        let known = known(admin, CLOSE_LOOK, &move |status: &Status| status.core_members() >= core).await;
+        let knows_all = move |status: &Status| status.core_members() >= core;
+        let at = wait_for_one(admin, PRECISE_POLL_INTERVAL, &knows_all).await;
         self.cluster.nodes.truncate(index);
-        Ok(known? - began)
+        Ok(at? - began)
     }
 
-    /// The last core member is told to leave; it is back afterwards.
-    async fn leaving(&mut self, measured: &mut Measured) -> Result<()> {
+    /// Terminates the agent of the last core member, and starts it again afterwards.
+    async fn leaving(&mut self, measurements: &mut Measurements) -> Result<()> {
         let index = self.core - 1;
-        let (name, others) = self.all_but(index)?;
+        let (name, others) = self.others(index)?;
         let agent = self.cluster.nodes[index].agent()?;
         let began = Instant::now();
         agent.terminate()?;
-        let last = known_to_all(others, move |status| status.gone_or(&name, |peer| peer.agent == "leaving")).await?;
-        measured.insert(Figure::Leaving, millis(last - began));
-        self.cluster.nodes[index].agent()?.end(PATIENCE).await?;
-        self.back(index).await
+        let last = wait_for_all(others, move |status| status.is_gone_or(&name, |peer| peer.agent == "leaving")).await?;
+        measurements.insert(Figure::Leaving, millis(last - began));
+        self.cluster.nodes[index].agent()?.wait_for_exit(WAIT_TIMEOUT).await?;
+        self.restart(index).await
     }
 
-    /// The agent of the last core member but one is killed; it is back afterwards.
-    ///
-    /// Another one than left before: news of one member's going and coming that follow one another are paced.
-    async fn crash(&mut self, measured: &mut Measured) -> Result<()> {
+    /// Kills the agent of the last core member but one, and starts it again afterwards. It is not the one that has left
+    /// before, because successive changes of one member are published with a delay.
+    async fn crash(&mut self, measurements: &mut Measurements) -> Result<()> {
         let index = self.core.saturating_sub(2);
-        let (name, others) = self.all_but(index)?;
+        let (name, others) = self.others(index)?;
         let (core, workers) = others.split_at(self.core - 1);
         let agent = self.cluster.nodes[index].agent()?;
         let began = Instant::now();
         agent.kill();
-        let gone = move |status: &Status| status.gone_or(&name, |_| false);
-        let (core, workers) = tokio::join!(known_to_all(core.to_vec(), gone.clone()), known_to_all(workers.to_vec(), gone));
+        let gone = move |status: &Status| status.is_gone_or(&name, |_| false);
+        let (core, workers) = tokio::join!(wait_for_all(core.to_vec(), gone.clone()), wait_for_all(workers.to_vec(), gone));
         let (core, workers) = (core?, workers?);
         if self.core > 1 {
-            measured.insert(Figure::CrashCore, millis(core - began));
+            measurements.insert(Figure::CrashCore, millis(core - began));
         }
-        measured.insert(Figure::Crash, millis(core.max(workers) - began));
-        self.back(index).await
+        measurements.insert(Figure::Crash, millis(core.max(workers) - began));
+        self.restart(index).await
     }
 
-    /// Starts a core member's agent again, and waits until all know it.
-    async fn back(&mut self, index: usize) -> Result<()> {
+    /// Starts the agent of a core member again, and waits until all others consider it live and it considers them live.
+    async fn restart(&mut self, index: usize) -> Result<()> {
         self.cluster.start_agent(index)?;
-        let (name, others) = self.all_but(index)?;
-        let back =
+        let (name, others) = self.others(index)?;
+        let is_back =
             move |status: &Status| status.peers.iter().any(|peer| peer.name == name && peer.alive && peer.agent == "running");
-        known_to_all(others, back).await.context("it came back")?;
-        // The core members' own looks at one another.
+        wait_for_all(others, is_back).await.context("after its restart")?;
         let core = self.core;
-        known_to_all(self.asked(&[index]), move |status| status.live_core_members() >= core).await.map(drop)
+        wait_for_all(self.admin_addrs(&[index]), move |status| status.live_core_members() >= core).await.map(drop)
     }
 
-    /// An apiserver drains: from the moment when its own node's agent shows it.
-    async fn draining(&mut self, measured: &mut Measured) -> Result<()> {
-        let (name, others) = self.all_but(0)?;
+    /// Measures the time from when the agent of an apiserver's own node shows that it drains until all others show it.
+    async fn draining(&mut self, measurements: &mut Measurements) -> Result<()> {
+        let (name, others) = self.others(0)?;
         let own = self.cluster.nodes[0].admin();
         let apiserver = self.cluster.apiservers.first_mut().context("there is an apiserver")?;
         let addr = apiserver.addr;
         apiserver.process()?.terminate()?;
-        // Who was not asked in time sees its end: that counts, and later.
+        // A node that is asked too late shows that the apiserver is down. That counts as well, with its later time.
         let drains = |state: Option<&str>| matches!(state, Some("draining" | "down"));
-        let own_drains = move |status: &Status| drains(status.verdict(addr));
-        let told = move |status: &Status| status.peers.iter().any(|peer| peer.name == name && drains(peer.apiserver.as_deref()));
-        let (own, last) = tokio::join!(known(own, CLOSE_LOOK, &own_drains), known_to_all(others, told));
-        measured.insert(Figure::Draining, millis(last?.saturating_duration_since(own?)));
+        let own_drains = move |status: &Status| drains(status.state(addr));
+        let reported =
+            move |status: &Status| status.peers.iter().any(|peer| peer.name == name && drains(peer.apiserver.as_deref()));
+        let (own, last) = tokio::join!(wait_for_one(own, PRECISE_POLL_INTERVAL, &own_drains), wait_for_all(others, reported));
+        measurements.insert(Figure::Draining, millis(last?.saturating_duration_since(own?)));
         Ok(())
     }
 
-    /// The name of a core member, and where a sample of the workers and all other core members are asked.
-    fn all_but(&self, index: usize) -> Result<(String, Vec<SocketAddr>)> {
+    /// The name of a core member, and the admin addresses of all other core members and of a sample of the workers.
+    fn others(&self, index: usize) -> Result<(String, Vec<SocketAddr>)> {
         let name = self.cluster.nodes.get(index).context("no such node")?.name.clone();
         let all: Vec<usize> = (0..self.cluster.nodes.len()).collect();
         let (core, workers) = all.split_at(self.core);
         let mut others: Vec<usize> = core.iter().copied().filter(|other| *other != index).collect();
-        others.extend(sample(workers, SAMPLE));
-        Ok((name, self.asked(&others)))
+        others.extend(sample(workers, NODES_PER_SAMPLE));
+        Ok((name, self.admin_addrs(&others)))
     }
 }
 
-/// What an agent has sent since it started.
-struct Counted {
+/// What an agent has sent since its start, IPv4 and UDP headers included.
+struct SendCounter {
     at: Instant,
     packets: u64,
     bytes: u64,
 }
 
-/// What an agent sends in a second.
-struct Sent {
+/// Packets and bytes per second.
+struct SendRate {
     packets: f64,
     bytes: f64,
 }
 
-impl Counted {
-    fn since(&self, before: &Counted) -> Sent {
+impl SendCounter {
+    fn rate_since(&self, before: &SendCounter) -> SendRate {
         let seconds = (self.at - before.at).as_secs_f64().max(f64::EPSILON);
         let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
-        Sent { packets: rate(self.packets, before.packets), bytes: rate(self.bytes, before.bytes) }
+        SendRate { packets: rate(self.packets, before.packets), bytes: rate(self.bytes, before.bytes) }
     }
 }
 
-/// When the last of these nodes knew it.
-async fn known_to_all(
-    nodes: Vec<SocketAddr>,
-    knows: impl Fn(&Status) -> bool + Clone + Send + Sync + 'static,
+/// Waits until the status of all these agents fulfils a condition, and returns when the last one did.
+async fn wait_for_all(
+    agents: Vec<SocketAddr>,
+    condition: impl Fn(&Status) -> bool + Clone + Send + Sync + 'static,
 ) -> Result<Instant> {
-    let mut asked = JoinSet::new();
-    for node in nodes {
-        let knows = knows.clone();
-        asked.spawn(async move { known(node, LOOK, &knows).await });
+    let mut waiting = JoinSet::new();
+    for agent in agents {
+        let condition = condition.clone();
+        waiting.spawn(async move { wait_for_one(agent, POLL_INTERVAL, &condition).await });
     }
     let mut last = Instant::now();
-    while let Some(known) = asked.join_next().await {
-        last = last.max(known??);
+    while let Some(at) = waiting.join_next().await {
+        last = last.max(at??);
     }
     Ok(last)
 }
 
-/// When a node knew it: the moment of its first answer that says so.
-async fn known(node: SocketAddr, every: Duration, knows: &(impl Fn(&Status) -> bool + Sync)) -> Result<Instant> {
-    let deadline = Instant::now() + PATIENCE;
-    let mut looks = interval(every);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+/// Polls an agent until its status fulfils a condition, and returns when that status arrived.
+async fn wait_for_one(agent: SocketAddr, every: Duration, condition: &(impl Fn(&Status) -> bool + Sync)) -> Result<Instant> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let mut ticks = interval(every);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
-        let status = Status::of(node).await;
-        if status.as_ref().is_ok_and(knows) {
+        ticks.tick().await;
+        let status = Status::fetch(agent).await;
+        if status.as_ref().is_ok_and(condition) {
             return Ok(Instant::now());
         }
-        ensure!(Instant::now() < deadline, "{node} does not know it after {PATIENCE:?}: {status:?}");
+        ensure!(Instant::now() < deadline, "{agent} does not show it after {WAIT_TIMEOUT:?}: {status:?}");
     }
 }
 
-/// What workers hold, in a file.
-fn reader_keyring(cluster: &Cluster, program: &std::path::Path) -> Result<PathBuf> {
+/// Writes the reader keyring, which workers have, to a file.
+fn create_reader_keyring(cluster: &Cluster, program: &Path) -> Result<PathBuf> {
     let full = &cluster.nodes.first().context("there are nodes")?.keyring;
-    let mut command = Command::new(program);
-    command.args(["agent", "key", "public"]).arg(full).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().context("cannot run key public")?;
-    // It ends with its standard input, which waiting for it would close.
-    let _stdin = child.stdin.take();
-    let output = child.wait_with_output()?;
+    let output = run_to_exit(Command::new(program).args(["agent", "key", "public"]).arg(full))?;
     ensure!(output.status.success(), "key public failed: {}", String::from_utf8_lossy(&output.stderr));
     let reader = cluster.dir().join("keyring.reader");
     let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&reader)?;

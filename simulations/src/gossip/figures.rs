@@ -1,4 +1,4 @@
-//! The figures, their goals, and how they are printed.
+//! The measured figures, their goals, and the report.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,53 +9,47 @@ use serde::Serialize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Figure {
-    /// An idle worker sends, in whole IPv4 datagrams.
+    /// Traffic that an idle worker sends, IPv4 and UDP headers included.
     WorkerSent,
-    /// The same in packets.
     WorkerPackets,
-    /// The mean size of these packets.
     WorkerPacketSize,
-    /// A core member sends, in whole IPv4 datagrams.
+    /// Traffic that a core member sends, IPv4 and UDP headers included.
     CoreSent,
-    /// The same in packets.
     CorePackets,
-    /// An idle agent without gossip uses.
+    /// CPU of an idle agent without gossip.
     OffCpu,
-    /// An idle worker's agent uses.
     WorkerCpu,
-    /// A core member's agent uses.
     CoreCpu,
-    /// Memory of an agent without gossip, shared pages by share.
+    /// Memory of an agent without gossip, with shared pages counted proportionally.
     OffPss,
-    /// Memory of a worker's agent, shared pages by share.
     WorkerPss,
-    /// Memory of a worker's agent, shared pages in full.
+    /// Memory of a worker's agent, with shared pages counted in full.
     WorkerRss,
-    /// Memory of a core member's agent, shared pages by share.
     CorePss,
-    /// Memory of a core member's agent, shared pages in full.
     CoreRss,
-    /// A new worker whose seed is a core member knows the records of all core members: median.
+    /// Median time until a new worker whose seed is a core member has the records of all core members.
     JoinByCore,
-    /// The same, the slowest.
     JoinByCoreSlowest,
-    /// A new worker whose seed is a worker knows the records of all core members: median.
+    /// The same for a new worker whose seed is a worker.
     JoinByWorker,
-    /// The same, the slowest.
     JoinByWorkerSlowest,
-    /// The last node knows that a core member leaves.
+    /// Time until the last node knows that a core member leaves.
     Leaving,
-    /// The last node knows that an apiserver drains, after the agent of its own node.
+    /// Time from when the agent of an apiserver's node knows that it drains until the last node knows it.
     Draining,
-    /// The last of the other core members knows that the agent of a core member was killed.
+    /// Time until the last of the other core members knows that the agent of a core member was killed.
     CrashCore,
-    /// The last node knows it.
+    /// Time until the last node knows it.
     Crash,
+    /// Time until all core members have answered all light workers, after these were restarted at once.
+    Restart,
+    /// CPU of the busiest core member in that time.
+    RestartCpu,
 }
 
 impl Figure {
-    /// All of them, in the order of the table.
-    const ALL: [Figure; 21] = [
+    /// All figures, in the order of the table.
+    const ALL: [Figure; 23] = [
         Figure::WorkerSent,
         Figure::WorkerPackets,
         Figure::WorkerPacketSize,
@@ -77,85 +71,86 @@ impl Figure {
         Figure::Draining,
         Figure::CrashCore,
         Figure::Crash,
+        Figure::Restart,
+        Figure::RestartCpu,
     ];
 
-    /// What it is, and its unit.
-    fn described(self) -> (&'static str, &'static str) {
+    /// Description and unit.
+    fn describe(self) -> (&'static str, &'static str) {
         match self {
-            Figure::WorkerSent => ("worker, idle, sends", "B/s"),
-            Figure::WorkerPackets => ("worker, idle, sends", "packets/s"),
-            Figure::WorkerPacketSize => ("worker, idle, mean packet", "B"),
-            Figure::CoreSent => ("core member, sends", "kB/s"),
-            Figure::CorePackets => ("core member, sends", "packets/s"),
-            Figure::OffCpu => ("agent with gossip off, idle, CPU", "% of a core"),
-            Figure::WorkerCpu => ("worker, idle, CPU", "% of a core"),
-            Figure::CoreCpu => ("core member, CPU", "% of a core"),
-            Figure::OffPss => ("agent with gossip off, PSS", "MB"),
-            Figure::WorkerPss => ("worker, PSS", "MB"),
-            Figure::WorkerRss => ("worker, RSS", "MB"),
-            Figure::CorePss => ("core member, PSS", "MB"),
-            Figure::CoreRss => ("core member, RSS", "MB"),
-            Figure::JoinByCore => ("new worker knows all core members, seed is one of them, median", "ms"),
+            Figure::WorkerSent => ("worker, idle: sends", "B/s"),
+            Figure::WorkerPackets => ("worker, idle: sends", "packets/s"),
+            Figure::WorkerPacketSize => ("worker, idle: mean packet", "B"),
+            Figure::CoreSent => ("core member: sends", "kB/s"),
+            Figure::CorePackets => ("core member: sends", "packets/s"),
+            Figure::OffCpu => ("agent without gossip, idle: CPU", "% of a core"),
+            Figure::WorkerCpu => ("worker, idle: CPU", "% of a core"),
+            Figure::CoreCpu => ("core member: CPU", "% of a core"),
+            Figure::OffPss => ("agent without gossip: PSS", "MB"),
+            Figure::WorkerPss => ("worker: PSS", "MB"),
+            Figure::WorkerRss => ("worker: RSS", "MB"),
+            Figure::CorePss => ("core member: PSS", "MB"),
+            Figure::CoreRss => ("core member: RSS", "MB"),
+            Figure::JoinByCore => ("new worker knows the core, seed in the core: median", "ms"),
             Figure::JoinByCoreSlowest => ("... slowest", "ms"),
-            Figure::JoinByWorker => ("new worker knows all core members, seed is a worker, median", "ms"),
+            Figure::JoinByWorker => ("new worker knows the core, seed is a worker: median", "ms"),
             Figure::JoinByWorkerSlowest => ("... slowest", "ms"),
-            Figure::Leaving => ("core member leaves, known on the last node", "ms"),
-            Figure::Draining => ("apiserver drains, known on the last node after its own", "ms"),
-            Figure::CrashCore => ("core member's agent is killed, known on the last core member", "ms"),
-            Figure::Crash => ("... on the last node", "ms"),
+            Figure::Leaving => ("core member leaves: last node knows", "ms"),
+            Figure::Draining => ("apiserver drains: last node knows, after its own", "ms"),
+            Figure::CrashCore => ("core member is killed: last core member knows", "ms"),
+            Figure::Crash => ("... last node knows", "ms"),
+            Figure::Restart => ("all light workers restart: all are answered", "ms"),
+            Figure::RestartCpu => ("... CPU of the busiest core member", "% of a core"),
         }
     }
 }
 
-/// What one kind of agent showed.
-pub(super) type Measured = BTreeMap<Figure, f64>;
+pub(super) type Measurements = BTreeMap<Figure, f64>;
 
-/// How and where it was measured.
+/// How and where the figures were measured.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Conditions {
-    /// Agents.
-    pub(super) nodes: u8,
-    /// Those of them that are core members.
+    /// Number of agents and light workers.
+    pub(super) nodes: u16,
+    /// Number of core members among them.
     pub(super) core: u8,
     /// How long idle agents were measured.
     pub(super) seconds: f64,
-    /// Whether this build is optimised.
+    /// Whether this is an optimised build.
     pub(super) optimised: bool,
-    /// The machine's cores.
+    /// Number of the machine's cores.
     pub(super) cores: usize,
-    /// The machine's load average before the first agent was started.
+    /// Load average before the first agent was started.
     pub(super) load_average: f64,
 }
 
-/// What else is worth knowing of one kind of agent's run.
+/// Values that show whether the figures can be trusted.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub(super) struct Check {
-    /// Cores that processes outside the measurement used meanwhile, apiservers of the lab included.
+pub(super) struct Plausibility {
+    /// Cores that all other processes used at the same time, apiservers of the lab included.
     pub(super) others_cores: f64,
-    /// UDP datagrams a second of the whole network, by its kernel.
+    /// UDP datagrams per second in the whole network, by the kernel's counter.
     pub(super) kernel_udp_per_second: f64,
-    /// The same by the agents' own counters, where they have some.
+    /// The same by the agents' own counters.
     pub(super) agents_udp_per_second: Option<f64>,
-    /// IP bytes a second of all protocols in the whole network, probes included.
+    /// IP bytes per second of all protocols in the whole network, probes included.
     pub(super) network_bytes_per_second: f64,
 }
 
-/// Everything.
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) conditions: Conditions,
-    pub(super) prismesh: Measured,
-    pub(super) check: Check,
-    pub(super) serf: Option<(Measured, Check)>,
+    pub(super) prismesh: Measurements,
+    pub(super) plausibility: Plausibility,
+    pub(super) serf: Option<(Measurements, Plausibility)>,
 }
 
-/// A row of the table.
 #[derive(Debug, Serialize)]
 struct Row {
     figure: Figure,
     what: &'static str,
     unit: &'static str,
-    /// At most this.
+    /// The highest value that meets the goal.
     goal: Option<f64>,
     prismesh: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -165,113 +160,120 @@ struct Row {
 #[derive(Serialize)]
 struct Json<'a> {
     conditions: &'a Conditions,
-    prismesh_check: Check,
+    prismesh_check: Plausibility,
     #[serde(skip_serializing_if = "Option::is_none")]
-    serf_check: Option<Check>,
+    serf_check: Option<Plausibility>,
     figures: Vec<Row>,
 }
 
 impl Report {
-    /// For programs.
     pub(super) fn json(&self) -> serde_json::Result<Vec<u8>> {
         serde_json::to_vec_pretty(&Json {
             conditions: &self.conditions,
-            prismesh_check: self.check,
-            serf_check: self.serf.as_ref().map(|(_, check)| *check),
+            prismesh_check: self.plausibility,
+            serf_check: self.serf.as_ref().map(|(_, plausibility)| *plausibility),
             figures: self.rows(),
         })
     }
 
-    /// For people.
     pub(super) fn table(&self) -> String {
         let rows = self.rows();
-        let head = rows.iter().map(|row| row.what.chars().count()).max().unwrap_or_default();
+        let width = rows.iter().map(|row| row.what.chars().count()).max().unwrap_or_default();
         let mut text = String::new();
-        let serf = if self.serf.is_some() { format!(" | {:>9}", "serf") } else { String::new() };
-        let _ = writeln!(text, "{:head$} | {:11} | {:>9} | {:>9}{serf}", "figure", "unit", "at most", "prismesh");
-        let _ = writeln!(text, "{}", "-".repeat(head + 38 + serf.len()));
+        let serf = if self.serf.is_some() { format!(" {:>7}", "serf") } else { String::new() };
+        let _ = writeln!(text, "{:width$} {:11} {:>6} {:>8}{serf}", "figure", "unit", "goal", "prismesh");
+        let _ = writeln!(text, "{}", "-".repeat(width + 28 + serf.len()));
         for row in &rows {
-            let serf = if self.serf.is_some() { format!(" | {:>9}", number(row.serf)) } else { String::new() };
+            let serf = if self.serf.is_some() { format!(" {:>7}", number(row.serf)) } else { String::new() };
             let Row { what, unit, .. } = row;
-            let missed = if row.prismesh.zip(row.goal).is_some_and(|(is, goal)| is > goal) { "  missed" } else { "" };
+            let missed = if row.prismesh.zip(row.goal).is_some_and(|(value, goal)| value > goal) { " missed" } else { "" };
             let (goal, prismesh) = (number(row.goal), number(row.prismesh));
-            let _ = writeln!(text, "{what:head$} | {unit:11} | {goal:>9} | {prismesh:>9}{serf}{missed}");
+            let _ = writeln!(text, "{what:width$} {unit:11} {goal:>6} {prismesh:>8}{serf}{missed}");
         }
-        let _ = writeln!(text, "\n{}", self.conditions.told());
-        let _ = writeln!(text, "prismesh: {}", self.check.told());
-        if let Some((_, check)) = &self.serf {
-            let _ = writeln!(text, "serf: {}", check.told());
+        let _ = writeln!(text, "\n{}", self.conditions.describe());
+        let _ = writeln!(text, "prismesh: {}", self.plausibility.describe());
+        if let Some((_, plausibility)) = &self.serf {
+            let _ = writeln!(text, "serf: {}", plausibility.describe());
         }
         text
     }
 
     fn rows(&self) -> Vec<Row> {
         let row = |figure: Figure| {
-            let (what, unit) = figure.described();
+            let (what, unit) = figure.describe();
             let serf = self.serf.as_ref().and_then(|(serf, _)| serf.get(&figure).copied());
             let prismesh = self.prismesh.get(&figure).copied();
             Row { figure, what, unit, goal: self.goal(figure), prismesh, serf }
         };
-        Figure::ALL.into_iter().map(row).collect()
+        Figure::ALL.into_iter().map(row).filter(|row| row.prismesh.is_some() || row.serf.is_some()).collect()
     }
 
-    /// The goal of a figure in a cluster of this size; [`None`] where there is none.
+    /// The goal for a cluster of this size; [`None`] if the figure has none.
     fn goal(&self, figure: Figure) -> Option<f64> {
         let Conditions { nodes, core, .. } = self.conditions;
         match figure {
             Figure::WorkerSent => (core <= 5).then_some(140.0),
-            Figure::CoreSent => core_goal(nodes, core),
-            // What it is with gossip off, and 0.03% of a core.
+            Figure::CoreSent => core_traffic_goal(nodes, core),
+            // Gossip may add 0.03% of a core.
             Figure::WorkerCpu => self.prismesh.get(&Figure::OffCpu).map(|off| off + 0.03),
-            Figure::CoreCpu => Some(3.0),
+            Figure::CoreCpu => (nodes <= 5_000).then_some(3.0),
             Figure::JoinByCore | Figure::JoinByCoreSlowest => Some(100.0),
             Figure::JoinByWorker | Figure::JoinByWorkerSlowest => Some(200.0),
-            // One network delay beside it, of which loopback has none.
+            // The goal allows one network delay in addition. Loopback has none.
             Figure::Leaving | Figure::Draining => Some(100.0),
             Figure::Crash => (core >= 3).then_some(2_000.0),
+            Figure::Restart => (nodes <= 5_000).then_some(3_000.0),
+            Figure::RestartCpu => Some(20.0),
             _ => None,
         }
     }
 }
 
-/// Goals in kB/s are set for 50 and 1,000 nodes. Between them they grow as the number of Reports does that a core member answers, and
-/// below 50 nodes the first one holds.
-fn core_goal(nodes: u8, core: u8) -> Option<f64> {
-    let (at_50, at_1000) = match core {
-        ..=3 => (8.0, 36.0),
-        4..=5 => (13.0, 45.0),
+/// Traffic that a core member may send, in kB/s. Between 50 and 1,000 nodes the goal grows with
+/// the number of Reports that a core member answers; below 50 nodes it stays the same.
+fn core_traffic_goal(nodes: u16, core: u8) -> Option<f64> {
+    let (at_50, at_1000, at_10000) = match core {
+        ..=3 => (8.0, 36.0, 100.0),
+        4..=5 => (13.0, 45.0, 110.0),
         _ => return None,
     };
-    // The period of `src/gossip/reporter.rs`.
+    match nodes {
+        ..=1_000 => {}
+        1_001..=5_000 => return Some(60.0),
+        _ => return (nodes <= 10_000).then_some(at_10000),
+    }
+    // The report interval of `src/gossip/exchange/report_schedule.rs`.
     let reports = |nodes: f64| nodes / (nodes / 125.0).max(f64::from(core) * 4.0 / 3.0).max(4.0);
-    let (now, least, most) = (reports(f64::from(nodes)), reports(50.0), reports(1_000.0));
-    Some(at_50 + (at_1000 - at_50) * (now - least).max(0.0) / (most - least))
+    let (now, min, max) = (reports(f64::from(nodes)), reports(50.0), reports(1_000.0));
+    Some(at_50 + (at_1000 - at_50) * (now - min).max(0.0) / (max - min))
 }
 
 impl Conditions {
-    fn told(&self) -> String {
+    fn describe(&self) -> String {
         let Conditions { nodes, core, seconds, optimised, cores, load_average } = self;
-        let build = if *optimised { "optimised build" } else { "build without optimisation: times and CPU mean little" };
+        let build = if *optimised { "optimised build" } else { "build without optimisation: times and CPU are not meaningful" };
         format!(
-            "{nodes} nodes, {core} of them core members; idle for {seconds:.0} s; {build}; {cores} cores, load average {load_average:.1} \
-             before the start"
+            "{nodes} nodes, {core} of them core members; idle for {seconds:.0} s; {build}; {cores} cores, load average \
+             {load_average:.1} before the start"
         )
     }
 }
 
-impl Check {
-    fn told(&self) -> String {
-        let agents =
-            self.agents_udp_per_second.map(|agents| format!(", by the agents' counters {agents:.1}")).unwrap_or_default();
+impl Plausibility {
+    fn describe(&self) -> String {
+        let agents = self.agents_udp_per_second.map(|agents| format!(", {agents:.1} by the agents' counters"));
         format!(
-            "other processes used {:.2} cores meanwhile; UDP datagrams a second in all by the kernel {:.1}{agents}; IP bytes a second in \
-             all, probes included, {:.0}",
-            self.others_cores, self.kernel_udp_per_second, self.network_bytes_per_second
+            "other processes used {:.2} cores; UDP datagrams per second: {:.1} by the kernel's counter{}; IP bytes per second, \
+             probes included: {:.0}",
+            self.others_cores,
+            self.kernel_udp_per_second,
+            agents.unwrap_or_default(),
+            self.network_bytes_per_second
         )
     }
 }
 
-/// Three digits that count.
+/// A value with three significant digits.
 fn number(value: Option<f64>) -> String {
     match value {
         None => "-".to_owned(),
@@ -287,16 +289,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn goals_grow_with_the_cluster_and_with_its_core() {
-        assert_eq!(core_goal(5, 3), Some(8.0));
-        assert_eq!(core_goal(50, 5), Some(13.0));
-        assert_eq!(core_goal(150, 3), Some(8.0 + 28.0 * 25.0 / 112.5));
-        assert_eq!(core_goal(50, 6), None);
+    fn the_traffic_goal_grows_with_the_cluster_and_its_core() {
+        assert_eq!(core_traffic_goal(5, 3), Some(8.0));
+        assert_eq!(core_traffic_goal(50, 5), Some(13.0));
+        assert_eq!(core_traffic_goal(150, 3), Some(8.0 + 28.0 * 25.0 / 112.5));
+        assert_eq!(core_traffic_goal(50, 6), None);
     }
 
     #[test]
-    fn each_figure_has_a_row_of_its_own() {
-        let whats: std::collections::BTreeSet<_> = Figure::ALL.into_iter().collect();
-        assert_eq!(whats.len(), Figure::ALL.len());
+    fn every_figure_has_exactly_one_row() {
+        let figures: std::collections::BTreeSet<_> = Figure::ALL.into_iter().collect();
+        assert_eq!(figures.len(), Figure::ALL.len());
     }
 }

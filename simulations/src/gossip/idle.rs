@@ -1,52 +1,52 @@
-//! A span in which nothing happens: what processes use and what their network carries meanwhile.
+//! Measures idle processes and their network.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
-use super::figures::Check;
-use super::kernel::{Network, cpu, machine_cpu, network};
+use super::figures::Plausibility;
+use crate::lab::procfs::{Network, cpu, machine_cpu, network};
 
-/// What passed in a span.
+/// What processes and their network did while nothing happened.
 pub(super) struct Idle {
-    /// CPU of each process, in % of a core, in the order in which they were given.
+    /// CPU of each process in percent of a core, in the order of the process ids.
     pub(super) cpu: Vec<f64>,
-    /// IP packets a second that the namespace sent.
+    /// IP packets per second that the namespace sent.
     pub(super) packets: f64,
-    /// The network and the rest of the machine.
-    pub(super) check: Check,
+    pub(super) plausibility: Plausibility,
 }
 
-/// Waits for so long and looks at these processes before and afterwards.
-pub(super) async fn watch(pids: &[u32], span: Duration) -> Result<Idle> {
-    let before = Look::at(pids)?;
-    sleep(span).await;
-    let after = Look::at(pids)?;
+/// Measures for this duration.
+pub(super) async fn measure(pids: &[u32], duration: Duration) -> Result<Idle> {
+    let before = Counters::read(pids)?;
+    sleep(duration).await;
+    let after = Counters::read(pids)?;
     let seconds = (after.at - before.at).as_secs_f64();
     let pairs = before.cpu.iter().zip(&after.cpu);
-    let used: Vec<f64> = pairs.map(|(before, after)| after.saturating_sub(*before).as_secs_f64() / seconds).collect();
-    let all = after.machine.saturating_sub(before.machine).as_secs_f64() / seconds;
+    let cores: Vec<f64> = pairs.map(|(before, after)| after.saturating_sub(*before).as_secs_f64() / seconds).collect();
+    let machine_cores = after.machine_cpu.saturating_sub(before.machine_cpu).as_secs_f64() / seconds;
     let rate = |of: fn(&Network) -> u64| of(&after.network).saturating_sub(of(&before.network)) as f64 / seconds;
-    let check = Check {
-        others_cores: (all - used.iter().sum::<f64>()).max(0.0),
+    let plausibility = Plausibility {
+        others_cores: (machine_cores - cores.iter().sum::<f64>()).max(0.0),
         kernel_udp_per_second: rate(|network| network.udp_datagrams),
         agents_udp_per_second: None,
         network_bytes_per_second: rate(|network| network.bytes),
     };
-    Ok(Idle { cpu: used.into_iter().map(|cores| cores * 100.0).collect(), packets: rate(|network| network.packets), check })
+    let cpu = cores.into_iter().map(|cores| cores * 100.0).collect();
+    Ok(Idle { cpu, packets: rate(|network| network.packets), plausibility })
 }
 
-struct Look {
+struct Counters {
     at: Instant,
     cpu: Vec<Duration>,
-    machine: Duration,
+    machine_cpu: Duration,
     network: Network,
 }
 
-impl Look {
-    fn at(pids: &[u32]) -> Result<Look> {
+impl Counters {
+    fn read(pids: &[u32]) -> Result<Counters> {
         let cpu = pids.iter().map(|pid| cpu(*pid)).collect::<Result<_>>()?;
-        Ok(Look { at: Instant::now(), cpu, machine: machine_cpu()?, network: network()? })
+        Ok(Counters { at: Instant::now(), cpu, machine_cpu: machine_cpu()?, network: network()? })
     }
 }

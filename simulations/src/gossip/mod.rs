@@ -1,8 +1,8 @@
-//! What gossip costs and how fast it is, measured with real agents: as many processes as there are nodes, on loopback addresses
-//! in a network namespace of their own, beside the goals of the design.
+//! Measures the cost and the speed of gossip with real agents, one process for each node, and compares the results with the
+//! goals of the design.
 //!
-//! The namespace makes the kernel's counters count nothing else, and lets many runs and machines use the same ports. Nothing
-//! here decides whether a figure is good enough: a figure that misses its goal is marked in the table.
+//! The agents run in a network namespace of their own. The kernel's counters thus count nothing else, and several runs on one
+//! machine can use the same ports. A figure that misses its goal is marked in the table, but does not fail the run.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -12,115 +12,117 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-use crate::demo::interrupted;
-use crate::lab::cluster::MOST_NODES;
-use crate::lab::netns::{Again, enter_again, inside};
-use crate::sim::span;
-use figures::{Check, Conditions, Measured, Report};
+use crate::lab::cluster::MAX_NODES;
+use crate::lab::netns::{self, Namespace};
+use crate::lab::process::wait_for_signal;
+use crate::lab::procfs;
+use crate::span;
+use figures::{Conditions, Measurements, Plausibility, Report};
 
 mod agents;
 mod figures;
 mod idle;
-mod kernel;
+mod light_workers;
 mod serf;
 
-/// Memory that a process is expected to need at most, in bytes. An agent's own pages are 5 to 10 MB.
-const MEMORY_A_PROCESS: u64 = 32 << 20;
-/// Processes beside those of the nodes: agents without gossip, a new worker, apiservers.
-const MORE_PROCESSES: u64 = 8;
-/// Processes that are started at a time: more would keep those that run from answering.
-const BATCH: usize = 10;
-/// Nodes that are asked, beside core members, when a piece of news is to be known to all.
-const SAMPLE: usize = 20;
+/// Upper estimate for the memory of a process, in bytes. The private pages of an agent take 5 to 10 MB.
+const MEMORY_PER_PROCESS: u64 = 32 << 20;
+/// Processes other than the nodes' agents: agents without gossip, a new worker, apiservers.
+const OTHER_PROCESSES: u64 = 8;
+/// Agents that are started at a time. With more, those that already run would answer too late.
+const NODES_PER_BATCH: usize = 10;
+/// Workers that are polled, besides all core members, to find out when all nodes have received a change.
+const NODES_PER_SAMPLE: usize = 20;
 /// New nodes that are measured for each kind of seed.
 const NEW_NODES: usize = 5;
-/// What is waited for takes no longer, or the run has failed.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks at a node.
-const LOOK: Duration = Duration::from_millis(20);
-/// Between two looks at a single new node.
-const CLOSE_LOOK: Duration = Duration::from_millis(5);
+/// Limit for everything that the measurement waits for.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Used where a single node is polled.
+const PRECISE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum of the durations that can be set.
+const MAX_DURATION: Duration = Duration::from_secs(3600);
 
-/// What the measurement takes.
+/// Command line of `simulations gossip`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Agents
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=i64::from(MOST_NODES)))]
+    /// Number of agents
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=i64::from(MAX_NODES)))]
     pub nodes: u8,
-    /// Those of them that are core members: control planes, each with an apiserver
+    /// Number of them that are core members: control-plane nodes, each with an apiserver
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=16))]
     pub core: u8,
+    /// Number of further workers that run only gossip, all in this process, as load for the core members
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=16_000), conflicts_with = "peer")]
+    pub light_workers: u16,
     /// How long idle agents are measured: 30s, 2m
     #[arg(long = "for", default_value = "60s", value_name = "SPAN", value_parser = span::parse)]
-    pub lasts: u64,
-    /// How long agents are left alone before that
-    #[arg(long, default_value = "15s", value_name = "SPAN", value_parser = span::parse)]
-    pub settle: u64,
-    /// Measure another program in the same way as well
+    pub duration_ms: u64,
+    /// Delay before that, in which the agents settle
+    #[arg(long = "settle", default_value = "15s", value_name = "SPAN", value_parser = span::parse)]
+    pub settle_ms: u64,
+    /// Measure another program in the same way
     #[arg(long, value_enum, value_name = "PROGRAM")]
     pub peer: Option<Peer>,
-    /// Write the result here, as JSON
+    /// Write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
 }
 
-/// Another program that gossips.
+/// Another program with a gossip protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Peer {
-    /// HashiCorp's serf, as its package installs it.
+    /// HashiCorp's serf; it must be installed
     Serf,
 }
 
-/// The longest span that idle agents are measured for, so that no run is without end.
-const LONGEST: Duration = Duration::from_secs(3600);
-
-/// Runs it. 0: everything was measured; 1: something could not be; 2: it could not begin.
+/// Runs the measurement. Exit codes: 0 everything was measured; 1 a measurement failed; 2 the run could not start.
 pub fn main(options: &Options) -> ExitCode {
-    match begin(options) {
+    match start(options) {
         Ok(code) => code,
         Err(error) => {
-            say(&format!("gossip cannot be measured: {error:#}"));
+            print(&format!("gossip cannot be measured: {error:#}"));
             ExitCode::from(2)
         }
     }
 }
 
-fn begin(options: &Options) -> Result<ExitCode> {
-    options.possible()?;
-    match enter_again(options.args())? {
-        Again::Inside => {}
-        Again::Ended(code) => return Ok(ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1))),
-        Again::Forbidden(why) => anyhow::bail!("{why}"),
+fn start(options: &Options) -> Result<ExitCode> {
+    options.validate()?;
+    match netns::run_inside(options.args())? {
+        Namespace::Inside => {}
+        Namespace::Exited(code) => return Ok(code),
+        Namespace::Unavailable(reason) => anyhow::bail!("{reason}"),
     }
-    // Who ended the process outside the namespace means this one too.
+    // If the process outside the namespace is killed, this one ends too.
     set_parent_process_death_signal(Some(Signal::TERM))?;
-    // One thread: what is measured shares the machine with it.
+    // With one thread the measurement disturbs the agents least.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // Dropping the run ends all of its children.
+    // Dropping the run ends all its processes.
     runtime.block_on(async {
         tokio::select! {
-            ended = run(options) => ended,
-            signal = interrupted() => signal,
+            result = run(options) => result,
+            signal = wait_for_signal() => signal,
         }
     })
 }
 
 impl Options {
-    /// Fails where a run could not succeed.
-    fn possible(&self) -> Result<()> {
+    fn validate(&self) -> Result<()> {
         ensure!(self.nodes > self.core, "{} nodes, {} of them core members: there is no worker", self.nodes, self.core);
-        ensure!(self.lasts > 0 && self.measured_for() <= LONGEST, "idle agents are measured for 1 ms to {LONGEST:?}");
-        ensure!(Duration::from_millis(self.settle) <= LONGEST, "agents are left alone for at most {LONGEST:?}");
+        let measured = self.duration_ms > 0 && self.idle_duration() <= MAX_DURATION;
+        ensure!(measured, "idle agents are measured for 1 ms to {MAX_DURATION:?}");
+        ensure!(Duration::from_millis(self.settle_ms) <= MAX_DURATION, "agents settle for at most {MAX_DURATION:?}");
         ensure!(
-            self.peer != Some(Peer::Serf) || serf::installed(),
+            self.peer != Some(Peer::Serf) || serf::is_installed(),
             "serf is not installed (Debian and Ubuntu: apt-get install serf)"
         );
-        let needed = (u64::from(self.nodes) + MORE_PROCESSES) * MEMORY_A_PROCESS;
-        let available = kernel::available_memory()?;
+        let needed = (u64::from(self.nodes) + OTHER_PROCESSES) * MEMORY_PER_PROCESS;
+        let available = procfs::available_memory()?;
         ensure!(
-            // Once inside, what was possible outside still is.
-            inside() || needed <= available,
-            "{} nodes may need {} MB of memory, and this machine has {} MB to spare",
+            // The process outside the namespace has checked this already.
+            netns::is_inside() || needed <= available,
+            "{} nodes may need {} MB of memory, but only {} MB are available",
             self.nodes,
             needed >> 20,
             available >> 20
@@ -128,18 +130,21 @@ impl Options {
         Ok(())
     }
 
-    fn measured_for(&self) -> Duration {
-        Duration::from_millis(self.lasts)
+    fn idle_duration(&self) -> Duration {
+        Duration::from_millis(self.duration_ms)
     }
 
-    /// The command line that gives these options.
+    /// The command line that sets these options.
     fn args(&self) -> Vec<OsString> {
         let mut args: Vec<OsString> = vec!["gossip".into()];
         let mut flag = |name: &str, value: OsString| args.extend([name.into(), value]);
         flag("--nodes", self.nodes.to_string().into());
         flag("--core", self.core.to_string().into());
-        flag("--for", self.lasts.to_string().into());
-        flag("--settle", self.settle.to_string().into());
+        flag("--for", self.duration_ms.to_string().into());
+        flag("--settle", self.settle_ms.to_string().into());
+        if self.light_workers > 0 {
+            flag("--light-workers", self.light_workers.to_string().into());
+        }
         if let Some(Peer::Serf) = self.peer {
             flag("--peer", "serf".into());
         }
@@ -152,54 +157,53 @@ impl Options {
 
 async fn run(options: &Options) -> Result<ExitCode> {
     let conditions = Conditions {
-        nodes: options.nodes,
+        nodes: u16::from(options.nodes) + options.light_workers,
         core: options.core,
-        seconds: options.measured_for().as_secs_f64(),
+        seconds: options.idle_duration().as_secs_f64(),
         optimised: !cfg!(debug_assertions),
         cores: std::thread::available_parallelism()?.get(),
-        load_average: kernel::load_average()?,
+        load_average: procfs::load_average()?,
     };
-    let mut report = Report { conditions, prismesh: Measured::new(), check: Check::default(), serf: None };
-    let mut ended = agents::measure(options, &mut report.prismesh, &mut report.check).await.context("prismesh");
-    if ended.is_ok() && options.peer == Some(Peer::Serf) {
-        let (serf, check) = report.serf.insert((Measured::new(), Check::default()));
-        ended = serf::measure(options, serf, check).await.context("serf");
+    let mut report = Report { conditions, prismesh: Measurements::new(), plausibility: Plausibility::default(), serf: None };
+    let mut result = agents::measure(options, &mut report.prismesh, &mut report.plausibility).await.context("prismesh");
+    if result.is_ok() && options.peer == Some(Peer::Serf) {
+        let (serf, plausibility) = report.serf.insert((Measurements::new(), Plausibility::default()));
+        result = serf::measure(options, serf, plausibility).await.context("serf");
     }
-    // What was measured before something failed is worth reading.
-    say(&report.table());
+    // After an error the table has what was measured before it.
+    print(&report.table());
     let workers = usize::from(options.nodes - options.core);
-    if workers > SAMPLE {
-        say(&format!("\"the last node\" is the last of the core members and of {SAMPLE} of the {workers} workers"));
+    if workers > NODES_PER_SAMPLE {
+        print(&format!("\"the last node\" is the last of all core members and {NODES_PER_SAMPLE} of the {workers} workers"));
     }
     if let Some(file) = &options.json {
         std::fs::write(file, report.json()?).with_context(|| format!("cannot write {}", file.display()))?;
     }
-    if let Err(error) = ended {
-        say(&format!("FAILED: {error:#}"));
+    if let Err(error) = result {
+        print(&format!("FAILED: {error:#}"));
         return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints.
-fn say(text: &str) {
+fn print(text: &str) {
     use std::io::Write as _;
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
-/// At most so many of these, spread evenly over all of them.
-fn sample<T: Copy>(of: &[T], most: usize) -> Vec<T> {
-    let step = of.len().div_ceil(most.max(1)).max(1);
-    of.iter().copied().step_by(step).collect()
+/// At most `max` of these items, evenly spread.
+fn sample<T: Copy>(items: &[T], max: usize) -> Vec<T> {
+    let step = items.len().div_ceil(max.max(1)).max(1);
+    items.iter().copied().step_by(step).collect()
 }
 
-/// The mean of these; 0 of none.
-fn mean(of: impl IntoIterator<Item = f64>) -> f64 {
-    let (sum, count) = of.into_iter().fold((0.0, 0.0), |(sum, count), value| (sum + value, count + 1.0));
+/// The mean; 0 if there are no values.
+fn mean(values: impl IntoIterator<Item = f64>) -> f64 {
+    let (sum, count) = values.into_iter().fold((0.0, 0.0), |(sum, count), value| (sum + value, count + 1.0));
     if count > 0.0 { sum / count } else { 0.0 }
 }
 
-/// The median and the greatest of these times, in milliseconds.
+/// The median and the maximum, in milliseconds.
 fn median_and_slowest(mut times: Vec<Duration>) -> Option<(f64, f64)> {
     times.sort_unstable();
     Some((millis(*times.get(times.len() / 2)?), millis(*times.last()?)))
@@ -214,16 +218,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_is_spread_over_all_and_no_larger_than_allowed() {
+    fn a_sample_is_evenly_spread_and_not_too_large() {
         let all: Vec<u32> = (0..197).collect();
-        let sampled = sample(&all, SAMPLE);
-        assert!(sampled.len() <= SAMPLE && sampled.contains(&0) && sampled.iter().any(|place| *place > 180), "{sampled:?}");
-        assert_eq!(sample(&all[..3], SAMPLE), [0, 1, 2]);
-        assert_eq!(sample(&all[..0], SAMPLE), [0_u32; 0]);
+        let sampled = sample(&all, NODES_PER_SAMPLE);
+        let spread = sampled.contains(&0) && sampled.iter().any(|item| *item > 180);
+        assert!(sampled.len() <= NODES_PER_SAMPLE && spread, "{sampled:?}");
+        assert_eq!(sample(&all[..3], NODES_PER_SAMPLE), [0, 1, 2]);
+        assert_eq!(sample(&all[..0], NODES_PER_SAMPLE), [0_u32; 0]);
     }
 
     #[test]
-    fn means_and_medians_of_nothing_are_no_panic() {
+    fn mean_and_median_accept_empty_lists() {
         assert_eq!(mean([]).to_bits(), 0.0_f64.to_bits());
         assert_eq!(median_and_slowest(Vec::new()), None);
         let times = [3, 1, 2].map(Duration::from_millis).to_vec();

@@ -1,8 +1,8 @@
-//! serf: the same measurements, as far as it has the same things.
+//! Measures serf in the same way, as far as possible.
 //!
-//! All members are equal, so one figure stands for workers and for core members. serf does not count what it sends; the
-//! namespace's kernel does, all protocols together, since serf also exchanges its whole state over TCP each 30 s or more. News are
-//! read from the members' logs, which are files here.
+//! All members of serf are equal, so each figure stands for workers and for core members. serf has no counters for what it
+//! sends. Therefore the kernel's counters of the namespace are used, for all protocols together, because serf also exchanges
+//! its whole state over TCP every 30 s or more. When a member has received a change is read from its log.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,39 +13,41 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-use super::figures::{Check, Figure, Measured};
-use super::kernel::memory;
-use super::{BATCH, CLOSE_LOOK, LOOK, NEW_NODES, Options, PATIENCE, SAMPLE, idle, mean, median_and_slowest, millis, sample};
-use crate::lab::children::{Launch, Process};
+use super::figures::{Figure, Measurements, Plausibility};
+use super::{
+    NEW_NODES, NODES_PER_BATCH, NODES_PER_SAMPLE, Options, POLL_INTERVAL, PRECISE_POLL_INTERVAL, WAIT_TIMEOUT, idle, mean,
+    median_and_slowest, millis, sample,
+};
 use crate::lab::cluster::FIRST_NODE_HOST;
+use crate::lab::process::{Process, ProcessSpec};
+use crate::lab::procfs::memory;
 use crate::lab::subnet::Subnet;
 
 const GOSSIP_PORT: u16 = 7946;
 const RPC_PORT: u16 = 7373;
 
-/// Whether it can be run.
-pub(super) fn installed() -> bool {
+pub(super) fn is_installed() -> bool {
     Command::new("serf").arg("version").output().is_ok_and(|output| output.status.success())
 }
 
-/// Measures what there is to measure.
-pub(super) async fn measure(options: &Options, measured: &mut Measured, check: &mut Check) -> Result<()> {
-    let mut ring = Ring::new()?;
+/// Takes all measurements. After an error, `measurements` has those that were complete.
+pub(super) async fn measure(options: &Options, measurements: &mut Measurements, plausibility: &mut Plausibility) -> Result<()> {
+    let mut cluster = SerfCluster::new()?;
     let nodes = usize::from(options.nodes);
-    while ring.members.len() < nodes {
-        // The first one alone: others end if it does not listen yet.
-        let batch = if ring.members.is_empty() { 1 } else { BATCH.min(nodes - ring.members.len()) };
+    while cluster.members.len() < nodes {
+        // The first member is started alone: others exit if they cannot join it.
+        let batch = if cluster.members.is_empty() { 1 } else { NODES_PER_BATCH.min(nodes - cluster.members.len()) };
         for _ in 0..batch {
-            ring.start()?;
+            cluster.start_member()?;
         }
-        let known = ring.members.len();
-        ring.known(&ring.logs(), LOOK, |log| joined(log) >= known).await.context("they join")?;
+        let members = cluster.members.len();
+        cluster.wait_for_logs(&cluster.logs(), POLL_INTERVAL, |log| joined(log) >= members).await.context("they join")?;
     }
-    sleep(Duration::from_millis(options.settle)).await;
-    ring.idle(options.measured_for(), measured, check).await.context("while idle")?;
-    ring.new_members(measured).await.context("new members")?;
-    ring.leaving(measured).await.context("a member leaves")?;
-    ring.crash(measured).await.context("a member is killed")
+    sleep(Duration::from_millis(options.settle_ms)).await;
+    cluster.idle(options.idle_duration(), measurements, plausibility).await.context("while idle")?;
+    cluster.new_members(measurements).await.context("new members")?;
+    cluster.leaving(measurements).await.context("a member leaves")?;
+    cluster.crash(measurements).await.context("a member is killed")
 }
 
 struct Member {
@@ -54,135 +56,141 @@ struct Member {
     log: PathBuf,
 }
 
-struct Ring {
+struct SerfCluster {
     members: Vec<Member>,
+    /// Number of members that were ever started.
     started: u8,
     key: String,
     subnet: Subnet,
-    // Last: the processes that write there are gone by then.
+    // Dropped last, after the processes that write there.
     dir: TempDir,
 }
 
-impl Ring {
-    fn new() -> Result<Ring> {
+impl SerfCluster {
+    fn new() -> Result<SerfCluster> {
         let output = Command::new("serf").arg("keygen").output().context("cannot run serf keygen")?;
         ensure!(output.status.success(), "serf keygen failed: {}", String::from_utf8_lossy(&output.stderr));
         let key = String::from_utf8(output.stdout)?.trim().to_owned();
         let dir = tempfile::Builder::new().prefix("prismesh-serf-").tempdir()?;
-        Ok(Ring { members: Vec::new(), started: 0, key, subnet: Subnet::claim()?, dir })
+        Ok(SerfCluster { members: Vec::new(), started: 0, key, subnet: Subnet::claim()?, dir })
     }
 
-    /// Starts one more, which joins the first.
-    fn start(&mut self) -> Result<()> {
+    /// Starts another member, which joins the first one.
+    fn start_member(&mut self) -> Result<()> {
         let host = FIRST_NODE_HOST + self.started;
         self.started += 1;
         let name = format!("serf-{}", self.started);
-        let at = |port| self.subnet.at(host, port);
-        // It does not end with its standard input, as the lab's own children do.
+        // serf does not exit when its standard input closes, so the kernel has to kill it when this process ends.
         let mut args: Vec<String> =
             ["--pdeathsig", "KILL", "serf", "agent", "-profile=lan", "-log-level=info"].map(Into::into).into();
         args.push(format!("-node={name}"));
-        args.push(format!("-bind={}", at(GOSSIP_PORT)));
-        args.push(format!("-rpc-addr={}", at(RPC_PORT)));
+        args.push(format!("-bind={}", self.subnet.addr(host, GOSSIP_PORT)));
+        args.push(format!("-rpc-addr={}", self.subnet.addr(host, RPC_PORT)));
         args.push(format!("-encrypt={}", self.key));
         if host != FIRST_NODE_HOST {
-            args.push(format!("-join={}", self.subnet.at(FIRST_NODE_HOST, GOSSIP_PORT)));
+            args.push(format!("-join={}", self.subnet.addr(FIRST_NODE_HOST, GOSSIP_PORT)));
         }
         let args = args.into_iter().map(Into::into).collect();
         let dir = self.dir.path().to_owned();
         let log = dir.join(format!("{name}.out"));
-        let process = Process::start(Launch { name: name.clone(), program: "setpriv".into(), args, dir, socket: None })?;
+        let process = Process::start(ProcessSpec { name: name.clone(), program: "setpriv".into(), args, dir, socket: None })?;
         self.members.push(Member { name, process, log });
         Ok(())
     }
 
-    async fn idle(&mut self, span: Duration, measured: &mut Measured, check: &mut Check) -> Result<()> {
+    async fn idle(&mut self, duration: Duration, measurements: &mut Measurements, plausibility: &mut Plausibility) -> Result<()> {
         let pids: Vec<u32> = self.members.iter().map(|member| member.process.pid()).collect();
-        let idle = idle::watch(&pids, span).await?;
-        *check = idle.check;
-        let each = |of_all: f64| of_all / pids.len() as f64;
-        let (bytes, packets) = (each(check.network_bytes_per_second), each(idle.packets));
-        measured.extend([(Figure::WorkerSent, bytes), (Figure::CoreSent, bytes / 1_000.0)]);
-        measured.extend([(Figure::WorkerPackets, packets), (Figure::CorePackets, packets)]);
+        let idle = idle::measure(&pids, duration).await?;
+        *plausibility = idle.plausibility;
+        let per_member = |total: f64| total / pids.len() as f64;
+        let (bytes, packets) = (per_member(plausibility.network_bytes_per_second), per_member(idle.packets));
+        measurements.extend([(Figure::WorkerSent, bytes), (Figure::CoreSent, bytes / 1_000.0)]);
+        measurements.extend([(Figure::WorkerPackets, packets), (Figure::CorePackets, packets)]);
         if packets > 0.0 {
-            measured.insert(Figure::WorkerPacketSize, bytes / packets);
+            measurements.insert(Figure::WorkerPacketSize, bytes / packets);
         }
         let cpu = mean(idle.cpu);
-        measured.extend([(Figure::WorkerCpu, cpu), (Figure::CoreCpu, cpu)]);
+        measurements.extend([(Figure::WorkerCpu, cpu), (Figure::CoreCpu, cpu)]);
         let memory = pids.iter().map(|pid| memory(*pid)).collect::<Result<Vec<_>>>()?;
         let pss = mean(memory.iter().map(|memory| memory.proportional as f64 / 1e6));
         let rss = mean(memory.iter().map(|memory| memory.resident as f64 / 1e6));
-        measured.extend([(Figure::WorkerPss, pss), (Figure::CorePss, pss), (Figure::WorkerRss, rss), (Figure::CoreRss, rss)]);
+        measurements.extend([(Figure::WorkerPss, pss), (Figure::CorePss, pss)]);
+        measurements.extend([(Figure::WorkerRss, rss), (Figure::CoreRss, rss)]);
         Ok(())
     }
 
-    /// From the start of a process to the moment when it knows all others.
-    async fn new_members(&mut self, measured: &mut Measured) -> Result<()> {
+    /// Measures the time from the start of a new member until it knows all others.
+    async fn new_members(&mut self, measurements: &mut Measurements) -> Result<()> {
         let all = self.members.len() + 1;
         let mut times = Vec::new();
         for _ in 0..NEW_NODES {
             let began = Instant::now();
-            self.start()?;
-            let log = self.members.last().context("just started")?.log.clone();
-            times.push(self.known(&[log], CLOSE_LOOK, |log| joined(log) >= all).await? - began);
-            let mut member = self.members.pop().context("just started")?;
+            self.start_member()?;
+            let log = self.members.last().context("it was started")?.log.clone();
+            times.push(self.wait_for_logs(&[log], PRECISE_POLL_INTERVAL, |log| joined(log) >= all).await? - began);
+            let mut member = self.members.pop().context("it was started")?;
             member.process.signal(Signal::INT)?;
-            member.process.end(PATIENCE).await?;
+            member.process.wait_for_exit(WAIT_TIMEOUT).await?;
         }
         if let Some((median, slowest)) = median_and_slowest(times) {
-            measured.extend([(Figure::JoinByCore, median), (Figure::JoinByWorker, median)]);
-            measured.extend([(Figure::JoinByCoreSlowest, slowest), (Figure::JoinByWorkerSlowest, slowest)]);
+            measurements.extend([(Figure::JoinByCore, median), (Figure::JoinByWorker, median)]);
+            measurements.extend([(Figure::JoinByCoreSlowest, slowest), (Figure::JoinByWorkerSlowest, slowest)]);
         }
         Ok(())
     }
 
-    async fn leaving(&mut self, measured: &mut Measured) -> Result<()> {
+    async fn leaving(&mut self, measurements: &mut Measurements) -> Result<()> {
         let mut member = self.members.pop().context("there are members")?;
         let began = Instant::now();
         member.process.signal(Signal::INT)?;
-        let last = self.event("EventMemberLeave", &member.name).await?;
-        measured.insert(Figure::Leaving, millis(last - began));
-        member.process.end(PATIENCE).await.map(drop)
+        let last = self.wait_for_event("EventMemberLeave", &member.name).await?;
+        measurements.insert(Figure::Leaving, millis(last - began));
+        member.process.wait_for_exit(WAIT_TIMEOUT).await.map(drop)
     }
 
-    async fn crash(&mut self, measured: &mut Measured) -> Result<()> {
+    async fn crash(&mut self, measurements: &mut Measurements) -> Result<()> {
         let mut member = self.members.pop().context("there are members")?;
         let began = Instant::now();
         member.process.kill();
-        let last = self.event("EventMemberFailed", &member.name).await?;
-        measured.insert(Figure::Crash, millis(last - began));
+        let last = self.wait_for_event("EventMemberFailed", &member.name).await?;
+        measurements.insert(Figure::Crash, millis(last - began));
         Ok(())
     }
 
-    /// When the last of a sample of the members logged this event of a member.
-    async fn event(&self, event: &str, name: &str) -> Result<Instant> {
+    /// Waits until a sample of the members has logged this event of a member, and returns when the last one had.
+    async fn wait_for_event(&self, event: &str, name: &str) -> Result<Instant> {
         let line = format!("{event}: {name} ");
         let logs = self.logs();
-        let sampled: Vec<&PathBuf> = sample(&logs.iter().collect::<Vec<_>>(), SAMPLE);
-        self.known(&sampled, LOOK, |log| log.contains(&line)).await
+        let sampled: Vec<&PathBuf> = sample(&logs.iter().collect::<Vec<_>>(), NODES_PER_SAMPLE);
+        self.wait_for_logs(&sampled, POLL_INTERVAL, |log| log.contains(&line)).await
     }
 
     fn logs(&self) -> Vec<PathBuf> {
         self.members.iter().map(|member| member.log.clone()).collect()
     }
 
-    /// When the last of these logs showed it.
-    async fn known(&self, logs: &[impl AsRef<Path>], every: Duration, shows: impl Fn(&str) -> bool) -> Result<Instant> {
-        let deadline = Instant::now() + PATIENCE;
+    /// Waits until all these logs fulfil a condition, and returns when the last one did.
+    async fn wait_for_logs(
+        &self,
+        logs: &[impl AsRef<Path>],
+        every: Duration,
+        condition: impl Fn(&str) -> bool,
+    ) -> Result<Instant> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut waiting: Vec<&Path> = logs.iter().map(AsRef::as_ref).collect();
         loop {
-            waiting.retain(|log| !shows(&std::fs::read_to_string(log).unwrap_or_default()));
+            waiting.retain(|log| !condition(&std::fs::read_to_string(log).unwrap_or_default()));
             let Some(log) = waiting.first() else { return Ok(Instant::now()) };
             if Instant::now() > deadline {
-                let said = std::fs::read_to_string(log).unwrap_or_default();
-                bail!("{} does not show it after {PATIENCE:?}:\n{said}", log.display());
+                let text = std::fs::read_to_string(log).unwrap_or_default();
+                bail!("{} does not show it after {WAIT_TIMEOUT:?}:\n{text}", log.display());
             }
             sleep(every).await;
         }
     }
 }
 
-/// Members that this one has heard of, itself included.
+/// Number of members in a member's log, itself included.
 fn joined(log: &str) -> usize {
     log.lines().filter(|line| line.contains("EventMemberJoin: ")).count()
 }

@@ -1,14 +1,13 @@
-//! A stand-in for kube-apiserver: what prismesh can tell of one, and little more. TLS, `/readyz`, a watch that never ends,
-//! a small answer to everything else; and on SIGTERM what kube-apiserver does with a shutdown delay: `/readyz` says 500
-//! while it serves on, then it closes everything.
+//! A stand-in for kube-apiserver with everything that prismesh and its clients can observe: TLS, `/readyz`, watches and
+//! small responses. On SIGTERM it behaves like kube-apiserver with a shutdown delay: `/readyz` answers 500 while everything
+//! else is still served, then the process exits.
 //!
-//! Cheap on purpose (one thread, P-256, no files): three of them and a hundred handshakes a second share two cores with
-//! everything else. It can also misbehave, see [`Manner`].
+//! It is cheap on purpose (one thread, P-256 keys, no storage), because three of them and a hundred TLS handshakes per
+//! second share two cores with the tests. It can also misbehave: see [`ConnectionMode`] and [`Behaviour`].
 
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -24,189 +23,192 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::Acceptor;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 use tokio_rustls::LazyConfigAcceptor;
 
-use super::ca::Pair;
-use super::moods::{self, Mood};
+use super::behaviour::{self, Behaviour};
+use super::ca::CertificateFiles;
 
-/// Between two lines of a watch.
-pub const WATCH_PERIOD: Duration = Duration::from_millis(200);
-/// What ALPN calls HTTP/2.
-const HTTP2: &[u8] = b"h2";
-/// A part of a bulk answer: whole rows.
-const BULK_PART: usize = 32 * 1024;
+/// Interval between two lines of a watch.
+pub const WATCH_INTERVAL: Duration = Duration::from_millis(200);
+const ALPN_HTTP2: &[u8] = b"h2";
+/// Size of a data frame of a `/bulk` response: a multiple of the 256 bytes of a row.
+const BULK_FRAME_BYTES: usize = 32 * 1024;
 
-/// How it behaves below HTTP.
+/// What happens to a new TCP connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Manner {
-    /// As an apiserver does.
+pub enum ConnectionMode {
+    /// TLS and HTTP, as a kube-apiserver speaks them.
     #[default]
     Tls,
     /// HTTP without TLS.
-    Plain,
-    /// Bytes that are neither.
+    PlainHttp,
+    /// Bytes that are neither TLS nor HTTP.
     Garbage,
-    /// Closes as soon as it has accepted.
+    /// The connection is closed right after accept.
     Close,
-    /// Answers every ClientHello with a TLS alert.
+    /// Every ClientHello is answered with a fatal TLS alert.
     Alert,
 }
 
-/// What the hidden subcommand takes.
+/// Command line of the hidden subcommand that runs one apiserver.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// What it calls itself in its answers.
+    /// Name that it reports in its responses
     #[arg(long)]
     pub name: String,
-    /// Where it listens.
+    /// Address that it listens on
     #[arg(long)]
     pub listen: SocketAddr,
-    /// Its certificate.
-    #[arg(long)]
-    pub cert: PathBuf,
-    /// Its key.
-    #[arg(long)]
-    pub key: PathBuf,
-    /// What `/readyz` answers.
+    /// Certificate that it presents, read again for new connections when the file changes
+    #[command(flatten)]
+    pub certificate: CertificateFiles,
+    /// Status code of `/readyz`
     #[arg(long, default_value_t = 200)]
-    pub readyz: u16,
-    /// How long `/readyz` takes.
+    pub readyz_status: u16,
+    /// Delay of `/readyz` in milliseconds
     #[arg(long, default_value_t = 0)]
     pub readyz_delay_ms: u64,
-    /// How long it serves on after SIGTERM.
+    /// Time from SIGTERM to the exit, in milliseconds
     #[arg(long, default_value_t = 5000)]
-    pub drain_ms: u64,
-    /// After SIGTERM it closes its port at once and serves those that are connected, as kube-apiserver does without a shutdown delay.
+    pub shutdown_delay_ms: u64,
+    /// Close the port on SIGTERM and serve open connections until the exit, like kube-apiserver without a shutdown delay
     #[arg(long)]
     pub closes_port_first: bool,
-    /// How it behaves below HTTP.
+    /// What happens to a new TCP connection
     #[arg(long, value_enum, default_value_t)]
-    pub manner: Manner,
-    /// Print a line for every ClientHello, with the name asked for.
+    pub connection_mode: ConnectionMode,
+    /// Print a line with the server name of every ClientHello
     #[arg(long)]
-    pub tell_hellos: bool,
-    /// Print a line for every request, with its `Authorization` header.
+    pub log_client_hellos: bool,
+    /// Print a line with the path and the `Authorization` header of every request
     #[arg(long)]
-    pub tell_requests: bool,
+    pub log_requests: bool,
 }
 
 impl Options {
-    /// An apiserver as it should be.
-    pub fn new(name: &str, listen: SocketAddr, pair: Pair) -> Options {
+    /// A healthy apiserver.
+    pub fn new(name: &str, listen: SocketAddr, certificate: CertificateFiles) -> Options {
         Options {
             name: name.to_owned(),
             listen,
-            cert: pair.cert,
-            key: pair.key,
-            readyz: 200,
+            certificate,
+            readyz_status: 200,
             readyz_delay_ms: 0,
-            drain_ms: 5000,
+            shutdown_delay_ms: 5000,
             closes_port_first: false,
-            manner: Manner::Tls,
-            tell_hellos: false,
-            tell_requests: false,
+            connection_mode: ConnectionMode::Tls,
+            log_client_hellos: false,
+            log_requests: false,
         }
     }
 
-    /// The command line that gives these options.
+    /// The command line that sets these options.
     pub fn args(&self) -> Vec<OsString> {
-        let manner =
-            clap::ValueEnum::to_possible_value(&self.manner).map_or_else(String::new, |value| value.get_name().to_owned());
+        let mode = clap::ValueEnum::to_possible_value(&self.connection_mode);
+        let mode = mode.map_or_else(String::new, |value| value.get_name().to_owned());
         let mut args: Vec<OsString> = vec!["apiserver".into()];
         let mut flag = |name: &str, value: OsString| args.extend([OsString::from(name), value]);
         flag("--name", self.name.clone().into());
         flag("--listen", self.listen.to_string().into());
-        flag("--cert", self.cert.clone().into());
-        flag("--key", self.key.clone().into());
-        flag("--readyz", self.readyz.to_string().into());
+        flag("--cert", self.certificate.cert.clone().into());
+        flag("--key", self.certificate.key.clone().into());
+        flag("--readyz-status", self.readyz_status.to_string().into());
         flag("--readyz-delay-ms", self.readyz_delay_ms.to_string().into());
-        flag("--drain-ms", self.drain_ms.to_string().into());
-        flag("--manner", manner.into());
+        flag("--shutdown-delay-ms", self.shutdown_delay_ms.to_string().into());
+        flag("--connection-mode", mode.into());
         if self.closes_port_first {
             args.push("--closes-port-first".into());
         }
-        if self.tell_hellos {
-            args.push("--tell-hellos".into());
+        if self.log_client_hellos {
+            args.push("--log-client-hellos".into());
         }
-        if self.tell_requests {
-            args.push("--tell-requests".into());
+        if self.log_requests {
+            args.push("--log-requests".into());
         }
         args
     }
 }
 
-/// The certificate, read again when its file has changed, as kube-apiserver does for new connections.
-struct Certificate {
-    changed: SystemTime,
-    tls: Arc<rustls::ServerConfig>,
+/// The TLS configuration of new connections. It is read again when the certificate file changes, as in kube-apiserver.
+struct ReloadingTls {
+    modified: SystemTime,
+    config: Arc<rustls::ServerConfig>,
 }
 
-impl Certificate {
-    fn load(options: &Options) -> Result<Certificate> {
-        let changed = std::fs::metadata(&options.cert)?.modified()?;
-        let certs = CertificateDer::pem_file_iter(&options.cert)?.collect::<Result<Vec<_>, _>>()?;
-        let key = PrivateKeyDer::from_pem_file(&options.key)?;
-        let mut tls = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(certs, key)?;
-        tls.alpn_protocols = vec![HTTP2.to_vec(), b"http/1.1".to_vec()];
-        // As kube-apiserver, whose clients resume nothing across the servers behind a balancer.
-        tls.send_tls13_tickets = 0;
-        Ok(Certificate { changed, tls: Arc::new(tls) })
+impl ReloadingTls {
+    fn load(files: &CertificateFiles) -> Result<ReloadingTls> {
+        let modified = std::fs::metadata(&files.cert)?.modified()?;
+        let mut config = files.server_config()?;
+        config.alpn_protocols = vec![ALPN_HTTP2.to_vec(), b"http/1.1".to_vec()];
+        // Like kube-apiserver, whose clients do not resume sessions across the servers behind a load balancer.
+        config.send_tls13_tickets = 0;
+        Ok(ReloadingTls { modified, config: Arc::new(config) })
     }
 
-    /// What a new connection is shown. A pair that is half written is left for the next one.
-    fn current(&mut self, options: &Options) -> Arc<rustls::ServerConfig> {
-        let changed = std::fs::metadata(&options.cert).and_then(|file| file.modified());
-        if changed.is_ok_and(|changed| changed != self.changed)
-            && let Ok(newer) = Certificate::load(options)
+    /// A certificate and key that do not match, because only one of them was written so far, are ignored until the next call.
+    fn current(&mut self, files: &CertificateFiles) -> Arc<rustls::ServerConfig> {
+        let modified = std::fs::metadata(&files.cert).and_then(|file| file.modified());
+        if modified.is_ok_and(|modified| modified != self.modified)
+            && let Ok(newer) = ReloadingTls::load(files)
         {
             *self = newer;
         }
-        Arc::clone(&self.tls)
+        Arc::clone(&self.config)
     }
 }
 
 struct Apiserver {
     options: Options,
     draining: AtomicBool,
-    mood: watch::Receiver<Mood>,
+    behaviour: watch::Receiver<Behaviour>,
 }
 
-/// Serves until SIGTERM and the drain, or until standard input ends, whose lines change its [`Mood`].
+/// Serves until SIGTERM and the shutdown delay, or until standard input closes. Each line of standard input changes the
+/// server's [`Behaviour`].
 pub async fn serve(options: Options) -> Result<()> {
-    let mut mood = moods::heard(Mood { readyz_delay_ms: options.readyz_delay_ms, ..Mood::default() });
-    let mut tls = Certificate::load(&options)?;
+    let mut behaviour = behaviour::from_stdin(Behaviour { readyz_delay_ms: options.readyz_delay_ms, ..Behaviour::default() });
+    let mut tls = ReloadingTls::load(&options.certificate)?;
     let mut terminated = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-    let mut listener = Some(TcpListener::bind(options.listen).await?);
-    tell(&serde_json::json!({ "ready": options.name, "listen": options.listen }));
-    let server = Arc::new(Apiserver { options, draining: AtomicBool::new(false), mood: mood.clone() });
+    let mut listener = Some(listen(options.listen)?);
+    print_line(&serde_json::json!({ "ready": options.name, "listen": options.listen }));
+    let server = Arc::new(Apiserver { options, draining: AtomicBool::new(false), behaviour: behaviour.clone() });
     loop {
         tokio::select! {
             accepted = accept(listener.as_ref()) => match accepted {
-                Ok((stream, _)) => drop(tokio::spawn(Arc::clone(&server).connection(stream, tls.current(&server.options)))),
-                // Out of descriptors, most likely: the next one may do better.
+                Ok((stream, _)) => {
+                    let tls = tls.current(&server.options.certificate);
+                    drop(tokio::spawn(Arc::clone(&server).serve_connection(stream, tls)));
+                }
+                // Most likely out of file descriptors.
                 Err(_) => sleep(Duration::from_millis(10)).await,
             },
             _ = terminated.recv() => {
                 listener.take_if(|_| server.options.closes_port_first);
-                drop(tokio::spawn(Arc::clone(&server).drain()));
+                drop(tokio::spawn(Arc::clone(&server).shut_down()));
             }
-            Ok(()) = mood.changed() => {
-                let closed = mood.borrow_and_update().port_closed;
+            Ok(()) = behaviour.changed() => {
+                let port_closed = behaviour.borrow_and_update().port_closed;
                 match &listener {
-                    Some(_) if closed => listener = None,
-                    None if !closed => listener = Some(TcpListener::bind(server.options.listen).await?),
+                    Some(_) if port_closed => listener = None,
+                    None if !port_closed => listener = Some(listen(server.options.listen)?),
                     _ => {}
                 }
             }
         }
     }
+}
+
+/// Listens with the backlog of kube-apiserver. With the default of 128, a burst of clients loses packets.
+fn listen(addr: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    socket.bind(addr)?;
+    socket.listen(4096)
 }
 
 async fn accept(listener: Option<&TcpListener>) -> std::io::Result<(TcpStream, SocketAddr)> {
@@ -217,23 +219,23 @@ async fn accept(listener: Option<&TcpListener>) -> std::io::Result<(TcpStream, S
 }
 
 impl Apiserver {
-    async fn drain(self: Arc<Self>) {
+    async fn shut_down(self: Arc<Self>) {
         self.draining.store(true, Ordering::Relaxed);
-        sleep(Duration::from_millis(self.options.drain_ms)).await;
+        sleep(Duration::from_millis(self.options.shutdown_delay_ms)).await;
         std::process::exit(0);
     }
 
-    async fn connection(self: Arc<Self>, mut stream: TcpStream, tls: Arc<rustls::ServerConfig>) {
+    async fn serve_connection(self: Arc<Self>, mut stream: TcpStream, tls: Arc<rustls::ServerConfig>) {
         let _ = stream.set_nodelay(true);
-        match self.options.manner {
-            Manner::Tls => self.tls(stream, tls).await,
-            Manner::Plain => self.http(stream, false).await,
-            Manner::Garbage => {
+        match self.options.connection_mode {
+            ConnectionMode::Tls => self.serve_tls(stream, tls).await,
+            ConnectionMode::PlainHttp => self.serve_http(stream, false).await,
+            ConnectionMode::Garbage => {
                 let _ = stream.write_all(b"SSH-2.0-NotAnApiserver_1.0\r\n").await;
                 let _ = stream.read(&mut [0; 1024]).await;
             }
-            Manner::Close => {}
-            Manner::Alert => {
+            ConnectionMode::Close => {}
+            ConnectionMode::Alert => {
                 let _ = stream.read(&mut [0; 4096]).await;
                 // Alert record, TLS 1.2: fatal, handshake_failure (RFC 8446, section 6).
                 let _ = stream.write_all(&[21, 3, 3, 0, 2, 2, 40]).await;
@@ -241,25 +243,25 @@ impl Apiserver {
         }
     }
 
-    async fn tls(self: Arc<Self>, stream: TcpStream, tls: Arc<rustls::ServerConfig>) {
-        let Ok(hello) = LazyConfigAcceptor::new(Acceptor::default(), stream).await else { return };
-        if self.options.tell_hellos {
-            tell(&serde_json::json!({ "hello": hello.client_hello().server_name() }));
+    async fn serve_tls(self: Arc<Self>, stream: TcpStream, tls: Arc<rustls::ServerConfig>) {
+        let Ok(handshake) = LazyConfigAcceptor::new(Acceptor::default(), stream).await else { return };
+        if self.options.log_client_hellos {
+            print_line(&serde_json::json!({ "hello": handshake.client_hello().server_name() }));
         }
-        if let Ok(stream) = hello.into_stream(tls).await {
-            let http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
-            self.http(stream, http2).await;
+        if let Ok(stream) = handshake.into_stream(tls).await {
+            let http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);
+            self.serve_http(stream, http2).await;
         }
     }
 
-    async fn http(
+    async fn serve_http(
         self: Arc<Self>,
         stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
         http2: bool,
     ) {
         let service = service_fn(|request| {
             let server = Arc::clone(&self);
-            async move { Ok::<_, Infallible>(server.answer(request).await) }
+            async move { Ok::<_, Infallible>(server.respond(request).await) }
         });
         let stream = TokioIo::new(stream);
         let _ = if http2 {
@@ -269,97 +271,101 @@ impl Apiserver {
         };
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response<Answer> {
-        if self.options.tell_requests {
+    async fn respond(&self, request: Request<Incoming>) -> Response<ResponseBody> {
+        if self.options.log_requests {
             let authorization = request.headers().get("authorization").and_then(|value| value.to_str().ok());
-            tell(&serde_json::json!({ "request": request.uri().path(), "authorization": authorization }));
+            print_line(&serde_json::json!({ "request": request.uri().path(), "authorization": authorization }));
         }
-        let mood = self.mood.borrow().clone();
-        if request.uri().path() != "/readyz" {
-            sleep(Duration::from_millis(mood.answer_delay_ms)).await;
+        let behaviour = self.behaviour.borrow().clone();
+        // Even a sleep of no time lasts until the next millisecond.
+        if request.uri().path() != "/readyz" && behaviour.response_delay_ms > 0 {
+            sleep(Duration::from_millis(behaviour.response_delay_ms)).await;
         }
         match request.uri().path() {
             "/readyz" => {
-                sleep(Duration::from_millis(mood.readyz_delay_ms)).await;
-                let code = if self.draining.load(Ordering::Relaxed) { 500 } else { self.options.readyz };
+                sleep(Duration::from_millis(behaviour.readyz_delay_ms)).await;
+                let code = if self.draining.load(Ordering::Relaxed) { 500 } else { self.options.readyz_status };
                 let text = if code == 200 { "ok" } else { "[-]shutdown failed: reason withheld" };
-                whole(StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), Bytes::from(text))
+                full(StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), Bytes::from(text))
             }
             "/slow" => {
-                sleep(Duration::from_millis(number(&request, "ms="))).await;
-                whole(StatusCode::OK, Bytes::from("late, and answered"))
+                sleep(Duration::from_millis(query_number(&request, "ms="))).await;
+                full(StatusCode::OK, Bytes::from("late, and answered"))
             }
             "/upload" => {
-                // Nothing is read for so long: the client's bytes fill the window.
-                sleep(Duration::from_millis(number(&request, "pause_ms="))).await;
-                let read = moods::read(request.into_body(), self.mood.clone()).await;
-                whole(StatusCode::OK, Bytes::from(read.to_string()))
+                // Without a reader the client fills the receive window.
+                sleep(Duration::from_millis(query_number(&request, "pause_ms="))).await;
+                let bytes = behaviour::read_body(request.into_body(), self.behaviour.clone()).await;
+                full(StatusCode::OK, Bytes::from(bytes.to_string()))
             }
             "/exec" => {
-                drop(tokio::spawn(moods::echo(hyper::upgrade::on(request), self.mood.clone())));
-                let mut response = whole(StatusCode::SWITCHING_PROTOCOLS, Bytes::new());
-                response.headers_mut().extend(moods::UPGRADED.map(|(name, value)| (name, HeaderValue::from_static(value))));
+                drop(tokio::spawn(behaviour::echo(hyper::upgrade::on(request), self.behaviour.clone())));
+                let mut response = full(StatusCode::SWITCHING_PROTOCOLS, Bytes::new());
+                let headers = behaviour::UPGRADE_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value)));
+                response.headers_mut().extend(headers);
                 response
             }
-            "/watch" => Response::new(Either::Right(Endless::watch(&self.options.name))),
-            "/events" => Response::new(Either::Right(Endless::events(WATCH_PERIOD, number(&request, "ms=")))),
+            "/watch" => Response::new(Either::Right(StreamedBody::watch(&self.options.name, false))),
+            "/large-watch" => Response::new(Either::Right(StreamedBody::watch(&self.options.name, true))),
+            "/events" => Response::new(Either::Right(StreamedBody::events(WATCH_INTERVAL, query_number(&request, "ms=")))),
             "/quiet" => {
-                let ms = number(&request, "ms=");
-                Response::new(Either::Right(Endless::events(Duration::from_millis(ms.max(1)), ms)))
+                let ms = query_number(&request, "ms=");
+                Response::new(Either::Right(StreamedBody::events(Duration::from_millis(ms.max(1)), ms)))
             }
             "/bulk" => {
-                let bytes = number(&request, "bytes=");
-                Response::new(Either::Right(Endless::Bulk { sent: 0, bytes }))
+                let bytes = query_number(&request, "bytes=");
+                Response::new(Either::Right(StreamedBody::Bulk { sent: 0, bytes }))
             }
             path => {
                 let text = serde_json::json!({ "server": self.options.name, "path": path }).to_string();
-                whole(StatusCode::OK, Bytes::from(text))
+                full(StatusCode::OK, Bytes::from(text))
             }
         }
     }
 }
 
-/// The number that a request's query gives after `name`, or 0.
-fn number(request: &Request<Incoming>, name: &str) -> u64 {
-    request.uri().query().and_then(|query| query.strip_prefix(name)?.parse().ok()).unwrap_or(0)
+/// The number that follows `prefix` at the start of the query, or 0.
+fn query_number(request: &Request<Incoming>, prefix: &str) -> u64 {
+    request.uri().query().and_then(|query| query.strip_prefix(prefix)?.parse().ok()).unwrap_or(0)
 }
 
-type Answer = Either<Full<Bytes>, Endless>;
+type ResponseBody = Either<Full<Bytes>, StreamedBody>;
 
-fn whole(status: StatusCode, text: Bytes) -> Response<Answer> {
+fn full(status: StatusCode, text: Bytes) -> Response<ResponseBody> {
     let mut response = Response::new(Either::Left(Full::new(text)));
     *response.status_mut() = status;
     response
 }
 
-/// The byte at a place of a bulk answer: a client can tell a lost, a doubled and a changed one.
-pub fn bulk_byte(place: u64) -> u8 {
-    u8::try_from((place ^ (place >> 8) ^ (place >> 16)) & 0xff).unwrap_or_default()
+/// The byte at this offset of a `/bulk` response. A client can tell lost, repeated and changed bytes by it.
+pub fn bulk_byte(offset: u64) -> u8 {
+    u8::try_from((offset ^ (offset >> 8) ^ (offset >> 16)) & 0xff).unwrap_or_default()
 }
 
-/// Rows of 256 bytes, of which bulk answers consist: byte by byte a build for tests would take longer than all the rest.
-static ROWS: LazyLock<Vec<[u8; 256]>> =
-    LazyLock::new(|| (0..=u8::MAX).map(|row| std::array::from_fn(|place| bulk_byte(place as u64) ^ row)).collect());
+/// The rows of 256 bytes that `/bulk` responses consist of: computing each byte is too slow in a debug build.
+static BULK_ROWS: LazyLock<Vec<[u8; 256]>> =
+    LazyLock::new(|| (0..=u8::MAX).map(|row| std::array::from_fn(|offset| bulk_byte(offset as u64) ^ row)).collect());
 
-/// So many bytes of a bulk answer, from the beginning of this row.
-fn bulk_part(row: u64, bytes: usize) -> Bytes {
-    let rows = (row..).map(|row| &ROWS[usize::from(bulk_byte(row << 8))]).take(bytes.div_ceil(256));
-    let mut part = rows.fold(Vec::with_capacity(BULK_PART), |mut part, row| {
-        part.extend_from_slice(row);
-        part
+fn bulk_bytes(first_row: u64, bytes: usize) -> Bytes {
+    let rows = (first_row..).map(|row| &BULK_ROWS[usize::from(bulk_byte(row << 8))]).take(bytes.div_ceil(256));
+    let mut data = rows.fold(Vec::with_capacity(BULK_FRAME_BYTES), |mut data, row| {
+        data.extend_from_slice(row);
+        data
     });
-    part.truncate(bytes);
-    part.into()
+    data.truncate(bytes);
+    data.into()
 }
 
-/// An answer that is made as it is read.
-enum Endless {
+/// A response body that is produced while it is sent.
+enum StreamedBody {
     Watch {
         name: String,
+        /// Lines are padded, so that the proxy splices them from the second second on.
+        is_large: bool,
         line: u64,
         ticks: Pin<Box<Interval>>,
     },
-    /// A watch that its server ends after so many lines.
+    /// A watch that the server ends after `last` lines.
     Events {
         line: u64,
         last: u64,
@@ -371,55 +377,55 @@ enum Endless {
     },
 }
 
-impl Endless {
-    fn watch(name: &str) -> Endless {
-        let mut ticks = interval(WATCH_PERIOD);
+impl StreamedBody {
+    fn watch(name: &str, is_large: bool) -> StreamedBody {
+        let mut ticks = interval(WATCH_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Endless::Watch { name: name.to_owned(), line: 0, ticks: Box::pin(ticks) }
+        StreamedBody::Watch { name: name.to_owned(), is_large, line: 0, ticks: Box::pin(ticks) }
     }
 
-    /// A line at once, and one each period for so long.
-    fn events(period: Duration, ms: u64) -> Endless {
+    /// One line immediately, then one per period for `ms` milliseconds.
+    fn events(period: Duration, ms: u64) -> StreamedBody {
         let mut ticks = interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let last = 1 + ms / u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
-        Endless::Events { line: 0, last, ticks: Box::pin(ticks) }
+        StreamedBody::Events { line: 0, last, ticks: Box::pin(ticks) }
     }
 }
 
-impl Body for Endless {
+impl Body for StreamedBody {
     type Data = Bytes;
     type Error = Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         match &mut *self {
-            Endless::Watch { name, line, ticks } => {
+            StreamedBody::Watch { name, is_large, line, ticks } => {
                 ready!(ticks.poll_tick(cx));
                 *line += 1;
-                let text = format!("{}\n", serde_json::json!({ "server": name, "line": line }));
+                let padding = " ".repeat(usize::from(*is_large) * if *line <= 8 { 60_000 } else { 6_000 });
+                let text = format!("{}{padding}\n", serde_json::json!({ "server": name, "line": line }));
                 Poll::Ready(Some(Ok(Frame::data(Bytes::from(text)))))
             }
-            Endless::Events { line, last, .. } if *line == *last => Poll::Ready(None),
-            Endless::Events { line, ticks, .. } => {
+            StreamedBody::Events { line, last, .. } if *line == *last => Poll::Ready(None),
+            StreamedBody::Events { line, ticks, .. } => {
                 ready!(ticks.poll_tick(cx));
                 *line += 1;
                 Poll::Ready(Some(Ok(Frame::data(Bytes::from(format!("{line}\n"))))))
             }
-            Endless::Bulk { sent, bytes } => {
-                let part = (*bytes - *sent).min(BULK_PART as u64);
-                if part == 0 {
+            StreamedBody::Bulk { sent, bytes } => {
+                let length = (*bytes - *sent).min(BULK_FRAME_BYTES as u64);
+                if length == 0 {
                     return Poll::Ready(None);
                 }
-                let data = bulk_part(*sent >> 8, usize::try_from(part).unwrap_or(BULK_PART));
-                *sent += part;
+                let data = bulk_bytes(*sent >> 8, usize::try_from(length).unwrap_or(BULK_FRAME_BYTES));
+                *sent += length;
                 Poll::Ready(Some(Ok(Frame::data(data))))
             }
         }
     }
 }
 
-/// A line for the parent.
-#[expect(clippy::print_stdout, reason = "the parent reads it")]
-pub(super) fn tell(line: &serde_json::Value) {
+#[expect(clippy::print_stdout, reason = "the parent process reads these lines")]
+pub(super) fn print_line(line: &serde_json::Value) {
     println!("{line}");
 }

@@ -1,4 +1,4 @@
-//! The lab's certificate authority: P-256 throughout, because fifty new RSA connections a second fill two cores.
+//! The lab's certificate authority. All keys are P-256, because fifty new RSA connections per second would fill two cores.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -9,20 +9,38 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
     SanType,
 };
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 /// Names that every apiserver certificate of a Kubernetes cluster covers.
 const SERVER_NAMES: [&str; 4] = ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost"];
 
-/// A certificate and its key, as PEM files.
-#[derive(Clone, Debug)]
-pub struct Pair {
-    /// The certificate.
+/// A certificate and its private key, as PEM files.
+#[derive(Clone, Debug, clap::Args)]
+pub struct CertificateFiles {
+    /// File with the certificate
+    #[arg(long)]
     pub cert: PathBuf,
-    /// Its key.
+    /// File with its private key
+    #[arg(long)]
     pub key: PathBuf,
 }
 
-/// A certificate authority whose files live in one directory.
+impl CertificateFiles {
+    /// Reads both files.
+    pub fn load(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
+        let chain = CertificateDer::pem_file_iter(&self.cert)?.collect::<Result<Vec<_>, _>>()?;
+        Ok((chain, PrivateKeyDer::from_pem_file(&self.key)?))
+    }
+
+    /// The configuration of a TLS server that presents this certificate and asks clients for none.
+    pub fn server_config(&self) -> Result<rustls::ServerConfig> {
+        let (chain, key) = self.load()?;
+        Ok(rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key)?)
+    }
+}
+
+/// A certificate authority whose files are in one directory.
 #[derive(Debug)]
 pub struct Ca {
     dir: PathBuf,
@@ -31,7 +49,7 @@ pub struct Ca {
 }
 
 impl Ca {
-    /// Makes a CA and writes its certificate to `DIR/NAME.crt`.
+    /// Creates a CA and writes its certificate to `DIR/NAME.crt`.
     pub fn create(dir: &Path, name: &str) -> Result<Ca> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
@@ -39,35 +57,41 @@ impl Ca {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::CrlSign];
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
         let ca = Ca { dir: dir.to_owned(), name: name.to_owned(), issuer };
-        write(&ca.certificate(), &ca.issuer.pem())?;
+        write(&ca.cert_file(), &ca.issuer.pem())?;
         Ok(ca)
     }
 
-    /// The CA's certificate, PEM.
-    pub fn certificate(&self) -> PathBuf {
+    /// Path of the CA's own certificate.
+    pub fn cert_file(&self) -> PathBuf {
         self.dir.join(format!("{}.crt", self.name))
     }
 
-    /// A certificate for an apiserver at these addresses.
-    pub fn server(&self, name: &str, addrs: &[IpAddr]) -> Result<Pair> {
+    /// Issues a certificate for an apiserver at these addresses. A second one of the same name replaces the files.
+    pub fn server_certificate(&self, name: &str, addrs: &[IpAddr]) -> Result<CertificateFiles> {
         self.issue(name, &server_params(name, addrs)?)
     }
 
-    /// The same, valid in this time only.
-    pub fn server_within(&self, name: &str, addrs: &[IpAddr], from: SystemTime, to: SystemTime) -> Result<Pair> {
+    /// As [`Ca::server_certificate`], valid only between these times.
+    pub fn server_certificate_valid(
+        &self,
+        name: &str,
+        addrs: &[IpAddr],
+        from: SystemTime,
+        to: SystemTime,
+    ) -> Result<CertificateFiles> {
         let mut params = server_params(name, addrs)?;
         (params.not_before, params.not_after) = (from.into(), to.into());
         self.issue(name, &params)
     }
 
-    /// The same, out of its validity since the start of 2020.
-    pub fn expired_server(&self, name: &str, addrs: &[IpAddr]) -> Result<Pair> {
+    /// As [`Ca::server_certificate`], expired since the start of 2020.
+    pub fn expired_server_certificate(&self, name: &str, addrs: &[IpAddr]) -> Result<CertificateFiles> {
         let start = |year| SystemTime::from(rcgen::date_time_ymd(year, 1, 1));
-        self.server_within(name, addrs, start(2019), start(2020))
+        self.server_certificate_valid(name, addrs, start(2019), start(2020))
     }
 
-    /// A client certificate. In Kubernetes the common name is the user and the organisation a group.
-    pub fn client(&self, name: &str, group: &str) -> Result<Pair> {
+    /// Issues a client certificate. Kubernetes takes the common name as the user and the organisation as a group.
+    pub fn client_certificate(&self, name: &str, group: &str) -> Result<CertificateFiles> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.distinguished_name.push(DnType::OrganizationName, group);
@@ -76,14 +100,14 @@ impl Ca {
         self.issue(name, &params)
     }
 
-    fn issue(&self, name: &str, params: &CertificateParams) -> Result<Pair> {
+    fn issue(&self, name: &str, params: &CertificateParams) -> Result<CertificateFiles> {
         let key = KeyPair::generate()?;
         let cert = params.signed_by(&key, &self.issuer)?;
         let stem = format!("{}-{name}", self.name);
-        let pair = Pair { cert: self.dir.join(format!("{stem}.crt")), key: self.dir.join(format!("{stem}.key")) };
-        write(&pair.cert, &cert.pem())?;
-        write(&pair.key, &key.serialize_pem())?;
-        Ok(pair)
+        let files = CertificateFiles { cert: self.dir.join(format!("{stem}.crt")), key: self.dir.join(format!("{stem}.key")) };
+        write(&files.cert, &cert.pem())?;
+        write(&files.key, &key.serialize_pem())?;
+        Ok(files)
     }
 }
 

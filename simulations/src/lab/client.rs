@@ -1,7 +1,4 @@
-//! A client that measures: a new TLS connection and one GET, as kubelet's first request after each reconnect.
-//!
-//! A request *fails* when its client sees an error; whether before the upstream's first byte or after decides whose fault
-//! it is. `retried` ones were reset and succeeded when sent again, as client-go does with what is idempotent.
+//! HTTP clients that measure. Each request uses a new TLS connection, like the first request of a kubelet after a reconnect.
 
 use std::fmt;
 use std::io;
@@ -20,208 +17,221 @@ use hyper::client::conn::http1;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::ca::Pair;
-use super::tally::Tally;
+use super::ca::CertificateFiles;
 
-/// A small answer's size at most.
-const ANSWER_BYTES: usize = 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
-/// Whom a client asks, and for what.
+/// A client of one address.
 #[derive(Clone)]
-pub struct Target {
-    /// Where it connects.
+pub struct Client {
+    /// Address that it connects to.
     pub addr: SocketAddr,
-    /// The name that it asks for and that the certificate must cover.
+    /// Name that it sends in its ClientHello and that the certificate must cover.
     pub server_name: ServerName<'static>,
-    /// The path of its requests.
+    /// Path of its requests.
     pub path: String,
-    /// The address that it connects from; [`None`]: which one is the kernel's matter.
-    pub from: Option<IpAddr>,
-    /// The size of its kernel's buffer for what comes; [`None`]: as large as the kernel makes it.
+    /// Source address; [`None`]: the kernel chooses one.
+    pub source_ip: Option<IpAddr>,
+    /// Size of the socket's receive buffer in bytes; [`None`]: the kernel's default.
     pub receive_buffer: Option<u32>,
     tls: TlsConnector,
 }
 
-/// How a request failed.
+/// A client's connection.
+pub type Connection = TlsStream<FirstByteRecorder<TcpStream>>;
+
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
-    /// No byte had come from the upstream.
+pub struct RequestError {
+    /// No byte had arrived from the upstream.
     pub before_first_byte: bool,
-    /// The connection was reset or closed: what client-go repeats.
+    /// The connection was reset or closed. client-go repeats idempotent requests after that.
     pub reset: bool,
-    /// The server asks to try again after this: client-go does.
-    pub again_after: Option<Duration>,
-    /// In words.
-    pub why: String,
+    /// The server asks for another attempt after this time (`Retry-After`).
+    pub retry_after: Option<Duration>,
+    /// The error and its causes.
+    pub message: String,
 }
 
-/// An answer that is no success.
+impl fmt::Display for RequestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for RequestError {}
+
+/// A response with a status code other than 2xx.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
-    /// The HTTP status.
+pub struct StatusError {
+    /// The status code.
     pub status: StatusCode,
-    /// What `Retry-After` says.
-    pub again_after: Option<Duration>,
+    /// The time that `Retry-After` gives.
+    pub retry_after: Option<Duration>,
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for StatusError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "status {}", self.status)
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for StatusError {}
 
-/// A good answer.
+/// A successful response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
-    /// The server that says it answered.
+pub struct ApiResponse {
+    /// Name of the apiserver that sent it, where the response contains one.
     pub server: Option<String>,
 }
 
-impl Target {
-    /// A target whose certificate one of the authorities in `ca` has signed, with a client certificate where one is given.
-    pub fn new(addr: SocketAddr, path: &str, ca: &Path, client: Option<&Pair>) -> Result<Target> {
+impl Client {
+    /// A client that trusts the authorities in the file `ca` and presents `certificate`, if any.
+    pub fn new(addr: SocketAddr, path: &str, ca: &Path, certificate: Option<&CertificateFiles>) -> Result<Client> {
         let mut roots = RootCertStore::empty();
         for authority in CertificateDer::pem_file_iter(ca)? {
             roots.add(authority?)?;
         }
         let config = ClientConfig::builder().with_root_certificates(roots);
-        let mut config = match client {
+        let mut config = match certificate {
             None => config.with_no_client_auth(),
-            Some(pair) => {
-                let certs = CertificateDer::pem_file_iter(&pair.cert)?.collect::<Result<Vec<_>, _>>()?;
-                config.with_client_auth_cert(certs, PrivateKeyDer::from_pem_file(&pair.key)?)?
+            Some(files) => {
+                let (chain, key) = files.load()?;
+                config.with_client_auth_cert(chain, key)?
             }
         };
-        // Each connection is a whole handshake, as a new process makes it.
+        // Each connection makes a full handshake, as that of a new process does.
         config.resumption = rustls::client::Resumption::disabled();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(Target {
+        Ok(Client {
             addr,
             server_name: ServerName::try_from("kubernetes").context("a server name")?,
             path: path.to_owned(),
-            from: None,
+            source_ip: None,
             receive_buffer: None,
             tls: TlsConnector::from(Arc::new(config)),
         })
     }
 
-    /// The same, elsewhere.
-    pub fn at(&self, addr: SocketAddr) -> Target {
-        Target { addr, ..self.clone() }
+    /// The same client for another address.
+    pub fn with_addr(&self, addr: SocketAddr) -> Client {
+        Client { addr, ..self.clone() }
     }
 
-    /// The same, from this address.
-    pub fn from(&self, from: IpAddr) -> Target {
-        Target { from: Some(from), ..self.clone() }
+    /// The same client with another source address.
+    pub fn with_source_ip(&self, ip: IpAddr) -> Client {
+        Client { source_ip: Some(ip), ..self.clone() }
     }
 
-    /// The same, another path.
-    pub fn path(&self, path: &str) -> Target {
-        Target { path: path.to_owned(), ..self.clone() }
+    /// The same client for another path.
+    pub fn with_path(&self, path: &str) -> Client {
+        Client { path: path.to_owned(), ..self.clone() }
     }
 
-    /// The same, by another name.
-    pub fn named(&self, name: &'static str) -> Result<Target> {
-        Ok(Target { server_name: ServerName::try_from(name)?, ..self.clone() })
+    /// The same client with another server name.
+    pub fn with_server_name(&self, name: &'static str) -> Result<Client> {
+        Ok(Client { server_name: ServerName::try_from(name)?, ..self.clone() })
     }
 
-    /// One GET over a new connection.
-    pub async fn get(&self, within: Duration) -> Result<Answer, Failure> {
-        self.send(get(&self.path), within).await
+    /// Sends a GET over a new connection.
+    pub async fn get(&self, timeout: Duration) -> Result<ApiResponse, RequestError> {
+        self.send(get_request(&self.path), timeout).await
     }
 
-    /// One request over a new connection.
-    pub async fn send(&self, request: Result<Request<Full<Bytes>>>, within: Duration) -> Result<Answer, Failure> {
+    /// Sends a request over a new connection.
+    pub async fn send(&self, request: Result<Request<Full<Bytes>>>, limit: Duration) -> Result<ApiResponse, RequestError> {
         let first_byte = FirstByte::default();
-        let sent = async {
-            let stream = self.connect(&first_byte).await?;
-            ask(stream, request?, collect).await
+        let exchange = async {
+            let stream = self.connect_recording(&first_byte).await?;
+            send_request(stream, request?, read_response).await
         };
-        let outcome = match timeout(within, sent).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(anyhow::anyhow!("no answer within {within:?}")),
+        let result = match timeout(limit, exchange).await {
+            Ok(result) => result,
+            Err(_) => Err(anyhow::anyhow!("no answer within {limit:?}")),
         };
-        outcome.map_err(|error| Failure {
+        result.map_err(|error| RequestError {
             before_first_byte: first_byte.0.get().is_none(),
             reset: is_reset(&error),
-            again_after: error.downcast_ref::<Refused>().and_then(|refused| refused.again_after),
-            why: format!("{error:#}"),
+            retry_after: error.downcast_ref::<StatusError>().and_then(|error| error.retry_after),
+            message: format!("{error:#}"),
         })
     }
 
-    /// A TLS connection.
-    pub async fn connect(&self, first_byte: &FirstByte) -> Result<TlsStream<Noting<TcpStream>>> {
+    /// Opens a TLS connection.
+    pub async fn connect(&self) -> Result<Connection> {
+        self.connect_recording(&FirstByte::default()).await
+    }
+
+    async fn connect_recording(&self, first_byte: &FirstByte) -> Result<Connection> {
         let socket = if self.addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        if let Some(from) = self.from {
-            socket.bind((from, 0).into())?;
+        if let Some(ip) = self.source_ip {
+            socket.bind((ip, 0).into())?;
         }
         if let Some(bytes) = self.receive_buffer {
             socket.set_recv_buffer_size(bytes)?;
         }
         let stream = socket.connect(self.addr).await.context("connect")?;
         stream.set_nodelay(true)?;
-        let stream = Noting { inner: stream, first: first_byte.clone() };
+        let stream = FirstByteRecorder { inner: stream, first_byte: first_byte.clone() };
         self.tls.connect(self.server_name.clone(), stream).await.context("TLS")
     }
 }
 
-/// `Retry-After`, where it is in seconds.
-fn again_after(response: &hyper::Response<Incoming>) -> Option<Duration> {
+/// The value of `Retry-After`, where it is a number of seconds.
+fn retry_after(response: &hyper::Response<Incoming>) -> Option<Duration> {
     let seconds = response.headers().get("retry-after")?.to_str().ok()?.parse().ok()?;
     Some(Duration::from_secs(seconds))
 }
 
-/// A GET, as `kubectl` and kubelet put it.
-pub fn get(path: &str) -> Result<Request<Full<Bytes>>> {
+/// A GET with the headers that kubectl and kubelet send.
+pub fn get_request(path: &str) -> Result<Request<Full<Bytes>>> {
     Ok(Request::get(path).header("host", "kubernetes").header("accept", "application/json").body(Full::default())?)
 }
 
-/// Sends a request and hands the answer's body on.
-pub async fn ask<S, T, F>(stream: S, request: Request<Full<Bytes>>, read: impl FnOnce(Incoming) -> F) -> Result<T>
+/// Sends a request over `stream` and passes the body of a successful response to `read`.
+pub async fn send_request<S, T, F>(stream: S, request: Request<Full<Bytes>>, read: impl FnOnce(Incoming) -> F) -> Result<T>
 where
     S: AsyncRead + AsyncWrite + Unpin,
     F: Future<Output = Result<T>>,
 {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let mut connection = pin!(connection);
-    let mut reply = pin!(async {
+    let mut exchange = pin!(async {
         let response = sender.send_request(request).await.context("no answer")?;
         let status = response.status();
         if !status.is_success() {
-            return Err(Refused { status, again_after: again_after(&response) }.into());
+            return Err(StatusError { status, retry_after: retry_after(&response) }.into());
         }
         read(response.into_body()).await
     });
     let mut open = true;
     loop {
         tokio::select! {
-            reply = &mut reply => return reply,
-            // What it failed of, the reply will say.
+            result = &mut exchange => return result,
+            // The exchange reports why the connection failed.
             _ = &mut connection, if open => open = false,
         }
     }
 }
 
-async fn collect(body: Incoming) -> Result<Answer> {
-    let body = Limited::new(body, ANSWER_BYTES).collect().await.map_err(anyhow::Error::from_boxed).context("answer broke off")?;
+async fn read_response(body: Incoming) -> Result<ApiResponse> {
+    let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+    let body = body.map_err(anyhow::Error::from_boxed).context("the response is incomplete")?;
     let server = serde_json::from_slice::<serde_json::Value>(&body.to_bytes())
         .ok()
-        .and_then(|answer| answer.get("server").and_then(|server| server.as_str()).map(str::to_owned));
-    Ok(Answer { server })
+        .and_then(|response| response.get("server").and_then(|server| server.as_str()).map(str::to_owned));
+    Ok(ApiResponse { server })
 }
 
-/// Whether the other side reset or closed: what client-go takes as reason to send an idempotent request again.
+/// Whether the peer reset or closed the connection. client-go repeats idempotent requests after that.
 pub fn is_reset(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         let io = cause.downcast_ref::<io::Error>().map(io::Error::kind);
@@ -231,105 +241,41 @@ pub fn is_reset(error: &anyhow::Error) -> bool {
     })
 }
 
-/// How one client asks.
-#[derive(Clone, Copy, Debug)]
-pub struct Habit {
-    /// A new request this often.
-    pub every: Duration,
-    /// How long it waits for an answer.
-    pub patience: Duration,
-    /// Whether it sends a request once more after a reset.
-    pub retries: bool,
-}
-
-/// Asks again and again until it is dropped; each request is counted.
-pub struct Asking {
-    task: tokio::task::JoinHandle<()>,
-    paused: watch::Sender<bool>,
-}
-
-impl Asking {
-    /// Starts; clients begin at different times.
-    pub fn start(target: Target, habit: Habit, tally: Tally) -> Asking {
-        let (paused, listen) = watch::channel(false);
-        Asking { task: tokio::spawn(ask_on(target, habit, tally, listen)), paused }
-    }
-
-    /// Begins no more requests; those under way go on.
-    pub fn pause(&mut self) {
-        self.paused.send_replace(true);
+impl RequestError {
+    /// Delay until client-go repeats a GET: once immediately after a reset, and whenever the server asks for it.
+    pub fn retry_delay(&self, retried: bool) -> Option<Duration> {
+        self.retry_after.or((self.reset && !retried).then_some(Duration::ZERO))
     }
 }
 
-impl Drop for Asking {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-async fn ask_on(target: Target, habit: Habit, tally: Tally, paused: watch::Receiver<bool>) {
-    let begin = Instant::now() + habit.every.mul_f64(rand::random());
-    let mut ticks = interval_at(begin, habit.every);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut requests = tokio::task::JoinSet::new();
-    loop {
-        ticks.tick().await;
-        if !*paused.borrow() {
-            requests.spawn(request(target.clone(), habit, tally.clone()));
-        }
-        while requests.try_join_next().is_some() {}
-    }
-}
-
-async fn request(target: Target, habit: Habit, tally: Tally) {
-    let id = tally.begin();
-    let (mut outcome, mut retried) = (target.get(habit.patience).await, false);
-    if habit.retries {
-        while let Some(pause) = outcome.as_ref().err().and_then(|failure| failure.pause(retried)) {
-            sleep(pause).await;
-            retried = true;
-            outcome = target.get(habit.patience).await;
-        }
-    }
-    tally.end(id, outcome, retried);
-}
-
-impl Failure {
-    /// How long to wait until a GET is sent again, if it is: once after a reset, and whenever the server asks for it.
-    pub fn pause(&self, retried: bool) -> Option<Duration> {
-        self.again_after.or((self.reset && !retried).then_some(Duration::ZERO))
-    }
-}
-
-/// When the first byte came.
 #[derive(Clone, Debug, Default)]
-pub struct FirstByte(Arc<OnceLock<Instant>>);
+struct FirstByte(Arc<OnceLock<Instant>>);
 
-/// A stream that notes when the first byte came.
-pub struct Noting<S> {
+/// A stream that records when the first byte arrived.
+pub struct FirstByteRecorder<S> {
     inner: S,
-    first: FirstByte,
+    first_byte: FirstByte,
 }
 
-impl<S> Noting<S> {
-    /// The stream itself.
+impl<S> FirstByteRecorder<S> {
+    /// The underlying stream.
     pub fn get_ref(&self) -> &S {
         &self.inner
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Noting<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for FirstByteRecorder<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.inner).poll_read(cx, buf))?;
         if buf.filled().len() > before {
-            self.first.0.get_or_init(Instant::now);
+            self.first_byte.0.get_or_init(Instant::now);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Noting<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for FirstByteRecorder<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.inner).poll_write(cx, buf)
     }

@@ -1,16 +1,19 @@
-//! A control plane on loopback, its clients, and what can break.
+//! A control plane of real processes on loopback, its clients, and the faults that tests inject.
 
 pub mod apiserver;
-pub mod balancer;
+pub mod behaviour;
 pub mod ca;
-pub mod children;
 pub mod client;
 pub mod cluster;
 pub mod kubernetes;
-pub mod moods;
+pub mod load;
+pub mod load_balancer;
 pub mod netns;
+pub mod network;
+pub mod process;
+pub(crate) mod procfs;
+pub mod request_log;
 pub mod status;
 pub mod subnet;
-pub mod tally;
+pub mod testing;
 pub mod watcher;
-pub mod wire;

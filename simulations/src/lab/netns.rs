@@ -1,133 +1,126 @@
-//! A network of one's own, in which packets may be dropped without root.
+//! Private network namespaces, in which programs and tests drop packets without root.
 //!
-//! What must drop packets runs itself again under `unshare --user --map-root-user --net --mount`, the whole lab inside; no
-//! rule is ever set outside, and a mount over /etc is seen by the lab alone. An address falls silent by redirecting its
-//! packets, both ways and resets included, on the loopback device into a virtual cable whose far end drops them (`tc`,
-//! which comes with `ip`, and needs no firewall in the kernel). One way alone is dropped likewise.
+//! A program that drops packets runs itself again under `unshare --user --map-root-user --net --mount`, with the whole lab
+//! inside. No rule is ever set outside, and only the lab sees what it mounts over /etc. Packets of an address are dropped by
+//! redirecting them, resets included, from the loopback device into a virtual Ethernet pair whose other end discards them.
+//! That needs `tc`, which comes with `ip`, and no firewall in the kernel.
 
 use std::ffi::OsString;
 use std::net::IpAddr;
-use std::process::Command;
+use std::path::Path;
+use std::process::{Command, ExitCode};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// Set inside a network of one's own: the file to which the test writes its name as proof that it was begun.
+/// With the value 1, a program fails if it cannot have a namespace, instead of leaving out what needs one.
+const DEMAND: &str = "PRISMESH_DEMAND_NETNS";
+/// Set inside such a namespace. For tests its value is a file to which the test writes its name when it starts.
 const INSIDE: &str = "PRISMESH_INSIDE_NETNS";
-/// Set by who demands that tests which drop packets are run.
-pub const DEMANDED: &str = "PRISMESH_DEMAND_NETNS";
 
-/// Where a test that drops packets finds itself.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Place {
-    /// In a network of its own, ready: run the test.
+/// Where a program that needs a namespace runs.
+#[derive(Debug)]
+pub enum Namespace {
+    /// Inside a namespace that is ready for use.
     Inside,
-    /// It has run, inside, and passed.
-    Passed,
-    /// Such networks are forbidden here.
-    Forbidden(String),
+    /// Outside; the program has run inside and exited with this code.
+    Exited(ExitCode),
+    /// Outside, because this machine does not allow namespaces. The text says why.
+    Unavailable(String),
 }
 
-/// Runs the test of this name again in a network of its own, unless this already is one.
-pub fn enter(test: &str) -> Result<Place> {
-    enter_if(test, "true")
-}
-
-/// The same, where this shell command can be run in such a network as well.
-pub(super) fn enter_if(test: &str, command: &str) -> Result<Place> {
-    if let Some(proof) = std::env::var_os(INSIDE) {
+/// Runs this program again with these arguments in a namespace, unless it already is in one.
+pub fn run_inside(args: Vec<OsString>) -> Result<Namespace> {
+    if is_inside() {
         prepare()?;
-        std::fs::write(proof, test).context("cannot say that the test was begun")?;
-        return Ok(Place::Inside);
+        return Ok(Namespace::Inside);
     }
-    if let Err(why) = possible(command) {
-        ensure!(std::env::var_os(DEMANDED).is_none_or(|set| set != "1"), "{DEMANDED}=1, but {why:#}");
-        return Ok(Place::Forbidden(format!("{why:#}")));
+    if let Err(error) = check_available() {
+        let reason = format!("{error:#}");
+        ensure!(std::env::var_os(DEMAND).is_none_or(|value| value != "1"), "{DEMAND}=1, but {reason}");
+        return Ok(Namespace::Unavailable(reason));
     }
-    // A name that is no test's would run nothing, and pass.
-    let proof = tempfile::NamedTempFile::new()?;
-    let status = unshared(&std::env::current_exe()?)
-        .args([test, "--exact", "--include-ignored", "--nocapture", "--test-threads=1"])
-        .env(INSIDE, proof.path())
-        .status()
-        .context("cannot run unshare")?;
-    ensure!(status.success(), "{test} failed in a network of its own ({status}); what it says is above");
-    ensure!(std::fs::read_to_string(proof.path())? == test, "there is no test named {test}");
-    Ok(Place::Passed)
+    let status = unshare(&std::env::current_exe()?).args(args).env(INSIDE, "").status().context("cannot run unshare")?;
+    let code = status.code().and_then(|code| u8::try_from(code).ok());
+    Ok(Namespace::Exited(ExitCode::from(code.unwrap_or(1))))
 }
 
-/// Runs this program again with these arguments in a network of its own, unless this already is one.
-pub fn enter_again(args: Vec<OsString>) -> Result<Again> {
-    if inside() {
-        prepare()?;
-        return Ok(Again::Inside);
-    }
-    if let Err(why) = possible("true") {
-        ensure!(std::env::var_os(DEMANDED).is_none_or(|set| set != "1"), "{DEMANDED}=1, but {why:#}");
-        return Ok(Again::Forbidden(format!("{why:#}")));
-    }
-    let status = unshared(&std::env::current_exe()?).args(args).env(INSIDE, "").status().context("cannot run unshare")?;
-    Ok(Again::Ended(status.code()))
-}
-
-/// Whether this process was run in a network of its own.
-pub fn inside() -> bool {
+/// Whether this process runs in a namespace that [`run_inside`] or [`run_test_inside`] made.
+pub fn is_inside() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-/// Where a program that drops packets finds itself.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Again {
-    /// In a network of its own, ready.
-    Inside,
-    /// It has run, inside, and ended with this exit code; [`None`]: by a signal.
-    Ended(Option<i32>),
-    /// Such networks are forbidden here.
-    Forbidden(String),
+/// Runs a test in a namespace. To be called first in the test, with the test function itself as the argument.
+///
+/// Returns true inside the namespace, where the test must go on. Returns false outside, where the test is over: it has
+/// passed inside.
+#[expect(clippy::print_stderr, reason = "the harness captures what the print macros print")]
+pub fn run_test_inside<T: Copy>(_test: T) -> Result<bool> {
+    // The test harness names tests by their path without the crate.
+    let path = std::any::type_name::<T>();
+    let test = path.split_once("::").map_or(path, |(_crate, test)| test);
+    if let Some(started) = std::env::var_os(INSIDE) {
+        prepare()?;
+        std::fs::write(started, test).context("cannot record that the test has started")?;
+        return Ok(true);
+    }
+    // The harness succeeds without running anything if no test has this name, so the test has to record its start.
+    let started = tempfile::NamedTempFile::new()?;
+    let output = unshare(&std::env::current_exe()?)
+        .args([test, "--exact", "--include-ignored", "--nocapture", "--test-threads=1"])
+        .env(INSIDE, started.path())
+        .output()
+        .context("cannot run unshare")?;
+    eprint!("{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
+    ensure!(output.status.success(), "{test} failed in its network namespace ({})", output.status);
+    ensure!(std::fs::read_to_string(started.path())? == test, "there is no test named {test}");
+    Ok(false)
 }
 
-fn unshared(program: &std::path::Path) -> Command {
+fn unshare(program: &Path) -> Command {
     let mut command = Command::new("unshare");
     command.args(["--user", "--map-root-user", "--net", "--mount", "--"]).arg(program);
     command
 }
 
-/// Tries everything that a silent address needs, and this command, in a network that is gone at once.
-fn possible(command: &str) -> Result<()> {
-    let tries = format!("{} && {} && {command}", PREPARE.join(" && "), redirect("127.0.0.2", "dst", FIRST_PREFERENCE));
-    let output = unshared("sh".as_ref()).args(["-c", &tries]).output().context("cannot run unshare")?;
+/// Tries everything that dropping packets needs, in a namespace that is removed at once.
+fn check_available() -> Result<()> {
+    let script = format!("{} && {}", PREPARE.join(" && "), redirect("127.0.0.2", "dst", FIRST_PREFERENCE));
+    let output = unshare("sh".as_ref()).args(["-c", &script]).output().context("cannot run unshare")?;
     if !output.status.success() {
-        bail!("this machine forbids a network of one's own: {}", String::from_utf8_lossy(&output.stderr).trim());
+        bail!("this machine does not allow network namespaces: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }
 
-/// Brings loopback up and lays the cable.
+/// Brings loopback up, and makes the pair of devices that discards packets.
 const PREPARE: [&str; 5] = [
     "ip link set lo up",
-    "ip link add silence type veth peer name nowhere",
-    "ip link set silence up",
-    "ip link set nowhere up",
+    "ip link add blackhole type veth peer name discard",
+    "ip link set blackhole up",
+    "ip link set discard up",
     "tc qdisc add dev lo clsact",
 ];
 
-/// Filters are told apart by preference; each has one of its own.
+/// Each filter has a preference of its own, by which it is removed.
 static NEXT_PREFERENCE: AtomicU32 = AtomicU32::new(0);
 const FIRST_PREFERENCE: u32 = 10;
-/// From here on the kernel chooses preferences by itself.
+/// The kernel assigns higher preferences itself.
 const PREFERENCES: u32 = 40_000;
 
 fn prepare() -> Result<()> {
     PREPARE.iter().try_for_each(|command| run(command))
 }
 
-fn redirect(addr: &str, way: &str, preference: u32) -> String {
+fn redirect(addr: &str, field: &str, preference: u32) -> String {
     format!(
-        "tc filter add dev lo egress pref {preference} protocol ip u32 match ip {way} {addr}/32 action mirred egress redirect dev silence"
+        "tc filter add dev lo egress pref {preference} protocol ip u32 match ip {field} {addr}/32 \
+         action mirred egress redirect dev blackhole"
     )
 }
 
-fn run(command: &str) -> Result<()> {
+/// Runs a command whose words contain no spaces.
+pub fn run(command: &str) -> Result<()> {
     let mut words = command.split_ascii_whitespace();
     let output = Command::new(words.next().unwrap_or_default()).args(words).output().with_context(|| command.to_owned())?;
     ensure!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr).trim());
@@ -136,55 +129,50 @@ fn run(command: &str) -> Result<()> {
 
 /// Which packets of an address are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Way {
+pub enum Direction {
     /// Those that are sent to it.
-    Towards,
+    To,
     /// Those that it sends.
     From,
 }
 
-impl Way {
-    fn matched(self) -> &'static str {
-        match self {
-            Way::Towards => "dst",
-            Way::From => "src",
-        }
-    }
-}
-
-/// Packets of an IPv4 address that are dropped one way, until this is dropped.
+/// Drops the packets of an IPv4 address in one direction until this value is dropped.
 #[derive(Debug)]
-#[must_use = "the address is heard again when this is dropped"]
-pub struct Loss {
+#[must_use = "packets pass again when this is dropped"]
+pub struct PacketLoss {
     preference: u32,
 }
 
-impl Loss {
-    /// From now on these packets are lost.
-    pub fn of(addr: IpAddr, way: Way) -> Result<Loss> {
+impl PacketLoss {
+    /// Starts dropping packets.
+    pub fn start(addr: IpAddr, direction: Direction) -> Result<PacketLoss> {
         let IpAddr::V4(v4) = addr else { bail!("{addr}: only packets of IPv4 addresses can be dropped") };
         let preference = FIRST_PREFERENCE + NEXT_PREFERENCE.fetch_add(1, Ordering::Relaxed) % PREFERENCES;
-        run(&redirect(&v4.to_string(), way.matched(), preference))?;
-        Ok(Loss { preference })
+        let field = match direction {
+            Direction::To => "dst",
+            Direction::From => "src",
+        };
+        run(&redirect(&v4.to_string(), field, preference))?;
+        Ok(PacketLoss { preference })
     }
 }
 
-impl Drop for Loss {
+impl Drop for PacketLoss {
     fn drop(&mut self) {
         let _ = run(&format!("tc filter del dev lo egress pref {}", self.preference));
     }
 }
 
-/// An IPv4 address whose packets are dropped, to and from it, until this is dropped.
+/// Drops all packets to and from an IPv4 address until this value is dropped.
 #[derive(Debug)]
-#[must_use = "the address is heard again when this is dropped"]
-pub struct Silence {
-    _both: [Loss; 2],
+#[must_use = "packets pass again when this is dropped"]
+pub struct Blackhole {
+    _both: [PacketLoss; 2],
 }
 
-impl Silence {
-    /// From now on nobody hears of this address.
-    pub fn of(addr: IpAddr) -> Result<Silence> {
-        Ok(Silence { _both: [Loss::of(addr, Way::Towards)?, Loss::of(addr, Way::From)?] })
+impl Blackhole {
+    /// Starts dropping packets.
+    pub fn start(addr: IpAddr) -> Result<Blackhole> {
+        Ok(Blackhole { _both: [PacketLoss::start(addr, Direction::To)?, PacketLoss::start(addr, Direction::From)?] })
     }
 }

@@ -1,16 +1,15 @@
-//! A loopback /24 of the lab's own, so that every server and node has an address of its own and the ports are the
-//! ordinary ones: nothing searches for free ports, and two labs on one machine do not meet.
+//! A loopback subnet for each lab. Every server and node has an address of its own there, so all of them use their usual
+//! ports, no test searches for free ports, and several labs can run on one machine.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 
 use anyhow::{Result, bail};
 
-/// Whoever listens here, on host 254, has the subnet.
+/// Host number and port of the listener that marks a subnet as taken.
 const CLAIM: (u8, u16) = (254, 7400);
-/// How many subnets are tried.
-const TRIES: usize = 64;
+const MAX_ATTEMPTS: usize = 64;
 
-/// A claimed 127.A.B.0/24, free again when dropped.
+/// A 127.A.B.0/24 that no other lab uses until this is dropped.
 #[derive(Debug)]
 pub struct Subnet {
     network: [u8; 3],
@@ -18,31 +17,31 @@ pub struct Subnet {
 }
 
 impl Subnet {
-    /// Claims a subnet that no other lab on this machine has.
+    /// Claims a random subnet that no other lab on this machine has.
     pub fn claim() -> Result<Subnet> {
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             let network = [127, rand::random_range(1..=254), rand::random_range(0..=254)];
             let [a, b, c] = network;
             if let Ok(claim) = TcpListener::bind((Ipv4Addr::new(a, b, c, CLAIM.0), CLAIM.1)) {
                 return Ok(Subnet { network, _claim: claim });
             }
         }
-        bail!("cannot listen on any of {TRIES} loopback addresses (127.A.B.{}): is lo up, is this Linux?", CLAIM.0)
+        bail!("cannot listen on any of {MAX_ATTEMPTS} loopback addresses (127.A.B.{}): is lo up, is this Linux?", CLAIM.0)
     }
 
-    /// The address of a host of the subnet.
-    pub fn host(&self, host: u8) -> IpAddr {
+    /// The address of a host.
+    pub fn ip(&self, host: u8) -> IpAddr {
         let [a, b, c] = self.network;
         IpAddr::from([a, b, c, host])
     }
 
-    /// A port of a host of the subnet.
-    pub fn at(&self, host: u8, port: u16) -> SocketAddr {
-        SocketAddr::new(self.host(host), port)
+    /// A socket address of a host.
+    pub fn addr(&self, host: u8, port: u16) -> SocketAddr {
+        SocketAddr::new(self.ip(host), port)
     }
 
-    /// As people write it.
+    /// The subnet in CIDR notation.
     pub fn cidr(&self) -> String {
-        format!("{}/24", self.host(0))
+        format!("{}/24", self.ip(0))
     }
 }

@@ -1,4 +1,4 @@
-//! A long-lived stream, as kubelet's watches are, that redials when it ends.
+//! A client with a long-lived watch, like those of a kubelet. It starts a new watch when one ends.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -9,83 +9,81 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::client::{FirstByte, Target, ask, get, is_reset};
+use super::client::{Client, get_request, is_reset, send_request};
 
-/// Between the end of a stream and the next dial, and between two dials.
-const REDIAL: Duration = Duration::from_millis(50);
-/// How long a dial may take until the stream's first line: client-go gives up a TLS handshake at 10 s.
-const OPEN_WITHIN: Duration = Duration::from_secs(10);
-
-/// A time without a line that is worth a note. Lines come each 200 ms.
-const SILENCE: Duration = Duration::from_millis(300);
+/// Delay before a new watch is started.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+/// Limit for connecting: client-go gives up a TLS handshake after 10 s.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The shortest time without a line that is recorded. Servers send a line every 200 ms.
+const MIN_GAP: Duration = Duration::from_millis(300);
 
 /// How a stream ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// Its server closed it.
+    /// The server ended the response.
     Closed,
-    /// It was reset.
+    /// The connection was reset, or was never established.
     Reset(String),
-    /// A line is missing or not what was expected: bytes were lost.
-    Broken(String),
+    /// A line is missing or malformed: bytes were lost.
+    Corrupted(String),
 }
 
-/// One stream, from its dial on.
+/// One watch, from its first connection attempt on.
 #[derive(Clone, Debug)]
 pub struct Stream {
-    /// When it was dialled.
+    /// When the connection was started. It identifies the stream.
     pub dialled: Instant,
-    /// When its first line came.
+    /// When the first line arrived.
     pub opened: Option<Instant>,
-    /// When its last line came.
+    /// When the last line arrived.
     pub last: Option<Instant>,
-    /// Lines.
+    /// Number of lines that arrived.
     pub lines: u64,
-    /// The server that says it sends.
+    /// Name of the apiserver that sends.
     pub server: Option<String>,
     /// When it ended, and how; [`None`] while it lasts.
     pub ended: Option<(Instant, End)>,
 }
 
-/// What a watcher has seen.
 #[derive(Default)]
-struct Seen {
+struct Records {
     streams: Vec<Stream>,
     last_line: Option<Instant>,
-    /// Times without a line that are worth a note, whether a stream was there or not.
-    silences: Vec<(Instant, Instant)>,
+    /// Times without a line, whether a stream was open or not.
+    gaps: Vec<(Instant, Instant)>,
 }
 
-/// A client with one stream at a time. Ends when dropped.
+/// A client with one watch at a time, until it is dropped.
 pub struct Watcher {
-    seen: Arc<Mutex<Seen>>,
+    recorder: Recorder,
     task: tokio::task::JoinHandle<()>,
 }
 
 impl Watcher {
-    /// Starts watching.
-    pub fn start(target: Target) -> Watcher {
-        let note = Note::default();
-        let seen = Arc::clone(&note.0);
-        Watcher { seen, task: tokio::spawn(watch(target, note)) }
+    /// Starts watching the client's path.
+    pub fn start(client: Client) -> Watcher {
+        let recorder = Recorder::default();
+        Watcher { recorder: recorder.clone(), task: tokio::spawn(watch(client, recorder)) }
     }
 
     /// All its streams, oldest first.
     pub fn streams(&self) -> Vec<Stream> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).streams.clone()
+        self.recorder.with(|records| records.streams.clone())
     }
 
-    /// The stream that it has now, if lines come.
+    /// The present stream, once a line has arrived.
     pub fn current(&self) -> Option<Stream> {
         self.streams().pop().filter(|stream| stream.opened.is_some() && stream.ended.is_none())
     }
 
-    /// The longest time without a line within a span of time.
-    pub fn longest_silence(&self, from: Instant, to: Instant) -> Duration {
-        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = seen.last_line.unwrap_or(from);
-        let clipped = seen.silences.iter().copied().chain([(last, to)]);
-        clipped.map(|(begin, end)| end.min(to).saturating_duration_since(begin.max(from))).max().unwrap_or_default()
+    /// The longest time without a line in `from..to`.
+    pub fn longest_gap(&self, from: Instant, to: Instant) -> Duration {
+        self.recorder.with(|records| {
+            let last = records.last_line.unwrap_or(from);
+            let gaps = records.gaps.iter().copied().chain([(last, to)]);
+            gaps.map(|(begin, end)| end.min(to).saturating_duration_since(begin.max(from))).max().unwrap_or_default()
+        })
     }
 }
 
@@ -95,43 +93,42 @@ impl Drop for Watcher {
     }
 }
 
-async fn watch(target: Target, note: Note) {
+async fn watch(client: Client, recorder: Recorder) {
     loop {
         let stream = Stream { dialled: Instant::now(), opened: None, last: None, lines: 0, server: None, ended: None };
-        note.with(|seen| seen.streams.push(stream));
-        let end = match follow(&target, &note).await {
+        recorder.with(|records| records.streams.push(stream));
+        let end = match follow(&client, &recorder).await {
             Ok(end) => end,
             Err(error) if is_reset(&error) => End::Reset(format!("{error:#}")),
             Err(error) => End::Reset(format!("not opened: {error:#}")),
         };
-        note.stream(|stream| stream.ended = Some((Instant::now(), end)));
-        sleep(REDIAL).await;
+        recorder.with_stream(|stream| stream.ended = Some((Instant::now(), end)));
+        sleep(RECONNECT_DELAY).await;
     }
 }
 
-/// The watcher's task writes here.
+/// Shares the records between a [`Watcher`] and its task.
 #[derive(Clone, Default)]
-struct Note(Arc<Mutex<Seen>>);
+struct Recorder(Arc<Mutex<Records>>);
 
-impl Note {
-    fn with<T>(&self, write: impl FnOnce(&mut Seen) -> T) -> T {
-        write(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+impl Recorder {
+    fn with<T>(&self, access: impl FnOnce(&mut Records) -> T) -> T {
+        access(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// On the stream that there is now.
-    fn stream<T>(&self, write: impl FnOnce(&mut Stream) -> T) -> Option<T> {
-        self.with(|seen| seen.streams.last_mut().map(write))
+    fn with_stream<T>(&self, access: impl FnOnce(&mut Stream) -> T) -> Option<T> {
+        self.with(|records| records.streams.last_mut().map(access))
     }
 
-    /// A line came: its number within the stream.
+    /// Records a line and returns its number within the stream, from 1.
     fn line(&self, server: Option<String>) -> u64 {
         let now = Instant::now();
-        self.with(|seen| {
-            if let Some(last) = seen.last_line.replace(now).filter(|last| now - *last > SILENCE) {
-                seen.silences.push((last, now));
+        self.with(|records| {
+            if let Some(last) = records.last_line.replace(now).filter(|last| now - *last > MIN_GAP) {
+                records.gaps.push((last, now));
             }
         });
-        let number = self.stream(|stream| {
+        let number = self.with_stream(|stream| {
             stream.lines += 1;
             stream.opened.get_or_insert(now);
             stream.last = Some(now);
@@ -142,13 +139,12 @@ impl Note {
     }
 }
 
-async fn follow(target: &Target, note: &Note) -> Result<End> {
-    let first_byte = FirstByte::default();
-    let stream = timeout(OPEN_WITHIN, target.connect(&first_byte)).await??;
-    ask(stream, get(&target.path)?, |body| read_lines(body, note)).await
+async fn follow(client: &Client, recorder: &Recorder) -> Result<End> {
+    let stream = timeout(CONNECT_TIMEOUT, client.connect()).await??;
+    send_request(stream, get_request(&client.path)?, |body| read_lines(body, recorder)).await
 }
 
-async fn read_lines(mut body: Incoming, note: &Note) -> Result<End> {
+async fn read_lines(mut body: Incoming, recorder: &Recorder) -> Result<End> {
     let mut rest = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = match frame {
@@ -158,20 +154,20 @@ async fn read_lines(mut body: Incoming, note: &Note) -> Result<End> {
         rest.extend_from_slice(&frame);
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = rest.drain(..=end).collect();
-            if let Err(why) = take_line(&line, note) {
-                return Ok(End::Broken(why));
+            if let Err(error) = handle_line(&line, recorder) {
+                return Ok(End::Corrupted(error));
             }
         }
     }
     Ok(End::Closed)
 }
 
-/// A line that is numbered must be the next; one that is not may be anything that is JSON.
-fn take_line(line: &[u8], note: &Note) -> Result<(), String> {
+/// Every line must be JSON. The lab's own apiservers number their lines, so that a missing one is found.
+fn handle_line(line: &[u8], recorder: &Recorder) -> Result<(), String> {
     let text = String::from_utf8_lossy(line);
     let parsed: serde_json::Value = serde_json::from_slice(line).map_err(|error| format!("{error}: {text}"))?;
     let number = parsed.get("line").and_then(serde_json::Value::as_u64);
     let server = parsed.get("server").and_then(serde_json::Value::as_str).map(str::to_owned);
-    let expected = note.line(server);
+    let expected = recorder.line(server);
     if number.is_some_and(|number| number != expected) { Err(format!("line {expected} expected: {text}")) } else { Ok(()) }
 }

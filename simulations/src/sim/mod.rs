@@ -1,65 +1,25 @@
 //! Whole clusters in virtual time: the agent that ships, over a modelled world.
+//!
+//! | module | holds |
+//! |---|---|
+//! | `model` | the modelled world: its state over time, network, apiservers, clients and load balancers |
+//! | `plan` | what a run does: the cluster, its faults and when they happen; also as a file |
+//! | `play` | runs a plan: agents on modelled machines, faults on time, one thread, one seed |
+//! | `judge` | what must hold in every run, what one scenario expects, and the deliberate defects that test both |
+//! | `scenario` | a plan and its expectations under a name |
+//! | `results` | figures of runs, compared with other runs and with the baseline |
+//! | `measure` | measurements beside the scenarios: cluster size, priors, real sockets |
+//! | `report`, `cli` | the HTML page and the command line |
+//!
+//! Each module imports only from those above it. `tests/architecture` checks that.
 
-mod alone;
-mod apiserver;
-#[cfg(test)]
-mod apiserver_tests;
-mod asking;
-mod balancer;
-pub mod baseline;
 pub mod cli;
-mod client;
-pub mod compare;
-mod complaints;
-#[cfg(test)]
-mod contract;
-pub mod core;
-mod director;
-mod disk;
-pub mod draw;
-mod exchange;
-mod figures;
-pub mod file;
-mod happens;
-pub mod history;
-mod hostile;
-mod invariants;
-mod kubelet;
-mod kubeprism;
-mod learned;
-pub mod log;
-pub mod measure;
-mod moves;
-#[cfg(test)]
-mod network_tests;
-mod newer;
-pub mod node;
-pub mod outcome;
-pub mod plan;
-mod prober;
-pub mod promises;
-mod recorder;
-pub mod report;
-pub mod results;
-pub mod run;
-pub mod sabotage;
-pub mod scenario;
-mod seams;
-mod seed;
-pub mod seen;
-mod smaller;
-mod sound;
-pub(crate) mod span;
-pub mod spread;
-pub mod state;
-mod tcp;
-#[cfg(test)]
-mod testing;
-mod timelines;
-mod trace;
-mod udp;
-mod waits;
-pub mod watched;
-mod wire;
-mod words;
-mod written;
+pub(crate) mod judge;
+pub(crate) mod measure;
+pub(crate) mod model;
+pub(crate) mod plan;
+pub(crate) mod play;
+#[cfg(feature = "report")]
+pub(crate) mod report;
+pub(crate) mod results;
+pub(crate) mod scenario;

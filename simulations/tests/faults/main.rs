@@ -1,11 +1,12 @@
-//! What prismesh promises when something breaks, on real sockets, with every agent and server a process of its own.
+//! What prismesh guarantees when something fails, with real sockets, and a process for every agent and server.
 //!
-//! [`rows`] is the table of promises, a test a row; [`beyond`] is what is promised besides. Ordinary runs assert counts and
-//! order, and times five times as long as promised, because machines are shared; with `PRISMESH_BOUNDS=strict` (a release
-//! build, one test at a time, nothing else running) the promised times hold. See docs/TESTING.md.
+//! [`fault_table`] has a test for each row of the table of faults, [`guarantees`] those that do not depend on a fault, and
+//! [`misbehaving`] apiservers that answer wrongly. An ordinary run checks the order and the number of events, and allows five
+//! times the guaranteed times, because machines are shared. With `PRISMESH_BOUNDS=strict` (in a release build, one test at a
+//! time, on an idle machine) the guaranteed times are checked. See docs/TESTING.md.
 
-mod beyond;
-mod bounds;
+mod checks;
+mod fault_table;
+mod guarantees;
+mod loaded_cluster;
 mod misbehaving;
-mod rows;
-mod scene;

@@ -1,84 +1,83 @@
-//! Apiservers that answer, but not as they should: what every node makes of each, while its clients notice nothing.
+//! Apiservers that answer wrongly: the health state that follows on every node, while no client fails.
 
 use anyhow::Result;
-use simulations::lab::apiserver::{Manner, Options};
-use simulations::lab::ca::Ca;
+use simulations::lab::apiserver::{ConnectionMode, Options};
+use simulations::lab::ca::{Ca, CertificateFiles};
 use simulations::lab::cluster::Apiserver;
+use simulations::lab::testing::secs;
 
-use crate::bounds::{Claims, granted, promise};
-use crate::scene::{Scene, program, secs};
+use crate::checks::{Checks, allowed, check_guarantee};
+use crate::loaded_cluster::{LoadedCluster, program};
 
-/// The apiserver that misbehaves: the last of three.
-const ODD: usize = 2;
+/// Index of the apiserver that misbehaves: the last of three.
+const MISBEHAVING: usize = 2;
 
-/// What it does, in words; how; and the verdict that follows.
-type Oddity = (&'static str, fn(&mut Options, &Pairs), &'static str);
-
-/// Certificates that it may show.
-struct Pairs {
-    expired: simulations::lab::ca::Pair,
-    of_another_ca: simulations::lab::ca::Pair,
+struct Certificates {
+    expired: CertificateFiles,
+    of_another_ca: CertificateFiles,
 }
 
-const ODDITIES: [Oddity; 12] = [
-    ("it closes at accept", |options, _| options.manner = Manner::Close, "down"),
-    ("it answers with a TLS alert", |options, _| options.manner = Manner::Alert, "down"),
-    ("it speaks plain HTTP", |options, _| options.manner = Manner::Plain, "down"),
-    ("it speaks something else", |options, _| options.manner = Manner::Garbage, "down"),
-    (
-        "its certificate is of another CA",
-        |options, pairs| (options.cert, options.key) = (pairs.of_another_ca.cert.clone(), pairs.of_another_ca.key.clone()),
-        "down",
-    ),
-    (
-        "its certificate has expired",
-        |options, pairs| (options.cert, options.key) = (pairs.expired.cert.clone(), pairs.expired.key.clone()),
-        "draining",
-    ),
-    ("readyz takes 3 s", |options, _| options.readyz_delay_ms = 3000, "draining"),
-    ("readyz says 404", |options, _| options.readyz = 404, "down"),
-    ("readyz says 500", |options, _| options.readyz = 500, "draining"),
-    ("readyz says 429", |options, _| options.readyz = 429, "draining"),
-    ("readyz says 401", |options, _| options.readyz = 401, "ready"),
-    ("readyz says 403", |options, _| options.readyz = 403, "ready"),
+/// A description, the change of a healthy apiserver's options, and the expected state.
+type Misbehaviour = (&'static str, fn(&mut Options, &Certificates), &'static str);
+
+const MISBEHAVIOURS: [Misbehaviour; 12] = [
+    ("closes at accept", |options, _| options.connection_mode = ConnectionMode::Close, "down"),
+    ("answers with a TLS alert", |options, _| options.connection_mode = ConnectionMode::Alert, "down"),
+    ("speaks plain HTTP", |options, _| options.connection_mode = ConnectionMode::PlainHttp, "down"),
+    ("speaks another protocol", |options, _| options.connection_mode = ConnectionMode::Garbage, "down"),
+    ("has a certificate of another CA", |options, certificates| options.certificate = certificates.of_another_ca.clone(), "down"),
+    ("has an expired certificate", |options, certificates| options.certificate = certificates.expired.clone(), "draining"),
+    ("answers /readyz after 3 s", |options, _| options.readyz_delay_ms = 3000, "draining"),
+    ("answers /readyz with 404", |options, _| options.readyz_status = 404, "down"),
+    ("answers /readyz with 500", |options, _| options.readyz_status = 500, "draining"),
+    ("answers /readyz with 429", |options, _| options.readyz_status = 429, "draining"),
+    ("answers /readyz with 401", |options, _| options.readyz_status = 401, "ready"),
+    ("answers /readyz with 403", |options, _| options.readyz_status = 403, "ready"),
 ];
 
 #[test]
-fn misbehaving_apiserver_gets_the_verdict_it_deserves() {
-    promise("an apiserver misbehaves", async |claims| {
-        let mut scene = Scene::calm().await?;
-        scene.breaks();
-        let name = scene.cluster.apiservers[ODD].name.clone();
-        let good = scene.cluster.apiserver_options(&name, 13)?;
-        let addrs = [good.listen.ip()];
-        let pairs = Pairs {
-            expired: scene.cluster.ca.expired_server("expired", &addrs)?,
-            of_another_ca: Ca::create(scene.cluster.dir(), "other-ca")?.server("odd", &addrs)?,
+fn a_misbehaving_apiserver_gets_its_state_and_fails_no_client() {
+    check_guarantee("an apiserver misbehaves", async |checks| {
+        let mut cluster = LoadedCluster::start().await?;
+        cluster.mark_fault();
+        let name = cluster.cluster.apiservers[MISBEHAVING].name.clone();
+        let healthy = cluster.cluster.apiserver_options(&name, 13)?;
+        let addrs = [healthy.listen.ip()];
+        let certificates = Certificates {
+            expired: cluster.cluster.ca.expired_server_certificate("expired", &addrs)?,
+            of_another_ca: Ca::create(cluster.cluster.dir(), "other-ca")?.server_certificate("other", &addrs)?,
         };
-        for (told, make, verdict) in ODDITIES {
-            let mut options = good.clone();
-            make(&mut options, &pairs);
-            misbehaves(&mut scene, &options, told, verdict, claims).await?;
+        for (description, change, state) in MISBEHAVIOURS {
+            let mut options = healthy.clone();
+            change(&mut options, &certificates);
+            check_state(&mut cluster, &options, description, state, checks).await?;
         }
-        scene.settle().await;
-        scene.none_failed(claims);
-        scene.streams_flow(claims);
+        cluster.stop_clients().await;
+        cluster.check_no_request_failed(checks);
+        cluster.check_all_watch(checks);
         Ok(())
     });
 }
 
-/// It is gone, everyone knows, and it comes back odd.
-async fn misbehaves(scene: &mut Scene, options: &Options, told: &str, verdict: &str, claims: &mut Claims) -> Result<()> {
-    scene.apiserver(ODD)?.kill();
-    scene.mark();
-    scene.wait(granted(secs(5)), async |scene| scene.off_everywhere(ODD).await).await;
-    scene.cluster.apiservers[ODD] = Apiserver::lab(&program(), options);
-    scene.cluster.start_apiserver(ODD)?;
-    scene.cluster.apiservers[ODD].process()?.ready(secs(10)).await?;
-    scene.mark();
-    // A verdict of the one that was there before may still stand, and be right by chance: it must last.
+/// Replaces the apiserver by one that misbehaves, and checks its state on all nodes.
+async fn check_state(
+    cluster: &mut LoadedCluster,
+    options: &Options,
+    description: &str,
+    state: &str,
+    checks: &mut Checks,
+) -> Result<()> {
+    cluster.apiserver(MISBEHAVING)?.kill();
+    cluster.restart_clock();
+    cluster.wait_until(allowed(secs(5)), async |cluster| cluster.is_ready_nowhere(MISBEHAVING).await).await;
+    cluster.cluster.apiservers[MISBEHAVING] = Apiserver::new(&program(), options);
+    cluster.cluster.start_apiserver(MISBEHAVING)?;
+    cluster.apiserver(MISBEHAVING)?.wait_until_ready(secs(10)).await?;
+    cluster.restart_clock();
+    // The state of the previous apiserver may be the expected one by chance, so the state must last.
     tokio::time::sleep(secs(2)).await;
-    let held = scene.wait(granted(secs(8)), async |scene| scene.all_hold(ODD, verdict).await).await;
-    claims.add(held.is_some(), &format!("{told}: {verdict} everywhere"), format!("{held:.1?}, {:?}", scene.verdicts(ODD).await));
+    let took = cluster.wait_until(allowed(secs(8)), async |cluster| cluster.has_state_everywhere(MISBEHAVING, state).await).await;
+    let measured = format!("{took:.1?}, {:?}", cluster.states(MISBEHAVING).await);
+    checks.add(took.is_some(), &format!("one that {description} is {state} everywhere"), measured);
     Ok(())
 }

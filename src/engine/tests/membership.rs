@@ -1,436 +1,454 @@
-//! What comes, what stays, what goes: the sources table and the caps.
+//! When endpoints are added, become eligible and are removed, by source; and how many there can be.
 
 use super::*;
 
 #[test]
-fn what_gossip_named_carries_nothing_before_it_has_proven_itself() {
-    let mut world = World::worker(1);
-    world.record(1, &[apiserver(1)]);
-    world.tell(Event::Held(3));
-    world.run(secs(30));
-    assert!(!world.carries(apiserver(1)));
-    world.site(apiserver(1), Site::Status(200));
-    world.run(secs(5));
-    assert!(world.carries(apiserver(1)));
+fn an_endpoint_from_gossip_is_eligible_once_verified() {
+    let mut harness = Harness::worker(1);
+    harness.record(1, &[apiserver(1)]);
+    harness.handle(Event::ClientsWaiting(3));
+    harness.run_for(secs(30));
+    assert!(!harness.is_eligible(apiserver(1)));
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.run_for(secs(5));
+    assert!(harness.is_eligible(apiserver(1)));
 }
 
 #[test]
-fn what_the_cache_named_carries_nothing_before_it_has_proven_itself() {
-    let mut world = World::worker(1);
-    world.tell(Event::Cached { endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(60))], cluster_size: 5 });
-    assert!(!world.carries(apiserver(1)));
-    world.site(apiserver(1), Site::Status(200));
-    world.run(RTT);
-    assert!(world.carries(apiserver(1)), "and carries within a round trip of the start once it has");
+fn an_endpoint_from_the_cache_is_eligible_once_verified() {
+    let mut harness = Harness::worker(1);
+    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(60))], cluster_size: 5 });
+    assert!(!harness.is_eligible(apiserver(1)));
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.run_for(RTT);
+    assert!(harness.is_eligible(apiserver(1)), "within one round trip of the start");
 }
 
 #[test]
-fn peers_cannot_prove_an_endpoint_for_this_node() {
-    let mut world = World::worker(1);
-    world.record(1, &[apiserver(1)]);
-    world.word(1, ApiserverState::Ready);
-    world.tell(Event::Priors([(apiserver(1).tag(), ms(1))].into()));
-    world.peers_report(&[apiserver(1)]);
-    world.peers_report(&[]);
-    world.run(secs(5));
-    assert!(!world.carries(apiserver(1)));
+fn other_nodes_cannot_verify_an_endpoint_for_this_node() {
+    let mut harness = Harness::worker(1);
+    harness.record(1, &[apiserver(1)]);
+    harness.owner_reports(1, ApiserverState::Ready);
+    harness.handle(Event::Priors([(apiserver(1).tag(), ms(1))].into()));
+    harness.others_report_failing(&[apiserver(1)]);
+    harness.others_report_failing(&[]);
+    harness.run_for(secs(5));
+    assert!(!harness.is_eligible(apiserver(1)));
 }
 
 #[test]
-fn configured_sources_carry_before_proof_ranked_after_every_ready_one() {
-    for source in [Source::Local, Source::Static, Source::External] {
-        let mut world = World::worker(1);
-        world.configure(&[(apiserver(1), source)]);
-        assert!(world.carries(apiserver(1)), "{source:?}");
-        world.site(apiserver(2), Site::Status(200));
-        world.record(2, &[apiserver(2)]);
-        world.run(ms(10));
-        assert_eq!(world.ranked(), [apiserver(2), apiserver(1)], "{source:?}");
+fn a_configured_endpoint_is_eligible_unverified_and_ranks_last() {
+    for source in [Source::Local, Source::Static, Source::LoadBalancer] {
+        let mut harness = Harness::worker(1);
+        harness.configure(&[(apiserver(1), source)]);
+        assert!(harness.is_eligible(apiserver(1)), "{source:?}");
+        harness.set_server(apiserver(2), Server::Status(200));
+        harness.record(2, &[apiserver(2)]);
+        harness.run_for(ms(10));
+        assert_eq!(harness.ranked(), [apiserver(2), apiserver(1)], "{source:?}");
     }
 }
 
 #[test]
-fn a_configured_endpoint_goes_when_the_configuration_no_longer_has_it() {
-    let mut world = World::worker(1);
+fn an_endpoint_leaves_the_routing_with_the_configuration() {
+    let mut harness = Harness::worker(1);
     for n in 1..=3 {
-        world.site(apiserver(n), Site::Status(200));
+        harness.set_server(apiserver(n), Server::Status(200));
     }
-    world.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::External), (apiserver(3), Source::Static)]);
-    world.run(secs(2));
-    world.configure(&[(apiserver(1), Source::Static)]);
-    assert_eq!(world.ranked(), [apiserver(1)], "at once");
+    harness.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::LoadBalancer), (apiserver(3), Source::Static)]);
+    harness.run_for(secs(2));
+    harness.configure(&[(apiserver(1), Source::Static)]);
+    assert_eq!(harness.ranked(), [apiserver(1)], "at once");
 }
 
-/// A worker that knows two static endpoints, and has connections to the first.
-fn static_with_connections() -> World {
-    let mut world = World::worker(1);
+/// A worker with two static endpoints and connections to the first.
+fn with_two_static_endpoints() -> Harness {
+    let mut harness = Harness::worker(1);
     for n in 1..=2 {
-        world.site(apiserver(n), Site::Status(200));
+        harness.set_server(apiserver(n), Server::Status(200));
     }
-    world.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
-    world.run(secs(3));
-    world.tell(Event::Connections { endpoint: apiserver(1), open: 3 });
-    world
+    harness.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
+    harness.run_for(secs(3));
+    harness.set_connections(apiserver(1), 3);
+    harness
 }
 
 #[test]
-fn an_endpoint_that_is_configured_no_more_is_watched_while_it_has_connections() {
-    let mut world = static_with_connections();
-    world.configure(&[(apiserver(2), Source::Static)]);
-    assert_eq!(world.ranked(), [apiserver(2)], "it gets no new ones");
-    let left = world.now;
-    world.run(secs(60));
-    assert!(world.probes(apiserver(1), left).len() > 20, "it is probed on");
-    world.site(apiserver(1), Site::Silent);
-    world.run_until(secs(6), |world| world.verdict(apiserver(1)) == Verdict::Down);
-    world.tell(Event::Connections { endpoint: apiserver(1), open: 0 });
-    assert!(!world.knows(apiserver(1)), "and forgotten with the last one");
+fn a_terminating_endpoint_is_probed_while_it_has_connections() {
+    let mut harness = with_two_static_endpoints();
+    harness.configure(&[(apiserver(2), Source::Static)]);
+    assert_eq!(harness.ranked(), [apiserver(2)], "the other endpoint gets no new connections");
+    let since = harness.now;
+    harness.run_for(secs(60));
+    assert!(harness.probes(apiserver(1), since).len() > 20, "it is still probed");
+    harness.set_server(apiserver(1), Server::Silent);
+    harness.run_until(secs(6), |harness| harness.state(apiserver(1)) == HealthState::Down);
+    harness.set_connections(apiserver(1), 0);
+    assert!(!harness.is_known(apiserver(1)), "it is removed when the last connection ends");
 }
 
 #[test]
-fn an_endpoint_that_is_configured_no_more_waits_for_dials_on_their_way() {
-    let mut world = static_with_connections();
-    world.tell(Event::Connections { endpoint: apiserver(1), open: 0 });
-    world.configure(&[(apiserver(2), Source::Static)]);
-    world.run(secs(2));
-    world.tell(Event::Connections { endpoint: apiserver(1), open: 1 });
-    world.run(secs(60));
-    assert!(world.knows(apiserver(1)));
-    world.tell(Event::Connections { endpoint: apiserver(1), open: 0 });
-    assert!(!world.knows(apiserver(1)));
-    let mut world = static_with_connections();
-    world.tell(Event::Connections { endpoint: apiserver(1), open: 0 });
-    world.configure(&[(apiserver(2), Source::Static)]);
-    let took = world.run_until(secs(20), |world| !world.knows(apiserver(1)));
-    assert!(took >= policy::DEPARTURE && took <= policy::DEPARTURE + ms(10), "{took:?}");
+fn a_terminating_endpoint_waits_for_pending_dials() {
+    let mut harness = with_two_static_endpoints();
+    harness.set_connections(apiserver(1), 0);
+    harness.configure(&[(apiserver(2), Source::Static)]);
+    harness.run_for(secs(2));
+    harness.set_connections(apiserver(1), 1);
+    harness.run_for(secs(60));
+    assert!(harness.is_known(apiserver(1)));
+    harness.set_connections(apiserver(1), 0);
+    assert!(!harness.is_known(apiserver(1)));
+    let mut harness = with_two_static_endpoints();
+    harness.set_connections(apiserver(1), 0);
+    harness.configure(&[(apiserver(2), Source::Static)]);
+    let took = harness.run_until(secs(20), |harness| !harness.is_known(apiserver(1)));
+    assert!(took >= policy::TERMINATION_GRACE && took <= policy::TERMINATION_GRACE + ms(10), "{took:?}");
 }
 
 #[test]
-fn an_endpoint_that_departs_carries_again_when_it_is_named_again() {
-    let mut world = static_with_connections();
-    world.configure(&[(apiserver(2), Source::Static)]);
-    world.run(secs(10));
-    world.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
-    assert!(world.carries(apiserver(1)));
-    world.configure(&[(apiserver(2), Source::Static)]);
-    assert!(!world.carries(apiserver(1)));
-    world.record(1, &[apiserver(1)]);
-    assert!(world.carries(apiserver(1)), "by a member as well");
+fn a_terminating_endpoint_is_eligible_again_when_it_is_named_again() {
+    let mut harness = with_two_static_endpoints();
+    harness.configure(&[(apiserver(2), Source::Static)]);
+    harness.run_for(secs(10));
+    harness.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
+    assert!(harness.is_eligible(apiserver(1)));
+    harness.configure(&[(apiserver(2), Source::Static)]);
+    assert!(!harness.is_eligible(apiserver(1)));
+    harness.record(1, &[apiserver(1)]);
+    assert!(harness.is_eligible(apiserver(1)), "a record can name it too");
 }
 
 #[test]
-fn an_endpoint_that_departs_carries_again_when_it_is_the_only_one_left() {
-    let mut world = static_with_connections();
-    world.configure(&[(apiserver(2), Source::Static)]);
-    world.run(secs(2));
-    world.configure(&[]);
-    assert!(!world.ranked().is_empty(), "the set never becomes empty");
-    world.run(secs(60));
-    assert!(!world.ranked().is_empty());
+fn a_terminating_endpoint_is_eligible_again_as_the_only_one() {
+    let mut harness = with_two_static_endpoints();
+    harness.configure(&[(apiserver(2), Source::Static)]);
+    harness.run_for(secs(2));
+    harness.configure(&[]);
+    assert!(!harness.ranked().is_empty(), "the routing never becomes empty");
+    harness.run_for(secs(60));
+    assert!(!harness.ranked().is_empty());
 }
 
 #[test]
-fn an_endpoint_that_departs_is_probed_as_what_it_was() {
+fn a_terminating_endpoint_is_probed_as_it_was_configured() {
     let named =
         |n: u8| Configured { server_name: Some("api.example".into()), by_name: true, ..configured(apiserver(n), Source::Static) };
-    let mut world = World::worker(1);
+    let mut harness = Harness::worker(1);
     for n in 1..=2 {
-        world.site(apiserver(n), Site::Status(200));
+        harness.set_server(apiserver(n), Server::Status(200));
     }
-    world.tell(Event::Configured(vec![named(1), named(2)]));
-    world.run(secs(3));
-    world.tell(Event::Connections { endpoint: apiserver(1), open: 3 });
-    world.tell(Event::Configured(vec![named(2)]));
-    let left = world.now;
-    world.run(secs(10));
-    for (_, order) in world.probes(apiserver(1), left) {
-        assert_eq!(order.server_name.as_deref(), Some("api.example"));
-        assert!(!order.keep, "a balancer may stand behind it");
+    harness.handle(Event::Configured(vec![named(1), named(2)]));
+    harness.run_for(secs(3));
+    harness.set_connections(apiserver(1), 3);
+    harness.handle(Event::Configured(vec![named(2)]));
+    let since = harness.now;
+    harness.run_for(secs(10));
+    for (_, request) in harness.probes(apiserver(1), since) {
+        assert_eq!(request.server_name.as_deref(), Some("api.example"));
+        assert!(!request.keep, "a load balancer may be behind the name");
     }
 }
 
 #[test]
-fn what_nobody_names_any_more_stays_while_it_has_connections() {
-    let mut world = World::quiet(3, 1);
-    world.tell(Event::Connections { endpoint: apiserver(1), open: 1 });
-    world.site(apiserver(1), Site::Silent);
-    world.tell(Event::Forgotten(control_plane(1)));
-    world.run(secs(600));
-    assert!(world.knows(apiserver(1)));
-    world.tell(Event::Connections { endpoint: apiserver(1), open: 0 });
-    assert!(!world.knows(apiserver(1)));
+fn an_unnamed_endpoint_stays_while_it_has_connections() {
+    let mut harness = Harness::with_apiservers(3, 1);
+    harness.set_connections(apiserver(1), 1);
+    harness.set_server(apiserver(1), Server::Silent);
+    harness.handle(Event::RecordExpired(control_plane(1)));
+    harness.run_for(secs(600));
+    assert!(harness.is_known(apiserver(1)));
+    harness.set_connections(apiserver(1), 0);
+    assert!(!harness.is_known(apiserver(1)));
 }
 
 #[test]
-fn a_configured_endpoint_that_a_member_names_too_stays_as_that() {
-    let mut world = World::worker(1);
-    world.site(apiserver(1), Site::Status(200));
-    world.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
-    world.record(1, &[apiserver(1)]);
-    assert_eq!(world.explained(apiserver(1)).unwrap().sources, [Source::Static, Source::Member]);
-    world.configure(&[]);
-    assert_eq!(world.explained(apiserver(1)).unwrap().sources, [Source::Member]);
+fn an_endpoint_that_a_record_names_outlives_its_configuration() {
+    let mut harness = Harness::worker(1);
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
+    harness.record(1, &[apiserver(1)]);
+    assert_eq!(harness.explain(apiserver(1)).unwrap().sources, [Source::Static, Source::Gossip]);
+    harness.configure(&[]);
+    assert_eq!(harness.explain(apiserver(1)).unwrap().sources, [Source::Gossip]);
 }
 
 #[test]
-fn the_last_proven_one_stays_whatever_happens_and_goes_when_another_is_proven() {
-    let mut world = World::worker(1);
-    world.site(apiserver(1), Site::Status(200));
-    world.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
-    world.run(secs(2));
-    world.site(apiserver(1), Site::Silent);
-    world.run(secs(5));
-    world.configure(&[(apiserver(2), Source::Static)]);
-    world.run(secs(600));
-    assert!(world.carries(apiserver(1)), "proven once, and the only one");
-    world.site(apiserver(2), Site::Status(200));
-    // A patient probe may be on its way.
-    world.run(policy::MAX_PROBE_PHASE + secs(3));
-    assert!(!world.knows(apiserver(1)));
+fn the_last_verified_endpoint_stays_until_another_is_verified() {
+    let mut harness = Harness::worker(1);
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
+    harness.run_for(secs(2));
+    harness.set_server(apiserver(1), Server::Silent);
+    harness.run_for(secs(5));
+    harness.configure(&[(apiserver(2), Source::Static)]);
+    harness.run_for(secs(600));
+    assert!(harness.is_eligible(apiserver(1)), "it is the only verified one");
+    harness.set_server(apiserver(2), Server::Status(200));
+    // A probe with the maximum timeout may be pending.
+    harness.run_for(policy::MAX_PROBE_PHASE_TIMEOUT + policy::TERMINATION_GRACE + secs(3));
+    assert!(!harness.is_known(apiserver(1)));
 }
 
 #[test]
-fn a_member_that_moved_leaves_its_old_address_at_once() {
-    let mut world = World::quiet(3, 1);
-    world.site(apiserver(1), Site::Ends(Outcome::Refused));
-    world.run_until(secs(2), |world| world.verdict(apiserver(1)) == Verdict::Suspect);
-    world.site(apiserver(9), Site::Status(200));
-    world.record(1, &[apiserver(9)]);
-    assert!(!world.knows(apiserver(1)), "with the record");
-    world.run(ms(10));
-    assert_eq!(world.best(), [apiserver(2), apiserver(3), apiserver(9)]);
+fn the_old_address_of_a_moved_node_is_removed_if_it_fails() {
+    let mut harness = Harness::with_apiservers(3, 1);
+    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
+    harness.run_until(secs(2), |harness| harness.state(apiserver(1)) == HealthState::Suspect);
+    harness.set_server(apiserver(9), Server::Status(200));
+    harness.record(1, &[apiserver(9)]);
+    assert!(!harness.is_known(apiserver(1)), "as soon as the record arrives");
+    harness.run_for(ms(10));
+    assert_eq!(harness.best(), [apiserver(2), apiserver(3), apiserver(9)]);
 }
 
 #[test]
-fn an_old_address_that_carries_connections_stays_until_they_are_over() {
-    let mut world = World::busy(3, 1);
-    world.site(apiserver(1), Site::Silent);
-    world.record(1, &[apiserver(9)]);
-    world.run(secs(60));
-    assert!(world.knows(apiserver(1)));
-    world.tell(Event::Connections { endpoint: apiserver(1), open: 0 });
-    assert!(!world.knows(apiserver(1)));
+fn an_old_address_with_connections_stays_until_they_end() {
+    let mut harness = Harness::with_connections(3, 1);
+    harness.set_server(apiserver(1), Server::Silent);
+    harness.record(1, &[apiserver(9)]);
+    harness.run_for(secs(60));
+    assert!(harness.is_known(apiserver(1)));
+    harness.set_connections(apiserver(1), 0);
+    assert!(!harness.is_known(apiserver(1)));
 }
 
 #[test]
-fn a_member_that_moved_leaves_its_old_address_at_once_even_if_only_the_cache_knew_it() {
-    let mut world = World::worker(1);
-    world.site(apiserver(9), Site::Status(200));
-    world.tell(Event::Cached { endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(60))], cluster_size: 5 });
-    world.run(secs(3));
-    world.record(1, &[apiserver(9)]);
-    assert!(!world.knows(apiserver(1)));
+fn the_old_address_of_a_moved_node_is_removed_from_the_cache_too() {
+    let mut harness = Harness::worker(1);
+    harness.set_server(apiserver(9), Server::Status(200));
+    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(60))], cluster_size: 5 });
+    harness.run_for(secs(3));
+    harness.record(1, &[apiserver(9)]);
+    assert!(!harness.is_known(apiserver(1)));
 }
 
 #[test]
-fn an_old_address_that_still_answers_is_asked_at_once_and_goes_with_its_first_failed_probe() {
-    let mut world = World::quiet(3, 1);
-    world.site(apiserver(1), Site::Silent);
-    world.record(1, &[apiserver(9)]);
-    let took = world.run_until(secs(3), |world| !world.knows(apiserver(1)));
-    assert!(took <= policy::PROBE_PHASE + policy::PROMPT_GAP + ms(50), "{took:?}");
+fn an_old_address_is_probed_at_once_and_removed_on_the_first_failure() {
+    let mut harness = Harness::with_apiservers(2, 1);
+    // While an endpoint of any record is ready, the old address goes without a failure.
+    harness.handle(Event::RecordExpired(control_plane(2)));
+    harness.set_server(apiserver(1), Server::Silent);
+    harness.record(1, &[apiserver(9)]);
+    let took = harness.run_until(secs(3), |harness| !harness.is_known(apiserver(1)));
+    assert!(took <= policy::MIN_PROBE_PHASE_TIMEOUT + policy::MIN_PROMPTED_PROBE_GAP + ms(50), "{took:?}");
 }
 
 #[test]
 fn a_forged_move_removes_no_apiserver_that_answers() {
-    let mut world = World::quiet(3, 1);
-    let since = world.now;
+    let mut harness = Harness::with_apiservers(3, 1);
+    let since = harness.now;
     for n in 1..=3 {
-        world.record(n, &[apiserver(100 + n)]);
+        harness.record(n, &[apiserver(100 + n)]);
     }
-    world.run(secs(30));
+    harness.run_for(secs(30));
     for n in 1..=3 {
-        assert!(world.carries(apiserver(n)));
-        assert_eq!(world.verdicts(apiserver(n), since), []);
-        assert_eq!(world.explained(apiserver(n)).unwrap().sources, [Source::Cached], "no record names it");
+        assert!(harness.is_eligible(apiserver(n)));
+        assert_eq!(harness.state_changes(apiserver(n), since), []);
+        assert_eq!(harness.explain(apiserver(n)).unwrap().sources, [Source::Cache], "no record names it");
     }
-    world.record(1, &[apiserver(1)]);
-    assert_eq!(world.explained(apiserver(1)).unwrap().sources, [Source::Member], "the true record mends it");
+    harness.record(1, &[apiserver(1)]);
+    assert_eq!(harness.explain(apiserver(1)).unwrap().sources, [Source::Gossip], "the true record restores it");
 }
 
 #[test]
-fn who_claims_anothers_address_and_moves_on_removes_nothing() {
-    let mut world = World::quiet(3, 1);
-    world.tell(Event::Forgotten(control_plane(1)));
-    world.record(66, &[apiserver(1)]);
-    world.record(66, &[apiserver(99)]);
-    world.site(apiserver(1), Site::PausedUntil(world.now + secs(3)));
-    world.run(secs(3));
-    world.site(apiserver(1), Site::Status(200));
-    world.run(secs(5));
-    assert_eq!(world.verdict(apiserver(1)), Verdict::Ready);
+fn a_node_that_claims_the_address_of_another_removes_nothing() {
+    let mut harness = Harness::with_apiservers(3, 1);
+    for n in 1..=3 {
+        harness.handle(Event::RecordExpired(control_plane(n)));
+    }
+    harness.record(66, &[apiserver(1)]);
+    harness.record(66, &[apiserver(99)]);
+    harness.set_server(apiserver(1), Server::PausedUntil(harness.now + secs(3)));
+    harness.run_for(secs(3));
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.run_for(secs(5));
+    assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
 }
 
 #[test]
-fn an_address_two_members_name_stays_while_one_of_them_does() {
-    let mut world = World::quiet(2, 1);
-    world.record(2, &[apiserver(2), apiserver(1)]);
-    world.site(apiserver(1), Site::Ends(Outcome::Refused));
-    world.run(secs(5));
-    world.record(1, &[apiserver(9)]);
-    assert!(world.knows(apiserver(1)));
-    world.record(2, &[apiserver(2)]);
-    assert!(!world.knows(apiserver(1)), "now it is the other's, and that one moved too");
+fn an_address_stays_while_one_of_two_nodes_names_it() {
+    let mut harness = Harness::with_apiservers(2, 1);
+    harness.record(2, &[apiserver(2), apiserver(1)]);
+    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
+    harness.run_for(secs(5));
+    harness.record(1, &[apiserver(9)]);
+    assert!(harness.is_known(apiserver(1)));
+    harness.record(2, &[apiserver(2)]);
+    assert!(!harness.is_known(apiserver(1)), "the second node has moved too");
 }
 
 #[test]
-fn a_forgotten_members_endpoint_stays_while_it_answers_and_goes_after_60_s_of_failed_probes() {
-    let mut world = World::quiet(3, 1);
-    world.tell(Event::Forgotten(control_plane(1)));
-    world.run(secs(1800));
-    assert!(world.carries(apiserver(1)), "its agent may be gone while its apiserver serves on");
-    world.site(apiserver(1), Site::Ends(Outcome::Refused));
-    world.run(secs(58));
-    assert!(world.knows(apiserver(1)));
-    world.run(secs(5));
-    assert!(!world.knows(apiserver(1)));
+fn without_a_record_an_endpoint_is_removed_after_failing_for_60_s() {
+    let mut harness = Harness::with_apiservers(3, 1);
+    harness.handle(Event::RecordExpired(control_plane(1)));
+    harness.handle(Event::RecordExpired(control_plane(2)));
+    harness.handle(Event::RecordExpired(control_plane(3)));
+    harness.run_for(secs(1800));
+    assert_eq!(harness.ranked().len(), 3, "a wrong keyring drops all records, and must take no apiserver away");
+    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
+    harness.run_for(secs(58));
+    assert!(harness.is_known(apiserver(1)));
+    harness.run_for(secs(5));
+    assert!(!harness.is_known(apiserver(1)));
 }
 
 #[test]
-fn a_member_whose_record_is_there_keeps_its_endpoint_however_long_it_fails() {
-    let mut world = World::quiet(3, 1);
-    world.site(apiserver(1), Site::Silent);
-    world.run(secs(3600));
-    assert!(world.knows(apiserver(1)));
+fn an_endpoint_that_no_record_names_gives_way_to_a_named_one() {
+    let mut harness = Harness::with_connections(3, 1);
+    let since = harness.now;
+    harness.handle(Event::RecordExpired(control_plane(1)));
+    harness.record(2, &[apiserver(9)]);
+    harness.set_server(apiserver(4), Server::Status(200));
+    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(4), None, secs(60))], cluster_size: 3 });
+    harness.run_for(secs(30));
+    assert_eq!(harness.ranked(), [apiserver(3)], "a removed key, a former address and the cache may all name relays");
+    assert!(harness.effects_since(since, |effect| matches!(effect, Effect::Reset { .. }).then_some(())).is_empty());
 }
 
 #[test]
-fn a_cached_endpoint_goes_7_days_after_its_last_proof() {
-    let mut world = World::worker(1);
-    world.site(apiserver(2), Site::Status(200));
-    world.record(2, &[apiserver(2)]);
+fn with_a_record_an_endpoint_stays_however_long_it_fails() {
+    let mut harness = Harness::with_apiservers(3, 1);
+    harness.set_server(apiserver(1), Server::Silent);
+    harness.run_for(secs(3600));
+    assert!(harness.is_known(apiserver(1)));
+}
+
+#[test]
+fn a_cached_endpoint_is_removed_7_days_after_its_verification() {
+    let mut harness = Harness::worker(1);
+    harness.set_server(apiserver(2), Server::Status(200));
+    harness.record(2, &[apiserver(2)]);
     let age = secs(7 * 24 * 3600) - secs(3600);
-    world.tell(Event::Cached { endpoints: vec![cached(apiserver(1), None, age)], cluster_size: 3 });
-    world.run(secs(3500));
-    assert!(world.knows(apiserver(1)));
-    world.run(secs(500));
-    assert!(!world.knows(apiserver(1)));
+    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), None, age)], cluster_size: 3 });
+    harness.run_for(secs(3500));
+    assert!(harness.is_known(apiserver(1)));
+    harness.run_for(secs(500));
+    assert!(!harness.is_known(apiserver(1)));
 }
 
 #[test]
-fn a_member_has_at_most_8_endpoints_and_all_together_64() {
-    let mut world = World::worker(1);
-    let many: Vec<Endpoint> = (0..200).map(|n| address([10, 1, 0, n])).collect();
-    world.record(1, &many);
-    assert_eq!(world.all_explained().len(), policy::ENDPOINTS_A_MEMBER);
+fn a_record_has_at_most_8_endpoints_and_all_together_64() {
+    let mut harness = Harness::worker(1);
+    let named: Vec<Endpoint> = (0..200).map(|n| address([10, 1, 0, n])).collect();
+    harness.record(1, &named);
+    assert_eq!(harness.explain_all().len(), policy::MAX_ENDPOINTS_PER_MEMBER);
     for member in 2..40 {
-        let many: Vec<Endpoint> = (0..8).map(|n| address([10, 1, member, n])).collect();
-        world.record(member, &many);
+        let named: Vec<Endpoint> = (0..8).map(|n| address([10, 1, member, n])).collect();
+        harness.record(member, &named);
     }
-    assert_eq!(world.all_explained().len(), policy::ENDPOINTS);
-    assert!(world.engine.refused_endpoints() > 0, "and the rest is counted");
+    assert_eq!(harness.explain_all().len(), policy::MAX_ENDPOINTS);
 }
 
 #[test]
-fn a_flood_of_endpoints_evicts_no_proven_one_and_never_keeps_a_true_one_out() {
-    let mut world = World::quiet(3, 1);
+fn a_flood_of_endpoints_displaces_no_verified_one() {
+    let mut harness = Harness::with_apiservers(3, 1);
     for flood in 0..5 {
         for member in 50..90 {
-            let many: Vec<Endpoint> = (0..8).map(|n| address([10, flood, member, n])).collect();
-            world.record(member, &many);
+            let named: Vec<Endpoint> = (0..8).map(|n| address([10, flood, member, n])).collect();
+            harness.record(member, &named);
         }
-        world.run(secs(5));
+        harness.run_for(secs(5));
     }
-    assert_eq!(world.all_explained().len(), policy::ENDPOINTS);
+    assert_eq!(harness.explain_all().len(), policy::MAX_ENDPOINTS);
     for n in 1..=3 {
-        assert_eq!(world.verdict(apiserver(n)), Verdict::Ready);
+        assert_eq!(harness.state(apiserver(n)), HealthState::Ready);
     }
-    world.site(apiserver(4), Site::Status(200));
-    world.record(4, &[apiserver(4)]);
-    world.run(ms(10));
-    assert_eq!(world.verdict(apiserver(4)), Verdict::Ready, "it took the place of one that never answered");
+    harness.set_server(apiserver(4), Server::Status(200));
+    harness.record(4, &[apiserver(4)]);
+    harness.run_for(ms(10));
+    assert_eq!(harness.state(apiserver(4)), HealthState::Ready, "it replaces one that never answered");
 }
 
 #[test]
-fn what_a_person_wrote_is_known_however_full_it_is() {
-    let mut world = World::worker(1);
+fn a_configured_endpoint_is_added_even_if_too_many_are_known() {
+    let mut harness = Harness::worker(1);
     for member in 50..90 {
-        let many: Vec<Endpoint> = (0..8).map(|n| address([10, 1, member, n])).collect();
-        world.record(member, &many);
+        let named: Vec<Endpoint> = (0..8).map(|n| address([10, 1, member, n])).collect();
+        harness.record(member, &named);
     }
-    world.configure(&[(apiserver(1), Source::Static)]);
-    assert!(world.carries(apiserver(1)));
-    assert_eq!(world.all_explained().len(), policy::ENDPOINTS);
+    harness.configure(&[(apiserver(1), Source::Static)]);
+    assert!(harness.is_eligible(apiserver(1)));
+    assert_eq!(harness.explain_all().len(), policy::MAX_ENDPOINTS);
 }
 
 #[test]
-fn a_worker_names_no_endpoints() {
-    let mut world = World::worker(1);
-    let record = MemberRecord { role: Role::Worker, ..world.a_record(1, &[apiserver(1)]) };
-    world.tell(Event::Record(record));
-    assert!(!world.knows(apiserver(1)));
+fn endpoints_in_the_record_of_a_worker_are_ignored() {
+    let mut harness = Harness::worker(1);
+    let record = MemberRecord { role: Role::Worker, ..harness.next_record(1, &[apiserver(1)]) };
+    harness.handle(Event::Record(record));
+    assert!(!harness.is_known(apiserver(1)));
 }
 
 #[test]
-fn a_control_plane_node_does_not_learn_its_own_apiserver_from_others() {
-    let mut world = World::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], seed: 1 });
-    world.configure(&[(address([127, 0, 0, 1]), Source::Local)]);
-    world.record(2, &[apiserver(1), apiserver(2)]);
-    world.tell(Event::Cached { endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(1))], cluster_size: 3 });
-    assert!(!world.knows(apiserver(1)));
-    assert!(world.knows(apiserver(2)));
+fn a_node_does_not_discover_its_own_apiserver() {
+    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], seed: 1 });
+    harness.configure(&[(address([127, 0, 0, 1]), Source::Local)]);
+    harness.record(2, &[apiserver(1), apiserver(2)]);
+    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(1))], cluster_size: 3 });
+    assert!(!harness.is_known(apiserver(1)));
+    assert!(harness.is_known(apiserver(2)));
 }
 
 #[test]
-fn its_own_record_is_none_of_its_business() {
-    let mut world = World::node(Identity { name: "cp-1".into(), advertised: Vec::new(), seed: 1 });
-    world.record(1, &[apiserver(1)]);
-    assert!(!world.knows(apiserver(1)));
+fn a_node_ignores_its_own_record() {
+    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: Vec::new(), seed: 1 });
+    harness.record(1, &[apiserver(1)]);
+    assert!(!harness.is_known(apiserver(1)));
 }
 
 #[test]
 fn the_newest_record_counts_by_generation_then_version() {
-    let mut world = World::worker(1);
-    let record = |world: &mut World, generation, version, last| {
-        let record = MemberRecord { generation, version, ..world.a_record(1, &[apiserver(last)]) };
-        world.tell(Event::Record(record));
+    let mut harness = Harness::worker(1);
+    let record = |harness: &mut Harness, generation, version, last| {
+        let record = MemberRecord { generation, version, ..harness.next_record(1, &[apiserver(last)]) };
+        harness.handle(Event::Record(record));
     };
-    record(&mut world, 2, 5, 1);
-    record(&mut world, 2, 4, 2);
-    record(&mut world, 1, 999, 4);
-    assert_eq!(world.all_explained().iter().map(|one| one.endpoint).collect::<Vec<_>>(), [apiserver(1)]);
-    record(&mut world, 3, 0, 5);
-    assert!(world.knows(apiserver(5)), "a higher generation counts whatever its version");
+    record(&mut harness, 2, 5, 1);
+    record(&mut harness, 2, 4, 2);
+    record(&mut harness, 1, 999, 4);
+    assert_eq!(harness.explain_all().iter().map(|one| one.endpoint).collect::<Vec<_>>(), [apiserver(1)]);
+    record(&mut harness, 3, 0, 5);
+    assert!(harness.is_known(apiserver(5)), "a higher generation counts whatever its version is");
 }
 
 #[test]
-fn the_same_version_told_otherwise_is_taken_because_what_it_may_name_has_changed_here() {
-    let mut world = World::worker(1);
-    let record = world.a_record(1, &[apiserver(1)]);
-    world.tell(Event::Record(record.clone()));
-    world.tell(Event::Record(MemberRecord { endpoints: vec![apiserver(1), apiserver(2)], ..record }));
-    assert!(world.knows(apiserver(2)), "an address that is allowed from now on");
+fn a_record_of_the_same_version_with_other_endpoints_is_applied() {
+    let mut harness = Harness::worker(1);
+    let record = harness.next_record(1, &[apiserver(1)]);
+    harness.handle(Event::Record(record.clone()));
+    harness.handle(Event::Record(MemberRecord { endpoints: vec![apiserver(1), apiserver(2)], ..record }));
+    assert!(harness.is_known(apiserver(2)), "this node may have allowed the address since");
 }
 
 #[test]
-fn the_set_never_becomes_empty() {
-    let mut world = World::quiet(2, 1);
+fn the_routing_never_becomes_empty() {
+    let mut harness = Harness::with_apiservers(2, 1);
     for n in [1, 2] {
-        world.site(apiserver(n), Site::Silent);
-        world.tell(Event::Forgotten(control_plane(n)));
+        harness.set_server(apiserver(n), Server::Silent);
+        harness.handle(Event::RecordExpired(control_plane(n)));
     }
-    world.configure(&[]);
-    world.run(secs(3 * 3600));
-    assert_eq!(world.engine.routing().upstreams.len(), 1);
+    harness.configure(&[]);
+    harness.run_for(secs(3 * 3600));
+    assert_eq!(harness.engine.routing().upstreams.len(), 1);
 }
 
 #[test]
-fn a_worker_that_learns_by_gossip_carries_a_round_trip_after_the_first_record() {
-    let mut world = World::worker(1);
+fn endpoints_from_gossip_are_eligible_after_one_round_trip() {
+    let mut harness = Harness::worker(1);
     for n in 1..=3 {
-        world.site(apiserver(n), Site::Status(200));
-        world.record(n, &[apiserver(n)]);
+        harness.set_server(apiserver(n), Server::Status(200));
+        harness.record(n, &[apiserver(n)]);
     }
-    world.run(RTT);
-    assert_eq!(world.ranked().len(), 3);
+    harness.run_for(RTT);
+    assert_eq!(harness.ranked().len(), 3);
 }
 
 #[test]
-fn a_node_that_is_named_after_its_start_is_itself_under_that_name() {
-    let mut world = World::worker(1);
-    world.tell(Event::Named("cp-1".to_owned()));
-    world.record(1, &[apiserver(1)]);
-    assert!(world.engine.explain(world.now).is_empty(), "its own record is no other's");
-    world.record(2, &[apiserver(2)]);
-    assert_eq!(world.engine.explain(world.now).len(), 1);
+fn a_node_that_is_named_later_ignores_the_record_of_that_name() {
+    let mut harness = Harness::worker(1);
+    harness.handle(Event::NodeNamed("cp-1".to_owned()));
+    harness.record(1, &[apiserver(1)]);
+    assert!(harness.explain_all().is_empty(), "it is the own record");
+    harness.record(2, &[apiserver(2)]);
+    assert_eq!(harness.explain_all().len(), 1);
 }

@@ -1,5 +1,7 @@
-//! The rules of the engine, told as stories in a scripted world: endpoints that answer probes after a delay, a clock that
-//! jumps from one deadline to the next, and everything the engine asked for, written down.
+//! Tests of the engine's rules against scripted endpoints.
+//!
+//! A [`Harness`] has one engine, endpoints that answer its probes in a given way, and a clock that jumps from one deadline to the next. It
+//! records all events and effects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,79 +9,81 @@ use std::time::Duration;
 
 use super::endpoint::{Endpoint, NodeId, Source};
 use super::event::{
-    AgentState, ApiserverState, CachedEndpoint, Configured, Effect, Event, Lack, MemberRecord, Notice, Outcome, OwnReport,
-    ProbeLimits, ProbeOrder, Probed, ResetReason, Reverified, Role, Saw, Verdict,
+    AgentState, ApiserverState, CachedEndpoint, Configured, Effect, Event, HealthState, MemberRecord, NodeReport, Notice,
+    ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult, ResetReason, Reverification, Role, UnverifiedReason, UpstreamEvent,
 };
-use super::{Engine, Explained, Identity, Moment, policy};
+use super::{Engine, Explanation, Identity, Moment, policy};
 
-mod calm;
-mod evidence;
+mod failure_reports;
 mod health;
-mod holding;
 mod membership;
 mod own_listeners;
+mod owner_reports;
 mod probing;
 mod properties;
-mod reach;
+mod publishing;
+mod ranking;
+mod reachability;
 mod removal;
 mod replay;
-mod reporting;
-mod resetting;
-mod selection;
+mod resets;
+mod stability;
+mod traffic;
 mod trust;
+mod waiting_clients;
 
-/// What stands at an address.
+/// How the server at an address behaves.
 #[derive(Clone, Debug, PartialEq)]
-enum Site {
+enum Server {
     /// Answers `/readyz` with this status.
     Status(u16),
-    /// Answers 200 with a certificate outside its validity.
+    /// Answers 200 with an expired certificate.
     Expired,
-    /// Drops everything: dials are not answered.
+    /// Does not answer dials.
     Silent,
-    /// Accepts, and does not answer the TLS handshake.
+    /// Accepts connections and does not answer the TLS handshake.
     Hung,
-    /// Completes the TLS handshake, and does not answer `/readyz`.
-    Late,
-    /// Stopped, and goes on at this moment with what had come in.
+    /// Completes the TLS handshake and does not answer `/readyz`.
+    NoAnswer,
+    /// Is stopped until this moment, and then answers everything that has arrived.
     PausedUntil(Moment),
     /// Answers 200 on fresh connections and has closed the kept ones.
     ClosedKept,
-    /// Answers 200 this long after it was asked.
+    /// Answers 200 after this time.
     Slow(Duration),
-    /// Every probe ends so, a round trip after it was sent.
-    Ends(Outcome),
+    /// Every probe has this outcome after one round trip.
+    Ends(ProbeOutcome),
 }
 
-/// A probe on its way.
 #[derive(Clone, Debug)]
-struct Flying {
-    order: ProbeOrder,
+struct PendingProbe {
+    request: ProbeRequest,
     sent: Moment,
 }
 
-/// One node's engine and what it can reach.
-struct World {
+/// One node's engine, and the servers that it can reach.
+struct Harness {
     engine: Engine,
     now: Moment,
-    sites: BTreeMap<Endpoint, Site>,
-    /// The round trip to each site.
-    rtts: BTreeMap<Endpoint, Duration>,
-    /// This node's own network is gone.
-    cut_off: bool,
-    /// Round trips vary by this share, up and down.
+    servers: BTreeMap<Endpoint, Server>,
+    /// The round trip to each server, [`RTT`] if it is missing.
+    round_trips: BTreeMap<Endpoint, Duration>,
+    /// This node's own network has failed.
+    is_cut_off: bool,
+    /// Round trips vary by this share in both directions.
     noise: f64,
     draws: u64,
-    flying: BTreeMap<(Moment, u64), Flying>,
-    /// Everything the engine was told, and when.
-    told: Vec<(Moment, Event)>,
-    /// Everything the engine asked for, and when.
-    asked: Vec<(Moment, Effect)>,
-    versions: u64,
+    /// By the time of the next thing that happens to them, and their id.
+    pending: BTreeMap<(Moment, u64), PendingProbe>,
+    /// This node's connections, by endpoint.
+    connections: BTreeMap<Endpoint, u32>,
+    events: Vec<(Moment, Event)>,
+    effects: Vec<(Moment, Effect)>,
+    record_version: u64,
 }
 
 const RTT: Duration = Duration::from_millis(1);
-/// A ClientHello of a probe, and of a client.
+/// Size of the ClientHello of probes and clients.
 const HELLO_BYTES: u32 = 1_700;
 
 fn ms(millis: u64) -> Duration {
@@ -90,8 +94,8 @@ fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn at(span: Duration) -> Moment {
-    Moment::START + span
+fn at(since_start: Duration) -> Moment {
+    Moment::START + since_start
 }
 
 /// The apiserver of control-plane node `n`.
@@ -111,98 +115,108 @@ fn configured(endpoint: Endpoint, source: Source) -> Configured {
     Configured { endpoint, source, by_name: false, server_name: None }
 }
 
-impl World {
-    /// A worker that knows nothing yet.
-    fn worker(seed: u64) -> World {
-        World::node(Identity { name: "worker".into(), advertised: Vec::new(), seed })
+fn cached(endpoint: Endpoint, node: Option<NodeId>, age: Duration) -> CachedEndpoint {
+    CachedEndpoint { endpoint, node, age }
+}
+
+/// The longest periodic interval of one node in a cluster of this size.
+fn longest_interval(nodes: u32) -> Duration {
+    super::probing::periodic_interval(nodes).mul_f64(1.0 + policy::PROBE_JITTER)
+}
+
+impl Harness {
+    /// A worker that knows no endpoint.
+    fn worker(seed: u64) -> Harness {
+        Harness::node(Identity { name: "worker".into(), advertised: Vec::new(), seed })
     }
 
-    fn node(identity: Identity) -> World {
-        World {
+    fn node(identity: Identity) -> Harness {
+        Harness {
             engine: Engine::new(identity),
             now: Moment::START,
-            sites: BTreeMap::new(),
-            rtts: BTreeMap::new(),
-            cut_off: false,
+            servers: BTreeMap::new(),
+            round_trips: BTreeMap::new(),
+            is_cut_off: false,
             noise: 0.0,
             draws: 0,
-            flying: BTreeMap::new(),
-            told: Vec::new(),
-            asked: Vec::new(),
-            versions: 0,
+            pending: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            events: Vec::new(),
+            effects: Vec::new(),
+            record_version: 0,
         }
     }
 
-    /// A worker that learnt of `count` apiservers by gossip, all ready and this node quiet for half a minute.
-    fn quiet(count: u8, seed: u64) -> World {
-        let mut world = World::worker(seed);
+    /// A worker that has known `count` ready apiservers from gossip for 40 s, longer than their slow start.
+    fn with_apiservers(count: u8, seed: u64) -> Harness {
+        let mut harness = Harness::worker(seed);
         for n in 1..=count {
-            world.site(apiserver(n), Site::Status(200));
-            world.record(n, &[apiserver(n)]);
+            harness.set_server(apiserver(n), Server::Status(200));
+            harness.record(n, &[apiserver(n)]);
         }
-        world.run(secs(40));
+        harness.run_for(secs(40));
         for n in 1..=count {
-            assert_eq!(world.verdict(apiserver(n)), Verdict::Ready, "the story starts with apiservers that are ready");
+            assert_eq!(harness.state(apiserver(n)), HealthState::Ready);
         }
-        world
+        harness
     }
 
-    /// The same, with ten connections carried to each apiserver.
-    fn busy(count: u8, seed: u64) -> World {
-        let mut world = World::quiet(count, seed);
+    /// As [`Harness::with_apiservers`], with ten connections to each apiserver.
+    fn with_connections(count: u8, seed: u64) -> Harness {
+        let mut harness = Harness::with_apiservers(count, seed);
         for n in 1..=count {
-            world.tell(Event::Connections { endpoint: apiserver(n), open: 10 });
+            harness.set_connections(apiserver(n), 10);
         }
-        world
+        harness
     }
 
-    /// A worker of a cluster of so many that has probed three apiservers for a minute.
-    fn among(nodes: u32, seed: u64) -> World {
-        let mut world = World::busy(3, seed);
-        world.tell(Event::ClusterSize(nodes));
-        world.run(secs(60));
-        world
+    /// As [`Harness::with_connections`] with three apiservers, in a cluster of this size for a minute.
+    fn in_cluster_of(nodes: u32, seed: u64) -> Harness {
+        let mut harness = Harness::with_connections(3, seed);
+        harness.handle(Event::ClusterSize(nodes));
+        harness.run_for(secs(60));
+        harness
     }
 
-    /// A load balancer too, with five connections, for long enough to be known.
-    fn with_balancer(mut self) -> (World, Endpoint) {
-        let balancer = apiserver(9);
-        self.tell(Event::Configured(vec![configured(balancer, Source::External)]));
-        self.site(balancer, Site::Status(200));
-        self.tell(Event::Connections { endpoint: balancer, open: 5 });
-        self.run(secs(10));
-        (self, balancer)
+    /// As [`Harness::in_cluster_of`], and the first apiserver falls silent now.
+    fn with_silent_apiserver(nodes: u32, seed: u64) -> (Harness, Moment) {
+        let mut harness = Harness::in_cluster_of(nodes, seed);
+        harness.set_server(apiserver(1), Server::Silent);
+        let fault = harness.now;
+        (harness, fault)
     }
 
-    /// A worker as in [`World::among`], and the first apiserver falls silent now.
-    fn silent_among(nodes: u32, seed: u64) -> (World, Moment) {
-        let mut world = World::among(nodes, seed);
-        world.site(apiserver(1), Site::Silent);
-        let fault = world.now;
-        (world, fault)
+    /// Adds a load balancer with five connections, and waits until it is ready.
+    fn with_load_balancer(mut self) -> (Harness, Endpoint) {
+        let load_balancer = apiserver(9);
+        self.handle(Event::Configured(vec![configured(load_balancer, Source::LoadBalancer)]));
+        self.set_server(load_balancer, Server::Status(200));
+        self.set_connections(load_balancer, 5);
+        self.run_for(secs(10));
+        (self, load_balancer)
     }
 
-    fn site(&mut self, endpoint: Endpoint, site: Site) {
-        self.sites.insert(endpoint, site);
+    fn set_server(&mut self, endpoint: Endpoint, server: Server) {
+        self.servers.insert(endpoint, server);
     }
 
-    fn distance(&mut self, endpoint: Endpoint, rtt: Duration) {
-        self.rtts.insert(endpoint, rtt);
+    fn set_round_trip(&mut self, endpoint: Endpoint, rtt: Duration) {
+        self.round_trips.insert(endpoint, rtt);
     }
 
-    /// A control plane's record that names these addresses; each newer than the one before.
+    /// Sends the next record of control-plane node `n`, which names these endpoints.
     fn record(&mut self, n: u8, endpoints: &[Endpoint]) {
-        let record = self.a_record(n, endpoints);
-        self.tell(Event::Record(record));
+        let record = self.next_record(n, endpoints);
+        self.handle(Event::Record(record));
     }
 
-    fn a_record(&mut self, n: u8, endpoints: &[Endpoint]) -> MemberRecord {
-        self.versions += 1;
+    fn next_record(&mut self, n: u8, endpoints: &[Endpoint]) -> MemberRecord {
+        self.record_version += 1;
         MemberRecord {
             node: control_plane(n),
             name: format!("cp-{n}"),
             generation: 1,
-            version: self.versions,
+            version: self.record_version,
             role: Role::ControlPlane,
             agent: AgentState::Running,
             apiserver: None,
@@ -210,172 +224,181 @@ impl World {
         }
     }
 
-    /// Control plane `n` says this of its own apiserver.
-    fn word(&mut self, n: u8, state: ApiserverState) {
-        let record = MemberRecord { apiserver: Some(state), ..self.a_record(n, &[apiserver(n)]) };
-        self.tell(Event::Record(record));
+    /// Control-plane node `n` reports this state of its own apiserver.
+    fn owner_reports(&mut self, n: u8, state: ApiserverState) {
+        let record = MemberRecord { apiserver: Some(state), ..self.next_record(n, &[apiserver(n)]) };
+        self.handle(Event::Record(record));
     }
 
-    /// At least two other nodes report these as suspect or down, and no others.
-    fn peers_report(&mut self, failing: &[Endpoint]) {
-        self.tell(Event::PeerReports { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() });
+    /// Other nodes report exactly these endpoints as failing.
+    fn others_report_failing(&mut self, failing: &[Endpoint]) {
+        self.handle(Event::FailureReports { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() });
     }
 
-    fn saw(&mut self, endpoint: Endpoint, saw: Saw) {
-        self.tell(Event::Traffic { endpoint, saw });
+    /// The proxy observes something about an upstream.
+    fn observe(&mut self, endpoint: Endpoint, event: UpstreamEvent) {
+        self.handle(Event::Traffic { endpoint, event });
+    }
+
+    /// This node now has `open` connections to an endpoint.
+    fn set_connections(&mut self, endpoint: Endpoint, open: u32) {
+        self.connections.insert(endpoint, open);
+        self.handle(Event::Connections(self.connections.clone()));
     }
 
     fn configure(&mut self, endpoints: &[(Endpoint, Source)]) {
-        self.tell(Event::Configured(endpoints.iter().map(|(endpoint, source)| configured(*endpoint, *source)).collect()));
+        self.handle(Event::Configured(endpoints.iter().map(|(endpoint, source)| configured(*endpoint, *source)).collect()));
     }
 
-    /// Tells the engine something now.
-    fn tell(&mut self, event: Event) -> Vec<Effect> {
-        let woken = event == Event::Wake;
-        self.told.push((self.now, event.clone()));
+    /// Passes an event to the engine now.
+    fn handle(&mut self, event: Event) -> Vec<Effect> {
+        let is_wake = event == Event::Wake;
+        self.events.push((self.now, event.clone()));
         let effects = self.engine.handle(self.now, event);
         for effect in &effects {
-            if let Effect::Probe(order) = effect {
-                self.take_off(order.clone());
+            if let Effect::Probe(request) = effect {
+                self.start_probe(request.clone());
             }
-            self.asked.push((self.now, effect.clone()));
+            self.effects.push((self.now, effect.clone()));
         }
-        if woken {
-            assert!(self.engine.next_deadline().is_none_or(|due| due > self.now), "a deadline that was met is not due again");
+        if is_wake {
+            assert!(self.engine.next_deadline().is_none_or(|due| due > self.now), "after a wake-up the next deadline is later");
         }
         effects
     }
 
-    fn take_off(&mut self, order: ProbeOrder) {
-        let rtt = self.rtts.get(&order.endpoint).copied().unwrap_or(RTT);
+    fn start_probe(&mut self, request: ProbeRequest) {
+        let rtt = self.round_trips.get(&request.endpoint).copied().unwrap_or(RTT);
         self.draws += 1;
-        let rtt =
-            rtt.mul_f64(1.0 + self.noise * (2.0 * super::share(super::hash(&[self.draws, order.endpoint.tag().0.into()])) - 1.0));
-        self.flying.insert((self.now + rtt, order.id), Flying { order, sent: self.now });
+        let drawn = super::share(super::hash(&[self.draws, request.endpoint.tag().0.into()]));
+        let rtt = rtt.mul_f64(1.0 + self.noise * (2.0 * drawn - 1.0));
+        self.pending.insert((self.now + rtt, request.id), PendingProbe { request, sent: self.now });
     }
 
-    /// Lets time pass, deadline by deadline.
-    fn run(&mut self, span: Duration) {
-        let end = self.now + span;
+    /// Lets time pass, from deadline to deadline.
+    fn run_for(&mut self, duration: Duration) {
+        let end = self.now + duration;
         loop {
-            let landing = self.flying.keys().next().map(|(when, _)| *when);
-            let Some(next) = landing.into_iter().chain(self.engine.next_deadline()).min().filter(|next| *next <= end) else {
+            let probe = self.pending.keys().next().map(|(when, _)| *when);
+            let Some(next) = probe.into_iter().chain(self.engine.next_deadline()).min().filter(|next| *next <= end) else {
                 break;
             };
             self.now = self.now.max(next);
-            match self.flying.pop_first() {
-                Some(((when, id), flying)) if when <= self.now => self.land(when, id, flying),
-                Some((key, flying)) => {
-                    self.flying.insert(key, flying);
-                    self.tell(Event::Wake);
+            match self.pending.pop_first() {
+                Some(((when, id), probe)) if when <= self.now => self.advance_probe(when, id, probe),
+                Some((key, probe)) => {
+                    self.pending.insert(key, probe);
+                    self.handle(Event::Wake);
                 }
                 None => {
-                    self.tell(Event::Wake);
+                    self.handle(Event::Wake);
                 }
             }
         }
         self.now = end;
     }
 
-    /// Lets time pass until this holds; no longer than `most`.
-    fn run_until(&mut self, most: Duration, mut holds: impl FnMut(&World) -> bool) -> Duration {
+    /// Lets time pass until the condition holds. Fails after `max`. Returns how long it took.
+    fn run_until(&mut self, max: Duration, mut condition: impl FnMut(&Harness) -> bool) -> Duration {
         let began = self.now;
-        while !holds(self) {
-            assert!(self.now.since(began) < most, "it did not come to pass within {most:?}");
-            self.run(ms(5));
+        while !condition(self) {
+            assert!(self.now.since(began) < max, "the condition does not hold within {max:?}");
+            self.run_for(ms(5));
         }
         self.now.since(began)
     }
 
-    fn land(&mut self, when: Moment, id: u64, flying: Flying) {
-        let (limits, fresh) = (flying.order.limits, flying.order.fresh);
-        let site = if self.cut_off { &Site::Silent } else { self.sites.get(&flying.order.endpoint).unwrap_or(&Site::Silent) };
-        // What it ends with unless something comes before, and when. A kept connection has only the last phase.
-        let (outcome, expiry) = match site {
-            _ if !fresh => (Outcome::AnswerTimedOut, limits.answer),
-            Site::Silent => (Outcome::DialTimedOut, limits.dial),
-            Site::Late => (Outcome::AnswerTimedOut, limits.answer),
-            _ => (Outcome::HandshakeTimedOut { hung: true }, limits.handshake),
+    /// Ends a probe, or moves it to the next moment at which something can happen to it.
+    fn advance_probe(&mut self, when: Moment, id: u64, probe: PendingProbe) {
+        let (limits, fresh) = (probe.request.limits, probe.request.fresh);
+        let server =
+            if self.is_cut_off { &Server::Silent } else { self.servers.get(&probe.request.endpoint).unwrap_or(&Server::Silent) };
+        // The outcome if the server does not answer, and the timeout for it. A probe on a kept connection has only the last phase.
+        let (timed_out, timeout) = match server {
+            _ if !fresh => (ProbeOutcome::AnswerTimedOut, limits.answer),
+            Server::Silent => (ProbeOutcome::DialTimedOut, limits.dial),
+            Server::NoAnswer => (ProbeOutcome::AnswerTimedOut, limits.answer),
+            _ => (ProbeOutcome::HandshakeTimedOut { hung: true }, limits.handshake),
         };
-        let expiry = flying.sent + expiry;
-        let ok = Outcome::Status { code: 200, expired: false };
-        let outcome = match site {
-            _ if when >= expiry => outcome,
-            Site::Status(code) => Outcome::Status { code: *code, expired: false },
-            Site::Expired => Outcome::Status { code: 200, expired: true },
-            Site::ClosedKept if !fresh => Outcome::Stale,
-            Site::ClosedKept => ok,
-            Site::Slow(by) if when >= flying.sent + *by => ok,
-            Site::Slow(by) => {
-                self.flying.insert(((flying.sent + *by).min(expiry), id), flying);
+        let deadline = probe.sent + timeout;
+        let ok = ProbeOutcome::Status { code: 200, expired: false };
+        let outcome = match server {
+            _ if when >= deadline => timed_out,
+            Server::Status(code) => ProbeOutcome::Status { code: *code, expired: false },
+            Server::Expired => ProbeOutcome::Status { code: 200, expired: true },
+            Server::ClosedKept if !fresh => ProbeOutcome::Stale,
+            Server::ClosedKept => ok,
+            Server::Slow(by) if when >= probe.sent + *by => ok,
+            Server::Slow(by) => {
+                self.pending.insert(((probe.sent + *by).min(deadline), id), probe);
                 return;
             }
-            Site::Ends(outcome) => outcome.clone(),
-            Site::PausedUntil(until) if *until <= when => ok,
-            Site::PausedUntil(until) => {
-                self.flying.insert(((*until).min(expiry), id), flying);
+            Server::Ends(outcome) => outcome.clone(),
+            Server::PausedUntil(until) if *until <= when => ok,
+            Server::PausedUntil(until) => {
+                self.pending.insert(((*until).min(deadline), id), probe);
                 return;
             }
-            Site::Silent | Site::Hung | Site::Late => {
-                self.flying.insert((expiry, id), flying);
+            Server::Silent | Server::Hung | Server::NoAnswer => {
+                self.pending.insert((deadline, id), probe);
                 return;
             }
         };
-        self.tell_probed(when, id, &flying, outcome);
+        self.finish_probe(when, id, &probe, outcome);
     }
 
-    fn tell_probed(&mut self, when: Moment, id: u64, flying: &Flying, outcome: Outcome) {
-        let answered = matches!(outcome, Outcome::Status { .. });
-        let took = when.since(flying.sent);
-        let slow = if let Some(Site::Slow(by)) = self.sites.get(&flying.order.endpoint) { *by } else { Duration::ZERO };
-        self.tell(Event::Probed(Probed {
+    fn finish_probe(&mut self, when: Moment, id: u64, probe: &PendingProbe, outcome: ProbeOutcome) {
+        let is_answered = matches!(outcome, ProbeOutcome::Status { .. });
+        let took = when.since(probe.sent);
+        let slow = if let Some(Server::Slow(by)) = self.servers.get(&probe.request.endpoint) { *by } else { Duration::ZERO };
+        self.handle(Event::ProbeFinished(ProbeResult {
             id,
-            endpoint: flying.order.endpoint,
-            sent: flying.sent,
-            fresh: flying.order.fresh,
-            rtt: answered.then(|| took.saturating_sub(slow)),
-            handshake: (answered && flying.order.fresh).then_some(took),
-            hello_bytes: if flying.order.fresh { HELLO_BYTES } else { 0 },
+            endpoint: probe.request.endpoint,
+            sent: probe.sent,
+            fresh: probe.request.fresh,
+            rtt: is_answered.then(|| took.saturating_sub(slow)),
+            handshake: (is_answered && probe.request.fresh).then_some(took),
+            hello_bytes: if probe.request.fresh { HELLO_BYTES } else { 0 },
             outcome,
         }));
     }
 
-    /// The agent does nothing for a while: what it had on its way has timed out when it looks again.
-    fn stall(&mut self, span: Duration) {
-        self.now += span;
-        for ((_, id), flying) in std::mem::take(&mut self.flying) {
-            let outcome = if flying.order.fresh { Outcome::DialTimedOut } else { Outcome::AnswerTimedOut };
-            self.tell_probed(self.now, id, &flying, outcome);
+    /// The agent is stalled for this time. Then all its pending probes have timed out.
+    fn stall(&mut self, duration: Duration) {
+        self.now += duration;
+        for ((_, id), probe) in std::mem::take(&mut self.pending) {
+            let outcome = if probe.request.fresh { ProbeOutcome::DialTimedOut } else { ProbeOutcome::AnswerTimedOut };
+            self.finish_probe(self.now, id, &probe, outcome);
         }
     }
 
-    fn all_explained(&self) -> Vec<Explained> {
+    fn explain_all(&self) -> Vec<Explanation> {
         self.engine.explain(self.now)
     }
 
-    fn explained(&self, endpoint: Endpoint) -> Option<Explained> {
-        self.all_explained().into_iter().find(|one| one.endpoint == endpoint)
+    fn explain(&self, endpoint: Endpoint) -> Option<Explanation> {
+        self.explain_all().into_iter().find(|one| one.endpoint == endpoint)
     }
 
-    fn knows(&self, endpoint: Endpoint) -> bool {
-        self.explained(endpoint).is_some()
+    fn is_known(&self, endpoint: Endpoint) -> bool {
+        self.explain(endpoint).is_some()
     }
 
-    fn verdict(&self, endpoint: Endpoint) -> Verdict {
-        self.explained(endpoint).unwrap_or_else(|| panic!("{endpoint} is not known")).verdict
+    fn state(&self, endpoint: Endpoint) -> HealthState {
+        self.explain(endpoint).unwrap_or_else(|| panic!("{endpoint} is not known")).state
     }
 
-    /// It is in the routing: a client's bytes may go there.
-    fn carries(&self, endpoint: Endpoint) -> bool {
+    /// Whether the routing has it, so that new connections may use it.
+    fn is_eligible(&self, endpoint: Endpoint) -> bool {
         self.engine.routing().upstreams.iter().any(|upstream| upstream.endpoint == endpoint)
     }
 
-    /// The endpoints in rank order.
+    /// The endpoints of the routing by rank.
     fn ranked(&self) -> Vec<Endpoint> {
         self.engine.routing().upstreams.iter().map(|upstream| upstream.endpoint).collect()
     }
 
-    /// The best upstreams.
+    /// The endpoints of the best group.
     fn best(&self) -> Vec<Endpoint> {
         self.engine.routing().upstreams.iter().filter(|upstream| upstream.group == 0).map(|upstream| upstream.endpoint).collect()
     }
@@ -389,59 +412,51 @@ impl World {
             .map_or(0, |upstream| upstream.weight)
     }
 
-    /// What the engine asked for since, as far as `pick` wants it.
-    fn since<T>(&self, since: Moment, pick: impl Fn(&Effect) -> Option<T>) -> Vec<(Moment, T)> {
-        let later = self.asked.iter().filter(|(when, _)| *when >= since);
+    /// What `pick` selects from the effects since this moment.
+    fn effects_since<T>(&self, since: Moment, pick: impl Fn(&Effect) -> Option<T>) -> Vec<(Moment, T)> {
+        let later = self.effects.iter().filter(|(when, _)| *when >= since);
         later.filter_map(|(when, effect)| Some((*when, pick(effect)?))).collect()
     }
 
-    /// When it was probed since, and how.
-    fn probes(&self, endpoint: Endpoint, since: Moment) -> Vec<(Moment, ProbeOrder)> {
-        self.since(since, |effect| match effect {
-            Effect::Probe(order) if order.endpoint == endpoint => Some(order.clone()),
+    /// The probes of an endpoint, with the times when they were sent.
+    fn probes(&self, endpoint: Endpoint, since: Moment) -> Vec<(Moment, ProbeRequest)> {
+        self.effects_since(since, |effect| match effect {
+            Effect::Probe(request) if request.endpoint == endpoint => Some(request.clone()),
             _ => None,
         })
     }
 
-    /// When connections to it were reset since, and since when they must have been silent.
+    /// When connections to an endpoint were reset, and since when they had to be silent for that.
     fn resets(&self, of: Endpoint, since: Moment) -> Vec<(Moment, Moment)> {
-        self.since(since, |effect| match effect {
+        self.effects_since(since, |effect| match effect {
             Effect::Reset { endpoint, silent_since, .. } if *endpoint == of => Some(silent_since.unwrap_or(self.now)),
             _ => None,
         })
     }
 
-    /// The verdicts it has had since, in order.
-    fn verdicts(&self, of: Endpoint, since: Moment) -> Vec<Verdict> {
-        let changes = self.since(since, |effect| match effect {
-            Effect::Notice(Notice::Verdict { endpoint, to, .. }) if *endpoint == of => Some(*to),
+    /// The new health states of an endpoint, in order.
+    fn state_changes(&self, of: Endpoint, since: Moment) -> Vec<HealthState> {
+        let changes = self.effects_since(since, |effect| match effect {
+            Effect::Notice(Notice::HealthChanged { endpoint, to, .. }) if *endpoint == of => Some(*to),
             _ => None,
         });
-        changes.into_iter().map(|(_, verdict)| verdict).collect()
+        changes.into_iter().map(|(_, state)| state).collect()
     }
 
-    fn published(&self, since: Moment) -> Vec<(Moment, (OwnReport, bool))> {
-        self.since(since, |effect| match effect {
-            Effect::Publish { say, urgent } => Some((say.clone(), *urgent)),
+    /// The published reports, and whether each was urgent.
+    fn published(&self, since: Moment) -> Vec<(Moment, (NodeReport, bool))> {
+        self.effects_since(since, |effect| match effect {
+            Effect::Publish { report, urgent } => Some((report.clone(), *urgent)),
             _ => None,
         })
     }
 
-    /// Nothing was reset and no verdict changed since.
-    fn assert_untouched(&self, since: Moment) {
-        let touched = self.since(since, |effect| match effect {
-            Effect::Reset { .. } | Effect::Notice(Notice::Verdict { .. }) => Some(effect.clone()),
+    /// No connection was reset and no health state changed.
+    fn assert_unchanged(&self, since: Moment) {
+        let changes = self.effects_since(since, |effect| match effect {
+            Effect::Reset { .. } | Effect::Notice(Notice::HealthChanged { .. }) => Some(effect.clone()),
             _ => None,
         });
-        assert!(touched.is_empty(), "nothing was to change, but {touched:?}");
+        assert!(changes.is_empty(), "there are changes: {changes:?}");
     }
-}
-
-/// The longest that one node's interval can be at this size.
-fn longest_interval(nodes: u32) -> Duration {
-    super::probing::interval(nodes).mul_f64(1.0 + policy::PROBE_JITTER)
-}
-
-fn cached(endpoint: Endpoint, node: Option<NodeId>, age: Duration) -> CachedEndpoint {
-    CachedEndpoint { endpoint, node, age }
 }

@@ -1,38 +1,39 @@
-//! Probing costs the apiserver nothing that grows.
+//! When probes are sent, over which connections, and how many an apiserver receives.
 
 use super::*;
 
-/// The most probes of apiserver 1 in any 10 s by nodes side by side, in a second, and the mean, after `from`.
-fn together(nodes: impl IntoIterator<Item = World>, from: Duration) -> (f64, f64) {
-    let span = secs(120);
+/// The probes that apiserver 1 receives from all nodes, in the 120 s after `from`: the rate in the worst 10 s, and the mean rate, both a
+/// second.
+fn probe_rates(nodes: impl IntoIterator<Item = Harness>, from: Duration) -> (f64, f64) {
+    let duration = secs(120);
     let mut sent: Vec<Moment> = Vec::new();
-    for mut world in nodes {
-        world.run(from + span - world.now.since(Moment::START));
-        sent.extend(world.probes(apiserver(1), at(from)).into_iter().map(|(when, _)| when));
+    for mut harness in nodes {
+        harness.run_for(from + duration - harness.now.since(Moment::START));
+        sent.extend(harness.probes(apiserver(1), at(from)).into_iter().map(|(when, _)| when));
     }
     sent.sort_unstable();
     let peak = sent.iter().enumerate().map(|(first, start)| sent.partition_point(|when| when.since(*start) < secs(10)) - first);
-    (peak.max().unwrap() as f64 / 10.0, sent.len() as f64 / span.as_secs_f64())
+    (peak.max().unwrap() as f64 / 10.0, sent.len() as f64 / duration.as_secs_f64())
 }
 
-/// A node that learns within four seconds in how large a cluster it is.
-fn newcomer(place: u32, nodes: u32) -> World {
-    let mut world = World::worker(u64::from(place) + 1);
-    world.site(apiserver(1), Site::Status(200));
-    world.run(ms(u64::from(place) * 7 % 1000));
-    world.record(1, &[apiserver(1)]);
-    for known in 1..=4 {
-        world.tell(Event::ClusterSize(nodes * known / 4));
-        world.run(secs(1));
+/// Node number `n` of `nodes` that start within a second. Each learns the cluster's size in four steps.
+fn started_node(n: u32, nodes: u32) -> Harness {
+    let mut harness = Harness::worker(u64::from(n) + 1);
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.run_for(ms(u64::from(n) * 7 % 1000));
+    harness.record(1, &[apiserver(1)]);
+    for quarter in 1..=4 {
+        harness.handle(Event::ClusterSize(nodes * quarter / 4));
+        harness.run_for(secs(1));
     }
-    world
+    harness
 }
 
 #[test]
-fn all_nodes_together_probe_an_endpoint_20_times_a_second_at_most_whatever_their_number() {
+fn all_nodes_together_probe_an_endpoint_at_most_20_times_a_second() {
     for nodes in [5, 20, 50, 200] {
-        let (peak, mean) = together((0..nodes).map(|place| newcomer(place, nodes)), secs(30));
-        let budget = f64::from(policy::PROBES_A_SECOND.min(nodes));
+        let (peak, mean) = probe_rates((0..nodes).map(|n| started_node(n, nodes)), secs(30));
+        let budget = f64::from(policy::MAX_PROBES_PER_SECOND.min(nodes));
         assert!(peak <= budget * 1.1 + 1.0, "{nodes} nodes: {peak} probes a second over the worst 10 s");
         assert!(mean <= budget * 1.03, "{nodes} nodes: {mean} probes a second");
         assert!(mean >= budget * 0.9, "{nodes} nodes: {mean} probes a second");
@@ -40,33 +41,33 @@ fn all_nodes_together_probe_an_endpoint_20_times_a_second_at_most_whatever_their
 }
 
 #[test]
-fn a_probe_out_of_turn_does_not_move_the_beat_of_the_ordinary_ones() {
+fn an_additional_probe_does_not_shift_the_periodic_ones() {
     for seed in 0..10 {
-        let mut world = World::among(200, seed);
-        let from = world.now;
-        world.run_until(secs(13), |world| !world.probes(apiserver(1), from).is_empty());
-        let beat = world.probes(apiserver(1), from)[0].0;
-        world.run(secs(3));
-        world.saw(apiserver(1), Saw::Refused);
-        world.run(secs(20));
-        let sent: Vec<Duration> = world.probes(apiserver(1), from).iter().map(|(when, _)| when.since(beat)).collect();
-        assert!(sent[1] < secs(8), "seed {seed}: one out of turn {sent:?}");
-        assert!(sent[2] <= secs(10).mul_f64(1.0 + policy::PROBE_JITTER), "seed {seed}: and then the beat {sent:?}");
+        let mut harness = Harness::in_cluster_of(200, seed);
+        let from = harness.now;
+        harness.run_until(secs(13), |harness| !harness.probes(apiserver(1), from).is_empty());
+        let periodic = harness.probes(apiserver(1), from)[0].0;
+        harness.run_for(secs(3));
+        harness.observe(apiserver(1), UpstreamEvent::Refused);
+        harness.run_for(secs(20));
+        let sent: Vec<Duration> = harness.probes(apiserver(1), from).iter().map(|(when, _)| when.since(periodic)).collect();
+        assert!(sent[1] < secs(8), "seed {seed}: the additional probe {sent:?}");
+        assert!(sent[2] <= secs(10).mul_f64(1.0 + policy::PROBE_JITTER), "seed {seed}: the next periodic probe {sent:?}");
     }
 }
 
 #[test]
-fn nodes_that_saw_an_apiserver_fail_together_do_not_go_on_probing_it_together() {
+fn after_a_common_failure_the_probes_of_all_nodes_spread_again() {
     let nodes = 200;
-    let (peak, _) = together(
-        (0..nodes).map(|place| {
-            let mut world = newcomer(place, nodes);
-            world.run(at(secs(40)).since(world.now));
-            world.site(apiserver(1), Site::Ends(Outcome::Refused));
-            world.saw(apiserver(1), Saw::Refused);
-            world.run(secs(12));
-            world.site(apiserver(1), Site::Status(200));
-            world
+    let (peak, _) = probe_rates(
+        (0..nodes).map(|n| {
+            let mut harness = started_node(n, nodes);
+            harness.run_for(at(secs(40)).since(harness.now));
+            harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
+            harness.observe(apiserver(1), UpstreamEvent::Refused);
+            harness.run_for(secs(12));
+            harness.set_server(apiserver(1), Server::Status(200));
+            harness
         }),
         secs(80),
     );
@@ -74,76 +75,91 @@ fn nodes_that_saw_an_apiserver_fail_together_do_not_go_on_probing_it_together() 
 }
 
 #[test]
-fn the_interval_has_no_upper_bound() {
-    let mut world = World::quiet(1, 1);
-    world.tell(Event::ClusterSize(20_000));
-    assert_eq!(world.engine.probe_interval(), secs(1_000));
+fn the_periodic_interval_has_no_upper_bound() {
+    let mut harness = Harness::with_apiservers(1, 1);
+    harness.handle(Event::ClusterSize(20_000));
+    assert_eq!(harness.engine.probe_interval(), secs(1_000));
 }
 
 #[test]
-fn every_interval_is_within_a_fifth_of_its_length() {
-    let mut world = World::quiet(1, 1);
-    let since = world.now;
-    world.run(secs(300));
-    let probes = world.probes(apiserver(1), since);
+fn an_endpoint_with_connections_is_probed_each_minute_however_large_the_cluster() {
+    let mut harness = Harness::with_apiservers(2, 1);
+    harness.handle(Event::ClusterSize(16_384));
+    harness.set_connections(apiserver(1), 1);
+    let since = harness.now;
+    harness.run_for(secs(600));
+    assert!(harness.probes(apiserver(1), since).len() >= 10);
+    assert!(harness.probes(apiserver(2), since).len() <= 2);
+    harness.handle(Event::ClientsWaiting(1));
+    let since = harness.now;
+    harness.run_for(secs(60));
+    assert!(!harness.probes(apiserver(2), since).is_empty());
+}
+
+#[test]
+fn the_jitter_of_an_interval_is_at_most_a_fifth() {
+    let mut harness = Harness::with_apiservers(1, 1);
+    let since = harness.now;
+    harness.run_for(secs(300));
+    let probes = harness.probes(apiserver(1), since);
     for pair in probes.windows(2) {
-        let apart = pair[1].0.since(pair[0].0);
-        assert!(apart >= ms(800) && apart <= ms(1200), "{apart:?}");
+        let interval = pair[1].0.since(pair[0].0);
+        assert!(interval >= ms(800) && interval <= ms(1200), "{interval:?}");
     }
 }
 
 #[test]
 fn two_nodes_do_not_probe_in_step() {
     let times = |seed| {
-        let world = World::quiet(1, seed);
-        world.probes(apiserver(1), at(secs(20))).into_iter().map(|(when, _)| when).collect::<Vec<_>>()
+        let harness = Harness::with_apiservers(1, seed);
+        harness.probes(apiserver(1), at(secs(20))).into_iter().map(|(when, _)| when).collect::<Vec<_>>()
     };
     assert_ne!(times(1), times(2));
 }
 
 #[test]
-fn its_own_apiserver_is_probed_every_250_ms_outside_the_budget() {
-    let mut world = World::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], seed: 1 });
+fn the_own_apiserver_is_probed_every_250_ms_at_any_cluster_size() {
+    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], seed: 1 });
     let local = address([127, 0, 0, 1]);
-    world.site(local, Site::Status(200));
-    world.configure(&[(local, Source::Local)]);
-    world.tell(Event::ClusterSize(5000));
-    world.run(secs(60));
-    let probes = world.probes(local, at(secs(10))).len();
+    harness.set_server(local, Server::Status(200));
+    harness.configure(&[(local, Source::Local)]);
+    harness.handle(Event::ClusterSize(5000));
+    harness.run_for(secs(60));
+    let probes = harness.probes(local, at(secs(10))).len();
     assert!((190..=210).contains(&probes), "{probes} in 50 s");
 }
 
 #[test]
-fn there_is_at_most_one_probe_on_its_way_to_an_endpoint() {
-    let mut world = World::quiet(1, 1);
-    world.site(apiserver(1), Site::Silent);
-    world.tell(Event::Held(9));
-    world.run(secs(30));
-    for pair in world.probes(apiserver(1), at(secs(41))).windows(2) {
-        assert!(pair[1].0.since(pair[0].0) >= policy::PROBE_PHASE);
+fn an_endpoint_has_at_most_one_pending_probe() {
+    let mut harness = Harness::with_apiservers(1, 1);
+    harness.set_server(apiserver(1), Server::Silent);
+    harness.handle(Event::ClientsWaiting(9));
+    harness.run_for(secs(30));
+    for pair in harness.probes(apiserver(1), at(secs(41))).windows(2) {
+        assert!(pair[1].0.since(pair[0].0) >= policy::MIN_PROBE_PHASE_TIMEOUT);
     }
 }
 
 #[test]
-fn a_probe_whose_end_is_never_told_does_not_stop_the_probing() {
-    let mut world = World::quiet(1, 1);
-    world.distance(apiserver(1), ms(100));
-    let since = world.now;
-    world.run_until(secs(2), |world| !world.probes(apiserver(1), since).is_empty());
-    assert_eq!(world.flying.len(), 1);
-    world.flying.clear();
-    let lost = world.now;
-    world.run(secs(60));
-    assert!(world.probes(apiserver(1), lost).len() > 30);
-    world.assert_untouched(since);
+fn a_lost_probe_does_not_stop_the_probing() {
+    let mut harness = Harness::with_apiservers(1, 1);
+    harness.set_round_trip(apiserver(1), ms(100));
+    let since = harness.now;
+    harness.run_until(secs(2), |harness| !harness.probes(apiserver(1), since).is_empty());
+    assert_eq!(harness.pending.len(), 1);
+    harness.pending.clear();
+    let lost = harness.now;
+    harness.run_for(secs(60));
+    assert!(harness.probes(apiserver(1), lost).len() > 30);
+    harness.assert_unchanged(since);
 }
 
 #[test]
-fn the_end_of_a_probe_nobody_waits_for_is_ignored() {
-    let mut world = World::quiet(1, 1);
-    let since = world.now;
+fn the_result_of_an_unknown_probe_is_ignored() {
+    let mut harness = Harness::with_apiservers(1, 1);
+    let since = harness.now;
     for id in [0, 1, 9999] {
-        world.tell(Event::Probed(Probed {
+        harness.handle(Event::ProbeFinished(ProbeResult {
             id,
             endpoint: apiserver(1),
             sent: since,
@@ -151,167 +167,171 @@ fn the_end_of_a_probe_nobody_waits_for_is_ignored() {
             rtt: None,
             handshake: None,
             hello_bytes: HELLO_BYTES,
-            outcome: Outcome::Untrusted("a late lie".into()),
+            outcome: ProbeOutcome::Untrusted("another CA".into()),
         }));
     }
-    world.assert_untouched(since);
+    harness.assert_unchanged(since);
 }
 
 #[test]
-fn a_kept_connection_is_used_while_ready_but_for_one_probe_in_four_and_a_fresh_one_otherwise() {
-    let mut world = World::quiet(1, 1);
-    let since = world.now;
-    world.run(secs(30));
-    let probes = world.probes(apiserver(1), since);
-    assert!(probes.iter().all(|(_, order)| order.keep));
-    let fresh = |four: &[(Moment, ProbeOrder)]| four.iter().filter(|(_, order)| order.fresh).count();
+fn three_of_four_probes_of_a_ready_endpoint_use_a_kept_connection() {
+    let mut harness = Harness::with_apiservers(1, 1);
+    let since = harness.now;
+    harness.run_for(secs(30));
+    let probes = harness.probes(apiserver(1), since);
+    assert!(probes.iter().all(|(_, request)| request.keep));
+    let fresh = |four: &[(Moment, ProbeRequest)]| four.iter().filter(|(_, request)| request.fresh).count();
     assert!(probes.windows(4).all(|four| fresh(four) == 1), "{probes:?}");
-    for (site, verdict) in [(Site::Status(503), Verdict::Draining), (Site::Ends(Outcome::Refused), Verdict::Down)] {
-        world.site(apiserver(1), site);
-        world.run_until(secs(5), |world| world.verdict(apiserver(1)) == verdict);
-        let then = world.now;
-        world.run(secs(10));
-        assert!(world.probes(apiserver(1), then).iter().all(|(_, order)| order.fresh), "{verdict:?}");
-        world.site(apiserver(1), Site::Status(200));
-        world.run(secs(10));
+    for (server, state) in
+        [(Server::Status(503), HealthState::Draining), (Server::Ends(ProbeOutcome::Refused), HealthState::Down)]
+    {
+        harness.set_server(apiserver(1), server);
+        harness.run_until(secs(5), |harness| harness.state(apiserver(1)) == state);
+        let then = harness.now;
+        harness.run_for(secs(10));
+        assert!(harness.probes(apiserver(1), then).iter().all(|(_, request)| request.fresh), "{state:?}");
+        harness.set_server(apiserver(1), Server::Status(200));
+        harness.run_for(secs(10));
     }
 }
 
 #[test]
-fn balancers_and_names_are_always_probed_over_fresh_connections() {
-    let mut world = World::worker(1);
+fn load_balancers_and_names_are_probed_over_fresh_connections() {
+    let mut harness = Harness::worker(1);
     let named = Configured { by_name: true, ..configured(apiserver(2), Source::Static) };
-    world.tell(Event::Configured(vec![configured(apiserver(1), Source::External), named]));
+    harness.handle(Event::Configured(vec![configured(apiserver(1), Source::LoadBalancer), named]));
     for n in [1, 2] {
-        world.site(apiserver(n), Site::Status(200));
+        harness.set_server(apiserver(n), Server::Status(200));
     }
-    world.run(secs(20));
+    harness.run_for(secs(20));
     for n in [1, 2] {
-        assert!(world.probes(apiserver(n), Moment::START).iter().all(|(_, order)| order.fresh && !order.keep));
+        assert!(harness.probes(apiserver(n), Moment::START).iter().all(|(_, request)| request.fresh && !request.keep));
     }
 }
 
 #[test]
-fn beyond_30_s_connections_are_not_kept_between_probes() {
+fn at_intervals_over_30_s_probe_connections_are_not_kept() {
     for (nodes, keeps) in [(599, true), (700, false)] {
-        let mut world = World::quiet(1, 1);
-        world.tell(Event::ClusterSize(nodes));
-        let since = world.now;
-        world.run(secs(200));
-        let probes = world.probes(apiserver(1), since);
-        assert!(probes.iter().skip(1).all(|(_, order)| order.keep == keeps), "{nodes}");
-        assert_eq!(probes.iter().skip(1).all(|(_, order)| order.fresh), !keeps, "{nodes}");
+        let mut harness = Harness::with_apiservers(1, 1);
+        harness.handle(Event::ClusterSize(nodes));
+        let since = harness.now;
+        harness.run_for(secs(200));
+        let probes = harness.probes(apiserver(1), since);
+        assert!(probes.iter().skip(1).all(|(_, request)| request.keep == keeps), "{nodes}");
+        assert_eq!(probes.iter().skip(1).all(|(_, request)| request.fresh), !keeps, "{nodes}");
     }
 }
 
 #[test]
-fn a_name_that_resolves_anew_is_probed_at_once_over_a_fresh_connection() {
-    let mut world = World::worker(1);
-    world.site(apiserver(1), Site::Status(200));
+fn a_changed_configuration_is_probed_at_once_over_a_fresh_connection() {
+    let mut harness = Harness::worker(1);
+    harness.set_server(apiserver(1), Server::Status(200));
     let named = |name: &str| Configured { server_name: Some(name.into()), ..configured(apiserver(1), Source::Static) };
-    world.tell(Event::Configured(vec![named("a")]));
-    world.run(secs(10));
-    let since = world.now;
-    world.tell(Event::Configured(vec![named("b")]));
-    let probes = world.probes(apiserver(1), since);
+    harness.handle(Event::Configured(vec![named("a")]));
+    harness.run_for(secs(10));
+    let since = harness.now;
+    harness.handle(Event::Configured(vec![named("b")]));
+    let probes = harness.probes(apiserver(1), since);
     assert!(probes.len() == 1 && probes[0].1.fresh, "{probes:?}");
     assert_eq!(probes[0].1.server_name.as_deref(), Some("b"));
 }
 
 #[test]
-fn what_was_proven_once_is_asked_at_the_ordinary_pace_whatever_stands_there_now() {
-    let mut world = World::quiet(2, 1);
-    world.site(apiserver(1), Site::Ends(Outcome::Untrusted("another's".into())));
-    world.run(secs(120));
-    assert!(!world.carries(apiserver(1)));
-    world.site(apiserver(1), Site::Status(200));
-    let took = world.run_until(secs(10), |world| world.verdict(apiserver(1)) == Verdict::Ready);
+fn a_rejected_endpoint_that_was_verified_is_probed_without_backoff() {
+    let mut harness = Harness::with_apiservers(2, 1);
+    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Untrusted("another CA".into())));
+    harness.run_for(secs(120));
+    assert!(!harness.is_eligible(apiserver(1)));
+    harness.set_server(apiserver(1), Server::Status(200));
+    let took = harness.run_until(secs(10), |harness| harness.state(apiserver(1)) == HealthState::Ready);
     assert!(took <= longest_interval(2) + policy::RECOVERY_GAP + ms(50), "{took:?}");
 }
 
 #[test]
-fn the_unproven_are_tried_ever_less_often_down_to_every_5_min() {
-    let mut world = World::worker(1);
-    world.record(1, &[apiserver(1)]);
-    world.run(secs(7200));
-    let probes = world.probes(apiserver(1), at(secs(3600)));
+fn the_backoff_for_unverified_endpoints_reaches_5_min() {
+    let mut harness = Harness::worker(1);
+    harness.record(1, &[apiserver(1)]);
+    harness.run_for(secs(7200));
+    let probes = harness.probes(apiserver(1), at(secs(3600)));
     assert!((9..=15).contains(&probes.len()), "{} in an hour", probes.len());
 }
 
 #[test]
-fn what_was_proven_once_is_tried_on_at_the_ordinary_interval() {
-    let mut world = World::quiet(1, 1);
-    world.site(apiserver(1), Site::Silent);
-    world.run(secs(3600));
-    assert!(world.probes(apiserver(1), at(secs(3000))).len() > 300);
+fn a_silent_endpoint_that_was_verified_is_probed_without_backoff() {
+    let mut harness = Harness::with_apiservers(1, 1);
+    harness.set_server(apiserver(1), Server::Silent);
+    harness.run_for(secs(3600));
+    assert!(harness.probes(apiserver(1), at(secs(3000))).len() > 300);
 }
 
 #[test]
-fn a_node_that_hears_nobody_keeps_the_last_size_and_for_15_min_after_it_hears_somebody() {
-    let mut world = World::worker(1);
-    world.tell(Event::Cached { endpoints: Vec::new(), cluster_size: 500 });
-    world.run(secs(1));
-    world.tell(Event::ClusterSize(1));
-    world.run(secs(7200));
-    world.tell(Event::ClusterSize(1));
-    assert_eq!(world.engine.cluster_size(), 500, "it must not think that it is alone");
-    world.tell(Event::ClusterSize(3));
-    assert_eq!(world.engine.cluster_size(), 500, "the others are only being found again");
-    world.run(secs(901));
-    world.tell(Event::Wake);
-    assert_eq!(world.engine.cluster_size(), 3);
+fn an_isolated_node_keeps_the_size_until_15_min_after_it_reconnects() {
+    let mut harness = Harness::worker(1);
+    harness.handle(Event::Cached { endpoints: Vec::new(), cluster_size: 500 });
+    harness.run_for(secs(1));
+    harness.handle(Event::ClusterSize(1));
+    harness.run_for(secs(7200));
+    harness.handle(Event::ClusterSize(1));
+    assert_eq!(harness.engine.cluster_size(), 500, "it must not conclude that it is alone");
+    harness.handle(Event::ClusterSize(3));
+    assert_eq!(harness.engine.cluster_size(), 500, "it may not have found all nodes yet");
+    harness.run_for(secs(901));
+    harness.handle(Event::Wake);
+    assert_eq!(harness.engine.cluster_size(), 3);
 }
 
 #[test]
-fn names_made_up_by_a_crash_loop_slow_nobody_for_longer_than_15_min_and_a_probe() {
-    let mut world = World::quiet(1, 1);
-    world.tell(Event::ClusterSize(5000));
-    world.tell(Event::ClusterSize(5));
-    assert_eq!(world.engine.cluster_size(), 5000);
-    world.run(secs(900) + longest_interval(5000));
-    assert_eq!(world.engine.cluster_size(), 5);
+fn a_wrong_cluster_size_has_an_effect_for_15_min_and_one_interval() {
+    let mut harness = Harness::with_apiservers(1, 1);
+    harness.handle(Event::ClusterSize(5000));
+    harness.handle(Event::ClusterSize(5));
+    assert_eq!(harness.engine.cluster_size(), 5000);
+    harness.run_for(secs(900) + longest_interval(5000));
+    assert_eq!(harness.engine.cluster_size(), 5);
 }
 
 #[test]
-fn when_an_apiserver_fails_each_node_adds_three_probes_at_most() {
+fn a_failing_apiserver_gets_at_most_three_extra_probes_per_node() {
     for seed in 0..10 {
-        let (mut world, fault) = World::silent_among(200, seed);
-        world.run(secs(100));
+        let (mut harness, fault) = Harness::with_silent_apiserver(200, seed);
+        harness.run_for(secs(100));
         let periodic = 100.0 / 10.0 * 1.25 + 1.0;
-        let probes = world.probes(apiserver(1), fault).len() as f64;
+        let probes = harness.probes(apiserver(1), fault).len() as f64;
         assert!(probes <= periodic + 3.0, "seed {seed}: {probes}");
     }
 }
 
 #[test]
-fn what_this_node_cannot_even_try_it_tries_no_faster_whatever_was_to_be_confirmed() {
-    let (refused, lack) = (Site::Ends(Outcome::Refused), Site::Ends(Outcome::LocalError("no route".into())));
-    // A failure that waits for its confirmation, and a recovery that waits for its own.
-    for story in [vec![(refused.clone(), ms(1100))], vec![(refused, secs(5)), (Site::Status(200), ms(1100))]] {
+fn a_lack_of_local_resources_does_not_speed_up_the_probes() {
+    let (refused, no_resources) =
+        (Server::Ends(ProbeOutcome::Refused), Server::Ends(ProbeOutcome::LocalError("too many open files".into())));
+    // An unconfirmed failure, and an unconfirmed recovery.
+    for steps in [vec![(refused.clone(), ms(1100))], vec![(refused, secs(5)), (Server::Status(200), ms(1100))]] {
         for seed in 0..10 {
-            let mut world = World::quiet(2, seed);
-            for (site, span) in &story {
-                world.site(apiserver(1), site.clone());
-                world.run_until(*span + secs(1), |world| world.verdict(apiserver(1)) != Verdict::Ready);
-                world.run(ms(100));
+            let mut harness = Harness::with_apiservers(2, seed);
+            for (server, max) in &steps {
+                harness.set_server(apiserver(1), server.clone());
+                harness.run_until(*max + secs(1), |harness| harness.state(apiserver(1)) != HealthState::Ready);
+                harness.run_for(ms(100));
             }
-            world.site(apiserver(1), lack.clone());
-            let since = world.now;
-            world.run(secs(20));
-            let probes = world.probes(apiserver(1), since).len();
+            harness.set_server(apiserver(1), no_resources.clone());
+            let since = harness.now;
+            harness.run_for(secs(20));
+            let probes = harness.probes(apiserver(1), since).len();
             assert!((15..=30).contains(&probes), "seed {seed}: {probes} probes in 20 s");
         }
     }
 }
 
 #[test]
-fn what_peers_measured_makes_no_first_probe_impatient() {
-    let mut world = World::worker(1);
-    world.tell(Event::Priors([(apiserver(1).tag(), ms(1))].into()));
-    world.record(1, &[apiserver(1)]);
-    world.site(apiserver(1), Site::Status(200));
-    world.run(secs(2));
-    let limits: Vec<ProbeLimits> = world.probes(apiserver(1), Moment::START).into_iter().map(|(_, order)| order.limits).collect();
-    assert_eq!(limits[0], ProbeLimits::of(policy::MAX_PROBE_PHASE), "its own path may be a long one");
-    assert!(limits[1].dial < policy::MAX_PROBE_PHASE, "once measured, it is known");
+fn a_prior_does_not_shorten_the_timeout_of_the_first_probe() {
+    let mut harness = Harness::worker(1);
+    harness.handle(Event::Priors([(apiserver(1).tag(), ms(1))].into()));
+    harness.record(1, &[apiserver(1)]);
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.run_for(secs(2));
+    let limits: Vec<ProbeLimits> =
+        harness.probes(apiserver(1), Moment::START).into_iter().map(|(_, request)| request.limits).collect();
+    assert_eq!(limits[0], ProbeLimits::of(policy::MAX_PROBE_PHASE_TIMEOUT), "the path from this node may be longer");
+    assert!(limits[1].dial < policy::MAX_PROBE_PHASE_TIMEOUT, "the path is measured");
 }

@@ -1,19 +1,18 @@
-//! Whatever is told, in whatever order: no panic, everything bounded, no busy loop, and never nothing where something was.
+//! Any sequence of events, hostile ones included: no panic, no unbounded growth, no busy loop, and no loss of the last verified endpoint.
 
-use proptest::collection::vec;
+use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
 use super::*;
 
-/// What happens next, by small numbers, so that stories shrink.
 #[derive(Clone, Debug)]
-enum Happening {
-    Tell(Event),
-    /// The oldest probe on its way ends so.
-    End(Outcome, Option<Duration>),
-    /// All probes on their way are answered 200.
-    AllAnswer,
-    Pass(Duration),
+enum Step {
+    Handle(Event),
+    /// The oldest pending probe ends with this outcome and round trip.
+    FinishProbe(ProbeOutcome, Option<Duration>),
+    /// All pending probes are answered with 200.
+    AnswerAll,
+    Wait(Duration),
 }
 
 fn an_endpoint() -> impl Strategy<Value = Endpoint> {
@@ -35,12 +34,12 @@ fn a_node() -> impl Strategy<Value = NodeId> {
 
 fn a_hostile_record() -> impl Strategy<Value = Event> {
     let state = prop::sample::select(vec![ApiserverState::Ready, ApiserverState::Draining, ApiserverState::Down]);
-    let who = (a_node(), 0..3_u64, any::<u64>(), any::<bool>(), any::<bool>());
-    (who, prop::option::of(state), vec(an_endpoint(), 0..30)).prop_map(
+    let header = (a_node(), 0..3_u64, any::<u64>(), any::<bool>(), any::<bool>());
+    (header, prop::option::of(state), vec(an_endpoint(), 0..30)).prop_map(
         |((node, generation, version, serves, leaves), apiserver, endpoints)| {
             Event::Record(MemberRecord {
                 node,
-                name: "liar".into(),
+                name: "hostile".into(),
                 generation,
                 version,
                 role: if serves { Role::ControlPlane } else { Role::Worker },
@@ -52,105 +51,105 @@ fn a_hostile_record() -> impl Strategy<Value = Event> {
     )
 }
 
-fn an_outcome() -> impl Strategy<Value = Outcome> {
+fn an_outcome() -> impl Strategy<Value = ProbeOutcome> {
     prop_oneof![
-        4 => Just(Outcome::Status { code: 200, expired: false }),
-        1 => (any::<u16>(), any::<bool>()).prop_map(|(code, expired)| Outcome::Status { code, expired }),
-        1 => prop::sample::select(vec![Outcome::NotHttp, Outcome::Refused, Outcome::NotTls, Outcome::Stale]),
+        4 => Just(ProbeOutcome::Status { code: 200, expired: false }),
+        1 => (any::<u16>(), any::<bool>()).prop_map(|(code, expired)| ProbeOutcome::Status { code, expired }),
+        1 => prop::sample::select(vec![ProbeOutcome::NotHttp, ProbeOutcome::Refused, ProbeOutcome::NotTls, ProbeOutcome::Stale]),
         1 => prop::sample::select(vec![
-            Outcome::DialTimedOut,
-            Outcome::AnswerTimedOut,
-            Outcome::HandshakeTimedOut { hung: false },
-            Outcome::HandshakeTimedOut { hung: true },
+            ProbeOutcome::DialTimedOut,
+            ProbeOutcome::AnswerTimedOut,
+            ProbeOutcome::HandshakeTimedOut { hung: false },
+            ProbeOutcome::HandshakeTimedOut { hung: true },
         ]),
-        1 => Just(Outcome::Untrusted("another CA".into())),
-        1 => any::<u16>().prop_map(|code| Outcome::Unverified { code, lack: Lack::Algorithm("RSASSA-PSS".into()) }),
-        1 => Just(Outcome::LocalError("no descriptors".into())),
-        1 => Just(Outcome::Unreachable("EPERM".into())),
+        1 => Just(ProbeOutcome::Untrusted("another CA".into())),
+        1 => any::<u16>().prop_map(|code| ProbeOutcome::Unverified { code, reason: UnverifiedReason::Algorithm("RSASSA-PSS".into()) }),
+        1 => Just(ProbeOutcome::LocalError("no descriptors".into())),
+        1 => Just(ProbeOutcome::Unreachable("EPERM".into())),
     ]
 }
 
 fn traffic() -> impl Strategy<Value = Event> {
     let deadline = (0..2_000_000_000_000_u64).prop_map(Moment::from_nanos);
-    let saw = prop_oneof![
-        a_duration().prop_map(Saw::Connected),
-        Just(Saw::Answered { hello_bytes: HELLO_BYTES }),
-        Just(Saw::Refused),
-        deadline.clone().prop_map(|deadline| Saw::Overtaken { deadline }),
-        deadline.clone().prop_map(|deadline| Saw::DialTimedOut { deadline }),
-        (deadline, any::<u32>()).prop_map(|(deadline, hello_bytes)| Saw::NoFirstByte { deadline, hello_bytes }),
-        Just(Saw::PeerSilent),
-        Just(Saw::Unanswered),
-        Just(Saw::ClosedEarly { hello_bytes: HELLO_BYTES }),
-        Just(Saw::NotTls),
-        Just(Saw::LocalError("no descriptors".into())),
-        Just(Saw::Unreachable("EPERM".into())),
+    let event = prop_oneof![
+        a_duration().prop_map(UpstreamEvent::Connected),
+        Just(UpstreamEvent::Answered { hello_bytes: HELLO_BYTES }),
+        Just(UpstreamEvent::Refused),
+        deadline.clone().prop_map(|deadline| UpstreamEvent::Overtaken { deadline }),
+        deadline.clone().prop_map(|deadline| UpstreamEvent::DialTimedOut { deadline }),
+        (deadline, any::<u32>()).prop_map(|(deadline, hello_bytes)| UpstreamEvent::NoFirstByte { deadline, hello_bytes }),
+        Just(UpstreamEvent::PeerSilent),
+        Just(UpstreamEvent::Unanswered),
+        Just(UpstreamEvent::ClosedEarly { hello_bytes: HELLO_BYTES }),
+        Just(UpstreamEvent::NotTls),
+        Just(UpstreamEvent::LocalError("no descriptors".into())),
+        Just(UpstreamEvent::Unreachable("EPERM".into())),
     ];
-    (an_endpoint(), saw).prop_map(|(endpoint, saw)| Event::Traffic { endpoint, saw })
+    (an_endpoint(), event).prop_map(|(endpoint, event)| Event::Traffic { endpoint, event })
 }
 
 fn configuration() -> impl Strategy<Value = Event> {
-    let source = prop::sample::select(vec![Source::Local, Source::Static, Source::External]);
+    let source = prop::sample::select(vec![Source::Local, Source::Static, Source::LoadBalancer]);
     let one = (an_endpoint(), source, any::<bool>())
         .prop_map(|(endpoint, source, by_name)| Configured { by_name, ..configured(endpoint, source) });
     vec(one, 0..5).prop_map(Event::Configured)
 }
 
 fn trust_changed() -> impl Strategy<Value = Event> {
-    let worth = prop::sample::select(vec![
-        Reverified::Verified,
-        Reverified::Verified,
-        Reverified::Rejected("another CA".into()),
-        Reverified::Unverified,
+    let certificate = prop::sample::select(vec![
+        Reverification::Verified,
+        Reverification::Verified,
+        Reverification::Rejected("another CA".into()),
+        Reverification::Unverified,
     ]);
-    vec((an_endpoint(), worth), 0..12).prop_map(|worth| Event::TrustChanged(worth.into_iter().collect()))
+    vec((an_endpoint(), certificate), 0..12).prop_map(|all| Event::TrustChanged(all.into_iter().collect()))
 }
 
-fn gossip(largest: u32) -> impl Strategy<Value = Event> {
+fn gossip(max_size: u32) -> impl Strategy<Value = Event> {
     let cached =
         (an_endpoint(), prop::option::of(a_node()), a_duration()).prop_map(|(endpoint, node, age)| cached(endpoint, node, age));
     prop_oneof![
         6 => a_hostile_record(),
-        1 => (0..largest).prop_map(Event::ClusterSize),
-        1 => a_node().prop_map(Event::Forgotten),
-        1 => a_node().prop_map(|node| Event::Removed { node }),
+        1 => (0..max_size).prop_map(Event::ClusterSize),
+        1 => a_node().prop_map(Event::RecordExpired),
+        1 => a_node().prop_map(|node| Event::NodeRemoved { node }),
         2 => vec(an_endpoint(), 0..6)
-            .prop_map(|failing| Event::PeerReports { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() }),
+            .prop_map(|failing| Event::FailureReports { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() }),
         1 => vec((an_endpoint(), a_duration()), 0..6)
             .prop_map(|priors| Event::Priors(priors.into_iter().map(|(endpoint, rtt)| (endpoint.tag(), rtt)).collect())),
         1 => vec((an_endpoint(), any::<u32>()), 0..6)
-            .prop_map(|loads| Event::Loads(loads.into_iter().map(|(endpoint, load)| (endpoint.tag(), load)).collect())),
-        1 => (vec(cached, 0..9), 0..largest).prop_map(|(endpoints, cluster_size)| Event::Cached { endpoints, cluster_size }),
+            .prop_map(|all| Event::ClusterConnections(all.into_iter().map(|(endpoint, open)| (endpoint.tag(), open)).collect())),
+        1 => (vec(cached, 0..9), 0..max_size).prop_map(|(endpoints, cluster_size)| Event::Cached { endpoints, cluster_size }),
     ]
 }
 
-/// `largest`: the size of cluster that a cache may speak of.
-fn a_happening(largest: u32) -> impl Strategy<Value = Happening> {
+/// `max_size` bounds the cluster's size.
+fn a_step(max_size: u32) -> impl Strategy<Value = Step> {
     prop_oneof![
-        4 => gossip(largest).prop_map(Happening::Tell),
-        2 => traffic().prop_map(Happening::Tell),
-        1 => configuration().prop_map(Happening::Tell),
-        1 => trust_changed().prop_map(Happening::Tell),
-        1 => (0..3_u32).prop_map(|clients| Happening::Tell(Event::Held(clients))),
-        1 => (an_endpoint(), any::<u32>()).prop_map(|(endpoint, open)| Happening::Tell(Event::Connections { endpoint, open })),
-        6 => (an_outcome(), prop::option::of(a_duration())).prop_map(|(outcome, rtt)| Happening::End(outcome, rtt)),
-        2 => Just(Happening::AllAnswer),
-        3 => (0..3_000_000_u64).prop_map(|micros| Happening::Pass(Duration::from_micros(micros))),
-        1 => (0..100_u64).prop_map(|seconds| Happening::Pass(Duration::from_secs(seconds))),
+        4 => gossip(max_size).prop_map(Step::Handle),
+        2 => traffic().prop_map(Step::Handle),
+        1 => configuration().prop_map(Step::Handle),
+        1 => trust_changed().prop_map(Step::Handle),
+        1 => (0..3_u32).prop_map(|clients| Step::Handle(Event::ClientsWaiting(clients))),
+        1 => btree_map(an_endpoint(), any::<u32>(), 0..6).prop_map(|open| Step::Handle(Event::Connections(open))),
+        6 => (an_outcome(), prop::option::of(a_duration())).prop_map(|(outcome, rtt)| Step::FinishProbe(outcome, rtt)),
+        2 => Just(Step::AnswerAll),
+        3 => (0..3_000_000_u64).prop_map(|micros| Step::Wait(Duration::from_micros(micros))),
+        1 => (0..100_u64).prop_map(|seconds| Step::Wait(Duration::from_secs(seconds))),
     ]
 }
 
-/// A driver that does what it is told and checks after each event what must always hold.
+/// Carries out the engine's effects, and checks the invariants after each event.
 struct Driver {
     engine: Engine,
     now: Moment,
-    flying: Vec<(Moment, ProbeOrder)>,
-    /// Endpoints that have shown the right certificate, and nothing to the contrary since.
-    proven: BTreeSet<Endpoint>,
+    pending: Vec<(Moment, ProbeRequest)>,
+    /// Endpoints whose last certificate was valid.
+    verified: BTreeSet<Endpoint>,
     configured: BTreeSet<Endpoint>,
-    /// When traffic last found something else than TLS at an endpoint that nobody configured: older answers prove nothing.
+    /// When an endpoint last lost its verification. Answers to probes that were sent earlier do not verify it.
     withdrawn: BTreeMap<Endpoint, Moment>,
-    /// Endpoints whose last probe that says something found a process that hangs.
+    /// Endpoints whose last conclusive probe found that the process hangs.
     hung: BTreeSet<Endpoint>,
 }
 
@@ -160,54 +159,56 @@ impl Driver {
         Driver {
             engine: Engine::new(identity),
             now: Moment::START,
-            flying: Vec::new(),
-            proven: BTreeSet::new(),
+            pending: Vec::new(),
+            verified: BTreeSet::new(),
             configured: BTreeSet::new(),
             withdrawn: BTreeMap::new(),
             hung: BTreeSet::new(),
         }
     }
 
-    fn live_through(&mut self, happening: Happening) {
-        match happening {
-            Happening::Tell(event) => self.tell(event),
-            Happening::Pass(span) => self.pass(span),
-            Happening::End(outcome, rtt) if !self.flying.is_empty() => self.end(0, outcome, rtt),
-            Happening::End(..) => {}
-            Happening::AllAnswer => {
-                for answer in 0.. {
-                    assert!(answer < 1000, "answers at one moment ask for ever more probes");
-                    if self.flying.is_empty() {
+    fn apply(&mut self, step: Step) {
+        match step {
+            Step::Handle(event) => self.handle(event),
+            Step::Wait(duration) => self.wait(duration),
+            Step::FinishProbe(outcome, rtt) if !self.pending.is_empty() => self.finish_oldest_probe(outcome, rtt),
+            Step::FinishProbe(..) => {}
+            Step::AnswerAll => {
+                for answers in 0.. {
+                    assert!(answers < 1000, "answers cause an endless number of probes at one moment");
+                    if self.pending.is_empty() {
                         break;
                     }
-                    self.end(0, Outcome::Status { code: 200, expired: false }, Some(ms(1)));
+                    self.finish_oldest_probe(ProbeOutcome::Status { code: 200, expired: false }, Some(ms(1)));
                 }
-                assert!(self.proven.is_empty() || !self.engine.routing().upstreams.is_empty());
+                assert!(self.verified.is_empty() || !self.engine.routing().upstreams.is_empty());
             }
         }
     }
 
-    fn tell(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         if let Event::Configured(all) = &event {
             self.configured = all.iter().map(|one| one.endpoint).collect();
         }
-        if let Event::TrustChanged(worth) = &event {
-            self.proven.retain(|endpoint| worth.get(endpoint) == Some(&Reverified::Verified));
-            for endpoint in self.engine.endpoints.keys().filter(|endpoint| worth.get(endpoint) != Some(&Reverified::Verified)) {
+        if let Event::TrustChanged(certificates) = &event {
+            self.verified.retain(|endpoint| certificates.get(endpoint) == Some(&Reverification::Verified));
+            for endpoint in
+                self.engine.endpoints.keys().filter(|endpoint| certificates.get(endpoint) != Some(&Reverification::Verified))
+            {
                 self.withdrawn.insert(*endpoint, self.now);
             }
         }
-        if let Event::Traffic { endpoint, saw: Saw::NotTls } = &event
+        if let Event::Traffic { endpoint, event: UpstreamEvent::NotTls } = &event
             && !self.configured.contains(endpoint)
-            && self.proven.remove(endpoint)
+            && self.verified.remove(endpoint)
         {
             self.withdrawn.insert(*endpoint, self.now);
         }
         let before: BTreeSet<Endpoint> = self.engine.routing().upstreams.iter().map(|upstream| upstream.endpoint).collect();
         let rejected: BTreeSet<Endpoint> = match &event {
-            Event::TrustChanged(worth) => worth
+            Event::TrustChanged(certificates) => certificates
                 .iter()
-                .filter(|(_, worth)| matches!(worth, Reverified::Rejected(_)))
+                .filter(|(_, certificate)| matches!(certificate, Reverification::Rejected(_)))
                 .map(|(endpoint, _)| *endpoint)
                 .collect(),
             _ => BTreeSet::new(),
@@ -215,97 +216,103 @@ impl Driver {
         for effect in self.engine.handle(self.now, event) {
             match effect {
                 Effect::Reset { endpoint, reason: ResetReason::TrustWithdrawn, silent_since, .. } => {
-                    assert!(rejected.contains(&endpoint) && silent_since.is_none(), "only a rejected certificate resets all");
+                    assert!(
+                        rejected.contains(&endpoint) && silent_since.is_none(),
+                        "all connections are reset only for a rejected certificate"
+                    );
                 }
-                Effect::Probe(order) => {
-                    self.flying.retain(|(_, other)| other.endpoint != order.endpoint);
-                    self.flying.push((self.now, order));
+                Effect::Probe(request) => {
+                    self.pending.retain(|(_, other)| other.endpoint != request.endpoint);
+                    self.pending.push((self.now, request));
                 }
                 Effect::Reset { endpoint, reason, silent_since, .. } => {
                     assert_eq!(reason, ResetReason::Hung);
-                    let since = silent_since.expect("what has received something since is spared");
-                    assert!(self.now.since(since) >= policy::HUNG_RESET_AFTER, "too soon");
-                    assert_eq!(self.verdict(endpoint), Some(Verdict::Down), "only what is down is reset");
-                    assert!(self.hung.contains(&endpoint), "its last probe found a process that hangs");
+                    let since = silent_since.expect("connections that received data are spared");
+                    assert!(self.now.since(since) >= policy::HUNG_RESET_DELAY, "the reset is too early");
+                    assert_eq!(self.state(endpoint), Some(HealthState::Down), "only a `down` endpoint is reset");
+                    assert!(self.hung.contains(&endpoint), "the last probe found a hang");
                 }
-                Effect::Notice(Notice::Left { endpoint, .. }) => {
-                    assert!(!self.proven.remove(&endpoint) || !self.proven.is_empty(), "the last proven one left");
+                Effect::Notice(Notice::EndpointRemoved { endpoint, .. }) => {
+                    assert!(
+                        !self.verified.remove(&endpoint) || !self.verified.is_empty(),
+                        "the last verified endpoint was removed"
+                    );
                 }
-                Effect::Publish { say, .. } => assert!(say.observations.len() <= policy::OBSERVATIONS),
+                Effect::Publish { report, .. } => assert!(report.observations.len() <= policy::MAX_OBSERVATIONS),
                 _ => {}
             }
         }
         self.check(&before);
     }
 
-    fn verdict(&self, endpoint: Endpoint) -> Option<Verdict> {
-        self.engine.endpoints.get(&endpoint).map(|known| known.health.verdict())
+    fn state(&self, endpoint: Endpoint) -> Option<HealthState> {
+        self.engine.endpoints.get(&endpoint).map(|known| known.health.state())
     }
 
     fn check(&self, before: &BTreeSet<Endpoint>) {
         let known = self.engine.endpoints.len();
-        assert!(known <= policy::ENDPOINTS + self.configured.len(), "{known} endpoints");
+        assert!(known <= policy::MAX_ENDPOINTS + self.configured.len(), "{known} endpoints");
         for upstream in &self.engine.routing().upstreams {
-            let may = self.proven.contains(&upstream.endpoint) || self.configured.contains(&upstream.endpoint);
-            assert!(may, "{} carries, and nobody but gossip ever spoke for it", upstream.endpoint);
+            let is_allowed = self.verified.contains(&upstream.endpoint) || self.configured.contains(&upstream.endpoint);
+            assert!(is_allowed, "{} is eligible, and neither verified nor configured", upstream.endpoint);
             assert!(upstream.weight >= 1 && upstream.weight <= 1400);
         }
-        // What was there may go only when it was disproven or a person took it away unproven.
-        let emptied = !before.is_empty() && self.engine.routing().upstreams.is_empty();
-        assert!(!emptied || before.iter().all(|endpoint| !self.proven.contains(endpoint)), "nothing is left of {before:?}");
+        // The routing may only become empty if none of its endpoints is verified.
+        let is_emptied = !before.is_empty() && self.engine.routing().upstreams.is_empty();
+        assert!(!is_emptied || before.iter().all(|endpoint| !self.verified.contains(endpoint)), "the routing had {before:?}");
     }
 
-    fn end(&mut self, which: usize, outcome: Outcome, rtt: Option<Duration>) {
-        let (sent, order) = self.flying.remove(which);
-        let known = self.verdict(order.endpoint).is_some();
-        let stale = self.withdrawn.get(&order.endpoint).is_some_and(|then| sent < *then);
-        if !matches!(outcome, Outcome::LocalError(_) | Outcome::Stale) {
-            self.hung.remove(&order.endpoint);
+    fn finish_oldest_probe(&mut self, outcome: ProbeOutcome, rtt: Option<Duration>) {
+        let (sent, request) = self.pending.remove(0);
+        let is_known = self.state(request.endpoint).is_some();
+        let is_outdated = self.withdrawn.get(&request.endpoint).is_some_and(|then| sent < *then);
+        if !matches!(outcome, ProbeOutcome::LocalError(_) | ProbeOutcome::Stale) {
+            self.hung.remove(&request.endpoint);
         }
         match &outcome {
-            Outcome::Status { code: 200 | 401 | 403 | 429 | 500 | 503, .. } if known && !stale => {
-                self.proven.insert(order.endpoint);
+            ProbeOutcome::Status { code: 200 | 401 | 403 | 429 | 500 | 503, .. } if is_known && !is_outdated => {
+                self.verified.insert(request.endpoint);
             }
-            Outcome::AnswerTimedOut if order.fresh && known && !stale && !self.is_late(sent, &order) => {
-                self.proven.insert(order.endpoint);
+            ProbeOutcome::AnswerTimedOut if request.fresh && is_known && !is_outdated && !self.is_late(sent, &request) => {
+                self.verified.insert(request.endpoint);
             }
-            Outcome::HandshakeTimedOut { hung: true } => {
-                self.hung.insert(order.endpoint);
+            ProbeOutcome::HandshakeTimedOut { hung: true } => {
+                self.hung.insert(request.endpoint);
             }
-            Outcome::Untrusted(_) | Outcome::WrongName(_) | Outcome::Unverified { .. } => {
-                self.proven.remove(&order.endpoint);
+            ProbeOutcome::Untrusted(_) | ProbeOutcome::WrongName(_) | ProbeOutcome::Unverified { .. } => {
+                self.verified.remove(&request.endpoint);
             }
-            Outcome::NotTls if !self.configured.contains(&order.endpoint) => {
-                self.proven.remove(&order.endpoint);
+            ProbeOutcome::NotTls if !self.configured.contains(&request.endpoint) => {
+                self.verified.remove(&request.endpoint);
             }
             _ => {}
         }
-        let probed = Probed {
-            id: order.id,
-            endpoint: order.endpoint,
+        let result = ProbeResult {
+            id: request.id,
+            endpoint: request.endpoint,
             sent,
-            fresh: order.fresh,
+            fresh: request.fresh,
             rtt,
             handshake: rtt,
-            hello_bytes: if order.fresh { HELLO_BYTES } else { 0 },
+            hello_bytes: if request.fresh { HELLO_BYTES } else { 0 },
             outcome,
         };
-        self.tell(Event::Probed(probed));
+        self.handle(Event::ProbeFinished(result));
     }
 
-    /// A time-out that is told so late that this process was asleep says nothing.
-    fn is_late(&self, sent: Moment, order: &ProbeOrder) -> bool {
-        self.now.since(sent) > order.limits.total() + policy::STALE_TIMEOUT
+    /// A timeout that is handled so late does not count.
+    fn is_late(&self, sent: Moment, request: &ProbeRequest) -> bool {
+        self.now.since(sent) > request.limits.total() + policy::MAX_TIMER_LATENESS
     }
 
-    /// Wakes the engine as often as it asks for; a busy loop would never end.
-    fn pass(&mut self, span: Duration) {
-        let end = self.now + span;
+    /// Wakes the engine at its deadlines.
+    fn wait(&mut self, duration: Duration) {
+        let end = self.now + duration;
         for _ in 0..2_000 {
             let Some(due) = self.engine.next_deadline().filter(|due| *due <= end) else { break };
             self.now = self.now.max(due);
-            self.tell(Event::Wake);
-            assert!(self.engine.next_deadline().is_none_or(|due| due > self.now), "it asks to be woken at once, again and again");
+            self.handle(Event::Wake);
+            assert!(self.engine.next_deadline().is_none_or(|due| due > self.now), "a wake-up must move the deadline");
         }
         self.now = end;
     }
@@ -315,31 +322,36 @@ proptest! {
     #![proptest_config(ProptestConfig::default())]
 
     #[test]
-    fn no_story_panics_grows_spins_or_leaves_nothing_where_something_was(seed in any::<u64>(), story in vec(a_happening(u32::MAX), 1..80)) {
+    fn any_sequence_of_events_keeps_the_invariants(seed in any::<u64>(), steps in vec(a_step(u32::MAX), 1..80)) {
         let mut driver = Driver::new(seed);
-        for happening in story {
-            driver.live_through(happening);
+        for step in steps {
+            driver.apply(step);
         }
     }
 
     #[test]
-    fn every_event_survives_being_written_and_read(event in gossip(u32::MAX)) {
+    fn every_event_survives_serialisation(event in gossip(u32::MAX)) {
         let written = serde_json::to_string(&event).unwrap();
         prop_assert_eq!(serde_json::from_str::<Event>(&written).unwrap(), event);
     }
 
     #[test]
-    fn an_honest_world_heals_whatever_was_told_before(seed in any::<u64>(), story in vec(a_happening(200), 1..60)) {
+    fn a_ready_endpoint_is_found_after_any_sequence_of_events(seed in any::<u64>(), steps in vec(a_step(200), 1..60)) {
         let mut driver = Driver::new(seed);
-        for happening in story {
-            driver.live_through(happening);
+        for step in steps {
+            driver.apply(step);
         }
-        driver.tell(Event::Held(0));
-        driver.tell(Event::Configured(vec![configured(apiserver(5), Source::Static)]));
+        driver.handle(Event::ClientsWaiting(0));
+        driver.handle(Event::Configured(vec![configured(apiserver(5), Source::Static)]));
+        let (mut stable, stable_enough) = (0, 300);
         for _ in 0..3_000 {
-            driver.pass(ms(100));
-            driver.live_through(Happening::AllAnswer);
+            driver.wait(ms(100));
+            driver.apply(Step::AnswerAll);
+            stable = if driver.state(apiserver(5)) == Some(HealthState::Ready) { stable + 1 } else { 0 };
+            if stable == stable_enough {
+                break;
+            }
         }
-        prop_assert_eq!(driver.verdict(apiserver(5)), Some(Verdict::Ready));
+        prop_assert_eq!(stable, stable_enough, "ready for 30 s, within 5 min");
     }
 }

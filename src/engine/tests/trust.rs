@@ -1,20 +1,20 @@
-//! What is trusted changes, or cannot be told.
+//! Changes of the CA and of the allowed networks, and certificates that cannot be verified.
 
 use super::*;
 
-fn worth(of: &[(Endpoint, Reverified)]) -> Event {
-    Event::TrustChanged(of.iter().cloned().collect())
+fn trust_changed(certificates: &[(Endpoint, Reverification)]) -> Event {
+    Event::TrustChanged(certificates.iter().cloned().collect())
 }
 
-fn rejected() -> Reverified {
-    Reverified::Rejected("not signed by the cluster's CA".into())
+fn rejected() -> Reverification {
+    Reverification::Rejected("not signed by the cluster's CA".into())
 }
 
-impl World {
-    /// Endpoints whose connections were reset since because trust was withdrawn, all of them and at once.
-    fn withdrawn(&self, since: Moment) -> Vec<(Moment, Endpoint)> {
-        self.since(since, |effect| match effect {
-            Effect::Reset { endpoint, reason: ResetReason::TrustWithdrawn, silent_since: None, over: Duration::ZERO } => {
+impl Harness {
+    /// The endpoints for which all connections were reset at once because trust was withdrawn.
+    fn resets_for_trust(&self, since: Moment) -> Vec<(Moment, Endpoint)> {
+        self.effects_since(since, |effect| match effect {
+            Effect::Reset { endpoint, reason: ResetReason::TrustWithdrawn, silent_since: None, spread: Duration::ZERO } => {
                 Some(*endpoint)
             }
             _ => None,
@@ -23,182 +23,200 @@ impl World {
 }
 
 #[test]
-fn what_a_new_ca_rejects_is_unverified_and_reset_at_once_and_nothing_else_is() {
-    let mut world = World::busy(3, 1);
-    let since = world.now;
-    world.site(apiserver(1), Site::Ends(Outcome::Untrusted("not signed by the cluster's CA".into())));
-    world.tell(worth(&[(apiserver(1), rejected()), (apiserver(2), Reverified::Verified), (apiserver(3), Reverified::Verified)]));
-    assert_eq!(world.withdrawn(since), [(since, apiserver(1))]);
-    assert_eq!(world.verdict(apiserver(1)), Verdict::Unproven);
-    assert!(!world.carries(apiserver(1)));
-    assert_eq!(world.best(), [apiserver(2), apiserver(3)]);
-    assert_eq!(world.probes(apiserver(1), since).len(), 1, "and it is probed at once");
-    world.run(secs(2));
-    assert_eq!(world.verdict(apiserver(1)), Verdict::Down);
-    assert_eq!(world.withdrawn(since).len(), 1, "once");
-    assert_eq!(world.verdicts(apiserver(2), since), []);
+fn a_new_ca_resets_only_the_endpoints_that_it_rejects() {
+    let mut harness = Harness::with_connections(3, 1);
+    let since = harness.now;
+    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Untrusted("not signed by the cluster's CA".into())));
+    harness.handle(trust_changed(&[
+        (apiserver(1), rejected()),
+        (apiserver(2), Reverification::Verified),
+        (apiserver(3), Reverification::Verified),
+    ]));
+    assert_eq!(harness.resets_for_trust(since), [(since, apiserver(1))]);
+    assert_eq!(harness.state(apiserver(1)), HealthState::Unverified);
+    assert!(!harness.is_eligible(apiserver(1)));
+    assert_eq!(harness.best(), [apiserver(2), apiserver(3)]);
+    assert_eq!(harness.probes(apiserver(1), since).len(), 1, "it is probed at once");
+    harness.run_for(secs(2));
+    assert_eq!(harness.state(apiserver(1)), HealthState::Down);
+    assert_eq!(harness.resets_for_trust(since).len(), 1, "there is only one reset");
+    assert_eq!(harness.state_changes(apiserver(2), since), []);
 }
 
 #[test]
-fn a_routine_rotation_changes_nothing() {
-    let mut world = World::busy(3, 1);
-    let since = world.now;
+fn a_rotation_of_the_ca_in_two_steps_changes_nothing() {
+    let mut harness = Harness::with_connections(3, 1);
+    let since = harness.now;
     for _ in ["old and new", "new"] {
-        world.tell(worth(&[1, 2, 3].map(|n| (apiserver(n), Reverified::Verified))));
-        world.run(secs(10));
+        harness.handle(trust_changed(&[1, 2, 3].map(|n| (apiserver(n), Reverification::Verified))));
+        harness.run_for(secs(10));
     }
-    world.assert_untouched(since);
-    assert_eq!(world.withdrawn(since), []);
+    harness.assert_unchanged(since);
+    assert_eq!(harness.resets_for_trust(since), []);
 }
 
 #[test]
 fn a_probe_that_was_sent_before_the_ca_changed_verifies_nothing() {
-    let mut world = World::quiet(2, 1);
-    world.distance(apiserver(1), ms(200));
-    world.run_until(secs(5), |world| world.flying.values().any(|flying| flying.order.endpoint == apiserver(1)));
-    world.tell(worth(&[(apiserver(1), rejected()), (apiserver(2), Reverified::Verified)]));
-    world.site(apiserver(1), Site::Silent);
-    let (key, flying) = world.flying.pop_first().unwrap();
-    world.now = key.0;
-    world.tell(Event::Probed(Probed {
-        id: key.1,
+    let mut harness = Harness::with_apiservers(2, 1);
+    harness.set_round_trip(apiserver(1), ms(200));
+    harness.run_until(secs(5), |harness| harness.pending.values().any(|probe| probe.request.endpoint == apiserver(1)));
+    harness.handle(trust_changed(&[(apiserver(1), rejected()), (apiserver(2), Reverification::Verified)]));
+    harness.set_server(apiserver(1), Server::Silent);
+    let ((when, id), probe) = harness.pending.pop_first().unwrap();
+    harness.now = when;
+    harness.handle(Event::ProbeFinished(ProbeResult {
+        id,
         endpoint: apiserver(1),
-        sent: flying.sent,
+        sent: probe.sent,
         fresh: true,
         rtt: Some(ms(200)),
         handshake: None,
         hello_bytes: 0,
-        outcome: Outcome::Status { code: 200, expired: false },
+        outcome: ProbeOutcome::Status { code: 200, expired: false },
     }));
-    assert!(!world.carries(apiserver(1)));
+    assert!(!harness.is_eligible(apiserver(1)));
 }
 
 #[test]
-fn what_can_no_longer_be_verified_is_left_alone_and_gets_no_new_clients() {
-    let mut world = World::busy(2, 1);
-    world.configure(&[(apiserver(2), Source::Static)]);
-    world.run(secs(2));
-    let since = world.now;
-    let lack = Lack::Ca("the CA file cannot be read".into());
+fn without_a_ca_established_connections_remain() {
+    let mut harness = Harness::with_connections(2, 1);
+    harness.configure(&[(apiserver(2), Source::Static)]);
+    harness.run_for(secs(2));
+    let since = harness.now;
+    let reason = UnverifiedReason::Ca("the CA file cannot be read".into());
     for n in [1, 2] {
-        world.site(apiserver(n), Site::Ends(Outcome::Unverified { code: 200, lack: lack.clone() }));
+        harness.set_server(apiserver(n), Server::Ends(ProbeOutcome::Unverified { code: 200, reason: reason.clone() }));
     }
-    world.tell(worth(&[(apiserver(1), Reverified::Unverified)]));
-    world.run(secs(10));
-    assert_eq!(world.withdrawn(since), []);
-    assert!(!world.carries(apiserver(1)), "only gossip names it");
-    assert!(world.carries(apiserver(2)), "the configuration names it");
-    world.site(apiserver(1), Site::Status(200));
-    world.site(apiserver(2), Site::Status(200));
-    world.tell(worth(&[(apiserver(1), Reverified::Verified), (apiserver(2), Reverified::Verified)]));
-    world.run(ms(10));
-    assert!(world.carries(apiserver(1)), "as soon as the CA is there");
-    assert_eq!(world.verdict(apiserver(2)), Verdict::Ready);
+    harness.handle(trust_changed(&[(apiserver(1), Reverification::Unverified)]));
+    harness.run_for(secs(10));
+    assert_eq!(harness.resets_for_trust(since), []);
+    assert!(!harness.is_eligible(apiserver(1)), "only gossip names it");
+    assert!(harness.is_eligible(apiserver(2)), "the configuration names it");
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.set_server(apiserver(2), Server::Status(200));
+    harness.handle(trust_changed(&[(apiserver(1), Reverification::Verified), (apiserver(2), Reverification::Verified)]));
+    harness.run_for(ms(10));
+    assert!(harness.is_eligible(apiserver(1)), "as soon as the CA can be read");
+    assert_eq!(harness.state(apiserver(2)), HealthState::Ready);
 }
 
 #[test]
-fn where_an_algorithm_cannot_be_verified_only_what_is_configured_carries_and_it_is_told_once() {
-    let mut world = World::worker(1);
-    let ends = Site::Ends(Outcome::Unverified { code: 200, lack: Lack::Algorithm("RSASSA-PSS".into()) });
-    world.site(apiserver(1), ends.clone());
-    world.site(apiserver(2), ends);
-    world.configure(&[(apiserver(1), Source::Static)]);
-    world.record(2, &[apiserver(2)]);
-    world.run(secs(20));
-    assert_eq!([1, 2].map(|n| world.carries(apiserver(n))), [true, false]);
-    assert_eq!([1, 2].map(|n| world.verdict(apiserver(n))), [Verdict::Unproven; 2]);
+fn with_an_unsupported_algorithm_only_configured_endpoints_are_used() {
+    let mut harness = Harness::worker(1);
+    let server = Server::Ends(ProbeOutcome::Unverified { code: 200, reason: UnverifiedReason::Algorithm("RSASSA-PSS".into()) });
+    harness.set_server(apiserver(1), server.clone());
+    harness.set_server(apiserver(2), server);
+    harness.configure(&[(apiserver(1), Source::Static)]);
+    harness.record(2, &[apiserver(2)]);
+    harness.run_for(secs(20));
+    assert_eq!([1, 2].map(|n| harness.is_eligible(apiserver(n))), [true, false]);
+    assert_eq!([1, 2].map(|n| harness.state(apiserver(n))), [HealthState::Unverified; 2]);
     for n in [1, 2] {
-        let told = world.since(Moment::START, |effect| match effect {
+        let notices = harness.effects_since(Moment::START, |effect| match effect {
             Effect::Notice(Notice::UnsupportedAlgorithm { endpoint, algorithm, .. }) if *endpoint == apiserver(n) => {
                 Some(algorithm.clone())
             }
             _ => None,
         });
-        assert_eq!(told.into_iter().map(|(_, name)| name).collect::<Vec<_>>(), ["RSASSA-PSS"]);
-        assert!(world.explained(apiserver(n)).unwrap().reasons.iter().any(|reason| reason.contains("RSASSA-PSS")));
+        assert_eq!(notices.into_iter().map(|(_, name)| name).collect::<Vec<_>>(), ["RSASSA-PSS"]);
+        assert!(harness.explain(apiserver(n)).unwrap().reasons.iter().any(|reason| reason.contains("RSASSA-PSS")));
     }
-    let probes = world.probes(apiserver(2), Moment::START).len();
-    assert!(probes < 8, "what gossip names and nobody can verify is probed ever less often: {probes}");
-    world.site(apiserver(1), Site::Silent);
-    world.run(secs(10));
-    assert_eq!(world.verdict(apiserver(1)), Verdict::Down, "its health is known all the same");
+    let probes = harness.probes(apiserver(2), Moment::START).len();
+    assert!(probes < 8, "there is a backoff: {probes}");
+    harness.set_server(apiserver(1), Server::Silent);
+    harness.run_for(secs(10));
+    assert_eq!(harness.state(apiserver(1)), HealthState::Down, "its failures count nevertheless");
 }
 
 #[test]
-fn what_cannot_be_verified_makes_room_for_what_can() {
-    let mut world = World::worker(1);
-    let lack = Lack::Algorithm("RSASSA-PSS".into());
+fn unverifiable_endpoints_are_replaced_if_too_many_are_known() {
+    let mut harness = Harness::worker(1);
+    let reason = UnverifiedReason::Algorithm("RSASSA-PSS".into());
     let all: Vec<Endpoint> = (0..64).map(|host| address([10, 1, 0, host])).collect();
     for (n, eight) in (100..).zip(all.chunks(8)) {
         for endpoint in eight {
-            world.site(*endpoint, Site::Ends(Outcome::Unverified { code: 200, lack: lack.clone() }));
+            harness.set_server(*endpoint, Server::Ends(ProbeOutcome::Unverified { code: 200, reason: reason.clone() }));
         }
-        world.record(n, eight);
+        harness.record(n, eight);
     }
-    world.run(secs(10));
-    world.site(apiserver(1), Site::Status(200));
-    world.record(1, &[apiserver(1)]);
-    world.run(secs(2));
-    assert!(world.carries(apiserver(1)));
+    harness.run_for(secs(10));
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.record(1, &[apiserver(1)]);
+    harness.run_for(secs(2));
+    assert!(harness.is_eligible(apiserver(1)));
 }
 
-fn networks(of: &[&str]) -> Event {
-    Event::Allowed(of.iter().map(|network| network.parse().unwrap()).collect())
-}
-
-#[test]
-fn a_narrower_allow_removes_what_is_outside_and_resets_it_even_the_last_one() {
-    let mut world = World::busy(2, 1);
-    let since = world.now;
-    world.tell(networks(&["10.0.0.2/32"]));
-    assert!(!world.knows(apiserver(1)) && world.knows(apiserver(2)));
-    assert_eq!(world.withdrawn(since), [(since, apiserver(1))]);
-    assert!(!world.carries(apiserver(1)));
-    world.tell(networks(&["192.0.2.0/24"]));
-    assert!(!world.knows(apiserver(2)), "not even the last verified one stays");
-    world.tell(networks(&[]));
-    world.record(1, &[apiserver(1)]);
-    world.run(secs(1));
-    assert!(world.carries(apiserver(1)), "allowed again, it is learnt again");
+fn allowed_networks(networks: &[&str]) -> Event {
+    Event::AllowedNetworks(networks.iter().map(|network| network.parse().unwrap()).collect())
 }
 
 #[test]
-fn what_is_configured_need_not_be_allowed_until_only_gossip_names_it() {
-    let mut world = World::busy(2, 1);
-    world.configure(&[(apiserver(1), Source::Static)]);
-    world.tell(networks(&["10.0.0.2/32"]));
-    assert!(world.carries(apiserver(1)));
-    let since = world.now;
-    world.configure(&[]);
-    assert!(!world.knows(apiserver(1)));
-    assert_eq!(world.withdrawn(since).len(), 1);
+fn disallowed_endpoints_are_removed_and_reset_even_the_last_one() {
+    let mut harness = Harness::with_connections(2, 1);
+    let since = harness.now;
+    harness.handle(allowed_networks(&["10.0.0.2/32"]));
+    assert!(!harness.is_known(apiserver(1)) && harness.is_known(apiserver(2)));
+    assert_eq!(harness.resets_for_trust(since), [(since, apiserver(1))]);
+    assert!(!harness.is_eligible(apiserver(1)));
+    harness.handle(allowed_networks(&["192.0.2.0/24"]));
+    assert!(!harness.is_known(apiserver(2)), "it was the last verified one");
+    harness.handle(allowed_networks(&[]));
+    harness.record(1, &[apiserver(1)]);
+    harness.run_for(secs(1));
+    assert!(harness.is_eligible(apiserver(1)), "it is allowed again");
 }
 
 #[test]
-fn neither_gossip_nor_the_cache_brings_what_is_not_allowed() {
-    let mut world = World::worker(1);
-    world.tell(networks(&["10.0.0.2/32"]));
-    world.tell(Event::Cached {
+fn a_configured_endpoint_need_not_be_in_an_allowed_network() {
+    let mut harness = Harness::with_connections(2, 1);
+    harness.configure(&[(apiserver(1), Source::Static)]);
+    harness.handle(allowed_networks(&["10.0.0.2/32"]));
+    assert!(harness.is_eligible(apiserver(1)));
+    let since = harness.now;
+    harness.configure(&[]);
+    assert!(!harness.is_eligible(apiserver(1)), "its record does not keep it in use");
+    assert!(harness.resets_for_trust(since).is_empty());
+}
+
+#[test]
+fn a_former_load_balancer_outside_allowed_networks_is_not_reset() {
+    let mut harness = Harness::with_apiservers(1, 1);
+    harness.handle(allowed_networks(&["10.0.0.1/32"]));
+    harness.set_server(apiserver(9), Server::Status(200));
+    harness.configure(&[(apiserver(9), Source::LoadBalancer)]);
+    harness.set_connections(apiserver(9), 3);
+    let since = harness.now;
+    harness.configure(&[]);
+    harness.run_for(secs(60));
+    assert_eq!(harness.ranked(), [apiserver(1)]);
+    assert!(harness.resets_for_trust(since).is_empty());
+}
+
+#[test]
+fn disallowed_endpoints_are_accepted_from_neither_gossip_nor_cache() {
+    let mut harness = Harness::worker(1);
+    harness.handle(allowed_networks(&["10.0.0.2/32"]));
+    harness.handle(Event::Cached {
         endpoints: vec![cached(apiserver(1), None, secs(60)), cached(apiserver(2), None, secs(60))],
         cluster_size: 3,
     });
-    world.record(3, &[apiserver(3)]);
-    assert_eq!([1, 2, 3].map(|n| world.knows(apiserver(n))), [false, true, false]);
+    harness.record(3, &[apiserver(3)]);
+    assert_eq!([1, 2, 3].map(|n| harness.is_known(apiserver(n))), [false, true, false]);
 }
 
 #[test]
-fn a_wider_allow_takes_what_a_record_names_that_was_told_before() {
-    let mut world = World::quiet(2, 1);
-    world.tell(networks(&["10.0.0.2/32"]));
-    assert!(!world.knows(apiserver(1)));
-    world.tell(networks(&["10.0.0.0/8"]));
-    world.run(secs(1));
-    assert!(world.carries(apiserver(1)), "its member has nothing new to tell");
-    let mut world = World::worker(1);
-    world.site(apiserver(1), Site::Status(200));
-    world.tell(networks(&["192.0.2.0/24"]));
-    world.record(1, &[apiserver(1)]);
-    world.tell(networks(&[]));
-    world.run(secs(1));
-    assert!(world.carries(apiserver(1)), "the record came before the wider list");
+fn more_allowed_networks_apply_to_the_records_received_before() {
+    let mut harness = Harness::with_apiservers(2, 1);
+    harness.handle(allowed_networks(&["10.0.0.2/32"]));
+    assert!(!harness.is_known(apiserver(1)));
+    harness.handle(allowed_networks(&["10.0.0.0/8"]));
+    harness.run_for(secs(1));
+    assert!(harness.is_eligible(apiserver(1)), "without a new record");
+    let mut harness = Harness::worker(1);
+    harness.set_server(apiserver(1), Server::Status(200));
+    harness.handle(allowed_networks(&["192.0.2.0/24"]));
+    harness.record(1, &[apiserver(1)]);
+    harness.handle(allowed_networks(&[]));
+    harness.run_for(secs(1));
+    assert!(harness.is_eligible(apiserver(1)), "the record arrived before the networks changed");
 }

@@ -1,6 +1,5 @@
-//! Which start of this node's gossip this is, under which address, and who else has its name.
+//! This node's identity in gossip: its generation, its address, and whether another machine has its name.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -8,275 +7,212 @@ use std::time::Duration;
 
 use chitchat::ChitchatId;
 use tokio::time::Instant;
-use tracing::{error, info, warn};
+use tracing::{error, info};
 
-use super::super::address::{self, Hints};
-use super::super::core::Life;
-use super::super::identity::{Finding, Generations, Namesake, Namesakes, Ourselves};
-use super::super::item::Record;
-use super::super::{Heard, unpoisoned};
-use super::{Fixed, Node};
+use super::Node;
+use super::address::{self, Hints};
+use super::core_link::Reconnect;
+use super::generation::{Backoff, Generations};
+use super::name_watch::{NameFinding, NameWatch};
+use crate::gossip::core::ChitchatInstance;
+use crate::gossip::exchange::CoreMember;
 
-/// While there is no address to advertise, one is looked for this often.
-const ADDRESS_RETRY: Duration = Duration::from_secs(1);
-/// The advertised address is looked at again this often, and changed when two looks agree.
-const ADDRESS_LOOK: Duration = Duration::from_secs(5);
-/// A start of chitchat meets everybody within this.
-const SETTLE: Duration = Duration::from_secs(5);
-/// A namesake that is not heard any more for so long is none.
-const OVER: Duration = Duration::from_secs(30);
-
-/// The subject of its note.
-const CONFLICT: &str = "conflict";
+/// How often the advertised address is checked. It changes when two checks in a row find the same new one.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// chitchat has found all live core members within this time after a restart.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
+/// If this process did not run for this long, the missing heartbeats say nothing about other members.
+const MIN_STALL: Duration = Duration::from_millis(750);
+/// chitchat has heard all live core members within this time after such a stall.
+const STALL_RECOVERY_TIME: Duration = Duration::from_secs(2);
+/// The subject of the note about a name conflict.
+const NAME_CONFLICT: &str = "name conflict";
 
 /// See the module.
 pub(super) struct Identity {
     generations: Generations,
-    /// The next generation must be above this.
-    floor: u64,
-    begun: Option<Begun>,
-    /// All generations of this process.
-    drawn: BTreeSet<u64>,
-    namesakes: Namesakes,
-    seen: Vec<Namesake>,
-    /// A node that is no core member and has our name, and when it was heard last.
-    elsewhere: Option<(SocketAddr, Instant)>,
-    look: Option<Instant>,
+    backoff: Backoff,
+    current: Option<Current>,
+    names: NameWatch,
+    /// When the members of chitchat were last read.
+    last_sync: Instant,
+    /// When the effects of the last stall of this process are over.
+    recovered: Instant,
+    next_address_check: Instant,
+    /// The new address that the last check found.
     moved: Option<SocketAddr>,
-    kept: Option<Instant>,
-    /// An administrator has removed this node.
-    removed: bool,
 }
 
+/// The generation that runs.
 #[derive(Clone, Copy)]
-struct Begun {
-    generation: u64,
-    addr: SocketAddr,
-    at: Instant,
+pub(super) struct Current {
+    pub(super) generation: u64,
+    pub(super) addr: SocketAddr,
+    since: Instant,
 }
 
 impl Identity {
-    pub(super) fn new(state_dir: &Path, removed: bool) -> Identity {
+    pub(super) fn new(now: Instant, state_dir: &Path) -> Identity {
         Identity {
             generations: Generations::new(state_dir),
-            floor: 0,
-            begun: None,
-            drawn: BTreeSet::new(),
-            namesakes: Namesakes::default(),
-            seen: Vec::new(),
-            elsewhere: None,
-            look: None,
+            backoff: Backoff::new(now),
+            current: None,
+            names: NameWatch::default(),
+            last_sync: now,
+            recovered: now,
+            next_address_check: now + ADDRESS_CHECK_INTERVAL,
             moved: None,
-            kept: None,
-            removed,
         }
     }
 
-    pub(super) fn has_begun(&self) -> bool {
-        self.begun.is_some()
+    /// [`None`] before the first generation, between two, and after this node was removed.
+    pub(super) fn current(&self) -> Option<Current> {
+        self.current
     }
 
-    /// The generation and the address that this node goes by.
-    pub(super) fn begun(&self) -> Option<(u64, SocketAddr)> {
-        self.begun.map(|begun| (begun.generation, begun.addr))
+    /// Where another live core member has this node's name.
+    pub(super) fn namesake(&self) -> Option<SocketAddr> {
+        self.names.machine()
     }
 
-    pub(super) fn addr(&self) -> Option<SocketAddr> {
-        self.begun.map(|begun| begun.addr)
+    /// Whether this process has used a generation.
+    pub(super) fn has_used(&self, generation: u64) -> bool {
+        self.generations.contains(generation)
     }
 
-    pub(super) fn is_removed(&self) -> bool {
-        self.removed
-    }
-
-    pub(super) fn is_ours(&self, generation: u64) -> bool {
-        self.drawn.contains(&generation)
-    }
-
-    /// Whether chitchat began again, not for the first time, and may not have met everybody yet.
-    pub(super) fn is_settling(&self, now: Instant) -> bool {
-        self.drawn.len() > 1 && self.begun.is_some_and(|begun| now < begun.at + SETTLE)
-    }
-
-    /// Notes who has our name in chitchat.
-    pub(super) fn see(&mut self, namesakes: Vec<Namesake>) {
-        self.seen = namesakes;
-    }
-
-    /// An administrator has removed this node up to a generation: whether that ends what it goes by now.
-    pub(super) fn remove(&mut self, generation: u64) -> bool {
-        self.floor = self.floor.max(generation);
-        let ends = self.begun.is_some_and(|begun| begun.generation <= generation);
-        if ends {
-            self.removed = true;
-            self.begun = None;
+    /// Whether chitchat was restarted or stalled, and may not have heard all live core members yet. To be called in each round.
+    pub(super) fn is_settling(&mut self, now: Instant) -> bool {
+        if now >= std::mem::replace(&mut self.last_sync, now) + MIN_STALL {
+            self.recovered = now + STALL_RECOVERY_TIME;
         }
-        ends
-    }
-
-    /// Whether something is to be kept again.
-    pub(super) fn keeping_is_due(&mut self, now: Instant, apart: Duration) -> bool {
-        let due = now >= *self.kept.get_or_insert(now + apart);
-        if due {
-            self.kept = Some(now + apart);
-        }
-        due
+        now < self.recovered
+            || self.generations.is_restart() && self.current.is_some_and(|current| now < current.since + SETTLING_TIME)
     }
 }
 
 impl Node {
-    pub(super) async fn begin(&mut self, now: Instant) {
-        if self.identity.removed {
+    /// Starts a generation, if none runs and one may start now.
+    pub(super) async fn start_generation(&mut self, now: Instant) {
+        if self.identity.current.is_some() || self.shared.exchange().is_removed || !self.identity.backoff.is_over(now) {
             return;
         }
-        let Some(addr) = self.find_address() else {
-            self.starts.wait(now + ADDRESS_RETRY);
-            return;
-        };
-        let floor = self.identity.floor;
+        let Some(addr) = self.find_address() else { return };
+        let floor = self.shared.exchange().generation_floor;
         let generation = self.identity.generations.next(&*self.world.store, &*self.world.wall, floor).await;
-        self.identity.drawn.insert(generation);
-        self.identity.begun = Some(Begun { generation, addr, at: now });
-        self.rule.loopback = addr.ip().is_loopback();
-        unpoisoned(&self.shared.exchange).begin(now, generation, addr);
-        let say = unpoisoned(&self.shared.said).clone();
-        self.publish(&say).await;
-        if self.settings.core
-            && let Err(error) = self.begin_chitchat(generation, addr).await
-        {
-            warn!("gossip cannot start: {error:#}; trying again");
-            self.identity.begun = None;
-            self.starts.failed(now, now);
-            return;
+        self.identity.current = Some(Current { generation, addr, since: now });
+        self.filter.loopback = addr.ip().is_loopback();
+        self.shared.exchange().begin(now, generation, addr);
+        self.publish_record(false);
+        if self.settings.core {
+            let id = ChitchatId::new(self.shared.node.as_str(), generation, addr);
+            match ChitchatInstance::start(&self.settings, id, Arc::clone(&self.shared.stats)).await {
+                Ok(chitchat) => (self.chitchat, self.reconnect) = (Some(chitchat), Reconnect::default()),
+                Err(error) => return self.chitchat_failed(&error),
+            }
         }
-        info!("gossip runs as {} at {addr}, generation {generation}", self.shared.node);
-        if self.starts.begun() {
-            self.shared.stats.restarts.add(1);
+        info!(node_id = %self.shared.node, %addr, generation, "gossip started");
+        if self.identity.generations.is_restart() {
             self.shared.task.restarted();
         }
-        self.shared.stats.generation.set(generation);
-        *unpoisoned(&self.shared.advertised) = Some(addr);
-        self.tell_all();
+        self.announce_all();
     }
 
-    async fn begin_chitchat(&mut self, generation: u64, addr: SocketAddr) -> anyhow::Result<()> {
-        let record = unpoisoned(&self.shared.exchange).catalog.own().map(|own| Arc::clone(&own.bytes));
-        let record = record.ok_or_else(|| anyhow::anyhow!("this node's record cannot be signed: it needs a full keyring"))?;
-        let introduction = unpoisoned(&self.shared.exchange).introduction();
-        let id = ChitchatId::new(self.shared.node.as_str(), generation, addr);
-        let (cluster, outgoing) = (self.settings.cluster.clone(), self.to_socket.clone());
-        self.life = Some(Life::begin(cluster, id, &record, &introduction, outgoing, Arc::clone(&self.shared.stats)).await?);
-        self.removals.clear();
-        self.identity.namesakes.begin_life();
-        self.contacts.begin_life();
-        Ok(())
+    /// chitchat has ended by itself. What this node knows stays.
+    pub(super) fn chitchat_failed(&mut self, reason: &anyhow::Error) {
+        self.shared.task.failed(&format!("gossip has ended: {reason:#}; known endpoints are kept"));
+        self.end_generation(true);
     }
 
-    /// The library has ended by itself.
-    pub(super) fn life_failed(&mut self, why: &str) {
-        if let Some(begun) = self.identity.begun.take() {
-            self.life = None;
-            self.shared.task.failed(&format!("gossip has ended: {why}; what was known stays known"));
-            self.starts.failed(Instant::now(), begun.at);
+    fn end_generation(&mut self, has_failed: bool) {
+        self.chitchat = None;
+        if let Some(current) = self.identity.current.take() {
+            self.identity.backoff.ended(Instant::now(), current.since, has_failed);
         }
     }
 
-    fn begin_again(&mut self, why: &str) {
-        if let Some(begun) = self.identity.begun.take() {
-            info!("gossip starts anew: {why}");
-            self.life = None;
-            self.identity.floor = self.identity.floor.max(begun.generation);
-            self.starts.ended(Instant::now(), begun.at);
-        }
-    }
-
-    fn find_address(&self) -> Option<SocketAddr> {
-        let Fixed { advertise, apiservers, bound, seeds, .. } = &self.settings;
-        let seeds = seeds.borrow();
-        let hints = Hints { flag: *advertise, bound: (*bound)?, apiservers, seeds: &seeds.addrs };
-        address::find(&*self.world.datagram, &hints)
-    }
-
-    pub(super) fn watch_address(&mut self, now: Instant) {
-        let Some(addr) = self.identity.addr() else { return };
-        if now < *self.identity.look.get_or_insert(now + ADDRESS_LOOK) {
-            return;
-        }
-        self.identity.look = Some(now + ADDRESS_LOOK);
-        let found = self.find_address().filter(|found| *found != addr);
-        let twice = found.is_some() && found == self.identity.moved;
-        self.identity.moved = if twice { None } else { found };
-        if twice {
-            self.begin_again("this node has another address");
-        }
-    }
-
-    /// Core members hold this node's own record above what it signed: its disk was restored, or its clock went back.
-    pub(super) fn go_on_above(&mut self, record: &Record) {
-        let Some((generation, addr)) = self.identity.begun() else {
-            self.identity.floor = self.identity.floor.max(record.generation);
-            return;
-        };
-        if !self.settings.core {
-            // A control plane has this worker's name.
-            return self.namesake(record.gossip.first().copied().unwrap_or(addr));
-        }
-        // At another address it may be another machine: chitchat shows whether that lives.
-        if record.gossip.contains(&addr) && record.generation >= generation {
-            self.identity.floor = self.identity.floor.max(record.generation);
-            self.begin_again("the others know this node by a higher generation");
-        }
-    }
-
-    pub(super) fn heard_above(&mut self, generation: u64) {
-        if self.identity.begun().is_some_and(|(own, _)| own <= generation) {
-            self.identity.floor = self.identity.floor.max(generation);
-            self.begin_again(
-                "core members have heard more from this node than it sent: its clock went back, or it runs from a snapshot",
+    /// Ends the generation if other nodes know a later one of this node.
+    pub(super) fn check_generation(&mut self) {
+        let floor = self.shared.exchange().generation_floor;
+        if self.identity.current.is_some_and(|current| current.generation <= floor) {
+            self.end_generation(false);
+            info!(
+                "restarting gossip: other nodes hold a newer state of this node than it has sent, as after a restored snapshot"
             );
         }
     }
 
-    /// A node elsewhere has our name.
-    pub(super) fn namesake(&mut self, theirs: SocketAddr) {
-        let Some(ours) = self.identity.addr() else { return };
-        let now = Instant::now();
-        if self.identity.elsewhere.replace((theirs, now)).is_none() {
-            self.tell_conflict(ours, theirs);
-        }
-    }
-
-    fn tell_conflict(&mut self, ours: SocketAddr, theirs: SocketAddr) {
-        let name = &self.shared.name;
-        let text = format!("two machines have the name {name}: this one at {ours}, the other at {theirs}; rename one");
+    /// An administrator has removed this node.
+    pub(super) fn own_removal(&mut self) {
+        self.end_generation(false);
+        let text = "this node was removed from the cluster by an administrator: it no longer announces itself; start it again to \
+                    return";
         error!("{text}");
-        self.shared.set_note(CONFLICT, Some(text));
+        self.shared.set_note("removal", Some(text.to_owned()));
+        self.save();
+    }
+
+    fn find_address(&self) -> Option<SocketAddr> {
+        let seeds = self.settings.seeds.borrow();
+        let hints = Hints {
+            advertise: self.settings.advertise,
+            bound: self.settings.socket.local_addr().ok()?,
+            apiservers: &self.settings.apiservers,
+            seeds: &seeds.addrs,
+        };
+        address::find(&*self.world.datagram, &hints)
+    }
+
+    pub(super) fn check_address(&mut self, now: Instant) {
+        let Some(current) = self.identity.current.filter(|_| now >= self.identity.next_address_check) else { return };
+        self.identity.next_address_check = now + ADDRESS_CHECK_INTERVAL;
+        let found = self.find_address().filter(|found| *found != current.addr);
+        let has_moved = found.is_some() && found == self.identity.moved;
+        self.identity.moved = found.filter(|_| !has_moved);
+        if has_moved {
+            info!("restarting gossip: this node's address has changed");
+            self.end_generation(false);
+        }
+    }
+
+    /// The machine at this address has this node's name.
+    pub(super) fn name_conflict(&mut self, theirs: SocketAddr) {
+        if self.identity.current.is_some() && self.identity.names.notice(Instant::now(), theirs) {
+            self.report_name_conflict(theirs);
+        }
+    }
+
+    fn report_name_conflict(&mut self, theirs: SocketAddr) {
+        let Some(Current { addr: ours, .. }) = self.identity.current else { return };
+        let name = &self.settings.name;
+        // A worker also finds its name in the record of a control-plane node that no longer exists.
+        let other_remedy =
+            if self.settings.core { "" } else { ", or use `prismesh forget` if the other was a control-plane node and is gone" };
+        let text =
+            format!("two machines have the name {name}: this one at {ours}, the other at {theirs}; rename one{other_remedy}");
+        error!("{text}");
+        self.shared.set_note(NAME_CONFLICT, Some(text));
         self.shared.stats.name_conflict.set(1);
-        self.outbox.conflict(Heard::Conflict { ours, theirs });
     }
 
-    fn conflict_over(&mut self) {
-        info!("no other machine has the name {} any more", self.shared.name);
-        self.shared.stats.name_conflict.set(0);
-        self.shared.set_note(CONFLICT, None);
-        self.outbox.conflict(Heard::ConflictOver);
-    }
-
-    pub(super) async fn watch_identity(&mut self, now: Instant) {
-        if self.identity.elsewhere.is_some_and(|(_, heard)| now >= heard + OVER) {
-            self.identity.elsewhere = None;
-            self.conflict_over();
-        }
-        let Some((generation, addr)) = self.identity.begun().filter(|_| self.life.is_some()) else { return };
-        let others = std::mem::take(&mut self.identity.seen);
-        match self.identity.namesakes.look(now, Ourselves { generation, addr }, &others) {
-            Some(Finding::ContinueAbove(above)) => {
-                self.identity.floor = self.identity.floor.max(above);
-                self.begin_again("the others know this node by a higher generation");
+    /// Checks the other generations of this node's name.
+    pub(super) fn check_name(&mut self, now: Instant, mut namesakes: Vec<CoreMember>) {
+        let Some(Current { generation, addr, .. }) = self.identity.current else { return };
+        // Other core members do not gossip with this node while they hold a later record of its name. So chitchat shows the
+        // author of that record only if the author is live.
+        let ahead = self.shared.exchange().namesake_ahead();
+        namesakes.extend(ahead.filter(|ahead| namesakes.iter().all(|other| other.generation != ahead.generation)));
+        match self.identity.names.check(now, generation, addr, &namesakes) {
+            Some(NameFinding::RestartAbove(former)) => {
+                self.shared.exchange().raise_floor(former);
             }
-            Some(Finding::Conflict(theirs)) => self.tell_conflict(addr, theirs),
-            Some(Finding::ConflictOver) => self.conflict_over(),
-            None => {}
+            Some(NameFinding::Conflict(theirs)) => self.report_name_conflict(theirs),
+            Some(NameFinding::ConflictOver) => {
+                info!(node = self.settings.name, "no other machine has the name of this node any more");
+                self.shared.stats.name_conflict.set(0);
+                self.shared.set_note(NAME_CONFLICT, None);
+            }
+            None => return,
         }
+        self.publish_record(false);
     }
 }

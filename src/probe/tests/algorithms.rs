@@ -1,4 +1,4 @@
-//! Which signature algorithms a probe can verify, and how large its ClientHello is.
+//! Which signature algorithms a probe can verify, and the size of its ClientHello.
 
 use std::sync::Arc;
 
@@ -9,43 +9,43 @@ use rustls::sign::{Signer, SigningKey, SingleCertAndKey};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 
-use super::bench::*;
-use crate::engine::event::{Lack, Outcome};
+use super::fixture::*;
+use crate::engine::event::{ProbeOutcome, UnverifiedReason};
 use crate::world::Prober as _;
 
-/// What `tests/certificates/make.sh` made of one kind: the CA, and a server's certificate and key.
-struct Kind {
+/// The certificates that `tests/certificates/make.sh` created for one algorithm: the CA, and a server's certificate and key.
+struct Certificates {
     ca: String,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 }
 
-fn kind(name: &str) -> Kind {
+fn certificates(name: &str) -> Certificates {
     let path = format!("{}/tests/certificates/{name}.pem", env!("CARGO_MANIFEST_DIR"));
     let pem = std::fs::read_to_string(path).unwrap();
     let all: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().unwrap();
     const END: &str = "-----END CERTIFICATE-----\n";
     let ca = pem[..pem.find(END).unwrap() + END.len()].to_owned();
-    Kind { ca, chain: all[1..].to_vec(), key: PrivateKeyDer::from_pem_slice(pem.as_bytes()).unwrap() }
+    Certificates { ca, chain: all[1..].to_vec(), key: PrivateKeyDer::from_pem_slice(pem.as_bytes()).unwrap() }
 }
 
 #[tokio::test]
 async fn certificates_that_go_accepts_are_verified() {
     for name in ["p256-sha512", "p384-sha512", "p521-sha512"] {
-        let Kind { ca, chain, key } = kind(name);
+        let Certificates { ca, chain, key } = certificates(name);
         let tls = builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
-        let server = Server::tls(tls, Does::Answers(status(200))).await;
-        let mut bench = Bench::without_ca();
-        bench.config.ca = Some(bench.file("ca.crt", ca));
-        assert_eq!(bench.outcome(server.endpoint).await, answered(200), "{name}");
+        let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
+        let mut fixture = Fixture::without_ca();
+        fixture.config.ca = Some(fixture.file("ca.crt", ca));
+        assert_eq!(fixture.outcome(server.endpoint).await, answered(200), "{name}");
     }
 }
 
-/// client-go's has about 1.7 KB since Go 1.24. A path that loses large packets must lose the probe's as well.
+/// client-go's ClientHello has about 1.7 KB since Go 1.24. A path that loses large packets must lose that of a probe as well.
 #[tokio::test]
-async fn the_hello_of_a_probe_is_as_large_as_that_of_client_go() {
+async fn the_client_hello_is_as_large_as_that_of_client_go() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let prober = Bench::without_ca().prober().await;
+    let prober = Fixture::without_ca().prober().await;
     let endpoint = listener.local_addr().unwrap().into();
     let hello = async {
         let (mut stream, _) = listener.accept().await.unwrap();
@@ -53,12 +53,12 @@ async fn the_hello_of_a_probe_is_as_large_as_that_of_client_go() {
         stream.read_exact(&mut header).await.unwrap();
         u16::from_be_bytes([header[3], header[4]])
     };
-    let (_, bytes) = tokio::join!(prober.probe(impatient(endpoint)), hello);
+    let (_, bytes) = tokio::join!(prober.probe(short_request(endpoint)), hello);
     assert!((1_400..2_000).contains(&bytes), "{bytes} bytes");
 }
 
 #[tokio::test]
-async fn what_cannot_be_verified_is_no_stranger_and_its_algorithm_is_named() {
+async fn unsupported_certificates_are_unverified_and_name_the_algorithm() {
     let named = [
         ("pss-ca", "RSASSA-PSS"),
         ("ed448-ca", "Ed448"),
@@ -66,21 +66,21 @@ async fn what_cannot_be_verified_is_no_stranger_and_its_algorithm_is_named() {
         ("rsa1024-ca", "RSA, 1024 bits"),
     ];
     for (name, algorithm) in named {
-        let Kind { ca, chain, key } = kind(name);
+        let Certificates { ca, chain, key } = certificates(name);
         let tls = builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
-        let server = Server::tls(tls, Does::Answers(status(200))).await;
-        let mut bench = Bench::without_ca().with_token("secret");
-        bench.config.ca = Some(bench.file("ca.crt", ca));
-        let expected = Outcome::Unverified { code: 200, lack: Lack::Algorithm(algorithm.to_owned()) };
-        assert_eq!(bench.outcome(server.endpoint).await, expected, "{name}");
+        let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
+        let mut fixture = Fixture::without_ca().with_token("secret");
+        fixture.config.ca = Some(fixture.file("ca.crt", ca));
+        let expected = ProbeOutcome::Unverified { code: 200, reason: UnverifiedReason::Algorithm(algorithm.to_owned()) };
+        assert_eq!(fixture.outcome(server.endpoint).await, expected, "{name}");
         assert!(!server.requests()[0].contains("authorization"), "{name}: no token");
-        // Of another CA it is a stranger all the same.
-        let outcome = Bench::with_ca(&Authority::named("another")).outcome(server.endpoint).await;
-        assert!(matches!(outcome, Outcome::Untrusted(_)), "{name}: {outcome:?}");
+        // A server of another CA is still rejected.
+        let outcome = Fixture::with_ca(&TestCa::named("another")).outcome(server.endpoint).await;
+        assert!(matches!(outcome, ProbeOutcome::Untrusted(_)), "{name}: {outcome:?}");
     }
 }
 
-/// Signs handshakes with a scheme that nobody here can check, so that any bytes will do.
+/// Signs handshakes with a scheme that no client can verify, so that any bytes will do.
 #[derive(Debug)]
 struct Uncheckable(SignatureScheme);
 
@@ -105,28 +105,28 @@ impl Signer for Uncheckable {
 }
 
 #[tokio::test]
-async fn a_key_that_can_be_checked_is_checked_whatever_the_signature_is_called() {
-    let Kind { ca, chain, .. } = kind("p256-sha512");
+async fn a_supported_key_is_verified_whatever_scheme_the_signature_has() {
+    let Certificates { ca, chain, .. } = certificates("p256-sha512");
     let key = rustls::sign::CertifiedKey::new(chain, Arc::new(Uncheckable(SignatureScheme::ED448)));
     let tls = builder().with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
-    let server = Server::tls(tls, Does::Answers(status(200))).await;
-    let mut bench = Bench::without_ca();
-    bench.config.ca = Some(bench.file("ca.crt", ca));
-    assert_eq!(bench.outcome(server.endpoint).await, Outcome::Refused);
+    let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
+    let mut fixture = Fixture::without_ca();
+    fixture.config.ca = Some(fixture.file("ca.crt", ca));
+    assert_eq!(fixture.outcome(server.endpoint).await, ProbeOutcome::Refused);
     assert_eq!(server.requests(), [""; 0]);
 }
 
 #[tokio::test]
-async fn a_handshake_that_is_signed_with_what_cannot_be_verified_is_told_by_the_algorithms_name() {
+async fn an_unsupported_handshake_signature_names_the_algorithm() {
     let signed = [("pss-leaf", SignatureScheme::Unknown(0x0809), "RSASSA-PSS"), ("ed448-leaf", SignatureScheme::ED448, "Ed448")];
     for (name, scheme, algorithm) in signed {
-        let Kind { ca, chain, .. } = kind(name);
+        let Certificates { ca, chain, .. } = certificates(name);
         let key = rustls::sign::CertifiedKey::new(chain, Arc::new(Uncheckable(scheme)));
         let tls = builder().with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
-        let server = Server::tls(tls, Does::Answers(status(200))).await;
-        let mut bench = Bench::without_ca();
-        bench.config.ca = Some(bench.file("ca.crt", ca));
-        let expected = Outcome::Unverified { code: 200, lack: Lack::Algorithm(algorithm.to_owned()) };
-        assert_eq!(bench.outcome(server.endpoint).await, expected, "{name}");
+        let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
+        let mut fixture = Fixture::without_ca();
+        fixture.config.ca = Some(fixture.file("ca.crt", ca));
+        let expected = ProbeOutcome::Unverified { code: 200, reason: UnverifiedReason::Algorithm(algorithm.to_owned()) };
+        assert_eq!(fixture.outcome(server.endpoint).await, expected, "{name}");
     }
 }

@@ -1,30 +1,31 @@
-//! Which connections are kept, and which are not.
+//! Which connections are kept for the next probe.
 
 use std::time::Duration;
 
+use tokio::task::yield_now;
 use tokio::time::{advance, pause, resume, sleep};
 
-use super::bench::*;
-use crate::engine::event::{Outcome, ProbeOrder, Reverified};
-use crate::engine::policy::{PROBE_JITTER, PROBE_RENEW};
-use crate::probe::{KEPT_UNUSED, TlsProber};
+use super::fixture::*;
+use crate::engine::event::{ProbeOutcome, ProbeRequest, Reverification};
+use crate::engine::policy::{PROBE_CONNECTION_LIFETIME, PROBE_JITTER};
+use crate::probe::{MAX_IDLE_TIME, TlsProber};
 use crate::world::Prober as _;
 
-async fn kept(does: Does) -> (Authority, Server, TlsProber) {
-    let authority = Authority::new();
-    let server = Server::tls(authority.server(&["kubernetes", "other"], VALID).tls(), does).await;
-    let prober = Bench::with_ca(&authority).prober().await;
-    assert_eq!(prober.probe(order(server.endpoint)).await.outcome, answered(200));
-    (authority, server, prober)
+async fn kept(behaviour: Behaviour) -> (TestCa, Server, TlsProber) {
+    let ca = TestCa::new();
+    let server = Server::tls(ca.server(&["kubernetes", "other"], VALID).tls(), behaviour).await;
+    let prober = Fixture::with_ca(&ca).prober().await;
+    assert_eq!(prober.probe(request(server.endpoint)).await.outcome, answered(200));
+    (ca, server, prober)
 }
 
-async fn again(prober: &TlsProber, server: &Server) -> (bool, Outcome) {
-    seen(&prober.probe(order(server.endpoint)).await)
+async fn again(prober: &TlsProber, server: &Server) -> (bool, ProbeOutcome) {
+    seen(&prober.probe(request(server.endpoint)).await)
 }
 
 #[tokio::test]
 async fn one_connection_serves_many_probes() {
-    let (_, server, prober) = kept(Does::Answers(status(200))).await;
+    let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
     for _ in 0..20 {
         assert_eq!(again(&prober, &server).await, (false, answered(200)));
     }
@@ -32,71 +33,73 @@ async fn one_connection_serves_many_probes() {
 }
 
 #[tokio::test]
-async fn a_fresh_probe_drops_the_kept_connection_and_leaves_its_own() {
-    let (_, server, prober) = kept(Does::Answers(status(200))).await;
-    let fresh = ProbeOrder { fresh: true, ..order(server.endpoint) };
+async fn a_fresh_probe_replaces_the_kept_connection() {
+    let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
+    let fresh = ProbeRequest { fresh: true, ..request(server.endpoint) };
     assert_eq!(seen(&prober.probe(fresh).await), (true, answered(200)));
     assert_eq!(again(&prober, &server).await, (false, answered(200)));
     assert_eq!(server.accepted(), 2);
 }
 
 #[tokio::test]
-async fn what_is_not_to_be_kept_is_not() {
-    let (_, server, prober) = kept(Does::Answers(status(200))).await;
-    let last = ProbeOrder { keep: false, ..order(server.endpoint) };
+async fn a_connection_is_closed_if_the_request_does_not_keep_it() {
+    let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
+    let last = ProbeRequest { keep: false, ..request(server.endpoint) };
     assert_eq!(seen(&prober.probe(last).await), (false, answered(200)));
     assert_eq!(again(&prober, &server).await, (true, answered(200)));
 }
 
 #[tokio::test]
-async fn a_kept_connection_that_ends_before_its_answer_is_stale_and_the_next_probe_is_fresh() {
-    let (_, server, prober) = kept(Does::AnswersTheFirst(status(200))).await;
-    assert_eq!(again(&prober, &server).await, (false, Outcome::Stale));
+async fn a_kept_connection_that_closes_before_its_answer_is_stale() {
+    let (_, server, prober) = kept(Behaviour::AnswersFirstRequest(status(200))).await;
+    assert_eq!(again(&prober, &server).await, (false, ProbeOutcome::Stale));
     assert_eq!(again(&prober, &server).await, (true, answered(200)));
 }
 
 #[tokio::test]
-async fn a_kept_connection_that_ended_while_idle_is_stale_whatever_it_said_at_last() {
+async fn a_connection_that_closed_while_idle_is_stale_whatever_it_sent() {
     for farewell in ["", "HTTP/1.0 408 Request Time-out\r\nContent-Length: 0\r\n\r\n", "\0\0\0"] {
-        let (_, server, prober) = kept(Does::AnswersAndSays(status(200), farewell)).await;
-        sleep(Duration::from_millis(60)).await;
-        assert_eq!(again(&prober, &server).await, (false, Outcome::Stale), "{farewell:?}");
+        let (_, server, prober) = kept(Behaviour::AnswersThenSends(status(200), farewell)).await;
+        // After a stall, the first sleep ends together with the server's. The second lets its bytes arrive.
+        sleep(Duration::from_millis(30)).await;
+        sleep(Duration::from_millis(30)).await;
+        assert_eq!(again(&prober, &server).await, (false, ProbeOutcome::Stale), "{farewell:?}");
         assert_eq!(again(&prober, &server).await, (true, answered(200)));
     }
 }
 
 #[tokio::test]
-async fn a_connection_that_the_server_said_it_would_close_is_not_kept() {
+async fn a_connection_that_the_server_announced_to_close_is_not_kept() {
     let goodbye = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nok";
-    let (_, server, prober) = kept(Does::AnswersOnce(goodbye.to_owned())).await;
+    let (_, server, prober) = kept(Behaviour::AnswersOnce(goodbye.to_owned())).await;
     assert_eq!(again(&prober, &server).await, (true, answered(200)));
 }
 
 #[tokio::test]
-async fn a_body_that_does_not_come_costs_the_connection_and_not_the_answer() {
-    let (_, server, prober) = kept(Does::Answers("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n".to_owned())).await;
+async fn a_missing_body_closes_the_connection_but_the_answer_counts() {
+    let (_, server, prober) = kept(Behaviour::Answers("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n".to_owned())).await;
     assert_eq!(again(&prober, &server).await, (true, answered(200)));
 }
 
 #[tokio::test]
 async fn a_chunked_body_is_read_to_its_end() {
     let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n";
-    let (_, server, prober) = kept(Does::Answers(chunked.to_owned())).await;
+    let (_, server, prober) = kept(Behaviour::Answers(chunked.to_owned())).await;
     assert_eq!(again(&prober, &server).await, (false, answered(200)));
 }
 
 #[tokio::test]
 async fn a_connection_verified_for_one_name_does_not_serve_another() {
-    let (_, server, prober) = kept(Does::Answers(status(200))).await;
-    let other = ProbeOrder { server_name: Some("other".to_owned()), ..order(server.endpoint) };
+    let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
+    let other = ProbeRequest { server_name: Some("other".to_owned()), ..request(server.endpoint) };
     assert_eq!(seen(&prober.probe(other.clone()).await), (true, answered(200)));
     assert_eq!(seen(&prober.probe(other).await), (false, answered(200)));
 }
 
 #[tokio::test]
-async fn connections_are_renewed_so_that_it_is_seen_when_new_ones_fail() {
-    let (_, server, prober) = kept(Does::Answers(status(200))).await;
-    // Often enough that it is never left alone for too long.
+async fn kept_connections_are_replaced_after_their_lifetime() {
+    let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
+    // The steps are short enough that the connection is never idle for too long.
     let step = Duration::from_secs(40);
     let mut age = Duration::ZERO;
     while server.accepted() == 1 {
@@ -106,69 +109,93 @@ async fn connections_are_renewed_so_that_it_is_seen_when_new_ones_fail() {
         age += step;
         again(&prober, &server).await;
     }
-    let (least, most) = (PROBE_RENEW.mul_f64(1.0 - PROBE_JITTER), PROBE_RENEW.mul_f64(1.0 + PROBE_JITTER) + step);
-    assert!((least..=most).contains(&age), "renewed after {age:?}");
+    let (min, max) =
+        (PROBE_CONNECTION_LIFETIME.mul_f64(1.0 - PROBE_JITTER), PROBE_CONNECTION_LIFETIME.mul_f64(1.0 + PROBE_JITTER) + step);
+    assert!((min..=max).contains(&age), "renewed after {age:?}");
 }
 
 #[tokio::test]
-async fn what_is_probed_no_more_is_dropped() {
-    let (_, server, prober) = kept(Does::Answers(status(200))).await;
+async fn idle_and_forgotten_connections_are_closed() {
+    let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
     pause();
-    advance(KEPT_UNUSED).await;
+    advance(MAX_IDLE_TIME).await;
     resume();
-    assert_eq!(again(&prober, &server).await, (true, answered(200)), "left alone for too long");
+    assert_eq!(again(&prober, &server).await, (true, answered(200)), "idle for too long");
     prober.forget(server.endpoint);
-    assert_eq!(prober.certificates().len(), 0);
-    assert_eq!(again(&prober, &server).await, (true, answered(200)), "forgotten");
+    assert_eq!(prober.certificate_expiry().len(), 0);
+    assert_eq!(again(&prober, &server).await, (true, answered(200)), "after forget");
 }
 
 #[tokio::test]
-async fn a_new_trust_drops_what_was_verified_under_the_old_one() {
-    let (authority, server, prober) = kept(Does::Answers(status(200))).await;
-    assert_eq!(prober.replace(Bench::with_ca(&authority).trust().await.unwrap()).await, None, "the same CA");
+async fn a_new_trust_closes_the_kept_connections() {
+    let (ca, server, prober) = kept(Behaviour::Answers(status(200))).await;
+    assert_eq!(prober.replace(Fixture::with_ca(&ca).trust().await.unwrap()).await, None, "the same CA");
     assert_eq!(again(&prober, &server).await, (true, answered(200)));
-    let worth = prober.replace(Bench::with_ca(&Authority::new()).trust().await.unwrap()).await.unwrap();
-    assert!(matches!(worth[&server.endpoint], Reverified::Rejected(_)), "{worth:?}");
-    assert!(matches!(again(&prober, &server).await, (true, Outcome::Untrusted(_))));
+    let results = prober.replace(Fixture::with_ca(&TestCa::new()).trust().await.unwrap()).await.unwrap();
+    assert!(matches!(results[&server.endpoint], Reverification::Rejected(_)), "{results:?}");
+    assert!(matches!(again(&prober, &server).await, (true, ProbeOutcome::Untrusted(_))));
 }
 
 #[tokio::test]
-async fn what_was_shown_last_is_verified_against_a_new_ca_without_asking() {
-    let (authority, server, prober) = kept(Does::Answers(status(200))).await;
-    let (asked, bench) = (server.accepted(), Bench::with_ca(&authority));
-    bench.file("ca.crt", authority.pem() + &Authority::named("new").pem());
-    let worth = prober.replace(bench.trust().await.unwrap()).await.unwrap();
-    assert_eq!(worth, [(server.endpoint, Reverified::Verified)].into());
+async fn the_last_certificate_is_verified_with_a_new_ca_without_a_dial() {
+    let (ca, server, prober) = kept(Behaviour::Answers(status(200))).await;
+    let (asked, fixture) = (server.accepted(), Fixture::with_ca(&ca));
+    fixture.file("ca.crt", ca.pem() + &TestCa::named("new").pem());
+    let results = prober.replace(fixture.trust().await.unwrap()).await.unwrap();
+    assert_eq!(results, [(server.endpoint, Reverification::Verified)].into());
     assert_eq!(server.accepted(), asked);
-    let mut missing = Bench::without_ca();
+    let mut missing = Fixture::without_ca();
     missing.config.ca = Some("/nowhere/ca.crt".into());
-    let worth = prober.replace(missing.trust().await.unwrap()).await.unwrap();
-    assert_eq!(worth, [(server.endpoint, Reverified::Unverified)].into());
+    let results = prober.replace(missing.trust().await.unwrap()).await.unwrap();
+    assert_eq!(results, [(server.endpoint, Reverification::Unverified)].into());
     assert_eq!(server.accepted(), asked);
 }
 
 #[tokio::test]
-async fn a_server_that_shows_another_certificate_by_now_is_not_rejected_for_the_old_one() {
-    let (old, new) = (Authority::named("old"), Authority::named("new"));
-    let server = Server::tls(old.server(&["kubernetes"], VALID).tls(), Does::Answers(status(200))).await;
-    let prober = Bench::with_ca(&old).prober().await;
+async fn a_server_is_not_rejected_for_a_certificate_it_has_replaced() {
+    let (old, new) = (TestCa::named("old"), TestCa::named("new"));
+    let server = Server::tls(old.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let prober = Fixture::with_ca(&old).prober().await;
     assert_eq!(again(&prober, &server).await, (true, answered(200)));
-    server.shows(new.server(&["kubernetes"], VALID).tls());
-    assert_eq!(again(&prober, &server).await, (false, answered(200)), "what is kept shows nothing of it");
-    let worth = prober.replace(Bench::with_ca(&new).trust().await.unwrap()).await.unwrap();
-    assert_eq!(worth, [(server.endpoint, Reverified::Verified)].into());
+    server.replace_certificate(new.server(&["kubernetes"], VALID).tls());
+    assert_eq!(again(&prober, &server).await, (false, answered(200)), "the kept connection does not show it");
+    let results = prober.replace(Fixture::with_ca(&new).trust().await.unwrap()).await.unwrap();
+    assert_eq!(results, [(server.endpoint, Reverification::Verified)].into());
 }
 
 #[tokio::test]
-async fn the_end_of_each_certificate_is_told() {
-    let (_, server, prober) = kept(Does::Answers(status(200))).await;
+async fn an_endpoint_that_does_not_answer_does_not_delay_a_new_ca() {
+    let (old, new) = (TestCa::named("old"), TestCa::named("new"));
+    let silent = Server::tls(old.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let renewed = Server::tls(new.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let fixture = Fixture::with_ca(&old);
+    let prober = fixture.prober().await;
+    assert_eq!(again(&prober, &silent).await, (true, answered(200)));
+    fixture.net.script.lock().unwrap().push_back(ScriptedDial::Hangs);
+    let trust = Fixture::with_ca(&new).trust().await.unwrap();
+    let probe = async {
+        while !fixture.net.script.lock().unwrap().is_empty() {
+            yield_now().await;
+        }
+        again(&prober, &renewed).await
+    };
+    tokio::select! {
+        biased;
+        results = prober.replace(trust) => panic!("the dial of the silent endpoint ended: {results:?}"),
+        outcome = probe => assert_eq!(outcome, (true, answered(200))),
+    }
+}
+
+#[tokio::test]
+async fn the_expiry_of_each_certificate_is_reported() {
+    let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
     let first_of_2036 = 2_082_758_400;
-    assert_eq!(prober.certificates(), [(server.endpoint, first_of_2036)].into());
+    assert_eq!(prober.certificate_expiry(), [(server.endpoint, first_of_2036)].into());
 }
 
 #[tokio::test]
-async fn probes_of_one_endpoint_at_once_do_not_wait_for_one_another() {
-    let (_, server, prober) = kept(Does::Answers(status(200))).await;
+async fn concurrent_probes_of_one_endpoint_do_not_wait_for_each_other() {
+    let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
     let (one, other) = tokio::join!(again(&prober, &server), again(&prober, &server));
     assert_eq!((one.1, other.1), (answered(200), answered(200)));
     assert_eq!(server.accepted(), 2);

@@ -1,8 +1,8 @@
-//! What a probe tells of servers of every kind, on real loopback sockets.
+//! Probes of scripted servers on loopback sockets.
 
 mod algorithms;
-mod bench;
 mod credentials;
+mod fixture;
 mod http2;
 mod keeping;
 mod servers;

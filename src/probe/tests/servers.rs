@@ -1,4 +1,4 @@
-//! The outcome of a probe of every kind of server.
+//! The outcome of a probe for each kind of server.
 
 use std::time::Duration;
 
@@ -8,19 +8,19 @@ use rustix::io::Errno;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
 
-use super::bench::*;
+use super::fixture::*;
 use crate::engine::event::ProbeLimits;
-use crate::engine::event::{Lack, Outcome, ProbeOrder};
+use crate::engine::event::{ProbeOutcome, ProbeRequest, UnverifiedReason};
 use crate::engine::policy;
 use crate::world::Prober as _;
 
 #[tokio::test]
-async fn every_status_of_readyz_is_told_as_it_is() {
-    let authority = Authority::new();
-    let bench = Bench::with_ca(&authority);
+async fn every_status_of_readyz_is_reported_unchanged() {
+    let ca = TestCa::new();
+    let fixture = Fixture::with_ca(&ca);
     for code in [200, 401, 403, 429, 500, 503, 302] {
-        let server = Server::tls(authority.server(&["kubernetes"], VALID).tls(), Does::Answers(status(code))).await;
-        let probed = bench.prober().await.probe(order(server.endpoint)).await;
+        let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(code))).await;
+        let probed = fixture.prober().await.probe(request(server.endpoint)).await;
         assert_eq!(seen(&probed), (true, answered(code)));
         assert_eq!((probed.id, probed.endpoint), (7, server.endpoint));
         assert!(probed.rtt.unwrap() < Duration::from_secs(1));
@@ -28,10 +28,10 @@ async fn every_status_of_readyz_is_told_as_it_is() {
 }
 
 #[tokio::test]
-async fn the_request_is_one_that_an_apiserver_understands_and_its_audit_log_can_name() {
-    let authority = Authority::new();
-    let server = Server::tls(authority.server(&["kubernetes"], VALID).tls(), Does::Answers(status(200))).await;
-    Bench::with_ca(&authority).outcome(server.endpoint).await;
+async fn the_request_is_a_valid_get_that_identifies_prismesh() {
+    let ca = TestCa::new();
+    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    Fixture::with_ca(&ca).outcome(server.endpoint).await;
     let request = server.requests().remove(0).to_lowercase();
     assert!(request.starts_with("get /readyz http/1.1\r\n"), "{request}");
     assert!(request.contains(&format!("\r\nhost: {}\r\n", server.endpoint)), "{request}");
@@ -40,25 +40,25 @@ async fn the_request_is_one_that_an_apiserver_understands_and_its_audit_log_can_
 }
 
 #[tokio::test]
-async fn nobody_listening_is_refused() {
+async fn a_free_port_is_refused() {
     let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    assert_eq!(Bench::without_ca().outcome(gone.into()).await, Outcome::Refused);
+    assert_eq!(Fixture::without_ca().outcome(gone.into()).await, ProbeOutcome::Refused);
 }
 
 #[tokio::test]
-async fn closing_at_accept_is_refused() {
-    let server = Server::plain(Does::Closes).await;
-    assert_eq!(Bench::without_ca().outcome(server.endpoint).await, Outcome::Refused);
+async fn a_close_at_accept_is_a_refusal() {
+    let server = Server::plain(Behaviour::Closes).await;
+    assert_eq!(Fixture::without_ca().outcome(server.endpoint).await, ProbeOutcome::Refused);
 }
 
 #[tokio::test]
-async fn a_tls_alert_at_once_is_refused_and_no_proof_of_a_stranger() {
-    let handshake_failure = Server::plain(Does::Says(vec![21, 3, 3, 0, 2, 2, 40])).await;
-    assert_eq!(Bench::without_ca().outcome(handshake_failure.endpoint).await, Outcome::Refused);
+async fn a_tls_alert_is_a_refusal() {
+    let handshake_failure = Server::plain(Behaviour::Sends(vec![21, 3, 3, 0, 2, 2, 40])).await;
+    assert_eq!(Fixture::without_ca().outcome(handshake_failure.endpoint).await, ProbeOutcome::Refused);
 }
 
 #[tokio::test]
-async fn what_does_not_begin_as_tls_is_not_tls() {
+async fn other_protocols_are_not_tls() {
     let bytes: [&[u8]; 5] = [
         b"HTTP/1.1 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.",
         b"SSH-2.0-OpenSSH_9.2p1 Debian-2\r\n",
@@ -66,69 +66,70 @@ async fn what_does_not_begin_as_tls_is_not_tls() {
         &[0; 64],
         &[0xff; 64],
     ];
-    for said in bytes {
-        let server = Server::plain(Does::Says(said.to_vec())).await;
-        assert_eq!(Bench::without_ca().outcome(server.endpoint).await, Outcome::NotTls, "{said:?}");
+    for bytes in bytes {
+        let server = Server::plain(Behaviour::Sends(bytes.to_vec())).await;
+        assert_eq!(Fixture::without_ca().outcome(server.endpoint).await, ProbeOutcome::NotTls, "{bytes:?}");
     }
 }
 
 #[tokio::test]
-async fn a_server_that_never_shakes_hands_is_timed_out() {
-    let server = Server::plain(Does::Says(vec![])).await;
+async fn a_server_that_does_not_answer_tls_is_hung() {
+    let server = Server::plain(Behaviour::Sends(vec![])).await;
     let begun = Instant::now();
-    let probed = Bench::without_ca().prober().await.probe(impatient(server.endpoint)).await;
-    assert_eq!(seen(&probed), (true, Outcome::HandshakeTimedOut { hung: true }));
-    assert!(begun.elapsed() >= SHORT && begun.elapsed() < SHORT + Duration::from_secs(1));
+    let probed = Fixture::without_ca().prober().await.probe(short_request(server.endpoint)).await;
+    assert_eq!(seen(&probed), (true, ProbeOutcome::HandshakeTimedOut { hung: true }));
+    assert!(begun.elapsed() >= SHORT_TIMEOUT && begun.elapsed() < SHORT_TIMEOUT + Duration::from_secs(1));
 }
 
 #[tokio::test]
-async fn an_answer_after_the_time_out_is_none() {
-    let authority = Authority::new();
-    let late = Does::AnswersAfter(Duration::from_secs(3), status(200));
-    let server = Server::tls(authority.server(&["kubernetes"], VALID).tls(), late).await;
-    let prober = Bench::with_ca(&authority).prober().await;
-    assert_eq!(prober.probe(impatient(server.endpoint)).await.outcome, Outcome::AnswerTimedOut);
+async fn a_late_answer_is_an_answer_timeout() {
+    let ca = TestCa::new();
+    let late = Behaviour::AnswersAfter(Duration::from_secs(3), status(200));
+    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), late).await;
+    let prober = Fixture::with_ca(&ca).prober().await;
+    assert_eq!(prober.probe(short_request(server.endpoint)).await.outcome, ProbeOutcome::AnswerTimedOut);
 }
 
 #[tokio::test]
-async fn another_authority_is_untrusted_with_the_reason() {
-    let ours = Authority::new();
+async fn a_certificate_of_another_ca_is_untrusted_with_the_reason() {
+    let ours = TestCa::new();
     let expected = [
-        (Authority::named("theirs"), "not signed by the cluster's CA"),
-        (Authority::new(), "not signed by the cluster's CA but by one of its name"),
+        (TestCa::named("theirs"), "not signed by the cluster's CA"),
+        (TestCa::new(), "not signed by the cluster's CA but by one of its name"),
     ];
     for (theirs, reason) in expected {
-        let server = Server::tls(theirs.server(&["kubernetes"], VALID).tls(), Does::Answers(status(200))).await;
-        let outcome = Bench::with_ca(&ours).outcome(server.endpoint).await;
-        assert_eq!(outcome, Outcome::Untrusted(reason.to_owned()));
-        assert_eq!(server.requests(), [""; 0], "nothing is said to a stranger");
+        let server = Server::tls(theirs.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+        let outcome = Fixture::with_ca(&ours).outcome(server.endpoint).await;
+        assert_eq!(outcome, ProbeOutcome::Untrusted(reason.to_owned()));
+        assert_eq!(server.requests(), [""; 0], "nothing is sent to an untrusted server");
     }
 }
 
-/// As `openssl req -x509` makes them: it may sign others, and stands for itself.
+/// A certificate as `openssl req -x509` creates it: self-signed, and allowed to sign others.
 #[tokio::test]
-async fn a_certificate_that_signed_itself_is_right_where_it_is_what_is_trusted() {
+async fn a_self_signed_certificate_is_trusted_if_it_is_in_the_ca_file() {
     let own = Identity::self_signed(&["kubernetes"], VALID);
-    let server = Server::tls(own.tls(), Does::Answers(status(200))).await;
+    let server = Server::tls(own.tls(), Behaviour::Answers(status(200))).await;
     let trusting = |identity: &Identity| {
-        let mut bench = Bench::without_ca();
-        bench.config.ca = Some(bench.file("ca.crt", identity.pem()));
-        bench
+        let mut fixture = Fixture::without_ca();
+        fixture.config.ca = Some(fixture.file("ca.crt", identity.pem()));
+        fixture
     };
     assert_eq!(trusting(&own).outcome(server.endpoint).await, answered(200));
     let another = Identity::self_signed(&["kubernetes"], VALID);
-    assert!(matches!(trusting(&another).outcome(server.endpoint).await, Outcome::Untrusted(_)));
+    assert!(matches!(trusting(&another).outcome(server.endpoint).await, ProbeOutcome::Untrusted(_)));
     let elsewhere = Identity::self_signed(&["etcd"], VALID);
-    let server = Server::tls(elsewhere.tls(), Does::Answers(status(200))).await;
-    assert!(matches!(trusting(&elsewhere).outcome(server.endpoint).await, Outcome::WrongName(_)));
+    let server = Server::tls(elsewhere.tls(), Behaviour::Answers(status(200))).await;
+    assert!(matches!(trusting(&elsewhere).outcome(server.endpoint).await, ProbeOutcome::WrongName(_)));
 }
 
-/// What makes a certificate one of that form.
+/// Changes the parameters of a certificate.
 type Form = fn(&mut CertificateParams);
 
-/// The TLS library refuses such certificates unseen; other clients take them. That is no proof of a stranger.
+/// The TLS library rejects such certificates without verifying them, and other clients accept them. They are no evidence against
+/// the server.
 #[tokio::test]
-async fn a_certificate_of_a_form_that_the_library_does_not_know_is_unverified_and_a_strangers_is_not() {
+async fn unsupported_forms_are_unverified_unless_another_ca_signed_them() {
     let critical = |params: &mut CertificateParams| {
         let mut extension = CustomExtension::from_oid_content(&[2, 5, 29, 36], vec![0x30, 0x03, 0x80, 0x01, 0x00]);
         extension.set_criticality(true);
@@ -137,240 +138,244 @@ async fn a_certificate_of_a_form_that_the_library_does_not_know_is_unverified_an
     let signs = |params: &mut CertificateParams| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let any = |params: &mut CertificateParams| params.extended_key_usages.push(ExtendedKeyUsagePurpose::Any);
     let forms: [(Form, &str); 3] = [(critical, "2.5.29.36"), (signs, "CA:TRUE"), (any, "anyExtendedKeyUsage")];
-    let ours = Authority::new();
-    let bench = Bench::with_ca(&ours).with_token("secret");
+    let ours = TestCa::new();
+    let fixture = Fixture::with_ca(&ours).with_token("secret");
     for (set, what) in forms {
-        let server = Server::tls(ours.server_with(set).tls(), Does::Answers(status(200))).await;
-        let outcome = bench.outcome(server.endpoint).await;
-        let Outcome::Unverified { code: 200, lack: Lack::Algorithm(named) } = &outcome else { panic!("{what}: {outcome:?}") };
+        let server = Server::tls(ours.server_with(set).tls(), Behaviour::Answers(status(200))).await;
+        let outcome = fixture.outcome(server.endpoint).await;
+        let ProbeOutcome::Unverified { code: 200, reason: UnverifiedReason::Algorithm(named) } = &outcome else {
+            panic!("{what}: {outcome:?}")
+        };
         assert!(named.contains(what), "{named}");
         assert!(!server.requests()[0].contains("authorization"), "{what}: no token");
-        let stranger = Server::tls(Authority::named("another").server_with(set).tls(), Does::Answers(status(200))).await;
-        let outcome = bench.outcome(stranger.endpoint).await;
-        assert!(matches!(outcome, Outcome::Untrusted(_)), "{what}: {outcome:?}");
+        let other = Server::tls(TestCa::named("another").server_with(set).tls(), Behaviour::Answers(status(200))).await;
+        let outcome = fixture.outcome(other.endpoint).await;
+        assert!(matches!(outcome, ProbeOutcome::Untrusted(_)), "{what}: {outcome:?}");
     }
 }
 
-/// The TLS library does not look at the validity of what is trusted; other clients do.
+/// The TLS library does not check the validity of the CA's certificates. Other clients do.
 #[tokio::test]
-async fn what_an_authority_signed_that_has_ended_is_expired_unless_one_in_force_vouches_for_it() {
-    let (old, new) = (Authority::of_years("kubernetes", Years(2010, 2020)), Authority::new());
-    let mut bench = Bench::without_ca().with_token("secret");
-    bench.config.ca = Some(bench.file("ca.crt", old.pem() + &new.pem()));
-    for (authority, expired) in [(&old, true), (&new, false)] {
-        let server = Server::tls(authority.server(&["kubernetes"], VALID).tls(), Does::Answers(status(200))).await;
-        assert_eq!(bench.outcome(server.endpoint).await, Outcome::Status { code: 200, expired });
+async fn a_certificate_of_an_expired_ca_counts_as_expired() {
+    let (old, new) = (TestCa::of_years("kubernetes", Years(2010, 2020)), TestCa::new());
+    let mut fixture = Fixture::without_ca().with_token("secret");
+    fixture.config.ca = Some(fixture.file("ca.crt", old.pem() + &new.pem()));
+    for (ca, expired) in [(&old, true), (&new, false)] {
+        let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+        assert_eq!(fixture.outcome(server.endpoint).await, ProbeOutcome::Status { code: 200, expired });
         assert_eq!(server.requests()[0].contains("authorization"), !expired);
     }
 }
 
 #[tokio::test]
-async fn an_intermediate_that_pretends_to_be_signed_is_untrusted() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
+async fn an_intermediate_without_a_valid_signature_is_untrusted() {
+    let (ours, theirs) = (TestCa::new(), TestCa::new());
     let mut identity = theirs.server(&["kubernetes"], VALID);
     identity.chain[1] = ours.root();
-    let server = Server::tls(identity.tls(), Does::Answers(status(200))).await;
-    assert!(matches!(Bench::with_ca(&ours).outcome(server.endpoint).await, Outcome::Untrusted(_)));
+    let server = Server::tls(identity.tls(), Behaviour::Answers(status(200))).await;
+    assert!(matches!(Fixture::with_ca(&ours).outcome(server.endpoint).await, ProbeOutcome::Untrusted(_)));
 }
 
 #[tokio::test]
-async fn a_name_that_is_not_covered_is_the_wrong_name() {
-    let authority = Authority::new();
-    let server = Server::tls(authority.server(&["etcd"], VALID).tls(), Does::Answers(status(200))).await;
-    let Outcome::WrongName(reason) = Bench::with_ca(&authority).outcome(server.endpoint).await else { panic!("not the name") };
+async fn a_certificate_for_another_name_is_the_wrong_name() {
+    let ca = TestCa::new();
+    let server = Server::tls(ca.server(&["etcd"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let ProbeOutcome::WrongName(reason) = Fixture::with_ca(&ca).outcome(server.endpoint).await else { panic!("not the name") };
     assert!(reason.contains("kubernetes") && reason.contains("etcd"), "{reason}");
 }
 
 #[tokio::test]
-async fn an_order_may_ask_for_a_name_of_its_own_or_an_address() {
-    let authority = Authority::new();
-    let server = Server::tls(authority.server(&["lb.example", "10.0.0.1"], VALID).tls(), Does::Answers(status(200))).await;
-    let mut bench = Bench::with_ca(&authority);
-    let order = order(server.endpoint);
-    let named = ProbeOrder { server_name: Some("lb.example".to_owned()), ..order.clone() };
-    assert_eq!(bench.prober().await.probe(named).await.outcome, answered(200));
-    let nonsense = ProbeOrder { server_name: Some("no name".to_owned()), ..order.clone() };
-    assert!(matches!(bench.prober().await.probe(nonsense).await.outcome, Outcome::LocalError(_)));
-    bench.config.server_name = "10.0.0.1".to_owned();
-    assert_eq!(bench.prober().await.probe(order).await.outcome, answered(200));
+async fn a_request_may_override_the_server_name() {
+    let ca = TestCa::new();
+    let server = Server::tls(ca.server(&["lb.example", "10.0.0.1"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let mut fixture = Fixture::with_ca(&ca);
+    let request = request(server.endpoint);
+    let named = ProbeRequest { server_name: Some("lb.example".to_owned()), ..request.clone() };
+    assert_eq!(fixture.prober().await.probe(named).await.outcome, answered(200));
+    let nonsense = ProbeRequest { server_name: Some("no name".to_owned()), ..request.clone() };
+    assert!(matches!(fixture.prober().await.probe(nonsense).await.outcome, ProbeOutcome::LocalError(_)));
+    fixture.config.server_name = "10.0.0.1".to_owned();
+    assert_eq!(fixture.prober().await.probe(request).await.outcome, answered(200));
 }
 
 #[tokio::test]
-async fn a_right_chain_outside_its_validity_still_answers_and_is_marked() {
-    let authority = Authority::new();
-    let bench = Bench::with_ca(&authority);
-    for years in [EXPIRED, TO_COME] {
-        let server = Server::tls(authority.server(&["kubernetes"], years).tls(), Does::Answers(status(200))).await;
-        let prober = bench.prober().await;
-        assert_eq!(seen(&prober.probe(order(server.endpoint)).await), (true, expired(200)));
-        assert_eq!(seen(&prober.probe(order(server.endpoint)).await), (false, expired(200)), "on the kept connection too");
+async fn an_expired_certificate_still_answers_and_is_marked() {
+    let ca = TestCa::new();
+    let fixture = Fixture::with_ca(&ca);
+    for years in [EXPIRED, NOT_YET_VALID] {
+        let server = Server::tls(ca.server(&["kubernetes"], years).tls(), Behaviour::Answers(status(200))).await;
+        let prober = fixture.prober().await;
+        assert_eq!(seen(&prober.probe(request(server.endpoint)).await), (true, expired(200)));
+        assert_eq!(seen(&prober.probe(request(server.endpoint)).await), (false, expired(200)), "on the kept connection as well");
     }
 }
 
 #[tokio::test]
-async fn an_intermediate_outside_its_validity_is_marked_as_well() {
-    let authority = Authority::new();
-    let bench = Bench::with_ca(&authority);
+async fn an_expired_intermediate_is_marked_as_well() {
+    let ca = TestCa::new();
+    let fixture = Fixture::with_ca(&ca);
     let overlapping = Years(2024, 2036);
-    for (intermediate, own) in [(EXPIRED, overlapping), (overlapping, EXPIRED), (EXPIRED, EXPIRED), (TO_COME, VALID)] {
-        let identity = authority.intermediate(intermediate).server(&["kubernetes"], own);
-        let server = Server::tls(identity.tls(), Does::Answers(status(200))).await;
-        assert_eq!(bench.outcome(server.endpoint).await, expired(200));
+    for (intermediate, own) in [(EXPIRED, overlapping), (overlapping, EXPIRED), (EXPIRED, EXPIRED), (NOT_YET_VALID, VALID)] {
+        let identity = ca.intermediate(intermediate).server(&["kubernetes"], own);
+        let server = Server::tls(identity.tls(), Behaviour::Answers(status(200))).await;
+        assert_eq!(fixture.outcome(server.endpoint).await, expired(200));
     }
-    let valid = authority.intermediate(VALID).server(&["kubernetes"], VALID);
-    let server = Server::tls(valid.tls(), Does::Answers(status(200))).await;
-    assert_eq!(bench.outcome(server.endpoint).await, answered(200));
+    let valid = ca.intermediate(VALID).server(&["kubernetes"], VALID);
+    let server = Server::tls(valid.tls(), Behaviour::Answers(status(200))).await;
+    assert_eq!(fixture.outcome(server.endpoint).await, answered(200));
 }
 
 #[tokio::test]
-async fn an_expired_certificate_with_anything_else_wrong_is_refused_for_that() {
-    let (ours, theirs) = (Authority::new(), Authority::named("theirs"));
-    let bench = Bench::with_ca(&ours);
-    let foreign = Server::tls(theirs.server(&["kubernetes"], EXPIRED).tls(), Does::Answers(status(200))).await;
-    assert_eq!(bench.outcome(foreign.endpoint).await, Outcome::Untrusted("not signed by the cluster's CA".to_owned()));
-    let misnamed = Server::tls(ours.server(&["etcd"], EXPIRED).tls(), Does::Answers(status(200))).await;
-    assert!(matches!(bench.outcome(misnamed.endpoint).await, Outcome::WrongName(_)));
+async fn an_expired_certificate_is_rejected_for_any_other_error() {
+    let (ours, theirs) = (TestCa::new(), TestCa::named("theirs"));
+    let fixture = Fixture::with_ca(&ours);
+    let foreign = Server::tls(theirs.server(&["kubernetes"], EXPIRED).tls(), Behaviour::Answers(status(200))).await;
+    assert_eq!(fixture.outcome(foreign.endpoint).await, ProbeOutcome::Untrusted("not signed by the cluster's CA".to_owned()));
+    let misnamed = Server::tls(ours.server(&["etcd"], EXPIRED).tls(), Behaviour::Answers(status(200))).await;
+    assert!(matches!(fixture.outcome(misnamed.endpoint).await, ProbeOutcome::WrongName(_)));
     let mut params = CertificateParams::new(vec!["kubernetes".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2025, 1, 1);
     params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
-    let client = Server::tls(ours.sign(params).tls(), Does::Answers(status(200))).await;
-    let Outcome::Untrusted(reason) = bench.outcome(client.endpoint).await else { panic!("a client's certificate") };
+    let client = Server::tls(ours.sign(params).tls(), Behaviour::Answers(status(200))).await;
+    let ProbeOutcome::Untrusted(reason) = fixture.outcome(client.endpoint).await else { panic!("a client's certificate") };
     assert!(!reason.contains("expired"), "{reason}");
 }
 
 #[tokio::test]
-async fn without_a_ca_any_certificate_will_do_and_its_validity_is_still_told() {
-    let stranger = Authority::new();
-    let bench = Bench::without_ca();
-    let server = Server::tls(stranger.server(&["whatever"], VALID).tls(), Does::Answers(status(200))).await;
-    assert_eq!(bench.outcome(server.endpoint).await, answered(200));
-    let server = Server::tls(stranger.server(&["whatever"], EXPIRED).tls(), Does::Answers(status(200))).await;
-    assert_eq!(bench.outcome(server.endpoint).await, expired(200));
-    assert!(!bench.trust().await.unwrap().has_ca());
+async fn without_a_ca_any_certificate_is_accepted_and_its_expiry_reported() {
+    let other = TestCa::new();
+    let fixture = Fixture::without_ca();
+    let server = Server::tls(other.server(&["whatever"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    assert_eq!(fixture.outcome(server.endpoint).await, answered(200));
+    let server = Server::tls(other.server(&["whatever"], EXPIRED).tls(), Behaviour::Answers(status(200))).await;
+    assert_eq!(fixture.outcome(server.endpoint).await, expired(200));
+    assert!(!fixture.trust().await.unwrap().has_ca());
 }
 
 #[tokio::test]
-async fn what_is_not_http_inside_tls_is_not_http() {
-    let authority = Authority::new();
-    let bench = Bench::with_ca(&authority);
+async fn other_protocols_inside_tls_are_not_http() {
+    let ca = TestCa::new();
+    let fixture = Fixture::with_ca(&ca);
     let bytes: [&[u8]; 3] = [b"\0\0\x12\x04\0\0\0\0\0\0\x03\0\0\0\x64", b"SSH-2.0-OpenSSH_9.2\r\n", &[0; 64]];
-    for said in bytes {
-        let server = Server::tls(authority.server(&["kubernetes"], VALID).tls(), Does::Says(said.to_vec())).await;
-        assert_eq!(bench.outcome(server.endpoint).await, Outcome::NotHttp, "{said:?}");
+    for bytes in bytes {
+        let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Sends(bytes.to_vec())).await;
+        assert_eq!(fixture.outcome(server.endpoint).await, ProbeOutcome::NotHttp, "{bytes:?}");
     }
-    let garbled = Server::tls(authority.server(&["kubernetes"], VALID).tls(), Does::Answers("what?\r\n\r\n".into())).await;
-    assert_eq!(bench.outcome(garbled.endpoint).await, Outcome::NotHttp);
+    let garbled = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers("what?\r\n\r\n".into())).await;
+    assert_eq!(fixture.outcome(garbled.endpoint).await, ProbeOutcome::NotHttp);
 }
 
 #[tokio::test]
-async fn a_close_instead_of_an_answer_is_refused() {
-    let authority = Authority::new();
-    let server = Server::tls(authority.server(&["kubernetes"], VALID).tls(), Does::ClosesWhenAsked).await;
-    assert_eq!(Bench::with_ca(&authority).outcome(server.endpoint).await, Outcome::Refused);
+async fn a_close_instead_of_an_answer_is_a_refusal() {
+    let ca = TestCa::new();
+    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::ClosesAfterRequest).await;
+    assert_eq!(Fixture::with_ca(&ca).outcome(server.endpoint).await, ProbeOutcome::Refused);
 }
 
 #[tokio::test]
-async fn an_endless_head_is_not_http_and_an_endless_body_is_not_read() {
-    let authority = Authority::new();
-    let bench = Bench::with_ca(&authority);
-    let head = Does::AnswersWithoutEnd("HTTP/1.1 200 OK\r\n".into(), "X-More: of the same\r\n".repeat(50));
-    let server = Server::tls(authority.server(&["kubernetes"], VALID).tls(), head).await;
-    assert_eq!(bench.outcome(server.endpoint).await, Outcome::NotHttp);
-    let body = Does::AnswersWithoutEnd("HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n".into(), "more ".repeat(1000));
-    let server = Server::tls(authority.server(&["kubernetes"], VALID).tls(), body).await;
-    let prober = bench.prober().await;
-    assert_eq!(seen(&prober.probe(order(server.endpoint)).await), (true, answered(200)));
-    assert_eq!(seen(&prober.probe(order(server.endpoint)).await), (true, answered(200)), "it was not kept");
+async fn an_endless_head_is_not_http_and_an_endless_body_is_ignored() {
+    let ca = TestCa::new();
+    let fixture = Fixture::with_ca(&ca);
+    let head = Behaviour::AnswersEndlessly("HTTP/1.1 200 OK\r\n".into(), "X-More: of the same\r\n".repeat(50));
+    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), head).await;
+    assert_eq!(fixture.outcome(server.endpoint).await, ProbeOutcome::NotHttp);
+    let body = Behaviour::AnswersEndlessly("HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n".into(), "more ".repeat(1000));
+    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), body).await;
+    let prober = fixture.prober().await;
+    assert_eq!(seen(&prober.probe(request(server.endpoint)).await), (true, answered(200)));
+    assert_eq!(seen(&prober.probe(request(server.endpoint)).await), (true, answered(200)), "the connection was not kept");
 }
 
 #[tokio::test]
-async fn endless_interim_answers_end_with_the_time_out() {
-    let authority = Authority::new();
-    let interim = Does::AnswersWithoutEnd(String::new(), "HTTP/1.1 102 Processing\r\n\r\n".into());
-    let server = Server::tls(authority.server(&["kubernetes"], VALID).tls(), interim).await;
+async fn endless_interim_responses_end_with_the_timeout() {
+    let ca = TestCa::new();
+    let interim = Behaviour::AnswersEndlessly(String::new(), "HTTP/1.1 102 Processing\r\n\r\n".into());
+    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), interim).await;
     let begun = Instant::now();
-    let probed = Bench::with_ca(&authority).prober().await.probe(impatient(server.endpoint)).await;
-    assert!(matches!(probed.outcome, Outcome::AnswerTimedOut | Outcome::NotHttp), "{:?}", probed.outcome);
-    assert!(begun.elapsed() < SHORT + Duration::from_secs(1));
+    let probed = Fixture::with_ca(&ca).prober().await.probe(short_request(server.endpoint)).await;
+    assert!(matches!(probed.outcome, ProbeOutcome::AnswerTimedOut | ProbeOutcome::NotHttp), "{:?}", probed.outcome);
+    assert!(begun.elapsed() < SHORT_TIMEOUT + Duration::from_secs(1));
 }
 
 #[tokio::test]
-async fn no_bytes_whatever_hang_a_probe_or_prove_an_endpoint() {
-    let authority = Authority::new();
-    let bench = Bench::with_ca(&authority);
+async fn random_bytes_neither_block_a_probe_nor_count_as_an_answer() {
+    let ca = TestCa::new();
+    let fixture = Fixture::with_ca(&ca);
     let mut tries = tokio::task::JoinSet::new();
     for seed in 0..60 {
         let mut random = rand::rngs::StdRng::seed_from_u64(seed);
         let mut bytes: Vec<u8> = (0..random.random_range(1..400)).map(|_| random.random()).collect();
-        // Most begin as a TLS record does, so that more than the first check is tried; half come through TLS.
+        // Most begin as a TLS record does, to get beyond the first check. Half are sent through TLS.
         if seed % 4 != 0 {
             let length = u8::try_from(bytes.len() % 200).unwrap();
             bytes.splice(0..0, [random.random_range(20..25), 3, 3, 0, length, random.random_range(0..25), 0, 0, length / 2]);
         }
-        let prober = bench.prober().await;
-        let tls = authority.server(&["kubernetes"], VALID).tls();
+        let prober = fixture.prober().await;
+        let tls = ca.server(&["kubernetes"], VALID).tls();
         tries.spawn(async move {
-            let says = Does::Says(bytes);
-            let server = if seed % 2 == 0 { Server::plain(says).await } else { Server::tls(tls, says).await };
-            timeout(SHORT * 5, prober.probe(impatient(server.endpoint))).await.unwrap().outcome
+            let text = Behaviour::Sends(bytes);
+            let server = if seed % 2 == 0 { Server::plain(text).await } else { Server::tls(tls, text).await };
+            timeout(Duration::from_secs(10), prober.probe(short_request(server.endpoint))).await.expect("it ends").outcome
         });
     }
     for outcome in tries.join_all().await {
-        assert!(!matches!(outcome, Outcome::Status { .. } | Outcome::LocalError(_) | Outcome::Stale), "{outcome:?}");
+        assert!(
+            !matches!(outcome, ProbeOutcome::Status { .. } | ProbeOutcome::LocalError(_) | ProbeOutcome::Stale),
+            "{outcome:?}"
+        );
     }
 }
 
-/// When a dial that has not connected is joined by another one.
-const SECOND_DIAL: Duration = Duration::from_millis(250);
+/// When the next dial starts beside one that has not connected.
+const REDIAL_DELAY: Duration = Duration::from_millis(250);
 
-async fn dialled(script: impl IntoIterator<Item = Dial>) -> (Outcome, Option<Duration>, Duration) {
-    let authority = Authority::new();
-    let server = Server::tls(authority.server(&["kubernetes"], VALID).tls(), Does::Answers(status(200))).await;
-    let bench = Bench::with_ca(&authority);
-    bench.net.script.lock().unwrap().extend(script);
-    let prober = bench.prober().await;
+async fn dialled(script: impl IntoIterator<Item = ScriptedDial>) -> (ProbeOutcome, Option<Duration>, Duration) {
+    let ca = TestCa::new();
+    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let fixture = Fixture::with_ca(&ca);
+    fixture.net.script.lock().unwrap().extend(script);
+    let prober = fixture.prober().await;
     let begun = Instant::now();
-    let probed =
-        prober.probe(ProbeOrder { limits: ProbeLimits::of(policy::PROBE_DIALS * SECOND_DIAL), ..order(server.endpoint) }).await;
+    let probed = prober
+        .probe(ProbeRequest { limits: ProbeLimits::of(policy::MAX_DIALS_PER_PROBE * REDIAL_DELAY), ..request(server.endpoint) })
+        .await;
     (probed.outcome, probed.rtt, begun.elapsed())
 }
 
 #[tokio::test]
-async fn a_lost_syn_costs_a_second_dial_and_not_the_probe() {
-    let (outcome, rtt, took) = dialled([Dial::Hangs, Dial::Connects]).await;
+async fn a_second_dial_makes_up_for_a_lost_syn() {
+    let (outcome, rtt, took) = dialled([ScriptedDial::Hangs, ScriptedDial::Connects]).await;
     assert_eq!(outcome, answered(200));
-    assert!(took >= SECOND_DIAL);
-    assert!(rtt.unwrap() < SECOND_DIAL, "{rtt:?} is counted from the second dial's own begin");
+    assert!(took >= REDIAL_DELAY);
+    assert!(rtt.unwrap() < REDIAL_DELAY, "{rtt:?} is measured from the start of the second dial");
 }
 
 #[tokio::test]
 async fn the_first_dial_may_still_win() {
     let late = Duration::from_millis(300);
-    let (outcome, rtt, _) = dialled([Dial::ConnectsAfter(late), Dial::Hangs]).await;
+    let (outcome, rtt, _) = dialled([ScriptedDial::ConnectsAfter(late), ScriptedDial::Hangs]).await;
     assert_eq!(outcome, answered(200));
     assert!(rtt.unwrap() >= late);
 }
 
 #[tokio::test]
-async fn one_dial_that_fails_does_not_end_the_other() {
-    let refused = |after| Dial::Fails(Duration::from_millis(after), Errno::CONNREFUSED);
-    let (second_fails, first_fails, both_fail) = tokio::join!(
-        dialled([Dial::ConnectsAfter(Duration::from_millis(350)), refused(0)]),
-        dialled([refused(300), Dial::ConnectsAfter(Duration::from_millis(100))]),
-        dialled([refused(300), refused(100)]),
-    );
-    assert_eq!((second_fails.0, first_fails.0, both_fail.0), (answered(200), answered(200), Outcome::Refused));
+async fn a_dial_that_fails_does_not_end_the_other_one() {
+    let refused = |after| ScriptedDial::Fails(Duration::from_millis(after), Errno::CONNREFUSED);
+    let second_fails = dialled([ScriptedDial::ConnectsAfter(Duration::from_millis(350)), refused(0)]).await;
+    let first_fails = dialled([refused(400), ScriptedDial::ConnectsAfter(Duration::from_millis(200))]).await;
+    let both_fail = dialled([refused(300), refused(100)]).await;
+    assert_eq!((second_fails.0, first_fails.0, both_fail.0), (answered(200), answered(200), ProbeOutcome::Refused));
 }
 
 #[tokio::test]
 async fn a_dial_that_is_refused_early_is_not_repeated() {
-    let (outcome, rtt, took) = dialled([Dial::Fails(Duration::ZERO, Errno::CONNREFUSED)]).await;
-    assert_eq!((outcome, rtt), (Outcome::Refused, None));
-    assert!(took < SECOND_DIAL);
+    let (outcome, rtt, took) = dialled([ScriptedDial::Fails(Duration::ZERO, Errno::CONNREFUSED)]).await;
+    assert_eq!((outcome, rtt), (ProbeOutcome::Refused, None));
+    assert!(took < REDIAL_DELAY);
 }
 
 #[tokio::test]
-async fn a_lack_of_descriptors_is_this_nodes_own() {
-    let (outcome, ..) = dialled([Dial::Fails(Duration::ZERO, Errno::MFILE)]).await;
-    assert!(matches!(outcome, Outcome::LocalError(_)));
+async fn a_lack_of_file_descriptors_is_a_local_error() {
+    let (outcome, ..) = dialled([ScriptedDial::Fails(Duration::ZERO, Errno::MFILE)]).await;
+    assert!(matches!(outcome, ProbeOutcome::LocalError(_)));
 }

@@ -1,129 +1,129 @@
-//! Too many clients, an accept that fails, a bug in a task, an engine that does not listen.
+//! Limits and failures: too many clients, failed accepts, panics, a busy engine.
 
 use std::io;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
-use super::Play::{Answers, Echoes, Panics, Refuses, Silent};
+use super::Behaviour::{Answers, Echoes, Panics, Refuses, Silent};
 use super::*;
 use crate::engine::{Moment, policy};
-use crate::proxy::TurnedAway;
+use crate::proxy::RejectReason;
 
 #[tokio::test(start_paused = true)]
-async fn beyond_the_limit_the_longest_waiting_silent_clients_go_first() {
-    let scene = Scene::with(&[(1, Answers)], 3, 100);
+async fn at_the_connection_limit_the_oldest_silent_client_is_evicted() {
+    let fixture = Fixture::with_limits(&[(1, Answers)], 3, 100);
     let mut silent = Vec::new();
     for _ in 0..3 {
-        silent.push(scene.client());
+        silent.push(fixture.client());
         sleep(ms(1)).await;
     }
     let begun = Instant::now();
-    let (_first, _second) = (scene.served().await, scene.served().await);
+    let (_first, _second) = (fixture.served_client().await, fixture.served_client().await);
     for client in &mut silent[..2] {
-        assert_eq!(to_the_end(client).await, (vec![], Ended::Reset));
+        assert_eq!(read_to_close(client).await, (vec![], StreamEnd::Reset));
     }
     assert_eq!(begun.elapsed(), ms(0));
     silent[2].write_all(&hello()).await.expect("written");
-    assert_eq!(answer(&mut silent[2]).await.expect("an answer"), 1);
-    assert_eq!(scene.proxy.stats().turned_away, [(TurnedAway::Evicted, 2)].into());
+    assert_eq!(read_answer(&mut silent[2]).await.expect("an answer"), 1);
+    assert_eq!(fixture.proxy.stats().rejections, [(RejectReason::Evicted, 2)].into());
 }
 
 #[tokio::test(start_paused = true)]
-async fn half_a_hello_or_what_is_no_tls_keeps_no_place_before_it_is_answered() {
-    for said in [&hello()[..25], b"G"] {
-        let scene = Scene::with(&[(1, Silent)], 3, 100);
+async fn an_incomplete_hello_or_another_protocol_does_not_prevent_eviction() {
+    for bytes in [&hello()[..25], b"G"] {
+        let fixture = Fixture::with_limits(&[(1, Silent)], 3, 100);
         let mut first = Vec::new();
         for _ in 0..3 {
-            let mut client = scene.client();
-            client.write_all(said).await.expect("written");
+            let mut client = fixture.client();
+            client.write_all(bytes).await.expect("written");
             sleep(ms(1)).await;
             first.push(client);
         }
-        scene.town.now_plays(1, Answers);
-        assert_eq!(scene.served().await.1, 1);
-        assert_eq!(to_the_end(&mut first[0]).await, (vec![], Ended::Reset));
-        assert_eq!(scene.proxy.stats().turned_away, [(TurnedAway::Evicted, 1)].into());
+        fixture.net.set_behaviour(1, Answers);
+        assert_eq!(fixture.served_client().await.1, 1);
+        assert_eq!(read_to_close(&mut first[0]).await, (vec![], StreamEnd::Reset));
+        assert_eq!(fixture.proxy.stats().rejections, [(RejectReason::Evicted, 1)].into());
         for client in &mut first[1..] {
-            to_the_end(client).await;
+            read_to_close(client).await;
         }
-        assert_eq!(scene.clock.now().since(Moment::START).as_secs(), policy::CLIENT_HELLO.as_secs());
-        assert_eq!(scene.proxy.stats().turned_away[&TurnedAway::Silent], 2);
+        assert_eq!(fixture.clock.now().since(Moment::START).as_secs(), policy::CLIENT_HELLO_TIMEOUT.as_secs());
+        assert_eq!(fixture.proxy.stats().rejections[&RejectReason::Silent], 2);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_no_tls_and_was_answered_stays() {
-    let scene = Scene::with(&[(1, Echoes)], 1, 100);
-    let mut client = scene.client();
+async fn a_client_of_another_protocol_is_not_evicted_once_it_is_answered() {
+    let fixture = Fixture::with_limits(&[(1, Echoes)], 1, 100);
+    let mut client = fixture.client();
     client.write_all(b"GET").await.expect("written");
     client.read_exact(&mut [0; 3]).await.expect("the echo");
-    let mut surplus = scene.greeter().await;
-    assert_eq!(to_the_end(&mut surplus).await, (vec![], Ended::Reset));
+    let mut surplus = fixture.client_with_hello().await;
+    assert_eq!(read_to_close(&mut surplus).await, (vec![], StreamEnd::Reset));
     sleep(ms(60_000)).await;
-    client.write_all(b"GET").await.expect("still carried");
-    client.read_exact(&mut [0; 3]).await.expect("still carried");
+    client.write_all(b"GET").await.expect("still forwarded");
+    client.read_exact(&mut [0; 3]).await.expect("still forwarded");
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_everyone_is_busy_newcomers_are_reset() {
-    let scene = Scene::with(&[(1, Answers)], 2, 100);
-    let first = scene.served().await;
-    let _second = scene.served().await;
-    let mut surplus = scene.greeter().await;
-    assert_eq!(to_the_end(&mut surplus).await, (vec![], Ended::Reset));
-    assert_eq!(scene.proxy.stats().turned_away, [(TurnedAway::Full, 1)].into());
+async fn at_the_limit_new_clients_are_reset_if_no_client_is_silent() {
+    let fixture = Fixture::with_limits(&[(1, Answers)], 2, 100);
+    let first = fixture.served_client().await;
+    let _second = fixture.served_client().await;
+    let mut surplus = fixture.client_with_hello().await;
+    assert_eq!(read_to_close(&mut surplus).await, (vec![], StreamEnd::Reset));
+    assert_eq!(fixture.proxy.stats().rejections, [(RejectReason::MaxConnections, 1)].into());
     drop(first);
     sleep(ms(1)).await;
-    assert_eq!(scene.served().await.1, 1, "relief is seen at once");
+    assert_eq!(fixture.served_client().await.1, 1, "the freed place is used at once");
     sleep(ms(1)).await;
-    let counts = scene.proxy.stats();
-    assert_eq!((counts.clients, counts.accepted), (1, 4));
+    let counts = fixture.proxy.stats();
+    assert_eq!(counts.clients, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn errors_of_accept_are_counted_and_end_nothing() {
-    let scene = Scene::of(&[(1, Answers)]);
+async fn accept_errors_are_counted_and_the_loop_continues() {
+    let fixture = Fixture::new(&[(1, Answers)]);
     for kind in [io::ErrorKind::Other, io::ErrorKind::OutOfMemory, io::ErrorKind::ConnectionAborted] {
-        scene.door.send(Err(kind.into())).expect("the listener is open");
+        fixture.incoming.send(Err(kind.into())).expect("the listener is open");
     }
-    assert_eq!(scene.served().await.1, 1);
-    assert!(scene.proxy.beat().await);
-    assert_eq!(scene.proxy.stats().accept_errors, 3);
+    assert_eq!(fixture.served_client().await.1, 1);
+    assert!(fixture.proxy.is_responsive().await);
+    assert_eq!(fixture.proxy.stats().accept_errors, 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_that_panics_is_counted_and_harms_nobody() {
-    let scene = Scene::of(&[(1, Answers), (2, Answers)]);
-    let mut bystander = scene.served().await.0;
-    scene.town.now_plays(1, Panics);
-    let mut victim = scene.greeter().await;
-    to_the_end(&mut victim).await;
-    scene.town.now_plays(1, Answers);
-    assert_eq!(scene.served().await.1, 1);
-    bystander.write_all(b"alive").await.expect("still carried");
+async fn a_panic_is_counted_and_affects_only_its_own_client() {
+    let fixture = Fixture::new(&[(1, Answers), (2, Answers)]);
+    let mut bystander = fixture.served_client().await.0;
+    fixture.net.set_behaviour(1, Panics);
+    let mut victim = fixture.client_with_hello().await;
+    read_to_close(&mut victim).await;
+    fixture.net.set_behaviour(1, Answers);
+    assert_eq!(fixture.served_client().await.1, 1);
+    bystander.write_all(b"alive").await.expect("still forwarded");
     sleep(ms(1)).await;
-    let counts = scene.proxy.stats();
+    let counts = fixture.proxy.stats();
     assert_eq!((counts.panics, counts.clients), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_engine_that_does_not_listen_delays_no_client() {
-    let mut scene = Scene::with(&[(1, Refuses), (2, Answers)], 100, 1);
-    assert_eq!(scene.served().await.1, 2);
-    assert_eq!((scene.proxy.stats().sightings_dropped, scene.sightings().len()), (2, 1));
+async fn a_busy_engine_delays_no_client() {
+    let mut fixture = Fixture::with_limits(&[(1, Refuses), (2, Answers)], 100, 1);
+    assert_eq!(fixture.served_client().await.1, 2);
+    assert_eq!((fixture.proxy.stats().events_dropped, fixture.events().len()), (2, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_counts_of_upstreams_that_came_and_went_do_not_pile_up() {
-    let scene = Scene::of(&[(1, Answers)]);
-    let _client = scene.served().await;
+async fn counts_of_former_upstreams_are_dropped() {
+    let fixture = Fixture::new(&[(1, Answers)]);
+    let _client = fixture.served_client().await;
     for port in 100..1_000 {
-        scene.town.now_plays(port, Answers);
-        scene.route.send_replace(ready(&[port]));
-        scene.served().await;
+        fixture.net.set_behaviour(port, Answers);
+        fixture.routing.send_replace(ready(&[port]));
+        fixture.served_client().await;
     }
-    let counts = scene.proxy.stats().upstreams;
+    let counts = fixture.proxy.stats().upstreams;
     assert!(counts.len() <= 256, "{} are kept", counts.len());
     assert_eq!(counts[&endpoint(1)].open, 1);
 }

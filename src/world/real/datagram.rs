@@ -1,20 +1,31 @@
-//! UDP as the kernel gives it.
+//! UDP sockets of the kernel.
 //!
-//! A socket bound to `[::]` is dual stack: it sends to IPv4 addresses as mapped ones and hands out senders in canonical form,
-//! so that nobody above ever sees a mapped address. What an earlier datagram met (a closed port, an absent host) is reported
-//! by the kernel at the next receive; it says nothing about this socket and ends nothing.
+//! A socket bound to `[::]` is dual stack. It converts addresses, so that callers never see IPv4-mapped ones. What happened to an
+//! earlier datagram (a closed port, an absent host) is an error of the next receive in the kernel. It is skipped, because it says
+//! nothing about this socket.
+//!
+//! A socket bound to a wildcard address learns the destination address of each datagram (`IP_PKTINFO`), so that the answer can be
+//! sent from there. Firewalls accept only such answers.
 
-use std::io;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::os::fd::AsRawFd as _;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
 
-use socket2::{Domain, Protocol, Socket, Type};
+use nix::sys::socket::sockopt::{Ipv4PacketInfo, Ipv6RecvPacketInfo, RxqOvfl};
+use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-use super::net::bind_anywhere;
-use crate::world::{BoxFuture, Datagram, DatagramSocket};
+use super::net::allow_nonlocal;
+use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
-/// What the kernel may keep for us while we are busy: the Reports of 5,000 workers that start at once. The default of 208 KiB is about
-/// 100 full datagrams as the kernel counts.
+/// Room for the Reports of 5,000 workers that start at once. The kernel's default of 208 KiB holds about 100 full datagrams.
 const RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
 
 /// UDP.
@@ -26,13 +37,13 @@ impl Datagram for RealDatagram {
         Box::pin(async move { Ok(Box::new(RealDatagramSocket::bind(addr)?) as Box<dyn DatagramSocket>) })
     }
 
-    fn bind_ahead(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
-        Box::pin(async move { Ok(Box::new(RealDatagramSocket::bound(addr, true)?) as Box<dyn DatagramSocket>) })
+    fn bind_nonlocal(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
+        Box::pin(async move { Ok(Box::new(RealDatagramSocket::bind_with(addr, true)?) as Box<dyn DatagramSocket>) })
     }
 
-    fn source_towards(&self, to: SocketAddr) -> io::Result<IpAddr> {
+    fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr> {
         let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        // Connecting a datagram socket only asks the routing table.
+        // Connecting a UDP socket sends nothing. It only consults the routing table.
         let socket = std::net::UdpSocket::bind((any, 0))?;
         socket.connect(to)?;
         Ok(socket.local_addr()?.ip().to_canonical())
@@ -44,44 +55,145 @@ impl Datagram for RealDatagram {
 pub struct RealDatagramSocket {
     socket: UdpSocket,
     v6: bool,
+    /// The kernel's count of dropped datagrams when it was last read (`SO_RXQ_OVFL`).
+    overflowed: AtomicU32,
+    /// More sockets on the same port, each connected to one sender. The kernel delivers that sender's datagrams there.
+    reserved: Mutex<BTreeMap<SocketAddr, RealDatagramSocket>>,
+    /// Counts polls, so that the sockets take turns.
+    turn: AtomicUsize,
 }
 
 impl RealDatagramSocket {
-    /// Binds. The IPv6 wildcard takes both families.
+    /// Binds a socket. At the IPv6 wildcard address it serves both families.
     ///
     /// # Errors
-    /// The kernel's, such as [`io::ErrorKind::AddrInUse`].
+    /// Those of the kernel, such as [`io::ErrorKind::AddrInUse`].
     pub fn bind(addr: SocketAddr) -> io::Result<RealDatagramSocket> {
-        RealDatagramSocket::bound(addr, false)
+        RealDatagramSocket::bind_with(addr, false)
     }
 
-    /// `ahead`: whether this machine has the address or not.
-    fn bound(addr: SocketAddr, ahead: bool) -> io::Result<RealDatagramSocket> {
+    /// With `nonlocal`, the machine need not have the address.
+    fn bind_with(addr: SocketAddr, nonlocal: bool) -> io::Result<RealDatagramSocket> {
         let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
-        if ahead {
-            bind_anywhere(&socket, addr)?;
+        if nonlocal {
+            allow_nonlocal(&socket, addr)?;
         }
         if addr.is_ipv6() {
             socket.set_only_v6(!addr.ip().is_unspecified())?;
         }
-        // The kernel takes what its own limit allows; less is no error.
-        let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER);
         socket.bind(&addr.into())?;
         RealDatagramSocket::from_std(socket.into())
     }
 
-    /// Takes over a bound socket, for instance an inherited one.
+    /// Takes over a bound socket, for example an inherited one.
     ///
     /// # Errors
     /// The socket cannot be made non-blocking or registered with the runtime.
     pub fn from_std(socket: std::net::UdpSocket) -> io::Result<RealDatagramSocket> {
         socket.set_nonblocking(true)?;
-        let v6 = socket.local_addr()?.is_ipv6();
-        Ok(RealDatagramSocket { socket: UdpSocket::from_std(socket)?, v6 })
+        // The kernel's limit may be lower.
+        let _ = SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER);
+        let bound = socket.local_addr()?;
+        // A kernel without these options does not provide the information, which is optional.
+        let _ = setsockopt(&socket, RxqOvfl, &1);
+        if bound.ip().is_unspecified() {
+            let _ = if bound.is_ipv6() {
+                setsockopt(&socket, Ipv6RecvPacketInfo, &true)
+            } else {
+                setsockopt(&socket, Ipv4PacketInfo, &true)
+            };
+        }
+        let (v6, overflowed) = (bound.is_ipv6(), AtomicU32::new(0));
+        Ok(RealDatagramSocket {
+            socket: UdpSocket::from_std(socket)?,
+            v6,
+            overflowed,
+            reserved: Mutex::default(),
+            turn: AtomicUsize::new(0),
+        })
     }
 
-    /// The address as this socket's family writes it.
-    fn as_sent(&self, to: SocketAddr) -> SocketAddr {
+    /// `SO_REUSEPORT` admits only sockets of the same user that ask for it before they bind. A second agent does not, so it still
+    /// finds the port in use.
+    fn connected_to(&self, sender: SocketAddr) -> io::Result<RealDatagramSocket> {
+        let (common, addr) = (SockRef::from(&self.socket), self.socket.local_addr()?);
+        common.set_reuse_port(true)?;
+        let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
+        socket.set_reuse_port(true)?;
+        if self.v6 {
+            socket.set_only_v6(common.only_v6()?)?;
+        }
+        socket.bind(&addr.into())?;
+        socket.connect(&self.to_own_family(sender).into())?;
+        RealDatagramSocket::from_std(socket.into())
+    }
+
+    fn poll_receive(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<Received>> {
+        loop {
+            ready!(self.socket.poll_recv_ready(cx))?;
+            match self.socket.try_io(Interest::READABLE, || self.try_receive(buffer)) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock || is_about_earlier_datagram(&error) => {}
+                // On a connected socket anyone can cause many other errors, by ICMP messages.
+                Err(_) if self.socket.peer_addr().is_ok() => {}
+                result => return Poll::Ready(result),
+            }
+        }
+    }
+
+    fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Received> {
+        let mut space = nix::cmsg_space!(libc::in6_pktinfo, libc::in_pktinfo, u32);
+        let mut parts = [IoSliceMut::new(buffer)];
+        let fd = self.socket.as_raw_fd();
+        let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut space), MsgFlags::empty())?;
+        let mut received = Received::new(message.bytes, sender(message.address.as_ref())?);
+        for message_part in message.cmsgs()? {
+            match message_part {
+                // The address that the kernel would answer from. For a broadcast this is not the destination address.
+                ControlMessageOwned::Ipv4PacketInfo(info) => {
+                    received.at = Some(IpAddr::from(info.ipi_spec_dst.s_addr.to_ne_bytes()));
+                }
+                ControlMessageOwned::Ipv6PacketInfo(info) => {
+                    let at = IpAddr::from(info.ipi6_addr.s6_addr).to_canonical();
+                    received.at = Some(at).filter(|at| !at.is_multicast());
+                }
+                ControlMessageOwned::RxqOvfl(dropped) => {
+                    received.overflowed = dropped.wrapping_sub(self.overflowed.swap(dropped, Ordering::Relaxed));
+                }
+                _ => {}
+            }
+        }
+        Ok(received)
+    }
+
+    fn try_send_from(&self, source: IpAddr, to: SocketAddr, bytes: &[u8]) -> io::Result<()> {
+        let any_interface = 0;
+        let mapped = |ip: IpAddr| match ip {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+            IpAddr::V6(ip) => ip,
+        };
+        let to = SockaddrStorage::from(self.to_own_family(to));
+        let (parts, fd) = ([IoSlice::new(bytes)], self.socket.as_raw_fd());
+        let send = |from: ControlMessage<'_>| sendmsg(fd, &parts, &[from], MsgFlags::empty(), Some(&to)).map(drop);
+        let sent = match source {
+            IpAddr::V4(source) if !self.v6 => {
+                let zero = libc::in_addr { s_addr: 0 };
+                let spec_dst = libc::in_addr { s_addr: u32::from_ne_bytes(source.octets()) };
+                send(ControlMessage::Ipv4PacketInfo(&libc::in_pktinfo {
+                    ipi_ifindex: any_interface,
+                    ipi_spec_dst: spec_dst,
+                    ipi_addr: zero,
+                }))
+            }
+            source => {
+                let addr = libc::in6_addr { s6_addr: mapped(source).octets() };
+                send(ControlMessage::Ipv6PacketInfo(&libc::in6_pktinfo { ipi6_addr: addr, ipi6_ifindex: 0 }))
+            }
+        };
+        Ok(sent?)
+    }
+
+    /// Converts an IPv4 address to an IPv4-mapped one if this is an IPv6 socket.
+    fn to_own_family(&self, to: SocketAddr) -> SocketAddr {
         match to {
             SocketAddr::V4(v4) if self.v6 => SocketAddrV6::new(v4.ip().to_ipv6_mapped(), v4.port(), 0, 0).into(),
             other => other,
@@ -95,32 +207,59 @@ impl DatagramSocket for RealDatagramSocket {
     }
 
     fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
-        Box::pin(async move { self.socket.send_to(bytes, self.as_sent(to)).await.map(drop) })
+        Box::pin(async move { self.socket.send_to(bytes, self.to_own_family(to)).await.map(drop) })
     }
 
-    fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
+    fn send_from<'a>(&'a self, source: IpAddr, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            loop {
-                match self.socket.recv_from(buffer).await {
-                    Ok((length, from)) => return Ok((length, canonical(from))),
-                    Err(error) if of_an_earlier_datagram(&error) => {}
-                    Err(error) => return Err(error),
-                }
+            let sent = self.socket.async_io(Interest::WRITABLE, || self.try_send_from(source, to, bytes)).await;
+            match sent {
+                Ok(()) => Ok(()),
+                // The machine may have lost the address. Another one is better than none.
+                Err(_) => self.send(to, bytes).await,
             }
         })
     }
+
+    fn reserve_buffers(&self, senders: &BTreeSet<SocketAddr>) -> io::Result<()> {
+        let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        reserved.retain(|sender, _| senders.contains(sender));
+        let mut result = Ok(());
+        for sender in senders {
+            if !reserved.contains_key(sender) {
+                result = result.and(self.connected_to(*sender).map(|socket| drop(reserved.insert(*sender, socket))));
+            }
+        }
+        result
+    }
+
+    fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>> {
+        Box::pin(poll_fn(move |cx| {
+            let reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+            let count = reserved.len() + 1;
+            let first = self.turn.fetch_add(1, Ordering::Relaxed) % count;
+            let sockets = reserved.values().chain([self]).cycle().skip(first).take(count);
+            sockets.map(|socket| socket.poll_receive(cx, buffer)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+        }))
+    }
+}
+
+fn sender(addr: Option<&SockaddrStorage>) -> io::Result<SocketAddr> {
+    let v4 = addr.and_then(SockaddrStorage::as_sockaddr_in).map(|addr| SocketAddr::V4((*addr).into()));
+    let v6 = addr.and_then(SockaddrStorage::as_sockaddr_in6).map(|addr| SocketAddr::V6((*addr).into()));
+    v4.or(v6).map(canonical).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 fn canonical(addr: SocketAddr) -> SocketAddr {
     match addr.ip() {
         IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some() => SocketAddr::new(addr.ip().to_canonical(), addr.port()),
-        // Kept whole: a link-local address is nothing without its scope.
+        // The scope of a link-local address must be kept.
         _ => addr,
     }
 }
 
-/// Each such error is taken from the socket by reporting it, so that trying again ends.
-fn of_an_earlier_datagram(error: &io::Error) -> bool {
+/// The kernel removes such an error from the socket by reporting it, so that a loop over them ends.
+fn is_about_earlier_datagram(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, HostUnreachable, Interrupted, NetworkUnreachable};
     matches!(error.kind(), ConnectionRefused | ConnectionReset | HostUnreachable | NetworkUnreachable | Interrupted)
 }
@@ -132,21 +271,49 @@ mod tests {
     const LOCAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 
     #[tokio::test]
-    async fn a_wildcard_socket_is_dual_stack_and_nobody_sees_a_mapped_address() {
-        let Ok(dual) = RealDatagram.bind((Ipv6Addr::UNSPECIFIED, 0).into()).await else { return };
-        let other = RealDatagram.bind(LOCAL.into()).await.expect("binds");
-        let port = dual.local_addr().expect("bound").port();
-        let mut buffer = [0; 16];
-        other.send((Ipv4Addr::LOCALHOST, port).into(), b"there").await.expect("sent");
-        let (length, from) = dual.receive(&mut buffer).await.expect("received");
-        assert_eq!((&buffer[..length], from), (&b"there"[..], other.local_addr().expect("bound")));
-        dual.send(from, b"back").await.expect("sent");
-        let (length, from) = other.receive(&mut buffer).await.expect("received");
-        assert_eq!((&buffer[..length], from), (&b"back"[..], (Ipv4Addr::LOCALHOST, port).into()));
+    async fn datagrams_that_the_kernel_drops_are_counted() {
+        let socket = RealDatagram.bind(LOCAL.into()).await.expect("binds");
+        let addr = socket.local_addr().expect("bound");
+        let flood = std::net::UdpSocket::bind(LOCAL).expect("binds");
+        let sent = 20_000;
+        for _ in 0..sent {
+            flood.send_to(&[7; 1_000], addr).expect("sent");
+        }
+        let mut buffer = [0; 1_000];
+        let (mut received, mut overflowed) = (0, 0);
+        while received + overflowed < sent {
+            let Ok(next) = tokio::time::timeout(std::time::Duration::from_millis(500), socket.receive(&mut buffer)).await else {
+                // The kernel reports drops with the next datagram that it keeps.
+                flood.send_to(&[7; 1_000], addr).expect("sent");
+                received -= 1;
+                continue;
+            };
+            let next = next.expect("received");
+            (received, overflowed) = (received + 1, overflowed + i64::from(next.overflowed));
+        }
+        assert!(overflowed > 0 && received + overflowed == sent, "{received} and {overflowed}");
     }
 
     #[tokio::test]
-    async fn what_an_earlier_datagram_met_ends_nothing() {
+    async fn a_flood_does_not_displace_a_sender_with_a_reserved_buffer() {
+        let socket = RealDatagram.bind((Ipv4Addr::UNSPECIFIED, 0).into()).await.expect("binds");
+        let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, socket.local_addr().expect("bound").port()));
+        let [flood, member] = [(); 2].map(|()| std::net::UdpSocket::bind(LOCAL).expect("binds"));
+        socket.reserve_buffers(&[member.local_addr().expect("bound")].into()).expect("reserved");
+        assert!(RealDatagram.bind(addr).await.is_err(), "a second agent finds the port in use");
+        for _ in 0..20_000 {
+            flood.send_to(&[7; 1_000], addr).expect("sent");
+        }
+        member.send_to(&[7; 999], addr).expect("sent");
+        let mut lengths = BTreeSet::new();
+        for _ in 0..2 {
+            lengths.insert(socket.receive(&mut [0; 1_000]).await.expect("received").length);
+        }
+        assert_eq!(lengths, [999, 1_000].into());
+    }
+
+    #[tokio::test]
+    async fn errors_of_earlier_datagrams_are_skipped() {
         let socket = RealDatagram.bind(LOCAL.into()).await.expect("binds");
         let gone = std::net::UdpSocket::bind(LOCAL).expect("binds").local_addr().expect("bound");
         let peer = RealDatagram.bind(LOCAL.into()).await.expect("binds");
@@ -154,14 +321,14 @@ mod tests {
         for _ in 0..3 {
             socket.send(gone, b"anyone?").await.expect("sent");
             peer.send(socket.local_addr().expect("bound"), b"longer than that").await.expect("sent");
-            assert_eq!(socket.receive(&mut buffer).await.expect("received").0, 4, "cut off at the buffer's end");
+            assert_eq!(socket.receive(&mut buffer).await.expect("received").length, 4, "cut off at the buffer's end");
         }
     }
 
     #[test]
-    fn the_source_towards_an_address_is_of_this_machine() {
-        let source = RealDatagram.source_towards((Ipv4Addr::LOCALHOST, 7447).into()).expect("a route");
+    fn the_source_address_is_one_of_this_machine() {
+        let source = RealDatagram.source_address_for((Ipv4Addr::LOCALHOST, 7447).into()).expect("a route");
         assert_eq!(source, IpAddr::from(Ipv4Addr::LOCALHOST));
-        assert!(RealDatagram.source_towards((Ipv4Addr::BROADCAST, 7447).into()).is_err());
+        assert!(RealDatagram.source_address_for((Ipv4Addr::BROADCAST, 7447).into()).is_err());
     }
 }

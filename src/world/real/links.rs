@@ -1,4 +1,4 @@
-//! Symbolic links on the way to a file, and who made them.
+//! Symbolic links on the path to a file, and their owners.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -7,19 +7,19 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
-/// The kernel follows as many.
+/// The kernel's limit.
 const MAX_LINKS: usize = 40;
 
-/// The owners of all symbolic links that are followed on the way to a file, which need not be there itself.
+/// The owners of all symbolic links on the path to a file. The file itself need not exist.
 pub(super) fn owners(path: &Path) -> io::Result<BTreeSet<u32>> {
     let mut owners = BTreeSet::new();
     let (mut here, mut links) = (PathBuf::new(), 0);
-    // What is still to be walked, the next step last.
+    // The components that are left, the next one last.
     let mut rest: Vec<OsString> = steps(path);
     while let Some(step) = rest.pop() {
         let there = here.join(&step);
         let meta = match fs::symlink_metadata(&there) {
-            // Nothing is beyond it.
+            // There can be no link beyond a missing component.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(owners),
             meta => meta?,
         };
@@ -37,7 +37,8 @@ pub(super) fn owners(path: &Path) -> io::Result<BTreeSet<u32>> {
     Ok(owners)
 }
 
-/// A path's components, the last one first. An absolute one begins anew at the root, as joining it to another path does.
+/// The components of a path, the last one first. An absolute path begins with the root, so that joining it replaces the path
+/// before.
 fn steps(path: &Path) -> Vec<OsString> {
     let steps = path.components().filter(|step| !matches!(step, Component::CurDir));
     steps.map(|step| step.as_os_str().to_owned()).rev().collect()
@@ -50,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_in_the_middle_and_chains_of_links_are_followed_and_loops_are_refused() {
+    fn nested_and_chained_links_are_followed_and_loops_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);
         let user = rustix::process::geteuid().as_raw();

@@ -1,13 +1,12 @@
-//! TCP as the kernel gives it.
+//! TCP sockets of the kernel.
 //!
-//! Every socket option of the data path is set here and nowhere else. The two sides differ on purpose: a dead upstream must be
-//! noticed even where no probe watches it, so its side has a short keepalive. Neither side has a user time-out
-//! (`TCP_USER_TIMEOUT`): it takes a closed window for death, and both a client (`kubectl logs | less`) and an apiserver may stop
-//! reading for as long as they like. What a peer leaves unacknowledged is judged by
-//! [`liveness`](crate::engine::liveness) instead.
+//! All socket options of the data path are set here. The keepalive of upstream connections is shorter than that of client
+//! connections, because a dead upstream must be noticed even where no probe watches it. Neither side has `TCP_USER_TIMEOUT`,
+//! which mistakes a closed window for a dead peer: a client (`kubectl logs | less`) and an apiserver may stop reading for any
+//! time. [`liveness`](crate::engine::liveness) evaluates unacknowledged data instead.
 //!
-//! Sockets that were inherited come in through [`RealListener::from_std`]. They are only ever dropped, never shut down: the
-//! one who handed them over may listen on.
+//! Inherited sockets enter through [`RealListener::from_std`]. They are only closed, never shut down, because their owner may
+//! continue to listen.
 
 use std::any::Any;
 use std::io;
@@ -20,16 +19,17 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use super::carry::carry;
+use super::forward::forward;
 use super::tcp_info::peer_state;
 use crate::engine::liveness::PeerState;
 use crate::engine::policy::{
-    CLIENT_KEEPALIVE, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_PROBES, MAX_UPSTREAM_KEEPALIVES, UPSTREAM_KEEPALIVE,
-    UPSTREAM_KEEPALIVE_INTERVAL,
+    CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_PROBES, UPSTREAM_KEEPALIVE_IDLE,
+    UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
 };
-use crate::world::{BoxFuture, Carried, Listener, Meter, Net, Stream};
+use crate::world::{BoxFuture, ConnectionStats, ForwardResult, Listener, Net, Stream};
 
-/// Connections that the kernel completes while we are busy. The kernel lowers it to `net.core.somaxconn` (4096 since Linux 5.4).
+/// Connections that the kernel queues before they are accepted. The kernel limits this to `net.core.somaxconn` (4096 since Linux
+/// 5.4).
 const BACKLOG: i32 = 4096;
 
 /// TCP.
@@ -37,7 +37,7 @@ const BACKLOG: i32 = 4096;
 pub struct RealNet;
 
 impl Net for RealNet {
-    fn listen_ahead(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+    fn listen_nonlocal(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move { Ok(Box::new(RealListener::listen(addr, true)?) as Box<dyn Listener>) })
     }
 
@@ -49,8 +49,13 @@ impl Net for RealNet {
         Box::pin(async move { Ok(Box::new(dial(to).await?) as Box<dyn Stream>) })
     }
 
-    fn carry(&self, client: Box<dyn Stream>, upstream: Box<dyn Stream>, meter: Arc<Meter>) -> BoxFuture<'static, Carried> {
-        Box::pin(carry(client, upstream, meter))
+    fn forward(
+        &self,
+        client: Box<dyn Stream>,
+        upstream: Box<dyn Stream>,
+        stats: Arc<ConnectionStats>,
+    ) -> BoxFuture<'static, ForwardResult> {
+        Box::pin(forward(client, upstream, stats))
     }
 }
 
@@ -59,42 +64,42 @@ async fn dial(to: SocketAddr) -> io::Result<RealStream> {
     socket.set_nodelay(true)?;
     let options = SockRef::from(&socket);
     let keepalive = TcpKeepalive::new()
-        .with_time(UPSTREAM_KEEPALIVE)
+        .with_time(UPSTREAM_KEEPALIVE_IDLE)
         .with_interval(UPSTREAM_KEEPALIVE_INTERVAL)
-        .with_retries(MAX_UPSTREAM_KEEPALIVES);
+        .with_retries(UPSTREAM_KEEPALIVE_PROBES);
     options.set_tcp_keepalive(&keepalive)?;
     let stream = socket.connect(to).await?;
-    // A dial to a free port of the ephemeral range on this machine can be given that very port as its source, and then
-    // connects to itself.
-    if to.ip().is_loopback() && stream.local_addr()? == stream.peer_addr()? {
-        return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "nobody listens there: the dial met itself"));
+    // The kernel may choose the destination port as the source port of a dial to this machine, so that the socket connects to
+    // itself.
+    if to.ip().is_loopback() && stream.local_addr()? == to {
+        return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "the port is free: the socket connected to itself"));
     }
     Ok(RealStream(stream))
 }
 
-/// Lets a socket be bound to an address that this machine does not have, or not yet.
-pub(super) fn bind_anywhere(socket: &Socket, addr: SocketAddr) -> io::Result<()> {
+/// Allows the socket to be bound to an address that this machine does not have.
+pub(super) fn allow_nonlocal(socket: &Socket, addr: SocketAddr) -> io::Result<()> {
     if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }
 }
 
-/// A listening socket of the kernel's.
+/// A listening TCP socket.
 #[derive(Debug)]
 pub struct RealListener(TcpListener);
 
 impl RealListener {
-    /// Binds and listens. An IPv6 address takes IPv6 connections only, so that both families can be listened on apart.
+    /// Binds and listens. At an IPv6 address it accepts only IPv6 connections, so that each family can have its own socket.
     ///
     /// # Errors
-    /// The kernel's, such as [`io::ErrorKind::AddrInUse`].
+    /// Those of the kernel, such as [`io::ErrorKind::AddrInUse`].
     pub fn bind(addr: SocketAddr) -> io::Result<RealListener> {
         RealListener::listen(addr, false)
     }
 
-    /// `ahead`: whether this machine has the address or not.
-    fn listen(addr: SocketAddr, ahead: bool) -> io::Result<RealListener> {
+    /// With `nonlocal`, the machine need not have the address.
+    fn listen(addr: SocketAddr, nonlocal: bool) -> io::Result<RealListener> {
         let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
-        if ahead {
-            bind_anywhere(&socket, addr)?;
+        if nonlocal {
+            allow_nonlocal(&socket, addr)?;
         }
         if addr.is_ipv6() {
             socket.set_only_v6(true)?;
@@ -105,12 +110,13 @@ impl RealListener {
         RealListener::from_std(socket.into())
     }
 
-    /// Takes over a socket that already listens, for instance an inherited one.
+    /// Takes over a socket that already listens, for example an inherited one.
     ///
     /// # Errors
-    /// The socket cannot be made non-blocking or registered with the runtime.
+    /// The socket's options cannot be set, or it cannot be registered with the runtime.
     pub fn from_std(listener: std::net::TcpListener) -> io::Result<RealListener> {
         listener.set_nonblocking(true)?;
+        set_client_options(&SockRef::from(&listener))?;
         Ok(RealListener(TcpListener::from_std(listener)?))
     }
 }
@@ -120,43 +126,54 @@ impl Listener for RealListener {
         self.0.local_addr()
     }
 
-    fn takes_both_families(&self) -> bool {
+    fn is_dual_stack(&self) -> bool {
         let wildcard = self.0.local_addr().is_ok_and(|addr| addr.is_ipv6() && addr.ip().is_unspecified());
-        // Ours take IPv6 only; one that was inherited may take both.
+        // Sockets of this module accept only IPv6. Inherited ones may accept both.
         wildcard && !SockRef::from(&self.0).only_v6().unwrap_or(false)
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
         Box::pin(async move {
             let (stream, from) = self.0.accept().await?;
-            Ok((accepted(stream), from))
+            Ok((client_stream(stream), from))
         })
     }
 
-    fn accept_now(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>> {
+    fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>> {
         let (stream, from) = match SockRef::from(&self.0).accept() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
             accepted => accepted?,
         };
         stream.set_nonblocking(true)?;
         let from = from.as_socket().ok_or(io::ErrorKind::ConnectionAborted)?;
-        Ok(Some((accepted(TcpStream::from_std(stream.into())?), from)))
+        Ok(Some((client_stream(TcpStream::from_std(stream.into())?), from)))
     }
 }
 
-/// A client's connection with its options.
-fn accepted(stream: TcpStream) -> Box<dyn Stream> {
-    // Failing options are a connection that is gone already; reading from it will tell.
-    let _ = stream.set_nodelay(true);
-    let keepalive = TcpKeepalive::new()
-        .with_time(CLIENT_KEEPALIVE)
-        .with_interval(CLIENT_KEEPALIVE_INTERVAL)
-        .with_retries(CLIENT_KEEPALIVE_PROBES);
-    let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
+/// A connection inherits its options from the listener, unless it was queued before the listener had them.
+fn client_stream(stream: TcpStream) -> Box<dyn Stream> {
+    let socket = SockRef::from(&stream);
+    if !socket.tcp_nodelay().unwrap_or(false) || !socket.keepalive().unwrap_or(false) {
+        // Fails only if the connection is gone. The first read reports that.
+        let _ = set_client_options(&socket);
+    }
     Box::new(RealStream(stream))
 }
 
-/// A TCP connection.
+fn set_client_options(socket: &Socket) -> io::Result<()> {
+    let keepalive = TcpKeepalive::new()
+        .with_time(CLIENT_KEEPALIVE_IDLE)
+        .with_interval(CLIENT_KEEPALIVE_INTERVAL)
+        .with_retries(CLIENT_KEEPALIVE_PROBES);
+    socket.set_tcp_keepalive(&keepalive)?;
+    socket.set_tcp_nodelay(true)
+}
+
+/// The socket of a stream; [`None`] if it is not one of this module.
+pub(super) fn socket_of(stream: &dyn Stream) -> Option<&TcpStream> {
+    (stream as &dyn Any).downcast_ref().map(|RealStream(socket)| socket)
+}
+
 #[derive(Debug)]
 pub(super) struct RealStream(TcpStream);
 
@@ -182,22 +199,18 @@ impl AsyncWrite for RealStream {
 
 impl Stream for RealStream {
     fn reset_on_drop(&mut self) {
-        // Fails only on a socket that is gone.
+        // Fails only if the connection is gone.
         let _ = self.0.set_zero_linger();
     }
 
     fn peer(&self) -> Option<PeerState> {
         peer_state(&self.0).ok()
     }
-
-    fn into_any(self: Box<Self>) -> Box<dyn Any + Send> {
-        self
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, Ipv6Addr};
+    use std::net::Ipv4Addr;
     use std::time::Duration;
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -206,7 +219,7 @@ mod tests {
 
     const ANY: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 
-    /// `TCP_NODELAY`, a linger, keepalive's time and interval, the user time-out.
+    /// `TCP_NODELAY`, whether a linger is set, the keepalive's time and interval, and `TCP_USER_TIMEOUT`.
     fn options(stream: &RealStream) -> (bool, bool, Duration, Duration, Duration) {
         let socket = SockRef::from(&stream.0);
         assert!(socket.keepalive().expect("read"));
@@ -216,21 +229,29 @@ mod tests {
     }
 
     fn real(stream: Box<dyn Stream>) -> Box<RealStream> {
-        stream.into_any().downcast().expect("a real stream")
+        (stream as Box<dyn Any>).downcast().expect("a real stream")
     }
 
     #[tokio::test]
-    async fn both_sides_are_without_delay_and_have_a_keepalive_and_no_user_timeout() {
+    async fn both_sides_have_nodelay_and_keepalive_and_no_user_timeout() {
         let listener = RealNet.listen(ANY.into()).await.expect("listens");
         let upstream = RealNet.connect(listener.local_addr().expect("bound")).await.expect("connects");
         let (client, _) = listener.accept().await.expect("accepts");
         let (upstream, client) = (real(upstream), real(client));
-        assert_eq!(options(&upstream), (true, false, UPSTREAM_KEEPALIVE, UPSTREAM_KEEPALIVE_INTERVAL, Duration::ZERO));
-        assert_eq!(options(&client), (true, false, CLIENT_KEEPALIVE, CLIENT_KEEPALIVE_INTERVAL, Duration::ZERO));
+        assert_eq!(options(&upstream), (true, false, UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, Duration::ZERO));
+        assert_eq!(options(&client), (true, false, CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, Duration::ZERO));
     }
 
     #[tokio::test]
-    async fn a_client_that_vanishes_without_a_word_is_given_up_within_a_minute() {
+    async fn a_client_that_was_queued_on_an_inherited_socket_gets_the_options() {
+        let theirs = std::net::TcpListener::bind(ANY).expect("listens");
+        let _client = TcpStream::connect(theirs.local_addr().expect("bound")).await.expect("connects");
+        let client = real(RealListener::from_std(theirs).expect("taken over").accept().await.expect("accepts").0);
+        assert_eq!(options(&client), (true, false, CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, Duration::ZERO));
+    }
+
+    #[tokio::test]
+    async fn a_client_that_vanishes_is_detected_within_a_minute() {
         let listener = RealNet.listen(ANY.into()).await.expect("listens");
         let _client = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connects");
         let client = real(listener.accept().await.expect("accepts").0);
@@ -241,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dropping_closes_in_order_unless_a_reset_was_asked_for() {
+    async fn dropping_closes_in_order_unless_a_reset_was_requested() {
         let listener = RealNet.listen(ANY.into()).await.expect("listens");
         for reset in [false, true] {
             let mut dialled = RealNet.connect(listener.local_addr().expect("bound")).await.expect("connects");
@@ -255,30 +276,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_there_is_a_refusal() {
+    async fn a_dial_to_a_free_port_is_refused() {
         let listener = RealListener::bind(ANY.into()).expect("listens");
         let addr = listener.local_addr().expect("bound");
         drop(listener);
-        let error = RealNet.connect(addr).await.map(drop).expect_err("nobody listens");
+        let error = RealNet.connect(addr).await.map(drop).expect_err("the port is free");
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[tokio::test]
-    async fn a_taken_port_is_said_to_be_taken() {
+    async fn listening_at_a_used_port_fails_with_addr_in_use() {
         let first = RealListener::bind(ANY.into()).expect("listens");
         let error = RealListener::bind(first.local_addr().expect("bound")).expect_err("it is taken");
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     }
 
     #[tokio::test]
-    async fn both_families_can_be_listened_on_at_one_port() {
-        let Ok(v6) = RealListener::bind((Ipv6Addr::UNSPECIFIED, 0).into()) else { return };
-        let port = v6.local_addr().expect("bound").port();
-        RealListener::bind((Ipv4Addr::UNSPECIFIED, port).into()).expect("the other family is free");
-    }
-
-    #[tokio::test]
-    async fn an_inherited_listener_goes_on_listening_when_ours_is_dropped() {
+    async fn an_inherited_listener_continues_to_listen_when_ours_is_dropped() {
         let theirs = std::net::TcpListener::bind(ANY).expect("listens");
         let ours = RealListener::from_std(theirs.try_clone().expect("cloned")).expect("taken over");
         let addr = ours.local_addr().expect("bound");

@@ -1,10 +1,10 @@
-//! Files on disk, written whole or not at all.
+//! Files on disk, replaced atomically.
 //!
-//! A write goes to a file of its own in the same directory, is flushed to the disk, and only then takes the name: whoever reads,
-//! and whoever starts after a power cut, sees the old bytes or the new ones. A full disk costs the new ones only.
+//! A write goes to a temporary file in the same directory, which is flushed to the disk and then renamed. Readers therefore see
+//! either the old or the new content, even after a power failure. If the disk is full, the old content remains.
 //!
-//! A link is followed to where it leads and stays a link. When writing, only links that root or this process's user made are
-//! followed: another user's could lead to any file that root may write.
+//! Symbolic links are followed and remain links. A write follows only links that root or this process's user created: another
+//! user's link could lead to any file that root may write.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -21,23 +21,23 @@ use tokio::time::timeout;
 use super::links;
 use crate::world::{Access, BoxFuture, Store};
 
-/// Permission bits, set-id and sticky bits included.
+/// Permission bits, including set-id and sticky bits.
 const MODE: u32 = 0o7777;
 
-/// The machine's files.
+/// The files of this machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Files;
 
 impl Store for Files {
-    fn read<'a>(&'a self, path: &'a Path, most: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
+    fn read<'a>(&'a self, path: &'a Path, max_bytes: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
         let file = path.to_owned();
-        Box::pin(elsewhere(path, move || read(&file, most)))
+        Box::pin(run_blocking(path, move || read(&file, max_bytes)))
     }
 
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         let file = path.to_owned();
         let bytes = bytes.to_owned();
-        Box::pin(elsewhere(path, move || write(&file, &bytes)))
+        Box::pin(run_blocking(path, move || write(&file, &bytes)))
     }
 
     fn mode<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
@@ -46,7 +46,7 @@ impl Store for Files {
 
     fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
         let file = path.to_owned();
-        Box::pin(elsewhere(path, move || {
+        Box::pin(run_blocking(path, move || {
             let meta = fs::metadata(&file)?;
             Ok(Access { owner: meta.uid(), mode: meta.mode() & MODE, link_owners: links::owners(&file)? })
         }))
@@ -58,66 +58,66 @@ impl Store for Files {
 }
 
 impl Files {
-    /// Replaces a file that is there, whole or not at all, and leaves its owner, its group and its mode as they are.
+    /// Replaces an existing file atomically, and keeps its owner, group and mode.
     ///
     /// # Errors
-    /// It is not there, or cannot be written, or its owner cannot be kept; what was there stays.
+    /// The file does not exist, cannot be written, or its owner cannot be kept. The old content remains.
     pub async fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let (file, bytes) = (path.to_owned(), bytes.to_owned());
-        elsewhere(path, move || put(&file, &bytes, Some(&fs::metadata(&file)?))).await
+        run_blocking(path, move || replace_file(&file, &bytes, Some(&fs::metadata(&file)?))).await
     }
 
-    /// What is said of a file (of a link's target).
+    /// The metadata of a file. Symbolic links are followed.
     pub(super) async fn metadata(path: &Path) -> io::Result<fs::Metadata> {
         let file = path.to_owned();
-        elsewhere(path, move || fs::metadata(&file)).await
+        run_blocking(path, move || fs::metadata(&file)).await
     }
 }
 
-/// A call that takes longer fails with [`io::ErrorKind::TimedOut`]; its thread may go on waiting.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Calls on one path at the same time, so that a file system that hangs holds few threads, however often it is asked.
-const CALLS_PER_PATH: usize = 4;
+/// Longer calls fail with [`io::ErrorKind::TimedOut`]. Their thread may continue to wait.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent calls for one path, so that a file system that hangs blocks few threads.
+const MAX_CALLS_PER_PATH: usize = 4;
 
-/// Files have no asynchronous interface worth the name: a slow disk must not hold up a thread that carries traffic.
-async fn elsewhere<T: Send + 'static>(path: &Path, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+/// Runs a file operation on a thread of its own, because a slow disk must not block a thread that forwards traffic.
+async fn run_blocking<T: Send + 'static>(path: &Path, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     let called = async {
-        let turn = turns(path).acquire_owned().await.map_err(io::Error::other)?;
+        let permit = permits(path).acquire_owned().await.map_err(io::Error::other)?;
         #[expect(clippy::disallowed_methods, reason = "the real seam: blocking work belongs on a thread of its own")]
         let handle = tokio::task::spawn_blocking(move || {
             let done = work();
-            drop(turn);
+            drop(permit);
             done
         });
         handle.await.unwrap_or_else(|error| Err(io::Error::other(error)))
     };
-    let late = || format!("the file system has not answered within {} s", ANSWER_WITHIN.as_secs());
-    timeout(ANSWER_WITHIN, called).await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, late())))
+    let timed_out = || format!("the file system has not answered within {} s", CALL_TIMEOUT.as_secs());
+    timeout(CALL_TIMEOUT, called).await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, timed_out())))
 }
 
-/// The turns of a path; those of paths that are not accessed now are forgotten.
-fn turns(path: &Path) -> Arc<Semaphore> {
+/// The permits of a path. Those of paths without calls are dropped.
+fn permits(path: &Path) -> Arc<Semaphore> {
     static PATHS: Mutex<BTreeMap<PathBuf, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
     let mut paths = PATHS.lock().unwrap_or_else(PoisonError::into_inner);
-    paths.retain(|_, turns| Arc::strong_count(turns) > 1);
-    Arc::clone(paths.entry(path.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(CALLS_PER_PATH))))
+    paths.retain(|_, permits| Arc::strong_count(permits) > 1);
+    Arc::clone(paths.entry(path.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(MAX_CALLS_PER_PATH))))
 }
 
-/// Opens a regular file to read it. Blocks: only for threads that may.
+/// Opens a regular file for reading. Blocks.
 pub(super) fn open_regular(path: &Path) -> io::Result<File> {
-    // Without it, opening a FIFO would wait for a writer for ever.
+    // Without this, opening a FIFO would wait for a writer.
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).map_err(io::Error::other)?;
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
     if file.metadata()?.is_file() { Ok(file) } else { Err(not_regular()) }
 }
 
-fn read(path: &Path, most: usize) -> io::Result<Vec<u8>> {
+fn read(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
     let file = open_regular(path)?;
     let mut bytes = Vec::new();
-    let beyond = u64::try_from(most).unwrap_or(u64::MAX).saturating_add(1);
+    let beyond = u64::try_from(max_bytes).unwrap_or(u64::MAX).saturating_add(1);
     file.take(beyond).read_to_end(&mut bytes)?;
-    if bytes.len() > most {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {most} bytes")));
+    if bytes.len() > max_bytes {
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {max_bytes} bytes")));
     }
     Ok(bytes)
 }
@@ -127,57 +127,57 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if let Some(owner) = links::owners(path)?.iter().find(|owner| **owner != 0 && **owner != user) {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("a link that belongs to user {owner} leads there")));
     }
-    put(path, bytes, None)
+    replace_file(path, bytes, None)
 }
 
-/// Writes a file of mode 0600, or of the owner, group and mode of one that was there.
-fn put(path: &Path, bytes: &[u8], like: Option<&fs::Metadata>) -> io::Result<()> {
-    // A link stays a link: its target is what is replaced.
+/// Writes a file with mode 0600, or with the owner, group and mode of `template`.
+fn replace_file(path: &Path, bytes: &[u8], template: Option<&fs::Metadata>) -> io::Result<()> {
+    // Replace the target of a symbolic link, not the link.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    // Root may rename a file over anything, `/dev/null` too.
+    // Root could otherwise replace special files such as `/dev/null`.
     if fs::metadata(&path).is_ok_and(|there| !there.is_file()) {
         return Err(not_regular());
     }
     let name = path.file_name().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "not a file's name"))?;
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    let draft = Draft(directory.join(format!(".{}.{:016x}.tmp", name.to_string_lossy(), rand::random::<u64>())));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft.0)?;
-    if let Some(like) = like {
-        keep_access(&file, like)?;
+    let temp = TempFile(directory.join(format!(".{}.{:016x}.tmp", name.to_string_lossy(), rand::random::<u64>())));
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp.0)?;
+    if let Some(template) = template {
+        copy_access(&file, template)?;
     }
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&draft.0, &path)?;
-    // The new file is in place whatever this says; it only makes the name survive a power cut.
+    fs::rename(&temp.0, &path)?;
+    // The new file is already in place. This only ensures that it survives a power failure.
     if let Err(error) = File::open(directory).and_then(|directory| directory.sync_all()) {
         tracing::debug!(directory = %directory.display(), %error, "cannot flush the directory");
     }
     Ok(())
 }
 
-/// Gives a new file, which holds nothing yet, to the owner of an old one.
-fn keep_access(file: &File, like: &fs::Metadata) -> io::Result<()> {
+/// Sets owner, group and mode before anything is written.
+fn copy_access(file: &File, template: &fs::Metadata) -> io::Result<()> {
     let new = file.metadata()?;
-    if (new.uid(), new.gid()) != (like.uid(), like.gid()) {
-        fchown(file, Some(like.uid()), Some(like.gid())).map_err(|error| {
-            let (owner, group) = (like.uid(), like.gid());
+    if (new.uid(), new.gid()) != (template.uid(), template.gid()) {
+        fchown(file, Some(template.uid()), Some(template.gid())).map_err(|error| {
+            let (owner, group) = (template.uid(), template.gid());
             io::Error::new(error.kind(), format!("cannot let it belong to user {owner} and group {group} as before: {error}"))
         })?;
     }
-    file.set_permissions(like.permissions())
+    file.set_permissions(template.permissions())
 }
 
 fn not_regular() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")
 }
 
-/// A file that is gone when this is dropped, unless it was renamed.
-struct Draft(PathBuf);
+/// Removes the file when dropped, unless it was renamed.
+struct TempFile(PathBuf);
 
-impl Drop for Draft {
+impl Drop for TempFile {
     fn drop(&mut self) {
-        // Renamed, or never made: then there is nothing to remove.
+        // Fails if the file was renamed, or never created.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_written_is_read_and_only_its_owner_may() {
+    async fn written_files_can_be_read_and_only_by_their_owner() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("deep/er/file");
         Files.write(&path, b"first").await.unwrap();
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_longer_than_asked_for_is_refused() {
+    async fn reading_a_file_that_is_too_large_fails() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         Files.write(&path, b"1234567").await.unwrap();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_fifo_is_refused_instead_of_waited_for_or_replaced() {
+    async fn a_fifo_is_neither_read_nor_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("fifo");
         rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, rustix::fs::Mode::RUSR, 0).unwrap();
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_write_leaves_what_was_there_and_no_litter() {
+    async fn a_failed_write_keeps_the_old_content_and_leaves_no_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("taken");
         fs::create_dir(&path).unwrap();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_link_stays_a_link_and_its_targets_mode_is_told() {
+    async fn a_link_remains_a_link_and_reports_the_mode_of_its_target() {
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("target");
         let link = directory.path().join("link");
@@ -245,37 +245,5 @@ mod tests {
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
         assert_eq!(fs::read(&target).unwrap(), b"new");
         assert_eq!(Files.mode(&link).await.unwrap(), 0o600);
-    }
-
-    /// A disk of 64 KiB in a mount namespace of its own, where this machine allows one.
-    #[test]
-    fn a_full_disk_costs_the_new_bytes_and_not_the_old_ones() {
-        let disk = tempfile::tempdir().unwrap();
-        let script = "mount -t tmpfs -o size=64k none \"$1\" && cd \"$1\" && FULL=1 exec \"$0\" --exact --ignored --nocapture \
-                      world::real::store::tests::on_a_full_disk";
-        let output = std::process::Command::new("unshare")
-            .args(["--user", "--map-root-user", "--mount", "sh", "-c", script])
-            .args([std::env::current_exe().unwrap().as_os_str(), disk.path().as_os_str()])
-            .output();
-        match output {
-            Ok(output) if String::from_utf8_lossy(&output.stdout).contains("running 1 test") => {
-                assert!(output.status.success(), "{output:?}");
-            }
-            refused => println!("skipped: no mount namespace of our own: {refused:?}"),
-        }
-    }
-
-    #[tokio::test]
-    #[ignore = "what the test above starts"]
-    async fn on_a_full_disk() {
-        if std::env::var_os("FULL").is_none() {
-            return;
-        }
-        let path = Path::new("file");
-        Files.write(path, b"old").await.unwrap();
-        let error = Files.write(path, &[0; 100_000]).await.unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-        assert_eq!(Files.read(path, 3).await.unwrap(), b"old");
-        assert_eq!(names_in(Path::new(".")), ["file"]);
     }
 }

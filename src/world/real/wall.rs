@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use crate::world::WallClock;
 
-/// The machine's clock.
+/// The clock of this machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 

@@ -1,30 +1,30 @@
-//! The peer cache: a file as a disk may give it back, and what is in it once it is open.
+//! The file of the peer cache: as it is on disk, and as it is after it was opened.
 #![no_main]
 
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use prismesh::gossip::cache::Cache;
-use prismesh::gossip::keys::Keyring;
+use prismesh::gossip::SavedState;
+use prismesh::gossip::crypto::{Keyring, open_file, seal_file};
 
-/// The same key in each run, so that a finding can be repeated: 32 bytes of digits and letters.
+/// A fixed key, so that a finding can be reproduced.
 const KEY: &[u8] = b"prismesh-full-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n";
 
 static KEYRING: LazyLock<Keyring> = LazyLock::new(|| Keyring::parse(KEY).expect("a keyring of one key"));
 
 fuzz_target!(|bytes: &[u8]| {
-    assert!(Cache::open(bytes, &KEYRING, "fuzz").is_err(), "who has no key cannot seal");
+    assert!(open_file::<SavedState>(bytes, &KEYRING, "fuzz").is_err(), "arbitrary bytes are not sealed");
 
     let _ = prismesh::gossip::fuzz::cache(bytes);
 
-    // A good file with one byte changed is none.
+    // A valid file with one changed byte is invalid.
     if let [place, change, ..] = *bytes
         && change != 0
     {
-        let mut file = Cache::default().seal(&KEYRING, "fuzz");
-        assert!(Cache::open(&file, &KEYRING, "fuzz").is_ok());
+        let mut file = seal_file(&SavedState::default(), &KEYRING, "fuzz");
+        assert!(open_file::<SavedState>(&file, &KEYRING, "fuzz").is_ok());
         let place = usize::from(place) % file.len();
         file[place] ^= change;
-        assert!(Cache::open(&file, &KEYRING, "fuzz").is_err(), "byte {place} may not be changed");
+        assert!(open_file::<SavedState>(&file, &KEYRING, "fuzz").is_err(), "a change of byte {place} must be detected");
     }
 });

@@ -1,4 +1,4 @@
-//! A configuration file. A good one, printed as `prismesh config check` does, says the same again.
+//! A configuration file. What `prismesh config check` prints for a valid one has the same meaning.
 #![no_main]
 
 use std::io;
@@ -12,18 +12,18 @@ use prismesh::world::{BoxFuture, Store};
 
 const FILE: &str = "config.yaml";
 
-/// A disk with the one file, and with a keyring wherever the file says that there is one.
+/// A disk with the configuration file. Every other file exists and is a keyring, except for certificates.
 struct Disk<'a>(&'a [u8]);
 
 impl Store for Disk<'_> {
-    fn read<'a>(&'a self, path: &'a Path, most: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
+    fn read<'a>(&'a self, path: &'a Path, max: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
         Box::pin(async move {
             let content = match path.to_str() {
                 Some(FILE) => self.0,
                 Some(path) if path.ends_with(".crt") => return Err(io::ErrorKind::NotFound.into()),
                 _ => b"MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n",
             };
-            if content.len() > most { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(content.to_vec()) }
+            if content.len() > max { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(content.to_vec()) }
         })
     }
 
@@ -32,25 +32,23 @@ impl Store for Disk<'_> {
     }
 
     fn mode<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        Box::pin(async move {
-        Ok(0o600)
-        })
+        Box::pin(async { Ok(0o600) })
     }
 }
 
 fn load(file: &[u8]) -> Result<Loaded, ConfigError> {
     let sources = Sources { file: Some(PathBuf::from(FILE)), hostname: Some("node".to_owned()), ..Sources::default() };
     let disk = Disk(file);
-    // Nothing in it waits.
+    // The disk answers at once, so that no runtime is needed.
     match pin!(Config::load(&sources, &disk)).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(loaded) => loaded,
-        Poll::Pending => unreachable!("the disk answers at once"),
+        Poll::Pending => unreachable!("nothing waits"),
     }
 }
 
-/// What is said, without where.
+/// The values of all settings, without their origins.
 fn texts(loaded: &Loaded) -> Vec<(Setting, Vec<&str>)> {
-    let text = |setting: Setting| loaded.effective.values(setting).iter().map(|written| written.text.as_str()).collect();
+    let text = |setting: Setting| loaded.effective.values(setting).iter().map(|value| value.text.as_str()).collect();
     Setting::ALL.into_iter().map(|setting| (setting, text(setting))).collect()
 }
 
@@ -59,7 +57,7 @@ fuzz_target!(|bytes: &[u8]| {
         Ok(loaded) => {
             let printed = loaded.effective.to_yaml();
             let again = load(printed.as_bytes()).unwrap_or_else(|error| panic!("{error}\n{printed}"));
-            // Not the whole of it: what was a default is a person's will once it stands in a file.
+            // Only the texts are equal: a default value counts as configured once it is in a file.
             assert_eq!(texts(&again), texts(&loaded), "{printed}");
         }
         Err(error) => assert!(!error.to_string().contains('\n'), "an error is one line: {error}"),

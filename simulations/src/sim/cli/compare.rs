@@ -1,31 +1,30 @@
-//! `compare`: two revisions or configurations, the same scenarios and seeds.
+//! `compare`: results of two revisions or configurations with the same scenarios and seeds.
 
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
 
-use super::table::Table;
-use crate::sim::compare::{Moved, Sense, compare};
+use super::support::table::Table;
 use crate::sim::results::Results;
-use crate::sim::words::count;
+use crate::sim::results::compare::{Difference, Direction, compare};
+use crate::sim::results::format::count;
 
-/// Which results.
 #[derive(Debug, Args)]
 pub struct Compare {
-    /// results.json of a sweep, as it was.
+    /// Results before the change: results.json of `sweep --out`, or a file of `run --json`.
     #[arg(value_name = "RESULTS_A")]
     before: PathBuf,
-    /// And as it is.
+    /// Results after the change.
     #[arg(value_name = "RESULTS_B")]
     after: PathBuf,
-    /// Only what got worse.
+    /// Show only what got worse.
     #[arg(long)]
     worse: bool,
 }
 
 impl Compare {
-    pub(super) fn execute(&self) -> anyhow::Result<bool> {
+    pub(crate) fn execute(&self) -> anyhow::Result<bool> {
         let (before, after) = (Results::read(&self.before)?, Results::read(&self.after)?);
         for (path, results) in [(&self.before, &before), (&self.after, &after)] {
             let build = &results.build;
@@ -36,24 +35,31 @@ impl Compare {
         for missing in &compared.missing {
             say!("{missing}");
         }
-        let shown: Vec<&Moved> = compared.moved.iter().filter(|moved| !self.worse || moved.sense == Sense::Worse).collect();
+        let shown: Vec<&Difference> =
+            compared.differences.iter().filter(|difference| !self.worse || difference.direction == Direction::Worse).collect();
         if !shown.is_empty() {
             let mut table = Table::new(&["scenario", "what", "was", "is", ""]);
-            for moved in shown {
-                let (from, to) = moved.from_to.clone();
-                table.row(vec![moved.scenario.clone(), moved.what.clone(), from, to, moved.sense.word().to_owned()]);
+            for difference in shown {
+                let (from, to) = difference.from_to.clone();
+                table.row(vec![
+                    difference.scenario.clone(),
+                    difference.what.clone(),
+                    from,
+                    to,
+                    difference.direction.word().to_owned(),
+                ]);
             }
             for line in table.lines() {
                 say!("{line}");
             }
         }
-        let of = |sense| compared.moved.iter().filter(|moved| moved.sense == sense).count();
+        let of = |direction| compared.differences.iter().filter(|difference| difference.direction == direction).count();
         say!(
-            "{} on both sides: {} worse, {} better, {} otherwise different, beyond the spread of seeds",
+            "{} on both sides; differences beyond the spread over seeds: {} worse, {} better, {} neutral",
             count(compared.runs, "run"),
-            of(Sense::Worse),
-            of(Sense::Better),
-            of(Sense::Neither)
+            of(Direction::Worse),
+            of(Direction::Better),
+            of(Direction::Neither)
         );
         Ok(!compared.worse())
     }

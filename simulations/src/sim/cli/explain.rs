@@ -1,53 +1,47 @@
-//! `explain`: what a node's agent thought at one moment of a run, in its own words.
+//! `explain`: the output of `prismesh explain` for one node at one time of a run.
 
 use clap::Args;
 
-use super::story::Story;
-use crate::sim::run::{self, Options};
-use crate::sim::span::{self, Span};
-use crate::sim::state::Ms;
+use super::support::selection::ScenarioArgs;
+use crate::sim::model::state::Ms;
+use crate::sim::play::run::{self, Options};
+use crate::span::{self, Span};
 
-/// After the question the run goes on for as long as an answer may take.
-const ANSWER: Ms = 6_000;
+/// Maximum time until an agent answers, in ms.
+const ANSWER_TIMEOUT: Ms = 6_000;
 
-/// Whom to ask, and when.
 #[derive(Debug, Args)]
 pub struct Explain {
     #[command(flatten)]
-    story: Story,
-    /// The node whose agent is asked.
+    selection: ScenarioArgs,
+    /// Name of the node.
     #[arg(long)]
     node: String,
-    /// When, such as 12.5s; a bare number is milliseconds.
+    /// Time since the start of the run, such as 12.5s. A number without a unit is in milliseconds.
     #[arg(long, value_parser = span::parse, value_name = "TIME")]
     at: Ms,
-    /// Print the agent's whole status as JSON.
+    /// Print the complete status as JSON.
     #[arg(long)]
     json: bool,
 }
 
 impl Explain {
-    pub(super) fn execute(&self) -> anyhow::Result<bool> {
-        let told = self.story.tell()?;
-        let (name, mut plan) = (told.scenario.name, told.plan);
-        anyhow::ensure!(
-            self.at <= plan.lasts,
-            "--at {}: that is after the end of {name}, which lasts {}",
-            Span(self.at),
-            Span(plan.lasts)
-        );
+    pub(crate) fn execute(&self) -> anyhow::Result<bool> {
+        let selected = self.selection.select()?;
+        let (name, mut plan) = (selected.scenario.name, selected.plan);
+        anyhow::ensure!(self.at <= plan.lasts, "--at {}: {name} ends at {}", Span(self.at), Span(plan.lasts));
         let names = plan.names();
         anyhow::ensure!(
             names.contains(&self.node),
-            "--node {}: no node of {name} has that name; there are {}",
+            "--node {}: {name} has no such node; its nodes are {}",
             self.node,
             names.join(", ")
         );
-        plan.lasts = plan.lasts.min(self.at + ANSWER);
-        let ask = Some((self.node.clone(), self.at));
-        let options = Options { ask, sabotage: self.story.sabotage, ..Options::default() };
-        let ran = run::run(&plan, self.story.seed, &options).map_err(|error| self.story.cannot(error, name))?;
-        match ran.asked {
+        plan.lasts = plan.lasts.min(self.at + ANSWER_TIMEOUT);
+        let query = Some((self.node.clone(), self.at));
+        let options = Options { query, mutation: self.selection.mutator, ..Options::default() };
+        let result = run::run(&plan, self.selection.seed, &options).map_err(|error| self.selection.located(error, name))?;
+        match result.status {
             Some(Ok(status)) if self.json => {
                 let status: serde_json::Value = serde_json::from_slice(&status)?;
                 say!("{status:#}");
@@ -55,14 +49,14 @@ impl Explain {
             }
             Some(Ok(status)) => {
                 say!("{} at {}", self.node, Span(self.at));
-                say!("{}", prismesh::cli::explained(&status)?.trim_end());
+                say!("{}", prismesh::cli::explanation(&status)?.trim_end());
                 Ok(true)
             }
             Some(Err(why)) => {
                 say!("{} at {}: {why}", self.node, Span(self.at));
                 Ok(false)
             }
-            None => anyhow::bail!("nobody asked"),
+            None => anyhow::bail!("the run did not query the agent"),
         }
     }
 }

@@ -1,13 +1,13 @@
-//! The command line of the simulations: one file a subcommand.
+//! The command line of the simulations, one file per subcommand.
 //!
-//! Exit codes: 0 all held, 1 something was broken, 2 it was called wrongly or a file is bad.
-#![expect(clippy::print_stderr, reason = "this is what people read")]
+//! Exit codes: 0 success, 1 a run failed, 2 wrong usage or an invalid file.
+#![expect(clippy::print_stderr, reason = "a command-line program")]
 
 use std::process::ExitCode;
 
 use clap::Subcommand;
 
-/// Prints a line. Who reads only the first of them, as in `list | head -1`, wants no complaint about the rest.
+/// Prints a line. A closed pipe is not an error, as in `list | head -1`.
 macro_rules! say {
     ($($what:tt)*) => {{
         use std::io::Write as _;
@@ -15,63 +15,64 @@ macro_rules! say {
     }};
 }
 
-mod baselines;
-mod calibrate;
 mod compare;
 mod explain;
-mod growth;
 mod list;
-mod pool;
+mod measure;
+mod mutators;
 mod replay;
+#[cfg(feature = "report")]
 mod report;
-mod reports;
 mod run;
-pub mod sabotages;
 mod shrink;
-mod story;
+mod support;
 mod sweep;
-mod table;
 
-/// What the simulations are asked.
+/// Subcommands that simulate clusters.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Name the scenarios.
+    /// List the scenarios.
     List(list::List),
-    /// Play one scenario, or a cluster of your own, in virtual time.
+    /// Run one scenario, or your own cluster, in virtual time.
     Run(Box<run::Run>),
-    /// Name the ways to spoil an agent, or see who notices.
-    Sabotages(sabotages::Sabotages),
-    /// Play many scenarios with many seeds, each in a process of its own.
+    /// List the mutators (deliberate defects of agents), or check that the invariants detect them.
+    Mutators(mutators::Mutators),
+    /// Run many scenarios with many seeds.
     Sweep(Box<sweep::Sweep>),
-    /// Take from a story that fails whatever is not needed for it.
+    /// Find the smallest plan that still fails.
     Shrink(Box<shrink::Shrink>),
-    /// Show what `prismesh explain` shows on one node of a simulated cluster at one moment.
+    /// Show `prismesh explain` for one node at one time of a run.
     Explain(Box<explain::Explain>),
-    /// Measure what peers' reports are worth to a node that has just come.
-    Reports(reports::Reports),
-    /// Measure how things grow with the size of a cluster.
-    Growth(growth::Growth),
-    /// Look whether the engine decides as it did when an event log was written.
+    /// Measure how much priors (round trips that other nodes report) help a new node.
+    Priors(measure::priors::Priors),
+    /// Measure costs and convergence times of clusters of several sizes.
+    Growth(measure::growth::Growth),
+    /// Run the same faults on real sockets and in the model, and compare them.
+    Calibrate(measure::calibrate::Calibrate),
+    /// Check that the engine still makes the decisions of a recorded event log.
     Replay(replay::Replay),
-    /// Make a page of results, to be looked at.
+    /// Create an HTML page of results.
+    #[cfg(feature = "report")]
     Report(report::Report),
-    /// Set two results side by side: the same scenarios and seeds, and what moved.
+    /// Compare two results of the same scenarios and seeds.
     Compare(compare::Compare),
 }
 
 impl Command {
-    /// Does it.
+    /// Runs the subcommand.
     pub fn main(self) -> ExitCode {
         let done = match self {
             Command::List(list) => list.execute(),
             Command::Run(run) => run.execute(),
-            Command::Sabotages(sabotages) => sabotages.execute(),
+            Command::Mutators(mutations) => mutations.execute(),
             Command::Sweep(sweep) => sweep.execute(),
             Command::Shrink(shrink) => shrink.execute(),
             Command::Explain(explain) => explain.execute(),
-            Command::Reports(reports) => reports.execute(),
+            Command::Priors(reports) => reports.execute(),
             Command::Growth(growth) => growth.execute(),
+            Command::Calibrate(calibrate) => calibrate.execute(),
             Command::Replay(replay) => replay.execute(),
+            #[cfg(feature = "report")]
             Command::Report(report) => report.execute(),
             Command::Compare(compare) => compare.execute(),
         };

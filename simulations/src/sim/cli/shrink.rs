@@ -1,4 +1,4 @@
-//! `shrink`: the smallest story that still breaks the same thing.
+//! `shrink`: searches for the smallest plan with the same failure.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -7,139 +7,143 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 
-use super::pool::{self, Job, Played};
-use super::story::{NO_FIGURE, Story};
-use crate::sim::file;
-use crate::sim::outcome::Outcome;
-use crate::sim::plan::Plan;
-use crate::sim::words;
+use super::support::jobs::{self, FinishedRun, Job};
+use super::support::selection::{ScenarioArgs, UNKNOWN_FIGURE};
+use crate::sim::plan::{Plan, file};
+use crate::sim::results::format;
+use crate::sim::results::outcome::Outcome;
 
-/// A complaint is known again by so much of it.
-const KNOWN_BY: usize = 60;
+/// Number of characters in which two errors must agree to be the same failure.
+const COMPARED_LENGTH: usize = 60;
 
-/// Which failure, and how long to look for a smaller one.
 #[derive(Debug, Args)]
 pub struct Shrink {
     #[command(flatten)]
-    story: Story,
-    /// Keep this invariant broken [default: whatever is broken first]
-    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(1..=11))]
+    selection: ScenarioArgs,
+    /// Number of the invariant that must stay violated [default: the first failure]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(1..))]
     invariant: Option<u8>,
-    /// Runs at most.
+    /// Maximum number of runs.
     #[arg(long, default_value_t = 200, value_name = "N", value_parser = at_least_one)]
     tries: usize,
-    /// A run that takes longer than this on the wall is ended, and has failed.
+    /// End a run after this time, as failed.
     #[arg(long, default_value_t = 120, value_name = "SECONDS")]
-    wall: u64,
-    /// Write the smallest plan to this file [default: a file among the temporary ones]
+    timeout: u64,
+    /// Write the smallest plan to this file [default: a temporary file]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
 
 impl Shrink {
-    pub(super) fn execute(&self) -> anyhow::Result<bool> {
-        let told = self.story.tell()?;
-        let name = told.scenario.name;
-        let dir = tempfile::tempdir().context("cannot make a directory for the plans")?;
-        let mut hunt = Hunt { shrink: self, dir: dir.path(), tries: 0, target: String::new() };
-        let mut best = told.plan.with_names();
-        let first = hunt.play(std::slice::from_ref(&best))?.remove(0).outcome;
+    pub(crate) fn execute(&self) -> anyhow::Result<bool> {
+        let selected = self.selection.select()?;
+        let name = selected.scenario.name;
+        let dir = tempfile::tempdir().context("cannot create a directory for the plans")?;
+        let mut search = Search { shrink: self, dir: dir.path(), tries: 0, target: String::new() };
+        let mut best = selected.plan.with_names();
+        let first = search.play(std::slice::from_ref(&best))?.remove(0).outcome;
         let broken = kinds(&first);
-        hunt.target = match self.invariant {
+        search.target = match self.invariant {
             Some(number) => format!("invariant {number}"),
             None => broken.first().cloned().unwrap_or_default(),
         };
-        if !broken.contains(&hunt.target) {
+        if !broken.contains(&search.target) {
             let why = match (self.invariant, broken.as_slice()) {
-                (_, []) => format!("all holds with seed {}", self.story.seed),
-                (Some(number), others) => format!("invariant {number} holds; what does not: {}", others.join("; ")),
+                (_, []) => format!("no failure with seed {}", self.selection.seed),
+                (Some(number), others) => format!("invariant {number} holds; other failures: {}", others.join("; ")),
                 (None, others) => others.join("; "),
             };
-            anyhow::bail!("there is nothing to shrink of {name}: {why}");
+            anyhow::bail!("{name} cannot be shrunk: {why}");
         }
         let out = self.out(name)?;
-        eprintln!("broken: {}; with {}", hunt.target, size(&best));
-        while hunt.round(&mut best)? && hunt.left() > 0 {}
-        let yaml = file::written(&best)?;
+        eprintln!("failure: {}; {}", search.target, size(&best));
+        while search.round(&mut best)? && search.left() > 0 {}
+        let yaml = file::to_yaml(&best)?;
         std::fs::write(&out, &yaml).with_context(|| format!("cannot write {}", out.display()))?;
         say!("{}", yaml.trim_end());
-        eprintln!("{} still break {}; {} after {}", size(&best), hunt.target, out.display(), words::count(hunt.tries, "run"));
-        if hunt.left() == 0 {
-            eprintln!("more tries may find less: --tries");
+        eprintln!(
+            "{} still fail ({}); written to {} after {}",
+            size(&best),
+            search.target,
+            out.display(),
+            format::count(search.tries, "run")
+        );
+        if search.left() == 0 {
+            eprintln!("more runs may find a smaller plan: --tries");
         }
-        eprintln!("again:  {}", self.of(&out).command("run"));
+        eprintln!("repeat:  {}", self.of(&out).command("run"));
         Ok(true)
     }
 
-    /// Where the smallest plan goes: it can be written before a search of minutes begins.
+    /// The file for the smallest plan. It is written once before the search, which takes minutes.
     fn out(&self, name: &str) -> anyhow::Result<PathBuf> {
-        let usual = || std::env::temp_dir().join(format!("{name}-{}.yaml", self.story.seed));
+        let usual = || std::env::temp_dir().join(format!("{name}-{}.yaml", self.selection.seed));
         let out = self.out.clone().unwrap_or_else(usual);
         std::fs::write(&out, "").with_context(|| format!("cannot write {}", out.display()))?;
         Ok(out)
     }
 
-    /// The same story with its plan in a file.
-    fn of(&self, plan: &Path) -> Story {
-        Story { cluster: Some(plan.to_owned()), faults: None, smallest: false, ..self.story.clone() }
+    /// The same scenario with its plan in a file.
+    fn of(&self, plan: &Path) -> ScenarioArgs {
+        ScenarioArgs { cluster: Some(plan.to_owned()), faults: None, smallest: false, ..self.selection.clone() }
     }
 }
 
 fn at_least_one(text: &str) -> Result<usize, String> {
-    text.parse().ok().filter(|tries| *tries > 0).ok_or_else(|| "at least one run is needed to see what is broken".to_owned())
+    text.parse().ok().filter(|tries| *tries > 0).ok_or_else(|| "at least one run is needed".to_owned())
 }
 
 fn size(plan: &Plan) -> String {
-    format!("{} and {}", words::count(plan.cluster.nodes.len(), "node"), words::count(plan.steps.len(), "step"))
+    format!("{} and {}", format::count(plan.cluster.nodes.len(), "node"), format::count(plan.steps.len(), "step"))
 }
 
-/// What is broken, so that it is known again when names and numbers in it are others.
+/// The failures, without numbers, so that the same failure of another plan is recognised.
 fn kinds(outcome: &Outcome) -> Vec<String> {
-    let complaint = |text: &String| {
+    let error = |text: &String| {
         let what = text.split_once(" ms: ").filter(|(at, _)| at.starts_with("at ")).map_or(text.as_str(), |(_, what)| what);
-        let plain: String = what.chars().filter(|sign| !sign.is_ascii_digit()).take(KNOWN_BY).collect();
-        format!("complaint {}", plain.trim())
+        let plain: String = what.chars().filter(|sign| !sign.is_ascii_digit()).take(COMPARED_LENGTH).collect();
+        format!("error {}", plain.trim())
     };
-    // A story too small to have a figure at all does not break what was expected of it.
-    let promised = outcome.broken_promises.iter().any(|promise| !promise.ends_with(NO_FIGURE));
-    let others = outcome.broken_kinds().into_iter().filter(|kind| kind != "complaint" && (promised || kind != "promise"));
-    others.chain(outcome.complaints.iter().map(complaint)).collect()
+    // A cluster that is too small to have a figure is not the same failure.
+    let failed = outcome.failed_expectations.iter().any(|failure| !failure.ends_with(UNKNOWN_FIGURE));
+    let others = outcome.broken_kinds().into_iter().filter(|kind| kind != "error" && (failed || kind != "expectation"));
+    others.chain(outcome.errors.iter().map(error)).collect()
 }
 
-struct Hunt<'a> {
+struct Search<'a> {
     shrink: &'a Shrink,
     dir: &'a Path,
     tries: usize,
     target: String,
 }
 
-impl Hunt<'_> {
+impl Search<'_> {
     fn left(&self) -> usize {
         self.shrink.tries.saturating_sub(self.tries)
     }
 
-    /// Plays these plans, some at a time.
-    fn play(&mut self, plans: &[Plan]) -> anyhow::Result<Vec<Played>> {
+    /// Runs these plans, several at a time.
+    fn play(&mut self, plans: &[Plan]) -> anyhow::Result<Vec<FinishedRun>> {
         let mut jobs = Vec::new();
         for plan in plans {
             self.tries += 1;
             let path = self.dir.join(format!("{}.yaml", self.tries));
-            std::fs::write(&path, file::written(plan)?).context("cannot write a plan")?;
-            let story = self.shrink.of(&path);
-            jobs.push(Job { name: "a smaller plan".to_owned(), seed: story.seed, arguments: story.arguments() });
+            std::fs::write(&path, file::to_yaml(plan)?).context("cannot write a plan")?;
+            let selection = self.shrink.of(&path);
+            jobs.push(Job { name: "a smaller plan".to_owned(), seed: selection.seed, arguments: selection.arguments() });
         }
-        let mut played: Vec<(usize, Played)> = Vec::new();
-        let wall = Duration::from_secs(self.shrink.wall);
-        pool::play_all(&jobs, pool::cores(), wall, |place, it| played.push((place, it)))?;
+        let mut played: Vec<(usize, FinishedRun)> = Vec::new();
+        let timeout = Duration::from_secs(self.shrink.timeout);
+        jobs::run_all(&jobs, jobs::cores(), timeout, |place, it| played.push((place, it)))?;
         played.sort_by_key(|(place, _)| *place);
         Ok(played.into_iter().map(|(_, it)| it).collect())
     }
 
-    /// The first of these that is still broken, and which it is. Plans that cannot be played are left out.
+    /// The first of these plans that still fails, with its index. Invalid plans are skipped.
     fn first_broken(&mut self, plans: Vec<Plan>) -> anyhow::Result<Option<(usize, Plan)>> {
-        let plans = plans.into_iter().enumerate().filter(|(_, plan)| plan.faulty().is_none());
+        let plans = plans.into_iter().enumerate().filter(|(_, plan)| plan.problem().is_none());
         let plans: Vec<(usize, Plan)> = plans.take(self.left()).collect();
-        for some in plans.chunks(pool::cores()) {
+        for some in plans.chunks(jobs::cores()) {
             let played = self.play(&some.iter().map(|(_, plan)| plan.clone()).collect::<Vec<_>>())?;
             let still = some.iter().zip(played).find(|(_, it)| kinds(&it.outcome).contains(&self.target));
             if let Some(((place, plan), _)) = still {
@@ -150,7 +154,7 @@ impl Hunt<'_> {
         Ok(None)
     }
 
-    /// Tries everything once, and says whether something became smaller.
+    /// Tries every simplification once. Returns whether the plan became smaller.
     fn round(&mut self, best: &mut Plan) -> anyhow::Result<bool> {
         let steps = self.remove(best, |plan| plan.steps.len(), Plan::without_steps)?;
         let nodes = self.remove(best, |plan| plan.cluster.nodes.len(), Plan::without_nodes)?;
@@ -163,7 +167,7 @@ impl Hunt<'_> {
         Ok(steps || nodes || names || simpler)
     }
 
-    /// Takes away halves, then quarters, and so on down to one by one, whatever is not needed.
+    /// Removes items that are not needed: first halves, then quarters, down to single items.
     fn remove(
         &mut self,
         best: &mut Plan,

@@ -1,4 +1,4 @@
-//! `sweep`: many scenarios with many seeds.
+//! `sweep`: runs many scenarios with many seeds.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
@@ -10,95 +10,93 @@ use anyhow::Context as _;
 use clap::Args;
 use tokio::time::Instant;
 
-use super::baselines;
-use super::pool::{self, Job, Played};
-use super::story::{matching, name_of};
-use super::table::Table;
+use super::support::jobs::{self, FinishedRun, Job};
+use super::support::selection::{matching, name_of};
+use super::support::table::Table;
+use super::support::{baselines, chance};
 use crate::scenarios;
-use crate::sim::baseline::{Baseline, Checked};
-use crate::sim::file;
-use crate::sim::outcome::{Outcome, PROGRAM};
+use crate::sim::plan::file;
+use crate::sim::results::baseline::{Baseline, BaselineCheck};
+use crate::sim::results::outcome::{Outcome, PROGRAM};
 use crate::sim::results::{self, Results};
 use crate::sim::scenario::{Class, Scenario};
 
-/// Failures that are listed in full.
-const LISTED: usize = 30;
-/// How the committed baseline is made.
-const BASELINE_AGAIN: &str = "sweep --seeds 3 --write-baseline simulations/baseline.json";
-/// The width of the progress bar.
-const BAR: usize = 30;
+/// Number of failed runs that are described.
+const MAX_FAILURES: usize = 30;
+/// Arguments that write the committed baseline.
+const WRITE_BASELINE: &str = "sweep --seeds 2 --write-baseline simulations/baseline.json";
+const BAR_WIDTH: usize = 30;
 
-/// Which runs, and where they are kept.
 #[derive(Debug, Args)]
 pub struct Sweep {
-    /// So many seeds of each scenario.
+    /// Number of seeds per scenario.
     #[arg(long, default_value_t = 10, value_name = "N")]
     seeds: u64,
     /// The first seed.
     #[arg(long, default_value_t = 1, value_name = "S")]
     from: u64,
-    /// The long scenarios in place of the quick ones.
+    /// Run the long scenarios instead of the quick ones.
     #[arg(long)]
     long: bool,
-    /// Only these scenarios, quick or long; a * at the end of a name stands for whatever follows.
+    /// Run only these scenarios, quick or long. A * at the end of a name matches any rest.
     #[arg(long, num_args = 1.., value_name = "NAME")]
     only: Vec<String>,
-    /// A cluster of your own, a YAML file, in place of the scenarios.
+    /// Run the plan of this YAML file instead of the scenarios.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["long", "only", "smallest", "baseline", "write_baseline"])]
     cluster: Option<PathBuf>,
-    /// The smallest cluster in which each story means something.
+    /// Use the smallest cluster that each scenario permits.
     #[arg(long)]
     smallest: bool,
     /// Write results.json to this directory.
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Play everything again with the external balancer alone, and with a model of KubePrism's published rules, in prismesh's place.
+    /// Repeat all runs with the load balancer alone, and with a model of KubePrism's published rules, in place of prismesh.
     #[arg(long)]
     baselines: bool,
-    /// Fail if figures are worse than in this file beyond a tolerance.
+    /// Fail if figures are worse than in this baseline, beyond a tolerance.
     #[arg(long, value_name = "FILE")]
     baseline: Option<PathBuf>,
-    /// Write figures to this file, for --baseline; what it holds of scenarios that are not played is kept.
+    /// Write a baseline to this file. Scenarios that are not run keep their entries.
     #[arg(long, value_name = "FILE", conflicts_with = "baseline")]
     write_baseline: Option<PathBuf>,
-    /// A run that takes longer than this on the wall is ended, and has failed.
+    /// End a run after this time, as failed.
     #[arg(long, default_value_t = 300, value_name = "SECONDS")]
-    wall: u64,
-    /// Runs at the same time [default: as many as there are cores]
+    timeout: u64,
+    /// Number of parallel runs [default: the number of cores]
     #[arg(long, value_name = "N")]
     jobs: Option<usize>,
 }
 
 impl Sweep {
-    pub(super) fn execute(&self) -> anyhow::Result<bool> {
-        let stories = self.stories()?;
+    pub(crate) fn execute(&self) -> anyhow::Result<bool> {
+        let selected = self.selected()?;
         let baseline = self.baseline.as_deref().map(Baseline::read).transpose()?;
         if let Some(baseline) = &baseline {
             baseline.suits(&self.seeds().collect(), self.smallest)?;
         }
         if let Some(dir) = &self.out {
-            std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+            std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         }
         let begun = Instant::now();
-        let results = self.play(&stories)?;
+        let results = self.play(&selected)?;
         if let Some(dir) = &self.out {
             results::write_json(&dir.join("results.json"), &results)?;
         }
         summary(&results, begun.elapsed());
         list_failures(&results);
         if self.baselines {
-            baselines::tell(&results.outcomes, &results.baselines);
+            baselines::print(&results.outcomes, &results.baselines);
         }
         if let Some(dir) = &self.out {
             say!("written to {}", dir.join("results.json").display());
         }
         let passed = results.outcomes.iter().all(Outcome::passed);
         if let Some(path) = &self.write_baseline {
-            anyhow::ensure!(passed, "runs that failed are no baseline: {} was left as it is", path.display());
+            anyhow::ensure!(passed, "some runs failed, so {} was not changed", path.display());
             self.write(&results, path)?;
         }
         let kept = baseline.map(|baseline| baseline.check(&results.outcomes, self.smallest)).transpose()?;
-        Ok(passed & kept.is_none_or(|checked| tell_checked(&checked)))
+        Ok(passed & kept.is_none_or(|checked| print_baseline_check(&checked)))
     }
 
     fn write(&self, results: &Results, path: &Path) -> anyhow::Result<()> {
@@ -112,8 +110,8 @@ impl Sweep {
         Ok(())
     }
 
-    /// What is played, and what follows `run` to name it.
-    fn stories(&self) -> anyhow::Result<Vec<(String, Vec<String>)>> {
+    /// Names of scenarios, with the arguments of `run` that select them.
+    fn selected(&self) -> anyhow::Result<Vec<(String, Vec<String>)>> {
         if let Some(path) = &self.cluster {
             file::plan(path)?;
             return Ok(vec![(name_of(path), vec!["--cluster".to_owned(), path.to_string_lossy().into_owned()])]);
@@ -145,13 +143,13 @@ impl Sweep {
         Job { name: name.clone(), seed, arguments }
     }
 
-    fn play(&self, stories: &[(String, Vec<String>)]) -> anyhow::Result<Results> {
-        let jobs: Vec<Job> = stories.iter().flat_map(|story| self.seeds().map(|seed| self.job(story, seed))).collect();
-        anyhow::ensure!(!jobs.is_empty(), "there is nothing to play");
-        let mut played: BTreeMap<usize, Played> = BTreeMap::new();
+    fn play(&self, selected: &[(String, Vec<String>)]) -> anyhow::Result<Results> {
+        let jobs: Vec<Job> = selected.iter().flat_map(|one| self.seeds().map(|seed| self.job(one, seed))).collect();
+        anyhow::ensure!(!jobs.is_empty(), "no run is selected");
+        let mut played: BTreeMap<usize, FinishedRun> = BTreeMap::new();
         let mut bar = Bar::new(jobs.len());
-        let at_once = self.jobs.unwrap_or_else(pool::cores);
-        pool::play_all(&jobs, at_once, Duration::from_secs(self.wall), |place, it| {
+        let at_once = self.jobs.unwrap_or_else(jobs::cores);
+        jobs::run_all(&jobs, at_once, Duration::from_secs(self.timeout), |place, it| {
             bar.advance(&it.outcome);
             played.insert(place, it);
         })?;
@@ -160,7 +158,7 @@ impl Sweep {
         let outcomes = played.into_values().map(|it| it.outcome).collect();
         let mut results = Results::of(outcomes, wall_s);
         if self.baselines {
-            results.baselines = baselines::play(&jobs, at_once, Duration::from_secs(self.wall))?;
+            results.baselines = baselines::play(&jobs, at_once, Duration::from_secs(self.timeout))?;
         }
         Ok(results)
     }
@@ -168,21 +166,21 @@ impl Sweep {
 
 fn list_failures(results: &Results) {
     let failed: Vec<&Outcome> = results.outcomes.iter().filter(|outcome| !outcome.passed()).collect();
-    for outcome in failed.iter().take(LISTED) {
+    for outcome in failed.iter().take(MAX_FAILURES) {
         say!("FAILED: {}, seed {}", outcome.scenario, outcome.seed);
         for failure in outcome.failures() {
             say!("  {failure}");
         }
-        say!("  again: {}", outcome.command());
+        say!("  repeat: {}", outcome.command());
     }
-    if failed.len() > LISTED {
-        say!("and {} more", failed.len() - LISTED);
+    if failed.len() > MAX_FAILURES {
+        say!("and {} more", failed.len() - MAX_FAILURES);
     }
 }
 
-/// What came of all runs, by scenario.
+/// Prints one row per scenario.
 fn summary(results: &Results, took: Duration) {
-    let mut table = Table::new(&["scenario", "runs", "failed", "broken", "not exercised"]);
+    let mut table = Table::new(&["scenario", "runs", "failed", "failures", "not exercised"]);
     let mut by_scenario: Vec<(&str, Vec<&Outcome>)> = Vec::new();
     for outcome in &results.outcomes {
         match by_scenario.last_mut() {
@@ -204,8 +202,8 @@ fn summary(results: &Results, took: Duration) {
     say!("{runs} runs, {virtual_s} virtual s, in {:.0} s: {}", took.as_secs_f64(), chance(failed, runs));
 }
 
-/// Tells what is worse than the baseline, and whether nothing is.
-fn tell_checked(checked: &Checked) -> bool {
+/// Prints what is worse than the baseline. Returns whether nothing is.
+fn print_baseline_check(checked: &BaselineCheck) -> bool {
     for missing in &checked.missing {
         say!("{missing}");
     }
@@ -213,50 +211,41 @@ fn tell_checked(checked: &Checked) -> bool {
         say!("WORSE than the baseline: {worse}");
     }
     if !checked.worse.is_empty() {
-        say!("if that is as it should be: {PROGRAM} {BASELINE_AGAIN}");
+        say!("if this is intended, write a new baseline: {PROGRAM} {WRITE_BASELINE}");
     } else if checked.scenarios > 0 {
-        say!("no worse than the baseline in {} scenarios", checked.scenarios);
+        say!("not worse than the baseline in {} scenarios", checked.scenarios);
     }
     checked.worse.is_empty()
 }
 
-/// How sure one can be after so many runs. After none of n failed, more than 3/n of all would have been seen with 95%.
-pub(super) fn chance(failed: usize, runs: usize) -> String {
-    if failed > 0 {
-        return format!("{failed} failed");
-    }
-    let most = 100.0 * (3.0 / runs.max(1) as f64).min(1.0);
-    format!("none failed, so with 95% at most {most:.1}% of all runs of this kind would (3/n)")
-}
-
-/// What was broken in some run.
+/// Kinds of failures, with the number of runs.
 fn broken(runs: &[&Outcome]) -> String {
     let mut found: BTreeMap<String, usize> = BTreeMap::new();
     for kind in runs.iter().flat_map(|outcome| outcome.broken_kinds()) {
         *found.entry(kind).or_default() += 1;
     }
-    let told = found.iter().map(|(kind, runs)| format!("{kind} in {runs}"));
-    told.collect::<Vec<_>>().join(", ")
+    let kinds = found.iter().map(|(kind, runs)| format!("{kind} in {runs}"));
+    kinds.collect::<Vec<_>>().join(", ")
 }
 
-/// Invariants that no run could have broken; with its name a half of one whose other half some could have.
+/// Invariants that no run exercised. If only some checks of an invariant were not exercised, they are named.
 fn idle(runs: &[&Outcome]) -> String {
-    let mut looked: BTreeMap<u8, BTreeMap<&str, u64>> = BTreeMap::new();
-    for judged in runs.iter().flat_map(|outcome| &outcome.invariants) {
-        *looked.entry(judged.number).or_default().entry(&judged.name).or_default() += judged.evaluated;
+    let mut evaluated_by_number: BTreeMap<u8, BTreeMap<&str, u64>> = BTreeMap::new();
+    for report in runs.iter().flat_map(|outcome| &outcome.invariants) {
+        *evaluated_by_number.entry(report.number).or_default().entry(&report.name).or_default() += report.evaluated;
     }
-    let told = |(number, halves): (&u8, &BTreeMap<&str, u64>)| {
-        let idle: Vec<&str> = halves.iter().filter(|(_, evaluated)| **evaluated == 0).map(|(name, _)| *name).collect();
+    let describe = |(number, checks): (&u8, &BTreeMap<&str, u64>)| {
+        let idle: Vec<&str> = checks.iter().filter(|(_, evaluated)| **evaluated == 0).map(|(name, _)| *name).collect();
         match idle.as_slice() {
             [] => None,
-            all if all.len() == halves.len() => Some(number.to_string()),
+            all if all.len() == checks.len() => Some(number.to_string()),
             some => Some(format!("{number} ({})", some.join(", "))),
         }
     };
-    looked.iter().filter_map(told).collect::<Vec<_>>().join(" ")
+    evaluated_by_number.iter().filter_map(describe).collect::<Vec<_>>().join(" ")
 }
 
-/// Progress, on a terminal.
+/// A progress bar, if standard error is a terminal.
 struct Bar {
     all: usize,
     done: usize,
@@ -273,10 +262,10 @@ impl Bar {
         self.done += 1;
         self.failed += usize::from(!outcome.passed());
         if self.shown {
-            let full = BAR * self.done / self.all.max(1);
-            let (bar, rest) = ("#".repeat(full), " ".repeat(BAR - full));
+            let full = BAR_WIDTH * self.done / self.all.max(1);
+            let (bar, rest) = ("#".repeat(full), " ".repeat(BAR_WIDTH - full));
             let (done, all, failed, scenario) = (self.done, self.all, self.failed, &outcome.scenario);
-            // The end of the line before may be longer.
+            // Clears the line, because the last one may be longer.
             eprint!("\r\x1b[K[{bar}{rest}] {done} of {all}, {failed} failed, last {scenario} {}", outcome.seed);
             let _ = std::io::stderr().flush();
         }
@@ -292,28 +281,33 @@ impl Bar {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::outcome::Judged;
+    use crate::sim::judge::invariants::InvariantReport;
 
     #[test]
-    fn what_no_run_could_have_broken_is_told_by_its_number_and_half_of_it_by_its_name() {
-        let judged =
-            |number, name: &str, evaluated| Judged { number, name: name.to_owned(), evaluated, broken: 0, first: Vec::new() };
+    fn an_invariant_that_is_partly_exercised_is_listed_with_its_name() {
+        let report = |number, name: &str, evaluated| InvariantReport {
+            number,
+            name: name.to_owned(),
+            evaluated,
+            broken: 0,
+            first: Vec::new(),
+        };
         let invariants = vec![
-            judged(4, "no needless reset", 0),
-            judged(8, "calm in noise", 0),
-            judged(8, "calm after a step", 0),
-            judged(9, "balance of new", 3),
+            report(4, "no needless reset", 0),
+            report(8, "stable under jitter", 0),
+            report(8, "follows a latency step", 0),
+            report(9, "balance of new", 3),
         ];
-        let run = Outcome { invariants, ..Outcome::fallen("calm", 1, Vec::new()) };
+        let run = Outcome { invariants, ..Outcome::without_result("no-faults", 1, Vec::new()) };
         let mut other = run.clone();
-        other.invariants.push(judged(9, "balance of established", 0));
+        other.invariants.push(report(9, "balance of established", 0));
         assert_eq!(idle(&[&run, &other]), "4 8 9 (balance of established)");
     }
 
     #[test]
-    fn no_failure_in_n_runs_is_told_with_its_bound() {
+    fn a_sweep_without_failures_prints_the_rule_of_three() {
         assert!(chance(0, 300).contains("at most 1.0%"));
-        assert!(chance(0, 1).contains("at most 100.0%"));
+        assert_eq!(chance(0, 3), "none failed");
         assert_eq!(chance(2, 300), "2 failed");
     }
 }

@@ -1,128 +1,156 @@
-//! How what a cluster costs and how fast it learns grows with its size: five short stories for each size, and the figures that
-//! are read from the published routings, from what clients saw and from the network.
+//! How costs and reaction times grow with the size of a cluster. Short scenarios for each size give figures from published
+//! routings, from clients and from the network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 
-use prismesh::engine::event::Verdict;
+use prismesh::engine::event::HealthState;
 
-use crate::sim::log::{ClientConn, ClientKind};
-use crate::sim::plan::{Cluster, Fault, Node, Plan, Step, who};
-use crate::sim::run::Ran;
-use crate::sim::state::{MachineId, Mode, Ms};
+use crate::sim::model::log::{ClientConn, ClientKind, GossipInput};
+use crate::sim::model::state::{MachineId, Mode, Ms};
+use crate::sim::plan::{Cluster, Fault, Node, Plan, named};
+use crate::sim::play::run::RunResult;
 
-/// Everybody has come up and has long learnt of everyone.
-pub const BREAKS: Ms = 30_000;
-/// What is looked at for what is usual, before that.
+/// When the scenario's event happens, in ms. By then all nodes know each other.
+pub(crate) const EVENT_AT: Ms = 30_000;
+/// Normal operation is measured for this long before the event.
 const QUIET: Ms = 10_000;
-/// And after it things are watched for so long.
-const WATCHED: Ms = 30_000;
-/// Nodes come up over this time, whatever the size.
+/// The consequences are measured for this long after the event.
+const OBSERVED_FOR: Ms = 30_000;
+/// Nodes start within this time, at any size.
 const STAGGER: Ms = 5_000;
-/// Beside its kubelet each node has a client that opens a new connection this often.
-pub const FRESH_EVERY: Ms = 10_000;
-/// Control planes; the size of a cluster is in its workers.
+/// Interval at which a client of each node opens a connection.
+pub(crate) const CLIENT_INTERVAL: Ms = 10_000;
+/// How long a restarted agent is away.
+const DOWNTIME: Ms = 500;
 const CONTROL_PLANES: usize = 3;
 
-/// A story with more nodes takes minutes.
-const MANY: usize = 200;
+/// Maximum number of nodes for which all scenarios run. With more nodes each takes minutes.
+const ALL_EVENTS_UP_TO: usize = 1_000;
 
-/// Named numbers; the unit is the end of the name.
-pub type Figures = BTreeMap<String, f64>;
+/// Maximum number of nodes for which idle gossip is measured. With more nodes, workers report less often than once in [`QUIET`].
+const IDLE_GOSSIP_UP_TO: usize = 1_250;
 
-/// What happens to a cluster of each size.
+/// Figures by name. The end of the name is the unit.
+pub(crate) type Figures = BTreeMap<String, f64>;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Story {
-    /// One worker in ten comes at the same moment.
+pub(crate) enum GrowthScenario {
+    /// One worker in ten joins, all at the same moment.
     Join,
     /// An apiserver's process dies.
     Dies,
-    /// A control plane's machine loses its power.
+    /// A control plane's machine loses power.
     Vanishes,
-    /// A fourth control plane comes.
+    /// A fourth control plane joins.
     NewControlPlane,
     /// An apiserver drains for 5 s and closes.
     Drains,
+    /// The agent of a core member is restarted, and its apiserver drains 5 s later.
+    CoreRestarts,
+    /// The agents of all workers are restarted at once.
+    WorkersRestart,
 }
 
-impl Story {
-    /// All of them.
-    pub const ALL: [Story; 5] = [Story::Join, Story::Dies, Story::Vanishes, Story::NewControlPlane, Story::Drains];
+impl GrowthScenario {
+    pub(crate) const ALL: [GrowthScenario; 7] = [
+        GrowthScenario::Join,
+        GrowthScenario::Dies,
+        GrowthScenario::Vanishes,
+        GrowthScenario::NewControlPlane,
+        GrowthScenario::Drains,
+        GrowthScenario::CoreRestarts,
+        GrowthScenario::WorkersRestart,
+    ];
 
-    /// Those that are told of a cluster of so many nodes: beyond [`MANY`] only those that everybody asks for.
-    pub fn of(nodes: usize) -> &'static [Story] {
-        if nodes > MANY { &[Story::Join, Story::Dies, Story::NewControlPlane] } else { &Story::ALL }
-    }
-
-    /// As files are named.
-    pub fn name(self) -> &'static str {
-        match self {
-            Story::Join => "growth-join",
-            Story::Dies => "growth-dies",
-            Story::Vanishes => "growth-vanishes",
-            Story::NewControlPlane => "growth-new-control-plane",
-            Story::Drains => "growth-drains",
+    /// The scenarios for this many nodes: beyond [`ALL_EVENTS_UP_TO`] only those that burden gossip most.
+    pub(crate) fn of(nodes: usize) -> &'static [GrowthScenario] {
+        if nodes > ALL_EVENTS_UP_TO {
+            &[GrowthScenario::NewControlPlane, GrowthScenario::CoreRestarts, GrowthScenario::WorkersRestart]
+        } else {
+            &GrowthScenario::ALL
         }
     }
 
-    /// The story in a cluster of so many nodes, those that come later among them.
-    pub fn plan(self, nodes: usize) -> Plan {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            GrowthScenario::Join => "growth-join",
+            GrowthScenario::Dies => "growth-dies",
+            GrowthScenario::Vanishes => "growth-vanishes",
+            GrowthScenario::NewControlPlane => "growth-new-control-plane",
+            GrowthScenario::Drains => "growth-drains",
+            GrowthScenario::CoreRestarts => "growth-core-restarts",
+            GrowthScenario::WorkersRestart => "growth-workers-restart",
+        }
+    }
+
+    /// The plan for this many nodes, including those that join later.
+    pub(crate) fn plan(self, nodes: usize) -> Plan {
         let workers = nodes.saturating_sub(CONTROL_PLANES);
-        let joining = if self == Story::Join { (nodes / 10).max(1) } else { 0 };
+        let joining = if self == GrowthScenario::Join { (nodes / 10).max(1) } else { 0 };
         let worker = |place: usize| Node { zone: place % 3, later: place + joining >= workers, ..Node::default() };
         let mut all: Vec<Node> =
             (0..CONTROL_PLANES).map(|place| Node { control_plane: true, zone: place % 3, ..Node::default() }).collect();
         all.extend((0..workers).map(worker));
-        if self == Story::NewControlPlane {
+        if self == GrowthScenario::NewControlPlane {
             all.push(Node { control_plane: true, later: true, ..Node::default() });
         }
         let cluster = Cluster {
             zones: vec![vec![2, 4, 6], vec![4, 2, 4], vec![6, 4, 2]],
             nodes: all,
             stagger: STAGGER,
-            fresh_every: FRESH_EVERY,
+            fresh_every: CLIENT_INTERVAL,
             ..Cluster::default()
         };
         let newcomers = (workers - joining.min(workers)..workers).map(|place| format!("worker-{}", place + 1)).collect();
+        let plan = Plan::new(cluster, EVENT_AT + OBSERVED_FOR);
         let what = match self {
-            Story::Join => Fault::Join { of: newcomers },
-            Story::Dies => Fault::Apiserver { of: who("cp-2"), mode: Mode::Refusing },
-            Story::Vanishes => Fault::Machine { of: who("cp-2") },
-            Story::NewControlPlane => Fault::Join { of: who("cp-4") },
-            Story::Drains => Fault::Drain { of: who("cp-2") },
+            GrowthScenario::Join => Fault::Join { of: newcomers },
+            GrowthScenario::Dies => Fault::Apiserver { of: named("cp-2"), mode: Mode::Refusing },
+            GrowthScenario::Vanishes => Fault::Machine { of: named("cp-2") },
+            GrowthScenario::NewControlPlane => Fault::Join { of: named("cp-4") },
+            GrowthScenario::Drains => Fault::Drain { of: named("cp-2") },
+            GrowthScenario::CoreRestarts => {
+                let restart = plan.fault(EVENT_AT, DOWNTIME, Fault::AgentKilled { of: named("cp-2") });
+                return restart.step(EVENT_AT + DOWNTIME + 5_000, Fault::Drain { of: named("cp-2") });
+            }
+            GrowthScenario::WorkersRestart => {
+                return plan.fault(EVENT_AT, DOWNTIME, Fault::AgentKilled { of: named("worker-*") });
+            }
         };
-        Plan { cluster, steps: vec![Step { at: BREAKS, lasts: None, what }], lasts: BREAKS + WATCHED }
+        plan.step(EVENT_AT, what)
     }
 }
 
-/// What a run of one of the stories shows; of another plan, what can be said of any.
-pub fn figures(ran: &Ran) -> Figures {
-    let mut found = Found { ran, figures: Figures::new() };
+/// Figures of a run of one of these scenarios; of any other plan, those that always apply.
+pub(crate) fn figures(result: &RunResult) -> Figures {
+    let mut found = Measurement { result, figures: Figures::new() };
     found.costs();
-    if let Some(step) = ran.plan.steps.first() {
+    for step in &result.plan.steps {
         match &step.what {
-            Fault::Apiserver { of, .. } => found.lost("dead", step.at, &ran.machines(of)),
-            Fault::Machine { of } => found.lost("vanished", step.at, &ran.machines(of)),
-            Fault::Drain { of } => found.drained(step.at, &ran.machines(of)),
-            Fault::Join { of } => found.joined(&ran.machines(of)),
+            Fault::Apiserver { of, .. } => found.lost("dead", step.at, &result.machines(of)),
+            Fault::Machine { of } => found.lost("vanished", step.at, &result.machines(of)),
+            Fault::Drain { of } => found.drained(step.at, &result.machines(of)),
+            Fault::Join { of } => found.joined(&result.machines(of)),
+            Fault::AgentKilled { of } => found.restarted(step.at, &result.machines(of)),
             _ => {}
         }
     }
     found.figures
 }
 
-struct Found<'a> {
-    ran: &'a Ran,
+struct Measurement<'a> {
+    result: &'a RunResult,
     figures: Figures,
 }
 
-impl Found<'_> {
+impl Measurement<'_> {
     fn put(&mut self, name: impl Into<String>, value: f64) {
         self.figures.insert(name.into(), value);
     }
 
-    /// The first and the last of some moments, in seconds after another one.
+    /// The first and the last of some times, in seconds after another one.
     fn first_and_last(&mut self, name: &str, after: Ms, moments: &[Ms]) {
         let seconds = |at: &Ms| at.saturating_sub(after) as f64 / 1e3;
         if let (Some(first), Some(last)) = (moments.iter().min(), moments.iter().max()) {
@@ -131,53 +159,65 @@ impl Found<'_> {
         }
     }
 
-    /// What a quiet cluster costs, and how fast it came up.
+    /// The cost of normal operation, and how fast nodes started.
     fn costs(&mut self) {
-        let ran = self.ran;
-        let quiet_to = ran.plan.steps.first().map_or(ran.ended, |step| step.at);
+        let result = self.result;
+        let quiet_to = result.plan.steps.first().map_or(result.ended, |step| step.at);
         let quiet_from = quiet_to.saturating_sub(QUIET);
         let seconds = (quiet_to - quiet_from).max(1) as f64 / 1e3;
-        let there: BTreeSet<MachineId> = ran.in_service(quiet_from, quiet_to);
+        let there: BTreeSet<MachineId> = result.in_service(quiet_from, quiet_to.saturating_sub(1));
         let nodes = there.len().max(1) as f64;
         let place = |at: Ms| usize::try_from(at / 1_000).unwrap_or(usize::MAX);
         let sent = |machine: &MachineId| -> u64 {
-            let bytes = ran.log.gossip.get(machine).map_or(&[][..], Vec::as_slice);
+            let bytes = result.log.gossip.get(machine).map_or(&[][..], Vec::as_slice);
             bytes.iter().take(place(quiet_to)).skip(place(quiet_from)).sum()
         };
-        self.put("gossip_kB_per_node_s", there.iter().map(sent).sum::<u64>() as f64 / 1e3 / seconds / nodes);
-        self.put("gossip_busiest_kB_per_s", there.iter().map(sent).max().unwrap_or(0) as f64 / 1e3 / seconds);
-        let sites = &ran.history.at(quiet_from).sites;
-        let others = |probe: &&super::super::log::ProbeSeen| {
+        if there.len() <= IDLE_GOSSIP_UP_TO {
+            self.put("gossip_kB_per_node_s", there.iter().map(sent).sum::<u64>() as f64 / 1e3 / seconds / nodes);
+            let workers: Vec<u64> =
+                there.iter().filter(|node| !result.plan.cluster.nodes[**node].control_plane).map(sent).collect();
+            self.put("gossip_worker_B_per_s", workers.iter().sum::<u64>() as f64 / seconds / workers.len().max(1) as f64);
+            self.put("gossip_busiest_kB_per_s", there.iter().map(sent).max().unwrap_or(0) as f64 / 1e3 / seconds);
+        }
+        let servers = &result.history.at(quiet_from).servers;
+        let others = |probe: &&crate::sim::model::log::Probe| {
             (quiet_from..quiet_to).contains(&probe.at)
-                && sites.get(&probe.endpoint).is_some_and(|site| site.machine != probe.machine)
+                && servers.get(&probe.endpoint).is_some_and(|server| server.machine != probe.machine)
         };
-        let probes = ran.log.probes.iter().filter(others).count();
-        self.put("probes_per_apiserver_s", probes as f64 / seconds / sites.len().max(1) as f64);
-        self.put("probes_peak_at_start", most_in_a_second(ran, 0..quiet_from) as f64);
-        self.put("engine_steps_per_node_s", ran.steps as f64 / (ran.ended.max(1) as f64 / 1e3) / nodes);
-        let endpoints: BTreeSet<SocketAddr> = sites.keys().copied().collect();
-        let started = |machine: &MachineId| ran.log.runs.values().find(|run| run.machine == *machine).map(|run| run.from);
-        let took =
-            there.iter().filter_map(|node| Some(ran.first(*node, 0, |held| all_ready(held, &endpoints))? - started(node)?));
+        let probes = result.log.probes.iter().filter(others).count();
+        self.put("probes_per_apiserver_s", probes as f64 / seconds / servers.len().max(1) as f64);
+        self.put("probes_peak_at_start", peak_probes(result, 0..quiet_from) as f64);
+        self.put("engine_steps_per_node_s", result.steps as f64 / (result.ended.max(1) as f64 / 1e3) / nodes);
+        let endpoints: BTreeSet<SocketAddr> = servers.keys().copied().collect();
+        let started = |machine: &MachineId| result.log.runs.values().find(|run| run.machine == *machine).map(|run| run.from);
+        let took = there
+            .iter()
+            .filter_map(|node| Some(result.first(*node, 0, |state_of| all_ready(state_of, &endpoints))? - started(node)?));
         let took: Vec<Ms> = took.collect();
         self.first_and_last("start_all_ready", 0, &took);
         self.put("start_never_ready_nodes", (there.len() - took.len()) as f64);
     }
 
-    /// Nodes get off an apiserver, and what was open to it is opened elsewhere.
+    /// Nodes leave an apiserver, and clients connect to others.
     fn lost(&mut self, how: &str, at: Ms, machines: &BTreeSet<MachineId>) {
-        let ran = self.ran;
-        let endpoints = ran.endpoints(machines, at - 1);
-        let nodes: Vec<MachineId> = ran.in_service(at - 1, ran.ended - 1).into_iter().collect();
-        let off = |node: &MachineId| ran.first(*node, at, |held| endpoints.iter().all(|it| held(it) != Some(Verdict::Ready)));
+        let result = self.result;
+        let endpoints = result.endpoints(machines, at - 1);
+        let nodes: Vec<MachineId> = result.in_service(at - 1, result.ended - 1).into_iter().collect();
+        let off = |node: &MachineId| {
+            result.first(*node, at, |state_of| endpoints.iter().all(|it| state_of(it) != Some(HealthState::Ready)))
+        };
         let moments: Vec<Ms> = nodes.iter().filter_map(off).collect();
         self.first_and_last(&format!("{how}_off"), at, &moments);
         self.put(format!("{how}_never_off_nodes"), (nodes.len() - moments.len()) as f64);
-        self.put("probes_peak_after_failure", most_in_a_second(ran, at..ran.ended) as f64);
-        let open = ran.log.clients.iter().filter(|client| carried(ran, client, &endpoints, at) && nodes.contains(&client.node));
+        self.put("probes_peak_after_failure", peak_probes(result, at..result.ended) as f64);
+        let open = result
+            .log
+            .clients
+            .iter()
+            .filter(|client| was_open_to(result, client, &endpoints, at) && nodes.contains(&client.node));
         let open: Vec<&ClientConn> = open.filter(|client| client.kind != ClientKind::Fresh).collect();
         let again = |client: &&ClientConn| {
-            let mut later = ran.log.clients.iter().filter(|other| other.node == client.node && other.kind == client.kind);
+            let mut later = result.log.clients.iter().filter(|other| other.node == client.node && other.kind == client.kind);
             later.find(|other| other.opened >= at && other.first_byte.is_some()).and_then(|other| other.first_byte)
         };
         let restored: Vec<Ms> = open.iter().filter_map(again).collect();
@@ -187,27 +227,55 @@ impl Found<'_> {
     }
 
     fn drained(&mut self, at: Ms, machines: &BTreeSet<MachineId>) {
-        let ran = self.ran;
-        let endpoints = ran.endpoints(machines, at - 1);
-        let nodes = ran.in_service(at - 1, ran.ended - 1);
-        let told = |node: &MachineId| ran.first(*node, at, |held| endpoints.iter().all(|it| held(it) != Some(Verdict::Ready)));
+        let result = self.result;
+        let endpoints = result.endpoints(machines, at - 1);
+        let nodes = result.in_service(at - 1, result.ended - 1);
+        let told = |node: &MachineId| {
+            result.first(*node, at, |state_of| endpoints.iter().all(|it| state_of(it) != Some(HealthState::Ready)))
+        };
         let moments: Vec<Ms> = nodes.iter().filter_map(told).collect();
         self.first_and_last("draining_known", at, &moments);
+        if let Some((own, last)) = machines.iter().filter_map(told).min().zip(moments.iter().max()) {
+            self.put("draining_spread_s", last.saturating_sub(own) as f64 / 1e3);
+        }
         self.put("draining_unknown_nodes", (nodes.len() - moments.len()) as f64);
     }
 
-    /// Workers, or a control plane, have come.
+    /// The other nodes get the new record of a restarted core member; restarted workers get an answer from the core.
+    fn restarted(&mut self, at: Ms, machines: &BTreeSet<MachineId>) {
+        let result = self.result;
+        let Some(first) = result.log.runs.values().find(|run| run.from > at && machines.contains(&run.machine)) else { return };
+        let is_core = result.plan.cluster.nodes[first.machine].control_plane;
+        let is_news = |input: &GossipInput| match input {
+            GossipInput::Record(record) => is_core && record.name == result.names[first.machine],
+            GossipInput::ClusterSize(nodes) => !is_core && *nodes > 1,
+            _ => false,
+        };
+        let learners = result.running(result.ended - 1).filter(|(_, agent)| machines.contains(&agent.machine) != is_core);
+        let took = learners.map(|(run, agent)| {
+            let since = agent.from.max(first.from);
+            let mut inputs = result.log.gossip_inputs.get(&run).into_iter().flatten();
+            inputs.find(|(at, input)| *at >= since && is_news(input)).map_or(result.ended, |(at, _)| *at) - since
+        });
+        self.first_and_last(
+            if is_core { "core_restart_known" } else { "restarted_workers_answered" },
+            0,
+            &took.collect::<Vec<_>>(),
+        );
+    }
+
+    /// Workers or a control plane have joined.
     fn joined(&mut self, machines: &BTreeSet<MachineId>) {
-        let ran = self.ran;
-        let came: Vec<Ms> = ran.log.runs.values().filter(|run| machines.contains(&run.machine)).map(|run| run.from).collect();
-        let endpoints = ran.endpoints(machines, ran.ended);
+        let result = self.result;
+        let came: Vec<Ms> = result.log.runs.values().filter(|run| machines.contains(&run.machine)).map(|run| run.from).collect();
+        let endpoints = result.endpoints(machines, result.ended);
         if endpoints.is_empty() {
-            let sites: BTreeSet<SocketAddr> = ran.history.at(ran.ended).sites.keys().copied().collect();
-            let took = |run: &super::super::log::RunSeen| {
-                let ready = ran.first(run.machine, run.from, |held| all_ready(held, &sites))?;
+            let servers: BTreeSet<SocketAddr> = result.history.at(result.ended).servers.keys().copied().collect();
+            let took = |run: &crate::sim::model::log::AgentRun| {
+                let ready = result.first(run.machine, run.from, |state_of| all_ready(state_of, &servers))?;
                 Some(ready - run.from)
             };
-            let took: Vec<Ms> = ran.log.runs.values().filter(|run| machines.contains(&run.machine)).filter_map(took).collect();
+            let took: Vec<Ms> = result.log.runs.values().filter(|run| machines.contains(&run.machine)).filter_map(took).collect();
             self.first_and_last("joined_all_ready", 0, &took);
             self.put("joined_nodes", machines.len() as f64);
             self.put("joined_never_ready_nodes", (machines.len() - took.len()) as f64);
@@ -215,9 +283,9 @@ impl Found<'_> {
         }
         let Some(came) = came.into_iter().min() else { return };
         let nodes: Vec<MachineId> =
-            ran.in_service(came, ran.ended - 1).into_iter().filter(|node| !machines.contains(node)).collect();
-        let knows = |node: &MachineId| ran.first(*node, came, |held| endpoints.iter().all(|it| held(it).is_some()));
-        let uses = |node: &MachineId| ran.first(*node, came, |held| all_ready(held, &endpoints));
+            result.in_service(came, result.ended - 1).into_iter().filter(|node| !machines.contains(node)).collect();
+        let knows = |node: &MachineId| result.first(*node, came, |state_of| endpoints.iter().all(|it| state_of(it).is_some()));
+        let uses = |node: &MachineId| result.first(*node, came, |state_of| all_ready(state_of, &endpoints));
         let (known, used): (Vec<Ms>, Vec<Ms>) =
             (nodes.iter().filter_map(knows).collect(), nodes.iter().filter_map(uses).collect());
         self.first_and_last("new_control_plane_known", came, &known);
@@ -226,52 +294,56 @@ impl Found<'_> {
     }
 }
 
-/// The most probes of one apiserver in any second of a span, by whomever.
-fn most_in_a_second(ran: &Ran, span: Range<Ms>) -> usize {
+/// The most probes of one apiserver in any second, by all nodes together.
+fn peak_probes(result: &RunResult, span: Range<Ms>) -> usize {
     let mut by_endpoint: BTreeMap<SocketAddr, Vec<Ms>> = BTreeMap::new();
-    for probe in ran.log.probes.iter().filter(|probe| span.contains(&probe.at)) {
+    for probe in result.log.probes.iter().filter(|probe| span.contains(&probe.at)) {
         by_endpoint.entry(probe.endpoint).or_default().push(probe.at);
     }
-    by_endpoint.into_values().map(most_within_a_second).max().unwrap_or(0)
+    by_endpoint.into_values().map(peak).max().unwrap_or(0)
 }
 
-fn most_within_a_second(mut moments: Vec<Ms>) -> usize {
+fn peak(mut moments: Vec<Ms>) -> usize {
     moments.sort_unstable();
     let until = |place: usize| moments.partition_point(|at| *at < moments[place] + 1_000);
     (0..moments.len()).map(|place| until(place) - place).max().unwrap_or(0)
 }
 
-fn all_ready(held: &dyn Fn(&SocketAddr) -> Option<Verdict>, endpoints: &BTreeSet<SocketAddr>) -> bool {
-    endpoints.iter().all(|endpoint| held(endpoint) == Some(Verdict::Ready))
+fn all_ready(state_of: &dyn Fn(&SocketAddr) -> Option<HealthState>, endpoints: &BTreeSet<SocketAddr>) -> bool {
+    endpoints.iter().all(|endpoint| state_of(endpoint) == Some(HealthState::Ready))
 }
 
-/// A connection that was open at a moment, and to one of these.
-fn carried(ran: &Ran, client: &ClientConn, endpoints: &BTreeSet<SocketAddr>, at: Ms) -> bool {
-    let upstream = client.upstream.and_then(|conn| ran.log.upstreams.get(&conn));
+/// A connection to one of these that was open at a moment.
+fn was_open_to(result: &RunResult, client: &ClientConn, endpoints: &BTreeSet<SocketAddr>, at: Ms) -> bool {
+    let upstream = client.upstream.and_then(|conn| result.log.upstreams.get(&conn));
     client.first_byte.is_some_and(|first| first < at)
         && client.ended.is_none_or(|(ended, _)| ended >= at)
         && upstream.is_some_and(|upstream| endpoints.contains(&upstream.to))
 }
 
-impl Ran {
-    /// When a node's published routing first was so, at or after a moment; what it held then counts as well.
-    pub fn first(&self, node: MachineId, from: Ms, so: impl Fn(&dyn Fn(&SocketAddr) -> Option<Verdict>) -> bool) -> Option<Ms> {
+impl RunResult {
+    /// When a node's published routing first satisfied `so`, at or after a moment.
+    pub(crate) fn first(
+        &self,
+        node: MachineId,
+        from: Ms,
+        so: impl Fn(&dyn Fn(&SocketAddr) -> Option<HealthState>) -> bool,
+    ) -> Option<Ms> {
         let runs = self.log.runs.iter().filter(|(_, run)| run.machine == node && run.to.is_none_or(|to| to > from));
-        let published = runs.flat_map(|(run, _)| self.log.routes.get(run)).flatten();
+        let published = runs.flat_map(|(run, _)| self.log.routings.get(run)).flatten();
         let before = published.clone().take_while(|(at, _)| *at <= from).last();
         let after = published.filter(|(at, _)| *at > from);
         let right = before.into_iter().chain(after).find(|(_, routing)| {
-            so(&|endpoint| routing.upstreams.iter().find(|it| it.endpoint.addr() == *endpoint).map(|it| it.verdict))
+            so(&|endpoint| routing.upstreams.iter().find(|it| it.endpoint.addr() == *endpoint).map(|it| it.state))
         });
         right.map(|(at, _)| (*at).max(from))
     }
 }
 
-/// One size's figures, out of those of its stories. A figure that several tell is the worst of them for speed, the most for what
-/// it costs.
-pub fn point<'a>(stories: impl IntoIterator<Item = &'a Figures>) -> Figures {
+/// The figures of one size: of those that several scenarios have, the worst.
+pub(crate) fn point<'a>(runs: impl IntoIterator<Item = &'a Figures>) -> Figures {
     let mut all = Figures::new();
-    for (name, value) in stories.into_iter().flatten() {
+    for (name, value) in runs.into_iter().flatten() {
         let slot = all.entry(name.clone()).or_insert(*value);
         *slot = match name.as_str() {
             "speed_times" => slot.min(*value),
@@ -286,32 +358,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_of_n_nodes_has_n_nodes_of_which_those_that_join_come_later() {
+    fn growth_plans_have_the_requested_size() {
         for nodes in [5, 50, 200] {
-            for story in Story::ALL {
-                let plan = story.plan(nodes);
-                let more = usize::from(story == Story::NewControlPlane);
-                assert_eq!(plan.cluster.nodes.len(), nodes + more, "{}", story.name());
+            for scenario in GrowthScenario::ALL {
+                let plan = scenario.plan(nodes);
+                let more = usize::from(scenario == GrowthScenario::NewControlPlane);
+                assert_eq!(plan.cluster.nodes.len(), nodes + more, "{}", scenario.name());
                 let later = plan.cluster.nodes.iter().filter(|node| node.later).count();
-                let expected = match story {
-                    Story::Join => (nodes / 10).max(1),
-                    Story::NewControlPlane => 1,
+                let expected = match scenario {
+                    GrowthScenario::Join => (nodes / 10).max(1),
+                    GrowthScenario::NewControlPlane => 1,
                     _ => 0,
                 };
-                assert_eq!(later, expected, "{}", story.name());
-                assert!(plan.faulty().is_none(), "{}: {:?}", story.name(), plan.faulty());
+                assert_eq!(later, expected, "{}", scenario.name());
+                assert!(plan.problem().is_none(), "{}: {:?}", scenario.name(), plan.problem());
             }
         }
     }
 
     #[test]
-    fn the_busiest_second_may_begin_at_any_moment() {
-        assert_eq!(most_within_a_second(vec![2_300, 0, 900, 1_100, 1_899, 1_900]), 3);
-        assert_eq!(most_within_a_second(Vec::new()), 0);
+    fn the_busiest_second_may_begin_at_any_time() {
+        assert_eq!(peak(vec![2_300, 0, 900, 1_100, 1_899, 1_900]), 3);
+        assert_eq!(peak(Vec::new()), 0);
     }
 
     #[test]
-    fn of_what_several_stories_tell_the_slowest_and_the_dearest_counts() {
+    fn the_worst_figure_of_several_scenarios_counts() {
         let one = Figures::from([("speed_times".to_owned(), 9.0), ("gossip_kB_per_node_s".to_owned(), 1.0)]);
         let two = Figures::from([("speed_times".to_owned(), 7.0), ("gossip_kB_per_node_s".to_owned(), 2.0)]);
         let all = point([&one, &two]);

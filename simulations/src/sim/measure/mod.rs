@@ -1,7 +1,7 @@
-//! What is measured beside the invariants: how things grow with a cluster's size, what peers' reports are worth, and how the
-//! model compares with real sockets.
+//! Measurements besides the invariants: how figures grow with the cluster, what priors are worth, and how the model compares with
+//! real sockets.
 
-pub mod calibration;
-pub mod growth;
-pub mod limits;
-pub mod reports;
+pub(crate) mod calibration;
+pub(crate) mod growth;
+pub(crate) mod limits;
+pub(crate) mod priors;

@@ -1,31 +1,31 @@
-//! Everything the page shows, as data, for whoever trusts a plot as little as we do.
+//! All data of the page, as JSON.
 
 use std::collections::BTreeMap;
 
 use maud::{Markup, PreEscaped, html};
 use serde_json::{Value, json};
 
-use super::gather::{Chapter, Gathered};
+use super::input::{Chapter, ReportInput};
 use super::table;
-use crate::sim::outcome::Outcome;
-use crate::sim::spread;
-use crate::sim::words::{label, number};
+use crate::sim::results::format::{label, number};
+use crate::sim::results::outcome::Outcome;
+use crate::sim::results::spread;
 
-pub(super) fn section(all: &Gathered, chapters: &[Chapter]) -> anyhow::Result<Markup> {
+pub(crate) fn section(all: &ReportInput, chapters: &[Chapter]) -> anyhow::Result<Markup> {
     let data = whole(all, chapters)?;
     Ok(html! {
         p {
-            "Every run's invariants, figures and waits, and the timelines that are drawn: "
+            "Invariants, figures and waits of all runs, and the timelines of the plots: "
             button type="button" data-save="prismesh-simulations.json" { "Save as JSON" }
-            " It stands in this page, in the element " code { "script#results" } "."
+            " The page contains it in the element " code { "script#results" } "."
         }
-        details { summary { "Key figures of all scenarios (p50 and most, over seeds)" } (all_figures(chapters)) }
+        details { summary { "Figures of all scenarios (median and maximum over seeds)" } (all_figures(chapters)) }
         script type="application/json" id="results" { (PreEscaped(data)) }
     })
 }
 
-/// JSON that cannot end the element it stands in.
-fn whole(all: &Gathered, chapters: &[Chapter]) -> anyhow::Result<String> {
+/// JSON that cannot close its HTML element.
+fn whole(all: &ReportInput, chapters: &[Chapter]) -> anyhow::Result<String> {
     let shown: BTreeMap<&str, u64> = chapters.iter().map(|chapter| (chapter.name, chapter.worst().seed)).collect();
     let run = |outcome: &Outcome| -> anyhow::Result<Value> {
         let mut value = serde_json::to_value(outcome)?;
@@ -40,7 +40,7 @@ fn whole(all: &Gathered, chapters: &[Chapter]) -> anyhow::Result<String> {
     let scenarios = chapters.iter().map(|chapter| {
         json!({
             "name": chapter.name,
-            "story": chapter.scenario.map(|scenario| scenario.story),
+            "description": chapter.scenario.map(|scenario| scenario.description),
             "runs": chapter.runs.len(),
             "failed": chapter.failed(),
             "figures": spread::figures(chapter.runs.iter().copied()),
@@ -52,7 +52,6 @@ fn whole(all: &Gathered, chapters: &[Chapter]) -> anyhow::Result<String> {
         "runs": runs(&all.outcomes)?,
         "baselines": runs(&all.baselines)?,
         "growth": all.growth,
-        "reports": all.reports,
         "matrix": all.matrix,
         "calibration": all.calibration,
     });
@@ -77,8 +76,8 @@ fn all_figures(chapters: &[Chapter]) -> Markup {
         .iter()
         .map(|(chapter, figures)| {
             let cell = |name: &&str| match figures.get(name) {
-                Some(spread) if spread.p50 == spread.most => html! { (number(spread.p50)) },
-                Some(spread) => html! { (number(spread.p50)) " / " (number(spread.most)) },
+                Some(spread) if spread.p50 == spread.max => html! { (number(spread.p50)) },
+                Some(spread) => html! { (number(spread.p50)) " / " (number(spread.max)) },
                 None => html! { "–" },
             };
             std::iter::once(html! { (chapter) }).chain(names.iter().map(cell)).collect()

@@ -1,46 +1,47 @@
-//! `report`: a page for people who decide whether to trust this with a control plane.
+//! An HTML page of results, for the decision whether to use prismesh.
 //!
-//! One file that needs nothing else: what it shows and the data behind it are in it. It is made of results alone, so that it can
-//! be made again, and of several files, so that a long sweep and a short one can stand together. What was not looked at is said as
-//! loudly as what was broken.
+//! The page is one file without external resources, and contains its data. It is created only from results files, so it can be
+//! created again. It shows what was not checked as clearly as what failed.
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-mod aside;
+pub(crate) use input::ReportInput;
+
 mod charts;
+mod comparisons;
 mod data;
-mod front;
-mod gather;
+mod documentation;
+mod input;
 mod matrices;
-mod model;
 mod plot;
-mod story;
+mod scenario;
+mod summary;
 
-pub use gather::Gathered;
-
-/// What the page looks like.
 const STYLE: &str = include_str!("style.css");
-/// Opens and closes details, and hands out the data. The page can be read without it.
+/// Opens and closes details, and saves the data. The page works without it.
 const SCRIPT: &str = include_str!("script.js");
 
-/// Makes the page.
-///
-/// # Errors
-/// A plot cannot be drawn.
-pub fn page(all: &Gathered) -> anyhow::Result<String> {
+pub(crate) fn page(all: &ReportInput) -> anyhow::Result<String> {
     let chapters = all.chapters();
-    let stories = chapters.iter().map(story::section).collect::<anyhow::Result<Vec<Markup>>>()?;
+    let scenarios = chapters
+        .iter()
+        .map(|chapter| scenario::section(chapter, chapters.len() == 1))
+        .collect::<anyhow::Result<Vec<Markup>>>()?;
     let sections = [
-        ("invariants", ("Invariants", "Invariants: what was looked at, and where"), matrices::invariants(&chapters)),
-        ("scenarios", ("Scenarios", "The scenarios"), html! { (story::intro(&chapters)) @for story in &stories { (story) } }),
-        ("baselines", ("Baselines", "The same with something else"), aside::baselines(all)?),
-        ("growth", ("Growth", "How it grows"), aside::growth(all)?),
-        ("reports", ("Peers' reports", "What peers' reports are worth"), aside::reports(all)?),
-        ("sabotages", ("Sabotages", "Who notices a spoilt agent"), matrices::sabotages(all)),
-        ("calibration", ("Calibration", "Real sockets and the model"), aside::calibration(all)),
-        ("left-out", ("Left out", "What this cannot show"), front::left_out()),
-        ("data", ("Numbers", "The numbers"), data::section(all, &chapters)?),
+        ("invariants", ("Invariants", "Invariants by scenario"), matrices::invariants(&chapters)),
+        (
+            "scenarios",
+            ("Scenarios", "Scenarios"),
+            html! { (scenario::intro(&chapters)) @for scenario in &scenarios { (scenario) } },
+        ),
+        ("baselines", ("Baselines", "Without prismesh"), comparisons::baselines(all)?),
+        ("growth", ("Cluster size", "Cluster size"), comparisons::growth(all)?),
+        ("mutators", ("Mutators", "Mutators: are defects detected?"), matrices::mutators(all)),
+        ("calibration", ("Calibration", "The model and real sockets"), comparisons::calibration(all)),
+        ("left-out", ("Limits", "Limits of the model"), summary::left_out()),
+        ("data", ("Data", "Data"), data::section(all, &chapters)?),
     ];
+    let sections: Vec<_> = sections.into_iter().filter(|(.., body)| !body.0.is_empty()).collect();
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -51,10 +52,10 @@ pub fn page(all: &Gathered) -> anyhow::Result<String> {
                 style { (PreEscaped(STYLE)) }
             }
             body {
-                (front::summary(all, &chapters))
+                (summary::summary(all, &chapters))
                 nav aria-label="Sections" { @for (id, (short, _), _) in &sections { a href={ "#" (id) } { (short) } } }
                 main {
-                    (front::failures(&chapters))
+                    (summary::failures(&chapters))
                     @for (id, (_, title), body) in &sections { section id=(id) { h2 { (title) } (body) } }
                 }
                 script { (PreEscaped(SCRIPT)) }
@@ -78,13 +79,12 @@ fn figure(figure: &charts::Figure) -> anyhow::Result<Markup> {
     })
 }
 
-/// Several of them, side by side where there is room.
 fn figures(all: &[charts::Figure]) -> anyhow::Result<Markup> {
     let drawn = all.iter().map(figure).collect::<anyhow::Result<Vec<Markup>>>()?;
     Ok(html! { @if !drawn.is_empty() { div.figures { @for one in &drawn { (one) } } } })
 }
 
-/// A table that scrolls alone where there is no room for it. Columns of numbers stand on the right.
+/// A table that scrolls by itself. Columns of numbers are aligned to the right.
 fn table(head: &[&str], rows: &[Vec<Markup>]) -> Markup {
     let of_numbers: Vec<bool> = (0..head.len()).map(|column| column > 0 && numeric(rows, column)).collect();
     let class = |column: usize| of_numbers.get(column).filter(|right| **right).map(|_| "n");
@@ -98,7 +98,7 @@ fn table(head: &[&str], rows: &[Vec<Markup>]) -> Markup {
     }
 }
 
-/// Whether a column has numbers, and beside them only what stands in a number's place.
+/// Whether a column has only numbers and placeholders such as "none".
 fn numeric(rows: &[Vec<Markup>], column: usize) -> bool {
     let cells = || rows.iter().filter_map(|row| row.get(column)).map(|cell| text(&cell.0));
     let number = |cell: &String| cell.starts_with(|sign: char| sign.is_ascii_digit() || sign == '-');
@@ -106,7 +106,7 @@ fn numeric(rows: &[Vec<Markup>], column: usize) -> bool {
     cells().any(|cell| number(&cell)) && cells().all(|cell| number(&cell) || instead(&cell))
 }
 
-/// What a reader sees of a piece of HTML.
+/// HTML without tags.
 fn text(html: &str) -> String {
     let (mut text, mut inside) = (String::new(), false);
     for sign in html.chars() {
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_of_numbers_stand_on_the_right_and_words_on_the_left() {
+    fn columns_of_numbers_are_aligned_to_the_right() {
         let row = |name: &str, value: &str, word: &str| vec![html! { (name) }, html! { i {} (value) }, html! { b { (word) } }];
         let rows = [row("1", "2.5 s", "first"), row("2", "no answer", "3")];
         assert_eq!([0, 1, 2].map(|column| numeric(&rows, column)), [true, true, false]);

@@ -1,21 +1,20 @@
 //! Plots as SVG, drawn by plotters.
 //!
-//! What is drawn has one of a few colours, and each stands for a name: the page's style says what they look like on light and on
-//! dark ground, by matching the colour's text. Titles, legends and units are the page's too, so that nothing in a plot can run into
-//! anything else.
+//! Plots use a few fixed colours. The page's style replaces them in dark mode, by matching their text. Titles, legends and units
+//! are HTML outside of the SVG, so they cannot overlap with it.
 
 use plotters::coord::types::RangedCoordf64;
 use plotters::prelude::*;
 
-/// A plot's size in the page's pixels.
+/// Size of a plot in CSS pixels.
 const WIDTH: u32 = 420;
 const HEIGHT: u32 = 210;
-/// Coordinates are whole numbers; this many of them make a pixel.
+/// Coordinates per pixel, because they are whole numbers.
 const FINE: u32 = 2;
-/// A tick's letters, in pixels.
+/// Font size of ticks, in pixels.
 const LETTERS: u32 = 11;
 
-/// Dashes between two points.
+/// Number of dashes between two points.
 const DASHES: u32 = 12;
 
 const GRID: RGBColor = RGBColor(0xE1, 0xE0, 0xD9);
@@ -23,19 +22,16 @@ const AXIS: RGBColor = RGBColor(0xC3, 0xC2, 0xB7);
 const TICKS: RGBColor = RGBColor(0x52, 0x51, 0x4E);
 const SHADE: RGBColor = RGBColor(0xF0, 0xEF, 0xEC);
 
-/// What something is drawn in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ink {
-    /// The n-th of several equals.
+pub(crate) enum Ink {
     Series(usize),
-    /// What went wrong.
+    /// Failures and limits.
     Bad,
-    /// The rest, and what is only there to compare with.
+    /// References for comparison.
     Muted,
 }
 
-/// How many equals can be told apart.
-pub(super) const SERIES: [RGBColor; 8] = [
+pub(crate) const SERIES: [RGBColor; 8] = [
     RGBColor(0x2A, 0x78, 0xD6),
     RGBColor(0x1B, 0xAF, 0x7A),
     RGBColor(0xED, 0xA1, 0x00),
@@ -55,8 +51,8 @@ impl Ink {
         }
     }
 
-    /// Its class in the page's style.
-    pub(super) fn class(self) -> String {
+    /// CSS class.
+    pub(crate) fn class(self) -> String {
         match self {
             Ink::Series(place) => format!("s{}", place % SERIES.len() + 1),
             Ink::Bad => "bad".to_owned(),
@@ -65,46 +61,41 @@ impl Ink {
     }
 }
 
-/// Something that is drawn.
-pub(super) enum Shape {
-    /// Through these points.
+pub(crate) enum Shape {
     Line(Vec<(f64, f64)>),
     /// A line with its points marked.
     Dotted(Vec<(f64, f64)>),
-    /// Through these points, which bound something.
+    /// A limit.
     Dashed(Vec<(f64, f64)>),
     /// Between two lines: x, from, to.
     Band(Vec<(f64, f64, f64)>),
 }
 
-/// One direction.
 #[derive(Clone)]
-pub(super) struct Axis {
-    pub(super) from: f64,
-    pub(super) to: f64,
-    pub(super) ticks: usize,
-    pub(super) tell: fn(&f64) -> String,
+pub(crate) struct Axis {
+    pub(crate) from: f64,
+    pub(crate) to: f64,
+    pub(crate) ticks: usize,
+    pub(crate) formatter: fn(&f64) -> String,
 }
 
-/// A plot.
-pub(super) struct Plot {
-    pub(super) x: Axis,
-    pub(super) y: Axis,
-    /// From and to on the x axis: lightly shaded.
-    pub(super) shaded: Vec<(f64, f64)>,
-    /// A level that means something.
-    pub(super) level: Option<f64>,
-    pub(super) shapes: Vec<(Ink, Shape)>,
+pub(crate) struct Plot {
+    pub(crate) x: Axis,
+    pub(crate) y: Axis,
+    /// Ranges of x with a grey background.
+    pub(crate) shaded: Vec<(f64, f64)>,
+    /// A horizontal reference line.
+    pub(crate) level: Option<f64>,
+    pub(crate) shapes: Vec<(Ink, Shape)>,
 }
 
 type Chart<'a, 'b> = ChartContext<'a, SVGBackend<'b>, Cartesian2d<RangedCoordf64, RangedCoordf64>>;
 
 impl Plot {
-    /// Draws it.
-    pub(super) fn svg(&self) -> anyhow::Result<String> {
+    pub(crate) fn svg(&self) -> anyhow::Result<String> {
         let mut svg = String::new();
         self.draw(&mut svg).map_err(|error| anyhow::anyhow!("a plot cannot be drawn: {error}"))?;
-        // In a page of HTML the name space is known, and an address in it would look like something to be fetched.
+        // HTML does not need the XML namespace, and without it the page contains no URL.
         let svg = svg.replacen(" xmlns=\"http://www.w3.org/2000/svg\"", "", 1);
         Ok(svg.replace(" opacity=\"1\"", "").replace(" \"/>", "\"/>"))
     }
@@ -127,8 +118,8 @@ impl Plot {
             .disable_x_mesh()
             .x_labels(self.x.ticks)
             .y_labels(self.y.ticks)
-            .x_label_formatter(&self.x.tell)
-            .y_label_formatter(&self.y.tell)
+            .x_label_formatter(&self.x.formatter)
+            .y_label_formatter(&self.y.formatter)
             .bold_line_style(GRID.stroke_width(FINE))
             .light_line_style(TRANSPARENT)
             .axis_style(AXIS.stroke_width(FINE))
@@ -157,7 +148,7 @@ impl Plot {
                 }
                 Shape::Dashed(points) => {
                     chart.draw_series(dashes(points).map(|dash| PathElement::new(dash, color.stroke_width(FINE))))?;
-                    // A bound that one size alone has is a point.
+                    // A limit of a single size is a point.
                     chart.draw_series(points.iter().map(|point| Circle::new(*point, 2 * FINE, color.filled())))?;
                 }
                 Shape::Band(edges) => {
@@ -171,7 +162,6 @@ impl Plot {
     }
 }
 
-/// Every other piece of the lines between points.
 fn dashes(points: &[(f64, f64)]) -> impl Iterator<Item = Vec<(f64, f64)>> {
     points.windows(2).flat_map(|ends| {
         let ((x, y), (to_x, to_y)) = (ends[0], ends[1]);
@@ -183,43 +173,43 @@ fn dashes(points: &[(f64, f64)]) -> impl Iterator<Item = Vec<(f64, f64)>> {
     })
 }
 
-/// From nothing to a round number above `most`.
-pub(super) fn up_to(most: f64, tell: fn(&f64) -> String) -> Axis {
-    Axis { from: 0.0, to: round_up(most), ticks: 5, tell }
+/// An axis from 0 to a round number above `max`.
+pub(crate) fn up_to(max: f64, formatter: fn(&f64) -> String) -> Axis {
+    Axis { from: 0.0, to: round_up(max), ticks: 5, formatter }
 }
 
-fn round_up(most: f64) -> f64 {
-    if most <= 0.0 || !most.is_finite() {
+fn round_up(max: f64) -> f64 {
+    if max <= 0.0 || !max.is_finite() {
         return 1.0;
     }
-    let grain = 10_f64.powf(most.log10().floor());
+    let grain = 10_f64.powf(max.log10().floor());
     let round = [1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0].into_iter().map(|times| times * grain);
-    round.into_iter().find(|round| *round >= most * 0.999).unwrap_or(most)
+    round.into_iter().find(|round| *round >= max * 0.999).unwrap_or(max)
 }
 
-/// Milliseconds in powers of ten, from `least` to `most`; points on it are logarithms.
-pub(super) fn powers(least: f64, most: f64) -> Axis {
-    let from = least.max(1.0).log10().floor();
-    let to = most.max(1.0).log10().ceil().max(from + 1.0);
-    Axis { from, to, ticks: 6, tell: power }
+/// A logarithmic axis in ms. Points on it are logarithms.
+pub(crate) fn powers(min: f64, max: f64) -> Axis {
+    let from = min.max(1.0).log10().floor();
+    let to = max.max(1.0).log10().ceil().max(from + 1.0);
+    Axis { from, to, ticks: 6, formatter: power }
 }
 
-/// Where milliseconds are on an axis of powers.
-pub(super) fn power_of(ms: f64) -> f64 {
+/// The position of a time in ms on a logarithmic axis.
+pub(crate) fn power_of(ms: f64) -> f64 {
     ms.max(1.0).log10()
 }
 
 fn power(power: &f64) -> String {
-    // Powers of ten alone: what is between them has no room for its name.
+    // Only powers of ten have a label.
     if (power - power.round()).abs() > 1e-6 {
         return String::new();
     }
-    crate::sim::words::span(10_f64.powf(*power))
+    crate::sim::results::format::span(10_f64.powf(*power))
 }
 
-/// Shares of one.
-pub(super) fn shares() -> Axis {
-    Axis { from: 0.0, to: 1.0, ticks: 5, tell: |share| format!("{:.0}%", share * 100.0) }
+/// An axis from 0 to 100%.
+pub(crate) fn shares() -> Axis {
+    Axis { from: 0.0, to: 1.0, ticks: 5, formatter: |share| format!("{:.0}%", share * 100.0) }
 }
 
 #[cfg(test)]
@@ -228,15 +218,15 @@ mod tests {
 
     #[test]
     fn an_axis_ends_at_a_round_number() {
-        for (most, end) in [(0.0, 1.0), (7.0, 8.0), (10.0, 10.0), (11.0, 15.0), (0.21, 0.3), (951.0, 1_000.0)] {
-            assert!((up_to(most, |_| String::new()).to - end).abs() < 1e-9, "{most}");
+        for (max, end) in [(0.0, 1.0), (7.0, 8.0), (10.0, 10.0), (11.0, 15.0), (0.21, 0.3), (951.0, 1_000.0)] {
+            assert!((up_to(max, |_| String::new()).to - end).abs() < 1e-9, "{max}");
         }
     }
 
     #[test]
-    fn a_plot_fetches_nothing() {
+    fn a_plot_contains_no_urls() {
         let plot = Plot {
-            x: up_to(3.0, crate::sim::words::tick),
+            x: up_to(3.0, f64::to_string),
             y: powers(1.0, 900.0),
             shaded: vec![(1.0, 2.0)],
             level: Some(1.0),

@@ -3,7 +3,7 @@ document.addEventListener("click", (event) => {
   const button = event.target.closest("button");
   if (!button) return;
   if ("open" in button.dataset) {
-    for (const story of document.querySelectorAll("details.scenario")) story.open = button.dataset.open !== "";
+    for (const details of document.querySelectorAll("details.scenario")) details.open = button.dataset.open !== "";
   }
   if (button.dataset.save) {
     const text = document.getElementById("results").textContent;

@@ -1,8 +1,8 @@
-//! What people are shown of the other nodes.
+//! The other nodes, as `prismesh peers` shows them.
 
-use super::super::super::MemberStatus;
 use super::*;
-use crate::engine::event::Verdict;
+use crate::engine::event::HealthState;
+use crate::gossip::MemberStatus;
 
 fn shown(net: &Net, at: usize) -> Vec<MemberStatus> {
     net.exchange(at).members(net.now)
@@ -13,23 +13,24 @@ fn of(net: &Net, at: usize, host: usize) -> MemberStatus {
 }
 
 #[test]
-fn a_core_member_shows_all_nodes_and_a_worker_the_core_members_core_first_and_by_name() {
+fn a_core_member_shows_all_nodes_and_a_worker_the_core_members() {
     let mut net = Net::cluster(2, 3);
-    net.observe(4, vec![Observation { endpoint: endpoint(1).tag(), rtt: None, verdict: Verdict::Ready, connections: 7 }]);
+    net.observe(4, vec![Observation { endpoint: endpoint(1).tag(), rtt: None, state: HealthState::Ready, connections: 7 }]);
     net.run(ms(10_000));
     let names = |at| shown(&net, at).into_iter().map(|member| member.name).collect::<Vec<_>>();
     assert_eq!(names(1), [name(2), name(3), name(4), name(5)]);
     assert_eq!(names(3), [name(1), name(2)]);
     let worker = of(&net, 1, 4);
-    assert_eq!((worker.version.as_deref(), worker.connections), (Some("test"), Some(7)));
-    assert_eq!((worker.keys, worker.full_keyring), (net.full.key_ids(), Some(false)));
+    assert_eq!(worker.connections, Some(7));
+    let info = worker.info.unwrap();
+    assert_eq!((info.version.as_str(), info.keys, info.full_keyring), (env!("CARGO_PKG_VERSION"), net.full.key_ids(), false));
     let core = of(&net, 3, 2);
     assert_eq!((core.apiserver, core.generation, core.away_s), (Some(ApiserverState::Ready), 1, None));
     assert!(core.rtt_ms.is_some() && core.last_heard_s.is_some());
 }
 
 #[test]
-fn a_control_plane_that_is_gone_is_away_since_it_was_heard_and_not_ready() {
+fn a_dead_control_plane_is_shown_as_away_and_not_ready() {
     let mut net = Net::cluster(3, 1);
     net.run(ms(5_000));
     net.nodes.get_mut(&2).unwrap().up = false;
@@ -41,11 +42,11 @@ fn a_control_plane_that_is_gone_is_away_since_it_was_heard_and_not_ready() {
 }
 
 #[test]
-fn a_control_plane_that_chitchat_has_forgotten_keeps_the_time_when_it_was_heard() {
+fn the_last_contact_is_shown_after_chitchat_has_forgotten_a_node() {
     let mut net = Net::cluster(2, 0);
     let heard = net.now;
     let member =
-        CoreMember { generation: 1, addr: addr(2), live: true, heard: Some(heard), observations: Vec::new(), introduction: None };
+        CoreMember { generation: 1, addr: addr(2), live: true, heartbeat: 2, heard: None, observations: Vec::new(), info: None };
     let exchange = &mut net.nodes.get_mut(&1).unwrap().exchange;
     exchange.set_core(heard, [(node(2), member)].into(), false);
     exchange.set_core(heard, BTreeMap::new(), false);
@@ -54,7 +55,7 @@ fn a_control_plane_that_chitchat_has_forgotten_keeps_the_time_when_it_was_heard(
 }
 
 #[test]
-fn a_worker_that_went_is_away_or_has_left_for_an_hour() {
+fn a_departed_worker_is_shown_for_an_hour() {
     let mut net = Net::cluster(1, 3);
     net.run(ms(5_000));
     let now = net.now;
@@ -68,28 +69,29 @@ fn a_worker_that_went_is_away_or_has_left_for_an_hour() {
     for (host, agent) in [(2, AgentState::Leaving), (3, AgentState::Running)] {
         let gone = of(&net, 1, host);
         assert_eq!((gone.alive, gone.agent, gone.connections), (false, agent, None));
-        assert!(gone.away_s.is_some_and(|away| away > 50.0) && gone.version.is_some());
+        assert!(gone.away_s.is_some_and(|away| away > 50.0) && gone.info.is_some());
     }
     net.nodes.get_mut(&3).unwrap().up = true;
     net.run(ms(40_000));
-    assert!(of(&net, 1, 3).alive && shown(&net, 1).len() == 3, "it is back, and shown once");
+    assert!(of(&net, 1, 3).alive && shown(&net, 1).len() == 3, "it has returned, and is shown once");
     net.run(ms(3_600_000));
     assert_eq!(shown(&net, 1).into_iter().map(|member| member.name).collect::<Vec<_>>(), [name(3), name(4)]);
 }
 
 #[test]
-fn workers_that_hold_the_full_keyring_are_counted_and_marked_on_core_members() {
+fn workers_with_the_full_keyring_are_counted_and_marked() {
     let mut net = Net::cluster(2, 1);
     let full = net.full.clone();
     net.start(9, false, full, 1, &[1]);
     net.run(ms(5_000));
     assert_eq!(net.exchange(1).workers_with_full_keyring(), Some(1));
-    assert_eq!((of(&net, 1, 9).full_keyring, of(&net, 1, 3).full_keyring), (Some(true), Some(false)));
+    let holds_full = |host| of(&net, 1, host).info.unwrap().full_keyring;
+    assert_eq!((holds_full(9), holds_full(3)), (true, false));
     assert_eq!(net.exchange(9).workers_with_full_keyring(), None);
 }
 
 #[test]
-fn a_core_member_that_was_started_again_learns_the_names_and_versions_of_workers() {
+fn a_restarted_core_member_learns_the_names_of_its_workers() {
     let mut net = Net::cluster(1, 3);
     net.run(ms(5_000));
     net.start_core(1, 2, &[]);

@@ -1,14 +1,14 @@
-//! Removals: what is taken, and how fast it is everywhere.
+//! Removals: which are taken, and how fast they spread.
 
-use super::super::super::item::{Item, ItemError, Removal, View};
 use super::super::ForgetError;
 use super::*;
+use crate::gossip::wire::{Item, ItemError, Removal, View};
 
 fn removal(net: &Net, host: usize, generation: u64) -> Vec<u8> {
     Item::Removal(Removal { name: name(host), generation }).sign(&net.full, CLUSTER).unwrap().bytes.to_vec()
 }
 
-fn forget(net: &mut Net, at: usize, item: &[u8]) -> Result<super::super::Forgotten, ForgetError> {
+fn forget(net: &mut Net, at: usize, item: &[u8]) -> Result<super::super::AcceptedRemoval, ForgetError> {
     let now = net.now;
     net.nodes.get_mut(&at).unwrap().exchange.forget(now, item)
 }
@@ -24,12 +24,12 @@ fn with_a_dead_core_member() -> Net {
 }
 
 #[test]
-fn a_removal_that_enters_anywhere_is_known_everywhere_within_a_tenth_of_a_second() {
+fn a_removal_reaches_all_nodes_within_100_ms_from_any_node() {
     for at in [1, 7] {
         let mut net = with_a_dead_core_member();
         let item = removal(&net, 3, 1);
         let taken = forget(&mut net, at, &item).unwrap();
-        assert_eq!((taken.name, taken.generation, taken.new), (name(3), 1, true));
+        assert_eq!((taken.name, taken.generation, taken.is_new), (name(3), 1, true));
         let live: Vec<usize> = net.hosts().into_iter().filter(|host| *host != 3).collect();
         let gone = |net: &Net| live.iter().all(|host| net.exchange(*host).catalog.record(node(3)).is_none());
         let took = net.run_until(ms(5_000), gone).unwrap();
@@ -37,18 +37,18 @@ fn a_removal_that_enters_anywhere_is_known_everywhere_within_a_tenth_of_a_second
         assert!(live.iter().all(|host| net.exchange(*host).members(net.now).iter().all(|member| member.node != node(3))));
         net.run(ms(60_000));
         assert!(gone(&net));
-        assert!(!forget(&mut net, at, &item).unwrap().new, "once more changes nothing");
+        assert!(!forget(&mut net, at, &item).unwrap().is_new, "the second time it is known");
     }
 }
 
 #[test]
-fn with_30_percent_loss_a_removal_is_known_everywhere_within_a_few_seconds() {
+fn with_30_percent_loss_a_removal_reaches_all_nodes_within_10_s() {
     for at in [1, 7] {
         let mut net = with_a_dead_core_member();
         net.loss = 0.3;
         let item = removal(&net, 3, 1);
         forget(&mut net, at, &item).unwrap();
-        // What is lost between core members chitchat brings, with its next round.
+        // chitchat delivers what was lost between core members.
         net.run(ms(500));
         net.chitchat();
         let live: Vec<usize> = net.hosts().into_iter().filter(|host| *host != 3).collect();
@@ -59,30 +59,29 @@ fn with_30_percent_loss_a_removal_is_known_everywhere_within_a_few_seconds() {
 }
 
 #[test]
-fn a_node_that_was_started_again_stays_when_its_removal_comes_late() {
+fn a_restarted_node_stays_when_its_removal_arrives_late() {
     let mut net = Net::cluster(2, 3);
     net.start_core(2, 5, &[1]);
     net.chitchat();
     net.run(ms(3_000));
     let late = removal(&net, 2, 1);
-    forget(&mut net, 4, &late).unwrap();
+    assert_eq!(forget(&mut net, 4, &late), Err(ForgetError::Outdated));
+    net.nodes.get_mut(&4).unwrap().exchange.schedule.deliver(net.now, &late);
     net.run(ms(30_000));
     for host in [1, 3, 4, 5] {
         assert!(net.knows(host, 2), "{host}");
         let told = net.nodes[&host].changes.iter().any(|change| matches!(change, Change::Removed { .. }));
-        assert!(!told, "{host} removes nothing of it");
+        assert!(!told, "{host} keeps its record");
     }
-    assert_eq!(net.exchange(2).catalog.own().unwrap().item.node(), node(2));
+    assert_eq!(net.exchange(2).catalog.record(node(2)).unwrap().generation, 5);
 }
 
 #[test]
-fn a_core_member_that_is_shown_its_own_removal_says_nothing_more() {
+fn a_removed_core_member_falls_silent() {
     let mut net = Net::cluster(3, 3);
     let item = removal(&net, 3, 1);
     forget(&mut net, 1, &item).unwrap();
-    let told = |net: &Net| net.nodes[&3].changes.contains(&Change::OwnRemoval(1));
-    assert!(net.run_until(ms(100), told).is_some());
-    net.nodes.get_mut(&3).unwrap().exchange.withdraw();
+    assert!(net.run_until(ms(100), |net| net.exchange(3).is_removed).is_some());
     assert!(net.exchange(3).catalog.own().is_none());
     let sent = net.nodes[&3].sent;
     net.run(ms(60_000));
@@ -90,7 +89,7 @@ fn a_core_member_that_is_shown_its_own_removal_says_nothing_more() {
 }
 
 #[test]
-fn nothing_but_a_removal_of_another_node_signed_with_the_clusters_key_is_taken() {
+fn only_signed_removals_of_other_nodes_are_taken() {
     let mut net = Net::cluster(2, 2);
     let now = net.now;
     let good = removal(&net, 2, 1);
@@ -98,20 +97,20 @@ fn nothing_but_a_removal_of_another_node_signed_with_the_clusters_key_is_taken()
     let sign = |item: &Item, ring: &Keyring, cluster: &str| item.clone().sign(ring, cluster).unwrap().bytes.to_vec();
     let strange = sign(&other, &Keyring::random(), CLUSTER);
     let elsewhere = sign(&other, &net.full, "other");
-    let record = net.exchange(1).catalog.own().unwrap().bytes.to_vec();
-    let view = sign(&Item::View(View { author: Some(node(2)), ..View::default() }), &net.full, CLUSTER);
+    let record = net.exchange(1).catalog.own().unwrap().to_vec();
+    let view = sign(&Item::View(View::new(node(2), 1, 1)), &net.full, CLUSTER);
     let mut bent = good.clone();
     *bent.last_mut().unwrap() ^= 1;
     let own = removal(&net, 3, u64::MAX);
     let cases = [
         (&b""[..], ForgetError::Item(ItemError::Malformed)),
-        (&[0xff; 4_096], ForgetError::Item(ItemError::Future)),
-        (&good[6..], ForgetError::Item(ItemError::Future)),
+        (&[0xff; 4_096], ForgetError::Item(ItemError::UnsupportedVersion)),
+        (&good[6..], ForgetError::Item(ItemError::UnsupportedVersion)),
         (&strange, ForgetError::Item(ItemError::UnknownKey)),
         (&elsewhere, ForgetError::Item(ItemError::Forged)),
         (&bent, ForgetError::Item(ItemError::Forged)),
-        (&record, ForgetError::NotARemoval("record")),
-        (&view, ForgetError::NotARemoval("view")),
+        (&record, ForgetError::NotARemoval),
+        (&view, ForgetError::NotARemoval),
         (&own, ForgetError::OwnNode),
     ];
     for (item, error) in cases {
@@ -121,13 +120,13 @@ fn nothing_but_a_removal_of_another_node_signed_with_the_clusters_key_is_taken()
 }
 
 #[test]
-fn as_many_removals_as_may_be_reach_a_worker_that_has_none() {
+fn the_maximum_number_of_removals_reaches_a_new_worker() {
     let mut net = Net::cluster(2, 1);
     for n in 0..256 {
         let item = Item::Removal(Removal { name: format!("gone-{n}"), generation: 1 }).sign(&net.full, CLUSTER).unwrap();
         let now = net.now;
         for core in [1, 2] {
-            net.nodes.get_mut(&core).unwrap().exchange.offer(now, &item.bytes);
+            net.nodes.get_mut(&core).unwrap().exchange.merge(now, &item.bytes).unwrap();
         }
     }
     net.start_worker(9, 1, &[1]);

@@ -1,7 +1,7 @@
-//! resolv.conf(5), read as glibc reads it.
+//! The parser for resolv.conf(5). It follows glibc.
 //!
-//! By hand, and not with the `resolv-conf` crate, which refuses a whole line for one byte that is not UTF-8, even in a comment,
-//! and a name server whose interface is called `br-lan`.
+//! The `resolv-conf` crate cannot replace it: it rejects a whole line for one byte that is not UTF-8, even in a comment, and a
+//! name server whose interface is called `br-lan`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::{Mutex, PoisonError};
@@ -12,25 +12,25 @@ use tokio::time::Instant;
 
 use crate::world::Family;
 
-/// glibc uses three; to ask more costs nothing while the first answer.
-const SERVERS: usize = 8;
-/// Search domains; glibc knows no limit.
-const DOMAINS: usize = 32;
-/// A name server that did not answer is not waited for, for so long; it is asked all the same.
-const SILENT_FOR: Duration = Duration::from_secs(60);
-/// glibc's bound.
-const NDOTS_MOST: usize = 15;
+/// glibc uses three. More cost nothing while the first ones answer.
+const MAX_SERVERS: usize = 8;
+/// glibc has no limit.
+const MAX_SEARCH_DOMAINS: usize = 32;
+/// After a name server has failed to answer, look-ups still ask it, but do not wait for its answers for this long.
+const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(60);
+/// The limit of glibc.
+const MAX_NDOTS: usize = 15;
 
-/// What is in force.
+/// The configuration.
 #[derive(Debug)]
 pub(super) struct Conf {
     pub(super) servers: Vec<Server>,
     domains: Vec<Name>,
     ndots: usize,
-    /// TCP only.
+    /// Use TCP only.
     pub(super) use_vc: bool,
     pub(super) edns0: bool,
-    /// IPv6 addresses are not asked for.
+    /// Do not ask for IPv6 addresses.
     pub(super) no_aaaa: bool,
 }
 
@@ -38,41 +38,41 @@ pub(super) struct Conf {
 #[derive(Debug)]
 pub(super) struct Server {
     ip: IpAddr,
-    /// An interface, by name or number: it may come and go, so it is looked up when it is needed.
+    /// The interface of a link-local address, by name or number. It is looked up for each use, because interfaces come and go.
     scope: Option<String>,
     port: u16,
-    /// It has not answered questions of this family lately: until then it is not waited for.
-    silent_until: Mutex<[Option<Instant>; 2]>,
+    /// By address family: the answers of this server are not awaited before this time.
+    unresponsive_until: Mutex<[Option<Instant>; 2]>,
 }
 
 impl Server {
     pub(super) fn new(ip: IpAddr, port: u16) -> Server {
-        Server { ip, scope: None, port, silent_until: Mutex::default() }
+        Server { ip, scope: None, port, unresponsive_until: Mutex::default() }
     }
 
-    /// Notes whether it answers questions of a family. There are firewalls that swallow those of IPv6 only.
-    pub(super) fn answers(&self, family: Family, answers: bool) {
-        let until = (!answers).then(|| Instant::now() + SILENT_FOR);
-        self.silent_until.lock().unwrap_or_else(PoisonError::into_inner)[family as usize] = until;
+    /// Records whether the server has answered a question of this family. Some firewalls drop only questions for IPv6 addresses.
+    pub(super) fn record_response(&self, family: Family, has_answered: bool) {
+        let until = (!has_answered).then(|| Instant::now() + UNRESPONSIVE_PERIOD);
+        self.unresponsive_until.lock().unwrap_or_else(PoisonError::into_inner)[family as usize] = until;
     }
 
-    /// Whether it has not answered questions of a family lately.
-    pub(super) fn is_silent(&self, family: Family) -> bool {
-        let until = self.silent_until.lock().unwrap_or_else(PoisonError::into_inner)[family as usize];
+    /// Whether the server has lately failed to answer a question of this family.
+    pub(super) fn is_unresponsive(&self, family: Family) -> bool {
+        let until = self.unresponsive_until.lock().unwrap_or_else(PoisonError::into_inner)[family as usize];
         until.is_some_and(|until| until > Instant::now())
     }
 
-    /// Where it answers now.
+    /// The socket address of the server.
     ///
     /// # Errors
-    /// Its interface does not exist.
+    /// The interface does not exist.
     pub(super) fn address(&self) -> Result<SocketAddr, String> {
         let (IpAddr::V6(ip), Some(scope)) = (self.ip, &self.scope) else { return Ok(SocketAddr::new(self.ip, self.port)) };
         let index = scope.parse().or_else(|_| index_of(scope))?;
         Ok(SocketAddrV6::new(ip, self.port, 0, index).into())
     }
 
-    /// `IP` or `IP%INTERFACE`.
+    /// Parses `IP` or `IP%INTERFACE`.
     fn parse(text: &str, port: u16) -> Option<Server> {
         let Some((ip, scope)) = text.split_once('%') else { return Some(Server::new(text.parse().ok()?, port)) };
         let ip: Ipv6Addr = ip.parse().ok()?;
@@ -96,12 +96,12 @@ fn index_of(interface: &str) -> Result<u32, String> {
 }
 
 impl Conf {
-    /// Reads the file's text. `own_domain` is the domain of this machine's name, which is searched where the file names none.
+    /// Parses the file. `own_domain` is the domain of this machine's name, which is the default search domain.
     pub(super) fn parse(text: &[u8], own_domain: Option<&str>, port: u16) -> Conf {
         let mut conf = Conf { servers: Vec::new(), domains: Vec::new(), ndots: 1, use_vc: false, edns0: false, no_aaaa: false };
         let mut domains = None;
         for line in text.split(|byte| *byte == b'\n') {
-            // What is no UTF-8 can only be in a comment, or in a word that means nothing to us.
+            // Bytes that are not UTF-8 only occur in comments and in words without a meaning here.
             let line = String::from_utf8_lossy(line);
             let line = line.split(['#', ';']).next().unwrap_or_default();
             let mut words = line.split_ascii_whitespace();
@@ -116,26 +116,27 @@ impl Conf {
         if conf.servers.is_empty() {
             conf.servers.push(Server::new(Ipv4Addr::LOCALHOST.into(), port));
         }
-        conf.servers.truncate(SERVERS);
+        conf.servers.truncate(MAX_SERVERS);
         let domains = domains.unwrap_or_else(|| own_domain.map(str::to_owned).into_iter().collect());
         // Network managers write `--` for "none".
         let domains = domains.iter().filter(|domain| *domain != "--");
-        conf.domains = domains.filter_map(|domain| absolute(domain).ok()).take(DOMAINS).collect();
+        conf.domains = domains.filter_map(|domain| absolute(domain).ok()).take(MAX_SEARCH_DOMAINS).collect();
         conf
     }
 
     fn option(&mut self, word: &str) {
         match word.split_once(':').unwrap_or((word, "")) {
-            ("ndots", dots) => self.ndots = dots.parse().map_or(self.ndots, |dots: usize| dots.min(NDOTS_MOST)),
+            ("ndots", dots) => self.ndots = dots.parse().map_or(self.ndots, |dots: usize| dots.min(MAX_NDOTS)),
             ("use-vc", _) => self.use_vc = true,
             ("edns0", _) => self.edns0 = true,
             ("no-aaaa", _) => self.no_aaaa = true,
-            // Time-outs and attempts are ours, and no two questions share a socket. `rotate` spreads load that there is none of.
+            // Timeouts and attempts are constants of this resolver, each question has its own socket, and `rotate` would only
+            // spread load.
             _ => {}
         }
     }
 
-    /// The names to ask for, in the order in which one that exists is taken.
+    /// The names to ask for, in the order of preference.
     pub(super) fn candidates(&self, name: &str) -> Result<Vec<Name>, String> {
         let as_it_is = absolute(name)?;
         if name.ends_with('.') {
@@ -151,7 +152,7 @@ impl Conf {
     }
 }
 
-/// A name with nothing to be added to it.
+/// Parses a name as a fully qualified one.
 fn absolute(name: &str) -> Result<Name, String> {
     let mut parsed = Name::from_str_relaxed(name).map_err(|error| format!("not a name: {error}"))?;
     parsed.set_fqdn(true);
@@ -175,14 +176,14 @@ mod tests {
     }
 
     #[test]
-    fn name_servers_are_read_whatever_stands_beside_them() {
+    fn name_servers_are_parsed_whatever_else_the_line_contains() {
         assert_eq!(servers(b"nameserver 10.0.0.1\r\nnameserver fd00::1;x\n"), ["10.0.0.1", "fd00::1"]);
         assert_eq!(servers(b"# B\xfcro\nnameserver 10.0.0.1 # B\xfcro\nsearch m\xfcnchen\n"), ["10.0.0.1"]);
         assert_eq!(servers(b"nameserver fe80::1%br-lan.7\nnameserver fe80::1%2"), ["fe80::1%br-lan.7", "fe80::1%2"]);
         assert_eq!(servers(b"nameserver\nnameserver x\nnameserver 10.0.0.1%eth0\nnameserver fe80::1%\n"), ["127.0.0.1"]);
         assert_eq!(servers(b""), ["127.0.0.1"]);
         let many: String = (0..100).map(|n| format!("nameserver 10.0.0.{n}\n")).collect();
-        assert_eq!(servers(many.as_bytes()).len(), SERVERS);
+        assert_eq!(servers(many.as_bytes()).len(), MAX_SERVERS);
     }
 
     #[test]
@@ -195,15 +196,15 @@ mod tests {
     }
 
     #[test]
-    fn options_that_mean_something_are_read_and_others_change_nothing() {
+    fn known_options_are_parsed_and_others_are_ignored() {
         let read = conf(b"options edns0 trust-ad no-such:1\noptions use-vc no-aaaa ndots:99 timeout:x\n");
         assert!(read.use_vc && read.edns0 && read.no_aaaa);
-        assert_eq!(read.ndots, NDOTS_MOST);
+        assert_eq!(read.ndots, MAX_NDOTS);
         assert_eq!(conf(b"options ndots:x ndots: rotate").ndots, 1);
     }
 
     #[test]
-    fn a_name_is_searched_for_in_the_order_of_glibc() {
+    fn the_search_order_is_that_of_glibc() {
         let text = "search a.example b.example\n";
         assert_eq!(candidates(text, "api"), ["api.a.example.", "api.b.example.", "api."]);
         assert_eq!(candidates(text, "api.x"), ["api.x.", "api.x.a.example.", "api.x.b.example."]);

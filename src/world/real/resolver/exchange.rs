@@ -15,52 +15,51 @@ use tokio::time::{sleep, timeout};
 use super::conf::{Conf, Server};
 use crate::world::Family;
 
-/// A datagram may be lost: the question is sent again after each of these.
-const SEND_AGAIN: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
-/// A name server that has said nothing over UDP for so long is asked over TCP as well.
-const TCP_AFTER: Duration = Duration::from_secs(3);
-/// The rest of a truncated answer is waited for so long; then what there is has to do.
-const REST: Duration = Duration::from_secs(3);
-/// What we take in one datagram where `edns0` is set: no fragments (DNS flag day 2020).
-const EDNS_BYTES: u16 = 1232;
-/// A datagram of another length is no answer.
-const DATAGRAM_BYTES: usize = 4096;
-/// Aliases of aliases.
-const CHAIN: usize = 16;
+/// When the question is sent again over UDP, because datagrams may be lost.
+const RETRANSMIT_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
+/// A name server that has not answered over UDP after this time is also asked over TCP.
+const TCP_FALLBACK_DELAY: Duration = Duration::from_secs(3);
+/// Time for the complete answer over TCP after a truncated one over UDP. After that, the truncated answer counts.
+const TRUNCATED_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The answer size that is offered with `edns0`: it avoids fragments (DNS flag day 2020).
+const EDNS_PAYLOAD_BYTES: u16 = 1232;
+/// Longer datagrams are truncated, and therefore no valid answer.
+const MAX_DATAGRAM_BYTES: usize = 4096;
+/// Maximum length of a chain of aliases.
+const MAX_ALIASES: usize = 16;
 
-/// An answer that settles the question.
+/// An answer that needs no further question.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
-    /// The name has these addresses.
+pub(super) enum DnsAnswer {
+    /// The addresses of the name, and their TTL.
     Addresses(Vec<IpAddr>, Duration),
-    /// The name exists, and has no address of this family.
+    /// The name exists without an address of this family.
     NoData,
-    /// There is no such name, in whatever family.
+    /// The name does not exist in any family.
     NoName,
 }
 
-/// Asks once, with what repetition the network may need. Ends only when there is an answer, or what went wrong is known: bounded by
-/// whoever asks.
+/// Asks one name server, and repeats the question if necessary. The caller limits the time.
 ///
 /// # Errors
-/// What the name server answered instead, or why it cannot be asked.
-pub(super) async fn ask(server: &Server, conf: &Conf, name: &Name, family: Family) -> Result<Answer, String> {
+/// Why there is no answer. The text begins with the name server.
+pub(super) async fn query_server(server: &Server, conf: &Conf, name: &Name, family: Family) -> Result<DnsAnswer, String> {
     let question = Question::new(name, family);
-    let told = |error: String| format!("{server}: {error}");
-    let at = server.address().map_err(told)?;
-    match over_any(at, conf, &question, conf.edns0).await {
-        // Old servers answer so to whatever they do not know.
-        Err(Failure::Code(ResponseCode::FormErr | ResponseCode::NotImp)) if conf.edns0 => {
-            over_any(at, conf, &question, false).await
+    let with_server = |error: String| format!("{server}: {error}");
+    let addr = server.address().map_err(with_server)?;
+    match query_over_any(addr, conf, &question, conf.edns0).await {
+        // Old servers answer like this if they do not know EDNS.
+        Err(QueryError::Code(ResponseCode::FormErr | ResponseCode::NotImp)) if conf.edns0 => {
+            query_over_any(addr, conf, &question, false).await
         }
         answer => answer,
     }
-    .map_err(|failure| told(failure.to_string()))
+    .map_err(|error| with_server(error.to_string()))
 }
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum QueryError {
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("answers {0}")]
@@ -74,27 +73,27 @@ struct Question {
     family: Family,
 }
 
-/// What of a name server's answer is looked at.
+/// The parts of a name server's message that are needed.
 struct Reply {
     metadata: Metadata,
     queries: Vec<Query>,
     answers: Vec<Record>,
-    /// Answers follow that cannot be read.
-    cut: bool,
+    /// Some answers could not be parsed.
+    is_incomplete: bool,
 }
 
 impl Reply {
-    /// Reads what can be read: like glibc, header, question and answers, whatever may be wrong with the rest.
+    /// Parses as much as possible. Like glibc, it needs only the header, the question and the answers.
     fn parse(bytes: &[u8]) -> Option<Reply> {
         if let Ok(Message { metadata, queries, answers, .. }) = Message::from_vec(bytes) {
-            return Some(Reply { metadata, queries, answers, cut: false });
+            return Some(Reply { metadata, queries, answers, is_incomplete: false });
         }
         let mut decoder = BinDecoder::new(bytes);
         let Header { metadata, counts } = Header::read(&mut decoder).ok()?;
         let queries: Vec<Query> = (0..counts.queries).map_while(|_| Query::read(&mut decoder).ok()).collect();
         let answers: Vec<Record> = (0..counts.answers).map_while(|_| Record::read(&mut decoder).ok()).collect();
-        let cut = answers.len() < usize::from(counts.answers);
-        Some(Reply { metadata, queries, answers, cut })
+        let is_incomplete = answers.len() < usize::from(counts.answers);
+        Some(Reply { metadata, queries, answers, is_incomplete })
     }
 }
 
@@ -107,55 +106,56 @@ impl Question {
         Question { query: Query::query(name.clone(), kind), family }
     }
 
-    fn message(&self, edns: bool) -> Result<(u16, Vec<u8>), Failure> {
+    /// The message with this question, and its id.
+    fn message(&self, edns: bool) -> Result<(u16, Vec<u8>), QueryError> {
         let mut message = Message::query();
         message.metadata.id = rand::random();
         message.metadata.recursion_desired = true;
         message.add_query(self.query.clone());
         if edns {
             let mut edns = Edns::new();
-            edns.set_max_payload(EDNS_BYTES);
+            edns.set_max_payload(EDNS_PAYLOAD_BYTES);
             message.set_edns(edns);
         }
-        let bytes = message.to_vec().map_err(|error| Failure::Message(error.to_string()))?;
+        let bytes = message.to_vec().map_err(|error| QueryError::Message(error.to_string()))?;
         Ok((message.metadata.id, bytes))
     }
 
-    /// The message, if it is an answer to this question.
-    fn answered(&self, id: u16, bytes: &[u8]) -> Option<Reply> {
+    /// Parses a message; [`None`] if it does not belong to this question.
+    fn parse_reply(&self, id: u16, bytes: &[u8]) -> Option<Reply> {
         let message = Reply::parse(bytes)?;
-        let ours = message.metadata.id == id && message.metadata.message_type == MessageType::Response;
-        // Whoever does not understand a question need not repeat it.
-        let complains = matches!(message.metadata.response_code, ResponseCode::FormErr | ResponseCode::NotImp);
-        let repeats = message.queries == [self.query.clone()] || (complains && message.queries.is_empty());
-        (ours && repeats).then_some(message)
+        let is_response = message.metadata.id == id && message.metadata.message_type == MessageType::Response;
+        // A server that cannot parse a question may omit it from its answer.
+        let is_error = matches!(message.metadata.response_code, ResponseCode::FormErr | ResponseCode::NotImp);
+        let has_question = message.queries == [self.query.clone()] || (is_error && message.queries.is_empty());
+        (is_response && has_question).then_some(message)
     }
 
-    fn read(&self, message: &Reply) -> Result<Answer, Failure> {
+    fn answer(&self, message: &Reply) -> Result<DnsAnswer, QueryError> {
         match message.metadata.response_code {
-            ResponseCode::NXDomain => return Ok(Answer::NoName),
+            ResponseCode::NXDomain => return Ok(DnsAnswer::NoName),
             ResponseCode::NoError => {}
-            code => return Err(Failure::Code(code)),
+            code => return Err(QueryError::Code(code)),
         }
         let (addrs, ttl) = self.addresses(message);
         if !addrs.is_empty() {
-            return Ok(Answer::Addresses(addrs, ttl));
+            return Ok(DnsAnswer::Addresses(addrs, ttl));
         }
-        if message.cut {
-            return Err(Failure::Message("its answer cannot be read".to_owned()));
+        if message.is_incomplete {
+            return Err(QueryError::Message("its answer cannot be read".to_owned()));
         }
         let metadata = &message.metadata;
         if message.answers.is_empty() && !metadata.authoritative && !metadata.recursion_available {
-            return Err(Failure::Message("does not resolve names for us".to_owned()));
+            return Err(QueryError::Message("does not resolve names for this machine".to_owned()));
         }
-        Ok(Answer::NoData)
+        Ok(DnsAnswer::NoData)
     }
 
-    /// The addresses of the name, or of the one that it is an alias of, and the lowest TTL on the way.
+    /// The addresses of the name, or of the name for which it is an alias, and the lowest TTL of all records involved.
     fn addresses(&self, message: &Reply) -> (Vec<IpAddr>, Duration) {
         let mut names = BTreeSet::from([self.query.name().to_lowercase()]);
         let mut ttl = u32::MAX;
-        for _ in 0..CHAIN {
+        for _ in 0..MAX_ALIASES {
             let before = names.len();
             for record in &message.answers {
                 if let RData::CNAME(alias) = &record.data
@@ -172,7 +172,7 @@ impl Question {
         let mut addrs = Vec::new();
         for record in &message.answers {
             let addr = record.data.ip_addr().filter(|ip| Family::of(*ip) == self.family);
-            // What cannot be dialled is how name servers block a name.
+            // Some name servers block a name by returning an address that cannot be dialled.
             let addr = addr.filter(|ip| !ip.is_unspecified() && !ip.is_multicast());
             if let Some(addr) = addr.filter(|_| names.contains(&record.name.to_lowercase())) {
                 addrs.push(addr);
@@ -183,14 +183,14 @@ impl Question {
     }
 }
 
-async fn over_any(at: SocketAddr, conf: &Conf, question: &Question, edns: bool) -> Result<Answer, Failure> {
+async fn query_over_any(addr: SocketAddr, conf: &Conf, question: &Question, edns: bool) -> Result<DnsAnswer, QueryError> {
     if conf.use_vc {
-        return over_tcp(at, question, edns).await;
+        return query_over_tcp(addr, question, edns).await;
     }
-    let mut datagrams = std::pin::pin!(over_udp(at, question, edns));
+    let mut datagrams = std::pin::pin!(query_over_udp(addr, question, edns));
     let stream = async {
-        sleep(TCP_AFTER).await;
-        over_tcp(at, question, edns).await
+        sleep(TCP_FALLBACK_DELAY).await;
+        query_over_tcp(addr, question, edns).await
     };
     tokio::select! {
         answer = &mut datagrams => answer,
@@ -199,15 +199,15 @@ async fn over_any(at: SocketAddr, conf: &Conf, question: &Question, edns: bool) 
     }
 }
 
-async fn over_udp(at: SocketAddr, question: &Question, edns: bool) -> Result<Answer, Failure> {
+async fn query_over_udp(addr: SocketAddr, question: &Question, edns: bool) -> Result<DnsAnswer, QueryError> {
     let (id, bytes) = question.message(edns)?;
-    let any: SocketAddr = if at.is_ipv4() { ([0; 4], 0).into() } else { ([0_u16; 8], 0).into() };
+    let any: SocketAddr = if addr.is_ipv4() { ([0; 4], 0).into() } else { ([0_u16; 8], 0).into() };
     let socket = UdpSocket::bind(any).await?;
-    // Connected, so that the kernel takes answers from there only, and tells when the port is closed.
-    socket.connect(at).await?;
+    // A connected socket receives datagrams only from this server, and an error if its port is closed.
+    socket.connect(addr).await?;
     socket.send(&bytes).await?;
-    let mut again = SEND_AGAIN.iter();
-    let mut buffer = [0; DATAGRAM_BYTES];
+    let mut again = RETRANSMIT_DELAYS.iter();
+    let mut buffer = [0; MAX_DATAGRAM_BYTES];
     let message = loop {
         let length = match again.as_slice().first() {
             None => socket.recv(&mut buffer).await?,
@@ -220,30 +220,30 @@ async fn over_udp(at: SocketAddr, question: &Question, edns: bool) -> Result<Ans
                 }
             },
         };
-        if let Some(message) = buffer.get(..length).and_then(|bytes| question.answered(id, bytes)) {
+        if let Some(message) = buffer.get(..length).and_then(|bytes| question.parse_reply(id, bytes)) {
             break message;
         }
     };
     if !message.metadata.truncation {
-        return question.read(&message);
+        return question.answer(&message);
     }
-    match timeout(REST, over_tcp(at, question, edns)).await {
+    match timeout(TRUNCATED_RETRY_TIMEOUT, query_over_tcp(addr, question, edns)).await {
         Ok(Ok(answer)) => Ok(answer),
-        // Some of the addresses are better than none.
-        _ => match question.read(&message)? {
-            answer @ Answer::Addresses(..) => Ok(answer),
-            _ => Err(Failure::Message("its answer is truncated, and there is none over TCP".to_owned())),
+        // Some addresses are better than none.
+        _ => match question.answer(&message)? {
+            answer @ DnsAnswer::Addresses(..) => Ok(answer),
+            _ => Err(QueryError::Message("its answer is truncated, and there is none over TCP".to_owned())),
         },
     }
 }
 
-async fn over_tcp(at: SocketAddr, question: &Question, edns: bool) -> Result<Answer, Failure> {
+async fn query_over_tcp(addr: SocketAddr, question: &Question, edns: bool) -> Result<DnsAnswer, QueryError> {
     let (id, bytes) = question.message(edns)?;
-    let length = u16::try_from(bytes.len()).map_err(|_| Failure::Message("the question is too long".to_owned()))?;
-    let mut stream = TcpStream::connect(at).await?;
+    let length = u16::try_from(bytes.len()).map_err(|_| QueryError::Message("the question is too long".to_owned()))?;
+    let mut stream = TcpStream::connect(addr).await?;
     stream.write_all(&[&length.to_be_bytes()[..], &bytes].concat()).await?;
     let mut answer = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut answer).await?;
-    let message = question.answered(id, &answer);
-    question.read(&message.ok_or_else(|| Failure::Message("its answer over TCP is to no question of ours".to_owned()))?)
+    let message = question.parse_reply(id, &answer);
+    question.answer(&message.ok_or_else(|| QueryError::Message("its answer over TCP belongs to another question".to_owned()))?)
 }

@@ -1,5 +1,5 @@
-//! The two files, each read on a thread of its own and by one at a time: where a read hangs, as on a mount whose server is
-//! gone, it costs that thread, and look-ups go on after [`FILE_WAIT`] with what was read last.
+//! The two files. One thread at a time reads a file. If it hangs, as on a mount whose server is gone, look-ups continue after
+//! [`READ_TIMEOUT`] with the content that was read last.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -15,20 +15,17 @@ use tokio::time::timeout;
 use super::super::store::open_regular;
 use super::conf::Conf;
 
-/// A file that takes longer is not waited for.
-const FILE_WAIT: Duration = Duration::from_secs(2);
-/// /etc/hosts may be a block list of many megabytes; it is read line by line, and only what was asked for is kept.
-const HOSTS_BYTES: u64 = 256 << 20;
-/// What is longer is no line of a hosts file.
-const LINE_BYTES: u64 = 64 << 10;
-/// Names whose addresses are kept.
-const NAMES: usize = 1024;
-/// resolv.conf has a few lines.
-const RESOLV_BYTES: u64 = 64 << 10;
+/// How long a look-up waits for a file.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// /etc/hosts may be a block list of many megabytes. It is read line by line, and only the names that were asked for are cached.
+const MAX_HOSTS_BYTES: u64 = 256 << 20;
+const MAX_LINE_BYTES: u64 = 64 << 10;
+const MAX_CACHED_NAMES: usize = 1024;
+const MAX_RESOLV_CONF_BYTES: u64 = 64 << 10;
 
-/// Changes when a file does.
+/// Identifies a version of a file's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stamp {
+struct FileVersion {
     device: u64,
     inode: u64,
     length: u64,
@@ -36,9 +33,9 @@ struct Stamp {
     changed: (i64, i64),
 }
 
-impl From<&Metadata> for Stamp {
-    fn from(metadata: &Metadata) -> Stamp {
-        Stamp {
+impl From<&Metadata> for FileVersion {
+    fn from(metadata: &Metadata) -> FileVersion {
+        FileVersion {
             device: metadata.dev(),
             inode: metadata.ino(),
             length: metadata.len(),
@@ -48,123 +45,122 @@ impl From<&Metadata> for Stamp {
     }
 }
 
-/// A file, and what was made of it.
-struct Watched<T> {
+/// A file, and what was parsed from it.
+struct CachedFile<T> {
     path: PathBuf,
-    kept: Arc<Mutex<T>>,
-    /// Held by the one thread that reads.
-    reading: Arc<tokio::sync::Mutex<Told>>,
+    cached: Arc<Mutex<T>>,
+    /// Locked by the thread that reads the file.
+    reading: Arc<tokio::sync::Mutex<LastProblem>>,
 }
 
-/// The problem that was logged last, so that each is logged once.
+/// The last problem that was logged, so that each problem is logged once.
 #[derive(Default)]
-struct Told(Option<String>);
+struct LastProblem(Option<String>);
 
-impl Told {
-    fn problem(&mut self, path: &Path, problem: Option<String>) {
+impl LastProblem {
+    fn report(&mut self, path: &Path, problem: Option<String>) {
         if let Some(problem) = problem.as_ref().filter(|problem| self.0.as_ref() != Some(problem)) {
-            tracing::warn!(path = %path.display(), problem, "cannot read all of the file; what was read before stays");
+            tracing::warn!(path = %path.display(), problem, "cannot read the file; the content that was read before stays in use");
         }
         self.0 = problem;
     }
 }
 
-impl<T: Send + 'static> Watched<T> {
-    fn new(path: PathBuf, nothing: T) -> Watched<T> {
-        Watched { path, kept: Arc::new(Mutex::new(nothing)), reading: Arc::default() }
+impl<T: Send + 'static> CachedFile<T> {
+    fn new(path: PathBuf, empty: T) -> CachedFile<T> {
+        CachedFile { path, cached: Arc::new(Mutex::new(empty)), reading: Arc::default() }
     }
 
-    /// Lets `read` look at the file on a thread of its own, and waits for it for a while. `read` must not keep the lock while
-    /// it waits for the file.
+    /// Runs `read` on a thread of its own, and waits for it up to [`READ_TIMEOUT`]. `read` must not hold the lock while it waits
+    /// for the file.
     async fn refresh(&self, read: impl FnOnce(&Path, &Mutex<T>) -> io::Result<()> + Send + 'static) {
-        let (path, kept, reading) = (self.path.clone(), self.kept.clone(), self.reading.clone());
+        let (path, cached, reading) = (self.path.clone(), self.cached.clone(), self.reading.clone());
         let refreshed = async move {
-            let mut told = reading.lock_owned().await;
+            let mut last_problem = reading.lock_owned().await;
             #[expect(clippy::disallowed_methods, reason = "the real seam: blocking work belongs on a thread of its own")]
             let thread = tokio::task::spawn_blocking(move || {
-                let problem = read(&path, &kept).err().filter(|error| error.kind() != io::ErrorKind::NotFound);
-                told.problem(&path, problem.map(|error| error.to_string()));
+                let problem = read(&path, &cached).err().filter(|error| error.kind() != io::ErrorKind::NotFound);
+                last_problem.report(&path, problem.map(|error| error.to_string()));
             });
             thread.await
         };
-        if timeout(FILE_WAIT, refreshed).await.is_err() {
-            tracing::debug!(path = %self.path.display(), "the file cannot be read in time");
+        if timeout(READ_TIMEOUT, refreshed).await.is_err() {
+            tracing::debug!(path = %self.path.display(), "reading the file takes too long");
         }
     }
 
-    fn kept<R>(&self, look: impl FnOnce(&T) -> R) -> R {
-        look(&lock(&self.kept))
+    fn cached<R>(&self, get: impl FnOnce(&T) -> R) -> R {
+        get(&lock(&self.cached))
     }
 }
 
-fn lock<T>(kept: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(cached: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    cached.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// /etc/hosts.
-pub(super) struct Hosts(Watched<Addresses>);
+pub(super) struct Hosts(CachedFile<Addresses>);
 
-/// What the hosts file said of names that were asked for.
+/// The addresses of the names that were asked for.
 #[derive(Default)]
 struct Addresses {
-    stamp: Option<Stamp>,
-    of: BTreeMap<String, Vec<IpAddr>>,
+    version: Option<FileVersion>,
+    by_name: BTreeMap<String, Vec<IpAddr>>,
 }
 
 impl Hosts {
     pub(super) fn new(path: PathBuf) -> Hosts {
-        Hosts(Watched::new(path, Addresses::default()))
+        Hosts(CachedFile::new(path, Addresses::default()))
     }
 
-    /// The addresses of both families that the file has for a name, in its order.
+    /// The addresses of a name in both families, in the order of the file.
     pub(super) async fn lookup(&self, name: &str) -> Vec<IpAddr> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
-        let asked = name.clone();
-        self.0.refresh(move |path, kept| look_for(&asked, path, kept)).await;
-        self.0.kept(|addresses| addresses.of.get(&name).cloned().unwrap_or_default())
+        let key = name.clone();
+        self.0.refresh(move |path, cached| cache_name(&key, path, cached)).await;
+        self.0.cached(|addresses| addresses.by_name.get(&name).cloned().unwrap_or_default())
     }
 }
 
-/// Reads the file for a name, unless that was done since it changed last.
-fn look_for(name: &str, path: &Path, kept: &Mutex<Addresses>) -> io::Result<()> {
-    let opened = open_regular(path).and_then(|file| Ok((Stamp::from(&file.metadata()?), file)));
-    let (stamp, file) = match opened {
+/// Searches the file for a name, unless the result is cached and the file has not changed.
+fn cache_name(name: &str, path: &Path, cached: &Mutex<Addresses>) -> io::Result<()> {
+    let opened = open_regular(path).and_then(|file| Ok((FileVersion::from(&file.metadata()?), file)));
+    let (version, file) = match opened {
         Ok(opened) => opened,
         Err(error) => {
             if error.kind() == io::ErrorKind::NotFound {
-                *lock(kept) = Addresses::default();
+                *lock(cached) = Addresses::default();
             }
             return Err(error);
         }
     };
-    let known = |kept: &Addresses| kept.stamp == Some(stamp) && kept.of.contains_key(name);
-    if known(&lock(kept)) {
+    let is_cached = |cached: &Addresses| cached.version == Some(version) && cached.by_name.contains_key(name);
+    if is_cached(&lock(cached)) {
         return Ok(());
     }
-    let addresses = scan(name.as_bytes(), BufReader::new(file))?;
-    let mut kept = lock(kept);
-    if kept.stamp != Some(stamp) || kept.of.len() >= NAMES {
-        // What others asked for is read again for them.
-        *kept = Addresses { stamp: Some(stamp), of: BTreeMap::new() };
+    let addresses = find_addresses(name.as_bytes(), BufReader::new(file))?;
+    let mut cached = lock(cached);
+    if cached.version != Some(version) || cached.by_name.len() >= MAX_CACHED_NAMES {
+        *cached = Addresses { version: Some(version), by_name: BTreeMap::new() };
     }
-    kept.of.insert(name.to_owned(), addresses);
+    cached.by_name.insert(name.to_owned(), addresses);
     Ok(())
 }
 
-/// The addresses of one name in a hosts file. Lines that mean nothing are passed over, and only they.
-fn scan(name: &[u8], mut file: impl io::BufRead) -> io::Result<Vec<IpAddr>> {
+/// The addresses of one name in a hosts file. Invalid lines are skipped.
+fn find_addresses(name: &[u8], mut file: impl io::BufRead) -> io::Result<Vec<IpAddr>> {
     let mut addresses = Vec::new();
     let (mut line, mut read) = (Vec::new(), 0);
-    while read < HOSTS_BYTES {
+    while read < MAX_HOSTS_BYTES {
         line.clear();
-        let length = file.by_ref().take(LINE_BYTES).read_until(b'\n', &mut line)?;
+        let length = file.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)?;
         if length == 0 {
             return Ok(addresses);
         }
         read += length as u64;
         addresses.extend(address_for(name, &line).filter(|address| !addresses.contains(address)));
     }
-    Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {HOSTS_BYTES} bytes")))
+    Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {MAX_HOSTS_BYTES} bytes")))
 }
 
 fn address_for(name: &[u8], line: &[u8]) -> Option<IpAddr> {
@@ -175,40 +171,39 @@ fn address_for(name: &[u8], line: &[u8]) -> Option<IpAddr> {
     std::str::from_utf8(address).ok()?.parse().ok()
 }
 
-/// /etc/resolv.conf.
 pub(super) struct ResolvConf {
-    file: Watched<Option<(Stamp, Arc<Conf>)>>,
+    file: CachedFile<Option<(FileVersion, Arc<Conf>)>>,
     port: u16,
 }
 
 impl ResolvConf {
-    /// `port` is where its name servers answer.
+    /// `port` is the port of the name servers.
     pub(super) fn new(path: PathBuf, port: u16) -> ResolvConf {
-        ResolvConf { file: Watched::new(path, None), port }
+        ResolvConf { file: CachedFile::new(path, None), port }
     }
 
-    /// What it says. A file that is missing says nothing, and one that cannot be read says what it said before.
-    pub(super) async fn now(&self) -> Arc<Conf> {
+    /// The current configuration. If the file is missing, the defaults apply; if it cannot be read, the previous content.
+    pub(super) async fn current(&self) -> Arc<Conf> {
         let port = self.port;
-        self.file.refresh(move |path, kept| read_conf(path, port, kept)).await;
-        let read = self.file.kept(|kept| kept.as_ref().map(|(_, conf)| conf.clone()));
+        self.file.refresh(move |path, cached| read_conf(path, port, cached)).await;
+        let read = self.file.cached(|cached| cached.as_ref().map(|(_, conf)| conf.clone()));
         read.unwrap_or_else(|| Arc::new(Conf::parse(b"", own_domain().as_deref(), port)))
     }
 }
 
-fn read_conf(path: &Path, port: u16, kept: &Mutex<Option<(Stamp, Arc<Conf>)>>) -> io::Result<()> {
-    let opened = open_regular(path).and_then(|file| Ok((Stamp::from(&file.metadata()?), file)));
-    let (stamp, file) = opened.inspect_err(|error| {
+fn read_conf(path: &Path, port: u16, cached: &Mutex<Option<(FileVersion, Arc<Conf>)>>) -> io::Result<()> {
+    let opened = open_regular(path).and_then(|file| Ok((FileVersion::from(&file.metadata()?), file)));
+    let (version, file) = opened.inspect_err(|error| {
         if error.kind() == io::ErrorKind::NotFound {
-            *lock(kept) = None;
+            *lock(cached) = None;
         }
     })?;
-    if lock(kept).as_ref().is_some_and(|(last, _)| *last == stamp) {
+    if lock(cached).as_ref().is_some_and(|(last, _)| *last == version) {
         return Ok(());
     }
     let mut text = Vec::new();
-    file.take(RESOLV_BYTES).read_to_end(&mut text)?;
-    *lock(kept) = Some((stamp, Arc::new(Conf::parse(&text, own_domain().as_deref(), port))));
+    file.take(MAX_RESOLV_CONF_BYTES).read_to_end(&mut text)?;
+    *lock(cached) = Some((version, Arc::new(Conf::parse(&text, own_domain().as_deref(), port))));
     Ok(())
 }
 
@@ -223,11 +218,11 @@ mod tests {
     use super::*;
 
     fn found(name: &str, text: &[u8]) -> Vec<String> {
-        scan(name.as_bytes(), text).unwrap().iter().map(ToString::to_string).collect()
+        find_addresses(name.as_bytes(), text).unwrap().iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn a_line_that_means_nothing_costs_only_itself() {
+    fn an_invalid_line_is_skipped_without_affecting_others() {
         let text =
             b"10.0.0.1 m\xfcnchen api\n10.0.0.x api\napi\n\xff\n10.0.0.2\tapi # \xfc\r\n  fd00::1  API. other\n# 10.0.0.3 api\n";
         assert_eq!(found("api", text), ["10.0.0.1", "10.0.0.2", "fd00::1"]);
@@ -236,31 +231,31 @@ mod tests {
     }
 
     #[test]
-    fn a_line_without_end_takes_no_memory_and_hides_nothing() {
+    fn a_very_long_line_needs_no_memory_and_hides_no_other_line() {
         let endless = [vec![b'x'; 1 << 20], b"\n10.0.0.1 api\n".to_vec()].concat();
         assert_eq!(found("api", &endless), ["10.0.0.1"]);
     }
 
     #[tokio::test]
-    async fn a_file_that_hangs_holds_one_thread_and_costs_only_what_stands_in_it() {
+    async fn a_file_that_hangs_blocks_one_thread_and_leaves_the_cached_content() {
         let (release, hangs) = std::sync::mpsc::channel::<()>();
-        let file = Watched::new(PathBuf::from("/nowhere"), 1);
-        let begin = tokio::time::Instant::now();
-        file.refresh(move |_, kept| {
+        let file = CachedFile::new(PathBuf::from("/nowhere"), 1);
+        let started = tokio::time::Instant::now();
+        file.refresh(move |_, cached| {
             let _ = hangs.recv();
-            *lock(kept) = 2;
+            *lock(cached) = 2;
             Ok(())
         })
         .await;
-        assert_eq!(file.kept(|kept| *kept), 1, "what was read last");
+        assert_eq!(file.cached(|cached| *cached), 1, "the cached content");
         file.refresh(|_, _| panic!("a second thread")).await;
-        assert!(begin.elapsed() < 3 * FILE_WAIT);
+        assert!(started.elapsed() < 3 * READ_TIMEOUT);
         drop(release);
-        file.refresh(|_, kept| {
-            *lock(kept) += 10;
+        file.refresh(|_, cached| {
+            *lock(cached) += 10;
             Ok(())
         })
         .await;
-        assert_eq!(file.kept(|kept| *kept), 12, "the first one came to its end");
+        assert_eq!(file.cached(|cached| *cached), 12, "the first read has completed");
     }
 }

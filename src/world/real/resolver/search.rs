@@ -1,9 +1,12 @@
-//! One name, through its search domains, in both families.
+//! The search for one name in all search domains and in both address families.
 //!
-//! The first candidate that has an address of either family is the one that was meant, as for glibc: its other family is told too, and no
-//! other candidate's. A candidate is passed over when it has no address, when it does not exist in one family and the other
-//! has not said otherwise for [`OTHER_FAMILY`] or [`IPV4`], or when it has been silent for [`SILENT`]. So that silent ones do not add up, the
-//! next is asked for after [`NEXT_AFTER`] already.
+//! Like glibc, the search ends with the first candidate that has an address in either family. Only the answers of that candidate
+//! are reported, for both families. Candidates are tried in order, but a new one starts every [`NEXT_CANDIDATE_DELAY`], so that
+//! the delays of silent ones do not add up. The search skips a candidate
+//!
+//! - that has no address;
+//! - that does not exist in one family, unless the other family answers within [`OTHER_FAMILY_TIMEOUT`] or [`IPV4_TIMEOUT`];
+//! - that has not been answered within [`CANDIDATE_TIMEOUT`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,167 +17,170 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::conf::Conf;
-use super::exchange::Answer;
-use super::servers::ask_all;
-use super::{TTL_LEAST, TTL_MOST};
+use super::exchange::DnsAnswer;
+use super::servers::query_servers;
+use super::{MAX_TTL, MIN_TTL};
 use crate::world::{Family, Lookup};
 
-/// A candidate that is not settled by then gets company.
-const NEXT_AFTER: Duration = Duration::from_secs(1);
-/// A name that does not exist in one family does not exist (RFC 8020): the other one has so long to say otherwise ...
-const OTHER_FAMILY: Duration = Duration::from_millis(500);
-/// ... and IPv4 so long, for there are name servers that say so of IPv6 only (RFC 4074, section 4.2).
-const IPV4: Duration = Duration::from_secs(2);
-/// A candidate that says nothing for so long does not keep the next one from being taken.
-const SILENT: Duration = Duration::from_secs(5);
+/// The next candidate starts after this time, even if the previous one has not been answered.
+const NEXT_CANDIDATE_DELAY: Duration = Duration::from_secs(1);
+/// A name that does not exist in one family does not exist at all (RFC 8020). The answer for IPv6 is awaited for this time
+/// nevertheless.
+const OTHER_FAMILY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The answer for IPv4 is awaited for this time, because some name servers wrongly deny a name for IPv6 (RFC 4074, section 4.2).
+const IPV4_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this time without an answer the search skips a candidate.
+const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where each family's answer is told.
-pub(super) type Tell<'a> = &'a (dyn Fn(Family, Result<Lookup, String>) + Send + Sync);
+/// Receives the answer of one address family.
+pub(super) type Report<'a> = &'a (dyn Fn(Family, Result<Lookup, String>) + Send + Sync);
 
-/// Looks for the first of these names that has an address, and tells its addresses.
+/// Searches for the first of these names that has an address, and reports its addresses.
 ///
 /// # Errors
-/// None of them has one; nothing was told.
-pub(super) async fn search(conf: Arc<Conf>, names: Vec<Name>, tell: Tell<'_>) -> Result<(), String> {
-    let (candidates, under_way, told) = (Vec::new(), JoinSet::new(), BTreeSet::new());
-    Search { began: Instant::now(), conf, names, candidates, under_way, chosen: None, told }.run(tell).await
+/// None of the names has an address. Nothing was reported.
+pub(super) async fn search(conf: Arc<Conf>, names: Vec<Name>, report: Report<'_>) -> Result<(), String> {
+    let (candidates, in_flight, reported) = (Vec::new(), JoinSet::new(), BTreeSet::new());
+    Search { started: Instant::now(), conf, names, candidates, in_flight, chosen: None, reported }.run(report).await
 }
 
 struct Search {
-    began: Instant,
+    started: Instant,
     conf: Arc<Conf>,
     names: Vec<Name>,
-    /// Those of the names that were asked for, in order.
-    candidates: Vec<Candidate>,
-    under_way: JoinSet<(usize, Family, Result<Answer, String>)>,
-    /// The one of which something was told; nothing is told of another one afterwards.
+    /// The names that were started, in order.
+    candidates: Vec<SearchName>,
+    in_flight: JoinSet<(usize, Family, Result<DnsAnswer, String>)>,
+    /// The candidate whose answers are reported.
     chosen: Option<usize>,
-    told: BTreeSet<Family>,
+    reported: BTreeSet<Family>,
 }
 
-struct Candidate {
-    since: Instant,
-    answers: [Option<Result<Answer, String>>; 2],
-    /// From when on it is believed that there is no such name, where that was said of one family.
-    denied: Option<Instant>,
+struct SearchName {
+    started: Instant,
+    answers: [Option<Result<DnsAnswer, String>>; 2],
+    /// One family has answered that the name does not exist. This is believed from this time on.
+    nxdomain_final_at: Option<Instant>,
 }
 
-impl Candidate {
-    fn settled(&self) -> bool {
+impl SearchName {
+    fn is_settled(&self) -> bool {
         self.answers.iter().all(Option::is_some)
     }
 
-    fn found(&self) -> bool {
-        self.answers.iter().flatten().any(|answer| matches!(answer, Ok(Answer::Addresses(..))))
+    fn has_address(&self) -> bool {
+        self.answers.iter().flatten().any(|answer| matches!(answer, Ok(DnsAnswer::Addresses(..))))
     }
 
-    /// When the next one may be taken instead; [`None`] if never, as it has an address.
-    fn passed_over_at(&self) -> Option<Instant> {
-        if self.found() {
+    /// When the search may skip the candidate; [`None`] if it has an address.
+    fn skip_at(&self) -> Option<Instant> {
+        if self.has_address() {
             return None;
         }
-        if self.settled() {
-            return Some(self.since);
+        if self.is_settled() {
+            return Some(self.started);
         }
-        Some(self.denied.unwrap_or(self.since + SILENT).min(self.since + SILENT))
+        Some(self.nxdomain_final_at.unwrap_or(self.started + CANDIDATE_TIMEOUT).min(self.started + CANDIDATE_TIMEOUT))
     }
 }
 
 impl Search {
-    async fn run(&mut self, tell: Tell<'_>) -> Result<(), String> {
+    async fn run(&mut self, report: Report<'_>) -> Result<(), String> {
         loop {
             let now = Instant::now();
             while self.next_due().is_some_and(|due| due <= now) {
-                self.next_candidate();
+                self.start_next();
             }
             self.chosen = self.chosen.or_else(|| self.choose(now));
             if let Some(chosen) = self.chosen.map(|chosen| &self.candidates[chosen]) {
-                tell_new(chosen, &mut self.told, tell);
-                if chosen.settled() {
+                report_new(chosen, &mut self.reported, report);
+                if chosen.is_settled() {
                     return Ok(());
                 }
             }
-            if self.next_due().is_none() && self.candidates.iter().all(|one| one.settled() && !one.found()) {
-                return Err(self.reasons());
+            if self.next_due().is_none()
+                && self.candidates.iter().all(|candidate| candidate.is_settled() && !candidate.has_address())
+            {
+                return Err(self.failure());
             }
-            let passes = self.candidates.iter().filter_map(Candidate::passed_over_at).filter(|at| *at > now);
-            let wake = passes.chain(self.next_due()).min();
+            let skips = self.candidates.iter().filter_map(SearchName::skip_at).filter(|at| *at > now);
+            let wake = skips.chain(self.next_due()).min();
             tokio::select! {
-                Some(done) = self.under_way.join_next() => match done {
-                    Ok((candidate, family, answer)) => self.learn(candidate, family, answer),
-                    // Its place stays as if it were silent.
-                    Err(error) => tracing::debug!(%error, "looking up a name has panicked"),
+                Some(done) = self.in_flight.join_next() => match done {
+                    Ok((candidate, family, answer)) => self.record_answer(candidate, family, answer),
+                    // The candidate remains without an answer.
+                    Err(error) => tracing::debug!(%error, "the task that resolves a name panicked"),
                 },
                 () = sleep_until(wake.unwrap_or(now)), if wake.is_some() => {}
             }
         }
     }
 
-    /// The first candidate that has an address, unless one before it may still have one.
+    /// The first candidate that cannot be skipped, if it has an address.
     fn choose(&self, now: Instant) -> Option<usize> {
-        let passed = |candidate: &Candidate| candidate.passed_over_at().is_some_and(|at| at <= now);
-        let first = self.candidates.iter().position(|candidate| !passed(candidate))?;
-        self.candidates[first].found().then_some(first)
+        let can_skip = |candidate: &SearchName| candidate.skip_at().is_some_and(|at| at <= now);
+        let first = self.candidates.iter().position(|candidate| !can_skip(candidate))?;
+        self.candidates[first].has_address().then_some(first)
     }
 
-    /// When the next candidate is asked for; [`None`] if that is not needed.
+    /// When the next candidate starts; [`None`] if none is needed.
     fn next_due(&self) -> Option<Instant> {
         if self.candidates.len() >= self.names.len() {
             return None;
         }
-        let Some(last) = self.candidates.last() else { return Some(self.began) };
-        Some(last.passed_over_at()?.min(last.since + NEXT_AFTER))
+        let Some(last) = self.candidates.last() else { return Some(self.started) };
+        Some(last.skip_at()?.min(last.started + NEXT_CANDIDATE_DELAY))
     }
 
-    fn next_candidate(&mut self) {
-        let place = self.candidates.len();
-        let mut candidate = Candidate { since: Instant::now(), answers: [None, None], denied: None };
+    fn start_next(&mut self) {
+        let index = self.candidates.len();
+        let mut candidate = SearchName { started: Instant::now(), answers: [None, None], nxdomain_final_at: None };
         for family in Family::ALL {
             if family == Family::V6 && self.conf.no_aaaa {
-                candidate.answers[family as usize] = Some(Ok(Answer::NoData));
+                candidate.answers[family as usize] = Some(Ok(DnsAnswer::NoData));
                 continue;
             }
-            let (conf, name) = (self.conf.clone(), self.names[place].clone());
-            self.under_way.spawn(async move { (place, family, ask_all(conf, name, family).await) });
+            let (conf, name) = (self.conf.clone(), self.names[index].clone());
+            self.in_flight.spawn(async move { (index, family, query_servers(conf, name, family).await) });
         }
         self.candidates.push(candidate);
     }
 
-    fn learn(&mut self, place: usize, family: Family, answer: Result<Answer, String>) {
-        let candidate = &mut self.candidates[place];
-        if answer == Ok(Answer::NoName) {
-            let wait = if family == Family::V4 { OTHER_FAMILY } else { IPV4 };
-            let believed = Instant::now() + wait;
-            candidate.denied = Some(candidate.denied.map_or(believed, |at| at.min(believed)));
+    fn record_answer(&mut self, index: usize, family: Family, answer: Result<DnsAnswer, String>) {
+        let candidate = &mut self.candidates[index];
+        if answer == Ok(DnsAnswer::NoName) {
+            let timeout = if family == Family::V4 { OTHER_FAMILY_TIMEOUT } else { IPV4_TIMEOUT };
+            let final_at = Instant::now() + timeout;
+            candidate.nxdomain_final_at = Some(candidate.nxdomain_final_at.map_or(final_at, |at| at.min(final_at)));
         }
         candidate.answers[family as usize] = Some(answer);
     }
 
-    fn reasons(&self) -> String {
+    fn failure(&self) -> String {
         let answers = self.candidates.iter().flat_map(|candidate| candidate.answers.iter().flatten());
-        let reasons: BTreeSet<String> = answers.clone().filter_map(|answer| answer.clone().err()).collect();
-        if !reasons.is_empty() {
-            return reasons.into_iter().collect::<Vec<_>>().join("; ");
+        let errors: BTreeSet<String> = answers.clone().filter_map(|answer| answer.clone().err()).collect();
+        if !errors.is_empty() {
+            return errors.into_iter().collect::<Vec<_>>().join("; ");
         }
-        let exists = answers.into_iter().any(|answer| *answer == Ok(Answer::NoData));
+        let exists = answers.into_iter().any(|answer| *answer == Ok(DnsAnswer::NoData));
         if exists { "the name has no address".to_owned() } else { "there is no such name".to_owned() }
     }
 }
 
-/// Tells those families of the chosen candidate that were not told yet.
-fn tell_new(chosen: &Candidate, told: &mut BTreeSet<Family>, tell: Tell<'_>) {
+/// Reports the answers of the chosen candidate that were not reported yet.
+fn report_new(chosen: &SearchName, reported: &mut BTreeSet<Family>, report: Report<'_>) {
     for family in Family::ALL {
         let Some(answer) = &chosen.answers[family as usize] else { continue };
-        if !told.insert(family) {
+        if !reported.insert(family) {
             continue;
         }
         let lookup = match answer {
-            Ok(Answer::Addresses(addrs, ttl)) => {
-                Ok(Lookup { addrs: addrs.clone(), ttl: (*ttl).clamp(TTL_LEAST, TTL_MOST), complete: false })
+            Ok(DnsAnswer::Addresses(addrs, ttl)) => {
+                Ok(Lookup { addrs: addrs.clone(), ttl: (*ttl).clamp(MIN_TTL, MAX_TTL), complete: false })
             }
-            Ok(Answer::NoData | Answer::NoName) => Ok(Lookup { addrs: Vec::new(), ttl: TTL_MOST, complete: false }),
+            Ok(DnsAnswer::NoData | DnsAnswer::NoName) => Ok(Lookup { addrs: Vec::new(), ttl: MAX_TTL, complete: false }),
             Err(reason) => Err(reason.clone()),
         };
-        tell(family, lookup);
+        report(family, lookup);
     }
 }

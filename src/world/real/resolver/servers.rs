@@ -1,10 +1,12 @@
-//! One question to all name servers, in their order of preference.
+//! One question to all name servers, in the order of the configuration.
 //!
-//! They may know different things: the first may be the company's, which knows the name, and the second the provider's, which says that
-//! it does not exist, or has another address for the world outside. So they are not all asked at once with the first answer taken. The
-//! next one is asked when the one before fails, or has said nothing for [`NEXT_AFTER`]. What it says is believed once those before have
-//! failed, or had [`EARLIER_WAIT`] to say something else, or [`ADDRESS_WAIT`] where it has an address. One that was silent is not waited for in
-//! the next minute.
+//! Name servers may know different things. The first may be the company's, and know the name. The second may be the provider's,
+//! and deny the name or have another, public address for it. The first answer to arrive is therefore not always the right one:
+//!
+//! - The next server is asked when the previous one fails, or has not answered for [`NEXT_SERVER_DELAY`].
+//! - Its answer counts when all previous servers have failed, or have not answered for [`PREFERENCE_TIMEOUT`]
+//!   ([`PREFERENCE_TIMEOUT_WITH_ADDRESS`] if the answer has an address).
+//! - For a minute after that, answers of the silent servers are not awaited.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,140 +16,143 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::conf::Conf;
-use super::exchange::{Answer, ask};
+use super::exchange::{DnsAnswer, query_server};
 use crate::world::Family;
 
-/// A name server that says nothing for so long gets company: what is cached comes sooner. glibc waits for 5 s.
-const NEXT_AFTER: Duration = Duration::from_millis(300);
-/// How long a name server's word counts more than that of those after it.
-const EARLIER_WAIT: Duration = Duration::from_secs(2);
-/// The same where a later one has an address: mostly the first one is away then.
-const ADDRESS_WAIT: Duration = Duration::from_millis(600);
-/// A question that is not answered by then is not.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// After this time without an answer the next server is asked as well. Cached answers arrive earlier. glibc waits for 5 s.
+const NEXT_SERVER_DELAY: Duration = Duration::from_millis(300);
+/// How long the answer of a preferred server is awaited.
+const PREFERENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long it is awaited if another server has returned an address: the preferred server is then probably down.
+const PREFERENCE_TIMEOUT_WITH_ADDRESS: Duration = Duration::from_millis(600);
+/// Time limit for the whole question.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One name server's part.
+/// The question to one server.
 #[derive(Debug)]
-enum Asked {
-    Since(Instant),
-    Settled(Result<Answer, String>),
+enum QueryState {
+    /// Since when the answer is awaited.
+    Pending(Instant),
+    Done(Result<DnsAnswer, String>),
 }
 
-/// The answer to one question.
+/// Asks the name servers for the addresses of a name in one family.
 ///
 /// # Errors
-/// What each name server did instead of answering.
-pub(super) async fn ask_all(conf: Arc<Conf>, name: Name, family: Family) -> Result<Answer, String> {
-    let mut race = Race { conf, name, family, asked: Vec::new(), under_way: JoinSet::new() };
-    match timeout(PATIENCE, race.run()).await {
+/// Why none of them has answered.
+pub(super) async fn query_servers(conf: Arc<Conf>, name: Name, family: Family) -> Result<DnsAnswer, String> {
+    let mut race = ServerRace { conf, name, family, queries: Vec::new(), in_flight: JoinSet::new() };
+    match timeout(QUERY_TIMEOUT, race.run()).await {
         Ok(answer) => answer,
-        Err(_) => Err(race.reasons()),
+        Err(_) => Err(race.failures()),
     }
 }
 
-struct Race {
+struct ServerRace {
     conf: Arc<Conf>,
     name: Name,
     family: Family,
-    asked: Vec<Asked>,
-    under_way: JoinSet<(usize, Result<Answer, String>)>,
+    queries: Vec<QueryState>,
+    in_flight: JoinSet<(usize, Result<DnsAnswer, String>)>,
 }
 
-impl Race {
-    async fn run(&mut self) -> Result<Answer, String> {
-        self.next_server();
+impl ServerRace {
+    async fn run(&mut self) -> Result<DnsAnswer, String> {
+        self.ask_next();
         loop {
-            self.note_silence();
-            if let Some(answer) = self.settled() {
+            self.mark_unresponsive();
+            if let Some(answer) = self.answer() {
                 return answer;
             }
             let wake = self.wake();
             tokio::select! {
-                Some(done) = self.under_way.join_next() => match done {
+                Some(done) = self.in_flight.join_next() => match done {
                     Ok((server, answer)) => {
                         let failed = answer.is_err();
-                        self.conf.servers[server].answers(self.family, true);
-                        self.asked[server] = Asked::Settled(answer);
+                        self.conf.servers[server].record_response(self.family, true);
+                        self.queries[server] = QueryState::Done(answer);
                         if failed {
-                            self.next_server();
+                            self.ask_next();
                         }
                     }
-                    // Its place stays as if it were silent.
-                    Err(error) => tracing::debug!(%error, "asking a name server has panicked"),
+                    // The question remains without an answer.
+                    Err(error) => tracing::debug!(%error, "the task that asks a name server panicked"),
                 },
                 () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {
                     if self.next_due().is_some_and(|due| due <= Instant::now()) {
-                        self.next_server();
+                        self.ask_next();
                     }
                 }
             }
         }
     }
 
-    /// Asks one more, if there is one more.
-    fn next_server(&mut self) {
-        let place = self.asked.len();
-        if place >= self.conf.servers.len() {
+    /// Asks the next server, if there is one. Does not wait for a server that was silent lately.
+    fn ask_next(&mut self) {
+        let index = self.queries.len();
+        if index >= self.conf.servers.len() {
             return;
         }
         let (conf, name, family) = (self.conf.clone(), self.name.clone(), self.family);
-        self.under_way.spawn(async move { (place, ask(&conf.servers[place], &conf, &name, family).await) });
-        self.asked.push(Asked::Since(Instant::now()));
-        if self.conf.servers[place].is_silent(self.family) {
-            self.next_server();
+        self.in_flight.spawn(async move { (index, query_server(&conf.servers[index], &conf, &name, family).await) });
+        self.queries.push(QueryState::Pending(Instant::now()));
+        if self.conf.servers[index].is_unresponsive(self.family) {
+            self.ask_next();
         }
     }
 
-    /// Whether it was waited for long enough.
+    /// Whether the answer of this server is no longer awaited.
     fn is_late(&self, server: usize, since: Instant) -> bool {
-        let has_address = |asked: &Asked| matches!(asked, Asked::Settled(Ok(Answer::Addresses(..))));
-        let wait = if self.asked.iter().any(has_address) { ADDRESS_WAIT } else { EARLIER_WAIT };
-        self.conf.servers[server].is_silent(self.family) || since.elapsed() >= wait
+        let has_address = |query: &QueryState| matches!(query, QueryState::Done(Ok(DnsAnswer::Addresses(..))));
+        let any_address = self.queries.iter().any(has_address);
+        let wait = if any_address { PREFERENCE_TIMEOUT_WITH_ADDRESS } else { PREFERENCE_TIMEOUT };
+        self.conf.servers[server].is_unresponsive(self.family) || since.elapsed() >= wait
     }
 
-    fn note_silence(&self) {
-        for (asked, server) in self.asked.iter().zip(&self.conf.servers) {
-            if matches!(asked, Asked::Since(since) if since.elapsed() >= EARLIER_WAIT) && !server.is_silent(self.family) {
-                server.answers(self.family, false);
+    fn mark_unresponsive(&self) {
+        for (query, server) in self.queries.iter().zip(&self.conf.servers) {
+            let is_silent = matches!(query, QueryState::Pending(since) if since.elapsed() >= PREFERENCE_TIMEOUT);
+            if is_silent && !server.is_unresponsive(self.family) {
+                server.record_response(self.family, false);
             }
         }
     }
 
-    /// When the next one is asked, however it goes with those before.
+    /// When the next server is asked if the current ones do not answer.
     fn next_due(&self) -> Option<Instant> {
-        match self.asked.last() {
-            Some(Asked::Since(since)) if self.asked.len() < self.conf.servers.len() => Some(*since + NEXT_AFTER),
+        match self.queries.last() {
+            Some(QueryState::Pending(since)) if self.queries.len() < self.conf.servers.len() => Some(*since + NEXT_SERVER_DELAY),
             _ => None,
         }
     }
 
     fn wake(&self) -> Option<Instant> {
-        let believed = self.asked.iter().flat_map(|asked| match asked {
-            Asked::Since(since) => vec![*since + ADDRESS_WAIT, *since + EARLIER_WAIT],
-            Asked::Settled(_) => Vec::new(),
+        let timeouts = self.queries.iter().flat_map(|query| match query {
+            QueryState::Pending(since) => vec![*since + PREFERENCE_TIMEOUT_WITH_ADDRESS, *since + PREFERENCE_TIMEOUT],
+            QueryState::Done(_) => Vec::new(),
         });
-        self.next_due().into_iter().chain(believed.filter(|at| *at > Instant::now())).min()
+        self.next_due().into_iter().chain(timeouts.filter(|at| *at > Instant::now())).min()
     }
 
-    /// The answer, once it is certain which.
-    fn settled(&self) -> Option<Result<Answer, String>> {
-        for (server, asked) in self.asked.iter().enumerate() {
-            match asked {
-                Asked::Settled(Ok(answer)) => return Some(Ok(answer.clone())),
-                Asked::Settled(Err(_)) => {}
-                Asked::Since(since) if self.is_late(server, *since) => {}
-                Asked::Since(_) => return None,
+    /// The answer, as soon as it is certain which one counts.
+    fn answer(&self) -> Option<Result<DnsAnswer, String>> {
+        for (server, query) in self.queries.iter().enumerate() {
+            match query {
+                QueryState::Done(Ok(answer)) => return Some(Ok(answer.clone())),
+                QueryState::Done(Err(_)) => {}
+                QueryState::Pending(since) if self.is_late(server, *since) => {}
+                QueryState::Pending(_) => return None,
             }
         }
-        let all = self.asked.len() == self.conf.servers.len();
-        let failed = self.asked.iter().all(|asked| matches!(asked, Asked::Settled(Err(_))));
-        (all && failed).then(|| Err(self.reasons()))
+        let all_asked = self.queries.len() == self.conf.servers.len();
+        let all_failed = self.queries.iter().all(|query| matches!(query, QueryState::Done(Err(_))));
+        (all_asked && all_failed).then(|| Err(self.failures()))
     }
 
-    fn reasons(&self) -> String {
-        let each = self.asked.iter().zip(&self.conf.servers).map(|(asked, server)| match asked {
-            Asked::Settled(Err(reason)) => reason.clone(),
-            Asked::Settled(Ok(_)) | Asked::Since(_) => format!("{server}: no answer"),
+    fn failures(&self) -> String {
+        let each = self.queries.iter().zip(&self.conf.servers).map(|(query, server)| match query {
+            QueryState::Done(Err(reason)) => reason.clone(),
+            QueryState::Done(Ok(_)) | QueryState::Pending(_) => format!("{server}: no answer"),
         });
         each.collect::<Vec<_>>().join("; ")
     }

@@ -1,0 +1,5 @@
+apiVersion: v2
+name: prismesh
+description: A node-local proxy for the Kubernetes API that learns the control plane by gossip
+version: 0.1.0
+appVersion: "0.1.0"

@@ -1,0 +1,140 @@
+# Alert rules for Prometheus. They expect that the scrape job is named `prismesh`.
+groups:
+  - name: prismesh
+    rules:
+      - alert: PrismeshAgentDown
+        expr: up{job="prismesh"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The agent cannot be scraped
+          description: "If the node is up, run `systemctl status prismesh` there. Its kubelet may have no API."
+      - alert: PrismeshNoApiserver
+        expr: prismesh_ready == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No apiserver answers the node
+          description: "Run `prismesh explain` there."
+      - alert: PrismeshClientsFailing
+        expr: increase(prismesh_client_rejections_total{reason=~"queue_full|queue_timeout"}[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Clients got errors because no apiserver answered
+          description: "Run `prismesh explain` there."
+      - alert: PrismeshCaMissing
+        expr: prismesh_ca_missing == 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: The agent has no CA and cannot verify apiservers
+          description: "Set `ca`, or make its file readable."
+      - alert: PrismeshForgedGossip
+        expr: increase(prismesh_gossip_dropped_total{reason="forged"}[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A node with a keyring sends forged gossip
+          description: "If no node has a wrong `cluster`, rotate the keys."
+      - alert: PrismeshCertificateExpiring
+        expr: min by (endpoint) (prismesh_upstream_certificate_expiry_timestamp_seconds) - time() < 7 * 86400
+        labels: {severity: critical}
+        annotations:
+          summary: The certificate of an apiserver expires within 7 days
+          description: "Renew it."
+      - alert: PrismeshEndpointNotReady
+        expr: min by (endpoint) (prismesh_upstream_state{state="ready"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: An endpoint is not ready for at least one node
+          description: "Check the apiserver and the network. If its node is gone for good, run `prismesh forget`."
+      - alert: PrismeshIsolated
+        expr: prismesh_gossip_isolated == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: No control-plane node answers by gossip
+          description: "Run `prismesh doctor` there."
+      - alert: PrismeshCaUnreadable
+        expr: prismesh_ca_unreadable == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The CA file cannot be read
+          description: "Repair the file before the agent restarts."
+      - alert: PrismeshSlowApiserver
+        expr: increase(prismesh_client_hello_replays_total[5m]) > 10
+        labels: {severity: warning}
+        annotations:
+          summary: Clients were moved away from a slow apiserver
+          description: "Check the load of the apiservers."
+      - alert: PrismeshTooManyConnections
+        expr: increase(prismesh_client_rejections_total{reason=~"max_connections|evicted"}[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The connection limit was reached
+          description: "Find the client with `ss -tnp`, or raise `max-connections`."
+      - alert: PrismeshWaiting
+        expr: prismesh_waiting == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The agent waits for a file or a hostname
+          description: "`prismesh status` says for what."
+      - alert: PrismeshReloadFailed
+        expr: increase(prismesh_reload_failures_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A new configuration was rejected
+          description: "Correct it before the agent restarts. The log names the file and the line."
+      - alert: PrismeshStateNotWritable
+        expr: prismesh_state_write_failing == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The state directory cannot be written
+          description: "`prismesh status` names the file and the error."
+      - alert: PrismeshNameUnresolved
+        expr: prismesh_names_unresolved > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A configured name cannot be resolved
+          description: "`prismesh status` names it. Its last known addresses stay in use."
+      - alert: PrismeshNameConflict
+        expr: prismesh_gossip_name_conflict == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Two nodes have the same name
+          description: "Set `node` on one of them."
+      - alert: PrismeshFullKeyringOnWorker
+        expr: prismesh_gossip_workers_with_full_keyring > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A worker has the full keyring
+          description: "Install the reader keyring on the workers that `prismesh peers --all` marks `full`."
+      - alert: PrismeshPanicked
+        expr: increase(prismesh_panics_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The agent has a bug
+          description: "Please report it with the file that `prismesh bundle` writes."
+      - alert: PrismeshConnectionsReset
+        expr: increase(prismesh_upstream_resets_total[5m]) > 0
+        labels: {severity: info}
+        annotations:
+          summary: Connections to a dead or hung apiserver were reset
+          description: "The label `reason` says why."
+      - alert: PrismeshAdminRejections
+        expr: increase(prismesh_admin_rejections_total[5m]) > 0
+        labels: {severity: info}
+        annotations:
+          summary: The admin port rejects requests
+          description: "The label `reason` says why."
+      - alert: PrismeshLogLinesLost
+        expr: increase(prismesh_log_lines_dropped_total[5m]) > 0
+        labels: {severity: info}
+        annotations:
+          summary: Log lines are lost
+          description: "Check the reader of standard error."

@@ -1,0 +1,17 @@
+# An example of /etc/prismesh/config.yaml. `man prismesh-run` describes all settings.
+
+# Any name; the same on every node.
+cluster: prod
+keyring: /etc/prismesh/keyring
+# The control-plane nodes; the same on every node.
+seeds: ["10.0.0.11:7447", "10.0.0.12:7447", "10.0.0.13:7447"]
+
+# Only on control-plane nodes: where other nodes reach this node's apiserver.
+#apiservers: ["10.0.0.11:6443"]
+
+# Optional: used while no apiserver is ready.
+#load-balancers: ["api.example.com:6443"]
+# Optional: the networks of the apiservers. Other addresses in gossip are ignored.
+#allow-cidrs: ["10.0.0.0/24"]
+# Optional: lets Prometheus scrape from another machine.
+#admin: 0.0.0.0:7446

@@ -1,0 +1,27 @@
+//! Finds out which tests this machine can run. The others are compiled as `#[ignore]`, so that they are reported as ignored and not
+//! as passed: the test harness cannot skip a test that has started.
+
+use std::process::Command;
+
+/// Each `cfg` is set if its shell command succeeds.
+const CAPABILITIES: [(&str, &str); 5] = [
+    (
+        "has_namespaces",
+        "unshare --map-root-user --net --mount sh -ec 'ip link add name one type veth peer name two; tc qdisc add dev lo clsact
+         tc filter add dev lo egress protocol ip u32 match ip dst 127.0.0.2/32 action mirred egress redirect dev one'",
+    ),
+    ("has_tun", "unshare --map-root-user --net ip tuntap add dev one mode tun"),
+    ("has_ipv6", "test -e /proc/net/if_inet6"),
+    ("has_root", "test $(id -u) = 0"),
+    ("has_fuse", "test $(id -u) = 0 && unshare --mount true </dev/fuse"),
+];
+
+fn main() {
+    println!("cargo::rerun-if-changed=build.rs");
+    for (name, command) in CAPABILITIES {
+        println!("cargo::rustc-check-cfg=cfg({name})");
+        if Command::new("sh").args(["-c", command]).output().is_ok_and(|output| output.status.success()) {
+            println!("cargo::rustc-cfg={name}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+# Functions for the scripts that run the guides of docs/guides. They need the files that `.ci/run packages` makes.
+source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+
+cp -r "$repository/target/packages" "$repository/docs/deploy/chart" .
+
+# block PAGE#ANCHOR LANGUAGE: prints the code blocks below a heading, with the addresses of the test bed.
+block() {
+    awk -v wanted="${1#*#}" -v fence="\`\`\`$2" '
+        /^```/ { is_code = !is_code; is_wanted = $0 == fence && anchor == wanted; next }
+        !is_code && /^#/ { anchor = tolower($0); sub(/^#+ /, "", anchor); gsub(/ /, "-", anchor); gsub(/[^a-z0-9-]/, "", anchor) }
+        is_wanted { gsub(/10\.0\./, "10.99."); print; was_found = 1 }
+        END { exit !was_found }' "$repository/docs/guides/${1%#*}.md"
+}
+
+# output_of MACHINE PAGE#ANCHOR [NAME=VALUE]: runs a section of a guide. The value replaces that of the section's own variable.
+output_of() {
+    local commands
+    commands=$(block "$2" sh | sed "${3:+s|^${3%%=*}=.*|$3|}") || return
+    on "$1" "set -o pipefail; $commands"
+}
+
+follow() { quietly output_of "$@"; }
+
+make_keyrings() {
+    follow cp-1 install#make-the-keyrings
+    on cp-1 cp full-keyring reader-keyring /shared
+}
+
+keyring_of() { [[ $1 == cp-* ]] && echo /shared/full-keyring || echo /shared/reader-keyring; }
+
+install_package() {
+    on "$1" 'ln -sf /shared/packages/*.deb .'
+    follow "$1" install#install-the-package
+}
+
+configure_and_start() {
+    on "$1" cp "$(keyring_of "$1")" .
+    case $1 in
+        cp-*) follow "$1" install#configure-a-control-plane-node "ADDRESS=$(address "$1")" ;;
+        *) follow "$1" install#configure-a-worker ;;
+    esac
+    follow "$1" install#start-the-agent
+}
+
+# install_agents "CONTROL_PLANE..." "WORKER..."
+install_agents() {
+    step "Install the agents"
+    each "$1 $2" install_package
+    make_keyrings
+    each "$1" configure_and_start
+    each "$2" configure_and_start
+    within 30 prints "${2##* }" output_of cp-1 install#check-the-agents
+}
+
+join_by_guide() {
+    local commands
+    commands=$(output_of cp-1 new-cluster#join-the-other-nodes 2>/dev/null)
+    prints '^kubeadm join [^ ]*:7445 ' echo "$commands"
+    case $1 in
+        cp-*) quietly on "$1" "$(head -1 <<<"$commands")" ;;
+        *) quietly on "$1" "$(tail -1 <<<"$commands")" ;;
+    esac
+}
+
+is_healthy() { within 120 prints 'Errors: 0. Warnings: 0.' output_of "$1" new-cluster#check-each-node; }
+
+clients_use_prismesh() { within 60 uses_prismesh "$1" kubelet && within 90 uses_prismesh "$1" kube-proxy; }
+
+# upgrade_kubernetes "NODE...": cp-1, and then these nodes.
+upgrade_kubernetes() {
+    follow cp-1 new-cluster#upgrade-kubernetes <<<y
+    for node in $1; do quietly on "$node" kubeadm upgrade node --etcd-upgrade=false; done
+}

@@ -1,0 +1,178 @@
+# Functions for the scripts in tests/. The machines are lb (10.99.0.10), cp-N (10.99.0.1N) and worker-N (10.99.0.20+N).
+: "${TEST_BED:?run this with: simulations cluster}"
+set -Eeuo pipefail
+shopt -s inherit_errexit
+# Exports everything, because the observer runs functions in shells of its own.
+set -a
+
+here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+repository=${here%/simulations/cluster}
+PATH=$here:$PROGRAMS:$PATH
+KUBECONFIG=/run/shared/admin.conf
+KUBECACHEDIR=/run/kubectl
+version=$(kubeadm version -o short)
+control_planes="cp-1 cp-2 cp-3"
+unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
+cd /run/shared
+
+on_error() {
+    [[ $BASHPID == "$$" ]] || return 0
+    echo "FAILED: $BASH_COMMAND"
+    local depth=0
+    while caller $((depth++)); do :; done
+    if [[ ${KEEP-} ]]; then
+        echo "The machines stay for an hour. Enter one with: TEST_BED=$TEST_BED $here/on cp-1"
+        sleep 3600
+    fi
+    for machine in $(ls /run/machines); do
+        on "$machine" journalctl --quiet --lines 8 --unit prismesh --unit kubelet | cut -c1-300 || true
+    done
+}
+trap 'on_error >&2' ERR
+
+step() { printf '\n%4d s  %s\n' $SECONDS "$*"; }
+
+# quietly COMMAND...: shows the output only if the command fails.
+quietly() {
+    local output
+    output=$("$@" 2>&1) || { echo "$output" >&2 && return 1; }
+}
+
+# within SECONDS COMMAND...: repeats a command until it succeeds.
+within() {
+    local deadline=$((SECONDS + $1))
+    shift
+    while ((SECONDS < deadline)); do
+        "$@" &>/dev/null && return
+        sleep 1
+    done
+    quietly "$@"
+}
+
+# prints PATTERN COMMAND...: the command prints something that matches, whatever its exit code is.
+prints() {
+    local output
+    output=$("${@:2}" 2>&1) || true
+    grep -Eq -- "$1" <<<"$output" || { printf 'expected /%s/ in:\n%s\n' "$1" "$output" >&2 && return 1; }
+}
+
+fails() { ! "$@" &>/dev/null; }
+
+# each "MACHINE..." FUNCTION ARGUMENT...: calls a function for all machines at once, with the machine as its first argument.
+each() {
+    local machine job jobs=()
+    for machine in $1; do
+        "$2" "$machine" "${@:3}" &
+        jobs+=($!)
+    done
+    for job in "${jobs[@]}"; do wait "$job"; done
+}
+
+address() { awk -v name="$1" '$2 == name { print $1 }' /run/hosts; }
+
+# link FROM TO [delay=MS] [jitter=SHARE] [loss=SHARE] [rate=BYTES_A_SECOND] [mtu=BYTES] [down]: sets one direction of a link.
+link() { echo "$*" >/run/links; }
+links() { link "$@" && link "$2" "$1" "${@:3}"; }
+
+start_machine() {
+    ip -netns "$1" route add default via 10.99.0.1
+    nsenter --net="/run/netns/$1" boot "$1" "$PROGRAMS" &
+    within 60 on "$1" test -S /run/containerd/containerd.sock
+}
+
+# HAProxy with health checks every two seconds.
+start_load_balancer() {
+    on lb 'cat >/etc/haproxy/haproxy.cfg; systemctl start haproxy' <<-EOF
+		listen apiservers
+		  bind :6443
+		  mode tcp
+		  balance roundrobin
+		  timeout connect 5s
+		  timeout client 1h
+		  timeout server 1h
+		  option httpchk GET /readyz
+		  default-server check check-ssl verify none
+		  server cp-1 10.99.0.11:6443
+		  server cp-2 10.99.0.12:6443
+		  server cp-3 10.99.0.13:6443
+	EOF
+}
+
+kill_load_balancer() { on lb systemctl stop haproxy; }
+
+stop_control_plane() { on "$1" systemctl stop kubelet runtime; }
+
+# Follows `kubeadm init` on cp-1: lets the script itself use kubectl, and stops CoreDNS, which needs an image and a pod network.
+become_admin() {
+    on cp-1 cp /etc/kubernetes/{admin.conf,pki/ca.crt} /shared
+    quietly kubectl config set-cluster kubernetes --server https://10.99.0.11:6443 --tls-server-name kubernetes
+    awk '/client-certificate-data/ { print $2 }' admin.conf | base64 -d >admin.crt
+    awk '/client-key-data/ { print $2 }' admin.conf | base64 -d >admin.key
+    within 30 on cp-1 kubectl -n kube-system scale deployment coredns --replicas 0
+}
+
+join_node() {
+    local key=()
+    [[ $1 == cp-* ]] && key=(--certificate-key "$(on cp-1 kubeadm init phase upload-certs --upload-certs 2>/dev/null | tail -1)")
+    quietly on "$1" "$(on cp-1 kubeadm token create --print-join-command "${key[@]}")"
+}
+
+# create_cluster "WORKER...": three control-plane nodes and these workers behind the load balancer, without prismesh.
+create_cluster() {
+    step "kubeadm $version creates a cluster behind HAProxy"
+    each "lb $control_planes $1" start_machine
+    start_load_balancer
+    quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint 10.99.0.10:6443
+    become_admin
+    each "cp-2 $1" join_node
+    join_node cp-3
+    within 120 all_ready
+}
+
+all_ready() { kubectl wait --for condition=Ready --timeout 5s nodes --all; }
+
+# ready_apiservers MACHINE N: the machine's agent knows exactly N apiservers that are ready.
+ready_apiservers() {
+    on "$1" prismesh status --json | jq -e "[.upstreams[] | select(.state == \"ready\" and .sources != [\"load_balancer\"])] | length == $2"
+}
+
+wait_for_apiservers() { within 120 ready_apiservers "$1" 3; }
+
+# uses_prismesh MACHINE PROGRAM: the program has a connection to the agent, and none to an apiserver or the load balancer.
+uses_prismesh() { prints "\"$2\"" on "$1" ss -tnp dport 7445 && fails prints "\"$2\"" on "$1" ss -tnp dport 6443; }
+
+# Installs prismesh without a package, and starts it.
+start_agent() {
+    on "$1" "ln -s /shared/prismesh /usr/bin/prismesh
+        systemd-sysusers /shared/systemd/sysusers.conf 2>/dev/null
+        cp /shared/systemd/prismesh.* /etc/systemd/system
+        install -D -m 0640 -g prismesh /shared/keyring.${1%-*} /etc/prismesh/keyring
+        cat >/etc/prismesh/config.yaml
+        systemctl --quiet enable --now prismesh.socket prismesh.service" <<-EOF
+		cluster: test
+		keyring: /etc/prismesh/keyring
+		seeds: ["10.99.0.11:7447", "10.99.0.12:7447", "10.99.0.13:7447"]
+		load-balancers: ["10.99.0.10:6443"]
+		$([[ $1 == cp-* ]] && echo "apiservers: [\"$(address "$1"):6443\"]")
+	EOF
+    wait_for_apiservers "$1"
+}
+
+point_kubelet() {
+    quietly on "$1" 'prismesh kubeconfig point /etc/kubernetes/kubelet.conf; systemctl restart kubelet'
+    within 30 uses_prismesh "$1" kubelet
+}
+
+# create_halves N: a cluster with N workers. Those with odd numbers use the load balancer, the others prismesh.
+create_halves() {
+    local even
+    even=$(seq -s ' ' -f worker-%g 2 2 "$1")
+    create_cluster "$(seq -f worker-%g "$1")"
+    step "The kubelets of $even are pointed at prismesh"
+    cp "${BINARY:-$SIMULATIONS}" prismesh
+    cp -r "$repository/docs/deploy/systemd" .
+    ./prismesh keygen >keyring.cp
+    ./prismesh key public keyring.cp >keyring.worker
+    each "$control_planes $even" start_agent
+    each "$even" point_kubelet
+}

@@ -1,0 +1,42 @@
+# The guide for the static pod, the DaemonSets and the Helm chart. Needs helm and umoci.
+source "$(dirname "$0")/../guides.sh"
+
+step "kubeadm $version creates a cluster"
+each "cp-1 worker-1" start_machine
+quietly on cp-1 kubeadm init --kubernetes-version "$version"
+become_admin
+join_node worker-1
+tar -xf packages/*.oci.tar --one-top-level=oci
+quietly umoci unpack --image "oci:$(umoci list --layout oci)" image
+cp "$(command -v helm)" .
+each "cp-1 worker-1" on 'mkdir /var/lib/images; cp -a /shared/image/rootfs /var/lib/images/prismesh
+    ln -s /shared/image/rootfs/prismesh /shared/helm /usr/local/bin; cp -r /shared/chart .'
+make_keyrings
+
+step "The apiserver accepts all manifests, also under the definitions of the Prometheus Operator"
+quietly kubectl create -f "$PROGRAMS/definitions"
+within 30 kubectl get podmonitors,prometheusrules
+dry_run() { kubectl apply --dry-run=server --validate=strict --warnings-as-errors -f -; }
+follow cp-1 containers#install-without-helm
+on cp-1 cat prismesh.yaml | dry_run
+on cp-1 prismesh manifest static-pod | dry_run
+helm template prismesh chart --namespace kube-system --set-json 'config.seeds=["[fd00::1]:7447"]' \
+    --set ipFamily=IPv6,podMonitor.enabled=true,prometheusRule.enabled=true,dashboard.enabled=true | dry_run
+
+step "DaemonSets serve kube-proxy"
+follow cp-1 containers#create-the-secrets
+follow cp-1 containers#install-with-helm
+for node in cp-1 worker-1; do within 60 ready_apiservers $node 1; done
+prints 'runs as a DaemonSet' output_of worker-1 existing-cluster#point-kubelet
+follow cp-1 existing-cluster#point-kube-proxy
+within 60 uses_prismesh worker-1 kube-proxy
+quietly kubectl -n kube-system delete daemonset prismesh-worker --cascade=foreground
+
+step "A static pod serves kubelet, also after a reboot"
+on worker-1 'cp /shared/reader-keyring keyring; prismesh manifest config | sed s/10.0.0/10.99.0/g >config.yaml'
+follow worker-1 containers#static-pod
+within 60 ready_apiservers worker-1 1
+within 30 follow worker-1 existing-cluster#point-kubelet
+on worker-1 'systemctl stop kubelet runtime; systemctl start runtime kubelet'
+clients_use_prismesh worker-1
+within 30 on worker-1 prismesh doctor

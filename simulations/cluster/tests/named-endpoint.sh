@@ -1,0 +1,40 @@
+# The guide for a new cluster whose endpoint is a name in /etc/hosts. The agents are installed without a package.
+source "$(dirname "$0")/../guides.sh"
+
+install_package() {
+    on "$1" 'ln -s /shared/packages/prismesh-*-linux-amd64 .'
+    follow "$1" install#without-a-package
+}
+
+each "cp-1 worker-1" start_machine
+install_agents cp-1 worker-1
+
+step "Create a cluster whose endpoint is a name"
+each "cp-1 worker-1" follow new-cluster#use-a-name-instead-of-the-address
+follow cp-1 new-cluster#create-the-cluster ENDPOINT=api.cluster.internal:7445
+become_admin
+join_by_guide worker-1
+follow cp-1 new-cluster#renew-certificates
+upgrade_kubernetes worker-1
+clients_use_prismesh worker-1
+prints 'kubelet.conf +yes +https://api.cluster.internal:7445' on worker-1 prismesh kubeconfig show
+
+prints 'another prismesh is running' on worker-1 prismesh run
+
+step "doctor finds mistakes on a real node"
+# finds CHECK COMMANDS: the check passes before the commands, and not after them.
+finds() {
+    result() { on worker-1 prismesh doctor -o json | jq ".categories[].checks[] | select(.id == \"$1\").result"; }
+    within 30 prints success result "$1"
+    on worker-1 "$2"
+    prints '^"(warning|error)"$' result "$1"
+}
+on worker-1 'sed -i "/^seeds/ s/,.*/]/" /etc/prismesh/config.yaml'
+finds unit 'mkdir /etc/systemd/system/prismesh.service.d; printf "[Service]\nType=notify-reload" >$_/type.conf'
+finds descriptors 'setpriv --reuid prismesh --regid prismesh --clear-groups prlimit --nofile=1024 --pid $(pgrep -x prismesh)'
+finds kubelet 'sed -i s/api.cluster.internal/127.0.0.1/ /etc/kubernetes/kubelet.conf'
+finds udp 'iptables -I INPUT -p udp --sport 7447 -j DROP'
+on worker-1 iptables -D INPUT -p udp --sport 7447 -j DROP
+finds state-directory 'chmod 500 /var/lib/prismesh'
+finds ca-file 'chmod 700 /etc/kubernetes/pki'
+finds keyring-file 'chgrp root /etc/prismesh/keyring'

@@ -1,0 +1,74 @@
+# The guides for a cluster without a load balancer, and for its maintenance.
+source "$(dirname "$0")/../guides.sh"
+
+workers="worker-1 worker-2 worker-3"
+nodes="$control_planes $workers"
+each "$nodes" start_machine
+install_agents "$control_planes" "$workers"
+
+step "Create the cluster, and join the other nodes through their agents"
+follow cp-1 new-cluster#create-the-cluster
+become_admin
+on worker-1 test ! -e /etc/kubernetes/pki/ca.crt
+for node in $workers cp-2 cp-3; do join_by_guide "$node"; done
+each "$nodes" is_healthy
+each "$workers" clients_use_prismesh
+prints 'server: https://127.0.0.1:7445' kubectl -n kube-public get configmap cluster-info -o yaml
+follow cp-1 new-cluster#use-kubectl-from-elsewhere
+quietly on cp-1 kubectl --kubeconfig remote.conf get nodes
+
+step "Renew the certificates, and upgrade Kubernetes"
+each "$control_planes" follow new-cluster#renew-certificates
+upgrade_kubernetes "cp-2 cp-3 worker-1"
+within 30 follow worker-1 server-name#check-the-certificates
+prints 'server: https://127.0.0.1:7445' kubectl -n kube-system get configmap kube-proxy -o yaml
+
+step "Rotate the gossip keys"
+install_keyring() { on "$1" "install -m 0640 -g prismesh $(keyring_of "$1") /etc/prismesh/keyring"; }
+distribute() {
+    follow cp-1 maintenance#distribute-the-keyrings
+    on cp-1 mv full-keyring reader-keyring /shared
+    each "${nodes#cp-1}" install_keyring
+    within 60 prints 'same keys \(6 compared' on cp-1 prismesh doctor
+}
+second_key() { on cp-1 prismesh key list /etc/prismesh/keyring | awk 'NR == 2 { print $1 }'; }
+follow cp-1 maintenance#add-a-key
+within 30 prints 'worker-1 has [0-9a-f]+; this node has' on cp-1 prismesh doctor
+distribute
+follow cp-1 maintenance#use-the-new-key "NEW=$(second_key)"
+distribute
+follow cp-1 maintenance#remove-the-old-key "OLD=$(second_key)"
+distribute
+prints 'gossip keys changed' on worker-1 journalctl -u prismesh
+
+step "Upgrade prismesh and roll back: the agent restarts, kubelet does not, and no connection is refused"
+pid() { on worker-1 systemctl show --value -p MainPID "$1"; }
+kubelet=$(pid kubelet)
+on worker-1 'until [ -e /run/upgraded ]; do curl -sS --retry 1 --cacert /shared/ca.crt https://127.0.0.1:7445/version; sleep 0.1; done' >/dev/null &
+client=$!
+for package in packages/next/*.deb packages/*.deb; do
+    agent=$(pid prismesh)
+    each "$nodes" follow maintenance#upgrade-prismesh "PACKAGE=/shared/$package"
+    [[ $(pid prismesh) != "$agent" && $(pid kubelet) == "$kubelet" ]]
+done
+on worker-1 touch /run/upgraded
+wait $client
+
+step "Change the address of a control-plane node"
+ip -netns cp-3 address add 10.99.1.13/32 dev emulated0
+follow cp-3 control-plane-nodes#change-the-address-of-a-node
+within 60 prints '10.99.1.13:6443 +ready' on worker-1 prismesh status
+
+step "Remove the node, and add one with its name"
+follow cp-3 control-plane-nodes#remove-a-node
+ip -netns cp-3 address delete 10.99.1.13/32 dev emulated0
+# etcd may need a new leader before it accepts writes again.
+within 60 on cp-1 kubectl annotate --overwrite node cp-3 removed=true
+within 30 follow cp-1 control-plane-nodes#make-the-others-forget-it
+within 60 fails prints '\.13:6443' on worker-1 prismesh status
+within 30 ready_apiservers worker-1 2
+configure_and_start cp-3
+join_by_guide cp-3
+each "$nodes" wait_for_apiservers
+each "$nodes" is_healthy
+within 60 all_ready

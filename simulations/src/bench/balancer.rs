@@ -1,0 +1,246 @@
+//! The balancers that are compared: where they are installed, how they are configured, and what they use.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::lab::client::Client;
+use crate::lab::cluster::{Cluster, Node};
+use crate::lab::kubernetes::{Build, build_go};
+use crate::lab::process::{Process, ProcessSpec};
+use crate::lab::procfs::{self, Memory};
+use crate::lab::testing::{millis, secs};
+
+pub(super) const PRISMESH: &str = "prismesh";
+pub(super) const KUBEPRISM: &str = "KubePrism";
+pub(super) const HAPROXY: &str = "HAProxy";
+pub(super) const NGINX: &str = "nginx";
+pub(super) const DIRECT: &str = "direct";
+
+const START_TIMEOUT: Duration = secs(30);
+
+/// A program that is measured.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Balancer {
+    pub(super) name: String,
+    pub(super) version: String,
+    pub(super) program: PathBuf,
+    pub(super) kind: Kind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Kind {
+    Prismesh,
+    /// A further build of prismesh.
+    Compared,
+    KubePrism,
+    Haproxy,
+    /// With the file of its stream module, unless that is built in.
+    Nginx(Option<PathBuf>),
+    /// No program: clients connect to the cluster's load balancer, or to the apiservers if there is none.
+    Direct,
+}
+
+/// The balancers that this machine has, prismesh first, and a sentence for each that it lacks.
+pub(super) async fn find_all(prismesh: &Path, compared: &[PathBuf]) -> Result<(Vec<Balancer>, Vec<String>)> {
+    let mut found = vec![Balancer::new(PRISMESH, Kind::Prismesh, prismesh, "--version")?];
+    for program in compared {
+        let mut name = program.file_name().unwrap_or_default().display().to_string();
+        while found.iter().any(|other| other.name == name) {
+            name.push('\'');
+        }
+        found.push(Balancer::new(&name, Kind::Compared, program, "--version")?);
+    }
+    let haproxy = installed("haproxy").and_then(|program| Balancer::new(HAPROXY, Kind::Haproxy, &program, "-v"));
+    let mut skipped = Vec::new();
+    for (name, peer) in [(KUBEPRISM, kubeprism().await), (HAPROXY, haproxy), (NGINX, nginx())] {
+        match peer {
+            Ok(peer) => found.push(peer),
+            Err(reason) => skipped.push(format!("{name} is skipped: {reason:#}.")),
+        }
+    }
+    found.push(Balancer { name: DIRECT.to_owned(), version: String::new(), program: PathBuf::new(), kind: Kind::Direct });
+    Ok((found, skipped))
+}
+
+async fn kubeprism() -> Result<Balancer> {
+    let program = match build_go("kubeprism", &["-ldflags=-s -w"]).await? {
+        Build::Program(program) => program,
+        Build::Unavailable(reason) => bail!(reason),
+    };
+    let library =
+        include_str!("../../kubeprism/go.mod").lines().find_map(|line| line.strip_prefix("require github.com/siderolabs/"));
+    let version = format!("({}, {})", library.unwrap_or_default(), output("go".as_ref(), &["env", "GOVERSION"])?);
+    Ok(Balancer { name: KUBEPRISM.to_owned(), version, program, kind: Kind::KubePrism })
+}
+
+fn nginx() -> Result<Balancer> {
+    let program = installed("nginx")?;
+    let build = output(&program, &["-V"])?;
+    let modules = build.split_whitespace().find_map(|option| option.strip_prefix("--modules-path="));
+    let module = modules.map(|dir| Path::new(dir).join("ngx_stream_module.so")).filter(|module| module.exists());
+    let is_built_in = build.split_whitespace().any(|option| option == "--with-stream");
+    ensure!(module.is_some() || is_built_in, "its stream module is not installed");
+    Balancer::new(NGINX, Kind::Nginx(module), &program, "-v")
+}
+
+fn installed(name: &str) -> Result<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut candidates = std::env::split_paths(&path).chain(["/usr/sbin".into()]).map(|dir| dir.join(name));
+    candidates.find(|program| program.is_file()).context("it is not installed")
+}
+
+/// What a program prints to either stream.
+pub(super) fn output(program: &Path, args: &[&str]) -> Result<String> {
+    let output = Command::new(program).args(args).output().with_context(|| format!("cannot run {}", program.display()))?;
+    Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned())
+}
+
+impl Balancer {
+    fn new(name: &str, kind: Kind, program: &Path, version_flag: &str) -> Result<Balancer> {
+        let program = std::path::absolute(program)?;
+        let text = output(&program, &[version_flag])?;
+        let version = text.split([' ', '/', '-']).find(|word| word.starts_with(|first: char| first.is_ascii_digit()));
+        Ok(Balancer { name: name.to_owned(), version: version.unwrap_or_default().to_owned(), program, kind })
+    }
+
+    /// The idle connections that it can hold with this limit of open files.
+    pub(super) fn max_connections(&self, descriptors: usize) -> usize {
+        let spare = descriptors.saturating_sub(600);
+        match self.kind {
+            Kind::Direct => 0,
+            // It keeps a pipe for each direction, and stops accepting when it has no descriptor left.
+            Kind::KubePrism => spare / 6,
+            _ => spare / 2,
+        }
+    }
+
+    /// Starts it on a node, and waits until it has served a request. It has to admit this many `connections`.
+    pub(super) async fn start(&self, cluster: &Cluster, node: &Node, connections: usize) -> Result<Instance> {
+        let name = format!("{}-{}", node.name, self.name);
+        let config = cluster.dir().join(format!("{name}.conf"));
+        let apiservers: Vec<SocketAddr> = cluster.apiservers.iter().map(|apiserver| apiserver.addr).collect();
+        let mut listen = node.proxy();
+        let args: Vec<OsString> = match &self.kind {
+            Kind::Prismesh | Kind::Compared => node.agent_args(cluster.dir(), &cluster.ca.cert_file()),
+            Kind::KubePrism => {
+                listen.set_port(7451);
+                [listen].iter().chain(&node.load_balancer).chain(&apiservers).map(|addr| addr.to_string().into()).collect()
+            }
+            Kind::Haproxy => {
+                listen.set_port(7452);
+                std::fs::write(&config, haproxy_config(listen, &apiservers, connections))?;
+                vec!["-db".into(), "-f".into(), config.into()]
+            }
+            Kind::Nginx(module) => {
+                listen.set_port(7453);
+                std::fs::write(&config, nginx_config(listen, &apiservers, module.as_deref()))?;
+                vec!["-e".into(), "stderr".into(), "-p".into(), cluster.dir().into(), "-c".into(), config.into()]
+            }
+            Kind::Direct => {
+                let addrs = node.load_balancer.map_or(apiservers, |addr| vec![addr]);
+                let clients = addrs.into_iter().map(|addr| cluster.client(addr, "/")).collect::<Result<_>>()?;
+                return Ok(Instance { clients, process: None, start_time: None });
+            }
+        };
+        // These programs do not end with their standard input.
+        let args = [vec!["--pdeathsig=TERM".into(), self.program.clone().into()], args].concat();
+        let (client, began) = (cluster.client(listen, "/livez")?, Instant::now());
+        let mut process =
+            Process::start(ProcessSpec { name, program: "setpriv".into(), args, dir: cluster.dir().into(), socket: None })?;
+        while let Err(error) = client.get(START_TIMEOUT).await {
+            let may_start = process.exit_status().is_none() && began.elapsed() < START_TIMEOUT;
+            ensure!(may_start, "{} does not serve: {error}\n{}", self.name, process.output());
+            sleep(millis(1)).await;
+        }
+        Ok(Instance { clients: vec![client], process: Some(process), start_time: Some(began.elapsed()) })
+    }
+}
+
+/// The values that kubespray gives HAProxy on each node. Its limits of connections are raised only where a workload exceeds them.
+fn haproxy_config(listen: SocketAddr, apiservers: &[SocketAddr], connections: usize) -> String {
+    let (total, each) = if connections > 1000 * apiservers.len() { (connections + 1, connections) } else { (4000, 1000) };
+    let server = |addr: &SocketAddr| {
+        format!(
+            "server {addr} {addr} maxconn {each} maxqueue 256 slowstart 60s check check-ssl verify none inter 15s fall 2 rise 2\n"
+        )
+    };
+    let servers: String = apiservers.iter().map(server).collect();
+    format!(
+        "global
+            maxconn {total}
+        listen apiservers
+            bind {listen}
+            mode tcp
+            balance leastconn
+            retries 5
+            option redispatch
+            option httpchk GET /healthz
+            log 127.0.0.1 local0
+            option tcplog
+            timeout connect 30s
+            timeout check 30s
+            timeout client 5m
+            timeout queue 5m
+            timeout server 15m
+            {servers}"
+    )
+}
+
+/// The values of kubespray's nginx-proxy. Root is the only user of the namespace.
+fn nginx_config(listen: SocketAddr, apiservers: &[SocketAddr], module: Option<&Path>) -> String {
+    let module = module.map(|module| format!("load_module {};", module.display())).unwrap_or_default();
+    let servers: String = apiservers.iter().map(|addr| format!("server {addr}; ")).collect();
+    format!(
+        "{module}
+        daemon off; user root; pid nginx-{listen}.pid; error_log stderr notice;
+        worker_processes 2;
+        events {{ worker_connections 16384; multi_accept on; }}
+        stream {{
+            upstream apiservers {{ least_conn; {servers} }}
+            server {{ listen {listen}; proxy_pass apiservers; proxy_connect_timeout 1s; proxy_timeout 10m; }}
+        }}"
+    )
+}
+
+/// A balancer that runs until this is dropped. Its figures are [`None`] for [`Kind::Direct`].
+pub(super) struct Instance {
+    clients: Vec<Client>,
+    process: Option<Process>,
+    /// Time from the start of the process to the end of the first request.
+    pub(super) start_time: Option<Duration>,
+}
+
+impl Instance {
+    /// The client with this number.
+    pub(super) fn client(&self, number: usize) -> &Client {
+        &self.clients[number % self.clients.len()]
+    }
+
+    /// A balancer that has crashed must not be reported as one that fails over badly.
+    pub(super) fn check_running(&mut self) -> Result<()> {
+        let Some(process) = &mut self.process else { return Ok(()) };
+        ensure!(process.exit_status().is_none(), "{} has exited:\n{}", process.name(), process.output());
+        Ok(())
+    }
+
+    /// CPU seconds so far.
+    pub(super) fn cpu(&self) -> Result<Option<f64>> {
+        self.sum(|pid| Ok(procfs::cpu(pid)?.as_secs_f64()))
+    }
+
+    /// Bytes of one kind of memory.
+    pub(super) fn memory(&self, kind: fn(Memory) -> u64) -> Result<Option<f64>> {
+        self.sum(|pid| Ok(kind(procfs::memory(pid)?) as f64))
+    }
+
+    fn sum(&self, read: impl Fn(u32) -> Result<f64>) -> Result<Option<f64>> {
+        self.process.as_ref().map(|process| procfs::group(process.pid())?.into_iter().map(read).sum()).transpose()
+    }
+}

@@ -1,0 +1,132 @@
+//! The clients of `cost` and `latency`: HTTP/1.1 over TLS. A failed request or a wrong length ends the benchmark.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::{Method, Request};
+use hyper_util::rt::TokioIo;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::balancer::Instance;
+use crate::lab::client::{Client, get_request};
+use crate::lab::kubernetes::request;
+
+/// Connections that are opened at the same time.
+pub(super) const CONCURRENT_DIALS: usize = 16;
+
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The shortest turn of a balancer.
+pub(super) const TURN: Duration = Duration::from_millis(100);
+
+/// An open connection.
+pub(super) struct Connection {
+    sender: SendRequest<Full<Bytes>>,
+    _task: AbortOnDropHandle<hyper::Result<()>>,
+}
+
+impl Connection {
+    /// Connects, and makes one request.
+    pub(super) async fn open(client: &Client) -> Result<Connection> {
+        let (sender, driver) = http1::handshake(TokioIo::new(client.connect().await?)).await?;
+        let mut connection = Connection { sender, _task: AbortOnDropHandle::new(tokio::spawn(driver)) };
+        connection.round_trip().await?;
+        Ok(connection)
+    }
+
+    pub(super) async fn open_many(balancer: &Instance, count: usize) -> Result<Vec<Connection>> {
+        let dials = stream::iter(0..count).map(async |number| {
+            timeout(OPEN_TIMEOUT, Connection::open(balancer.client(number)))
+                .await
+                .with_context(|| format!("connection {number}"))?
+        });
+        dials.buffer_unordered(CONCURRENT_DIALS).try_collect().await
+    }
+
+    /// A small request with a small answer.
+    pub(super) async fn round_trip(&mut self) -> Result<()> {
+        self.get("/version").await.map(drop)
+    }
+
+    pub(super) async fn download(&mut self, bytes: usize) -> Result<()> {
+        let received = self.get(&format!("/bulk?bytes={bytes}")).await?;
+        ensure!(received == bytes, "{received} of {bytes} bytes were downloaded");
+        Ok(())
+    }
+
+    pub(super) async fn upload(&mut self, body: &Bytes) -> Result<()> {
+        let answer = self.send(request(Method::POST, "/upload", "application/octet-stream", body.clone())?).await?;
+        let received = answer.collect().await?.to_bytes();
+        ensure!(received == body.len().to_string(), "{received:?} of {} bytes were uploaded", body.len());
+        Ok(())
+    }
+
+    /// Returns the length of the answer.
+    pub(super) async fn get(&mut self, path: &str) -> Result<usize> {
+        let body = self.send(get_request(path)?).await?.into_data_stream();
+        Ok(body.try_fold(0, async |length, data| Ok(length + data.len())).await?)
+    }
+
+    async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Incoming> {
+        self.sender.ready().await?;
+        let response = self.sender.send_request(request).await?;
+        ensure!(response.status().is_success(), "status {}", response.status());
+        Ok(response.into_body())
+    }
+}
+
+/// The sum of all turns of one balancer.
+#[derive(Default)]
+pub(super) struct Work {
+    /// The duration of each operation, shortest first.
+    pub(super) latencies: Vec<Duration>,
+    seconds: f64,
+    /// CPU seconds of the balancer.
+    cpu: Option<f64>,
+}
+
+impl Work {
+    /// Lets all clients repeat an operation without a pause, each at least once, for one [`TURN`].
+    pub(super) async fn repeat<C>(
+        &mut self,
+        balancer: &Instance,
+        clients: &mut [C],
+        operation: impl AsyncFn(&mut C) -> Result<()>,
+    ) -> Result<()> {
+        let (cpu, began) = (balancer.cpu()?, Instant::now());
+        let run = async |client: &mut C| {
+            let mut latencies = Vec::new();
+            while latencies.is_empty() || began.elapsed() < TURN {
+                let start = Instant::now();
+                operation(client).await?;
+                latencies.push(start.elapsed());
+            }
+            anyhow::Ok(latencies)
+        };
+        self.latencies.extend(try_join_all(clients.iter_mut().map(run)).await?.concat());
+        self.seconds += began.elapsed().as_secs_f64();
+        // Closing the last connections is part of their cost.
+        sleep(TURN / 20).await;
+        self.cpu = difference(balancer.cpu()?, cpu).map(|cpu| cpu + self.cpu.unwrap_or_default());
+        self.latencies.sort();
+        Ok(())
+    }
+
+    pub(super) fn per_second(&self) -> f64 {
+        self.latencies.len() as f64 / self.seconds
+    }
+
+    pub(super) fn cpu_each(&self) -> Option<f64> {
+        self.cpu.map(|cpu| cpu / self.latencies.len() as f64)
+    }
+}
+
+pub(super) fn difference(after: Option<f64>, before: Option<f64>) -> Option<f64> {
+    Some(after? - before?)
+}

@@ -1,0 +1,168 @@
+//! Resets that clients want: of connections to an apiserver that was unreachable or suspended for longer than prismesh
+//! promises to tolerate. An exemption depends only on when the faults really began and ended, and on when the client was reset.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+/// prismesh must not reset a connection that was unreachable for at most this time.
+const TOLERATED_SILENCE: Duration = Duration::from_secs(3);
+/// prismesh must not reset connections to a process that was suspended for at most this time.
+const TOLERATED_SUSPENSION: Duration = Duration::from_secs(3);
+/// A client may see a reset this much later than the end of the fault that caused it.
+const RESET_DELAY: Duration = Duration::from_secs(2);
+/// A process that runs for less than this time between two suspensions may not have answered any client.
+const MIN_RUNNING_TIME: Duration = Duration::from_secs(1);
+/// The exit of a process may be recorded this much later than its last bytes arrive.
+const EXIT_RECORDING_DELAY: Duration = Duration::from_millis(100);
+
+/// What really happened to an apiserver. Times are relative to the start of the trial.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Outage {
+    /// Index of the apiserver.
+    pub apiserver: usize,
+    /// What happened.
+    pub kind: OutageKind,
+    /// When it began.
+    pub from: Duration,
+    /// When it ended; [`None`] if it has not.
+    pub to: Option<Duration>,
+}
+
+/// Kinds of outages that can justify a reset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutageKind {
+    /// Packets are lost in one or both directions.
+    PacketLoss,
+    /// The process is suspended.
+    Suspended,
+    /// The process has exited, and all its connections are gone.
+    Exited,
+}
+
+/// Why a reset counts as no difference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Exemption {
+    /// Packets were lost for longer than tolerated.
+    Silent,
+    /// The process was suspended for longer than tolerated.
+    Hung,
+    /// The process had exited.
+    Dead,
+}
+
+/// The exemption for a client that connected to this apiserver at `connected` and was reset at `reset`, if there is one.
+pub fn exemption(outages: &[Outage], apiserver: usize, connected: Duration, reset: Duration) -> Option<Exemption> {
+    let of = |kind| outages.iter().filter(move |outage| outage.apiserver == apiserver && outage.kind == kind);
+    if exit_after(outages, apiserver, connected).is_some_and(|exit| reset + EXIT_RECORDING_DELAY >= exit) {
+        return Some(Exemption::Dead);
+    }
+    // A kernel retransmits after delays that double, so the next attempt may come as long after a silence as the silence
+    // was. A shorter gap between two silences may have passed without a packet.
+    let silences = merge(of(OutageKind::PacketLoss), |silence, gap| gap < silence);
+    if silences.into_iter().any(|span| span.justifies_reset(reset, TOLERATED_SILENCE)) {
+        return Some(Exemption::Silent);
+    }
+    let suspensions = merge(of(OutageKind::Suspended), |_, gap| gap < MIN_RUNNING_TIME);
+    suspensions.into_iter().any(|span| span.justifies_reset(reset, TOLERATED_SUSPENSION)).then_some(Exemption::Hung)
+}
+
+/// When the process exited to which a connection made at `connected` leads.
+pub fn exit_after(outages: &[Outage], apiserver: usize, connected: Duration) -> Option<Duration> {
+    let exits = outages.iter().filter(|outage| outage.apiserver == apiserver && outage.kind == OutageKind::Exited);
+    exits.map(|outage| outage.from).filter(|from| *from + EXIT_RECORDING_DELAY >= connected).min()
+}
+
+struct Span {
+    from: Duration,
+    to: Option<Duration>,
+}
+
+impl Span {
+    /// Whether it had lasted longer than tolerated at the time of the reset, or by its end shortly before.
+    fn justifies_reset(&self, reset: Duration, tolerated: Duration) -> bool {
+        let duration = self.to.map_or(reset, |to| to.min(reset)).saturating_sub(self.from);
+        duration > tolerated && self.to.is_none_or(|to| reset <= to + RESET_DELAY)
+    }
+}
+
+/// Joins outages that overlap, and those for which `ignore_gap(previous duration, gap)` is true.
+fn merge<'o>(outages: impl Iterator<Item = &'o Outage>, ignore_gap: impl Fn(Duration, Duration) -> bool) -> Vec<Span> {
+    let mut spans: Vec<Span> = outages.map(|outage| Span { from: outage.from, to: outage.to }).collect();
+    spans.sort_by_key(|span| span.from);
+    let mut merged: Vec<Span> = Vec::new();
+    for next in spans {
+        if let Some(last) = merged.last_mut()
+            && last.to.is_none_or(|to| next.from <= to || ignore_gap(to - last.from, next.from - to))
+        {
+            last.to = last.to.zip(next.to).map(|(one, other)| one.max(other));
+        } else {
+            merged.push(next);
+        }
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn secs(seconds: f64) -> Duration {
+        Duration::from_secs_f64(seconds)
+    }
+
+    fn outage(kind: OutageKind, from: f64, to: f64) -> Outage {
+        Outage { apiserver: 1, kind, from: secs(from), to: Some(secs(to)) }
+    }
+
+    fn loss(from: f64, to: f64) -> Outage {
+        outage(OutageKind::PacketLoss, from, to)
+    }
+
+    fn suspension(from: f64, to: f64) -> Outage {
+        outage(OutageKind::Suspended, from, to)
+    }
+
+    #[test]
+    fn packet_loss_exempts_after_3_s_and_only_its_apiserver() {
+        let outages = [loss(10.0, 16.0)];
+        let at = |apiserver, seconds| exemption(&outages, apiserver, secs(0.0), secs(seconds));
+        assert_eq!(at(1, 12.9), None, "the loss had lasted less than 3 s");
+        assert_eq!(at(1, 13.1), Some(Exemption::Silent));
+        assert_eq!(at(1, 17.9), Some(Exemption::Silent), "decided before the end of the loss");
+        assert_eq!(at(1, 18.1), None);
+        assert_eq!(at(0, 15.0), None);
+    }
+
+    #[test]
+    fn a_suspension_exempts_only_after_more_than_3_s() {
+        assert_eq!(exemption(&[suspension(5.0, 8.0)], 1, secs(0.0), secs(8.5)), None);
+        assert_eq!(exemption(&[suspension(5.0, 8.2)], 1, secs(0.0), secs(8.5)), Some(Exemption::Hung));
+    }
+
+    #[test]
+    fn gaps_in_which_no_packet_can_arrive_are_ignored() {
+        // After a loss of 2 s the kernel may retransmit only 2 s later.
+        assert_eq!(exemption(&[loss(1.0, 3.0), loss(4.5, 6.0)], 1, secs(0.0), secs(5.0)), Some(Exemption::Silent));
+        assert_eq!(exemption(&[loss(1.0, 3.0), loss(5.1, 7.0)], 1, secs(0.0), secs(7.0)), None);
+        let suspensions = [suspension(1.0, 3.0), suspension(3.5, 5.5)];
+        assert_eq!(exemption(&suspensions, 1, secs(0.0), secs(5.0)), Some(Exemption::Hung));
+        let suspensions = [suspension(1.0, 3.0), suspension(4.5, 6.5)];
+        assert_eq!(exemption(&suspensions, 1, secs(0.0), secs(6.0)), None);
+    }
+
+    #[test]
+    fn overlapping_losses_in_both_directions_count_as_one() {
+        assert_eq!(exemption(&[loss(1.0, 3.0), loss(2.5, 4.5)], 1, secs(0.0), secs(4.2)), Some(Exemption::Silent));
+    }
+
+    #[test]
+    fn connections_to_a_process_that_exited_are_exempt() {
+        let outages = [outage(OutageKind::Exited, 5.0, 7.0)];
+        assert_eq!(exemption(&outages, 1, secs(0.0), secs(4.0)), None);
+        assert_eq!(exemption(&outages, 1, secs(0.0), secs(5.0)), Some(Exemption::Dead));
+        assert_eq!(exemption(&outages, 1, secs(0.0), secs(30.0)), Some(Exemption::Dead));
+        assert_eq!(exemption(&outages, 1, secs(7.5), secs(30.0)), None, "the connection leads to the next process");
+    }
+}

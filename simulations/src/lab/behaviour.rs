@@ -1,0 +1,71 @@
+//! Faults of a running apiserver. The parent process sends each change as a line of JSON on the apiserver's standard input,
+//! which works even while the server's packets are dropped.
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use hyper::header::{CONNECTION, HeaderName, UPGRADE};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
+
+use super::process;
+
+/// Headers of a response that switches from HTTP to a stream of bytes in both directions, as for `kubectl exec`.
+pub const UPGRADE_HEADERS: [(HeaderName, &str); 2] = [(CONNECTION, "Upgrade"), (UPGRADE, "echo")];
+
+/// What can change while an apiserver runs. The default is a healthy server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Behaviour {
+    /// Delay of `/readyz`.
+    pub readyz_delay_ms: u64,
+    /// Delay of all other responses.
+    pub response_delay_ms: u64,
+    /// Request bodies and upgraded streams are not read, so their receive windows close. TLS handshakes still work.
+    pub stop_reading: bool,
+    /// New connections are refused; open ones are served.
+    pub port_closed: bool,
+}
+
+/// The most recent behaviour that standard input gave. The process exits when standard input closes.
+pub(super) fn from_stdin(initial: Behaviour) -> watch::Receiver<Behaviour> {
+    let (sender, receiver) = watch::channel(initial);
+    process::handle_stdin_lines(move |line| {
+        if let Ok(behaviour) = serde_json::from_str(line) {
+            sender.send_replace(behaviour);
+        }
+    });
+    receiver
+}
+
+/// Reads a request's body, except while [`Behaviour::stop_reading`] is set, and returns its length.
+pub(super) async fn read_body(mut body: Incoming, mut behaviour: watch::Receiver<Behaviour>) -> usize {
+    let mut bytes = 0;
+    loop {
+        let _ = behaviour.wait_for(|behaviour| !behaviour.stop_reading).await;
+        let Some(Ok(frame)) = body.frame().await else { return bytes };
+        bytes += frame.data_ref().map_or(0, Bytes::len);
+    }
+}
+
+/// Returns all bytes of an upgraded stream to its client, except while [`Behaviour::stop_reading`] is set.
+pub(super) async fn echo(upgraded: OnUpgrade, mut behaviour: watch::Receiver<Behaviour>) {
+    let Ok(stream) = upgraded.await else { return };
+    let mut stream = TokioIo::new(stream);
+    let mut buffer = vec![0; 16 * 1024];
+    loop {
+        let _ = behaviour.wait_for(|behaviour| !behaviour.stop_reading).await;
+        match stream.read(&mut buffer).await {
+            Ok(0) | Err(_) => break,
+            Ok(length) => {
+                if stream.write_all(&buffer[..length]).await.is_err() {
+                    return;
+                }
+            }
+        }
+    }
+    let _ = stream.shutdown().await;
+}

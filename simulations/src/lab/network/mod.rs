@@ -1,0 +1,151 @@
+//! An emulated network between network namespaces, with latency, jitter, loss, rate limits, outages and path MTU black holes, for tests
+//! with real sockets on machines whose kernel has no `netem`.
+//!
+//! Each host is a network namespace with one TUN device. A thread of the test reads the packets of all devices, and delays,
+//! drops or delivers each as the [`Link`] from its source to its destination says. A link has one direction and can be changed
+//! at any time. The namespace in which the test runs is the host [`TEST_HOST`], so agents, clients and admin pages work there
+//! as they do on loopback; only what must be far away runs in another namespace ([`Host::run`]).
+//!
+//! Packets of one link are never reordered, as on a path with one queue. Packets that are too large are dropped without an
+//! ICMP message, so the kernel does not learn the path MTU.
+
+mod link;
+mod router;
+
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tun_rs::{DeviceBuilder, SyncDevice};
+
+pub use link::{Counters, Link};
+use router::{Router, Shared};
+
+use super::netns;
+
+/// Host number of the namespace in which the test runs.
+pub const TEST_HOST: u8 = 1;
+/// Name of the TUN device in each namespace.
+const DEVICE: &str = "emulated0";
+const MTU: u16 = 1500;
+
+/// The address of a host. It also receives what is sent to 10.99.x.HOST and to fd99::HOST, if it configures such an address.
+pub fn host_ip(host: u8) -> IpAddr {
+    Ipv4Addr::new(10, 99, 0, host).into()
+}
+
+/// The hosts and the router between them, until this is dropped.
+pub struct Network {
+    hosts: Vec<Host>,
+    shared: Arc<Shared>,
+    router: Option<JoinHandle<()>>,
+}
+
+impl Network {
+    /// Connects this namespace with a new one for each of these host numbers. At first, links have neither delay nor loss.
+    pub fn new(hosts: &[u8]) -> Result<Network> {
+        let hosts = hosts.iter().map(|number| Host::new(*number)).collect::<Result<Vec<_>>>()?;
+        let mut devices = vec![(TEST_HOST, create_device(TEST_HOST)?)];
+        for host in &hosts {
+            devices.push((host.number, host.run(|| create_device(host.number))??));
+        }
+        let shared = Arc::new(Shared::default());
+        let router = Router::new(devices, Arc::clone(&shared));
+        let router = std::thread::Builder::new().name("router".to_owned()).spawn(move || router.run())?;
+        Ok(Network { hosts, shared, router: Some(router) })
+    }
+
+    /// A host other than [`TEST_HOST`].
+    pub fn host(&self, number: u8) -> Result<&Host> {
+        self.hosts.iter().find(|host| host.number == number).with_context(|| format!("the network has no host {number}"))
+    }
+
+    /// Changes the link from one host to another.
+    pub fn set_link(&self, from: u8, to: u8, link: Link) {
+        self.shared.with(from, to, |state| state.link = link);
+    }
+
+    /// Changes both links between the test's namespace and a host.
+    pub fn set_links(&self, host: u8, link: Link) {
+        self.set_link(TEST_HOST, host, link);
+        self.set_link(host, TEST_HOST, link);
+    }
+
+    /// Sets the round trip between the test's namespace and a host, without loss.
+    pub fn set_round_trip(&self, host: u8, round_trip: Duration) {
+        self.set_links(host, Link { delay: round_trip / 2, ..Link::default() });
+    }
+
+    /// The packets so far from one host to another.
+    pub fn counters(&self, from: u8, to: u8) -> Counters {
+        self.shared.with(from, to, |state| state.counters())
+    }
+}
+
+impl Drop for Network {
+    fn drop(&mut self) {
+        self.shared.stop();
+        if let Some(router) = self.router.take() {
+            let _ = router.join();
+        }
+    }
+}
+
+/// A namespace of the network. It exists as long as this value, or a process or socket in it.
+pub struct Host {
+    number: u8,
+    namespace: File,
+}
+
+impl Host {
+    fn new(number: u8) -> Result<Host> {
+        // A process creates the namespace. It is not needed any more once the namespace's file is open.
+        let mut holder = Command::new("unshare")
+            .args(["--net", "--", "sh", "-c", "ip link set lo up && echo up && exec cat"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("cannot run unshare")?;
+        let mut line = String::new();
+        BufReader::new(holder.stdout.take().context("its output")?).read_line(&mut line)?;
+        let namespace = File::open(format!("/proc/{}/ns/net", holder.id())).context("the namespace's file");
+        holder.kill()?;
+        holder.wait()?;
+        ensure!(line.trim() == "up", "cannot create a network namespace");
+        Ok(Host { number, namespace: namespace? })
+    }
+
+    /// The address of a server on this host.
+    pub fn addr(&self, port: u16) -> SocketAddr {
+        SocketAddr::new(host_ip(self.number), port)
+    }
+
+    /// Runs a function in this namespace. Sockets that it creates and processes that it starts stay in the namespace.
+    /// It runs on a thread of its own, and this call blocks until it returns.
+    pub fn run<T: Send>(&self, function: impl FnOnce() -> T + Send) -> Result<T> {
+        let namespace = self.namespace.as_fd();
+        std::thread::scope(|scope| {
+            let thread = scope.spawn(move || -> Result<T> {
+                move_into_link_name_space(namespace, Some(LinkNameSpaceType::Network)).context("setns")?;
+                Ok(function())
+            });
+            thread.join().map_err(|_| anyhow!("a function panicked in its namespace"))?
+        })
+    }
+}
+
+/// Creates the TUN device of a host in the calling thread's namespace.
+fn create_device(host: u8) -> Result<SyncDevice> {
+    let device = DeviceBuilder::new().name(DEVICE).inherit_enable_state().build_sync().context("cannot create a TUN device")?;
+    device.set_nonblocking(true)?;
+    netns::run(&format!("ip addr add {}/24 dev {DEVICE}", host_ip(host)))?;
+    netns::run(&format!("ip link set {DEVICE} mtu {MTU} up"))?;
+    Ok(device)
+}

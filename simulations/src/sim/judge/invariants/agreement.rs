@@ -1,0 +1,161 @@
+//! 6, agreement: after a quiet period a node uses exactly the endpoints that it can use.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use prismesh::engine::event::HealthState;
+use prismesh::engine::{Routing, Source};
+
+use super::InvariantReport;
+use super::conditions::{foreign, probe_interval};
+use crate::sim::model::history::{History, usable_now};
+use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId};
+use crate::sim::play::run::RunResult;
+
+/// Time to settle in ms, in addition to four probe intervals.
+const SETTLED: Ms = 5_000;
+/// An endpoint that a node has never verified is probed at growing intervals up to this, in ms.
+const MAX_UNVERIFIED_INTERVAL: Ms = 300_000;
+/// Maximum duration of a probe that finds a foreign server.
+const MAX_PROBE_TIME: Ms = 1_000;
+/// Gossip forgets a member that left after a quarter of an hour.
+const FORGOTTEN: Ms = 960_000;
+
+pub(crate) fn judge(result: &RunResult) -> InvariantReport {
+    let mut report = InvariantReport::new(6, "agreement");
+    let mut verified = Verified::new();
+    for ((by, e, _), at) in &result.log.verifications {
+        if let Some(seen) = result.log.runs.get(by) {
+            let first = verified.entry((seen.machine, *e)).or_insert(*at);
+            *first = (*first).min(*at);
+        }
+    }
+    for run in result.log.runs.keys() {
+        let routings = result.log.routings.get(run).map_or(&[][..], Vec::as_slice);
+        check_never_empty(result, *run, routings, &mut report);
+        for stretch in result.history.quiet_periods(result.ended) {
+            for at in check_times(result, *run, routings, stretch) {
+                check_known(result, *run, (at, stretch.0), &verified, &mut report);
+            }
+        }
+        for at in removal_check_times(result, *run) {
+            check_forgotten(result, *run, at, &mut report);
+        }
+    }
+    report
+}
+
+/// When an agent of a node first verified an endpoint.
+type Verified = BTreeMap<(MachineId, SocketAddr), Ms>;
+
+/// When to check in a quiet period: as soon as the routing must be right, at each routing after that, and at the end.
+fn check_times(result: &RunResult, run: RunId, routings: &[(Ms, Arc<Routing>)], (since, until): (Ms, Ms)) -> Vec<Ms> {
+    let Some(seen) = result.log.runs.get(&run) else { return Vec::new() };
+    let (from, until) = (since.max(seen.from), until.min(seen.to.unwrap_or(Ms::MAX)));
+    // The interval grows while a node learns the size of its cluster.
+    let settled = |interval| from + SETTLED + 4 * interval;
+    let first = settled(probe_interval(result, run, settled(probe_interval(result, run, from))));
+    let after = routings.partition_point(|(at, _)| *at <= first);
+    let published = routings[after..].iter().map(|(at, _)| *at);
+    let mut check_times: Vec<Ms> = std::iter::once(first).chain(published).chain(until.checked_sub(1)).collect();
+    check_times
+        .retain(|at| (first..until).contains(at) && result.history.at(*at).machines[seen.machine].agent == ProcessState::Running);
+    check_times
+}
+
+/// Before each change of the world, and at the end.
+fn removal_check_times(result: &RunResult, run: RunId) -> Vec<Ms> {
+    let Some(seen) = result.log.runs.get(&run) else { return Vec::new() };
+    let span = seen.from + FORGOTTEN..seen.to.unwrap_or(result.ended).min(result.ended);
+    let changes = result.history.changes().chain(seen.to).chain([result.ended]);
+    changes.filter_map(|at| at.checked_sub(1)).filter(|at| span.contains(at)).collect()
+}
+
+/// A routing may become empty only if all endpoints that it had presented certificates of unknown CAs, because those may never be
+/// dialled.
+fn check_never_empty(result: &RunResult, run: RunId, routings: &[(Ms, Arc<Routing>)], report: &mut InvariantReport) {
+    let Some(seen) = result.log.runs.get(&run) else { return };
+    let mut had = BTreeSet::new();
+    for pair in routings.windows(2) {
+        had.extend(pair[0].1.upstreams.iter().map(|upstream| upstream.endpoint.addr()));
+        if !pair[0].1.upstreams.is_empty() && pair[1].1.upstreams.is_empty() {
+            let at = pair[1].0;
+            // The last probe found it foreign.
+            let probed = at.saturating_sub(MAX_PROBE_TIME + 2 * probe_interval(result, run, at));
+            let shown = |e: &SocketAddr| result.history.during(probed, at).any(|state| foreign(state, seen.machine, *e));
+            let last: BTreeSet<SocketAddr> = pair[0].1.upstreams.iter().map(|upstream| upstream.endpoint.addr()).collect();
+            let kept = had.iter().find(|e| (last.contains(*e) || is_named(&result.history, seen.machine, **e, at)) && !shown(e));
+            if let Some(kept) = kept {
+                report.violation(at, || {
+                    format!(
+                        "{}'s routing became empty, although {} was the cluster's",
+                        result.names[seen.machine],
+                        result.name_of(*kept)
+                    )
+                });
+            }
+        }
+    }
+}
+
+/// Whether the node's configuration names an endpoint, or a member advertises it.
+fn is_named(history: &History, n: MachineId, e: SocketAddr, at: Ms) -> bool {
+    let state = history.at(at);
+    state.machines[n].configured.contains(&e) || state.machines.iter().any(|machine| machine.advertises.contains(&e))
+}
+
+fn routing_at(result: &RunResult, run: RunId, at: Ms) -> Option<&Routing> {
+    let routings = result.log.routings.get(&run)?;
+    let before = routings.partition_point(|(from, _)| *from <= at);
+    before.checked_sub(1).map(|last| &*routings[last].1)
+}
+
+fn check_known(result: &RunResult, run: RunId, (at, quiet_since): (Ms, Ms), verified: &Verified, report: &mut InvariantReport) {
+    let n = result.log.runs[&run].machine;
+    let empty = Routing::default();
+    let routing = routing_at(result, run, at).unwrap_or(&empty);
+    let state = result.history.at(at);
+    if !state.machines[n].gossips {
+        // Without gossip a node knows only its configuration.
+        return;
+    }
+    let own = &state.machines[n].advertises;
+    let answering = routing.upstreams.iter().filter(|upstream| {
+        matches!(upstream.state, HealthState::Ready | HealthState::Draining)
+            && upstream.sources.iter().any(|source| matches!(source, Source::Gossip | Source::Local))
+    });
+    let knows: BTreeSet<SocketAddr> = answering.map(|upstream| upstream.endpoint.addr()).collect();
+    let is_usable = |e: &SocketAddr| usable_now(state, n, *e, 0.05);
+    let advertised = state.machines.iter().flat_map(|machine| &machine.advertises);
+    for e in advertised.filter(|e| is_usable(e) && result.history.known(n, **e, at)) {
+        let at_home = own.contains(e) && own.iter().any(|own| knows.contains(own));
+        let unverified = verified.get(&(n, *e)).is_none_or(|first| *first + SETTLED > at);
+        if at < quiet_since + MAX_UNVERIFIED_INTERVAL && unverified && !at_home {
+            continue;
+        }
+        report.check();
+        if !knows.contains(e) && !at_home {
+            report.violation(at, || format!("{} does not use {}, which it could", result.names[n], result.name_of(*e)));
+        }
+    }
+    for e in knows.iter().filter(|e| !is_usable(e)) {
+        report.violation(at, || format!("{} uses {}, which it cannot reach or verify", result.names[n], result.name_of(*e)));
+    }
+}
+
+fn check_forgotten(result: &RunResult, run: RunId, at: Ms, report: &mut InvariantReport) {
+    let n = result.log.runs[&run].machine;
+    let Some(routing) = routing_at(result, run, at) else { return };
+    let Some(from) = at.checked_sub(FORGOTTEN + 2 * probe_interval(result, run, at)) else { return };
+    let ready = routing.upstreams.iter().filter(|upstream| upstream.state == HealthState::Ready).count();
+    for upstream in routing.upstreams.iter().filter(|upstream| upstream.sources.contains(&Source::Gossip)) {
+        report.check();
+        let e = upstream.endpoint.addr();
+        let advertised =
+            result.history.during(from, at).any(|state| state.machines.iter().any(|machine| machine.advertises.contains(&e)));
+        if !advertised && (ready > 1 || upstream.state != HealthState::Ready) {
+            report.violation(at, || format!("{} still has {} from a member that left", result.names[n], result.name_of(e)));
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! 12, no worse than direct: of two clients that do the same, one behind the agent and one without it, the first one survives
+//! every fault that the second one survives.
+//!
+//! Exempt are resets that invariant 4 allows, and faults of the agent itself.
+
+use super::InvariantReport;
+use super::conditions::{Conditions, ServerBehaviour};
+use super::resets::{EXCUSED_FOR, loss_is_low, server_was_silent, trusts};
+use crate::sim::model::log::{ClientConn, ClientEnd, ClientPair, UpstreamConn};
+use crate::sim::model::state::{Ms, ProcessState, State};
+use crate::sim::play::run::RunResult;
+
+/// Both may end for the same reason, one of them this much later.
+const SAME_END: Ms = 1_000;
+/// While the endpoint serves established connections, both finish at about the same time.
+const LATE: Ms = 2_000;
+
+pub(crate) fn judge(result: &RunResult) -> InvariantReport {
+    let mut report = InvariantReport::new(12, "no worse than direct");
+    let (itself, behind) = (Conditions::itself(result), Conditions::new(result));
+    for pair in &result.log.client_pairs {
+        compare(result, [&itself, &behind], pair, &mut report);
+    }
+    report
+}
+
+fn compare(result: &RunResult, conditions: [&Conditions<'_>; 2], pair: &ClientPair, report: &mut InvariantReport) {
+    let (proxied, direct) = (&result.log.clients[pair.proxied], &result.log.clients[pair.direct]);
+    let Some(upstream) = proxied.upstream.and_then(|conn| result.log.upstreams.get(&conn)) else { return };
+    let (Some((at, end)), Some((direct_at, direct_end))) = (proxied.ended, direct.ended) else { return };
+    if !reached_the_same(result, proxied, direct) {
+        return;
+    }
+    report.check();
+    let excused = is_excused(result, conditions[0], proxied, upstream, at);
+    let good = |end| matches!(end, ClientEnd::Done | ClientEnd::Over);
+    let outlived = good(direct_end) || direct_at > at + SAME_END;
+    if !good(end) && outlived && !excused {
+        report.violation(at, || describe(result, pair, proxied, direct, upstream));
+    }
+    let both_done = (end, direct_end) == (ClientEnd::Done, ClientEnd::Done);
+    if both_done && at > direct_at + LATE && !excused && was_served(conditions, proxied, upstream, at) {
+        report.violation(at, || describe(result, pair, proxied, direct, upstream));
+    }
+}
+
+/// Behind a load balancer the two may have reached different apiservers.
+fn reached_the_same(result: &RunResult, proxied: &ClientConn, direct: &ClientConn) -> bool {
+    let behind = |client: &ClientConn| client.upstream.and_then(|conn| result.log.behind.get(&conn));
+    direct.first_byte.is_some() && behind(proxied) == behind(direct)
+}
+
+fn is_excused(result: &RunResult, conditions: &Conditions<'_>, proxied: &ClientConn, upstream: &UpstreamConn, at: Ms) -> bool {
+    let (n, run) = upstream.by;
+    let e = upstream.to;
+    let since = proxied.opened;
+    let gone = result.log.runs.get(&run).and_then(|seen| seen.to).is_some_and(|to| to <= at);
+    let runs = |state: &State| state.machines[n].up && state.machines[n].agent == ProcessState::Running;
+    let looked_back = at.saturating_sub(EXCUSED_FOR).min(since);
+    let swallowed = proxied.upstream.is_some_and(|conn| result.log.swallowed.contains_key(&conn));
+    gone || swallowed
+        || !result.history.throughout(since, at, runs)
+        || !result.history.throughout(looked_back, at, |state| loss_is_low(state, n, e) && trusts(state, n, e))
+        || server_was_silent(result, conditions, proxied, upstream, at)
+}
+
+/// No fault affected established connections.
+fn was_served(conditions: [&Conditions<'_>; 2], proxied: &ClientConn, upstream: &UpstreamConn, at: Ms) -> bool {
+    let fine = |behaviour: &ServerBehaviour| {
+        matches!(behaviour, ServerBehaviour::Fine | ServerBehaviour::Late | ServerBehaviour::Closed | ServerBehaviour::Full)
+    };
+    conditions.iter().all(|conditions| {
+        let changes = conditions.of(upstream.by.0, upstream.to);
+        let first = changes.partition_point(|(from, _)| *from <= proxied.opened).saturating_sub(1);
+        changes[first..].iter().take_while(|(from, _)| *from <= at).all(|(_, behaviour)| fine(behaviour))
+    })
+}
+
+fn describe(result: &RunResult, pair: &ClientPair, proxied: &ClientConn, direct: &ClientConn, upstream: &UpstreamConn) -> String {
+    format!(
+        "{} of {} to {} that began at {} ms: {}, and without the agent {}",
+        pair.what,
+        result.names[proxied.node],
+        result.name_of(upstream.to),
+        proxied.opened,
+        proxied.ending(),
+        direct.ending()
+    )
+}

@@ -1,0 +1,226 @@
+//! 4, no needless reset, and 5, timely reset: how established connections end.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use super::InvariantReport;
+use super::conditions::{Conditions, ServerBehaviour, probe_interval};
+use crate::sim::model::log::{ClientConn, UpstreamConn};
+use crate::sim::model::state::{MachineId, Ms, State, Traffic};
+use crate::sim::play::run::RunResult;
+
+/// A reset is justified if the peer was silent, or its process hung, for at least this long, in ms.
+const MIN_SILENCE: Ms = 3_000;
+/// The silence may have ended this long before the reset, because resets are spread.
+const RESET_WITHIN: Ms = 1_500;
+/// Packet loss, or a certificate that is no longer trusted, excuses a reset for this long.
+pub(crate) const EXCUSED_FOR: Ms = 20_000;
+/// Packet loss above which a peer may seem silent.
+const MAX_LOSS: f64 = 0.05;
+/// A connection to a killed process is gone after this time.
+const KILLED_LIMIT: Ms = 500;
+/// A connection to a silent peer is gone after this time.
+const SILENT_LIMIT: Ms = 6_000;
+/// A connection to a peer that receives nothing and may go on sending is gone after this time: 6 s after a client sends
+/// something, as a kubelet does every 10 s.
+const INBOUND_DROPPED_LIMIT: Ms = 16_500;
+/// A connection to a hung process is gone after this time.
+const HUNG_LIMIT: Ms = 10_000;
+/// Longest probe interval for which [`HUNG_LIMIT`] holds unchanged: that of 200 nodes.
+const MAX_PROBE_INTERVAL: Ms = 12_000;
+
+pub(crate) fn judge(result: &RunResult) -> [InvariantReport; 2] {
+    let mut resets = InvariantReport::new(4, "no needless reset");
+    let mut lingering = InvariantReport::new(5, "timely reset");
+    let conditions = Conditions::itself(result);
+    for client in &result.log.clients {
+        let Some(upstream) = client.upstream.and_then(|conn| result.log.upstreams.get(&conn)) else { continue };
+        check_reset(result, &conditions, client, upstream, &mut resets);
+        check_lingering(result, &conditions, client, upstream, &mut lingering);
+    }
+    [resets, lingering]
+}
+
+fn check_reset(
+    result: &RunResult,
+    conditions: &Conditions<'_>,
+    client: &ClientConn,
+    upstream: &UpstreamConn,
+    report: &mut InvariantReport,
+) {
+    let (n, run) = upstream.by;
+    let (Some((at, false)), Some((_, false))) = (client.agent_ended, upstream.ended) else {
+        // The other side ended it. A needless reset was possible if there was a fault while it was open.
+        let to = client.ended.map_or(result.ended, |(at, _)| at);
+        if result.history.during(client.opened, to).any(|state| state.faults > 0) {
+            report.check();
+        }
+        return;
+    };
+    let gone = result.log.runs.get(&run).and_then(|seen| seen.gone).is_some_and(|gone| gone <= at);
+    if gone || !result.history.during(at.saturating_sub(EXCUSED_FOR), at).all(|state| loss_is_low(state, n, upstream.to)) {
+        return;
+    }
+    report.check();
+    let trusted = result.history.during(at.saturating_sub(EXCUSED_FOR), at).all(|state| trusts(state, n, upstream.to));
+    // Data that the path drops is not acknowledged.
+    let conn = client.upstream.unwrap_or_default();
+    let swallowed = result.log.swallowed.get(&conn).is_some_and(|since| *since + MIN_SILENCE <= at);
+    if trusted && !swallowed && !server_was_silent(result, conditions, client, upstream, at) {
+        report.violation(at, || {
+            format!(
+                "{} reset a connection to {}, whose peer was neither silent nor hung",
+                result.names[n],
+                result.name_of(upstream.to)
+            )
+        });
+    }
+}
+
+/// Whether the server that a connection reached was silent or hung: the endpoint, or the apiserver behind the load balancer.
+pub(crate) fn server_was_silent(
+    result: &RunResult,
+    conditions: &Conditions<'_>,
+    client: &ClientConn,
+    upstream: &UpstreamConn,
+    at: Ms,
+) -> bool {
+    let behind = client.upstream.and_then(|conn| result.log.behind.get(&conn));
+    let balancer = result.history.at(at).servers.get(&upstream.to).map(|server| server.machine);
+    let heard = result.log.heard.get(&(upstream.by.1, upstream.to)).map_or(&[][..], Vec::as_slice);
+    let heard = heard.iter().any(|heard| (at.saturating_sub(MIN_SILENCE) + 1..at.saturating_sub(RESET_WITHIN)).contains(heard));
+    was_silent(&conditions.of(upstream.by.0, upstream.to), heard, at)
+        || behind.zip(balancer).is_some_and(|(backend, balancer)| was_silent(&conditions.of(balancer, *backend), heard, at))
+}
+
+/// Whether an endpoint was silent or hung for long enough, and until a moment ago. One without file descriptors looks hung to a
+/// node that has not `heard` from it on any connection.
+fn was_silent(changes: &[(Ms, ServerBehaviour)], heard: bool, at: Ms) -> bool {
+    let silent = |behaviour: &ServerBehaviour| match behaviour {
+        ServerBehaviour::Silent | ServerBehaviour::InboundDropped | ServerBehaviour::Hung => true,
+        ServerBehaviour::Starved => !heard,
+        _ => false,
+    };
+    let mut since = None;
+    let mut spans = Vec::new();
+    for (from, behaviour) in changes.iter().filter(|(from, _)| *from <= at) {
+        match (silent(behaviour), since) {
+            (true, None) => since = Some(*from),
+            (true, Some(_)) => {}
+            (false, Some(began)) => {
+                spans.push((began, *from));
+                since = None;
+            }
+            (false, None) => {}
+        }
+    }
+    spans.extend(since.map(|began| (began, at)));
+    spans.iter().any(|(from, to)| to - from >= MIN_SILENCE && to + RESET_WITHIN >= at)
+}
+
+pub(crate) fn loss_is_low(state: &State, n: MachineId, e: SocketAddr) -> bool {
+    let there = state.machine_at(e.ip(), n);
+    there.is_none_or(|there| {
+        [state.link(n, there, Traffic::Api), state.link(there, n, Traffic::Api)].iter().all(|link| link.loss <= MAX_LOSS)
+    })
+}
+
+pub(crate) fn trusts(state: &State, n: MachineId, e: SocketAddr) -> bool {
+    let verified = |ca| state.machines[n].trusts.contains(ca);
+    state.permits(n, e) && state.servers.get(&e).is_none_or(|server| server.backends.is_some() || verified(&server.ca))
+}
+
+fn check_lingering(
+    result: &RunResult,
+    conditions: &Conditions<'_>,
+    client: &ClientConn,
+    upstream: &UpstreamConn,
+    report: &mut InvariantReport,
+) {
+    let (n, run) = upstream.by;
+    let opened = client.first_byte.unwrap_or(client.opened);
+    let open_until =
+        [client.ended.map(|(at, _)| at), upstream.ended.map(|(at, _)| at)].into_iter().flatten().min().unwrap_or(result.ended);
+    for dead in outages(&conditions.of(n, upstream.to)) {
+        if dead.from < opened || dead.from > open_until {
+            continue;
+        }
+        let bound = match dead.bound {
+            KILLED_LIMIT if reset_arrives(result, n, upstream.to, dead.from) => KILLED_LIMIT,
+            KILLED_LIMIT => SILENT_LIMIT,
+            // A silent peer is noticed on the connection itself, at any cluster size; a hang only by probes, here with their
+            // jitter.
+            HUNG_LIMIT => HUNG_LIMIT + 2 * (probe_interval(result, run, dead.from) * 6 / 5).saturating_sub(MAX_PROBE_INTERVAL),
+            bound => bound,
+        };
+        let Some(by) = deadline(result, n, upstream.to, dead.from, bound).filter(|by| dead.to.is_none_or(|to| *by < to)) else {
+            continue;
+        };
+        report.check();
+        if open_until > by {
+            report.violation(by, || {
+                format!(
+                    "{} still had a connection to {}, {:?} since {} ms, at {by} ms; it ended at {open_until} ms",
+                    result.names[n],
+                    result.name_of(upstream.to),
+                    dead.behaviour,
+                    dead.from
+                )
+            });
+        }
+    }
+}
+
+/// The kernel of a dead process sends RST once, and a poor path may lose it.
+fn reset_arrives(result: &RunResult, n: MachineId, e: SocketAddr, at: Ms) -> bool {
+    let state = result.history.at(at);
+    state.machine_at(e.ip(), n).is_some_and(|there| state.both_directions(n, there, Traffic::Api, 0.05))
+}
+
+/// A period in which an endpoint was dead, in one way or several.
+struct Outage {
+    from: Ms,
+    to: Option<Ms>,
+    behaviour: ServerBehaviour,
+    /// The longest limit of those ways.
+    bound: Ms,
+}
+
+fn outages(changes: &[(Ms, ServerBehaviour)]) -> Vec<Outage> {
+    let mut outages: Vec<Outage> = Vec::new();
+    for (at, behaviour) in changes {
+        let bound = match behaviour {
+            ServerBehaviour::Dead => Some(KILLED_LIMIT),
+            ServerBehaviour::Silent => Some(SILENT_LIMIT),
+            ServerBehaviour::InboundDropped => Some(INBOUND_DROPPED_LIMIT),
+            ServerBehaviour::Hung => Some(HUNG_LIMIT),
+            _ => None,
+        };
+        let under_way = outages.last_mut().filter(|outage| outage.to.is_none());
+        match (bound, under_way) {
+            (Some(bound), Some(outage)) => outage.bound = outage.bound.max(bound),
+            (Some(bound), None) => outages.push(Outage { from: *at, to: None, behaviour: *behaviour, bound }),
+            (None, Some(outage)) => outage.to = Some(*at),
+            (None, None) => {}
+        }
+    }
+    outages
+}
+
+/// When a connection to an endpoint that is dead since `t0` has to be gone: `bound` after that, or after another endpoint became
+/// usable and stayed so; [`None`] if none did.
+fn deadline(result: &RunResult, n: MachineId, dead: SocketAddr, t0: Ms, bound: Ms) -> Option<Ms> {
+    let servers = result.history.during(t0, result.ended).flat_map(|state| state.servers.keys().copied().collect::<Vec<_>>());
+    let others: BTreeSet<SocketAddr> = servers.filter(|e| *e != dead).collect();
+    let starts: BTreeSet<Ms> = std::iter::once(t0).chain(result.history.usability_changes().filter(|at| *at > t0)).collect();
+    for from in starts {
+        let by = from + bound;
+        if by > result.ended {
+            return None;
+        }
+        if others.iter().any(|e| result.history.usable(n, *e, (from, by), 0.05)) {
+            return Some(by);
+        }
+    }
+    None
+}

@@ -1,0 +1,73 @@
+//! Look-ups in the result of a run.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use prismesh::engine::Routing;
+
+use crate::sim::model::log::AgentRun;
+use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId};
+use crate::sim::play::run::RunResult;
+
+pub(crate) type Machines = BTreeSet<MachineId>;
+pub(crate) type Endpoints = BTreeSet<SocketAddr>;
+
+impl RunResult {
+    pub(crate) fn all_nodes(&self) -> Machines {
+        (0..self.names.len()).collect()
+    }
+
+    /// The nodes with these names. A `*` at the end of a name matches any rest.
+    pub(crate) fn machines(&self, names: &[String]) -> Machines {
+        names.iter().flat_map(|name| self.named(name)).collect()
+    }
+
+    pub(crate) fn named(&self, name: &str) -> Machines {
+        let is_meant = |known: &str| name.strip_suffix('*').map_or(known == name, |prefix| known.starts_with(prefix));
+        (0..self.names.len()).filter(|machine| is_meant(&self.names[*machine])).collect()
+    }
+
+    /// The endpoints on these machines.
+    pub(crate) fn endpoints(&self, machines: &Machines, at: Ms) -> Endpoints {
+        let servers = self.history.at(at).servers.iter();
+        servers.filter(|(_, server)| machines.contains(&server.machine)).map(|(addr, _)| *addr).collect()
+    }
+
+    /// When the last step began or ended.
+    pub(crate) fn last_step(&self) -> Ms {
+        self.plan.steps.iter().map(|step| step.at + step.lasts.unwrap_or(0)).max().unwrap_or(0)
+    }
+
+    /// The processes of agents that run at a time.
+    pub(crate) fn running(&self, at: Ms) -> impl Iterator<Item = (RunId, AgentRun)> {
+        let runs = self.log.runs.iter().map(|(run, agent)| (*run, *agent));
+        runs.filter(move |(_, agent)| agent.from <= at && agent.to.is_none_or(|to| to > at))
+    }
+
+    /// The routing that a node's agent published last, if it runs.
+    pub(crate) fn routing(&self, machine: MachineId, at: Ms) -> Option<&Routing> {
+        let (run, _) = self.running(at).filter(|(_, agent)| agent.machine == machine).last()?;
+        self.routing_of(run, at)
+    }
+
+    pub(crate) fn routing_of(&self, run: RunId, at: Ms) -> Option<&Routing> {
+        let published = self.log.routings.get(&run)?;
+        let until = published.partition_point(|(when, _)| *when <= at);
+        until.checked_sub(1).map(|last| &*published[last].1)
+    }
+
+    /// The nodes whose agents ran all the time.
+    pub(crate) fn in_service(&self, from: Ms, to: Ms) -> Machines {
+        let running = |machine: &MachineId| {
+            self.history.throughout(from, to, |state| state.machines[*machine].agent == ProcessState::Running)
+        };
+        (0..self.names.len()).filter(running).collect()
+    }
+}
+
+/// The smallest value such that at least this share of all values is not larger.
+pub(crate) fn quantile<T: Copy>(sorted: &[T], share: f64) -> Option<T> {
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "an index of a list")]
+    let place = ((sorted.len() as f64 * share).ceil() as usize).clamp(1, sorted.len().max(1)) - 1;
+    sorted.get(place).copied()
+}

@@ -1,0 +1,92 @@
+//! The load balancer: round robin over the apiservers that accept connections, which it checks every 2 s.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prismesh::world::real::forward::forward;
+use prismesh::world::{Clock, ConnectionStats};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::sim::model::state::{Mode, Server};
+use crate::sim::model::world::host::{Host, SimListener, SimStream};
+use crate::sim::model::world::tcp::Owner;
+
+/// Interval of health checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Time limit of a check or dial.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Polling interval while it hangs.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) async fn serve(host: Host, listener: SimListener, checks_always_pass: watch::Receiver<bool>) {
+    let (healthy, mut known) = watch::channel(Vec::new());
+    let checking = check(host.clone(), healthy, checks_always_pass);
+    let serving = async {
+        // It accepts connections after the first round of checks.
+        let _ = known.changed().await;
+        let mut turn = 0_usize;
+        loop {
+            let Ok((client, _)) = listener.next().await else { continue };
+            let backends = known.borrow().clone();
+            turn = turn.wrapping_add(1);
+            // While it hangs it keeps its clients and does not answer.
+            if hangs(&host) {
+                tokio::spawn(hang(host.clone(), client));
+            } else if let Some(backend) = backends.get(turn % backends.len().max(1)).copied() {
+                tokio::spawn(relay(host.clone(), client, backend));
+            }
+        }
+    };
+    tokio::join!(checking, serving);
+}
+
+async fn hang(host: Host, client: SimStream) {
+    while hangs(&host) && !client.dead() {
+        sleep(Duration::from_millis(250)).await;
+    }
+}
+
+async fn check(host: Host, healthy: watch::Sender<Vec<SocketAddr>>, checks_always_pass: watch::Receiver<bool>) {
+    loop {
+        let backends = own(&host).and_then(|server| server.backends).unwrap_or_default();
+        let mut open = Vec::new();
+        for backend in backends.iter() {
+            if *checks_always_pass.borrow()
+                || timeout(DIAL_TIMEOUT, host.dial(*backend, Owner::Task)).await.is_ok_and(|dialled| dialled.is_ok())
+            {
+                open.push(*backend);
+            }
+        }
+        healthy.send_replace(open);
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn relay(host: Host, client: SimStream, backend: SocketAddr) {
+    let Ok(Ok(upstream)) = timeout(DIAL_TIMEOUT, host.dial(backend, Owner::Task)).await else { return };
+    host.sim.core().log.relayed((upstream.conn, backend), client.conn);
+    let mut forwarding = pin!(forward(Box::new(client), Box::new(upstream), Arc::new(ConnectionStats::new(Clock::start()))));
+    // While it hangs it forwards nothing, but loses no data.
+    let mut pause = pin!(sleep(Duration::ZERO));
+    poll_fn(|cx| {
+        while hangs(&host) {
+            std::task::ready!(pause.as_mut().poll(cx));
+            pause.set(sleep(POLL_INTERVAL));
+        }
+        forwarding.as_mut().poll(cx).map(|_| ())
+    })
+    .await;
+}
+
+fn hangs(host: &Host) -> bool {
+    own(host).is_some_and(|server| server.mode == Mode::Hung)
+}
+
+fn own(host: &Host) -> Option<Server> {
+    let core = host.sim.core();
+    core.state.servers.values().find(|server| server.machine == host.machine && server.backends.is_some()).cloned()
+}

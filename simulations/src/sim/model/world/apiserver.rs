@@ -1,0 +1,330 @@
+//! Modelled apiservers, which behave as their [`Mode`] says.
+//!
+//! They have no tasks: arriving data and queued events drive them, under the world's lock. A hung apiserver continues its work
+//! afterwards, because a paused process loses nothing.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use rand::RngExt;
+
+use super::tcp::{Owner, Piece};
+use super::{Core, WorldEvent};
+use crate::sim::model::state::{ConnId, HELLO_DURATION, Mode, Ms, READYZ_WITHOUT_ETCD, REQUEST_DURATION, State};
+use crate::sim::model::wire::{self, Frame, ServerIdentity, Verb};
+
+/// Share of these answers that take the whole time: two checks of 2 s each.
+const READYZ_WITHOUT_ETCD_LATEST_SHARE: f64 = 0.5;
+/// Share of the answers of [`Mode::LateReadyz`] that are 500.
+const LATE_NOT_READY_SHARE: f64 = 0.3;
+/// Interval of events on a watch, in ms.
+const WATCH_EVENT_INTERVAL: Ms = 2_000;
+/// Duration of a long request, in ms.
+const LONG_REQUEST_DURATION: Ms = 20_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Apiservers {
+    served: BTreeMap<ConnId, ServedConnection>,
+    watch_events_scheduled: bool,
+    /// Answers postponed until the process, or its etcd, continues.
+    postponed: Vec<Answer>,
+}
+
+#[derive(Debug)]
+struct ServedConnection {
+    server: SocketAddr,
+    /// Received data that is not a complete record yet.
+    read: Vec<u8>,
+    greeted: bool,
+    /// The server has sent something.
+    spoke: bool,
+    watches: Vec<u32>,
+    /// A watch is open, possibly one without events.
+    watched: bool,
+    /// When the last request under way ends.
+    busy_until: Ms,
+    /// An upload is under way.
+    uploads: bool,
+    /// Bytes that have arrived and that the process has not read.
+    unread: usize,
+}
+
+/// Work waits until the mode changes.
+fn postpones_work(mode: Mode) -> bool {
+    matches!(mode, Mode::Hung | Mode::EtcdFrozen | Mode::NotReading | Mode::NoDescriptors)
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Answer {
+    conn: ConnId,
+    server: SocketAddr,
+    incarnation: u64,
+    bytes: Vec<u8>,
+}
+
+impl Answer {
+    pub(crate) fn conn(&self) -> ConnId {
+        self.conn
+    }
+}
+
+impl Core {
+    pub(crate) fn apiserver_accepts(&mut self, server: SocketAddr, conn: ConnId) {
+        let served = ServedConnection {
+            server,
+            read: Vec::new(),
+            greeted: false,
+            spoke: false,
+            watches: Vec::new(),
+            watched: false,
+            busy_until: 0,
+            uploads: false,
+            unread: 0,
+        };
+        self.apiservers.served.insert(conn, served);
+        if !std::mem::replace(&mut self.apiservers.watch_events_scheduled, true) {
+            self.at(self.now + WATCH_EVENT_INTERVAL, WorldEvent::Watches);
+        }
+    }
+
+    pub(crate) fn apiserver_lost(&mut self, conn: ConnId) {
+        self.apiservers.served.remove(&conn);
+    }
+
+    pub(crate) fn apiserver_connections(&self) -> usize {
+        self.apiservers.served.len()
+    }
+
+    pub(crate) fn apiserver_receives(&mut self, conn: ConnId, bytes: &[u8]) {
+        let Some(served) = self.apiservers.served.get_mut(&conn) else { return };
+        served.read.extend(bytes);
+        served.unread += bytes.len();
+        if let Some(server) = self.state.servers.get(&served.server) {
+            self.log.arrived(conn, server.incarnation);
+        }
+        self.read_received(conn);
+    }
+
+    /// Reads what has arrived, unless the mode prevents it.
+    fn read_received(&mut self, conn: ConnId) {
+        let Some(served) = self.apiservers.served.get_mut(&conn) else { return };
+        let is_blocked = match self.state.servers.get(&served.server).map(|server| server.mode) {
+            Some(Mode::Hung) => true,
+            Some(Mode::NotReading) => served.uploads,
+            Some(Mode::NoDescriptors) => !served.spoke,
+            _ => false,
+        };
+        if is_blocked {
+            return;
+        }
+        let taken = std::mem::take(&mut served.unread);
+        self.apiserver_took(conn, taken);
+        self.serve(conn);
+    }
+
+    /// Handles all complete records.
+    fn serve(&mut self, conn: ConnId) {
+        loop {
+            let Some(served) = self.apiservers.served.get_mut(&conn) else { return };
+            let Some(server) = self.state.servers.get(&served.server).cloned() else { return };
+            if server.mode == Mode::Hung {
+                return;
+            }
+            if server.mode == Mode::NotTls && !served.read.is_empty() {
+                served.read.clear();
+                self.prepare(conn, REQUEST_DURATION, b"HTTP/1.0 400 Bad Request\r\n\r\n".to_vec());
+                return;
+            }
+            let Some((kind, content)) = wire::take_record(&mut served.read) else { return };
+            match kind {
+                wire::HANDSHAKE if !served.greeted => {
+                    served.greeted = true;
+                    let ca = match server.mode {
+                        Mode::WrongCertificate => wire::UNKNOWN_CA,
+                        Mode::UnsupportedCertificate => wire::UNSUPPORTED,
+                        _ => server.ca,
+                    };
+                    let shown = ServerIdentity { conn, incarnation: server.incarnation, ca, expired: server.expired };
+                    self.prepare(conn, HELLO_DURATION + server.mode.delay(), wire::server_hello(shown));
+                }
+                wire::DATA => {
+                    if let Some(frame) = Frame::decode(&content) {
+                        self.request(conn, frame, server.mode);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn request(&mut self, conn: ConnId, frame: Frame, mode: Mode) {
+        let (status, later) = if frame.verb == Verb::Readyz { self.readyz(mode) } else { (200, mode.delay()) };
+        if frame.verb == Verb::Watch
+            && let Some(served) = self.apiservers.served.get_mut(&conn)
+        {
+            served.watches.push(frame.stream);
+        }
+        if frame.verb == Verb::Part {
+            if let Some(served) = self.apiservers.served.get_mut(&conn) {
+                served.uploads = true;
+            }
+            return;
+        }
+        let later = if frame.verb == Verb::Long { later + LONG_REQUEST_DURATION } else { later };
+        if let Some(served) = self.apiservers.served.get_mut(&conn) {
+            served.busy_until = served.busy_until.max(self.now + later);
+            served.watched |= matches!(frame.verb, Verb::Watch | Verb::QuietWatch);
+            // The request that ends an upload.
+            served.uploads &= frame.verb != Verb::Get;
+        }
+        let needs_etcd = matches!(frame.verb, Verb::Get | Verb::Lease | Verb::Watch | Verb::QuietWatch);
+        let bytes = Frame { status, ..frame }.encode();
+        if needs_etcd && mode == Mode::EtcdFrozen {
+            self.apiservers.postponed.extend(self.answer(conn, bytes));
+        } else {
+            self.prepare(conn, REQUEST_DURATION + later, bytes);
+        }
+    }
+
+    /// The status of `/readyz` and its additional delay.
+    fn readyz(&mut self, mode: Mode) -> (u16, Ms) {
+        match mode {
+            Mode::Draining => (500, mode.delay()),
+            Mode::Overloaded => (429, mode.delay()),
+            Mode::EtcdFrozen => {
+                let (min, max) = READYZ_WITHOUT_ETCD;
+                let latest = self.chance.random_bool(READYZ_WITHOUT_ETCD_LATEST_SHARE);
+                (500, if latest { max } else { self.chance.random_range(min..=max) })
+            }
+            Mode::LateReadyz(min, max) => {
+                let status = if self.chance.random_bool(LATE_NOT_READY_SHARE) { 500 } else { 200 };
+                (status, self.chance.random_range(min.into()..=max.into()))
+            }
+            _ => (200, mode.delay()),
+        }
+    }
+
+    fn prepare(&mut self, conn: ConnId, takes: Ms, bytes: Vec<u8>) {
+        if let Some(answer) = self.answer(conn, bytes) {
+            self.at(self.now + takes, WorldEvent::Answer(answer));
+        }
+    }
+
+    fn answer(&self, conn: ConnId, bytes: Vec<u8>) -> Option<Answer> {
+        let server = self.apiservers.served.get(&conn)?.server;
+        let incarnation = self.state.servers.get(&server).map_or(0, |server| server.incarnation);
+        Some(Answer { conn, server, incarnation, bytes })
+    }
+
+    pub(crate) fn answer_due(&mut self, answer: Answer) {
+        let Some(server) = self.state.servers.get(&answer.server) else { return };
+        if server.incarnation != answer.incarnation {
+            return;
+        }
+        match server.mode {
+            Mode::Hung => self.apiservers.postponed.push(answer),
+            Mode::Refusing | Mode::Gone => {}
+            _ => {
+                let held = self
+                    .tcp
+                    .conns
+                    .get(&answer.conn)
+                    .is_some_and(|conn| conn.ends[1].owner == Owner::Apiserver && conn.ends[1].held);
+                if held {
+                    let not_tls = server.mode == Mode::NotTls;
+                    if let Some(served) = self.apiservers.served.get_mut(&answer.conn) {
+                        served.spoke = true;
+                    }
+                    self.send(answer.conn, 1, Piece::Data(answer.bytes));
+                    if not_tls {
+                        self.send(answer.conn, 1, Piece::Fin);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Sends an event on each watch, as in a busy cluster.
+    pub(crate) fn send_watch_events(&mut self) {
+        let watches: Vec<(ConnId, u32, SocketAddr)> = self
+            .apiservers
+            .served
+            .iter()
+            .flat_map(|(conn, served)| served.watches.iter().map(|stream| (*conn, *stream, served.server)))
+            .collect();
+        for (conn, stream, server) in watches {
+            let serves =
+                self.state.servers.get(&server).is_some_and(|server| !matches!(server.mode, Mode::Hung | Mode::EtcdFrozen));
+            if serves && self.tcp.conns.contains_key(&conn) {
+                self.send(conn, 1, Piece::Data(Frame { verb: Verb::Event, stream, status: 200 }.encode()));
+            }
+        }
+        self.apiservers.watch_events_scheduled = !self.apiservers.served.is_empty();
+        if self.apiservers.watch_events_scheduled {
+            self.at(self.now + WATCH_EVENT_INTERVAL, WorldEvent::Watches);
+        }
+    }
+
+    /// Resets the connections of servers whose process has ended, and continues postponed work of the others.
+    pub(crate) fn servers_changed(&mut self, before: &State) {
+        let after = self.state.clone();
+        for (addr, server) in &after.servers {
+            let Some(was) = before.servers.get(addr) else { continue };
+            let ended = was.incarnation != server.incarnation
+                || (matches!(server.mode, Mode::Refusing | Mode::Gone) && was.mode != server.mode);
+            if ended {
+                self.server_ended(*addr);
+            } else if postpones_work(was.mode) && was.mode != server.mode {
+                self.resume(*addr);
+            }
+        }
+        for addr in before.servers.keys().filter(|addr| !after.servers.contains_key(*addr)) {
+            self.server_ended(*addr);
+        }
+    }
+
+    fn resume(&mut self, server: SocketAddr) {
+        let (late, others): (Vec<Answer>, Vec<Answer>) =
+            std::mem::take(&mut self.apiservers.postponed).into_iter().partition(|answer| answer.server == server);
+        self.apiservers.postponed = others;
+        for answer in late {
+            self.answer_due(answer);
+        }
+        let waiting: Vec<ConnId> =
+            self.apiservers.served.iter().filter(|(_, served)| served.server == server).map(|(conn, _)| *conn).collect();
+        for conn in waiting {
+            self.read_received(conn);
+        }
+    }
+
+    /// An apiserver has closed its port: it closes idle connections, and sends GOAWAY on the others while their requests
+    /// continue.
+    pub(crate) fn close_to_new_requests(&mut self, server: SocketAddr) {
+        let open: Vec<(ConnId, bool)> = self
+            .apiservers
+            .served
+            .iter()
+            .filter(|(_, served)| served.server == server && served.spoke)
+            .map(|(conn, served)| (*conn, served.watched || served.uploads || served.busy_until > self.now))
+            .collect();
+        for (conn, under_way) in open {
+            self.send(conn, 1, Piece::Data(Frame { verb: Verb::NoMore, stream: 0, status: 0 }.encode()));
+            if !under_way {
+                self.send(conn, 1, Piece::Fin);
+            }
+        }
+    }
+
+    /// Orderly shutdown: GOAWAY and FIN on each connection.
+    pub(crate) fn shut_down(&mut self, server: SocketAddr) {
+        let open = self.apiservers.served.iter().filter(|(_, served)| served.server == server);
+        let open: Vec<(ConnId, bool)> = open.map(|(conn, served)| (*conn, served.spoke)).collect();
+        for (conn, spoke) in open {
+            // Without a handshake there is no HTTP/2 to send GOAWAY on.
+            if spoke {
+                self.send(conn, 1, Piece::Data(Frame { verb: Verb::GoAway, stream: 0, status: 0 }.encode()));
+            }
+            self.send(conn, 1, Piece::Fin);
+        }
+    }
+}

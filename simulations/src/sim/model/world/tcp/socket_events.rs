@@ -1,0 +1,337 @@
+//! Calls by programs on their sockets, and events from outside that end connections.
+
+use std::time::Duration;
+
+use super::*;
+
+/// Calls by tasks.
+impl Core {
+    pub(crate) fn read(
+        &mut self,
+        id: ConnId,
+        end: usize,
+        cx: &mut Context<'_>,
+        buffer: &mut tokio::io::ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Some(conn) = self.tcp.conns.get_mut(&id) else { return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())) };
+        let it = &mut conn.ends[end];
+        if it.received.is_empty() {
+            if it.eof || (it.error_reported && it.error.is_some()) {
+                return Poll::Ready(Ok(()));
+            }
+            if let Some(error) = it.take_error() {
+                return Poll::Ready(Err(error.into()));
+            }
+            it.reader = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        let (front, _) = it.received.as_slices();
+        let count = front.len().min(buffer.remaining());
+        buffer.put_slice(&front[..count]);
+        it.received.drain(..count);
+        let flow = &mut conn.flows[1 - end];
+        let was_full = flow.buffered >= WINDOW;
+        flow.buffered = flow.buffered.saturating_sub(count);
+        if flow.buffered < WINDOW {
+            flow.closed = None;
+        }
+        if was_full
+            && flow.buffered < WINDOW
+            && let Some(waker) = conn.ends[1 - end].writer.take()
+        {
+            waker.wake();
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    pub(crate) fn write(&mut self, id: ConnId, end: usize, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let Some(conn) = self.tcp.conns.get_mut(&id) else { return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())) };
+        let it = &mut conn.ends[end];
+        if let Some(error) = it.take_error() {
+            return Poll::Ready(Err(error.into()));
+        }
+        if it.finished {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
+        let room = WINDOW.saturating_sub(conn.flows[end].buffered);
+        if room == 0 {
+            conn.flows[end].closed.get_or_insert(self.now);
+            it.writer = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        let count = bytes.len().min(room);
+        self.agent_sends(id, end);
+        self.send(id, end, Piece::Data(bytes[..count].to_vec()));
+        Poll::Ready(Ok(count))
+    }
+
+    pub(crate) fn shut(&mut self, id: ConnId, end: usize) {
+        let finished = self.tcp.conns.get(&id).is_none_or(|conn| conn.ends[end].finished || conn.ends[end].error.is_some());
+        if !finished {
+            self.send(id, end, Piece::Fin);
+        }
+    }
+
+    /// The peer has ended the connection.
+    pub(crate) fn ended(&self, id: ConnId, end: usize) -> bool {
+        self.tcp.conns.get(&id).is_none_or(|conn| conn.ends[end].eof || conn.ends[end].error.is_some())
+    }
+
+    /// What the kernel knows of the peer (`TCP_INFO`). Keepalives fail only with the path, never by random loss.
+    pub(crate) fn peer(&self, id: ConnId, end: usize) -> Option<PeerState> {
+        let conn = self.tcp.conns.get(&id)?;
+        let (this, flow) = (&conn.ends[end], &conn.flows[end]);
+        let data = flow.retry.is_some();
+        if let Some(closed) = flow.closed.filter(|_| !data) {
+            return Some(self.behind_a_closed_window(conn, end, closed));
+        }
+        // On an idle connection keepalives were acknowledged until the path broke.
+        let until = conn.broken.unwrap_or(self.now);
+        let idle = until.saturating_sub(this.last_received) / KEEPALIVE_UPSTREAM * KEEPALIVE_UPSTREAM;
+        let acknowledged = if data {
+            this.last_received.max(flow.unacknowledged_since.unwrap_or(0).min(until))
+        } else {
+            this.last_received + idle
+        };
+        let acknowledged = acknowledged.max(this.last_received);
+        let silent = self.now.saturating_sub(acknowledged);
+        let unacknowledged = match data {
+            true if flow.retry == Some(MIN_RETRANSMIT_TIMEOUT) => Unacknowledged::FreshData,
+            true => Unacknowledged::Data,
+            false if silent >= KEEPALIVE_UPSTREAM && conn.broken.is_some() => Unacknowledged::Keepalives,
+            false => Unacknowledged::Nothing,
+        };
+        Some(PeerState {
+            unacknowledged,
+            since_acknowledged: Duration::from_millis(silent),
+            acknowledged_bytes: flow.delivered,
+            has_sent: this.peer_sent,
+            round_trip: self.round_trip(conn),
+        })
+    }
+
+    /// The same while the window is closed: the kernel sends window probes at growing intervals, and a live peer acknowledges
+    /// them.
+    fn behind_a_closed_window(&self, conn: &Conn, end: usize, closed: Ms) -> PeerState {
+        let (mut at, mut gap) = (closed, WINDOW_PROBE_FIRST);
+        let (mut acknowledged, mut unacknowledged) = (conn.ends[end].last_received.max(closed), 0);
+        while at + gap <= self.now {
+            at += gap;
+            gap = (gap * 2).min(MAX_RETRANSMIT_TIMEOUT);
+            if conn.broken.is_some_and(|since| at >= since) {
+                unacknowledged += 1;
+            } else {
+                acknowledged = acknowledged.max(at);
+            }
+        }
+        if self.closed_windows_are_silent {
+            acknowledged = closed;
+        }
+        PeerState {
+            unacknowledged: if self.closed_windows_are_silent {
+                Unacknowledged::Data
+            } else if unacknowledged > 0 {
+                Unacknowledged::WindowProbes(unacknowledged)
+            } else {
+                Unacknowledged::FreshData
+            },
+            since_acknowledged: Duration::from_millis(self.now.saturating_sub(acknowledged)),
+            acknowledged_bytes: conn.flows[end].delivered,
+            has_sent: conn.ends[end].peer_sent,
+            round_trip: self.round_trip(conn),
+        }
+    }
+
+    fn round_trip(&self, conn: &Conn) -> Duration {
+        let [one, other] =
+            [0, 1].map(|end| self.state.link(conn.ends[end].machine, conn.ends[1 - end].machine, Traffic::Api).delay);
+        Duration::from_millis(u64::from(one) + u64::from(other))
+    }
+
+    pub(crate) fn reset_on_drop(&mut self, id: ConnId, end: usize) {
+        if let Some(conn) = self.tcp.conns.get_mut(&id) {
+            conn.ends[end].reset_on_drop = true;
+        }
+    }
+
+    /// A task drops its end.
+    pub(crate) fn drop_end(&mut self, id: ConnId, end: usize) {
+        self.agent_drops(id, end);
+        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        let it = &conn.ends[end];
+        if conn.dial_state == DialState::Dialling || it.error.is_some() {
+            self.release(id, end);
+        } else if it.reset_on_drop || !it.received.is_empty() {
+            self.abort(id, end);
+        } else {
+            self.shut(id, end);
+            self.release(id, end);
+        }
+        self.remove_if_closed(id);
+    }
+}
+
+/// Records for the invariants.
+impl Core {
+    /// A packet on a proxy's connection to an upstream was lost, in either direction.
+    pub(crate) fn note_retry(&mut self, id: ConnId, wait: Ms) {
+        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        if let Owner::Agent(_) = conn.ends[0].owner {
+            self.log.retries.entry(conn.ends[0].machine).or_default().push((self.now, id, wait));
+        }
+    }
+
+    /// The first client data to an upstream.
+    pub(crate) fn agent_sends(&mut self, id: ConnId, end: usize) {
+        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        if let (0, Owner::Agent(run)) = (end, conn.ends[end].owner) {
+            let machine = conn.ends[0].machine;
+            self.log.client_bytes(self.now, id, (machine, run), conn.to);
+        }
+    }
+
+    /// An agent closes an end. Records whether the peer had ended the connection before.
+    pub(crate) fn agent_drops(&mut self, id: ConnId, end: usize) {
+        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        let it = &conn.ends[end];
+        if let Owner::Agent(_) = it.owner {
+            let peer_first = it.eof || it.error.is_some();
+            self.log.agent_ended(self.now, id, peer_first);
+        }
+    }
+}
+
+/// Events from outside.
+impl Core {
+    /// Starts checks of a connection whose path is broken or whose peer has lost its state.
+    pub(crate) fn watch(&mut self, id: ConnId) {
+        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let broken = conn.dial_state == DialState::Open && !(link(&self.state, conn, 0).open && link(&self.state, conn, 1).open);
+        // As after a reboot, or if an RST was lost.
+        let dead = |end: usize| !conn.ends[end].held && conn.ends[end].error.is_some();
+        let waits = |end: usize| conn.ends[end].held && conn.ends[end].error.is_none();
+        let orphan = conn.dial_state == DialState::Open && !broken && ((dead(0) && waits(1)) || (dead(1) && waits(0)));
+        conn.broken = broken.then(|| conn.broken.unwrap_or(self.now));
+        conn.orphan = orphan.then(|| conn.orphan.unwrap_or(self.now));
+        if !broken && !orphan {
+            return;
+        }
+        if !std::mem::replace(&mut conn.watched, true) {
+            self.at(self.now + CHECK_INTERVAL, WorldEvent::Check { conn: id });
+        }
+    }
+
+    pub(crate) fn check_broken(&mut self, id: ConnId) {
+        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        conn.watched = false;
+        self.watch(id);
+        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        if conn.orphan.is_some_and(|since| self.now >= since + KEEPALIVE) {
+            let dead = usize::from(conn.ends[0].held);
+            self.send_reset(id, dead);
+            return;
+        }
+        let Some(since) = conn.broken else { return };
+        for end in 0..2 {
+            let timeout = match self.tcp.conns.get(&id) {
+                // Data in flight is sent again instead; see `send_again`.
+                Some(Conn { ends, flows, .. })
+                    if ends[end].upstream_side
+                        && ends[end].held
+                        && flows[end].unacknowledged_since.is_none()
+                        && flows[end].closed.is_none() =>
+                {
+                    KEEPALIVE_TIMEOUT
+                }
+                Some(_) => MAX_RETRANSMIT_TIME,
+                None => return,
+            };
+            if self.now >= since + timeout {
+                self.give_up(id, end);
+            }
+        }
+        // Neither end waits any more.
+        let forgotten = self.tcp.conns.get(&id).is_some_and(|conn| {
+            self.now >= since + MAX_RETRANSMIT_TIME || conn.ends.iter().all(|end| !end.held || end.error.is_some())
+        });
+        if forgotten {
+            self.remove_if_closed(id);
+        }
+    }
+
+    pub(crate) fn links_changed(&mut self) {
+        for id in self.tcp.conns.keys().copied().collect::<Vec<_>>() {
+            self.watch(id);
+        }
+    }
+
+    /// A machine loses power. Its connections vanish without a packet.
+    pub(crate) fn machine_lost(&mut self, machine: MachineId) {
+        let runs: Vec<RunId> =
+            self.runs.iter().filter(|(_, run)| run.machine == machine && run.alive).map(|(id, _)| *id).collect();
+        for id in self.tcp.conns.keys().copied().collect::<Vec<_>>() {
+            let mut apiserver = false;
+            if let Some(conn) = self.tcp.conns.get_mut(&id) {
+                for end in conn.ends.iter_mut().filter(|end| end.machine == machine) {
+                    apiserver |= end.owner == Owner::Apiserver;
+                    end.fail(io::ErrorKind::ConnectionReset);
+                    end.received.clear();
+                    end.held = false;
+                }
+                for end in 0..2 {
+                    if conn.ends[end].machine == machine {
+                        conn.flows[end].queue.clear();
+                        conn.flows[end].retry = None;
+                    }
+                }
+            }
+            if apiserver {
+                self.apiserver_lost(id);
+            }
+            self.remove_if_closed(id);
+        }
+        self.tcp.listeners.retain(|(at, _), _| *at != machine);
+        for run in runs {
+            self.end_run(run);
+        }
+    }
+
+    /// A process has ended, and its kernel resets its connections.
+    pub(crate) fn tcp_run_ended(&mut self, run: RunId) {
+        for id in self.tcp.conns.keys().copied().collect::<Vec<_>>() {
+            for end in 0..2 {
+                let owned =
+                    self.tcp.conns.get(&id).is_some_and(|conn| conn.ends[end].owner.run() == Some(run) && conn.ends[end].held);
+                if owned {
+                    self.agent_drops(id, end);
+                    if let Some(conn) = self.tcp.conns.get_mut(&id) {
+                        conn.ends[end].fail(io::ErrorKind::ConnectionReset);
+                        conn.ends[end].received.clear();
+                    }
+                    self.abort(id, end);
+                }
+            }
+        }
+        let closed: Vec<(MachineId, u16)> =
+            self.tcp.listeners.iter().filter(|(_, listening)| listening.run == Some(run)).map(|(at, _)| *at).collect();
+        for (machine, port) in closed {
+            self.unlisten(machine, port);
+        }
+    }
+
+    /// The process of an apiserver or of the load balancer has ended, and its kernel resets its connections.
+    pub(crate) fn server_ended(&mut self, server: SocketAddr) {
+        for id in self.tcp.conns.keys().copied().collect::<Vec<_>>() {
+            let owned = self.tcp.conns.get(&id).is_some_and(|conn| {
+                conn.to == server && matches!(conn.ends[1].owner, Owner::Apiserver | Owner::Task) && conn.ends[1].held
+            });
+            if owned {
+                self.apiserver_lost(id);
+                if let Some(conn) = self.tcp.conns.get_mut(&id) {
+                    conn.ends[1].fail(io::ErrorKind::ConnectionReset);
+                }
+                self.abort(id, 1);
+            }
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! How a plan is run.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::node::mutation::Mutation;
+use crate::sim::model::state::Ms;
+
+#[derive(Clone, Default)]
+pub(crate) struct Options {
+    /// A deliberate defect of all agents.
+    pub(crate) mutation: Option<&'static Mutation>,
+    /// Directory for the agents' event logs, one file per node.
+    pub(crate) record: Option<PathBuf>,
+    /// `tracing` filter of the agents' logs, for standard error.
+    pub(crate) log: Option<String>,
+    pub(crate) by: Forwarder,
+    /// Query the status of this node's agent at this time.
+    pub(crate) query: Option<(String, Ms)>,
+}
+
+/// What forwards the traffic of a node's clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Forwarder {
+    /// prismesh
+    #[default]
+    Prismesh,
+    /// the load balancer alone
+    Balancer,
+    /// a model of the rules that KubePrism publishes, not KubePrism itself
+    KubeprismModel,
+}

@@ -1,0 +1,278 @@
+//! Established connections through a load balancer, to endpoints from a DNS name, and past a full accept queue. The same must
+//! not reset them as in [`super::established_connections`], where the agent knows the apiservers by address.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use simulations::lab::apiserver::Options;
+use simulations::lab::load_balancer;
+use simulations::lab::netns::Blackhole;
+use simulations::lab::process::Process;
+use socket2::{Domain, Socket, Type};
+use tokio::io::{AsyncReadExt, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::support::emulated_network::RequestStats;
+use crate::support::name_server::Etc;
+use crate::support::raw_client::{RawClient, check_connections, check_no_resets, connect_nine};
+use crate::support::{
+    Agent, START_TIMEOUT, TIMEOUT, TestEnv, allowed, millis, print_measurement, program, run_test_inside, secs, wait_until,
+};
+
+const NAME: &str = "api.cluster.example";
+const LOAD_BALANCER_HOST: u8 = 21;
+/// How long connections stay quiet. Every needless reset that was ever found came earlier.
+const QUIET_TIME: Duration = secs(9);
+
+/// How the agent is configured with the apiservers.
+#[derive(Clone, Copy, PartialEq)]
+enum Access {
+    LoadBalancer,
+    Name,
+}
+
+/// Two apiservers, and an agent that knows them only through a load balancer or a name.
+struct Setup {
+    env: TestEnv,
+    apiservers: Vec<Process>,
+    _load_balancer: Option<Process>,
+    agent: Agent,
+    /// The endpoints that the agent has.
+    endpoints: Vec<SocketAddr>,
+}
+
+impl Setup {
+    /// Starts everything. `change` can modify the options of each apiserver.
+    async fn start(access: Access, change: impl Fn(&mut Options)) -> Result<Setup> {
+        let env = TestEnv::new().await?;
+        let mut apiservers = Vec::new();
+        for host in [11, 12] {
+            let mut options = env.apiserver_options(host)?;
+            change(&mut options);
+            apiservers.push(env.start_apiserver_with(&options).await?);
+        }
+        let backends = vec![env.endpoint(11), env.endpoint(12)];
+        let (agent, load_balancer, endpoints) = match access {
+            Access::Name => {
+                let hosts = format!("{} {NAME}\n{} {NAME}\n", env.endpoint(11).ip(), env.endpoint(12).ip());
+                Etc::mount(env.dir())?.write("hosts", hosts)?;
+                (env.agent().flag("--static-endpoint", format!("{NAME}:6443")), None, backends)
+            }
+            Access::LoadBalancer => {
+                let listen = env.endpoint(LOAD_BALANCER_HOST);
+                let options = load_balancer::Options { listen, backends };
+                let mut process = env.spawn("load-balancer", program(), options.args())?;
+                process.wait_until_ready(START_TIMEOUT).await?;
+                (env.agent().flag("--load-balancer", listen.to_string()), Some(process), vec![listen])
+            }
+        };
+        let agent = agent.start().await?;
+        Ok(Setup { env, apiservers, _load_balancer: load_balancer, agent, endpoints })
+    }
+
+    /// As [`Setup::start`], and waits until all endpoints are ready.
+    async fn start_ready(access: Access, change: impl Fn(&mut Options)) -> Result<Setup> {
+        let setup = Setup::start(access, change).await?;
+        setup.wait_for_state("ready").await?;
+        Ok(setup)
+    }
+
+    async fn wait_for_state(&self, state: &str) -> Result<()> {
+        for endpoint in &self.endpoints {
+            self.agent.wait_for_state(*endpoint, state, START_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Runs a test with a load balancer, and then with a name, in a namespace with an /etc of its own.
+fn with_both<T: Copy>(test: T, body: impl AsyncFn(Access) -> Result<()>) -> Result<()> {
+    if !run_test_inside(test)? {
+        return Ok(());
+    }
+    tokio::runtime::Runtime::new()?.block_on(async {
+        body(Access::LoadBalancer).await.context("through a load balancer")?;
+        body(Access::Name).await.context("by name")
+    })
+}
+
+#[test]
+#[ignore = "slow: half a minute"]
+fn a_slow_readyz_resets_nothing_behind_a_load_balancer_or_name() -> Result<()> {
+    with_both(a_slow_readyz_resets_nothing_behind_a_load_balancer_or_name, async |access| {
+        let setup = Setup::start(access, |options| options.readyz_delay_ms = 60_000).await?;
+        setup.wait_for_state("draining").await?;
+        let mut clients = connect_nine(&setup.env, &setup.agent).await?;
+        sleep(QUIET_TIME).await;
+        check_connections(&mut clients).await?;
+        check_no_resets(&setup.agent).await
+    })
+}
+
+#[test]
+#[ignore = "slow: half a minute"]
+fn a_closed_port_resets_nothing_behind_a_load_balancer_or_name() -> Result<()> {
+    with_both(a_closed_port_resets_nothing_behind_a_load_balancer_or_name, async |access| {
+        let change = |options: &mut Options| (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000);
+        let mut setup = Setup::start_ready(access, change).await?;
+        let mut clients = connect_nine(&setup.env, &setup.agent).await?;
+        let (mut one, mut other) = (clients.pop().context("nine clients")?, clients.pop().context("nine clients")?);
+        let slow = tokio::spawn(async move { tokio::try_join!(one.get("/slow?ms=9000"), other.get("/slow?ms=9000")) });
+        sleep(millis(500)).await;
+        // One after the other, so that it happens to all connections.
+        setup.apiservers[0].terminate()?;
+        sleep(secs(4)).await;
+        setup.apiservers[1].terminate()?;
+        let (one, other) = slow.await?.context("pending requests")?;
+        ensure!(one == other && one == "late, and answered");
+        check_connections(&mut clients).await?;
+        check_no_resets(&setup.agent).await
+    })
+}
+
+#[test]
+#[ignore = "slow: forty seconds"]
+fn a_late_read_upload_arrives_behind_a_load_balancer_or_name() -> Result<()> {
+    with_both(a_late_read_upload_arrives_behind_a_load_balancer_or_name, async |access| {
+        let setup = Setup::start_ready(access, |_| ()).await?;
+        let mut client = RawClient::connect(&setup.env, &setup.agent).await?;
+        ensure!(client.upload(20_000_000, 17_000).await? == "20000000");
+        check_no_resets(&setup.agent).await
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn an_unreachable_load_balancer_or_name_address_resets_within_6_s() -> Result<()> {
+    with_both(an_unreachable_load_balancer_or_name_address_resets_within_6_s, async |access| {
+        let setup = Setup::start_ready(access, |_| ()).await?;
+        let mut clients = connect_nine(&setup.env, &setup.agent).await?;
+        let blackholes: Vec<Blackhole> =
+            setup.endpoints.iter().map(|endpoint| Blackhole::start(endpoint.ip())).collect::<Result<_>>()?;
+        let begin = Instant::now();
+        for client in &mut clients[..4] {
+            client.send_get("/").await?;
+        }
+        for client in &mut clients {
+            let end = timeout(allowed(secs(6)).saturating_sub(begin.elapsed()), client.0.read_u8()).await;
+            ensure!(end.context("the connection was not reset")?.is_err());
+        }
+        print_measurement(&format!("the last of nine connections was reset after {:.1?}", begin.elapsed()));
+        drop(blackholes);
+        setup.agent.check_no_panic().await
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn only_connections_to_the_unreachable_address_of_a_name_are_reset() -> Result<()> {
+    if !run_test_inside(only_connections_to_the_unreachable_address_of_a_name_are_reset)? {
+        return Ok(());
+    }
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let setup = Setup::start_ready(Access::Name, |_| ()).await?;
+        let (mut unreachable, mut reachable) = (Vec::new(), Vec::new());
+        while unreachable.is_empty() || reachable.len() < 2 {
+            let mut client = RawClient::connect(&setup.env, &setup.agent).await?;
+            let is_first = client.get("/who").await?.contains("api-11");
+            if is_first { &mut unreachable } else { &mut reachable }.push(client);
+        }
+        let mut uploading = reachable.pop().context("two clients")?;
+        // The upload takes longer than the resets.
+        let upload = tokio::spawn(async move { uploading.upload(20_000_000, 8_000).await });
+        sleep(millis(500)).await;
+        let blackhole = Blackhole::start(setup.env.endpoint(11).ip())?;
+        for client in &mut unreachable {
+            let end = timeout(allowed(secs(6)), client.0.read_u8()).await;
+            ensure!(end.context("the connection was not reset")?.is_err());
+        }
+        ensure!(upload.await?.context("the upload to the reachable address")? == "20000000");
+        check_connections(&mut reachable).await?;
+        let resets = async |host| {
+            let series = format!("prismesh_upstream_resets_total{{endpoint=\"{}\"", setup.env.endpoint(host));
+            setup.agent.metric(&series).await
+        };
+        let are_counted = async || resets(11).await.is_ok_and(|resets| resets == unreachable.len() as f64);
+        wait_until("the resets are counted", TIMEOUT, are_counted).await?;
+        let needless = resets(12).await?;
+        ensure!(needless == 0.0, "{needless} connections to the reachable address were reset");
+        drop(blackhole);
+        setup.agent.check_no_panic().await
+    })
+}
+
+/// Forwards connections to an apiserver until it is told to stop accepting. Then its accept queue fills, and the kernel drops
+/// SYNs.
+struct FullQueue {
+    addr: SocketAddr,
+    accepting: watch::Sender<bool>,
+    queued: Vec<TcpStream>,
+}
+
+impl FullQueue {
+    fn start(addr: SocketAddr, apiserver: SocketAddr) -> Result<FullQueue> {
+        let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&addr.into())?;
+        socket.listen(0)?;
+        socket.set_nonblocking(true)?;
+        let listener = TcpListener::from_std(socket.into())?;
+        let (accepting, mut receiver) = watch::channel(true);
+        tokio::spawn(async move {
+            loop {
+                tokio::select! {
+                    accepted = listener.accept() => if let Ok((mut client, _)) = accepted {
+                        tokio::spawn(async move {
+                            let mut server = TcpStream::connect(apiserver).await?;
+                            copy_bidirectional(&mut client, &mut server).await
+                        });
+                    },
+                    _ = receiver.wait_for(|accepting| !accepting) => break,
+                }
+            }
+            // The port stays open.
+            let _listener = listener;
+            std::future::pending::<()>().await;
+        });
+        Ok(FullQueue { addr, accepting, queued: Vec::new() })
+    }
+
+    /// Stops accepting, and fills the queue.
+    async fn fill(&mut self) -> Result<()> {
+        self.accepting.send(false)?;
+        sleep(millis(20)).await;
+        while let Ok(stream) = timeout(millis(300), TcpStream::connect(self.addr)).await {
+            self.queued.push(stream?);
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_full_accept_queue_resets_nothing_and_delays_no_new_client() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let mut options = env.apiserver_options(11)?;
+    options.listen = env.subnet.addr(11, 7443);
+    let _apiservers = [env.start_apiserver_with(&options).await?, env.start_apiserver(12).await?];
+    let mut queue = FullQueue::start(env.endpoint(11), options.listen)?;
+    let agent = env.agent().endpoint(11).flag("--load-balancer", env.endpoint(12).to_string()).start_ready(&[11, 12]).await?;
+    // The queue holds one connection. While that is a probe, a client is sent to the other apiserver.
+    let (mut clients, begin) = (Vec::new(), Instant::now());
+    while clients.len() < 9 {
+        ensure!(begin.elapsed() < START_TIMEOUT, "only {} clients reached api-11:\n{}", clients.len(), agent.log());
+        let mut client = RawClient::connect(&env, &agent).await?;
+        if client.get("/who").await?.contains("api-11") {
+            clients.push(client);
+        }
+    }
+    queue.fill().await?;
+    let requests = RequestStats::measure(&env.client(&agent, "/")?, millis(50), QUIET_TIME).await?;
+    print_measurement(&format!("{} connections fill the queue: {}", queue.queued.len(), requests.summary()));
+    requests.check_none_failed(&agent)?;
+    ensure!(requests.percentile(100) <= allowed(millis(1_000)), "{}", requests.summary());
+    check_connections(&mut clients).await?;
+    check_no_resets(&agent).await
+}

@@ -1,0 +1,72 @@
+//! Endpoints to which the kernel has no route, or that a routing rule forbids, while others are reachable.
+
+use anyhow::{Context, Result, ensure};
+use simulations::lab::netns::run;
+use tokio::time::sleep;
+
+use crate::support::{TIMEOUT, TestEnv, run_test_inside, secs};
+
+/// Runs a test in a namespace whose first routing rules can be changed.
+fn with_routing_rules<T: Copy>(test: T, body: impl Future<Output = Result<()>>) -> Result<()> {
+    if !run_test_inside(test)? {
+        return Ok(());
+    }
+    // The table of the machine's own addresses usually comes first.
+    run("ip rule add pref 1000 lookup local")?;
+    run("ip rule del pref 0")?;
+    tokio::runtime::Runtime::new()?.block_on(body)
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn an_endpoint_without_a_route_is_down_and_explain_names_the_errno() -> Result<()> {
+    with_routing_rules(an_endpoint_without_a_route_is_down_and_explain_names_the_errno, one_unreachable())
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn without_any_route_no_endpoint_is_down() -> Result<()> {
+    with_routing_rules(without_any_route_no_endpoint_is_down, all_unreachable())
+}
+
+async fn one_unreachable() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    run("ip route add unreachable default table 100")?;
+    for (action, errno) in
+        [("prohibit", "EACCES"), ("unreachable", "ENETUNREACH"), ("blackhole", "EINVAL"), ("lookup 100", "EHOSTUNREACH")]
+    {
+        let rule = format!("to {}/32 pref 10 {action}", env.subnet.ip(11));
+        run(&format!("ip rule add {rule}"))?;
+        agent.wait_for_state(env.endpoint(11), "down", TIMEOUT).await.context(action)?;
+        let explanation = agent.run_subcommand("explain")?;
+        ensure!(explanation.contains(errno), "{action}: explain does not name {errno}:\n{explanation}");
+        for _ in 0..5 {
+            let response = env.client(&agent, "/")?.get(TIMEOUT).await?;
+            ensure!(response.server.as_deref() == Some("api-12"), "{action}: {response:?}");
+        }
+        run(&format!("ip rule del {rule}"))?;
+        agent.wait_for_state(env.endpoint(11), "ready", TIMEOUT).await.context(action)?;
+    }
+    // The same for an agent that starts while the endpoint is unreachable.
+    let rule = format!("to {}/32 pref 10 prohibit", env.subnet.ip(11));
+    run(&format!("ip rule add {rule}"))?;
+    let late = env.agent().name("late").host(32).set_flag("--state-dir", env.dir().join("late"));
+    let late = late.endpoints(&[11, 12]).start_ready(&[12]).await?;
+    late.wait_for_state(env.endpoint(11), "down", TIMEOUT).await?;
+    run(&format!("ip rule del {rule}"))?;
+    agent.check_no_panic().await
+}
+
+async fn all_unreachable() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    let _watcher = env.start_watch(&agent).await?;
+    // One rule for both: if one endpoint still connected after the other had lost its route, that one would rightly be down.
+    run(&format!("ip rule add to {}/29 pref 10 prohibit", env.subnet.ip(8)))?;
+    sleep(secs(5)).await;
+    for host in [11, 12] {
+        ensure!(agent.state(env.endpoint(host)).await != "down", "{host} is down:\n{}", agent.log());
+    }
+    agent.check_no_panic().await
+}

@@ -1,0 +1,227 @@
+//! More clients than a machine can serve: the memory of a connection, and what happens when file descriptors run out.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use rustls::server::Acceptor;
+use simulations::lab::process::{Process, exit_with_stdin};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::LazyConfigAcceptor;
+
+use crate::support::{
+    Agent, TIMEOUT, TestEnv, allowed, client_hello, client_hello_for, millis, print_measurement, secs, wait_until,
+};
+
+/// Number of connections with traffic in both directions.
+const BUSY_CONNECTIONS: u32 = 500;
+const MAX_KIB_PER_CONNECTION: f64 = 32.0;
+/// A connection whose write has waited this long has full buffers.
+const FULL_AFTER: Duration = millis(500);
+/// The smallest TCP segments. The kernel's buffers grow with the segments, and are not measured here.
+const SEGMENT_BYTES: u32 = 536;
+/// Server name that tells clients from probes.
+const CLIENT_NAME: &str = "test-client";
+
+fn socket(addr: SocketAddr) -> Result<socket2::Socket> {
+    let socket = socket2::Socket::new(socket2::Domain::for_address(addr), socket2::Type::STREAM, None)?;
+    socket.set_tcp_mss(SEGMENT_BYTES)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+/// Starts an upstream that answers probes. To clients it sends without end, and it never reads from them.
+fn start_flooding_upstream(env: &TestEnv, addr: SocketAddr) -> Result<()> {
+    let tls = Arc::new(env.ca.server_certificate("flooding", &[addr.ip()])?.server_config()?);
+    let socket = socket(addr)?;
+    socket.bind(&addr.into())?;
+    socket.listen(1024)?;
+    let listener = TcpListener::from_std(socket.into())?;
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(serve_flooding(stream, tls.clone()));
+        }
+    });
+    Ok(())
+}
+
+async fn serve_flooding(stream: TcpStream, tls: Arc<rustls::ServerConfig>) -> Result<()> {
+    let mut handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+    if handshake.client_hello().server_name() == Some(CLIENT_NAME) {
+        // The first byte is that of a handshake record. The agent looks at no others.
+        loop {
+            handshake.io.write_all(&[22; 16 * 1024]).await?;
+        }
+    }
+    let mut stream = handshake.into_stream(tls).await?;
+    while stream.read(&mut [0; 4096]).await? > 0 {
+        stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await?;
+        stream.flush().await?;
+    }
+    Ok(())
+}
+
+/// A client that sends without reading. Returns when all buffers are full.
+async fn fill_connection(proxy: SocketAddr) -> Result<TcpStream> {
+    let mut stream = TcpSocket::from_std_stream(socket(proxy)?.into()).connect(proxy).await?;
+    stream.write_all(&client_hello_for(CLIENT_NAME)?).await?;
+    // It may send more only after the upstream has answered.
+    stream.peek(&mut [0]).await?;
+    while let Ok(written) = timeout(FULL_AFTER, stream.write_all(&[0; 16 * 1024])).await {
+        written?;
+    }
+    Ok(stream)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "load: needs an optimised build and an idle machine"]
+async fn a_connection_busy_in_both_directions_takes_at_most_32_kib() -> Result<()> {
+    let env = TestEnv::exclusive().await?;
+    start_flooding_upstream(&env, env.endpoint(11))?;
+    let agent = env.agent().endpoint(11).start_ready(&[11]).await?;
+    let before = agent.process.resident_kib()?;
+    let mut filling = JoinSet::new();
+    for _ in 0..BUSY_CONNECTIONS {
+        filling.spawn(fill_connection(agent.proxy));
+        // Not all at once: the upstream would be late.
+        sleep(millis(3)).await;
+    }
+    let mut clients = Vec::new();
+    while let Some(client) = filling.join_next().await {
+        clients.push(client?.with_context(|| agent.process.output())?);
+    }
+    let connections = agent.metric("prismesh_upstream_connections").await?;
+    ensure!(connections == f64::from(BUSY_CONNECTIONS), "{connections} connections");
+    let each = (agent.process.resident_kib()? - before) / f64::from(BUSY_CONNECTIONS);
+    for direction in ["to_upstream", "to_client"] {
+        let bytes = agent.metric_with("prismesh_upstream_bytes_total", &format!("direction=\"{direction}\"")).await?;
+        ensure!(bytes > f64::from(BUSY_CONNECTIONS) * 20_000.0, "only {bytes} bytes {direction}");
+    }
+    print_measurement(&format!("{BUSY_CONNECTIONS} busy connections: {each:.1} KiB resident each, {before:.0} KiB before"));
+    ensure!(each <= MAX_KIB_PER_CONNECTION, "{each:.1} KiB each");
+    drop(clients);
+    agent.wait_until_idle(TIMEOUT).await?;
+    agent.check_no_panic().await
+}
+
+const CLIENT_PROCESSES: usize = 4;
+const CLIENTS_PER_PROCESS: usize = 1250;
+/// Environment variable of a client process: the address that it connects to.
+const PROXY_VARIABLE: &str = "ADVERSARIAL_PROXY";
+
+/// Starts this test program again, with [`client_process`] as its only test.
+fn start_client_process(env: &TestEnv, name: &str, proxy: SocketAddr) -> Result<Process> {
+    let test = module_path!().split_once("::").context("a module")?.1;
+    let args: [OsString; 7] = [
+        format!("{PROXY_VARIABLE}={proxy}").into(),
+        // Real apiservers have other machines. Here the clients could take their CPU, and they would rightly be blamed as late.
+        "nice".into(),
+        std::env::current_exe()?.into_os_string(),
+        format!("{test}::client_process").into(),
+        "--exact".into(),
+        "--ignored".into(),
+        "--nocapture".into(),
+    ];
+    env.spawn(name, PathBuf::from("env"), args.to_vec())
+}
+
+/// Clients that connect, send a ClientHello or nothing, stay until they are closed, and connect again.
+#[tokio::test]
+#[ignore = "a process that other tests start"]
+async fn client_process() -> Result<()> {
+    let Some(proxy) = std::env::var(PROXY_VARIABLE).ok() else { return Ok(()) };
+    let proxy: SocketAddr = proxy.parse()?;
+    exit_with_stdin();
+    let hello = client_hello()?;
+    let mut clients = JoinSet::new();
+    for number in 0..CLIENTS_PER_PROCESS {
+        let hello = if number % 4 == 0 { hello.clone() } else { Vec::new() };
+        clients.spawn(async move {
+            loop {
+                let _ = connect_and_stay(proxy, &hello).await;
+                sleep(secs(3)).await;
+            }
+        });
+        if number % 50 == 0 {
+            sleep(millis(5)).await;
+        }
+    }
+    while clients.join_next().await.is_some() {}
+    Ok(())
+}
+
+async fn connect_and_stay(proxy: SocketAddr, hello: &[u8]) -> std::io::Result<()> {
+    let mut client = TcpStream::connect(proxy).await?;
+    client.write_all(hello).await?;
+    let mut buffer = [0; 4096];
+    while client.read(&mut buffer).await? > 0 {}
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "load: needs an optimised build and an idle machine"]
+async fn an_agent_recovers_at_once_after_running_out_of_descriptors() -> Result<()> {
+    let env = TestEnv::exclusive().await?;
+    let _apiservers = [env.start_apiserver(11).await?, env.start_apiserver(12).await?];
+    let agent = env.agent().endpoints(&[11, 12]).after_shell("ulimit -n 1024").start_ready(&[11, 12]).await?;
+    overload(&env, agent).await
+}
+
+#[tokio::test]
+#[ignore = "load: needs an optimised build and an idle machine"]
+async fn max_connections_is_lowered_to_the_descriptor_limit_with_a_warning() -> Result<()> {
+    let env = TestEnv::exclusive().await?;
+    let _apiservers = [env.start_apiserver(11).await?, env.start_apiserver(12).await?];
+    let agent = env.agent().endpoints(&[11, 12]).after_shell("ulimit -n 1024").flag("--max-connections", "20000");
+    let agent = agent.start_ready(&[11, 12]).await?;
+    agent.wait_for_log(&["WARN", "max-connections"], TIMEOUT).await?;
+    overload(&env, agent).await
+}
+
+/// Lets five thousand clients connect, and checks that the agent serves again as soon as they are gone.
+async fn overload(env: &TestEnv, agent: Agent) -> Result<()> {
+    let mut processes = Vec::new();
+    for number in 0..CLIENT_PROCESSES {
+        processes.push(start_client_process(env, &format!("clients-{number}"), agent.proxy)?);
+    }
+    let all = (CLIENT_PROCESSES * CLIENTS_PER_PROCESS) as f64;
+    let connected = async || accepted_clients(&agent).await.is_ok_and(|accepted| accepted >= all * 0.9);
+    wait_until("the clients have connected", secs(30), connected).await.with_context(|| processes[0].output())?;
+    let mut slowest = secs(0);
+    for _ in 0..20 {
+        let begin = Instant::now();
+        agent.status().await.context("the admin port does not answer")?;
+        slowest = slowest.max(begin.elapsed());
+        sleep(millis(100)).await;
+    }
+    let descriptors = std::fs::read_dir(format!("/proc/{}/fd", agent.process.pid()))?.count();
+    let (errors, clients) =
+        (agent.metric("prismesh_accept_errors_total").await?, agent.metric("prismesh_client_connections ").await?);
+    drop(processes);
+    let begin = Instant::now();
+    let client = env.client(&agent, "/")?;
+    // The backlog may still be full of dead clients, and the kernel would repeat a dropped SYN only after a second.
+    while client.get(allowed(millis(300))).await.is_err() {
+        ensure!(begin.elapsed() < TIMEOUT, "it does not serve again:\n{}", agent.process.output());
+    }
+    let recovered = begin.elapsed();
+    print_measurement(&format!(
+        "overload: {clients} clients, {descriptors} descriptors, {errors} failed accepts, status within {slowest:?}, serves \
+         after {recovered:?}"
+    ));
+    ensure!(recovered < allowed(secs(1)), "serves again after {recovered:?}");
+    agent.wait_until_idle(TIMEOUT).await?;
+    agent.check_all_stayed_ready().await
+}
+
+/// Clients that are connected, and those that were rejected.
+async fn accepted_clients(agent: &Agent) -> Result<f64> {
+    Ok(agent.metric("prismesh_client_connections ").await?
+        + agent.metric("prismesh_client_rejections_total").await.unwrap_or(0.0))
+}

@@ -1,0 +1,295 @@
+//! Datagrams and nodes that attack gossip, two nodes with one name, and damaged peer caches.
+
+use std::net::{SocketAddr, UdpSocket};
+
+use anyhow::{Context, Result, ensure};
+use simulations::lab::ca::Ca;
+use simulations::lab::status::admin_page;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::support::gossip_cluster::{
+    CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, keyring, live_peers, wait_until_cached,
+};
+use crate::support::{START_TIMEOUT, TIMEOUT, TestEnv, create_keyring, millis, print_measurement, secs, wait_until};
+
+#[tokio::test]
+async fn agents_with_another_key_or_cluster_learn_and_change_nothing() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let (env, control_plane, worker) = (&cluster.env, &cluster.control_plane, &cluster.worker);
+    let other = env.dir().join("other");
+    create_keyring(&other)?;
+    let _apiserver = env.start_apiserver(12).await?;
+    let with_other_key = control_plane_agent(env, "other-key", 43, 12).set_flag("--keyring", other).start_ready(&[12]).await?;
+    let of_other_cluster =
+        control_plane_agent(env, "other-cluster", 44, 12).set_flag("--cluster", "other").start_ready(&[12]).await?;
+    // Their datagrams cannot be opened, so they get no answer. The reason is in the log of the control plane.
+    for intruder in [&with_other_key, &of_other_cluster] {
+        intruder.wait_for_log(&["WARN", "no core member answers", "nothing arrives"], secs(18)).await?;
+        let is_noted = async || intruder.notes().await.contains("nothing arrives");
+        wait_until("a note gives the cause", TIMEOUT, is_noted).await?;
+        ensure!(intruder.metric("prismesh_gossip_isolated").await? == 1.0);
+    }
+    let senders = [43, 44].map(|host| format!("datagrams from {}", env.gossip_addr(host)));
+    let warnings = senders.iter().map(|sender| control_plane.log_lines(&["WARN", sender]).len()).sum::<usize>();
+    ensure!(warnings == 1, "it does not warn once a minute: {}", control_plane.log());
+    ensure!(control_plane.metric("prismesh_gossip_isolated").await? == 0.0);
+    for intruder in [&with_other_key, &of_other_cluster] {
+        let status = intruder.status().await?;
+        ensure!(intruder.upstream(env.endpoint(11)).await?.is_none(), "it has learned an endpoint: {status}");
+        ensure!(status["peers"] == serde_json::json!([]), "it has learned a peer: {status}");
+    }
+    for agent in [worker, control_plane] {
+        ensure!(agent.upstream(env.endpoint(12)).await?.is_none(), "it was told an endpoint: {}", agent.status().await?);
+        let peers = live_peers(agent).await?;
+        ensure!(peers.len() == 1, "it was told a peer: {peers:?}");
+        ensure!(agent.metric("prismesh_gossip_dropped_total").await? > 0.0, "no datagram was counted");
+    }
+    cluster.check_serves().await?;
+    worker.check_all_stayed_ready().await
+}
+
+const JUNK_DATAGRAMS: usize = 1_000_000;
+/// Number of threads that send them.
+const SENDERS: usize = 4;
+/// Memory that the junk may cost.
+const MAX_GROWTH_KIB: f64 = 16.0 * 1024.0;
+
+/// Random bytes, zeros, the first bytes of real datagrams, and datagrams of maximum size.
+fn junk(number: usize) -> Vec<u8> {
+    let random = |length: usize| (0..length).map(|_| rand::random()).collect::<Vec<u8>>();
+    match number % 8 {
+        0 => Vec::new(),
+        1 => vec![1],
+        2 => random(40),
+        3 => [vec![1], random(63)].concat(),
+        4 => [vec![0], random(300)].concat(),
+        5 => vec![0; 1200],
+        6 => [vec![1], random(1199)].concat(),
+        _ if number % 200 == 7 => vec![0; 65_507],
+        _ => vec![255; 80],
+    }
+}
+
+/// Sends the share of one thread.
+fn send_junk(from: SocketAddr, to: SocketAddr) -> std::io::Result<()> {
+    let socket = UdpSocket::bind(from)?;
+    let junk: Vec<Vec<u8>> = (0..1600).map(junk).collect();
+    for (number, datagram) in junk.iter().cycle().take(JUNK_DATAGRAMS / SENDERS).enumerate() {
+        if number % 250 == 0 {
+            // Otherwise the kernel would drop most of them before the agent could read them.
+            std::thread::sleep(millis(10));
+        }
+        socket.send_to(datagram, to)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "load: needs an optimised build and an idle machine"]
+async fn a_million_junk_datagrams_are_counted_and_cost_little_memory() -> Result<()> {
+    let cluster = GossipCluster::start_in(TestEnv::exclusive().await?).await?;
+    let (env, worker) = (&cluster.env, &cluster.worker);
+    let (from, to) = (env.subnet.addr(50, 0), env.gossip_addr(WORKER));
+    let before = worker.process.resident_kib()?;
+    let dropped_before = worker.metric("prismesh_gossip_dropped_total").await?;
+    let (begin, mut peak) = (Instant::now(), before);
+    let senders: Vec<_> = (0..SENDERS).map(|_| std::thread::spawn(move || send_junk(from, to))).collect();
+    while senders.iter().any(|sender| !sender.is_finished()) {
+        cluster.check_serves().await?;
+        admin_page(worker.admin, "/healthz").await?;
+        peak = worker.process.resident_kib()?.max(peak);
+        sleep(millis(50)).await;
+    }
+    for sender in senders {
+        sender.join().map_err(|_| anyhow::anyhow!("a sender panicked"))??;
+    }
+    let duration = begin.elapsed();
+    // The agent learns with the next datagram that arrives how many the kernel has dropped because the socket's buffer was full.
+    let dropped = async || worker.metric("prismesh_gossip_dropped_total").await.map(|dropped| dropped - dropped_before);
+    let are_counted = async || dropped().await.is_ok_and(|dropped| dropped >= JUNK_DATAGRAMS as f64);
+    let counted = wait_until("each datagram is counted", TIMEOUT, are_counted).await;
+    let metrics = admin_page(worker.admin, "/metrics").await?;
+    let by_reason: Vec<&str> =
+        metrics.lines().filter(|line| line.starts_with("prismesh_gossip_dropped_total") && !line.ends_with(" 0")).collect();
+    let (dropped, growth) = (dropped().await?, peak - before);
+    print_measurement(&format!(
+        "{JUNK_DATAGRAMS} junk datagrams in {duration:?}: {dropped} counted, {growth:.0} KiB more; {by_reason:#?}"
+    ));
+    counted?;
+    ensure!(by_reason.len() >= 2, "they are not counted by reason: {by_reason:#?}");
+    ensure!(growth < MAX_GROWTH_KIB, "{growth:.0} KiB more");
+    let is_live = async || live_peers(worker).await.is_ok_and(|peers| peers == ["first"]);
+    wait_until("the control plane is live", TIMEOUT, is_live).await?;
+    worker.check_all_stayed_ready().await?;
+    // Gossip still brings new endpoints.
+    let _apiserver = env.start_apiserver(12).await?;
+    let _second = control_plane_agent(env, "second", 43, 12).start().await?;
+    worker.wait_for_state(env.endpoint(12), "ready", TIMEOUT).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn replayed_and_modified_datagrams_change_nothing() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let (env, worker) = (&cluster.env, &cluster.worker);
+    // An agent sends real datagrams to each of its seeds, so this socket receives some.
+    let receiver = tokio::net::UdpSocket::bind(env.gossip_addr(61)).await?;
+    let second = control_plane_agent(env, "second", 43, 11).flag("--seed", receiver.local_addr()?.to_string());
+    let second = second.start_ready(&[11]).await?;
+    let knows_all = async || live_peers(&second).await.is_ok_and(|peers| peers.len() == 2);
+    wait_until("all agents know each other", TIMEOUT, knows_all).await?;
+    let mut recorded = Vec::new();
+    let mut buffer = [0; 2048];
+    while recorded.len() < 3 {
+        let (length, _) = timeout(TIMEOUT, receiver.recv_from(&mut buffer)).await.context("no datagram arrives")??;
+        recorded.push(buffer[..length].to_vec());
+    }
+    let dropped = async || worker.metric("prismesh_gossip_dropped_total").await;
+    let (peers, dropped_before) = (live_peers(worker).await?, dropped().await?);
+    for datagram in &recorded {
+        let mut modified = datagram.clone();
+        *modified.last_mut().context("not empty")? ^= 1;
+        for bytes in [datagram, &modified, &datagram[..datagram.len() - 1].to_vec()] {
+            for _ in 0..100 {
+                receiver.send_to(bytes, env.gossip_addr(WORKER)).await?;
+            }
+        }
+    }
+    // The unmodified third may be answered, as often as any question from an unverified address.
+    let are_counted = async || dropped().await.is_ok_and(|dropped| dropped - dropped_before >= 600.0);
+    wait_until("the modified ones are counted", TIMEOUT, are_counted).await?;
+    sleep(secs(1)).await;
+    ensure!(live_peers(worker).await? == peers, "{:?} after {peers:?}", live_peers(worker).await?);
+    cluster.check_serves().await?;
+    worker.check_all_stayed_ready().await
+}
+
+#[tokio::test]
+async fn a_forged_endpoint_never_receives_a_byte_of_a_client() -> Result<()> {
+    let mut cluster = GossipCluster::start().await?;
+    let (env, worker) = (&cluster.env, &cluster.worker);
+    let other_ca = Ca::create(env.dir(), "other")?;
+    let mut options = env.apiserver_options(13)?;
+    options.certificate = other_ca.server_certificate("api-13", &[options.listen.ip()])?;
+    options.log_client_hellos = true;
+    let forged = env.start_apiserver_with(&options).await?;
+    // This agent has the key of the cluster, and trusts the CA of the forged endpoint.
+    let attacker = control_plane_agent(env, "attacker", 43, 13).set_flag("--ca", other_ca.cert_file());
+    let _attacker = attacker.start_ready(&[13]).await?;
+    worker.wait_for_state(options.listen, "down", START_TIMEOUT).await?;
+    let upstream = worker.upstream(options.listen).await?.context("it is unknown")?;
+    let rejected = upstream["reasons"].to_string().contains("not signed by the cluster's CA") && upstream["eligible"] == false;
+    ensure!(rejected, "{upstream:#}");
+    let client = env.client(worker, "/")?.with_server_name("test-client")?;
+    for _ in 0..20 {
+        let _ = client.get(secs(1)).await;
+    }
+    // It is not used even if there is no other endpoint.
+    cluster.apiserver.kill();
+    let error = client.get(secs(5)).await.err().context("the client was served")?;
+    ensure!(error.before_first_byte, "{error:?}");
+    let output = forged.output();
+    ensure!(output.contains("\"hello\""), "no probe arrived:\n{output}");
+    ensure!(!output.contains("test-client"), "the client's hello arrived:\n{output}");
+    worker.check_no_panic().await
+}
+
+#[tokio::test]
+async fn two_workers_with_one_name_are_reported_and_both_serve() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let (env, first) = (&cluster.env, &cluster.worker);
+    let second = gossip_agent(env, "duplicate", 43).set_flag("--node", "worker").start().await?;
+    let (one, other) = (env.gossip_addr(WORKER).to_string(), env.gossip_addr(43).to_string());
+    for agent in [first, &second] {
+        agent.wait_for_log(&["ERROR", "name", &one, &other], secs(10)).await?;
+        let reported = async || agent.metric("prismesh_gossip_name_conflict").await.is_ok_and(|value| value == 1.0);
+        wait_until("the metric reports the conflict", TIMEOUT, reported).await?;
+        ensure!(agent.notes().await.contains("two machines have the name"), "{}", agent.notes().await);
+    }
+    let peers = live_peers(&cluster.control_plane).await?;
+    let ready = second.wait_for_state(env.endpoint(11), "ready", TIMEOUT).await;
+    ready.with_context(|| format!("the control plane knows {peers:?}"))?;
+    for agent in [first, &second] {
+        env.check_serves(agent).await?;
+        agent.check_all_stayed_ready().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn two_control_planes_with_one_name_are_reported_and_both_used() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let env = &cluster.env;
+    let _apiserver = env.start_apiserver(12).await?;
+    let clone = control_plane_agent(env, "clone", 43, 12).set_flag("--node", "first").start().await?;
+    for agent in [&cluster.control_plane, &clone] {
+        agent.wait_for_log(&["ERROR", "two machines have the name first"], secs(10)).await?;
+    }
+    for host in [12, 11] {
+        cluster.worker.wait_for_state(env.endpoint(host), "ready", START_TIMEOUT).await?;
+    }
+    cluster.worker.check_all_stayed_ready().await
+}
+
+#[tokio::test]
+async fn a_worker_with_a_control_planes_name_does_not_replace_it() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let (env, control_plane) = (&cluster.env, &cluster.control_plane);
+    let imitator = gossip_agent(env, "imitator", 43).set_flag("--node", "first").start().await?;
+    let (one, other) = (env.gossip_addr(CONTROL_PLANE).to_string(), env.gossip_addr(43).to_string());
+    for agent in [control_plane, &imitator] {
+        agent.wait_for_log(&["ERROR", "name", &one, &other], secs(10)).await?;
+        let reported = async || agent.metric("prismesh_gossip_name_conflict").await.is_ok_and(|value| value == 1.0);
+        wait_until("the metric reports the conflict", TIMEOUT, reported).await?;
+        ensure!(agent.notes().await.contains("two machines have the name"), "{}", agent.notes().await);
+    }
+    cluster.check_serves().await?;
+    ensure!(live_peers(&cluster.worker).await? == ["first"], "the control plane is not known any more");
+    cluster.worker.check_all_stayed_ready().await
+}
+
+#[tokio::test]
+async fn a_damaged_peer_cache_is_ignored_with_one_warning() -> Result<()> {
+    let mut cluster = GossipCluster::start().await?;
+    let env = &cluster.env;
+    let cache = env.dir().join("worker-state").join("peers");
+    wait_until_cached(env, 11).await?;
+    cluster.worker.process.kill();
+    let good = std::fs::read(&cache)?;
+    let mut flipped = good.clone();
+    let middle = flipped.len() / 2;
+    flipped[middle] ^= 1;
+    let huge = vec![7; 32 * 1024 * 1024];
+    let damaged = [&good[..good.len() / 2], &good[..5], &flipped, &[], &[0; 4096], b"peers:\n- 10.0.0.1\n", &huge];
+    let worker = |name: String| gossip_agent(env, "worker", WORKER).name(name);
+    for (number, bytes) in damaged.into_iter().enumerate() {
+        std::fs::write(&cache, bytes)?;
+        let agent = worker(format!("worker-{number}")).start_ready(&[11]).await;
+        let agent = agent.with_context(|| format!("with {} bytes of cache", bytes.len()))?;
+        agent.wait_for_log(&["WARN", "peer cache"], TIMEOUT).await?;
+        let warnings = agent.log_lines(&["WARN", "peer cache"]);
+        ensure!(warnings.len() == 1, "cache {number}: {warnings:?}\n{}", agent.log());
+        agent.check_all_stayed_ready().await?;
+    }
+    // The cache of another cluster. The agent gets no answer from the others, so it knows no endpoint.
+    std::fs::write(&cache, &good)?;
+    let agent = worker("other-cluster".to_owned()).set_flag("--cluster", "other").start().await?;
+    agent.wait_for_log(&["WARN", "peer cache", "another cluster"], TIMEOUT).await?;
+    sleep(secs(1)).await;
+    ensure!(agent.status().await?["upstreams"] == serde_json::json!([]), "endpoints of another cluster are used");
+    drop(agent);
+    // With an undamaged cache the agent finds the apiserver without any other node, also after its keyring was corrected.
+    std::fs::write(&cache, &good)?;
+    cluster.control_plane.process.kill();
+    let wrong = env.dir().join("wrong");
+    create_keyring(&wrong)?;
+    let mut agent = worker("wrong-keyring".to_owned()).set_flag("--keyring", &wrong).start().await?;
+    agent.wait_for_log(&["WARN", "peer cache"], TIMEOUT).await?;
+    std::fs::copy(keyring(env), &wrong)?;
+    agent.reload("configuration reloaded").await?;
+    agent.wait_for_state(env.endpoint(11), "ready", TIMEOUT).await?;
+    drop(agent);
+    let agent = worker("worker-alone".to_owned()).start_ready(&[11]).await?;
+    ensure!(agent.log_lines(&["WARN", "peer cache"]).is_empty(), "{}", agent.log());
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! Real agents under attack, or under conditions that should never occur: by their clients, by the apiservers, on the network,
+//! in gossip, in the files they read, and by the machine. Each test states a rule that holds nevertheless.
+//!
+//! Tests run in parallel, each on a loopback subnet of its own. A test that starts thousands of connections, or floods an agent
+//! with datagrams, is ignored by default and has the machine for itself: see [`support::TestEnv::exclusive`].
+
+mod support;
+
+mod clients {
+    mod connection_limits;
+    mod misbehaving;
+    mod overload;
+    mod vanished;
+    mod wait_queue;
+}
+
+mod apiservers {
+    mod established_connections;
+    mod health_states;
+    mod load_balancers_and_names;
+    mod unreachable;
+}
+
+mod network {
+    mod latency;
+    mod name_resolution;
+    mod packet_loss;
+}
+
+mod gossip {
+    mod forgeries;
+    mod forget;
+    mod intruders;
+    mod loops;
+    mod many_addresses;
+    mod restarts;
+    mod stolen_keyring;
+}
+
+mod trust {
+    mod ca_changes;
+    mod certificates;
+    mod file_permissions;
+}
+
+mod commands {
+    mod doctor;
+    mod kubeconfig;
+    mod messages;
+}
+
+mod process {
+    mod admin_port;
+    mod clock;
+    mod event_log;
+    mod hanging_files;
+    mod kernel;
+    mod listening;
+    mod logging;
+    mod panics;
+    mod reload;
+    mod signals;
+    mod startup;
+    mod systemd;
+}

@@ -1,0 +1,139 @@
+//! Files on a file system that does not answer: a FUSE mount without a server.
+
+use std::ffi::CString;
+use std::fs::File;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use rustix::process::Signal;
+use tokio::net::UnixDatagram;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::support::gossip_cluster::keyring;
+use crate::support::{START_TIMEOUT, TIMEOUT, TestEnv, allowed, create_keyring, millis, secs, wait_until};
+
+/// Longer than the agent's own limit for reading a file.
+const HANG_TIME: Duration = secs(6);
+
+/// A directory in which every access hangs until this value is dropped.
+struct HangingDir {
+    path: PathBuf,
+    /// The file descriptor of the FUSE server, which never reads requests.
+    _server: File,
+}
+
+impl HangingDir {
+    fn mount(path: &Path) -> Result<HangingDir> {
+        std::fs::create_dir_all(path)?;
+        let server = File::options().read(true).write(true).open("/dev/fuse")?;
+        let options = CString::new(format!("fd={},rootmode=40000,user_id=0,group_id=0", server.as_raw_fd()))?;
+        mount("hanging", path, "fuse", MountFlags::NOSUID | MountFlags::NODEV, Some(options.as_c_str()))?;
+        Ok(HangingDir { path: path.to_owned(), _server: server })
+    }
+}
+
+impl Drop for HangingDir {
+    fn drop(&mut self) {
+        let _ = unmount(&self.path, UnmountFlags::DETACH);
+    }
+}
+
+/// Replaces a link atomically.
+fn set_link(link: &Path, target: &Path) -> Result<()> {
+    let draft = link.with_extension("draft");
+    symlink(target, &draft)?;
+    Ok(std::fs::rename(&draft, link)?)
+}
+
+fn count_threads(pid: u32) -> Result<usize> {
+    Ok(std::fs::read_dir(format!("/proc/{pid}/task"))?.count())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_fuse), ignore = "needs root and FUSE")]
+async fn files_that_hang_block_neither_watchdog_nor_signals_nor_clients() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _dir = HangingDir::mount(&env.dir().join("mount"))?;
+    let path = |name: &str| env.dir().join(name);
+    for hanging in ["trusted.crt", "agent.yaml"] {
+        let _apiserver = env.start_apiserver(11).await?;
+        let _ = std::fs::remove_file(path("kept-keyring"));
+        create_keyring(&path("kept-keyring"))?;
+        std::fs::copy(env.ca.cert_file(), path("kept-trusted.crt"))?;
+        std::fs::write(path("kept-agent.yaml"), format!("static-endpoints:\n  - {}\n", env.endpoint(11)))?;
+        for name in ["trusted.crt", "agent.yaml", "keyring"] {
+            set_link(&path(name), &path(&format!("kept-{name}")))?;
+        }
+        let notify = path(&format!("notify-{hanging}"));
+        let service_manager = UnixDatagram::bind(&notify)?;
+        let environment = format!("export NOTIFY_SOCKET={} WATCHDOG_USEC=1000000 WATCHDOG_PID=$$", notify.display());
+        let agent = env.agent().name(hanging).after_shell(&environment).flag("--config", path("agent.yaml"));
+        let agent = agent.set_flag("--ca", path("trusted.crt")).gossip(path("keyring"));
+        let mut agent = agent.start_ready(&[11]).await?;
+        let threads = count_threads(agent.process.pid())?;
+        set_link(&path(hanging), &path("mount").join(hanging))?;
+
+        let (begin, mut notifications, mut buffer) = (Instant::now(), 0, [0; 256]);
+        while begin.elapsed() < HANG_TIME {
+            agent.process.signal(Signal::HUP)?;
+            let length = timeout(secs(2), service_manager.recv(&mut buffer)).await.context("no watchdog notification")??;
+            notifications += usize::from(buffer[..length].starts_with(b"WATCHDOG=1"));
+            env.check_serves(&agent).await?;
+        }
+        ensure!(notifications >= 10, "one is due every half second: {notifications} in {HANG_TIME:?}");
+        ensure!(count_threads(agent.process.pid())? <= threads + 8, "threads accumulate: {threads} before");
+        ensure!(agent.status().await?["upstreams"][0]["state"] == "ready");
+        let begin = Instant::now();
+        let status = agent.stop().await?;
+        ensure!(status.success() && begin.elapsed() < allowed(secs(1)), "{hanging}: {status} after {:?}", begin.elapsed());
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_fuse), ignore = "needs root and FUSE")]
+async fn an_agent_waits_for_files_that_hang_at_its_start() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _dir = HangingDir::mount(&env.dir().join("mount"))?;
+    let _apiserver = env.start_apiserver(11).await?;
+    set_link(&keyring(&env), &env.dir().join("mount/keyring"))?;
+    let mut agent = env.agent().endpoint(11).gossip(keyring(&env)).start_ready(&[11]).await?;
+    agent.wait_for_log(&["WARN", "gossip waits for its keyring", "has not answered within"], TIMEOUT).await?;
+    std::fs::remove_file(keyring(&env))?;
+    create_keyring(&keyring(&env))?;
+    agent.wait_for_log(&["gossip started"], START_TIMEOUT).await?;
+    agent.stop().await?;
+    // Without its configuration file the agent cannot serve, but it must exit on SIGTERM.
+    let mut agent = env.agent().name("waiting").flag("--config", env.dir().join("mount/agent.yaml")).spawn()?;
+    agent.wait_for_log(&["WARN", "agent.yaml", "waiting for it"], START_TIMEOUT).await?;
+    sleep(millis(200)).await;
+    let begin = Instant::now();
+    agent.stop().await?;
+    ensure!(begin.elapsed() < allowed(secs(1)), "{:?}", begin.elapsed());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_file_that_changes_while_it_is_loaded_is_loaded_again() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let file = env.dir().join("agent.yaml");
+    let text = |number: usize| format!("static-endpoints:\n  - {}\nmax-connections: {}\n", env.endpoint(11), 100 + number);
+    std::fs::write(&file, text(0))?;
+    let mut agent = env.agent().flag("--config", &file).start_ready(&[11]).await?;
+    for number in 1..300 {
+        std::fs::write(&file, text(number))?;
+        agent.process.signal(Signal::HUP)?;
+    }
+    // Only the last content has this endpoint.
+    let last = env.subnet.addr(12, 6443);
+    let content = text(300).replacen("static-endpoints:\n", &format!("static-endpoints:\n  - {last}\n"), 1);
+    std::fs::write(&file, content)?;
+    let is_known = async || agent.upstream(last).await.is_ok_and(|upstream| upstream.is_some());
+    wait_until("the last content is used", TIMEOUT, is_known).await?;
+    Ok(())
+}

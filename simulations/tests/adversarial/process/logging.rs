@@ -1,0 +1,161 @@
+//! A log that cannot be written, or that is not read. The agent drops lines, and nothing else changes.
+
+use std::fs::{File, OpenOptions};
+use std::io::Read;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+use rustix::process::Signal;
+use simulations::lab::process::Process;
+use simulations::lab::status::admin_page;
+use tokio::time::{Instant, sleep};
+
+use crate::support::{Agent, TIMEOUT, TestEnv, allowed, millis, secs, wait_until};
+
+/// Starts two apiservers and an agent. The shell command `redirect` changes the agent's standard error.
+async fn start(env: &TestEnv, redirect: &str) -> Result<(Vec<Process>, Agent)> {
+    let apiservers = vec![env.start_apiserver(11).await?, env.start_apiserver(12).await?];
+    let agent = env.agent().endpoints(&[11, 12]).after_shell(redirect).start_ready(&[11, 12]).await?;
+    Ok((apiservers, agent))
+}
+
+/// Creates a named pipe, and opens it for reading.
+fn create_fifo(env: &TestEnv) -> Result<(PathBuf, File)> {
+    let path = env.dir().join("log");
+    rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU, 0)?;
+    // Non-blocking only while it is opened, because there is no writer yet.
+    let reader = OpenOptions::new().read(true).custom_flags(i32::try_from(rustix::fs::OFlags::NONBLOCK.bits())?).open(&path)?;
+    rustix::io::ioctl_fionbio(&reader, false)?;
+    Ok((path, reader))
+}
+
+/// Checks that the agent still follows its apiservers, serves clients, answers on its admin port, and exits on SIGTERM.
+async fn check_unaffected(env: &TestEnv, mut agent: Agent, mut apiservers: Vec<Process>) -> Result<()> {
+    for host in [11, 12] {
+        apiservers.remove(0).kill();
+        agent.wait_for_state(env.endpoint(host), "down", TIMEOUT).await?;
+        let response = env.client(&agent, "/")?.get(TIMEOUT).await;
+        ensure!(host == 12 || response.is_ok(), "{response:?}");
+        apiservers.push(env.start_apiserver(host).await?);
+        agent.wait_for_state(env.endpoint(host), "ready", TIMEOUT).await?;
+    }
+    env.check_serves(&agent).await?;
+    ensure!(admin_page(agent.admin, "/healthz").await? == "ok\n");
+    ensure!(agent.metric("prismesh_panics_total").await? == 0.0, "the agent panicked");
+    let begin = Instant::now();
+    let status = agent.stop().await?;
+    ensure!(status.success(), "{status}");
+    ensure!(begin.elapsed() < allowed(secs(1)), "the exit takes {:?}", begin.elapsed());
+    Ok(())
+}
+
+/// Checks that dropped lines are counted, and that a note gives the reason.
+async fn check_drops_are_reported(agent: &Agent, reason: &str) -> Result<()> {
+    let is_counted = async || agent.metric("prismesh_log_lines_dropped_total").await.is_ok_and(|lines| lines > 0.0);
+    wait_until("dropped lines are counted", TIMEOUT, is_counted).await?;
+    let is_noted = async || agent.notes().await.contains(reason);
+    wait_until(&format!("a note with {reason:?}"), TIMEOUT, is_noted).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_closed_log_pipe_only_costs_log_lines() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (path, reader) = create_fifo(&env)?;
+    let (mut apiservers, agent) = start(&env, &format!("exec 2>{}", path.display())).await?;
+    drop(reader);
+    apiservers[0].kill();
+    agent.wait_for_state(env.endpoint(11), "down", TIMEOUT).await?;
+    check_drops_are_reported(&agent, "Broken pipe").await?;
+    apiservers[0] = env.start_apiserver(11).await?;
+    agent.wait_for_state(env.endpoint(11), "ready", TIMEOUT).await?;
+    check_unaffected(&env, agent, apiservers).await
+}
+
+#[tokio::test]
+async fn a_full_disk_only_costs_log_lines() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (apiservers, agent) = start(&env, "exec 2>/dev/full").await?;
+    check_drops_are_reported(&agent, "No space left on device").await?;
+    check_unaffected(&env, agent, apiservers).await
+}
+
+#[tokio::test]
+async fn a_file_size_limit_only_costs_log_lines() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let log = env.dir().join("limited.log");
+    // The unit is 512 or 1,024 bytes, depending on the shell.
+    let (apiservers, agent) = start(&env, &format!("ulimit -f 1; exec 2>>{}", log.display())).await?;
+    check_drops_are_reported(&agent, "File too large").await?;
+    check_unaffected(&env, agent, apiservers).await
+}
+
+#[tokio::test]
+async fn a_closed_standard_error_changes_nothing() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (apiservers, agent) = start(&env, "exec 2>&-").await?;
+    check_unaffected(&env, agent, apiservers).await
+}
+
+#[tokio::test]
+async fn a_read_only_standard_error_only_costs_log_lines() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (apiservers, agent) = start(&env, "exec 2</dev/null").await?;
+    check_drops_are_reported(&agent, "Bad file descriptor").await?;
+    check_unaffected(&env, agent, apiservers).await
+}
+
+#[tokio::test]
+async fn a_stalled_log_reader_only_costs_lines_and_the_log_reports_the_gap() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (path, mut reader) = create_fifo(&env)?;
+    let file = env.dir().join("prismesh.yaml");
+    std::fs::write(&file, "max-connections: 100\n")?;
+    let apiservers = vec![env.start_apiserver(11).await?, env.start_apiserver(12).await?];
+    let agent = env.agent().endpoints(&[11, 12]).flag("--config", &file).after_shell(&format!("exec 2>{}", path.display()));
+    let mut agent = agent.start_ready(&[11, 12]).await?;
+    // Each reload logs some lines, until the pipe and the agent's queue are full.
+    std::fs::write(&file, "max-connections: 200\napiservers: [\"10.0.0.1:6443\"]\n")?;
+    let deadline = Instant::now() + secs(120);
+    while agent.metric("prismesh_log_lines_dropped_total").await? == 0.0 {
+        ensure!(Instant::now() < deadline, "no line is dropped");
+        for _ in 0..100 {
+            agent.process.signal(Signal::HUP)?;
+            sleep(millis(3)).await;
+        }
+    }
+    env.check_serves(&agent).await?;
+    ensure!(admin_page(agent.admin, "/healthz").await? == "ok\n");
+    check_drops_are_reported(&agent, "its reader has read nothing for").await?;
+    let reading = std::thread::spawn(move || -> std::io::Result<bool> {
+        let (mut log, mut buffer) = (Vec::new(), [0; 1 << 16]);
+        for _ in 0..10_000 {
+            let length = reader.read(&mut buffer)?;
+            log.extend_from_slice(&buffer[..length]);
+            if String::from_utf8_lossy(&log).contains("log lines were dropped") {
+                // The pipe must stay open. It will be full again soon.
+                std::mem::forget(reader);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    });
+    wait_until("the log reports the gap", TIMEOUT, async || reading.is_finished()).await?;
+    ensure!(reading.join().expect("no panic")?, "the log does not report the gap");
+    sleep(millis(500)).await;
+    check_unaffected(&env, agent, apiservers).await
+}
+
+#[tokio::test]
+async fn a_failed_start_has_its_exit_code_even_without_a_log() -> Result<()> {
+    let env = TestEnv::new().await?;
+    for (number, redirect) in ["exec 2>/dev/full", "exec 2>&-", "exec 2</dev/null"].into_iter().enumerate() {
+        for (flag, value, code) in [("--max-connections", "none", 2), ("--listen", "192.0.2.1:7445,", 2)] {
+            let agent = env.agent().name(format!("fails-{number}-{}", &flag[2..])).flag(flag, value).after_shell(redirect);
+            let status = agent.spawn()?.process.wait_for_exit(TIMEOUT).await?;
+            ensure!(status.code() == Some(code), "{redirect} {flag}: {status}");
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,90 @@
+//! An agent that is suspended, and one that is told to stop.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use simulations::lab::process::Process;
+use simulations::lab::watcher::Watcher;
+use tokio::time::{Instant, sleep};
+
+use crate::support::{Agent, TIMEOUT, TestEnv, allowed, millis, secs, wait_until};
+
+/// How long an agent serves after SIGTERM.
+const DRAIN_TIMEOUT: Duration = secs(5);
+
+/// Starts two apiservers, an agent, and a watch through it.
+async fn start_with_watch(env: &TestEnv) -> Result<(Vec<Process>, Agent, Watcher)> {
+    let (apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    let watcher = env.start_watch(&agent).await?;
+    Ok((apiservers, agent, watcher))
+}
+
+#[tokio::test]
+async fn a_suspended_agent_resets_nothing_and_blames_no_apiserver() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (_apiservers, mut agent, watcher) = start_with_watch(&env).await?;
+    let client = env.client(&agent, "/")?;
+    // Longer than the timeout of a probe, and than it takes until an unreachable connection is reset.
+    let duration = if cfg!(debug_assertions) { secs(4) } else { secs(10) };
+    agent.process.suspend()?;
+    let pending = tokio::spawn(async move { client.get(secs(30)).await });
+    sleep(duration).await;
+    agent.process.resume()?;
+    pending.await??;
+    sleep(secs(3)).await;
+    let streams = watcher.streams();
+    let undisturbed = streams.len() == 1 && watcher.current().is_some();
+    ensure!(undisturbed, "the watch was reset: {streams:?}\n{}", agent.log());
+    ensure!(streams[0].last.is_some_and(|last| last.elapsed() < secs(1)), "no lines arrive: {streams:?}");
+    agent.check_all_stayed_ready().await
+}
+
+#[tokio::test]
+async fn after_sigterm_the_agent_accepts_clients_until_its_drain_ends() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (_apiservers, mut agent, watcher) = start_with_watch(&env).await?;
+    let client = env.client(&agent, "/")?;
+    let begin = Instant::now();
+    agent.process.terminate()?;
+    while begin.elapsed() < DRAIN_TIMEOUT - millis(500) {
+        if let Err(error) = client.get(TIMEOUT).await {
+            let connected_too_late = error.message.starts_with("connect:") && begin.elapsed() >= DRAIN_TIMEOUT;
+            ensure!(connected_too_late, "the agent does not serve: {error}\n{}", agent.log());
+        }
+        sleep(millis(100)).await;
+    }
+    let status = agent.process.wait_for_exit(TIMEOUT).await?;
+    ensure!(status.success(), "{status}:\n{}", agent.process.output());
+    ensure!(begin.elapsed() < DRAIN_TIMEOUT + allowed(millis(500)), "it exits after {:?}", begin.elapsed());
+    wait_until("the watch is reset", TIMEOUT, async || watcher.streams()[0].ended.is_some()).await?;
+    let streams = watcher.streams();
+    let lasted = streams[0].ended.as_ref().is_some_and(|(at, _)| *at >= begin + DRAIN_TIMEOUT);
+    ensure!(lasted, "the watch was reset before the drain ended: {streams:?}");
+    Ok(())
+}
+
+/// Checks that SIGTERM ends the agent without a drain.
+async fn check_exits_immediately(mut agent: Agent) -> Result<()> {
+    let begin = Instant::now();
+    let status = agent.stop().await?;
+    let output = agent.process.output();
+    ensure!(status.success() && begin.elapsed() < secs(2), "{status} after {:?}:\n{output}", begin.elapsed());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_second_sigterm_ends_the_drain() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (_apiservers, mut agent, _watcher) = start_with_watch(&env).await?;
+    agent.process.terminate()?;
+    // Two signals count as one until the first is handled.
+    agent.wait_for_log(&["stopping: serving until the drain ends"], TIMEOUT).await?;
+    check_exits_immediately(agent).await
+}
+
+#[tokio::test]
+async fn without_connections_sigterm_causes_no_drain() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (_apiserver, agent) = env.start_agent_with_apiservers(&[11]).await?;
+    check_exits_immediately(agent).await
+}

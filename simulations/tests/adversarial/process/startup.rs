@@ -1,0 +1,193 @@
+//! An agent that starts before addresses, files or names that it needs exist. It waits for them, reports that once, and serves
+//! what it can.
+
+use std::net::SocketAddr;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use simulations::lab::netns::run;
+use tokio::time::sleep;
+
+use super::admin_port;
+use crate::support::gossip_cluster::keyring;
+use crate::support::{Agent, START_TIMEOUT, TIMEOUT, TestEnv, create_keyring, millis, run_test_inside, secs, wait_until};
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn listen_addresses_that_appear_later_are_used() -> Result<()> {
+    if !run_test_inside(listen_addresses_that_appear_later_are_used)? {
+        return Ok(());
+    }
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let env = TestEnv::new().await?;
+        let _apiserver = env.start_apiserver(11).await?;
+        create_keyring(&keyring(&env))?;
+        for (name, ip, prefix) in [("ipv4", "10.123.0.9", 32), ("ipv6", "fd00:123::9", 128)] {
+            let addr = |port| SocketAddr::new(ip.parse().expect("an address"), port);
+            let agent = env.agent().name(name).endpoint(11).gossip(keyring(&env));
+            let mut agent = agent.set_flag("--gossip-listen", addr(7447).to_string());
+            agent.proxy = addr(7445);
+            let mut agent = agent.start_ready(&[11]).await?;
+            agent.wait_for_log(&["prismesh started"], TIMEOUT).await?;
+            for addr in [addr(7445), addr(7447)] {
+                let warnings = agent.log_lines(&["WARN", &addr.to_string(), "does not have this address"]);
+                ensure!(warnings.len() == 1, "{}", agent.log());
+                ensure!(agent.notes().await.contains(&addr.to_string()), "{}", agent.notes().await);
+            }
+            run(&format!("ip addr add {ip}/{prefix} dev lo"))?;
+            // An IPv6 address may still be tentative when the command returns.
+            wait_until("the address is usable", TIMEOUT, async || !agent.notes().await.contains("listen address")).await?;
+            env.check_serves(&agent).await?;
+            agent.wait_for_log(&["gossip started", ip], TIMEOUT).await?;
+            agent.check_no_panic().await?;
+            agent.stop().await?;
+        }
+        Ok(())
+    })
+}
+
+#[tokio::test]
+async fn only_gossip_waits_for_a_missing_keyring() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let mut agent = env.agent().endpoint(11).gossip(keyring(&env)).start_ready(&[11]).await?;
+    env.check_serves(&agent).await?;
+    agent.reload("configuration reloaded").await?;
+    sleep(secs(3)).await;
+    let warnings = agent.log_lines(&["WARN", "gossip waits for its keyring"]);
+    ensure!(warnings.len() == 1, "{}", agent.log());
+    ensure!(agent.notes().await.contains("gossip waits for its keyring"), "{}", agent.notes().await);
+    ensure!(agent.metric("prismesh_waiting{for=\"keyring\"}").await? == 1.0);
+    ensure!(agent.status().await?["gossip"] == Value::Null);
+    create_keyring(&keyring(&env))?;
+    agent.wait_for_log(&["gossip started"], TIMEOUT).await?;
+    wait_until("nothing is waited for", TIMEOUT, async || !agent.notes().await.contains("waits")).await?;
+    ensure!(agent.metric("prismesh_gossip_members").await? == 1.0);
+    ensure!(agent.metric("prismesh_waiting").await? == 0.0, "it still waits");
+    env.check_serves(&agent).await?;
+    agent.check_no_panic().await
+}
+
+#[tokio::test]
+async fn a_missing_configuration_file_is_waited_for() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let file = env.dir().join("later.yaml");
+    let mut agent = env.agent().flag("--config", &file).spawn()?;
+    agent.wait_for_log(&["WARN", "later.yaml", "does not exist", "waiting for it"], START_TIMEOUT).await?;
+    agent.process.signal(rustix::process::Signal::HUP)?;
+    sleep(millis(2500)).await;
+    ensure!(agent.process.exit_status().is_none(), "it has exited:\n{}", agent.log());
+    ensure!(agent.log_lines(&["WARN"]).len() == 1, "{}", agent.log());
+    std::fs::write(&file, format!("static-endpoints:\n  - {}\n", env.endpoint(11)))?;
+    agent.wait_for_state(env.endpoint(11), "ready", START_TIMEOUT).await?;
+    env.check_serves(&agent).await?;
+    // A directory will never become a file, so the agent exits.
+    let mut agent = env.agent().name("directory").flag("--config", env.dir()).spawn()?;
+    let status = agent.process.wait_for_exit(START_TIMEOUT).await?;
+    ensure!(status.code() == Some(2), "{status}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn probe_credentials_that_appear_later_are_used() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let token = env.dir().join("token");
+    let agent = env.agent().endpoint(11).flag("--probe-token-file", &token).start_ready(&[11]).await?;
+    ensure!(agent.notes().await.contains("without credentials"), "{}", agent.notes().await);
+    agent.wait_for_log(&["WARN", "without credentials"], TIMEOUT).await?;
+    ensure!(agent.log_lines(&["WARN", "without credentials"]).len() == 1, "{}", agent.log());
+    std::fs::write(&token, "a.token\n")?;
+    let no_note = async || !agent.notes().await.contains("credentials");
+    wait_until("the credentials are used", TIMEOUT, no_note).await?;
+    env.check_serves(&agent).await
+}
+
+/// A shell command that gives the agent a hostname of its own.
+fn set_hostname(name: &str) -> String {
+    format!("exec unshare --uts sh -c 'echo {name} >/proc/sys/kernel/hostname; exec \"$0\" \"$@\"' \"$0\" \"$@\"")
+}
+
+fn rename_host(agent: &Agent, name: &str) -> Result<()> {
+    run(&format!("nsenter --uts --target {} hostname {name}", agent.process.pid())).map(drop)
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn a_hostname_that_is_set_before_the_configuration_file_appears_is_used() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let file = env.dir().join("later.yaml");
+    let agent = env.agent().endpoint(11).flag("--config", &file).without_flag("--node");
+    let mut agent = agent.after_shell(&set_hostname("image")).spawn()?;
+    agent.wait_for_log(&["waiting for it"], START_TIMEOUT).await?;
+    rename_host(&agent, "worker-7")?;
+    std::fs::write(&file, "")?;
+    agent.wait_for_status().await?;
+    ensure!(agent.status().await?["node"] == "worker-7");
+    Ok(())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn a_new_hostname_does_not_repeat_the_error_of_a_failed_reload() -> Result<()> {
+    let env = TestEnv::new().await?;
+    create_keyring(&keyring(&env))?;
+    let agent = env.agent().gossip(keyring(&env)).without_flag("--node").after_shell(&set_hostname("localhost")).start().await?;
+    std::fs::remove_file(keyring(&env))?;
+    agent.wait_for_log(&["reload failed"], TIMEOUT).await?;
+    rename_host(&agent, "worker-7")?;
+    sleep(secs(3)).await;
+    ensure!(agent.log_lines(&["reload failed"]).len() == 1, "{}", agent.log());
+    create_keyring(&keyring(&env))?;
+    agent.wait_for_log(&["gossip started"], TIMEOUT).await.map(drop)
+}
+
+#[tokio::test]
+async fn sigterm_is_handled_during_the_wait_for_the_configuration_file() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let mut agent = env.agent().flag("--config", env.dir().join("never.yaml")).spawn()?;
+    agent.wait_for_log(&["waiting for it"], START_TIMEOUT).await?;
+    ensure!(agent.stop().await?.success());
+    Ok(())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn gossip_waits_while_the_hostname_is_a_placeholder() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    create_keyring(&keyring(&env))?;
+    for (number, placeholder) in ["localhost", "localhost.localdomain", "''"].into_iter().enumerate() {
+        let agent = env.agent().name(format!("unnamed-{number}")).endpoint(11).gossip(keyring(&env));
+        let agent = agent.without_flag("--node").after_shell(&set_hostname(placeholder));
+        let mut agent = agent.start_ready(&[11]).await?;
+        env.check_serves(&agent).await?;
+        sleep(secs(2)).await;
+        let warnings = agent.log_lines(&["WARN", "gossip waits for this node's name"]);
+        ensure!(warnings.len() == 1, "{}", agent.log());
+        ensure!(agent.notes().await.contains("this node's name"), "{}", agent.notes().await);
+        ensure!(agent.log_lines(&["gossip started"]).is_empty(), "gossip has started:\n{}", agent.log());
+        rename_host(&agent, "worker-7")?;
+        agent.wait_for_log(&["gossip started"], TIMEOUT).await?;
+        ensure!(agent.status().await?["node"] == "worker-7");
+        let code = admin_port::get(agent.admin, "/metrics", "worker-7:7446").await?;
+        ensure!(code == 200, "the admin port does not accept the new name: {code}");
+        ensure!(!agent.notes().await.contains("name"), "{}", agent.notes().await);
+        env.check_serves(&agent).await?;
+        agent.check_no_panic().await?;
+        agent.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn localhost_is_rejected_as_a_configured_node_name() -> Result<()> {
+    let env = TestEnv::new().await?;
+    for (number, name) in ["localhost", "LOCALHOST", "localhost.localdomain"].into_iter().enumerate() {
+        let mut agent = env.agent().name(format!("rejected-{number}")).set_flag("--node", name).spawn()?;
+        let status = agent.process.wait_for_exit(START_TIMEOUT).await?;
+        ensure!(status.code() == Some(2) && agent.log().contains("flag --node"), "{status} {}", agent.log());
+    }
+    Ok(())
+}

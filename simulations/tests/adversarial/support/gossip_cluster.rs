@@ -1,0 +1,84 @@
+//! Agents that gossip with each other.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use prismesh::engine::{Endpoint, NodeId};
+use prismesh::gossip::crypto::open_file;
+use simulations::lab::process::Process;
+
+use super::attacker::{CLUSTER, read_keyring};
+use super::{Agent, AgentBuilder, TIMEOUT, TestEnv, create_keyring, wait_until};
+
+/// Host number of the first control-plane node, whose name is `first`.
+pub(crate) const CONTROL_PLANE: u8 = 41;
+/// Host number of the worker, whose name is `worker`.
+pub(crate) const WORKER: u8 = 42;
+
+/// The keyring that all agents of a test share.
+pub(crate) fn keyring(env: &TestEnv) -> PathBuf {
+    env.dir().join("keyring")
+}
+
+/// An agent with gossip on a host of its own. Its seeds are the first control-plane node and the worker.
+pub(crate) fn gossip_agent<'e>(env: &'e TestEnv, name: &str, host: u8) -> AgentBuilder<'e> {
+    let agent = env.agent().name(name).host(host).gossip(keyring(env));
+    agent
+        .set_flag("--node", name)
+        .set_flag("--state-dir", env.dir().join(format!("{name}-state")))
+        .flag("--seed", env.gossip_addr(CONTROL_PLANE).to_string())
+        .flag("--seed", env.gossip_addr(WORKER).to_string())
+}
+
+/// The same on a control-plane node, which publishes the apiserver on another host.
+pub(crate) fn control_plane_agent<'e>(env: &'e TestEnv, name: &str, host: u8, apiserver: u8) -> AgentBuilder<'e> {
+    gossip_agent(env, name, host).flag("--apiserver", env.endpoint(apiserver).to_string())
+}
+
+/// A control-plane node with an apiserver on host 11, and a worker that knows it by gossip.
+pub(crate) struct GossipCluster {
+    pub(crate) env: TestEnv,
+    pub(crate) apiserver: Process,
+    pub(crate) control_plane: Agent,
+    pub(crate) worker: Agent,
+}
+
+impl GossipCluster {
+    pub(crate) async fn start() -> Result<GossipCluster> {
+        GossipCluster::start_in(TestEnv::new().await?).await
+    }
+
+    pub(crate) async fn start_in(env: TestEnv) -> Result<GossipCluster> {
+        create_keyring(&keyring(&env))?;
+        let apiserver = env.start_apiserver(11).await?;
+        let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11).start_ready(&[11]).await?;
+        let worker = gossip_agent(&env, "worker", WORKER).start_ready(&[11]).await?;
+        Ok(GossipCluster { env, apiserver, control_plane, worker })
+    }
+
+    /// Checks that the worker serves its clients.
+    pub(crate) async fn check_serves(&self) -> Result<()> {
+        let response = self.env.client(&self.worker, "/")?.get(TIMEOUT).await?;
+        ensure!(response.server.as_deref() == Some("api-11"), "{response:?}");
+        Ok(())
+    }
+}
+
+/// The names of an agent's live peers.
+pub(crate) async fn live_peers(agent: &Agent) -> Result<Vec<String>> {
+    let status = agent.status().await?;
+    let peers = status["peers"].as_array().context("a list of peers")?;
+    let alive = peers.iter().filter(|peer| peer["alive"] == true);
+    Ok(alive.filter_map(|peer| peer["name"].as_str().map(str::to_owned)).collect())
+}
+
+/// Waits until the peer cache of the worker holds the apiserver on a host. The file begins with its endpoints.
+pub(crate) async fn wait_until_cached(env: &TestEnv, host: u8) -> Result<()> {
+    let keyring = read_keyring(&keyring(env))?;
+    let is_cached = async || {
+        let file = std::fs::read(env.dir().join("worker-state/peers")).unwrap_or_default();
+        let stored: Vec<(Endpoint, Option<NodeId>, u64)> = open_file(&file, &keyring, CLUSTER).unwrap_or_default();
+        stored.iter().any(|(endpoint, ..)| endpoint.addr() == env.endpoint(host))
+    };
+    wait_until("the endpoint is in the cache", TIMEOUT, is_cached).await.map(drop)
+}

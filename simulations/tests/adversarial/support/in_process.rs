@@ -1,0 +1,90 @@
+//! Agents inside the test process, for tests that replace a seam of `src/world/mod.rs`: a process cannot be given another clock, or
+//! a socket that panics, from outside.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use prismesh::agent::policy_engine::PolicyEngine;
+use prismesh::agent::{Agent, Sockets};
+use prismesh::config::{Config, Sources};
+use prismesh::engine::Engine;
+use prismesh::gossip::crypto::Keyring;
+use prismesh::probe::{PreviousCa, TlsProber, Trust};
+use prismesh::world::real::{Files, RealDatagram, RealDatagramSocket, RealListener, RealNet, SystemResolver};
+use prismesh::world::{Clock, Store as _, WallClock, World};
+use simulations::lab::cluster::{ADMIN_PORT, PROXY_PORT};
+use simulations::lab::status::Status;
+
+use super::gossip_cluster::keyring;
+use super::{START_TIMEOUT, TestEnv, metric, wait_until};
+
+/// Writes the configuration file of an agent on this host, with gossip. `settings` are more lines of YAML.
+pub(crate) fn write_config(env: &TestEnv, host: u8, settings: &str) -> Result<Sources> {
+    let file = env.dir().join(format!("{host}.yaml"));
+    let text = format!(
+        "cluster: adversarial\nnode: node-{host}\nlisten: [\"{}\"]\nadmin: \"{}\"\ngossip-listen: \"{}\"\n\
+         keyring: {}\nstate-dir: {}\nca: {}\n{settings}\n",
+        env.subnet.addr(host, PROXY_PORT),
+        env.subnet.addr(host, ADMIN_PORT),
+        env.gossip_addr(host),
+        keyring(env).display(),
+        env.dir().join(format!("{host}-state")).display(),
+        env.ca.cert_file().display()
+    );
+    std::fs::write(&file, text)?;
+    Ok(Sources { file: Some(file), ..Sources::default() })
+}
+
+/// A running agent.
+pub(crate) struct InProcessAgent {
+    pub(crate) agent: Agent,
+    pub(crate) proxy: SocketAddr,
+    pub(crate) admin: SocketAddr,
+}
+
+impl InProcessAgent {
+    /// Starts an agent. `replace` may exchange seams, and `wrap_engine` may observe or replace the engine.
+    pub(crate) async fn start(
+        env: &TestEnv,
+        sources: &Sources,
+        wall: Arc<dyn WallClock>,
+        replace: impl FnOnce(World, Sockets) -> (World, Sockets),
+        wrap_engine: impl FnOnce(Engine) -> Box<dyn PolicyEngine>,
+    ) -> Result<InProcessAgent> {
+        let config = Config::load(sources, &Files).await?.config;
+        let keyring = Keyring::parse(&Files.read(&keyring(env), 4096).await?)?;
+        let (clock, net, store) = (Clock::start(), Arc::new(RealNet), Arc::new(Files));
+        let trust = Trust::load(store.clone(), wall.clone(), &config, PreviousCa::Never).await?;
+        let world = World {
+            datagram: Arc::new(RealDatagram),
+            net: net.clone(),
+            prober: Arc::new(TlsProber::new(net, clock, trust)),
+            resolver: Arc::new(SystemResolver::default()),
+            store,
+            wall,
+            clock,
+        };
+        let (proxy, admin) = (config.listen[0].addr, config.admin.addr);
+        let gossip = config.gossip.as_ref().context("gossip is configured")?.listen.addr;
+        let sockets = Sockets {
+            proxy: vec![Box::new(RealListener::bind(proxy)?)],
+            admin: Box::new(RealListener::bind(admin)?),
+            gossip: Some((Box::new(RealDatagramSocket::bind(gossip)?), keyring)),
+        };
+        let (world, sockets) = replace(world, sockets);
+        Ok(InProcessAgent { agent: Agent::start(config, &world, sockets, 1000, wrap_engine)?, proxy, admin })
+    }
+
+    /// Waits until an endpoint has this health state.
+    pub(crate) async fn wait_for_state(&self, endpoint: SocketAddr, state: &str) -> Result<()> {
+        let has_state = async || Status::fetch(self.admin).await.is_ok_and(|status| status.state(endpoint) == Some(state));
+        wait_until(&format!("{endpoint} becomes {state}"), START_TIMEOUT, has_state).await?;
+        Ok(())
+    }
+
+    /// The sum of all metrics whose line starts with `prefix`; 0 if there is none.
+    pub(crate) async fn metric(&self, prefix: &str) -> f64 {
+        metric(self.admin, prefix, "").await.ok().flatten().unwrap_or_default()
+    }
+}

@@ -1,0 +1,267 @@
+//! Signature algorithms, bundles of authorities, probe tokens, and a CA file that is missing.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use simulations::lab::apiserver::Options;
+use simulations::lab::ca::{Ca, CertificateFiles};
+use simulations::lab::process::Process;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent, gossip_agent, keyring};
+use crate::support::{Agent, AgentBuilder, START_TIMEOUT, TIMEOUT, TestEnv, client_hello, create_keyring, secs, wait_until};
+
+/// The agent checks every 5 s whether a missing CA file exists.
+const CA_TIMEOUT: Duration = secs(8);
+const END_OF_CERTIFICATE: &str = "-----END CERTIFICATE-----\n";
+
+fn prepared_certificate(kind: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/certificates/{kind}.pem"))
+}
+
+/// An apiserver with a certificate of `tests/certificates`. Each file there has an authority, a certificate and its key.
+fn apiserver_with_certificate(env: &TestEnv, kind: &str, host: u8) -> Result<Options> {
+    let pem = std::fs::read_to_string(prepared_certificate(kind))?;
+    let blocks: Vec<&str> = pem.split_inclusive(END_OF_CERTIFICATE).collect();
+    let [_, cert, key] = blocks[..] else { anyhow::bail!("{kind}: {} blocks", blocks.len()) };
+    let files = CertificateFiles { cert: env.dir().join(format!("{kind}.crt")), key: env.dir().join(format!("{kind}.key")) };
+    std::fs::write(&files.cert, cert)?;
+    std::fs::write(&files.key, key)?;
+    Ok(Options::new(kind, env.endpoint(host), files))
+}
+
+/// A file with the authorities of these certificates.
+fn authorities(env: &TestEnv, kinds: &[&str]) -> Result<PathBuf> {
+    let mut all = String::new();
+    for kind in kinds {
+        let pem = std::fs::read_to_string(prepared_certificate(kind))?;
+        all.push_str(pem.split_inclusive(END_OF_CERTIFICATE).next().context("an authority")?);
+    }
+    let file = env.dir().join("authorities.crt");
+    std::fs::write(&file, all)?;
+    Ok(file)
+}
+
+/// Whether a ClientHello through the agent is answered by a handshake record.
+async fn is_answered(agent: &Agent, limit: Duration) -> Result<bool> {
+    let mut stream = TcpStream::connect(agent.proxy).await?;
+    stream.write_all(&client_hello()?).await?;
+    let mut first = [0];
+    Ok(matches!(timeout(limit, stream.read_exact(&mut first)).await, Ok(Ok(_)) if first == [22]))
+}
+
+async fn upstream(agent: &Agent, env: &TestEnv, host: u8) -> Result<Value> {
+    agent.upstream(env.endpoint(host)).await?.with_context(|| format!("the agent does not know {host}"))
+}
+
+#[tokio::test]
+async fn certificates_that_go_can_verify_are_verified() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let kinds = ["p256-sha512", "p384-sha512", "p521-sha512"];
+    let mut apiservers = Vec::new();
+    for (host, kind) in (11..).zip(kinds) {
+        apiservers.push(env.start_apiserver_with(&apiserver_with_certificate(&env, kind, host)?).await?);
+    }
+    let agent = env.agent().set_flag("--ca", authorities(&env, &kinds)?).endpoints(&[11, 12, 13]);
+    agent.start_ready(&[11, 12, 13]).await?.check_all_stayed_ready().await
+}
+
+#[tokio::test]
+async fn configured_endpoints_with_unsupported_algorithms_are_used() -> Result<()> {
+    let algorithms =
+        [("pss-ca", "RSASSA-PSS"), ("ed448-ca", "Ed448"), ("brainpool-ca", "brainpoolP256r1"), ("rsa1024-ca", "RSA, 1024 bits")];
+    for (kind, algorithm) in algorithms {
+        let env = TestEnv::new().await?;
+        let _apiserver = env.start_apiserver_with(&apiserver_with_certificate(&env, kind, 11)?).await?;
+        let agent = env.agent().set_flag("--ca", authorities(&env, &[kind])?).endpoint(11).start().await?;
+        agent.wait_for_log(&["WARN", &env.endpoint(11).to_string(), algorithm], TIMEOUT).await?;
+        sleep(secs(3)).await;
+        let upstream = upstream(&agent, &env, 11).await?;
+        ensure!(upstream["eligible"] == true, "{kind}: {upstream:#}");
+        ensure!(upstream["reasons"].to_string().contains(algorithm), "{kind}: {upstream:#}");
+        ensure!(agent.log_lines(&["WARN", algorithm]).len() == 1, "{kind}: there is one warning:\n{}", agent.log());
+        ensure!(agent.metric("prismesh_upstream_probes_total{").await? > 0.0, "{kind}: no probe is counted");
+        ensure!(is_answered(&agent, TIMEOUT).await?, "{kind}: a client is not served");
+        agent.check_no_panic().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_gossiped_endpoint_with_an_unsupported_algorithm_is_not_used() -> Result<()> {
+    let env = TestEnv::new().await?;
+    create_keyring(&keyring(&env))?;
+    let mut options = apiserver_with_certificate(&env, "pss-ca", 11)?;
+    options.log_client_hellos = true;
+    let apiserver = env.start_apiserver_with(&options).await?;
+    let ca = authorities(&env, &["pss-ca"])?;
+    let _control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11).set_flag("--ca", &ca).start().await?;
+    let agent = gossip_agent(&env, "worker", WORKER).set_flag("--ca", &ca).start().await?;
+    agent.wait_for_log(&["WARN", &env.endpoint(11).to_string(), "RSASSA-PSS"], START_TIMEOUT).await?;
+    let client = env.client(&agent, "/")?.with_server_name("test-client")?;
+    let error = client.get(secs(3)).await.err().context("the client was served")?;
+    ensure!(error.before_first_byte, "{error:?}");
+    ensure!(!apiserver.output().contains("test-client"), "the client's hello arrived:\n{}", apiserver.output());
+    let upstream = upstream(&agent, &env, 11).await?;
+    ensure!(upstream["eligible"] == false, "{upstream:#}");
+    agent.check_no_panic().await
+}
+
+#[tokio::test]
+async fn an_invalid_certificate_in_a_ca_bundle_is_reported_and_skipped() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let valid = std::fs::read_to_string(env.ca.cert_file())?;
+    let block = |text: &str| format!("-----BEGIN CERTIFICATE-----\n{text}\n{END_OF_CERTIFICATE}");
+    // Not DER, not base64, and without an end.
+    let invalid = [block("AAAA"), block("no base64 at all!"), "-----BEGIN CERTIFICATE-----\nMIIB\n".to_owned()];
+    for (number, invalid) in invalid.iter().enumerate() {
+        let bundle = env.dir().join(format!("bundle-{number}.crt"));
+        std::fs::write(&bundle, format!("{invalid}{valid}"))?;
+        let agent = env.agent().set_flag("--ca", &bundle).endpoint(11).start_ready(&[11]).await?;
+        agent.wait_for_log(&["WARN", &bundle.display().to_string(), "certificate 1"], TIMEOUT).await?;
+        agent.check_no_panic().await?;
+    }
+    Ok(())
+}
+
+/// The number of requests that an apiserver has received, and of those with a token.
+fn count_requests(apiserver: &Process) -> (usize, usize) {
+    let output = apiserver.output();
+    let lines: Vec<&str> = output.lines().filter(|line| line.contains("\"request\"")).collect();
+    (lines.len(), lines.iter().filter(|line| line.contains("Bearer")).count())
+}
+
+fn with_token<'e>(env: &TestEnv, agent: AgentBuilder<'e>) -> Result<AgentBuilder<'e>> {
+    let token = env.dir().join("token");
+    std::fs::write(&token, "a-secret\n")?;
+    Ok(agent.flag("--probe-token-file", token))
+}
+
+#[tokio::test]
+async fn the_probe_token_is_sent_only_with_a_valid_certificate() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (mut expired, mut valid) = (env.apiserver_options(11)?, env.apiserver_options(12)?);
+    expired.certificate = env.ca.expired_server_certificate("api-11", &[expired.listen.ip()])?;
+    (expired.log_requests, valid.log_requests) = (true, true);
+    let (expired, valid) = (env.start_apiserver_with(&expired).await?, env.start_apiserver_with(&valid).await?);
+    let agent = with_token(&env, env.agent())?.endpoints(&[11, 12]).start_ready(&[12]).await?;
+    agent.wait_for_state(env.endpoint(11), "draining", START_TIMEOUT).await?;
+    let probed = async || count_requests(&expired).0 > 2 && count_requests(&valid).1 > 2;
+    wait_until("both were probed several times", TIMEOUT, probed).await?;
+    ensure!(count_requests(&expired).1 == 0, "the token was sent to an expired certificate:\n{}", expired.output());
+    agent.check_no_panic().await
+}
+
+/// A configured apiserver on host 11, and one of another CA on host 12 that the worker knows by gossip.
+struct RogueSetup {
+    env: TestEnv,
+    apiserver: Process,
+    rogue: Process,
+    _control_plane: Agent,
+}
+
+impl RogueSetup {
+    async fn start() -> Result<RogueSetup> {
+        let env = TestEnv::new().await?;
+        create_keyring(&keyring(&env))?;
+        let mut options = env.apiserver_options(11)?;
+        options.log_requests = true;
+        let apiserver = env.start_apiserver_with(&options).await?;
+        let other_ca = Ca::create(env.dir(), "other")?;
+        let mut options = env.apiserver_options(12)?;
+        options.certificate = other_ca.server_certificate("api-12", &[options.listen.ip()])?;
+        (options.log_client_hellos, options.log_requests) = (true, true);
+        let rogue = env.start_apiserver_with(&options).await?;
+        let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 12).set_flag("--ca", other_ca.cert_file());
+        let control_plane = control_plane.start_ready(&[12]).await?;
+        Ok(RogueSetup { env, apiserver, rogue, _control_plane: control_plane })
+    }
+
+    /// A worker without a CA.
+    fn worker(&self) -> AgentBuilder<'_> {
+        gossip_agent(&self.env, "worker", WORKER).without_flag("--ca").endpoint(11)
+    }
+
+    /// Checks that the configured apiserver serves all clients, and that the other one receives neither clients nor a token.
+    async fn check_rogue_is_unused(&self, agent: &Agent) -> Result<()> {
+        let is_known = async || agent.upstream(self.env.endpoint(12)).await.is_ok_and(|upstream| upstream.is_some());
+        wait_until("the agent knows the rogue apiserver", START_TIMEOUT, is_known).await?;
+        sleep(secs(2)).await;
+        for _ in 0..20 {
+            // Probes use another server name.
+            let client = self.env.client(agent, "/")?.with_server_name("kubernetes.default")?;
+            let response = client.get(TIMEOUT).await?;
+            ensure!(response.server.as_deref() == Some("api-11"), "{response:?}");
+        }
+        let output = self.rogue.output();
+        ensure!(!output.contains("kubernetes.default"), "a client's hello arrived:\n{output}");
+        let upstream = upstream(agent, &self.env, 12).await?;
+        ensure!(upstream["eligible"] == false, "{upstream:#}");
+        ensure!(count_requests(&self.rogue).1 == 0, "it received a token:\n{output}");
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn until_the_ca_exists_only_configured_endpoints_are_used() -> Result<()> {
+    let setup = RogueSetup::start().await?;
+    let (env, ca) = (&setup.env, setup.env.dir().join("late.crt"));
+    let agent = with_token(env, setup.worker().flag("--ca", &ca))?.start().await?;
+    agent.wait_for_log(&["ERROR", &ca.display().to_string()], TIMEOUT).await?;
+    ensure!(agent.metric("prismesh_ca_missing").await? == 1.0);
+    ensure!(agent.notes().await.contains("late.crt"), "{}", agent.notes().await);
+    setup.check_rogue_is_unused(&agent).await?;
+    let output = setup.apiserver.output();
+    ensure!(count_requests(&setup.apiserver).1 == 0, "the token was sent without a CA:\n{output}");
+    std::fs::copy(env.ca.cert_file(), &ca)?;
+    agent.wait_for_state(env.endpoint(11), "ready", CA_TIMEOUT).await?;
+    agent.wait_for_state(env.endpoint(12), "down", TIMEOUT).await?;
+    let has_ca = async || agent.metric("prismesh_ca_missing").await.is_ok_and(|missing| missing == 0.0);
+    wait_until("the metric reports the CA", TIMEOUT, has_ca).await?;
+    wait_until("the token is sent", TIMEOUT, async || count_requests(&setup.apiserver).1 > 0).await?;
+    setup.check_rogue_is_unused(&agent).await?;
+    agent.check_no_panic().await
+}
+
+#[tokio::test]
+async fn a_ca_that_is_missing_after_a_restart_admits_no_other_endpoint() -> Result<()> {
+    let setup = RogueSetup::start().await?;
+    let ca = setup.env.dir().join("trusted.crt");
+    std::fs::copy(setup.env.ca.cert_file(), &ca)?;
+    let mut agent = setup.worker().flag("--ca", &ca).start_ready(&[11]).await?;
+    let marker = setup.env.dir().join("worker-state/ca-in-force");
+    wait_until("the use of a CA is recorded", TIMEOUT, async || marker.exists()).await?;
+    agent.process.kill();
+    for case in ["missing", "unreadable", "a directory", "not configured"] {
+        match case {
+            "missing" => std::fs::remove_file(&ca)?,
+            // Not even root can read a link to itself.
+            "unreadable" => std::os::unix::fs::symlink(&ca, &ca)?,
+            "a directory" => std::fs::remove_file(&ca).and_then(|()| std::fs::create_dir(&ca))?,
+            _ => {}
+        }
+        let agent = if case == "not configured" { setup.worker() } else { setup.worker().flag("--ca", &ca) };
+        let mut agent = agent.name(case).start().await.context(case)?;
+        agent.wait_for_log(&["ERROR", "CA"], TIMEOUT).await.context(case)?;
+        setup.check_rogue_is_unused(&agent).await.context(case)?;
+        agent.check_no_panic().await?;
+        agent.process.kill();
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_readable_but_invalid_ca_file_ends_the_start() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let ca = env.dir().join("invalid.crt");
+    std::fs::write(&ca, "no certificate at all\n")?;
+    let mut agent = env.agent().set_flag("--ca", &ca).endpoint(11).spawn()?;
+    let status = agent.process.wait_for_exit(START_TIMEOUT).await?;
+    ensure!(status.code() == Some(2) && agent.log().contains("invalid.crt"), "{status}:\n{}", agent.log());
+    Ok(())
+}

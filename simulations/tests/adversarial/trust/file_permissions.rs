@@ -1,0 +1,322 @@
+//! Owners and modes of keyrings and of the state directory, with a service that has a user of its own. These tests need root,
+//! because they give files to other users.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use anyhow::{Result, ensure};
+use simulations::lab::process::run_to_exit;
+use tempfile::TempDir;
+
+use crate::support::{TIMEOUT, TestEnv, create_keyring, program, wait_until};
+
+const ROOT: u32 = 0;
+/// The user of the service, and another one. No account has these numbers.
+const USER: u32 = 64_990;
+const OTHER: u32 = 64_991;
+
+/// Owner, group and mode of a file.
+type Access = (u32, u32, u32);
+
+/// A directory that every user may enter, with a copy of the program.
+struct SharedDir {
+    dir: TempDir,
+}
+
+impl SharedDir {
+    fn create() -> Result<SharedDir> {
+        let dir = tempfile::Builder::new().prefix("prismesh-user-").permissions(fs::Permissions::from_mode(0o755)).tempdir()?;
+        // If this process wrote the copy, a starting child of another test could hold it open: "Text file busy".
+        let copied = run_to_exit(Command::new("install").args(["-m", "755"]).arg(program()).arg(dir.path().join("simulations")))?;
+        ensure!(copied.status.success(), "{copied:?}");
+        Ok(SharedDir { dir })
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn program(&self) -> PathBuf {
+        self.path("simulations")
+    }
+
+    fn create_keyring(&self, name: &str, access: Access) -> Result<PathBuf> {
+        let path = self.path(name);
+        create_keyring(&path)?;
+        set_access(&path, access)?;
+        Ok(path)
+    }
+
+    /// Runs a subcommand of prismesh as a user.
+    fn run_as(&self, user: u32, args: &[&str]) -> Result<Output> {
+        let id = user.to_string();
+        let mut command = Command::new("setpriv");
+        run_to_exit(command.args(["--reuid", &id, "--regid", &id, "--clear-groups"]).arg(self.program()).arg("agent").args(args))
+    }
+
+    /// Whether `config check` accepts a keyring and a state directory, and its errors.
+    fn check_config(&self, user: u32, keyring: &Path, state: &Path) -> Result<(bool, String)> {
+        let (keyring, state) = (keyring.display().to_string(), state.display().to_string());
+        let args = ["config", "check", "--cluster", "c", "--node", "n", "--keyring", &keyring, "--state-dir", &state];
+        let output = self.run_as(user, &args)?;
+        let errors = String::from_utf8_lossy(&output.stderr).into_owned();
+        ensure!(matches!(output.status.code(), Some(0 | 2)), "{}: {errors}", output.status);
+        Ok((output.status.success(), errors))
+    }
+}
+
+fn set_access(path: &Path, (owner, group, mode): Access) -> Result<()> {
+    lchown(path, Some(owner), Some(group))?;
+    if !path.is_symlink() {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+    }
+    Ok(())
+}
+
+fn access(path: &Path) -> Result<Access> {
+    let metadata = fs::metadata(path)?;
+    Ok((metadata.uid(), metadata.gid(), metadata.mode() & 0o7777))
+}
+
+#[test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+fn changing_a_keyring_as_root_keeps_its_owner_and_mode() -> Result<()> {
+    let shared = SharedDir::create()?;
+    for (number, expected) in
+        [(USER, USER, 0o600), (USER, USER, 0o400), (ROOT, USER, 0o640), (ROOT, ROOT, 0o600)].into_iter().enumerate()
+    {
+        let path = shared.create_keyring(&format!("keyring-{number}"), expected)?;
+        let link = shared.path(&format!("link-{number}"));
+        symlink(&path, &link)?;
+        for (step, file) in [("add", &path), ("promote", &link)] {
+            let before = fs::read(&path)?;
+            let added = prismesh::gossip::Keyring::parse(&before)?.key_ids().get(1).map(ToString::to_string);
+            let output =
+                shared.run_as(ROOT, &[&["key", step], added.as_deref().as_slice(), &[&file.display().to_string()]].concat())?;
+            ensure!(output.status.success(), "{output:?}");
+            ensure!(fs::read(&path)? != before, "{step} did not change the keyring");
+            ensure!(access(&path)? == expected, "{expected:?} became {:?} by {step}", access(&path)?);
+        }
+        ensure!(link.is_symlink(), "the link was replaced by a file");
+    }
+    // A user that cannot keep the owner must not change the file.
+    let dir = shared.path("shared");
+    fs::create_dir(&dir)?;
+    set_access(&dir, (USER, USER, 0o755))?;
+    let path = shared.create_keyring("shared/keyring", (ROOT, USER, 0o640))?;
+    let before = fs::read(&path)?;
+    let output = shared.run_as(USER, &["key", "add", &path.display().to_string()])?;
+    let unchanged = fs::read(&path)? == before && access(&path)? == (ROOT, USER, 0o640);
+    ensure!(!output.status.success() && unchanged, "{output:?}");
+    Ok(())
+}
+
+#[test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+fn a_keyring_that_others_own_or_can_open_is_rejected() -> Result<()> {
+    let shared = SharedDir::create()?;
+    let state = shared.path("no-state-yet");
+    let cases = [
+        (USER, (USER, USER, 0o600), true),
+        (USER, (USER, USER, 0o400), true),
+        (USER, (ROOT, USER, 0o640), true),
+        (USER, (ROOT, USER, 0o440), true),
+        (ROOT, (ROOT, ROOT, 0o600), true),
+        (ROOT, (ROOT, USER, 0o640), true),
+        (USER, (OTHER, USER, 0o640), false),
+        (USER, (USER, USER, 0o640), false),
+        (USER, (USER, USER, 0o620), false),
+        (USER, (USER, USER, 0o604), false),
+        (USER, (ROOT, USER, 0o660), false),
+        (USER, (ROOT, USER, 0o644), false),
+        (USER, (ROOT, ROOT, 0o444), false),
+        (ROOT, (USER, USER, 0o600), false),
+        (ROOT, (OTHER, OTHER, 0o400), false),
+    ];
+    for (number, (user, access, expected)) in cases.into_iter().enumerate() {
+        let keyring = shared.create_keyring(&format!("keyring-{number}"), access)?;
+        let (accepted, errors) = shared.check_config(user, &keyring, &state)?;
+        ensure!(accepted == expected, "user {user}, keyring {access:?}: {errors}");
+        ensure!(expected || errors.contains(&keyring.display().to_string()), "the error does not name the file: {errors}");
+    }
+    Ok(())
+}
+
+#[test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+fn only_links_of_root_and_of_the_agents_user_lead_to_a_keyring() -> Result<()> {
+    let shared = SharedDir::create()?;
+    let state = shared.path("no-state-yet");
+    let target = shared.create_keyring("target", (ROOT, USER, 0o440))?;
+    for (owner, expected) in [(ROOT, true), (USER, true), (OTHER, false)] {
+        let (link, dir) = (shared.path(&format!("link-{owner}")), shared.path(&format!("dir-{owner}")));
+        symlink(&target, &link)?;
+        symlink(shared.dir.path(), &dir)?;
+        for path in [&link, &dir] {
+            lchown(path, Some(owner), Some(owner))?;
+        }
+        for path in [link, dir.join("target")] {
+            let (accepted, errors) = shared.check_config(USER, &path, &state)?;
+            ensure!(accepted == expected, "{} of user {owner}: {errors}", path.display());
+        }
+    }
+    Ok(())
+}
+
+#[test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+fn keyrings_in_secret_volumes_and_systemd_credentials_are_accepted() -> Result<()> {
+    let shared = SharedDir::create()?;
+    let state = shared.path("no-state-yet");
+    // A Secret volume with fsGroup: a tmpfs of root, writable for all and sticky. `defaultMode` sets the mode of the files.
+    let (mount, version) = (shared.path("secret"), shared.path("secret/..2026_01_01_00_00_00.1"));
+    fs::create_dir_all(&version)?;
+    for (mode, expected) in [(0o440, true), (0o640, true), (0o400, false), (0o644, false)] {
+        let keyring = version.join("keyring");
+        let _ = fs::remove_file(&keyring);
+        create_keyring(&keyring)?;
+        set_access(&keyring, (ROOT, USER, mode))?;
+        set_access(&version, (ROOT, USER, 0o2755))?;
+        set_access(&mount, (ROOT, USER, 0o3777))?;
+        let _ = symlink("..2026_01_01_00_00_00.1", mount.join("..data"));
+        let _ = symlink("..data/keyring", mount.join("keyring"));
+        let (accepted, errors) = shared.check_config(USER, &mount.join("keyring"), &state)?;
+        ensure!(accepted == expected, "a Secret with mode {mode:o}: {errors}");
+    }
+    // LoadCredential=: a file of root with an access list, whose mask shows as the mode of the group, or a file of the user.
+    let credentials = shared.path("credentials");
+    fs::create_dir(&credentials)?;
+    for access in [(ROOT, USER, 0o440), (USER, USER, 0o400)] {
+        set_access(&credentials, (ROOT, ROOT, 0o755))?;
+        let _ = fs::remove_file(credentials.join("keyring"));
+        let keyring = shared.create_keyring("credentials/keyring", access)?;
+        set_access(&credentials, (access.0, access.1, 0o550))?;
+        let (accepted, errors) = shared.check_config(USER, &keyring, &state)?;
+        ensure!(accepted, "a credential {access:?}: {errors}");
+    }
+    Ok(())
+}
+
+#[test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+fn a_state_directory_that_others_can_write_is_rejected() -> Result<()> {
+    let shared = SharedDir::create()?;
+    let keyring = shared.create_keyring("keyring", (ROOT, USER, 0o640))?;
+    let cases = [
+        (USER, (USER, USER, 0o700), true),
+        (USER, (USER, USER, 0o775), true),
+        (USER, (ROOT, USER, 0o2775), true),
+        (ROOT, (ROOT, ROOT, 0o755), true),
+        (USER, (USER, USER, 0o777), false),
+        (USER, (ROOT, ROOT, 0o1777), false),
+        (USER, (OTHER, USER, 0o770), false),
+        (USER, (USER, USER, 0o702), false),
+        (ROOT, (USER, USER, 0o700), true),
+    ];
+    for (number, (user, access, expected)) in cases.into_iter().enumerate() {
+        let state = shared.path(&format!("state-{number}"));
+        fs::create_dir(&state)?;
+        set_access(&state, access)?;
+        let (accepted, errors) = shared.check_config(user, &keyring, &state)?;
+        ensure!(accepted == expected, "user {user}, state directory {access:?}: {errors}");
+        ensure!(expected || errors.contains(&state.display().to_string()), "the error does not name the directory: {errors}");
+    }
+    let link = shared.path("link-to-state");
+    symlink(shared.path("state-0"), &link)?;
+    lchown(&link, Some(OTHER), Some(OTHER))?;
+    ensure!(!shared.check_config(USER, &keyring, &link)?.0, "a link of another user is accepted");
+    Ok(())
+}
+
+/// `sudo prismesh config check` reports what the service would report.
+#[test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+fn root_checks_a_configuration_as_the_owner_of_the_state_directory() -> Result<()> {
+    let shared = SharedDir::create()?;
+    let state = shared.path("state");
+    fs::create_dir(&state)?;
+    let note = format!("note: checking as user {USER}, which runs the service");
+    let cases = [
+        ((ROOT, USER, 0o640), 0o700, "keyring-0", None),
+        ((USER, USER, 0o600), 0o700, "keyring-1", None),
+        ((ROOT, ROOT, 0o600), 0o700, "keyring-2", Some("cannot be read: permission denied")),
+        ((OTHER, USER, 0o640), 0o700, "keyring-3", Some("belongs to user")),
+        ((ROOT, USER, 0o640), 0o702, "keyring-4", Some("can be written by others")),
+    ];
+    for (keyring, mode, name, problem) in cases {
+        set_access(&state, (USER, USER, mode))?;
+        let keyring = shared.create_keyring(name, keyring)?;
+        let (accepted, errors) = shared.check_config(ROOT, &keyring, &state)?;
+        ensure!(accepted == problem.is_none() && errors.contains(&note), "{name}: {errors}");
+        ensure!(problem.is_none_or(|problem| errors.contains(problem)), "{name}: {errors}");
+    }
+    Ok(())
+}
+
+/// The link was created while other users could write the directory.
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn a_link_of_another_user_in_the_state_directory_is_not_followed() -> Result<()> {
+    let shared = SharedDir::create()?;
+    let env = TestEnv::new().await?;
+    let (state, target) = (shared.path("state"), shared.path("target"));
+    fs::create_dir(&state)?;
+    fs::write(&target, "precious\n")?;
+    for file in ["peers", "generation"] {
+        symlink(&target, state.join(file))?;
+        lchown(state.join(file), Some(OTHER), Some(OTHER))?;
+    }
+    let keyring = shared.create_keyring("keyring", (ROOT, ROOT, 0o600))?;
+    let agent = env.agent().set_flag("--state-dir", &state).gossip(keyring).start().await?;
+    let is_reported = async || agent.metric("prismesh_state_write_failing").await.is_ok_and(|failing| failing == 1.0);
+    wait_until("the metric reports the failure", TIMEOUT, is_reported).await?;
+    let generation = state.join("generation").display().to_string();
+    wait_until("a note names the file", TIMEOUT, async || agent.notes().await.contains(&generation)).await?;
+    ensure!(fs::read(&target)? == b"precious\n");
+    agent.check_no_panic().await
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn a_read_only_state_directory_is_reported_until_it_is_writable() -> Result<()> {
+    let shared = SharedDir::create()?;
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let state = shared.path("state");
+    fs::create_dir(&state)?;
+    let keyring = shared.create_keyring("keyring", (ROOT, USER, 0o640))?;
+    let ca = shared.path("ca.crt");
+    fs::copy(env.ca.cert_file(), &ca)?;
+    fs::set_permissions(&ca, fs::Permissions::from_mode(0o644))?;
+    let agent = env.agent().endpoint(11).set_flag("--ca", ca).set_flag("--state-dir", &state).gossip(keyring);
+    let agent = agent.with_user(USER, shared.program()).start().await?;
+    let is_failing = async |expected| {
+        let failing = agent.metric("prismesh_state_write_failing").await;
+        failing.is_ok_and(|failing| failing == expected)
+    };
+    wait_until("the metric reports the failure", TIMEOUT, async || is_failing(1.0).await).await?;
+    ensure!(agent.metric("prismesh_state_write_failures_total").await? >= 1.0);
+    let notes = agent.notes().await;
+    ensure!(notes.contains(&state.display().to_string()) && notes.contains("Permission denied"), "{notes}");
+    env.check_serves(&agent).await?;
+    chown(&state, Some(USER), Some(USER))?;
+    wait_until("the state is written", TIMEOUT + TIMEOUT, async || is_failing(0.0).await).await?;
+    let notes = agent.notes().await;
+    ensure!(!notes.contains(&state.display().to_string()), "{notes}");
+    agent.check_no_panic().await
+}
+
+/// With `umask 077` for the file and `umask 022` for the directory.
+#[test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+fn keygen_creates_a_private_file_in_a_directory_that_all_can_enter() -> Result<()> {
+    let shared = SharedDir::create()?;
+    let path = shared.path("etc/prismesh/keyring");
+    let output = shared.run_as(ROOT, &["keygen", &path.display().to_string()])?;
+    ensure!(output.status.success(), "{output:?}");
+    let directory = access(&shared.path("etc/prismesh"))?;
+    ensure!(access(&path)? == (ROOT, ROOT, 0o600) && directory.2 == 0o755, "{directory:?}");
+    Ok(())
+}

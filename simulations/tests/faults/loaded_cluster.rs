@@ -1,0 +1,298 @@
+//! A cluster under load: three control-plane nodes and two workers, on each ten new TLS connections per second and two watches.
+//! The proxy copies one watch and splices the other, so each fault hits both data paths.
+//! Its methods `check_*` add what was guaranteed, and what was measured, to the [`Checks`] of an attempt.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use simulations::lab::cluster::{Cluster, ClusterConfig};
+use simulations::lab::load::{LoadGenerator, LoadOptions};
+use simulations::lab::process::Process;
+use simulations::lab::request_log::{Request, RequestLog, median_duration};
+use simulations::lab::status::admin_page;
+use simulations::lab::testing::{millis, secs, wait_until};
+use simulations::lab::watcher::{End, Stream, Watcher};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::checks::{Checks, allowed, is_strict, strict_or_ordinary};
+
+/// Interval between two new connections of each half of a node's clients.
+const REQUEST_INTERVAL: Duration = millis(200);
+const REQUEST_TIMEOUT: Duration = secs(30);
+/// Limit for starting a new watch after one has ended.
+const RECONNECT_TIMEOUT: Duration = secs(1);
+/// A request that takes at most this much longer than usual is not late.
+pub(crate) const NOT_LATE: Duration = millis(50);
+/// The state of an apiserver on a node whose agent does not answer.
+const NO_ANSWER: &str = "no answer";
+const POLL_INTERVAL: Duration = millis(20);
+
+/// The executable whose hidden subcommands run the processes.
+pub(crate) fn program() -> PathBuf {
+    PathBuf::from(env!("CARGO_BIN_EXE_simulations"))
+}
+
+/// Half of the clients of a node.
+struct NodeClients {
+    node: usize,
+    log: RequestLog,
+    generator: LoadGenerator,
+    watcher: Watcher,
+    /// The watch at the time of the fault.
+    before: Option<Stream>,
+}
+
+impl NodeClients {
+    /// The apiserver that served the watch at the time of the fault.
+    fn server_before(&self) -> Option<&str> {
+        self.before.as_ref()?.server.as_deref()
+    }
+}
+
+pub(crate) struct LoadedCluster {
+    pub(crate) cluster: Cluster,
+    clients: Vec<NodeClients>,
+    began: Instant,
+    /// The time of the fault. All times in the methods count from it.
+    fault: Instant,
+    /// The median duration of requests before the fault.
+    usual: Duration,
+}
+
+impl LoadedCluster {
+    /// Starts a cluster, and loads it until the usual duration of a request is known.
+    pub(crate) async fn start() -> Result<LoadedCluster> {
+        LoadedCluster::load(Cluster::start(ClusterConfig::new(program())).await?).await
+    }
+
+    /// Loads a cluster that runs already.
+    pub(crate) async fn load(cluster: Cluster) -> Result<LoadedCluster> {
+        let began = Instant::now();
+        let options = LoadOptions { interval: REQUEST_INTERVAL, timeout: REQUEST_TIMEOUT, retries: false };
+        let mut clients = Vec::new();
+        for (node, watch) in (0..cluster.nodes.len()).flat_map(|node| [(node, "/watch"), (node, "/large-watch")]) {
+            let log = RequestLog::default();
+            let watcher = Watcher::start(cluster.agent_client(node, watch)?);
+            let generator = LoadGenerator::start(cluster.agent_client(node, "/api/v1/nodes")?, options, log.clone());
+            clients.push(NodeClients { node, log, generator, watcher, before: None });
+        }
+        sleep(strict_or_ordinary(secs(10), secs(3))).await;
+        for node in cluster.nodes.iter().filter(|node| node.agent.is_some()) {
+            let splices = async || {
+                admin_page(node.admin(), "/metrics").await.is_ok_and(|page| {
+                    page.contains("prismesh_max_pipes 0\n") || !page.contains("prismesh_spliced_bytes_total 0\n")
+                })
+            };
+            wait_until(secs(10), splices).await.with_context(|| format!("{} splices nothing", node.name))?;
+        }
+        Ok(LoadedCluster { cluster, clients, began, fault: Instant::now(), usual: Duration::ZERO })
+    }
+
+    /// To be called at the time of a fault. Records the usual duration of a request, and the watch of each node.
+    pub(crate) fn mark_fault(&mut self) {
+        self.fault = Instant::now();
+        let before: Vec<Request> = self.clients.iter().flat_map(|clients| clients.log.between(self.began, self.fault)).collect();
+        self.usual = median_duration(&before);
+        for clients in &mut self.clients {
+            clients.before = clients.watcher.current();
+        }
+    }
+
+    /// Lets all times count from now on. To be called once a fault has taken effect: until then a server may accept a request that
+    /// dies with it.
+    pub(crate) fn restart_clock(&mut self) {
+        self.fault = Instant::now();
+    }
+
+    /// Removes the clients of a node that fails as a whole.
+    pub(crate) fn remove_clients(&mut self, node: usize) {
+        self.clients.retain(|clients| clients.node != node);
+    }
+
+    /// Sleeps until this time after the fault.
+    pub(crate) async fn sleep_until(&self, after: Duration) {
+        sleep_until(self.fault + after).await;
+    }
+
+    /// Waits for a condition. Returns its time after the fault, or [`None`] if that would be more than `timeout`.
+    pub(crate) async fn wait_until(
+        &self,
+        timeout: Duration,
+        condition: impl AsyncFn(&LoadedCluster) -> bool,
+    ) -> Option<Duration> {
+        loop {
+            if condition(self).await {
+                return Some(self.fault.elapsed());
+            }
+            if self.fault.elapsed() > timeout {
+                return None;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Starts no more requests. Waits for the pending ones, and until every node has a watch again.
+    pub(crate) async fn stop_clients(&mut self) {
+        self.clients.iter_mut().for_each(|clients| clients.generator.stop());
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        // One more request may have started at the same time.
+        sleep(POLL_INTERVAL).await;
+        while Instant::now() < deadline && self.clients.iter().any(|clients| clients.log.pending() > 0) {
+            sleep(POLL_INTERVAL).await;
+        }
+        let deadline = Instant::now() + allowed(RECONNECT_TIMEOUT);
+        while Instant::now() < deadline && !self.all_watch() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The requests that began at this time after the fault, or later.
+    pub(crate) fn requests(&self, after: Duration) -> Vec<Request> {
+        self.clients.iter().flat_map(|clients| clients.log.since(self.fault + after)).collect()
+    }
+
+    /// The same for one node.
+    pub(crate) fn requests_of(&self, node: usize, after: Duration) -> Vec<Request> {
+        let of_node = self.clients.iter().filter(|clients| clients.node == node);
+        of_node.flat_map(|clients| clients.log.since(self.fault + after)).collect()
+    }
+
+    /// A request has failed if it ended with an error before the upstream's first byte, or if it began after the fault and
+    /// ended with any error.
+    pub(crate) fn check_no_request_failed(&self, checks: &mut Checks) {
+        let all: Vec<Request> = self.clients.iter().flat_map(|clients| clients.log.since(self.began)).collect();
+        let failed: Vec<String> = all.iter().filter_map(|request| self.describe_failure(request)).collect();
+        let first = failed.iter().take(5).cloned().collect::<Vec<_>>().join("; ");
+        checks.add(failed.is_empty(), "no request failed", format!("{} of {} {first}", failed.len(), all.len()));
+    }
+
+    fn describe_failure(&self, request: &Request) -> Option<String> {
+        let began = format!("{:+.3} s", request.began.saturating_duration_since(self.fault).as_secs_f64());
+        match (&request.ended, request.error()) {
+            (None, _) => Some(format!("{began}: no answer yet")),
+            (_, Some(error)) if error.before_first_byte || request.began >= self.fault => {
+                Some(format!("{began}, after {:?}: {error}", request.took()))
+            }
+            _ => None,
+        }
+    }
+
+    /// No request that began at least `after` the fault took more than `late` longer than usual.
+    pub(crate) fn check_latency(&self, late: Duration, after: Duration, checks: &mut Checks) {
+        let (late, after) = (allowed(late), allowed(after));
+        let slowest = self.requests(after).iter().map(|request| request.took().saturating_sub(self.usual)).max();
+        // An ordinary run may end before such requests begin.
+        let Some(slowest) = slowest.or(is_strict().then_some(Duration::MAX)) else { return };
+        let statement = format!("no request is more than {late:?} late from {after:?} on");
+        checks.add(slowest <= late, &statement, format!("{slowest:.1?}, usual duration {:.1?}", self.usual));
+    }
+
+    /// All watches continue, except those that `server` served at the time of the fault.
+    pub(crate) fn check_other_watches(&self, server: Option<&str>, checks: &mut Checks) {
+        let others = self.clients.iter().filter(|clients| server.is_none() || clients.server_before() != server);
+        let mut count = 0;
+        let mut disturbed = Vec::new();
+        for clients in others {
+            count += 1;
+            let name = self.node_name(clients);
+            match (&clients.before, clients.watcher.current()) {
+                (Some(before), Some(now)) if before.dialled == now.dialled => {}
+                (Some(before), Some(_)) => disturbed.push(format!("{name} lost its watch on {:?}", before.server)),
+                _ => disturbed.push(format!("{name} has none")),
+            }
+        }
+        let measured = format!("{} of {count} {}", count - disturbed.len(), disturbed.join("; "));
+        checks.add(disturbed.is_empty(), "other watches continue", measured);
+    }
+
+    /// Whether every watch that this apiserver served at the time of the fault has ended.
+    pub(crate) fn have_watches_ended(&self, server: &str) -> bool {
+        self.watch_ends(server).iter().all(Option::is_some)
+    }
+
+    /// The watches that this apiserver served have ended between these times.
+    pub(crate) fn check_watches_ended(&self, server: &str, earliest: Duration, latest: Duration, checks: &mut Checks) {
+        let latest = allowed(latest);
+        let ends = self.watch_ends(server);
+        let in_time = |end: &Option<Duration>| end.is_some_and(|end| end >= earliest && end <= latest);
+        let measured: Vec<String> =
+            ends.iter().map(|end| end.map_or("not at all".to_owned(), |end| format!("{:.2} s", end.as_secs_f64()))).collect();
+        let statement = format!("watches on {server} end between {earliest:?} and {latest:?}");
+        checks.add(!ends.is_empty() && ends.iter().all(in_time), &statement, measured.join(", "));
+    }
+
+    /// The watch that a node had at the time of the fault has ended between these times.
+    pub(crate) fn check_watch_of_node_ended(&self, node: usize, earliest: Duration, latest: Duration, checks: &mut Checks) {
+        let latest = allowed(latest);
+        let end = self.clients.iter().find(|clients| clients.node == node).and_then(|clients| self.watch_end(clients));
+        let statement = format!("its watch ends between {earliest:?} and {latest:?}");
+        checks.add(end.is_some_and(|end| end >= earliest && end <= latest), &statement, format!("{end:.2?}"));
+    }
+
+    /// The apiserver that serves the watch of a node.
+    pub(crate) fn watched_server(&self, node: usize) -> Option<String> {
+        self.clients.iter().find(|clients| clients.node == node)?.watcher.current()?.server
+    }
+
+    fn watch_ends(&self, server: &str) -> Vec<Option<Duration>> {
+        let its_clients = self.clients.iter().filter(|clients| clients.server_before() == Some(server));
+        its_clients.map(|clients| self.watch_end(clients)).collect()
+    }
+
+    fn watch_end(&self, clients: &NodeClients) -> Option<Duration> {
+        let dialled = clients.before.as_ref()?.dialled;
+        let stream = clients.watcher.streams().into_iter().find(|stream| stream.dialled == dialled)?;
+        stream.ended.map(|(at, _)| at.saturating_duration_since(self.fault))
+    }
+
+    /// Every node has a watch, and no watch has lost a line.
+    pub(crate) fn check_all_watch(&self, checks: &mut Checks) {
+        let without = self.clients.iter().filter(|clients| clients.watcher.current().is_none());
+        let without: Vec<&str> = without.map(|clients| self.node_name(clients)).collect();
+        checks.add(without.is_empty(), "every node has a watch", format!("{} have none {}", without.len(), without.join(", ")));
+        let streams = self.clients.iter().flat_map(|clients| clients.watcher.streams());
+        let corrupted: Vec<String> = streams
+            .filter_map(|stream| match stream.ended {
+                Some((_, End::Corrupted(error))) => Some(error),
+                _ => None,
+            })
+            .collect();
+        checks.add(corrupted.is_empty(), "no watch lost a line", format!("{} did {}", corrupted.len(), corrupted.join("; ")));
+    }
+
+    /// Whether every node has a watch.
+    pub(crate) fn all_watch(&self) -> bool {
+        self.clients.iter().all(|clients| clients.watcher.current().is_some())
+    }
+
+    /// Whether no agent considers this apiserver ready. All agents must answer.
+    pub(crate) async fn is_ready_nowhere(&self, apiserver: usize) -> bool {
+        self.states(apiserver).await.iter().all(|state| state != "ready" && state != NO_ANSWER)
+    }
+
+    /// Whether an apiserver has this state on all nodes.
+    pub(crate) async fn has_state_everywhere(&self, apiserver: usize, state: &str) -> bool {
+        self.states(apiserver).await.iter().all(|actual| actual == state)
+    }
+
+    /// The state of an apiserver on each node with an agent.
+    pub(crate) async fn states(&self, apiserver: usize) -> Vec<String> {
+        let mut states = Vec::new();
+        let Some(addr) = self.cluster.apiservers.get(apiserver).map(|apiserver| apiserver.addr) else { return states };
+        for node in self.cluster.nodes.iter().filter(|node| node.agent.is_some()) {
+            let state = node.status().await.map(|status| status.state(addr).unwrap_or("unknown").to_owned());
+            states.push(state.unwrap_or_else(|_| NO_ANSWER.to_owned()));
+        }
+        states
+    }
+
+    /// The process of an apiserver.
+    pub(crate) fn apiserver(&mut self, index: usize) -> Result<&mut Process> {
+        self.cluster.apiservers.get_mut(index).context("no such apiserver")?.process()
+    }
+
+    fn node_name(&self, clients: &NodeClients) -> &str {
+        self.cluster.nodes.get(clients.node).map_or("?", |node| node.name.as_str())
+    }
+}

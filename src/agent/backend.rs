@@ -1,0 +1,270 @@
+//! What the admin port serves: the state of all parts of the agent, read when a request asks for it.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+
+use super::WaitingFor;
+use super::ca::CaStatus;
+use super::cache::PeerCache;
+use super::counters::Counters;
+use super::driver::{Command, EngineStatus};
+use super::retrying_store::RetryingStore;
+use crate::admin::status::{PeerStatus, Status, UpstreamStatus};
+use crate::admin::{self, RemovalError};
+use crate::config::Config;
+use crate::engine::event::HealthState;
+use crate::engine::{Explanation, Moment, Routing};
+use crate::gossip::{AcceptedRemoval, ForgetError, Gossip, ListError, MemberStatus};
+use crate::log;
+use crate::metrics::Metrics;
+use crate::names::Unresolved;
+use crate::proxy::Proxy;
+use crate::supervise::{self, Supervised};
+use crate::world::real::ProcessStats;
+use crate::world::{BoxFuture, Prober, World};
+
+/// Time limit for the driver's answer. A driver that needs longer counts as hung.
+const DRIVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The addresses at which this agent listens, with the ports that were really bound.
+#[derive(Debug)]
+pub(super) struct Addresses {
+    pub(super) proxy: Vec<SocketAddr>,
+    pub(super) admin: SocketAddr,
+    pub(super) gossip: Option<SocketAddr>,
+}
+
+/// What the process around the agent last reported.
+#[derive(Debug)]
+pub(super) struct Conditions {
+    pub(super) ca: CaStatus,
+    pub(super) reload_failures: u64,
+    /// Why the last reload failed; [`None`] if it succeeded.
+    pub(super) reload_error: Option<String>,
+    /// What the agent waits for, each with a sentence for the operator.
+    pub(super) waiting: BTreeMap<WaitingFor, String>,
+}
+
+impl Conditions {
+    /// The conditions before anything was reported.
+    pub(super) fn new(config: &Config) -> Conditions {
+        let ca = CaStatus { in_force: config.ca.is_some(), problem: None };
+        Conditions { ca, reload_failures: 0, reload_error: None, waiting: BTreeMap::new() }
+    }
+}
+
+/// Access to all parts of a running agent.
+pub(super) struct AdminBackend {
+    pub(super) addresses: Addresses,
+    pub(super) world: World,
+    pub(super) config: Arc<ArcSwap<Config>>,
+    pub(super) commands: mpsc::Sender<Command>,
+    pub(super) proxy: Proxy,
+    pub(super) gossip: Arc<OnceLock<Gossip>>,
+    pub(super) routing: watch::Receiver<Arc<Routing>>,
+    pub(super) unresolved: watch::Receiver<Unresolved>,
+    pub(super) counters: Arc<Counters>,
+    pub(super) conditions: Mutex<Conditions>,
+    pub(super) rejections: Arc<admin::Rejections>,
+    pub(super) store: Arc<RetryingStore>,
+    pub(super) cache: Arc<PeerCache>,
+    pub(super) names_task: Arc<Supervised>,
+    pub(super) admin_task: Arc<Supervised>,
+}
+
+impl AdminBackend {
+    pub(super) fn conditions(&self) -> MutexGuard<'_, Conditions> {
+        self.conditions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Asks the driver, which answers between two events.
+    pub(super) async fn engine_status(&self) -> Result<EngineStatus, String> {
+        let (reply, answer) = oneshot::channel();
+        let asked = async {
+            self.commands.send(Command::Explain(reply)).await.ok()?;
+            answer.await.ok()
+        };
+        match timeout(DRIVER_TIMEOUT, asked).await {
+            Ok(Some(status)) => Ok(status),
+            Ok(None) => Err("the engine's driver has ended".into()),
+            Err(_) => Err("the engine's driver does not answer".into()),
+        }
+    }
+
+    /// A sentence for each address that this machine does not have now.
+    fn missing_addresses(&self) -> impl Iterator<Item = String> {
+        let Addresses { proxy, admin, gossip } = &self.addresses;
+        let all = proxy.iter().chain([admin]).chain(gossip);
+        // The loopback interface answers at all of 127.0.0.0/8, though it sends from 127.0.0.1.
+        let has = |ip: IpAddr| ip.is_unspecified() || (ip.is_ipv4() && ip.is_loopback()) || admin::Backend::has_address(self, ip);
+        let missing = all.filter(move |addr| !has(addr.ip()));
+        missing.map(|addr| format!("this machine does not have the listen address {addr}: it is served once it does"))
+    }
+
+    /// The tasks that restart after a panic.
+    pub(super) fn supervised(&self) -> impl Iterator<Item = &Supervised> {
+        let gossip = self.gossip.get().map(Gossip::task);
+        gossip.into_iter().chain([
+            &*self.names_task,
+            &*self.admin_task,
+            self.proxy.watch_task(),
+            self.store.task(),
+            &self.cache.task,
+        ])
+    }
+
+    /// Checks that the driver and the accept loops respond. The error names the one that does not.
+    pub(super) async fn check_health(&self) -> Result<(), String> {
+        self.engine_status().await?;
+        if self.proxy.is_responsive().await { Ok(()) } else { Err("an accept loop does not answer".into()) }
+    }
+
+    /// Problems that an operator should know of, a sentence each.
+    fn notes(&self) -> Vec<String> {
+        let mut notes: Vec<String> = self.supervised().filter_map(Supervised::note).collect();
+        notes.extend(log::problem());
+        let conditions = self.conditions();
+        notes.extend(conditions.reload_error.iter().map(|error| {
+            format!("the last reload failed, and the configuration before it stays in force, except for a valid new CA: {error}")
+        }));
+        notes.extend(conditions.waiting.values().cloned());
+        notes.extend(self.missing_addresses());
+        notes.extend(self.store.notes());
+        notes.extend(self.gossip.get().into_iter().flat_map(Gossip::notes));
+        let looped = self.proxy.stats().looped_connections;
+        if looped > 0 {
+            notes.push(format!(
+                "{looped} connections came back to this agent: one of its endpoints leads to it through another agent"
+            ));
+        }
+        let names: &BTreeMap<String, String> = &self.unresolved.borrow().names;
+        notes.extend(names.iter().map(|(name, reason)| format!("{name} cannot be resolved: {reason}")));
+        notes.extend(conditions.ca.note());
+        notes
+    }
+}
+
+impl admin::Backend for AdminBackend {
+    fn healthy(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(self.check_health())
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        if self.routing.borrow().has_available_upstream() { Ok(()) } else { Err("no upstream answers".into()) }
+    }
+
+    fn status(&self) -> BoxFuture<'_, Result<Status, String>> {
+        Box::pin(async {
+            let engine = self.engine_status().await?;
+            let config = self.config.load();
+            let mut notes = engine.notes;
+            notes.extend(self.notes());
+            Ok(Status {
+                node: config.node.clone(),
+                role: super::role(&config),
+                cluster: config.cluster.clone(),
+                cluster_size: engine.cluster_size,
+                version: env!("CARGO_PKG_VERSION").into(),
+                listen: self.addresses.proxy.clone(),
+                server_name: config.server_name.clone(),
+                admin: self.addresses.admin,
+                gossip: self.gossip.get().and_then(Gossip::advertised).or(self.addresses.gossip),
+                seeds: config.gossip.iter().flat_map(|gossip| &gossip.seeds).map(ToString::to_string).collect(),
+                keys: self.gossip.get().into_iter().flat_map(Gossip::key_ids).map(|id| id.to_string()).collect(),
+                isolated: self.gossip.get().is_some_and(|gossip| gossip.stats().isolated.get() > 0),
+                started_s_ago: self.world.clock.now().since(Moment::START).as_secs_f64(),
+                upstreams: engine.endpoints.into_iter().map(|upstream| upstream_status(upstream, &*self.world.prober)).collect(),
+                peers: self.gossip.get().into_iter().flat_map(Gossip::members).map(peer_status).collect(),
+                notes,
+            })
+        })
+    }
+
+    fn metrics(&self) -> BoxFuture<'_, Result<Metrics, String>> {
+        Box::pin(async {
+            // Panics are counted for the process only where the agent has it for itself. In a simulation many agents share one.
+            let process = if supervise::panics().is_some() { ProcessStats::read().await } else { None };
+            Ok(self.collect(&self.engine_status().await?, process))
+        })
+    }
+
+    fn peers(&self) -> BoxFuture<'_, Result<Vec<PeerStatus>, String>> {
+        Box::pin(async {
+            let gossip = self.gossip.get().ok_or_else(|| ListError::NotRunning.to_string())?;
+            let members = gossip.all_members().await.map_err(|error| error.to_string())?;
+            Ok(members.into_iter().map(peer_status).collect())
+        })
+    }
+
+    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, RemovalError>> {
+        Box::pin(async move {
+            let gossip = self.gossip.get().ok_or_else(|| RemovalError::Unavailable(ForgetError::NotRunning.to_string()))?;
+            match gossip.forget(removal).await {
+                Ok(AcceptedRemoval { name, generation, is_new: true }) => {
+                    Ok(format!("{name} is removed up to generation {generation}"))
+                }
+                Ok(AcceptedRemoval { name, .. }) => Ok(format!("{name} was removed already")),
+                Err(error @ ForgetError::NotRunning) => Err(RemovalError::Unavailable(error.to_string())),
+                Err(error) => Err(RemovalError::Rejected(error.to_string())),
+            }
+        })
+    }
+
+    fn node_name(&self) -> String {
+        self.config.load().node.clone()
+    }
+
+    fn has_address(&self, ip: IpAddr) -> bool {
+        self.world.datagram.source_address_for(SocketAddr::new(ip, 9)).is_ok_and(|source| source == ip)
+    }
+}
+
+fn upstream_status(mut upstream: Explanation, prober: &dyn Prober) -> UpstreamStatus {
+    if upstream.state == HealthState::Draining
+        && let Some(problem) = prober.validity_problem(upstream.endpoint)
+    {
+        upstream.reasons.push(problem.clone());
+        upstream.reason = problem;
+    }
+    UpstreamStatus {
+        endpoint: upstream.endpoint,
+        state: upstream.state,
+        reason: upstream.reason,
+        unreachable: upstream.unreachable,
+        sources: upstream.sources,
+        rtt_ms: upstream.rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
+        cluster_connections: upstream.cluster_connections,
+        connections: upstream.connections,
+        best: upstream.best,
+        eligible: upstream.eligible,
+        reasons: upstream.reasons,
+    }
+}
+
+fn peer_status(member: MemberStatus) -> PeerStatus {
+    PeerStatus {
+        node: member.node.to_string(),
+        name: member.name,
+        role: member.role,
+        core: member.core,
+        agent: member.agent,
+        apiserver: member.apiserver,
+        address: member.address,
+        alive: member.alive,
+        rtt_ms: member.rtt_ms,
+        last_heard_s: member.last_heard_s,
+        generation: member.generation,
+        endpoints: member.endpoints,
+        version: member.info.as_ref().map(|info| info.version.clone()),
+        keys: member.info.iter().flat_map(|info| &info.keys).map(ToString::to_string).collect(),
+        full_keyring: member.info.as_ref().map(|info| info.full_keyring),
+        connections: member.connections,
+        away_s: member.away_s,
+    }
+}

@@ -1,0 +1,420 @@
+//! The peer cache: a sealed file with what a node needs in order to find its cluster again when no seed answers.
+//!
+//! The engine contributes the verified endpoints and the size of the cluster, and gossip its [`SavedState`]. A task of its own
+//! reads and writes the file, so a slow disk delays nothing else. A cache that cannot be read is reported and treated as empty.
+//! The keyring may be the wrong one, so such a file stays until there is something to store, and each new keyring is tried on it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use crate::engine::event::CachedEndpoint;
+use crate::engine::{Endpoint, Event, NodeId};
+use crate::gossip::crypto::{open_file, seal_file};
+use crate::gossip::{Keyring, SavedState};
+use crate::supervise::Supervised;
+use crate::world::{Store, WallClock};
+
+/// The file, in the state directory.
+const FILE: &str = "peers";
+const MAX_FILE: usize = 1024 * 1024;
+/// Minimum time between two writes, unless the keys or the set of endpoints have changed.
+const WRITE_INTERVAL: Duration = Duration::from_secs(5);
+/// How long gossip waits for the file at the start, and the agent for the last write.
+pub(super) const DISK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The content of the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Content {
+    endpoints: Vec<StoredEndpoint>,
+    gossip: SavedState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct StoredEndpoint {
+    endpoint: Endpoint,
+    /// The node that named it.
+    node: Option<NodeId>,
+    /// When it was last verified, in milliseconds since 1970.
+    verified: u64,
+}
+
+/// What the driver has handed over so far.
+#[derive(Clone, Default)]
+struct Inputs {
+    keyring: Option<Keyring>,
+    endpoints: Option<Vec<StoredEndpoint>>,
+    cluster_size: Option<u32>,
+}
+
+/// See the module.
+pub(super) struct PeerCache {
+    store: Arc<dyn Store>,
+    wall: Arc<dyn WallClock>,
+    file: PathBuf,
+    cluster: String,
+    inputs: watch::Sender<Inputs>,
+    /// Shared with gossip, which waits until the file has been read.
+    pub(super) gossip: watch::Sender<Option<SavedState>>,
+    closed: CancellationToken,
+    pub(super) task: Supervised,
+}
+
+impl PeerCache {
+    pub(super) fn new(store: Arc<dyn Store>, wall: Arc<dyn WallClock>, state_dir: &Path, cluster: &str) -> PeerCache {
+        PeerCache {
+            store,
+            wall,
+            file: state_dir.join(FILE),
+            cluster: cluster.to_owned(),
+            inputs: watch::Sender::default(),
+            gossip: watch::Sender::default(),
+            closed: CancellationToken::new(),
+            task: Supervised::new("cache"),
+        }
+    }
+
+    /// The file is read with the first keyring, and sealed again at once with each other one.
+    pub(super) fn set_keyring(&self, keyring: Keyring) {
+        self.inputs.send_modify(|inputs| inputs.keyring = Some(keyring));
+    }
+
+    /// The next start may need what the last one knew, so an empty list replaces nothing.
+    pub(super) fn save_endpoints(&self, endpoints: &[CachedEndpoint], cluster_size: u32) {
+        let now = self.wall.unix_millis();
+        let stored = |&CachedEndpoint { endpoint, node, age }: &CachedEndpoint| {
+            let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+            StoredEndpoint { endpoint, node, verified: now.saturating_sub(age) }
+        };
+        self.inputs.send_modify(|inputs| {
+            inputs.cluster_size = Some(cluster_size);
+            if !endpoints.is_empty() {
+                inputs.endpoints = Some(endpoints.iter().map(stored).collect());
+            }
+        });
+    }
+
+    /// Removes an endpoint that the engine has removed, even if it is the last one.
+    pub(super) fn forget(&self, endpoint: Endpoint) {
+        self.inputs.send_modify(|inputs| {
+            if let Some(endpoints) = &mut inputs.endpoints {
+                endpoints.retain(|stored| stored.endpoint != endpoint);
+            }
+        });
+    }
+
+    /// Lets [`PeerCache::run`] write the last changes and end.
+    pub(super) fn close(&self) {
+        self.closed.cancel();
+    }
+
+    /// Reads the file, and then keeps it up to date. [`Event::Cached`] is sent before gossip can send any event, unless
+    /// the disk is slow.
+    pub(super) async fn run(self: Arc<Self>, events: mpsc::Sender<Event>) {
+        let work = || async {
+            if let Some(Some((content, keyring))) = self.closed.run_until_cancelled(self.load(&events)).await {
+                self.keep_written(content, keyring).await;
+            }
+        };
+        self.task.run(work).await;
+    }
+
+    /// Hands the content of the file over. Returns it and the keyring, when the file may be replaced.
+    async fn load(&self, events: &mpsc::Sender<Event>) -> Option<(Content, Keyring)> {
+        let (mut inputs, mut gossip) = (self.inputs.subscribe(), self.gossip.subscribe());
+        let is_first_run = gossip.borrow().is_none();
+        loop {
+            let keyring = inputs.wait_for(|inputs| inputs.keyring.is_some()).await.ok()?.keyring.clone()?;
+            let read = self.read(&keyring).await;
+            let (is_readable, content) = (read.is_some(), read.unwrap_or_default());
+            if is_first_run {
+                // Fails only after the driver has ended.
+                let _ = events.send(self.event(&content)).await;
+                self.release_gossip(content.gossip.clone());
+            }
+            let has_other_keys = |inputs: &Inputs| inputs.keyring.as_ref().is_some_and(|new| new.key_ids() != keyring.key_ids());
+            let may_replace = is_readable
+                || tokio::select! {
+                    biased;
+                    new = inputs.wait_for(|new| new.endpoints.is_some() || has_other_keys(new)) => new.ok()?.endpoints.is_some(),
+                    _ = gossip.wait_for(|saved| saved.as_ref().is_some_and(|saved| !saved.items.is_empty())) => true,
+                };
+            if may_replace {
+                return Some((content, keyring));
+            }
+        }
+    }
+
+    /// Lets gossip start with this state, unless it has started already.
+    fn release_gossip(&self, state: SavedState) {
+        if self.gossip.borrow().is_none() {
+            self.gossip.send_replace(Some(state));
+        }
+    }
+
+    /// [`None`] if there is a file that cannot be used.
+    async fn read(&self, keyring: &Keyring) -> Option<Content> {
+        let mut reading = self.store.read(&self.file, MAX_FILE);
+        let read = match timeout(DISK_TIMEOUT, &mut reading).await {
+            Ok(read) => read,
+            Err(_) => {
+                warn!(path = %self.file.display(), "the peer cache has not been read in time; gossip starts without it");
+                self.release_gossip(SavedState::default());
+                reading.await
+            }
+        };
+        let reason = match read {
+            Ok(bytes) => match open_file(&bytes, keyring, &self.cluster) {
+                Ok(content) => return Some(content),
+                Err(error) => error.to_string(),
+            },
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Some(Content::default()),
+            Err(error) => error.to_string(),
+        };
+        warn!(path = %self.file.display(), reason, "the peer cache is ignored");
+        None
+    }
+
+    fn event(&self, content: &Content) -> Event {
+        let now = self.wall.unix_millis();
+        let cached = |&StoredEndpoint { endpoint, node, verified }: &StoredEndpoint| {
+            // If the clock went back, the endpoint was verified just now.
+            CachedEndpoint { endpoint, node, age: Duration::from_millis(now.saturating_sub(verified)) }
+        };
+        Event::Cached { endpoints: content.endpoints.iter().map(cached).collect(), cluster_size: content.gossip.cluster_size }
+    }
+
+    async fn keep_written(&self, mut written: Content, mut sealed_with: Keyring) {
+        let (mut inputs, mut gossip) = (self.inputs.subscribe(), self.gossip.subscribe());
+        let mut next_write = Instant::now();
+        loop {
+            let is_last = self.closed.is_cancelled();
+            let Inputs { keyring, endpoints, cluster_size } = inputs.borrow_and_update().clone();
+            let keyring = keyring.unwrap_or_else(|| sealed_with.clone());
+            let cluster_size = cluster_size.unwrap_or(written.gossip.cluster_size);
+            let latest = Content {
+                endpoints: endpoints.unwrap_or_else(|| written.endpoints.clone()),
+                gossip: SavedState { cluster_size, ..gossip.borrow_and_update().clone().unwrap_or_default() },
+            };
+            let names = |content: &Content| content.endpoints.iter().map(|one| (one.endpoint, one.node)).collect::<Vec<_>>();
+            let is_urgent = keyring.key_ids() != sealed_with.key_ids() || names(&latest) != names(&written);
+            if is_urgent || latest != written && (is_last || Instant::now() >= next_write) {
+                // The store reports and repeats a failed write.
+                let _ = self.store.write(&self.file, &seal_file(&latest, &keyring, &self.cluster)).await;
+                (written, sealed_with, next_write) = (latest.clone(), keyring, Instant::now() + WRITE_INTERVAL);
+            }
+            if is_last {
+                return;
+            }
+            tokio::select! {
+                _ = inputs.changed() => {}
+                _ = gossip.changed() => {}
+                () = self.closed.cancelled() => {}
+                () = sleep_until(next_write), if latest != written => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, SocketAddr};
+    use std::sync::atomic::Ordering;
+
+    use proptest::prelude::*;
+    use tokio::task::JoinHandle;
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::world::testing::{Disk, Wall, released_samples};
+
+    const CLUSTER: &str = "test";
+    const SECOND: Duration = Duration::from_secs(1);
+
+    struct Machine {
+        disk: Arc<Disk>,
+        wall: Arc<Wall>,
+        keyring: Keyring,
+    }
+
+    impl Machine {
+        fn new() -> Machine {
+            Machine { disk: Arc::default(), wall: Arc::default(), keyring: Keyring::random() }
+        }
+
+        /// A running cache, its task, and what it has read.
+        async fn start(&self) -> (Arc<PeerCache>, JoinHandle<()>, Event) {
+            let cache = Arc::new(PeerCache::new(self.disk.clone(), self.wall.clone(), Path::new("/state"), CLUSTER));
+            let (sender, mut events) = mpsc::channel(1);
+            let task = tokio::spawn(cache.clone().run(sender));
+            cache.set_keyring(self.keyring.clone());
+            (cache, task, events.recv().await.unwrap())
+        }
+
+        fn on_disk(&self, keyring: &Keyring) -> Option<Content> {
+            open_file(&self.disk.file(FILE)?, keyring, CLUSTER).ok()
+        }
+
+        /// Saves one endpoint, and returns the port of the one that is on disk 100 ms later.
+        async fn save(&self, cache: &PeerCache, port: u16) -> u16 {
+            cache.save_endpoints(&[endpoint(port)], 3);
+            sleep(SECOND / 10).await;
+            self.on_disk(&self.keyring).unwrap().endpoints[0].endpoint.addr().port()
+        }
+    }
+
+    fn endpoint(port: u16) -> CachedEndpoint {
+        CachedEndpoint { endpoint: SocketAddr::from(([10, 0, 0, 1], port)).into(), node: Some(NodeId::of("cp")), age: SECOND }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_next_start_gets_the_last_changes_of_the_engine_and_of_gossip() {
+        let machine = Machine::new();
+        let (cache, task, _) = machine.start().await;
+        machine.save(&cache, 1).await;
+        cache.save_endpoints(&[endpoint(1)], 4);
+        let saved = SavedState { items: vec![b"signed".to_vec()], ..SavedState::default() };
+        cache.gossip.send_replace(Some(saved.clone()));
+        cache.close();
+        task.await.unwrap();
+        sleep(10 * SECOND).await;
+        let (cache, _task, event) = machine.start().await;
+        assert_eq!(event, Event::Cached { endpoints: vec![CachedEndpoint { age: 11 * SECOND, ..endpoint(1) }], cluster_size: 4 });
+        assert_eq!(*cache.gossip.borrow(), Some(SavedState { cluster_size: 4, ..saved }));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_endpoints_are_written_at_once_and_fresh_times_are_not() {
+        let machine = Machine::new();
+        let (cache, ..) = machine.start().await;
+        for _ in 0..100 {
+            machine.save(&cache, 1).await;
+        }
+        let writes = machine.disk.writes.load(Ordering::Relaxed);
+        assert!((2..=3).contains(&writes), "{writes} writes in ten seconds");
+        assert_eq!(machine.save(&cache, 2).await, 2);
+        cache.save_endpoints(&[], 3);
+        sleep(10 * SECOND).await;
+        assert_eq!(machine.on_disk(&machine.keyring).unwrap().endpoints.len(), 1, "an empty list replaces nothing");
+        cache.forget(endpoint(2).endpoint);
+        sleep(SECOND / 10).await;
+        assert_eq!(
+            machine.on_disk(&machine.keyring).unwrap().endpoints,
+            [],
+            "a removed endpoint does not return at the next start"
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_disk_delivers_the_endpoints_late_and_does_not_delay_gossip() {
+        let machine = Machine::new();
+        let (cache, ..) = machine.start().await;
+        machine.save(&cache, 1).await;
+        *machine.disk.read_time.lock().unwrap() = 2 * DISK_TIMEOUT;
+        let (cache, _task, event) = machine.start().await;
+        assert!(matches!(event, Event::Cached { endpoints, .. } if endpoints.len() == 1));
+        assert_eq!(*cache.gossip.borrow(), Some(SavedState::default()), "gossip has started without the file");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_write_keeps_the_old_file_and_later_ones_succeed() {
+        let machine = Machine::new();
+        let (cache, ..) = machine.start().await;
+        machine.save(&cache, 1).await;
+        *machine.disk.full.lock().unwrap() = true;
+        assert_eq!(machine.save(&cache, 2).await, 1);
+        *machine.disk.full.lock().unwrap() = false;
+        assert_eq!(machine.save(&cache, 3).await, 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_keyring_seals_the_file_at_once() {
+        let (machine, next) = (Machine::new(), Keyring::random());
+        let (cache, ..) = machine.start().await;
+        machine.save(&cache, 1).await;
+        cache.set_keyring(next.clone());
+        sleep(SECOND / 100).await;
+        assert!(machine.on_disk(&next).is_some() && machine.on_disk(&machine.keyring).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wrong_keyring_destroys_nothing_until_there_is_something_to_store() {
+        let machine = Machine::new();
+        machine.save(&machine.start().await.0, 1).await;
+        let wrong = Machine { keyring: Keyring::random(), disk: machine.disk.clone(), wall: machine.wall.clone() };
+        let (cache, ..) = wrong.start().await;
+        cache.save_endpoints(&[], 1);
+        sleep(10 * SECOND).await;
+        assert_eq!(machine.on_disk(&machine.keyring).unwrap().endpoints.len(), 1);
+        assert_eq!(wrong.save(&cache, 2).await, 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unreadable_cache_is_treated_as_empty() {
+        let machine = Machine::new();
+        let content = Content { gossip: SavedState { cluster_size: 9, ..SavedState::default() }, ..Content::default() };
+        let good = seal_file(&content, &machine.keyring, CLUSTER);
+        let changed = |place: usize| [&good[..place], &[good[place] ^ 3], &good[place + 1..]].concat();
+        let files = [
+            ("intact", good.clone(), 9),
+            ("truncated", good[..good.len() - 1].to_vec(), 0),
+            ("half a header", good[..3].to_vec(), 0),
+            ("empty", Vec::new(), 0),
+            ("corrupt", changed(50), 0),
+            ("later format", changed(8), 0),
+            ("zeros", vec![0; 1_000_000], 0),
+            ("other cluster", seal_file(&content, &machine.keyring, "another"), 0),
+            ("other key", seal_file(&content, &Keyring::random(), CLUSTER), 0),
+        ];
+        for (what, file, cluster_size) in files {
+            machine.disk.put(FILE, file);
+            assert_eq!(machine.start().await.2, Event::Cached { endpoints: Vec::new(), cluster_size }, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_cache_with_the_maximum_number_of_workers_can_be_read_again() {
+        let keyring = Keyring::random();
+        let key = keyring.key_ids()[0];
+        let workers = (0..16_384_u32).map(|number| {
+            let addr = SocketAddr::from((Ipv4Addr::from_bits(0x0a00_0000 + number), 7447));
+            (NodeId::of(&format!("node-{number}")), addr, key)
+        });
+        let content =
+            Content { gossip: SavedState { workers: workers.collect(), ..SavedState::default() }, ..Content::default() };
+        assert!(open_file(&seal_file(&content, &keyring, CLUSTER), &keyring, CLUSTER) == Ok(content));
+    }
+
+    #[test]
+    fn the_cache_of_each_release_can_be_read() {
+        for release in released_samples() {
+            let read = |name| std::fs::read(release.join(name)).unwrap();
+            let keyring = Keyring::parse(&read("reader-keyring")).unwrap();
+            let Content { endpoints, gossip } = open_file(&read(FILE), &keyring, "sample").unwrap();
+            assert_eq!(
+                (endpoints[0].endpoint.to_string(), endpoints[0].node),
+                ("10.0.0.11:6443".into(), Some(NodeId::of("cp-1")))
+            );
+            assert_eq!((gossip.cluster_size, gossip.items.len()), (3, 2), "a record and a removal");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bytes_are_no_cache(mut file in proptest::collection::vec(any::<u8>(), 0..300), framed in any::<bool>()) {
+            let keyring = Keyring::random();
+            if framed {
+                let length = file.len().min(30);
+                file[..length].copy_from_slice(&seal_file(&Content::default(), &keyring, CLUSTER)[..length]);
+            }
+            prop_assert!(open_file::<Content>(&file, &keyring, CLUSTER).is_err());
+        }
+    }
+}

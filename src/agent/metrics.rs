@@ -1,0 +1,392 @@
+//! Collects the metrics of a scrape. The proxy and gossip add their own. This file adds those of the agent, and those of endpoints,
+//! whose labels only the engine knows.
+//!
+//! Nothing on the data path waits for a scrape, and the series of an endpoint end when the engine no longer knows it.
+//! `docs/METRICS.md` lists the metrics; a test compares the page with a scrape.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use super::WaitingFor;
+use super::backend::AdminBackend;
+use super::counters::Counters;
+use super::driver::EngineStatus;
+use crate::admin::Backend as _;
+use crate::engine::event::{HealthState, ResetReason};
+use crate::engine::{Endpoint, Explanation};
+use crate::gossip;
+use crate::log;
+use crate::metrics::{Kind, Metrics};
+use crate::proxy::{DialOutcome, ProxyStats, UpstreamCounts};
+use crate::supervise::{self, Supervised};
+use crate::world::real::ProcessStats;
+use crate::world::real::forward::{PIPES, PipeStats};
+
+const HEALTH_STATES: [HealthState; 5] =
+    [HealthState::Ready, HealthState::Draining, HealthState::Unverified, HealthState::Suspect, HealthState::Down];
+
+impl AdminBackend {
+    /// All metrics; those of the process only where `process` is given.
+    pub(super) fn collect(&self, engine: &EngineStatus, process: Option<ProcessStats>) -> Metrics {
+        let mut metrics = Metrics::default();
+        let proxy = self.proxy.stats();
+        self.add_agent(&mut metrics, engine);
+        self.add_faults(&mut metrics, &proxy);
+        proxy.add_client_metrics(&mut metrics);
+        let expiry = self.world.prober.certificate_expiry();
+        add_upstreams(&mut metrics, &engine.endpoints, &proxy, &self.counters, &expiry);
+        if self.config.load().gossip.is_some() {
+            gossip::add_metrics(&mut metrics, self.gossip.get(), self.world.wall.unix_millis());
+        }
+        if let Some(process) = process {
+            add_process(&mut metrics, &process);
+            add_pipes(&mut metrics, PIPES.stats());
+        }
+        metrics
+    }
+
+    fn add_agent(&self, metrics: &mut Metrics, engine: &EngineStatus) {
+        let version = [env!("CARGO_PKG_VERSION").to_owned()];
+        metrics.add(
+            Kind::Gauge,
+            "prismesh_build_info",
+            "Always 1; the label is the agent's version",
+            ["version"],
+            [(version, 1.0)],
+        );
+        metrics.gauge("prismesh_ready", "1 if an endpoint is ready or draining, else 0", self.ready().is_ok());
+        let help = "Nodes in the cluster, this one included, as far as this node knows";
+        metrics.gauge("prismesh_cluster_size", help, u64::from(engine.cluster_size));
+        let conditions = self.conditions();
+        let help = "1 if no CA is in force, so that apiservers cannot be verified, else 0";
+        metrics.gauge("prismesh_ca_missing", help, !conditions.ca.in_force);
+        let help = "1 if the file of a CA that is configured, or was in force, cannot be read, else 0";
+        metrics.gauge("prismesh_ca_unreadable", help, conditions.ca.problem.is_some());
+        let waiting = WaitingFor::ALL.map(|what| ([what.as_str().to_owned()], conditions.waiting.contains_key(&what)));
+        metrics.add(
+            Kind::Gauge,
+            "prismesh_waiting",
+            "1 for each thing that the agent waits for while it serves, else 0",
+            ["for"],
+            waiting,
+        );
+        let help = "Reloads of the configuration that failed";
+        metrics.counter("prismesh_reload_failures_total", help, conditions.reload_failures);
+        let unresolved = self.unresolved.borrow();
+        let help = "Names whose last look-up failed in an address family. Their last known addresses stay in use";
+        metrics.gauge("prismesh_names_unresolved", help, unresolved.names.len() as u64);
+        metrics.counter(
+            "prismesh_name_lookup_failures_total",
+            "Failed look-ups, one for each address family",
+            unresolved.failures,
+        );
+    }
+
+    fn add_faults(&self, metrics: &mut Metrics, proxy: &ProxyStats) {
+        let help = "1 if the last write of a file in the state directory failed, else 0";
+        metrics.gauge("prismesh_state_write_failing", help, self.store.is_failing());
+        metrics.counter("prismesh_state_write_failures_total", "Failed writes to the state directory", self.store.failures());
+        let events = self.counters.engine_events.load(Ordering::Relaxed);
+        metrics.counter("prismesh_engine_events_total", "Events that the policy engine has handled", events);
+        let help = "Events of the proxy that were dropped because the policy engine was busy";
+        metrics.counter("prismesh_events_dropped_total", help, proxy.events_dropped);
+        metrics.counter("prismesh_panics_total", "Panics of the agent's tasks", self.panics(proxy));
+        let not_started = self.gossip.get().is_none().then(|| (["gossip".to_owned()], 0));
+        let restarts = self.supervised().map(|task| ([task.name().to_owned()], task.restarts())).chain(not_started);
+        metrics.add(
+            Kind::Counter,
+            "prismesh_task_restarts_total",
+            "Restarts of a task that panicked or ended",
+            ["task"],
+            restarts,
+        );
+        metrics.counter("prismesh_log_lines_dropped_total", "Log lines that could not be queued or written", log::dropped());
+        let rejections = self.rejections.counts().map(|(reason, count)| ([reason.to_owned()], count));
+        let help = "Connections and requests that the admin port rejected";
+        metrics.add(Kind::Counter, "prismesh_admin_rejections_total", help, ["reason"], rejections);
+    }
+
+    /// The panics of the process; where agents share a process, as in simulations, those of this agent's tasks.
+    fn panics(&self, proxy: &ProxyStats) -> u64 {
+        let of_tasks = || self.supervised().map(Supervised::panics).sum::<u64>();
+        supervise::panics().unwrap_or_else(|| proxy.panics + of_tasks() + self.counters.probe_panics.load(Ordering::Relaxed))
+    }
+}
+
+fn add_upstreams(
+    metrics: &mut Metrics,
+    upstreams: &[Explanation],
+    proxy: &ProxyStats,
+    counters: &Counters,
+    certificate_expiry: &BTreeMap<Endpoint, i64>,
+) {
+    const LABELS: [&str; 2] = ["endpoint", "source"];
+    let none = UpstreamCounts::default();
+    let counts = |upstream: &Explanation| proxy.upstreams.get(&upstream.endpoint).unwrap_or(&none);
+
+    let help = "1 for the endpoint's health state, 0 for the other states";
+    let states = series_of(upstreams, |upstream| HEALTH_STATES.map(|state| (state.as_str(), upstream.state == state)));
+    metrics.add(Kind::Gauge, "prismesh_upstream_state", help, ["endpoint", "source", "state"], states);
+    let best = upstreams.iter().map(|upstream| (labels(upstream), upstream.best));
+    let help = "1 for each endpoint of the best-ranked group, which gets the new connections, else 0";
+    metrics.add(Kind::Gauge, "prismesh_upstream_best", help, LABELS, best);
+    let open = upstreams.iter().map(|upstream| (labels(upstream), u64::from(counts(upstream).open)));
+    metrics.add(Kind::Gauge, "prismesh_upstream_connections", "Established connections of this node", LABELS, open);
+    let all = upstreams.iter().filter_map(|upstream| Some((labels(upstream), u64::from(upstream.cluster_connections?))));
+    let help = "Established connections of all nodes, as they report them";
+    metrics.add(Kind::Gauge, "prismesh_upstream_cluster_connections", help, LABELS, all);
+    let round_trips = upstreams.iter().filter_map(|upstream| Some((labels(upstream), upstream.rtt?.as_secs_f64())));
+    metrics.add(Kind::Gauge, "prismesh_upstream_round_trip_seconds", "Estimated round trip", LABELS, round_trips);
+    let expiry = upstreams.iter().filter_map(|one| Some((labels(one), *certificate_expiry.get(&one.endpoint)? as f64)));
+    let help = "When the certificate that the endpoint showed last expires, in seconds since 1970";
+    metrics.add(Kind::Gauge, "prismesh_upstream_certificate_expiry_timestamp_seconds", help, LABELS, expiry);
+
+    let dials = series_of(upstreams, |upstream| {
+        DialOutcome::ALL.map(|outcome| (outcome.as_str(), counts(upstream).dials.get(&outcome).copied().unwrap_or(0)))
+    });
+    metrics.add(
+        Kind::Counter,
+        "prismesh_upstream_dials_total",
+        "Connection attempts for clients",
+        ["endpoint", "source", "outcome"],
+        dials,
+    );
+    let failures = series_of(upstreams, |one| [("timed_out", counts(one).no_first_byte), ("closed", counts(one).closed_early)]);
+    let help = "Connection attempts that connected and got no answer";
+    metrics.add(Kind::Counter, "prismesh_upstream_first_byte_failures_total", help, ["endpoint", "source", "reason"], failures);
+    let durations = upstreams.iter().map(|one| (labels(one), counters.upstream(one.endpoint).dial_durations));
+    let help = "Time in which connection attempts for clients connected";
+    metrics.add(Kind::Histogram, "prismesh_upstream_dial_duration_seconds", help, LABELS, durations);
+    let probes = series_of(upstreams, |upstream| counters.upstream(upstream.endpoint).probes);
+    metrics.add(
+        Kind::Counter,
+        "prismesh_upstream_probes_total",
+        "Finished health checks",
+        ["endpoint", "source", "outcome"],
+        probes,
+    );
+    let bytes = series_of(upstreams, |upstream| {
+        [("to_upstream", counts(upstream).to_upstream), ("to_client", counts(upstream).to_client)]
+    });
+    metrics.add(Kind::Counter, "prismesh_upstream_bytes_total", "Bytes forwarded", ["endpoint", "source", "direction"], bytes);
+    let resets = series_of(upstreams, |upstream| {
+        ResetReason::ALL.map(|reason| (reason.as_str(), counts(upstream).resets.get(&reason).copied().unwrap_or(0)))
+    });
+    let help = "Established connections that the agent reset";
+    metrics.add(Kind::Counter, "prismesh_upstream_resets_total", help, ["endpoint", "source", "reason"], resets);
+}
+
+/// The values of the labels `endpoint` and `source`.
+fn labels(upstream: &Explanation) -> [String; 2] {
+    [upstream.endpoint.to_string(), upstream.sources.first().map_or("", |source| source.as_str()).to_owned()]
+}
+
+/// For each upstream one series for each value of a third label.
+fn series_of<'a, V, S: IntoIterator<Item = (&'static str, V)>>(
+    upstreams: &'a [Explanation],
+    values: impl Fn(&'a Explanation) -> S,
+) -> impl Iterator<Item = ([String; 3], V)> {
+    upstreams.iter().flat_map(move |upstream| {
+        let [endpoint, source] = labels(upstream);
+        values(upstream).into_iter().map(move |(label, value)| ([endpoint.clone(), source.clone(), label.to_owned()], value))
+    })
+}
+
+/// The metrics that Prometheus' client libraries export for each process, under their usual names.
+fn add_process(metrics: &mut Metrics, process: &ProcessStats) {
+    metrics.counter("process_cpu_seconds_total", "CPU time of user and system in seconds", process.cpu_seconds);
+    metrics.gauge("process_resident_memory_bytes", "Resident memory in bytes", process.resident_bytes);
+    metrics.gauge("process_open_fds", "Open file descriptors", process.open_fds);
+    metrics.gauge("process_max_fds", "Limit of open file descriptors", process.max_fds);
+    let help = "When the process started, in seconds since 1970";
+    metrics.gauge("process_start_time_seconds", help, process.start_time_seconds);
+}
+
+fn add_pipes(metrics: &mut Metrics, pipes: PipeStats) {
+    metrics.counter(
+        "prismesh_spliced_bytes_total",
+        "Bytes that were forwarded through pipes, without a copy",
+        pipes.spliced_bytes,
+    );
+    metrics.gauge("prismesh_pipes_in_use", "Pipes that hold bytes for a slow receiver", pipes.in_use);
+    metrics.gauge("prismesh_max_pipes", "Limit of pipes. While all are in use, large transfers are copied", pipes.limit);
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::collections::BTreeSet;
+    use std::io;
+    use std::net::SocketAddr;
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::agent::{Agent, CaStatus, Sockets};
+    use crate::config::{Config, Layer, Origin, Setting, Sources};
+    use crate::engine::Source;
+    use crate::gossip::Keyring;
+    use crate::metrics::{Family, Format};
+    use crate::world::testing::Unused;
+    use crate::world::{BoxFuture, Clock, DatagramSocket, Listener, Received, Stream, World};
+
+    const PAGE: &str = include_str!("../../docs/METRICS.md");
+
+    /// A socket on which nothing arrives.
+    struct IdleSocket;
+
+    impl Listener for IdleSocket {
+        fn local_addr(&self) -> io::Result<SocketAddr> {
+            Ok(SocketAddr::from(([127, 0, 0, 1], 7445)))
+        }
+
+        fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
+            Box::pin(std::future::pending())
+        }
+
+        fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>> {
+            Ok(None)
+        }
+    }
+
+    impl DatagramSocket for IdleSocket {
+        fn local_addr(&self) -> io::Result<SocketAddr> {
+            Ok(SocketAddr::from(([127, 0, 0, 1], 7447)))
+        }
+
+        fn send<'a>(&'a self, _: SocketAddr, _: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
+            Box::pin(async { Ok(()) })
+        }
+
+        fn receive<'a>(&'a self, _: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>> {
+            Box::pin(std::future::pending())
+        }
+    }
+
+    /// The agent of a control-plane node, which can reach nothing.
+    pub(in crate::agent) async fn agent() -> Agent {
+        let mut flags = Layer::default();
+        let settings = [
+            (Setting::Cluster, "test"),
+            (Setting::Node, "control-1"),
+            (Setting::Apiservers, "10.0.0.1:6443"),
+            (Setting::Keyring, "/etc/prismesh/keyring"),
+        ];
+        for (setting, value) in settings {
+            flags.set(setting, &Origin::Flag(setting), [value]);
+        }
+        let config = Config::load(&Sources { flags, ..Sources::default() }, &Unused).await.unwrap().config;
+        let keyring = Keyring::parse(b"prismesh-full-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n").unwrap();
+        let world = World {
+            datagram: Arc::new(Unused),
+            net: Arc::new(Unused),
+            prober: Arc::new(Unused),
+            resolver: Arc::new(Unused),
+            store: Arc::new(Unused),
+            wall: Arc::new(Unused),
+            clock: Clock::start(),
+        };
+        let gossip: Box<dyn DatagramSocket> = Box::new(IdleSocket);
+        let sockets = Sockets { proxy: vec![Box::new(IdleSocket)], admin: Box::new(IdleSocket), gossip: Some((gossip, keyring)) };
+        Agent::start(config, &world, sockets, 10, |engine| Box::new(engine)).unwrap()
+    }
+
+    pub(in crate::agent) async fn scrape(agent: &Agent) -> Metrics {
+        agent.backend.collect(&agent.backend.engine_status().await.unwrap(), ProcessStats::read().await)
+    }
+
+    #[tokio::test]
+    async fn the_page_lists_the_metrics_that_an_agent_exports() {
+        let row = |Family { name, kind, labels, help, .. }: &Family| {
+            let labels: Vec<String> = labels.iter().map(|label| format!("`{label}`")).collect();
+            format!("| `{name}` | {} | {} | {help} |", kind.as_str(), labels.join(", ")).replace("|  |", "| |")
+        };
+        let exported: Vec<String> = scrape(&agent().await).await.families.iter().map(row).collect();
+        let is_metric = |line: &&str| line.starts_with("| `prismesh_") || line.starts_with("| `process_");
+        let listed: Vec<&str> = PAGE.lines().filter(is_metric).collect();
+        assert_eq!(exported, listed, "left: the rows that docs/METRICS.md should have; right: those that it has");
+    }
+
+    #[tokio::test]
+    async fn the_page_explains_the_values_of_each_label_that_an_agent_exports() {
+        // Their values are addresses, sources and versions.
+        const OTHERS: [&str; 3] = ["endpoint", "source", "version"];
+        for Family { name, labels, series, .. } in scrape(&agent().await).await.families {
+            for (place, label) in labels.iter().enumerate().filter(|(_, label)| !OTHERS.contains(label)) {
+                let exported: BTreeSet<&str> = series.iter().map(|(values, _)| values[place].as_str()).collect();
+                let (_, section) = PAGE.split_once(&format!("\n### `{label}` of `{name}`\n")).unwrap_or_else(|| {
+                    panic!("docs/METRICS.md has no section \"`{label}` of `{name}`\", with {exported:?}");
+                });
+                let section = section.split("\n#").next().unwrap_or_default();
+                let explained = section.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
+                assert_eq!(exported, explained, "{name}: left: the values of {label}; right: those in docs/METRICS.md");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn the_conditions_of_an_agent_are_in_its_metrics() {
+        let agent = agent().await;
+        agent.reload_failed("a test".to_owned());
+        agent.trust_changed(CaStatus { in_force: false, problem: Some("a test".to_owned()) }, None).await;
+        agent.backend.conditions().waiting.insert(WaitingFor::NodeName, "a test".to_owned());
+        let text = scrape(&agent).await.encode(Format::Classic);
+        for line in [
+            concat!("prismesh_build_info{version=\"", env!("CARGO_PKG_VERSION"), "\"} 1"),
+            "prismesh_ready 0",
+            "prismesh_ca_missing 1",
+            "prismesh_ca_unreadable 1",
+            "prismesh_reload_failures_total 1",
+            "prismesh_waiting{for=\"keyring\"} 0",
+            "prismesh_waiting{for=\"node_name\"} 1",
+            "prismesh_upstream_state{endpoint=\"10.0.0.1:6443\",source=\"local\",state=\"ready\"} 0",
+            "prismesh_client_rejections_total{reason=\"queue_full\"} 0",
+            "prismesh_gossip_dropped_total{reason=\"forged\"} 0",
+            "prismesh_gossip_members 1",
+            "prismesh_gossip_last_received_timestamp_seconds 0",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line} is missing in\n{text}");
+        }
+    }
+
+    #[test]
+    fn the_series_of_an_upstream_show_what_was_counted() {
+        let endpoint = Endpoint::from(SocketAddr::from(([10, 0, 0, 1], 6443)));
+        let upstream = Explanation {
+            endpoint,
+            state: HealthState::Draining,
+            sources: vec![Source::Static, Source::Gossip],
+            rtt: Some(Duration::from_micros(400)),
+            cluster_connections: None,
+            connections: 0,
+            eligible: true,
+            best: false,
+            reason: String::new(),
+            unreachable: false,
+            reasons: Vec::new(),
+        };
+        let counts = UpstreamCounts { dials: [(DialOutcome::Connected, 7)].into(), to_client: 12, ..UpstreamCounts::default() };
+        let proxy = ProxyStats { upstreams: [(endpoint, counts)].into(), ..ProxyStats::default() };
+        let counters = Counters::default();
+        counters.count_dial(endpoint, Duration::from_millis(2));
+        let mut metrics = Metrics::default();
+        add_upstreams(&mut metrics, &[upstream], &proxy, &counters, &[(endpoint, 1_900_000_000)].into());
+        let text = metrics.encode(Format::Classic);
+        for (metric, labels, value) in [
+            ("connections", "", "0"),
+            ("dials_total", ",outcome=\"connected\"", "7"),
+            ("dials_total", ",outcome=\"refused\"", "0"),
+            ("dial_duration_seconds_bucket", ",le=\"0.001\"", "0"),
+            ("dial_duration_seconds_bucket", ",le=\"0.0025\"", "1"),
+            ("dial_duration_seconds_count", "", "1"),
+            ("bytes_total", ",direction=\"to_client\"", "12"),
+            ("round_trip_seconds", "", "0.0004"),
+            ("state", ",state=\"draining\"", "1"),
+            ("state", ",state=\"ready\"", "0"),
+            ("certificate_expiry_timestamp_seconds", "", "1900000000"),
+        ] {
+            let line = format!("prismesh_upstream_{metric}{{endpoint=\"10.0.0.1:6443\",source=\"static\"{labels}}} {value}");
+            assert!(text.lines().any(|found| found == line), "{line} is missing in\n{text}");
+        }
+        assert!(!text.contains("prismesh_upstream_cluster_connections{"), "gossip is off:\n{text}");
+    }
+}

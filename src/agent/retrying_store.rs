@@ -1,0 +1,245 @@
+//! A store that repeats failed writes until they succeed, so that a full disk loses nothing that must survive a restart.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::supervise::Supervised;
+use crate::world::{Access, BoxFuture, Store};
+
+/// Pause between two attempts to repeat failed writes.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Passes all calls on to another store, and remembers failed writes. All files that an agent writes go through it.
+pub(super) struct RetryingStore {
+    store: Arc<dyn Store>,
+    /// Files whose last write failed.
+    failed: Mutex<BTreeMap<PathBuf, FailedWrite>>,
+    failures: AtomicU64,
+    /// Notified by each failure.
+    failure: Notify,
+    /// Held during each write, so that a repeated write cannot replace newer content.
+    writing: tokio::sync::Mutex<()>,
+    task: Supervised,
+}
+
+struct FailedWrite {
+    reason: String,
+    content: Vec<u8>,
+}
+
+impl RetryingStore {
+    pub(super) fn new(store: Arc<dyn Store>) -> RetryingStore {
+        RetryingStore {
+            store,
+            failed: Mutex::default(),
+            failures: AtomicU64::new(0),
+            failure: Notify::new(),
+            writing: tokio::sync::Mutex::default(),
+            task: Supervised::new("state"),
+        }
+    }
+
+    /// The task that repeats failed writes.
+    pub(super) fn task(&self) -> &Supervised {
+        &self.task
+    }
+
+    /// Repeats failed writes. Never completes.
+    pub(super) async fn keep_retrying(self: Arc<RetryingStore>) {
+        self.task.run(|| self.retry()).await;
+    }
+
+    async fn retry(&self) {
+        loop {
+            // After a panic of this task there may be failed writes already.
+            while self.is_failing() {
+                sleep(RETRY_INTERVAL).await;
+                self.repeat_writes().await;
+            }
+            self.failure.notified().await;
+        }
+    }
+
+    async fn repeat_writes(&self) {
+        let paths: Vec<PathBuf> = self.failed().keys().cloned().collect();
+        for path in paths {
+            let _writing = self.writing.lock().await;
+            // A newer write may have succeeded meanwhile.
+            let Some(content) = self.failed().get(&path).map(|failed| failed.content.clone()) else { continue };
+            match self.store.write(&path, &content).await {
+                Ok(()) => self.record_success(&path),
+                Err(error) => self.record_failure(&path, error.to_string(), content),
+            }
+        }
+    }
+
+    fn failed(&self) -> MutexGuard<'_, BTreeMap<PathBuf, FailedWrite>> {
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The number of failed writes so far.
+    pub(super) fn failures(&self) -> u64 {
+        self.failures.load(Ordering::Relaxed)
+    }
+
+    /// Whether the last write of any file failed.
+    pub(super) fn is_failing(&self) -> bool {
+        !self.failed().is_empty()
+    }
+
+    /// A sentence for each file that could not be written.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let note = |(path, FailedWrite { reason, .. }): (&PathBuf, &FailedWrite)| {
+            format!(
+                "cannot write {}: {reason}; prismesh tries again. After a restart it would find an old file or none",
+                path.display()
+            )
+        };
+        self.failed().iter().map(note).collect()
+    }
+
+    fn record_failure(&self, path: &Path, reason: String, content: Vec<u8>) {
+        self.failures.fetch_add(1, Ordering::Relaxed);
+        if !self.failed().contains_key(path) {
+            warn!(path = %path.display(), %reason, "cannot write a file; trying again");
+        }
+        self.failed().insert(path.to_owned(), FailedWrite { reason, content });
+        self.failure.notify_one();
+    }
+
+    fn record_success(&self, path: &Path) {
+        if self.failed().remove(path).is_some() {
+            info!(path = %path.display(), "the file is written again");
+        }
+    }
+}
+
+impl Store for RetryingStore {
+    fn read<'a>(&'a self, path: &'a Path, max: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
+        self.store.read(path, max)
+    }
+
+    fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            let attempt = Attempt { store: self, path, bytes, ended: false };
+            let _writing = self.writing.lock().await;
+            let result = self.store.write(path, bytes).await;
+            attempt.end(&result);
+            result
+        })
+    }
+
+    fn mode<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
+        self.store.mode(path)
+    }
+
+    fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
+        self.store.access(path)
+    }
+
+    fn user(&self) -> u32 {
+        self.store.user()
+    }
+}
+
+/// A write under way. If its caller drops it before its end, it counts as failed.
+struct Attempt<'a> {
+    store: &'a RetryingStore,
+    path: &'a Path,
+    bytes: &'a [u8],
+    ended: bool,
+}
+
+impl Attempt<'_> {
+    fn end(mut self, result: &io::Result<()>) {
+        self.ended = true;
+        match result {
+            Ok(()) => self.store.record_success(self.path),
+            Err(error) => self.store.record_failure(self.path, error.to_string(), self.bytes.to_owned()),
+        }
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if !self.ended {
+            self.store.record_failure(self.path, "it took too long".into(), self.bytes.to_owned());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicBool;
+
+    use super::*;
+
+    /// A disk that can be full.
+    #[derive(Default)]
+    struct Disk {
+        full: AtomicBool,
+        files: Mutex<BTreeMap<PathBuf, Vec<u8>>>,
+    }
+
+    impl Store for Disk {
+        fn read<'a>(&'a self, path: &'a Path, _: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
+            let bytes = self.files.lock().expect("whole").get(path).cloned();
+            Box::pin(async move { bytes.ok_or(io::ErrorKind::NotFound.into()) })
+        }
+
+        fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
+            Box::pin(async move {
+                if self.full.load(Ordering::SeqCst) {
+                    return Err(io::ErrorKind::StorageFull.into());
+                }
+                self.files.lock().expect("whole").insert(path.to_owned(), bytes.to_owned());
+                Ok(())
+            })
+        }
+
+        fn mode<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
+            Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_write_is_reported_and_repeated_until_it_succeeds() {
+        let disk = Arc::new(Disk::default());
+        let store = Arc::new(RetryingStore::new(disk.clone()));
+        let retrying = tokio::spawn(store.clone().keep_retrying());
+        let (peers, generation) = (Path::new("/state/peers"), Path::new("/state/generation"));
+        disk.full.store(true, Ordering::SeqCst);
+        store.write(peers, b"old").await.unwrap_err();
+        store.write(generation, b"7").await.unwrap_err();
+        assert_eq!((store.failures(), store.notes().len()), (2, 2));
+        assert!(store.notes()[1].contains("/state/peers"), "{:?}", store.notes());
+        sleep(3 * RETRY_INTERVAL).await;
+        assert!(store.is_failing() && store.failures() > 2);
+        disk.full.store(false, Ordering::SeqCst);
+        store.write(peers, b"new").await.unwrap();
+        assert!(store.is_failing(), "the other file is not written yet");
+        sleep(2 * RETRY_INTERVAL).await;
+        assert!(!store.is_failing());
+        assert_eq!(store.read(peers, 9).await.unwrap(), b"new", "the repeated write does not replace newer content");
+        assert_eq!(store.read(generation, 9).await.unwrap(), b"7");
+        retrying.abort();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_that_its_caller_cancels_counts_as_failed() {
+        let store = RetryingStore::new(Arc::new(Disk::default()));
+        let writing = store.writing.lock().await;
+        let cancelled = tokio::time::timeout(RETRY_INTERVAL, store.write(Path::new("/state/peers"), b"x"));
+        assert!(cancelled.await.is_err());
+        drop(writing);
+        assert!(store.notes()[0].contains("took too long"), "{:?}", store.notes());
+    }
+}

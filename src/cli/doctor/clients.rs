@@ -1,0 +1,77 @@
+//! Checks that the clients on this node use the agent.
+
+use std::fs;
+
+use super::Facts;
+use super::report::{Category, Finding, Level, error, none_of, skipped, warning};
+use crate::cli::kubeconfig::file::{KUBELET, KubeconfigFile, backup_of, of_kube_proxy, was_rewritten};
+use crate::cli::resolve::resolve;
+use crate::engine::Source;
+use crate::world::real::socket_table;
+
+pub(super) async fn check(facts: &Facts) -> Category {
+    let checks = [
+        ("kubelet", "kubelet.conf names the agent or the node's own apiserver", kubelet(facts).await),
+        ("kubelet-rewritten", "kubelet.conf is unchanged since it was pointed", rewritten()),
+        ("kube-proxy", "kube-proxy's ConfigMap names the agent", kube_proxy(facts).await),
+        ("load-balancer", "no program on this node uses the load balancer", load_balancer(facts).await),
+    ];
+    Category::new("clients", checks)
+}
+
+async fn kubelet(facts: &Facts) -> Finding {
+    fs::File::open(KUBELET).map_err(|reason| skipped(format!("{KUBELET}: {reason}")))?;
+    let file = KubeconfigFile::read(KUBELET.as_ref()).await.map_err(|reason| error(format!("{reason:#}")))?;
+    let (status, target) = (facts.status()?, file.target());
+    let local = status.upstreams.iter().filter(|one| one.sources.contains(&Source::Local)).map(|one| one.endpoint.addr());
+    let own: Vec<_> = local.chain(facts.config.iter().flat_map(|config| config.apiservers.clone())).collect();
+    if file.points_at(&status.listen).await {
+        file.check_start_order().map_err(error)?;
+        file.check(&target, Some(status)).await.map_err(|reason| error(format!("it does not work: {reason:#}")))?;
+    } else if !file.points_at(&own).await {
+        file.check_start_order().map_err(skipped)?;
+        return Err(warning(format!("it names {}; run: prismesh kubeconfig point {KUBELET}", target.url())));
+    }
+    Ok(target.url().to_owned())
+}
+
+fn rewritten() -> Finding {
+    if was_rewritten(KUBELET.as_ref()).ok_or_else(|| skipped("it was not pointed"))? {
+        return Err(warning(format!("another program has written it since; run: prismesh kubeconfig point {KUBELET}")));
+    }
+    Ok(String::new())
+}
+
+async fn kube_proxy(facts: &Facts) -> Finding {
+    let path = of_kube_proxy().ok_or_else(|| skipped("found no pod of kube-proxy on this node"))?;
+    let file = KubeconfigFile::read(&path).await.map_err(|reason| error(format!("{reason:#}")))?;
+    let url = file.target().url().to_owned();
+    if file.points_at(&facts.status()?.listen).await {
+        return Ok(url);
+    }
+    Err(warning(format!("it names {url}: it was not patched yet, or `kubeadm upgrade` has reverted it")))
+}
+
+/// A load balancer is one that the configuration names, or a server of kubelet or kube-proxy, now or earlier, that is neither the
+/// agent nor an apiserver.
+async fn load_balancer(facts: &Facts) -> Finding {
+    let status = facts.status()?;
+    let mut addrs = Vec::new();
+    for path in of_kube_proxy().into_iter().chain([KUBELET.into()]).flat_map(|path| [backup_of(&path), path]) {
+        if let Ok(file) = KubeconfigFile::read(&path).await
+            && !file.points_at(&status.listen).await
+        {
+            addrs.extend(file.servers().await);
+        }
+    }
+    let apiservers = status.upstreams.iter().filter(|one| one.sources != [Source::LoadBalancer]).map(|one| one.endpoint.addr());
+    let apiservers: Vec<_> = apiservers.chain(facts.config()?.apiservers.clone()).collect();
+    addrs.retain(|addr| !apiservers.contains(addr));
+    for endpoint in &facts.config()?.load_balancers {
+        addrs.extend(resolve(&endpoint.address).await);
+    }
+    addrs.first().ok_or_else(|| skipped("no load balancer is known"))?;
+    let users = socket_table::clients(&addrs).into_iter().filter(|holder| !holder.is_prismesh());
+    none_of(Level::Warning, users.map(|holder| format!("{holder} has a connection to it")))?;
+    if nix::unistd::geteuid().is_root() { Ok(String::new()) } else { Err(skipped("needs root")) }
+}

@@ -1,0 +1,19 @@
+//! Resolves a name once, as the agent would.
+
+use std::net::SocketAddr;
+use std::sync::mpsc;
+
+use crate::config::{Host, HostPort};
+use crate::world::Resolver as _;
+use crate::world::real::SystemResolver;
+
+/// All addresses of a host; none if its name cannot be resolved.
+pub(super) async fn resolve(HostPort { host, port }: &HostPort) -> Vec<SocketAddr> {
+    let name = match host {
+        Host::Ip(ip) => return vec![SocketAddr::new(*ip, *port)],
+        Host::Name(name) => name,
+    };
+    let (sender, answers) = mpsc::channel();
+    let _ = SystemResolver::default().lookup(name, &|_, answer| drop(sender.send(answer))).await;
+    answers.try_iter().flatten().flat_map(|answer| answer.addrs).map(|ip| SocketAddr::new(ip, *port)).collect()
+}

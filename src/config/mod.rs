@@ -1,0 +1,251 @@
+//! The configuration of an agent.
+//!
+//! Values come as text from four [`Sources`]: flags, environment, file and defaults. They are merged setting by setting
+//! and then parsed once into a [`Config`]. Its types are valid by construction, so no other module checks them again.
+//! An error is reported before any port is bound, as one line with the place, the problem and how to fix it.
+//!
+//! A running agent loads the same sources again; [`Config::reload`] says which changes it can apply.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use ipnet::IpNet;
+
+use crate::world::Store;
+
+pub(crate) mod access;
+mod bundle;
+mod error;
+mod files;
+mod layer;
+mod parse;
+mod reload;
+mod setting;
+mod snapshot;
+mod sources;
+mod validate;
+mod yaml;
+
+pub use bundle::Bundle;
+pub use error::{ConfigError, InvalidValue};
+pub use layer::{Entry, Layer, Origin, Value};
+pub use reload::Reload;
+pub use setting::{About, DefaultValue, Setting};
+pub use snapshot::Snapshot;
+pub use sources::Sources;
+
+/// Where kubeadm stores the cluster's CA. It is used if no CA is configured and this file exists.
+const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
+
+/// Maximum size of the configuration file and of each file that it names, in bytes.
+pub const MAX_FILE_BYTES: usize = 1024 * 1024;
+
+/// A valid configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Config {
+    /// The cluster's ID, 1 to 64 bytes. It is bound into every datagram of gossip.
+    pub cluster: String,
+    /// This node's name, 1 to 253 bytes of printable ASCII.
+    pub node: String,
+    /// Where clients connect; at least one.
+    pub listen: Vec<Listen>,
+    /// Where health, metrics and status are served.
+    pub admin: Listen,
+    /// [`None`] if gossip is off.
+    pub gossip: Option<GossipConfig>,
+    /// Where other nodes reach this node's apiserver. Empty on workers.
+    pub apiservers: Vec<SocketAddr>,
+    /// Where this node reaches its own apiserver. [`None`] on workers.
+    pub local_apiserver: Option<SocketAddr>,
+    /// External load balancers in front of the apiservers.
+    pub load_balancers: Vec<ConfiguredEndpoint>,
+    /// Apiservers that are used without having been discovered.
+    pub static_endpoints: Vec<ConfiguredEndpoint>,
+    /// The cluster's CA, PEM. Without it no certificate can be verified.
+    pub ca: Option<PathBuf>,
+    /// The name that apiserver certificates must cover.
+    pub server_name: String,
+    /// How probes authenticate.
+    pub probe_credentials: Option<ProbeCredentials>,
+    /// Networks that discovered endpoints must be in. Empty: any.
+    pub allow_cidrs: Vec<IpNet>,
+    /// Maximum number of client connections. [`None`]: derived from the limit of descriptors.
+    pub max_connections: Option<usize>,
+    /// Directory of the generation and the peer cache.
+    pub state_dir: PathBuf,
+    /// The format of the log.
+    pub log_format: LogFormat,
+    /// A `tracing` filter.
+    pub log_level: String,
+    /// The configuration file, if there is one.
+    pub file: Option<PathBuf>,
+}
+
+/// A configuration together with what was found while it was loaded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loaded {
+    /// The configuration.
+    pub config: Config,
+    /// All settings as text, defaults included, each with its origin.
+    pub effective: Layer,
+    /// Warnings, one line each.
+    pub warnings: Vec<String>,
+    /// Files that the configuration names and that are missing or cannot be read at the moment.
+    pub missing: Vec<MissingFile>,
+}
+
+/// A file that is missing or cannot be read at the moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissingFile {
+    /// The setting that names it.
+    pub setting: Setting,
+    /// Why it cannot be read.
+    pub error: ConfigError,
+}
+
+impl Config {
+    /// Reads, merges and checks all sources and the files that they name. Writes nothing and binds no port.
+    ///
+    /// # Errors
+    ///
+    /// The first problem that is found.
+    pub async fn load(sources: &Sources, store: &dyn Store) -> Result<Loaded, ConfigError> {
+        let (effective, mut warnings) = sources.merge(store).await?;
+        let config = Config::parse(&effective, sources)?;
+        let missing = files::check(&config, &effective, store).await?;
+        if config.ca.is_none() {
+            warnings.push(format!(
+                "no CA: certificates cannot be verified, so any address that a node announces may be taken for an apiserver; \
+                 give --ca, or make {DEFAULT_CA} readable. This is normal until the node has joined"
+            ));
+        }
+        Ok(Loaded { config, effective, warnings, missing })
+    }
+
+    /// Parses the merged settings of `sources`, without a look at the files that they name.
+    pub(crate) fn parse(settings: &Layer, sources: &Sources) -> Result<Config, ConfigError> {
+        validate::config(settings, sources.file.clone())
+    }
+
+    /// Whether this node is a core member of gossip, which signs a record of its own. Control-plane nodes always are.
+    pub fn is_core(&self) -> bool {
+        self.gossip.as_ref().map_or(!self.apiservers.is_empty(), |gossip| gossip.is_core)
+    }
+
+    /// Whether the machine has no name yet and none is configured, so that this node cannot be told from others.
+    pub fn is_unnamed(&self) -> bool {
+        parse::is_placeholder(&self.node)
+    }
+
+    /// The admin address of the agent that `sources` configure. Other settings are not checked.
+    ///
+    /// # Errors
+    ///
+    /// A source cannot be read, or the address is invalid.
+    pub async fn admin_of(sources: &Sources, store: &dyn Store) -> Result<SocketAddr, ConfigError> {
+        let (effective, _) = sources.merge(store).await?;
+        validate::admin_addr(&effective)
+    }
+}
+
+/// An address to listen on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listen {
+    /// The address. Port 0 takes a free port.
+    pub addr: SocketAddr,
+    /// The address was configured, so failing to bind it is an error. A default address is skipped if the machine lacks
+    /// its family.
+    pub is_explicit: bool,
+}
+
+/// The configuration of gossip.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GossipConfig {
+    /// Where datagrams are received.
+    pub listen: Listen,
+    /// Where other nodes send their datagrams. [`None`]: determined from the routes.
+    pub advertise: Option<SocketAddr>,
+    /// Nodes to join the cluster through.
+    pub seeds: Vec<HostPort>,
+    /// The file with the keys.
+    pub keyring: PathBuf,
+    /// This node is a core member.
+    pub is_core: bool,
+    /// Networks whose Reports count. Empty: any.
+    pub allow_cidrs: Vec<IpNet>,
+    /// How many nodes behind one address count towards the cluster's size.
+    pub names_per_address: usize,
+}
+
+/// A host and a port other than 0.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct HostPort {
+    /// The host.
+    pub host: Host,
+    /// The port.
+    pub port: u16,
+}
+
+/// A host by address or by name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Host {
+    /// An address.
+    Ip(IpAddr),
+    /// A DNS name, in lower case.
+    Name(String),
+}
+
+impl fmt::Display for HostPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.host {
+            Host::Ip(ip) => SocketAddr::new(*ip, self.port).fmt(f),
+            Host::Name(name) => write!(f, "{name}:{}", self.port),
+        }
+    }
+}
+
+/// An endpoint that the configuration names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfiguredEndpoint {
+    /// Its address. A name may resolve to several.
+    pub address: HostPort,
+    /// The name that its certificate must cover, if that is not [`Config::server_name`].
+    pub server_name: Option<String>,
+}
+
+impl fmt::Display for ConfiguredEndpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.address.fmt(f)?;
+        match &self.server_name {
+            Some(name) => write!(f, ",server-name={name}"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// How probes authenticate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProbeCredentials {
+    /// With a client certificate.
+    Certificate {
+        /// The certificate chain, PEM.
+        cert: PathBuf,
+        /// The private key, PEM.
+        key: PathBuf,
+    },
+    /// With a bearer token, which is read from this file again for each connection.
+    Token(PathBuf),
+}
+
+/// The format of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogFormat {
+    /// Lines for people.
+    Human,
+    /// One JSON object a line.
+    Json,
+}
+
+#[cfg(test)]
+mod tests;

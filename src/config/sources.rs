@@ -1,0 +1,192 @@
+//! The sources of a configuration, and how they are merged.
+
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::Access;
+
+use super::error::{ConfigError, InvalidValue};
+use super::layer::{Layer, Origin};
+use super::parse::is_placeholder;
+use super::setting::{DefaultValue, Setting};
+use super::{DEFAULT_CA, MAX_FILE_BYTES, files};
+use crate::world::Store;
+
+/// The name of a node whose machine has no name yet.
+const PLACEHOLDER: &str = "localhost";
+
+/// Everything that a configuration is made from. An agent keeps it, because a reload reads all of it again.
+#[derive(Clone, Debug, Default)]
+pub struct Sources {
+    /// The configuration file: `--config` or `PRISMESH_CONFIG`.
+    pub file: Option<PathBuf>,
+    /// The environment variables.
+    pub environment: Vec<(OsString, OsString)>,
+    /// The flags.
+    pub flags: Layer,
+    /// The hostname, which is the default of `node`.
+    pub hostname: Option<String>,
+}
+
+impl Sources {
+    /// The environment variable that names the configuration file.
+    pub const FILE_VARIABLE: &'static str = "PRISMESH_CONFIG";
+
+    /// The configuration file of the packages.
+    pub const DEFAULT_FILE: &'static str = "/etc/prismesh/config.yaml";
+
+    /// These flags with the environment and the hostname of this process. `file` is the value of `--config`.
+    pub fn from_process(file: Option<PathBuf>, flags: Layer) -> Sources {
+        let environment: Vec<_> = std::env::vars_os().collect();
+        let named = environment.iter().find(|(name, value)| name == Sources::FILE_VARIABLE && !value.is_empty());
+        let file = file.or_else(|| named.map(|(_, value)| PathBuf::from(value)));
+        let mut sources = Sources { file, environment, flags, hostname: None };
+        sources.refresh_hostname();
+        // Flags or variables that name the cluster are a configuration of their own.
+        let names_cluster = |layer: &Layer| layer.get(Setting::Cluster).is_some();
+        let is_complete = names_cluster(&sources.flags) || sources.environment_layer().is_ok_and(|layer| names_cluster(&layer));
+        if sources.file.is_none() && !is_complete && rustix::fs::access(Sources::DEFAULT_FILE, Access::READ_OK).is_ok() {
+            sources.file = Some(Sources::DEFAULT_FILE.into());
+        }
+        sources
+    }
+
+    /// Whether the hostname tells this machine from others.
+    pub fn has_hostname(&self) -> bool {
+        self.hostname.as_deref().is_some_and(|hostname| !is_placeholder(hostname))
+    }
+
+    /// Reads the hostname again, because a machine may get one after this process has started.
+    pub fn refresh_hostname(&mut self) {
+        self.hostname = hostname::get().ok().and_then(|name| name.into_string().ok());
+    }
+
+    /// Merges all sources. Also returns warnings, one line each. Values are not parsed yet.
+    ///
+    /// # Errors
+    ///
+    /// The file cannot be read or is not a configuration file, or a variable is not UTF-8.
+    pub async fn merge(&self, store: &dyn Store) -> Result<(Layer, Vec<String>), ConfigError> {
+        let mut merged = self.defaults();
+        if let Some(path) = &self.file {
+            let bytes = store.read(path, MAX_FILE_BYTES).await.map_err(|error| {
+                let (problem, fix) = files::reason(&error);
+                let problem = format!("the configuration file (--config, {}) {problem}", Sources::FILE_VARIABLE);
+                ConfigError::new(path.display(), problem, fix).unreadable(&error)
+            })?;
+            merged = merged.overlay(Layer::from_yaml(path, &bytes)?);
+        }
+        merged = merged.overlay(self.environment_layer()?).overlay(self.flags.clone());
+        // A probe token is sent only to servers that a CA has signed, so with a token the default CA is expected to appear.
+        let expects_ca = merged.get(Setting::ProbeTokenFile).is_some();
+        if merged.get(Setting::Ca).is_none() && (expects_ca || default_ca_exists(store).await) {
+            merged.set(Setting::Ca, &Origin::Default, [DEFAULT_CA]);
+        }
+        if merged.get(Setting::LocalApiserver).is_none()
+            && let Some(first) = merged.values(Setting::Apiservers).first().cloned()
+        {
+            merged.set(Setting::LocalApiserver, &Origin::Default, [first.text]);
+        }
+        Ok((merged, self.unknown_variables().iter().map(|name| ignored(name)).collect()))
+    }
+
+    fn defaults(&self) -> Layer {
+        let mut layer = Layer::default();
+        for setting in Setting::ALL {
+            if let DefaultValue::Fixed(values) = setting.about().default {
+                layer.set(setting, &Origin::Default, values.iter().copied());
+            }
+        }
+        let hostname = self.hostname.as_deref().filter(|hostname| !hostname.is_empty());
+        layer.set(Setting::Node, &Origin::Default, [hostname.unwrap_or(PLACEHOLDER)]);
+        layer
+    }
+
+    /// The settings in the environment. An empty variable counts as unset. Lists are separated by white space.
+    fn environment_layer(&self) -> Result<Layer, ConfigError> {
+        let mut layer = Layer::default();
+        for setting in Setting::ALL {
+            let variable = setting.variable();
+            let Some((_, value)) = self.environment.iter().find(|(name, _)| *name == *variable) else { continue };
+            let origin = Origin::Environment(setting);
+            let not_text = || origin.error(setting, InvalidValue::new("the value is not UTF-8", "write plain text"));
+            let text = value.to_str().ok_or_else(not_text)?.trim();
+            if setting.about().is_list && !text.is_empty() {
+                layer.set(setting, &origin, text.split_whitespace());
+            } else if !text.is_empty() {
+                layer.set(setting, &origin, [text]);
+            }
+        }
+        Ok(layer)
+    }
+
+    /// Variables with our prefix that are no setting, except those that Kubernetes sets for a service named prismesh.
+    fn unknown_variables(&self) -> Vec<&str> {
+        let is_known =
+            |name: &str| name == Sources::FILE_VARIABLE || Setting::ALL.iter().any(|setting| setting.variable() == name);
+        let is_of_kubernetes = |name: &str| name.contains("_SERVICE_") || name.contains("_PORT");
+        let names = self.environment.iter().filter_map(|(name, _)| OsStr::to_str(name));
+        names.filter(|name| name.starts_with("PRISMESH_") && !is_known(name) && !is_of_kubernetes(name)).collect()
+    }
+}
+
+/// The warning about an unknown variable.
+fn ignored(variable: &str) -> String {
+    let closest = variable.strip_prefix("PRISMESH_").and_then(Setting::closest);
+    let hint = closest.map_or_else(String::new, |setting| format!("; did you mean {}?", setting.variable()));
+    format!("environment {variable}: no setting of this name; it is ignored{hint}")
+}
+
+/// Whether kubeadm's CA is there. A file that exists but cannot be read counts: without a CA, any server would be trusted.
+pub(super) async fn default_ca_exists(store: &dyn Store) -> bool {
+    match store.read(Path::new(DEFAULT_CA), MAX_FILE_BYTES).await {
+        Ok(_) => true,
+        Err(error) => !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn environment(variables: &[(&str, &str)]) -> Sources {
+        let environment = variables.iter().map(|(name, value)| (OsString::from(name), OsString::from(value))).collect();
+        Sources { environment, ..Sources::default() }
+    }
+
+    #[test]
+    fn a_list_in_the_environment_is_separated_by_white_space() {
+        let sources = environment(&[("PRISMESH_LOAD_BALANCERS", " lb:6443,server-name=api\n other:6443 ")]);
+        let layer = sources.environment_layer().unwrap();
+        let texts: Vec<&str> = layer.values(Setting::LoadBalancers).iter().map(|value| value.text.as_str()).collect();
+        assert_eq!(texts, ["lb:6443,server-name=api", "other:6443"]);
+    }
+
+    #[test]
+    fn an_empty_variable_counts_as_unset() {
+        let layer = environment(&[("PRISMESH_CLUSTER", " "), ("PRISMESH_SEEDS", "")]).environment_layer().unwrap();
+        assert_eq!(layer, Layer::default());
+    }
+
+    #[test]
+    fn a_misspelt_variable_is_reported_and_those_of_kubernetes_are_not() {
+        let sources = environment(&[
+            ("PRISMESH_CLUSTRE", "a"),
+            ("PRISMESH_CONFIG", "f"),
+            ("PRISMESH_PORT_7446_TCP", "tcp://10.0.0.1:7446"),
+            ("PRISMESH_SERVICE_HOST", "10.0.0.1"),
+            ("PATH", "/bin"),
+        ]);
+        assert_eq!(sources.unknown_variables(), ["PRISMESH_CLUSTRE"]);
+        assert!(ignored("PRISMESH_CLUSTRE").ends_with("; did you mean PRISMESH_CLUSTER?"));
+    }
+
+    #[test]
+    fn a_variable_that_is_not_utf8_is_rejected_by_name() {
+        use std::os::unix::ffi::OsStringExt;
+        let environment = vec![("PRISMESH_NODE".into(), OsString::from_vec(vec![0xff]))];
+        let error = Sources { environment, ..Sources::default() }.environment_layer().unwrap_err();
+        assert!(error.to_string().starts_with("environment PRISMESH_NODE: "), "{error}");
+    }
+}

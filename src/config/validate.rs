@@ -1,0 +1,240 @@
+//! From merged text to a valid [`Config`]: parses each value, and checks what must fit together.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use super::error::{ConfigError, InvalidValue};
+use super::layer::Layer;
+use super::setting::Setting;
+use super::{Config, ConfiguredEndpoint, GossipConfig, Host, Listen, ProbeCredentials, parse};
+use crate::engine::policy;
+
+/// Parses the merged settings. `file` is stored as it is.
+pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, ConfigError> {
+    let cluster = given.required(Setting::Cluster, parse::cluster)?;
+    let listen = listen(given)?;
+    let gossip = gossip(given)?;
+    let apiservers = apiservers(given, &listen, gossip.as_ref())?;
+    let endpoint = |text: &str| -> Result<ConfiguredEndpoint, InvalidValue> {
+        let endpoint: ConfiguredEndpoint = text.parse()?;
+        if let Host::Ip(ip) = endpoint.address.host {
+            check_not_own_listener(&listen, SocketAddr::new(ip, endpoint.address.port))?;
+        }
+        Ok(endpoint)
+    };
+    let config = Config {
+        cluster,
+        node: node(given)?,
+        admin: admin(given, &listen)?,
+        local_apiserver: local_apiserver(given, &listen, &apiservers)?,
+        load_balancers: given.list(Setting::LoadBalancers, endpoint)?,
+        static_endpoints: given.list(Setting::StaticEndpoints, endpoint)?,
+        ca: given.optional(Setting::Ca, parse::path)?,
+        server_name: given.required(Setting::ServerName, parse::server_name)?,
+        probe_credentials: probe_credentials(given)?,
+        allow_cidrs: given.list(Setting::AllowCidrs, parse::network)?,
+        max_connections: given.optional(Setting::MaxConnections, parse::max_connections)?,
+        state_dir: given.required(Setting::StateDir, parse::path)?,
+        log_format: given.required(Setting::LogFormat, parse::log_format)?,
+        log_level: given.required(Setting::LogLevel, parse::log_level)?,
+        listen,
+        gossip,
+        apiservers,
+        file,
+    };
+    let (balancers, endpoints) = (config.load_balancers.len(), config.static_endpoints.len());
+    if balancers + endpoints > policy::MAX_ENDPOINTS {
+        let setting = if endpoints > balancers { Setting::StaticEndpoints } else { Setting::LoadBalancers };
+        let fix = format!("name at most {} with load-balancers and static-endpoints together", policy::MAX_ENDPOINTS);
+        return Err(given.error(setting, format!("{} endpoints", balancers + endpoints), fix));
+    }
+    Ok(config)
+}
+
+impl Layer {
+    /// Parses the value of a setting, if it is set.
+    fn optional<T>(&self, setting: Setting, parse: impl Fn(&str) -> Result<T, InvalidValue>) -> Result<Option<T>, ConfigError> {
+        Ok(self.list(setting, parse)?.pop())
+    }
+
+    fn required<T>(&self, setting: Setting, parse: impl Fn(&str) -> Result<T, InvalidValue>) -> Result<T, ConfigError> {
+        self.optional(setting, parse)?.ok_or_else(|| {
+            let (flag, value) = (setting.about().flag, setting.about().value);
+            let fix = format!("give --{flag} {value}, {}, or {setting}: in the file", setting.variable());
+            ConfigError::new(setting, "not set, and it is required", fix)
+        })
+    }
+
+    /// Parses each value of a setting. An error names the place of the value.
+    fn list<T>(&self, setting: Setting, parse: impl Fn(&str) -> Result<T, InvalidValue>) -> Result<Vec<T>, ConfigError> {
+        let values = self.values(setting).iter();
+        values.map(|value| parse(&value.text).map_err(|invalid| value.origin.error(setting, invalid))).collect()
+    }
+}
+
+/// An explicit name must be a real one. A hostname may still be a placeholder.
+fn node(given: &Layer) -> Result<String, ConfigError> {
+    let node = given.required(Setting::Node, parse::node)?;
+    if given.is_explicit(Setting::Node) && parse::is_placeholder(&node) {
+        let fix = "write the name that `kubectl get nodes` shows, or leave it out to use the hostname";
+        return Err(given.error(Setting::Node, format!("{node} is the name of every machine"), fix));
+    }
+    Ok(node)
+}
+
+fn listen(given: &Layer) -> Result<Vec<Listen>, ConfigError> {
+    let is_explicit = given.is_explicit(Setting::Listen);
+    let mut listen: Vec<Listen> = Vec::new();
+    for (addr, value) in given.list(Setting::Listen, parse::listen)?.into_iter().zip(given.values(Setting::Listen)) {
+        if addr.port() != 0 && listen.iter().any(|earlier| earlier.addr == addr) {
+            let invalid = InvalidValue::new(format!("{addr} is given twice"), "give each address once");
+            return Err(value.origin.error(Setting::Listen, invalid));
+        }
+        listen.push(Listen { addr, is_explicit });
+    }
+    if listen.is_empty() {
+        return Err(given.error(Setting::Listen, "no address to listen on", "give at least one"));
+    }
+    Ok(listen)
+}
+
+pub(super) fn admin_addr(given: &Layer) -> Result<SocketAddr, ConfigError> {
+    given.required(Setting::Admin, parse::listen)
+}
+
+fn admin(given: &Layer, listen: &[Listen]) -> Result<Listen, ConfigError> {
+    let addr = admin_addr(given)?;
+    if addr.port() != 0 && listen.iter().any(|listen| listen.addr == addr) {
+        return Err(given.error(Setting::Admin, format!("{addr} is a listen address too"), "give each its own port"));
+    }
+    Ok(Listen { addr, is_explicit: given.is_explicit(Setting::Admin) })
+}
+
+fn gossip(given: &Layer) -> Result<Option<GossipConfig>, ConfigError> {
+    let advertise = given.optional(Setting::GossipAdvertise, parse::destination)?;
+    let seeds = given.list(Setting::Seeds, str::parse)?;
+    let keyring = given.optional(Setting::Keyring, parse::path)?;
+    let listen = given.required(Setting::GossipListen, |text| match text {
+        "off" => Ok(None),
+        _ => parse::listen(text).map(Some),
+    })?;
+    let Some(addr) = listen else { return Ok(None) };
+    let keyring = keyring.ok_or_else(|| {
+        let fix = "copy the cluster's keyring, or make the first one with `prismesh keygen FILE`, and \
+                   give --keyring FILE (PRISMESH_KEYRING, keyring: in the file), \
+                   or turn gossip off with --gossip-listen off";
+        ConfigError::new(Setting::Keyring, "not set, and gossip needs its keys", fix)
+    })?;
+    let is_control_plane = !given.values(Setting::Apiservers).is_empty();
+    let is_core = given.optional(Setting::GossipCore, parse::boolean)?.unwrap_or(is_control_plane);
+    if is_control_plane && !is_core {
+        let problem = "a node with an apiserver is a core member of gossip";
+        return Err(given.error(Setting::GossipCore, problem, "leave it out, or write true"));
+    }
+    let names_per_address = given.optional(Setting::GossipNamesPerAddress, parse::names_per_address)?;
+    let gossip = GossipConfig {
+        listen: Listen { addr, is_explicit: given.is_explicit(Setting::GossipListen) },
+        advertise,
+        seeds,
+        keyring,
+        is_core,
+        allow_cidrs: given.list(Setting::GossipAllowCidrs, parse::network)?,
+        names_per_address: names_per_address.unwrap_or(policy::COUNTED_NODES_PER_ADDRESS),
+    };
+    check_seeds_can_answer(given, &gossip)?;
+    Ok(Some(gossip))
+}
+
+/// A seed on another machine cannot answer to a loopback address.
+fn check_seeds_can_answer(given: &Layer, gossip: &GossipConfig) -> Result<(), ConfigError> {
+    let is_remote = |host: &Host| matches!(host, Host::Ip(ip) if !ip.is_loopback());
+    let Some(seed) = gossip.seeds.iter().find(|seed| is_remote(&seed.host)) else { return Ok(()) };
+    let addresses = [(Setting::GossipListen, Some(gossip.listen.addr)), (Setting::GossipAdvertise, gossip.advertise)];
+    for (setting, addr) in addresses {
+        if let Some(addr) = addr.filter(|addr| addr.ip().is_loopback()) {
+            let problem = format!("{addr} is a loopback address, to which the seed {seed} on another machine cannot answer");
+            let fix = "write an address of this machine that other nodes reach, or 0.0.0.0 to listen on all";
+            return Err(given.error(setting, problem, fix));
+        }
+    }
+    Ok(())
+}
+
+fn apiservers(given: &Layer, listen: &[Listen], gossip: Option<&GossipConfig>) -> Result<Vec<SocketAddr>, ConfigError> {
+    let apiservers = given.list(Setting::Apiservers, |text| {
+        let addr = parse::destination(text)?;
+        check_not_own_listener(listen, addr)?;
+        gossip.map_or(Ok(()), |gossip| check_can_be_announced(gossip, addr.ip()))?;
+        Ok(addr)
+    })?;
+    if apiservers.len() > policy::MAX_ENDPOINTS_PER_MEMBER {
+        let fix = format!("give at most {}: other nodes accept no more", policy::MAX_ENDPOINTS_PER_MEMBER);
+        return Err(given.error(Setting::Apiservers, format!("{} addresses", apiservers.len()), fix));
+    }
+    Ok(apiservers)
+}
+
+/// Other nodes reject loopback and link-local addresses in a record.
+fn check_can_be_announced(gossip: &GossipConfig, ip: IpAddr) -> Result<(), InvalidValue> {
+    let all_on_this_machine =
+        gossip.listen.addr.ip().is_loopback() || gossip.advertise.is_some_and(|addr| addr.ip().is_loopback());
+    let is_link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    let problem = if ip.is_loopback() && !all_on_this_machine {
+        "is a loopback address, which leads every other node to itself"
+    } else if is_link_local {
+        "is a link-local address, which other nodes reject"
+    } else {
+        return Ok(());
+    };
+    let fix = "write the address where other nodes reach it, and this one with --local-apiserver";
+    Err(InvalidValue::new(format!("{ip} {problem}"), fix))
+}
+
+fn local_apiserver(given: &Layer, listen: &[Listen], apiservers: &[SocketAddr]) -> Result<Option<SocketAddr>, ConfigError> {
+    let local = given.optional(Setting::LocalApiserver, |text| {
+        let addr = parse::destination(text)?;
+        check_not_own_listener(listen, addr)?;
+        Ok(addr)
+    })?;
+    if local.is_some() && apiservers.is_empty() {
+        let fix = "give --apiserver, where other nodes reach it, as well; or use --static-endpoint if others should not use it";
+        return Err(given.error(Setting::LocalApiserver, "given without apiservers", fix));
+    }
+    Ok(local)
+}
+
+/// A proxy that dials itself would forward its own connections in a circle until it runs out of descriptors.
+fn check_not_own_listener(listen: &[Listen], addr: SocketAddr) -> Result<(), InvalidValue> {
+    if !listen.iter().any(|listen| leads_to(addr, listen.addr)) {
+        return Ok(());
+    }
+    let fix = "write the apiserver's own address and port, not those where prismesh listens";
+    Err(InvalidValue::new(format!("{addr} is our own proxy listener"), fix))
+}
+
+/// Whether a connection from this machine to `addr` arrives at a listener that is bound to `listen`, as far as the
+/// addresses alone tell.
+fn leads_to(addr: SocketAddr, listen: SocketAddr) -> bool {
+    let (to, bound) = (addr.ip().to_canonical(), listen.ip().to_canonical());
+    let is_wildcard = bound.is_unspecified() && (bound.is_ipv6() || to.is_ipv4());
+    listen.port() != 0 && listen.port() == addr.port() && (bound == to || (is_wildcard && to.is_loopback()))
+}
+
+fn probe_credentials(given: &Layer) -> Result<Option<ProbeCredentials>, ConfigError> {
+    let cert = given.optional(Setting::ProbeCert, parse::path)?;
+    let key = given.optional(Setting::ProbeKey, parse::path)?;
+    let token = given.optional(Setting::ProbeTokenFile, parse::path)?;
+    let (setting, problem, fix) = match (cert, key, token) {
+        (None, None, token) => return Ok(token.map(ProbeCredentials::Token)),
+        (Some(cert), Some(key), None) => return Ok(Some(ProbeCredentials::Certificate { cert, key })),
+        (Some(_), None, _) => (Setting::ProbeCert, "given without probe-key", "give its private key with --probe-key FILE"),
+        (None, Some(_), _) => (Setting::ProbeKey, "given without probe-cert", "give its certificate with --probe-cert FILE"),
+        (Some(_), Some(_), Some(_)) => {
+            (Setting::ProbeTokenFile, "given together with probe-cert", "give one of them: a certificate or a token")
+        }
+    };
+    Err(given.error(setting, problem, fix))
+}

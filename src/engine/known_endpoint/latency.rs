@@ -1,0 +1,173 @@
+//! Estimates the round trip to an endpoint from this node's own samples. Reports of other nodes (the *prior*) stand in until there are
+//! enough.
+//!
+//! Noise only ever lengthens a round trip, and so does the apiserver's own work where a sample measures a request instead of a TCP
+//! handshake. The estimate therefore follows the minimum of the last [`FRESH_PROBE_EVERY`] samples, at least one of which is a handshake.
+//! One slow answer changes nothing, and an endpoint without connections is measured in the same way as one that clients dial.
+//!
+//! A minimum near the estimate changes it slowly, as noise should. A minimum far from it means that the path has changed, and replaces
+//! it at once. With a single gain for both, the latency band changed four times in 10 minutes for an endpoint at 1.6 times the lowest
+//! round trip; without smoothing, the same happened at 1.7 times.
+
+use std::time::Duration;
+
+use crate::engine::policy::{FRESH_PROBE_EVERY, MAX_ROUND_TRIP};
+
+/// A minimum that differs from the estimate by more than this factor is not noise.
+const STEP_FACTOR: f64 = 1.4;
+/// Weight of the prior, in samples.
+const PRIOR_WEIGHT: f64 = 2.0;
+/// Own samples from which on the prior has no weight.
+const SETTLED_SAMPLES: u32 = 8;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Latency {
+    /// The own estimate, in seconds.
+    smoothed: Option<f64>,
+    /// The last samples in seconds, as a ring buffer.
+    recent: [f64; FRESH_PROBE_EVERY],
+    next: usize,
+    /// Number of samples, up to [`SETTLED_SAMPLES`].
+    samples: u32,
+    prior: Option<Duration>,
+}
+
+impl Latency {
+    /// Adds the round trip of a dial or a probe.
+    pub(crate) fn add_sample(&mut self, rtt: Duration) {
+        let sample = rtt.min(MAX_ROUND_TRIP).as_secs_f64();
+        if self.smoothed.is_none() {
+            self.recent = [sample; FRESH_PROBE_EVERY];
+        }
+        self.recent[self.next] = sample;
+        self.next = (self.next + 1) % FRESH_PROBE_EVERY;
+        let lowest = self.recent.iter().copied().fold(f64::INFINITY, f64::min);
+        let smoothed = self.smoothed.unwrap_or(lowest);
+        let is_step = lowest.max(smoothed) > lowest.min(smoothed) * STEP_FACTOR;
+        // The mean of the first samples, then an exponential average.
+        let gain = if is_step { 1.0 } else { 1.0 / f64::from(self.samples + 1) };
+        self.smoothed = Some(smoothed + gain * (lowest - smoothed));
+        self.samples = (self.samples + 1).min(SETTLED_SAMPLES);
+    }
+
+    /// Replaces the prior. Returns whether it has changed.
+    pub(crate) fn set_prior(&mut self, prior: Option<Duration>) -> bool {
+        let prior = prior.map(|rtt| rtt.min(MAX_ROUND_TRIP));
+        std::mem::replace(&mut self.prior, prior) != prior
+    }
+
+    /// Whether there are enough own samples to ignore the prior.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.samples >= SETTLED_SAMPLES
+    }
+
+    /// The estimate from own samples alone.
+    pub(crate) fn own_estimate(&self) -> Option<Duration> {
+        self.smoothed.map(Duration::from_secs_f64)
+    }
+
+    /// The best available estimate; [`None`] if neither this node nor another one has measured the round trip.
+    pub(crate) fn estimate(&self) -> Option<Duration> {
+        match (self.own_estimate(), self.prior) {
+            (None, prior) => prior,
+            (Some(own), None) => Some(own),
+            (Some(own), Some(_)) if self.is_settled() => Some(own),
+            (Some(own), Some(prior)) => {
+                let weight = f64::from(self.samples) / (f64::from(self.samples) + PRIOR_WEIGHT);
+                Some(own.mul_f64(weight) + prior.mul_f64(1.0 - weight))
+            }
+        }
+    }
+
+    /// A sentence for `explain`.
+    pub(crate) fn explain(&self) -> String {
+        match (self.own_estimate(), self.prior) {
+            (None, None) => "round trip not measured yet".into(),
+            (None, Some(prior)) => format!("round trip {}, as other nodes report", ms(prior)),
+            (Some(own), Some(prior)) if !self.is_settled() => {
+                format!("round trip {} from {} own samples; other nodes report {}", ms(own), self.samples, ms(prior))
+            }
+            (Some(own), _) => format!("round trip {} from own samples", ms(own)),
+        }
+    }
+}
+
+/// Formats a duration in milliseconds.
+pub(crate) fn ms(duration: Duration) -> String {
+    format!("{:.2} ms", duration.as_secs_f64() * 1e3)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn millis(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    #[test]
+    fn explain_names_the_source_of_the_estimate() {
+        let mut latency = Latency::default();
+        assert_eq!(latency.explain(), "round trip not measured yet");
+        latency.set_prior(Some(millis(30)));
+        assert_eq!(latency.explain(), "round trip 30.00 ms, as other nodes report");
+        latency.add_sample(millis(10));
+        assert_eq!(latency.explain(), "round trip 10.00 ms from 1 own samples; other nodes report 30.00 ms");
+        (0..SETTLED_SAMPLES).for_each(|_| latency.add_sample(millis(10)));
+        assert_eq!(latency.explain(), "round trip 10.00 ms from own samples");
+    }
+
+    #[test]
+    fn the_prior_counts_until_there_are_enough_own_samples() {
+        let mut latency = Latency::default();
+        latency.set_prior(Some(millis(30)));
+        assert_eq!(latency.estimate(), Some(millis(30)));
+        latency.add_sample(millis(10));
+        let blended = latency.estimate().unwrap();
+        assert!(blended > millis(20) && blended < millis(30), "one sample weighs less than the prior: {blended:?}");
+        for _ in 0..SETTLED_SAMPLES {
+            latency.add_sample(millis(10));
+        }
+        assert_eq!(latency.estimate(), Some(millis(10)));
+    }
+
+    #[test]
+    fn one_slow_sample_does_not_change_the_estimate() {
+        let mut latency = Latency::default();
+        latency.add_sample(millis(10));
+        latency.add_sample(millis(900));
+        latency.add_sample(millis(10));
+        assert_eq!(latency.estimate(), Some(millis(10)));
+    }
+
+    #[test]
+    fn a_step_from_10_to_30_ms_passes_20_ms_within_5_samples() {
+        let mut latency = Latency::default();
+        for _ in 0..20 {
+            latency.add_sample(millis(10));
+        }
+        for _ in 0..5 {
+            latency.add_sample(millis(30));
+        }
+        assert!(latency.estimate().unwrap() > millis(20));
+    }
+
+    #[test]
+    fn the_time_that_a_request_takes_is_not_part_of_the_estimate() {
+        let mut latency = Latency::default();
+        for round in 0..100 {
+            latency.add_sample(millis(if round % FRESH_PROBE_EVERY == 0 { 1 } else { 6 }));
+        }
+        assert_eq!(latency.estimate(), Some(millis(1)));
+    }
+
+    #[test]
+    fn a_much_shorter_sample_replaces_the_estimate_at_once() {
+        let mut latency = Latency::default();
+        for _ in 0..20 {
+            latency.add_sample(millis(80));
+        }
+        latency.add_sample(millis(2));
+        assert_eq!(latency.estimate(), Some(millis(2)));
+    }
+}

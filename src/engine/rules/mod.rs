@@ -1,0 +1,16 @@
+//! The rules about all endpoints together, one subject a file. Each file extends [`Engine`](super::Engine).
+//!
+//! An event changes what the engine knows. [`Engine::reconcile`](super::Engine::reconcile) then compares that with what the driver was
+//! told, and returns the difference as effects.
+
+mod evidence;
+mod membership;
+mod own_listeners;
+mod publishing;
+mod reachability;
+mod reconcile;
+mod termination;
+mod trust;
+
+pub(super) use own_listeners::OwnListeners;
+pub(super) use publishing::Published;

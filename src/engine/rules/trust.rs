@@ -1,0 +1,86 @@
+//! Handles changes of what is trusted: another CA, or other networks in which discovered endpoints may be.
+//!
+//! This is the only reason to reset connections that work. A client must not continue to send data to an endpoint that is not an
+//! apiserver of this cluster. The connections are therefore reset at once; in a large cluster, the next probe may be many seconds away.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ipnet::IpNet;
+
+use crate::engine::Engine;
+use crate::engine::endpoint::Endpoint;
+use crate::engine::event::{Effect, HealthState, Notice, ResetReason, Reverification};
+
+impl Engine {
+    /// Applies a new CA to all known endpoints:
+    ///
+    /// | last certificate | health state | connections |
+    /// |---|---|---|
+    /// | verified | unchanged | remain |
+    /// | rejected | unverified | are reset |
+    /// | neither, or none | unverified | remain |
+    ///
+    /// All endpoints that are not ready are probed at once.
+    pub(crate) fn handle_trust_change(&mut self, certificates: &BTreeMap<Endpoint, Reverification>, effects: &mut Vec<Effect>) {
+        let now = self.now;
+        for known in self.endpoints.values_mut() {
+            match certificates.get(&known.endpoint) {
+                Some(Reverification::Verified) => {}
+                Some(Reverification::Rejected(error)) => {
+                    known.health.withdraw_verification(now, &format!("the new CA rejects its certificate: {error}"));
+                    effects.push(reset(known.endpoint));
+                }
+                // This also discards the result of a pending probe, which the old CA has judged.
+                Some(Reverification::Unverified) | None => {
+                    known.health.withdraw_verification(now, "its certificate was not verified with the new CA");
+                }
+            }
+            if known.health.state() != HealthState::Ready {
+                known.schedule.set_next(now);
+            }
+        }
+        self.needs_ranking = true;
+    }
+
+    /// Replaces the allowed networks. Adds the endpoints of stored records that are allowed now, because their nodes may not send a new
+    /// record for a long time. [`Engine::remove_disallowed_endpoints`] removes the others.
+    pub(crate) fn set_allowed_networks(&mut self, networks: Vec<IpNet>, effects: &mut Vec<Effect>) {
+        self.allowed_networks = networks;
+        self.reapply_records(effects);
+    }
+
+    /// Whether gossip and the peer cache may name this endpoint.
+    pub(super) fn is_allowed(&self, endpoint: Endpoint) -> bool {
+        self.allowed_networks.is_empty() || self.allowed_networks.iter().any(|network| network.contains(&endpoint.addr().ip()))
+    }
+
+    /// Removes the discovered endpoints outside the allowed networks and resets their connections. Even the last verified endpoint goes.
+    pub(super) fn remove_disallowed_endpoints(&mut self, effects: &mut Vec<Effect>) {
+        // An address that has left the configuration, or the answers of DNS, terminates instead.
+        let discovered = self.endpoints.values().filter(|known| known.is_discovered() && known.former_configuration.is_empty());
+        let disallowed = discovered.filter(|known| !self.is_allowed(known.endpoint));
+        for endpoint in disallowed.map(|known| known.endpoint).collect::<Vec<_>>() {
+            effects.push(reset(endpoint));
+            self.remove(endpoint, "it is outside the allowed networks", effects);
+        }
+    }
+
+    /// Reports each endpoint once whose certificate needs an algorithm that this build does not support.
+    pub(super) fn report_unsupported_algorithms(&mut self, effects: &mut Vec<Effect>) {
+        for known in self.endpoints.values_mut() {
+            if known.unsupported_algorithm == known.reported_algorithm {
+                continue;
+            }
+            known.reported_algorithm.clone_from(&known.unsupported_algorithm);
+            if let Some(algorithm) = known.unsupported_algorithm.clone() {
+                let (endpoint, eligible) = (known.endpoint, known.is_eligible());
+                effects.push(Effect::Notice(Notice::UnsupportedAlgorithm { endpoint, algorithm, eligible }));
+            }
+        }
+    }
+}
+
+fn reset(endpoint: Endpoint) -> Effect {
+    Effect::Reset { endpoint, reason: ResetReason::TrustWithdrawn, silent_since: None, spread: Duration::ZERO }
+}

@@ -1,0 +1,266 @@
+//! Gossip between core members: one run of chitchat, and what core members publish by it.
+//!
+//! chitchat gets only messages that were sealed with the core key. A core member publishes its signed record, its observations of
+//! endpoints, its agent's version and keys, and the removals that it holds. Which core members are live, only chitchat tells.
+
+mod fragment;
+mod message;
+mod transport;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use chitchat::{
+    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable as _, FailureDetectorConfig, NodeState,
+    spawn_chitchat,
+};
+use serde::Serialize;
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::time::Instant;
+
+pub(crate) use self::fragment::{Fragmenter, Reassembler};
+pub(crate) use self::message::CoreMessage;
+use self::transport::Addressed;
+use super::exchange::{CoreMember, Exchange};
+use super::stats::{DropReason, Stats};
+use super::wire::{AgentInfo, EncodedObservation};
+use super::{INTERVAL, Settings, codec};
+use crate::engine::endpoint::NodeId;
+
+/// The keys in chitchat's key-value state. A removal's key continues with the node and the generation.
+const RECORD: &str = "r";
+const OBSERVATIONS: &str = "o";
+const INFO: &str = "i";
+const REMOVAL: &str = "x";
+/// A member is dead when the time since its last heartbeat is this many times the mean interval. With one exchange in 250 ms a
+/// crash is detected within 2 s, and with 30% loss no live member counts as dead.
+const PHI_THRESHOLD: f64 = 8.0;
+/// Number of heartbeat intervals from which the mean is taken.
+const SAMPLING_WINDOW: usize = 100;
+/// A longer interval is not a sample.
+const MAX_SAMPLED_INTERVAL: Duration = Duration::from_secs(10);
+/// An exchange informs both sides, so this node starts none with a member that has just started one with it.
+const RECENT_EXCHANGE: Duration = INTERVAL.checked_div(4).expect("not zero").saturating_mul(3);
+/// Minimum time between two old messages of one member. It limits the traffic that replays cause. They are not all dropped, because
+/// a member that was restored from a snapshot sends old sequence numbers too.
+const OLD_MESSAGE_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of addresses whose last message is remembered.
+const MAX_SENDERS: usize = 256;
+
+/// One run of chitchat. It ends when this is dropped.
+pub(crate) struct ChitchatInstance {
+    handle: ChitchatHandle,
+    chitchat: Arc<Mutex<Chitchat>>,
+    incoming: mpsc::Sender<Addressed>,
+    outgoing: mpsc::Receiver<Addressed>,
+    live: watch::Receiver<BTreeMap<ChitchatId, NodeState>>,
+    /// The sequence number of this node's last message.
+    sequence: u64,
+    senders: BTreeMap<SocketAddr, Sender>,
+}
+
+/// What was last received from another core member.
+#[derive(Default)]
+struct Sender {
+    sequence: u64,
+    /// When it last started an exchange with a new message.
+    syn: Option<Instant>,
+    old_message: Option<Instant>,
+}
+
+/// What chitchat has for the task that owns the socket.
+pub(crate) enum Output {
+    Message {
+        to: SocketAddr,
+        sequence: u64,
+        message: ChitchatMessage,
+    },
+    /// A member has died, returned, or published something.
+    MembersChanged,
+    Ended(anyhow::Error),
+}
+
+/// What another core member publishes.
+pub(crate) struct Published {
+    pub(crate) node: NodeId,
+    pub(crate) member: CoreMember,
+    /// Its signed record.
+    pub(crate) record: Option<Vec<u8>>,
+    /// Removals: of which node, up to which generation, and the encoded item for [`decode`].
+    pub(crate) removals: Vec<(NodeId, u64, String)>,
+}
+
+impl ChitchatInstance {
+    pub(crate) async fn start(settings: &Settings, id: ChitchatId, stats: Arc<Stats>) -> anyhow::Result<ChitchatInstance> {
+        let (transport, incoming, outgoing) = transport::transport(stats);
+        // A generation is a time in milliseconds, and no node sends 1,000 messages in one.
+        let sequence = id.generation_id.wrapping_mul(1_000);
+        let handle = spawn_chitchat(config(settings, id), Vec::new(), &transport).await?;
+        let chitchat = handle.chitchat();
+        let live = chitchat.lock().await.live_nodes_watcher();
+        Ok(ChitchatInstance { chitchat, handle, incoming, outgoing, live, sequence, senders: BTreeMap::new() })
+    }
+
+    /// Cancel-safe.
+    pub(crate) async fn next_output(&mut self) -> Output {
+        loop {
+            let sent = tokio::select! {
+                sent = self.outgoing.recv() => sent,
+                Ok(()) = self.live.changed() => return Output::MembersChanged,
+            };
+            let Some((to, message)) = sent else {
+                let error = self.handle.termination_watcher().await.err();
+                return Output::Ended(error.unwrap_or_else(|| anyhow::anyhow!("it ended by itself")));
+            };
+            let is_recent =
+                self.senders.get(&to).and_then(|sender| sender.syn).is_some_and(|syn| syn.elapsed() < RECENT_EXCHANGE);
+            if !(is_recent && matches!(message, ChitchatMessage::Syn { .. })) {
+                self.sequence = self.sequence.wrapping_add(1);
+                return Output::Message { to, sequence: self.sequence, message };
+            }
+        }
+    }
+
+    /// Publishes these values and no others.
+    pub(crate) async fn publish(&self, values: &BTreeMap<String, String>) {
+        let mut chitchat = self.chitchat.lock().await;
+        let state = chitchat.self_node_state();
+        let published: Vec<String> = state.key_values().map(|(key, _)| key.to_owned()).collect();
+        for key in published.iter().filter(|key| !values.contains_key(*key)) {
+            state.delete(key);
+        }
+        for (key, value) in values {
+            state.set(key, value);
+        }
+    }
+
+    /// Starts an exchange with the core member at this address.
+    pub(crate) fn contact(&self, addr: SocketAddr) {
+        // Fails only if chitchat has ended, which is noticed elsewhere.
+        let _ = self.handle.gossip(addr);
+    }
+
+    /// Forgets the sequence numbers of the other core members. The holder of a removed key may have forged them.
+    pub(crate) fn forget_senders(&mut self) {
+        self.senders.clear();
+    }
+
+    /// Hands over a message of another core member.
+    pub(crate) fn receive(&mut self, now: Instant, message: &CoreMessage<'_>) -> Result<(), DropReason> {
+        let CoreMessage { sender: from, sequence, mut message, .. } = *message;
+        if self.senders.len() > MAX_SENDERS {
+            self.senders.clear();
+        }
+        let sender = self.senders.entry(from).or_default();
+        let is_new = sequence > sender.sequence;
+        if is_new {
+            sender.sequence = sequence;
+        } else if sender.old_message.is_some_and(|last| now < last + OLD_MESSAGE_INTERVAL) {
+            return Err(DropReason::Limited);
+        } else {
+            sender.old_message = Some(now);
+        }
+        let message = ChitchatMessage::deserialize(&mut message).map_err(|_| DropReason::Message)?;
+        if is_new && matches!(message, ChitchatMessage::Syn { .. }) {
+            sender.syn = Some(now);
+        }
+        match self.incoming.try_send((from, message)) {
+            Err(mpsc::error::TrySendError::Full(_)) => Err(DropReason::Congested),
+            // If it is closed, chitchat has ended, which is noticed elsewhere.
+            Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
+        }
+    }
+
+    /// What the other core members publish. A node that was restarted appears once for each generation.
+    pub(crate) async fn members(&self) -> Vec<Published> {
+        let chitchat = self.chitchat.lock().await;
+        let live: Vec<&ChitchatId> = chitchat.live_nodes().collect();
+        let others = chitchat.node_states().iter().filter(|(id, _)| *id != chitchat.self_chitchat_id());
+        others.filter_map(|(id, state)| published(id, state, live.contains(&id))).collect()
+    }
+}
+
+impl Drop for ChitchatInstance {
+    fn drop(&mut self) {
+        self.handle.abort();
+    }
+}
+
+/// What this core member publishes: its record, its observations, what it tells about its agent, and the removals that it holds.
+pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String> {
+    let observations: Vec<EncodedObservation> = exchange.observations.iter().map(EncodedObservation::from).collect();
+    let mut values = BTreeMap::from([
+        (OBSERVATIONS.to_owned(), encode_value(&observations)),
+        (INFO.to_owned(), encode_value(&exchange.info())),
+    ]);
+    values.extend(exchange.catalog.own().map(|record| (RECORD.to_owned(), encode(record))));
+    for (removal, item) in exchange.catalog.removals() {
+        let node = NodeId::of(&removal.name);
+        values.insert(format!("{REMOVAL}{node}.{}", removal.generation), encode(item));
+    }
+    values
+}
+
+fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published> {
+    let observations = state.get(OBSERVATIONS).and_then(decode_value::<Vec<EncodedObservation>>).unwrap_or_default();
+    let removals = state.iter_prefix(REMOVAL).filter_map(|(key, value)| {
+        let (node, generation) = key.strip_prefix(REMOVAL)?.split_once('.')?;
+        Some((node.parse().ok()?, generation.parse().ok()?, value.value.clone()))
+    });
+    Some(Published {
+        node: id.node_id.parse().ok()?,
+        member: CoreMember {
+            generation: id.generation_id,
+            addr: id.gossip_advertise_addr,
+            live,
+            heartbeat: u64::from(state.heartbeat()),
+            heard: None,
+            observations: observations.into_iter().filter_map(EncodedObservation::decode).collect(),
+            info: state.get(INFO).and_then(decode_value).filter(AgentInfo::is_valid),
+        },
+        record: state.get(RECORD).and_then(decode),
+        removals: removals.collect(),
+    })
+}
+
+fn encode(bytes: &[u8]) -> String {
+    URL_SAFE_NO_PAD.encode(bytes)
+}
+
+/// The bytes of a published value.
+pub(crate) fn decode(value: &str) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(value).ok()
+}
+
+fn encode_value<T: Serialize>(value: &T) -> String {
+    encode(&codec::encode(value).unwrap_or_default())
+}
+
+fn decode_value<T: serde::de::DeserializeOwned>(value: &str) -> Option<T> {
+    codec::decode(&decode(value)?)
+}
+
+fn config(settings: &Settings, id: ChitchatId) -> ChitchatConfig {
+    ChitchatConfig {
+        cluster_id: settings.cluster.clone(),
+        gossip_interval: INTERVAL,
+        listen_addr: id.gossip_advertise_addr,
+        chitchat_id: id,
+        // Seeds are contacted by the caller. chitchat would resolve their names, one after another, and could not change them.
+        seed_nodes: Vec::new(),
+        failure_detector_config: FailureDetectorConfig {
+            phi_threshold: PHI_THRESHOLD,
+            sampling_window_size: SAMPLING_WINDOW,
+            max_interval: MAX_SAMPLED_INTERVAL,
+            initial_interval: INTERVAL,
+            dead_node_grace_period: settings.dead_member_grace,
+        },
+        marked_for_deletion_grace_period: settings.dead_member_grace,
+        catchup_callback: None,
+        extra_liveness_predicate: None,
+    }
+}

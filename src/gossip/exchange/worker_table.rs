@@ -1,0 +1,476 @@
+//! The nodes that report to this core member.
+//!
+//! An entry belongs to one source address and one name: a Report from one address never changes what is held of another. It
+//! expires after twice the time in which the next Report was announced, and 6 s.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::ops::Bound;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::engine::endpoint::NodeId;
+use crate::engine::event::Observation;
+use crate::engine::policy;
+use crate::gossip::crypto::KeyId;
+use crate::gossip::wire::{AgentInfo, MAX_REPORTING_NODES, Report};
+
+/// Maximum number of entries. Those inside stay; further nodes are answered and not held.
+pub(super) const MAX_WORKERS: usize = MAX_REPORTING_NODES as usize;
+/// An entry expires this long after twice the announced time.
+const EXPIRY_SLACK: Duration = Duration::from_secs(6);
+/// Maximum time in which a next Report may be announced.
+const MAX_ANNOUNCED: Duration = Duration::from_secs(40);
+/// Minimum and maximum time between two samples for one node.
+const SAMPLE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3_600));
+/// A sequence number further below the last one comes from a resumed snapshot: no network reorders that many Reports.
+const MAX_REORDERED: u32 = 16;
+/// How long a node that reported to an earlier process gets pushes, unless it reports again.
+const FORMER_LIFETIME: Duration = Duration::from_secs(2 * MAX_ANNOUNCED.as_secs() + EXPIRY_SLACK.as_secs());
+/// Maximum number of departed nodes. Of more, those that were heard last are kept.
+const MAX_DEPARTED: usize = 1_024;
+/// How long a departed node is listed after it was heard last.
+const DEPARTED_LIFETIME: Duration = Duration::from_secs(3_600);
+
+/// An observation, and the address of the node that made it.
+pub(super) type Observed<'a> = (IpAddr, &'a Observation);
+
+/// A node that reports.
+#[derive(Clone, Debug)]
+pub(super) struct Worker {
+    pub(super) node: NodeId,
+    /// The source address of its Reports.
+    pub(super) addr: SocketAddr,
+    /// The generation and the sequence number of its last Report.
+    pub(super) version: (u64, u32),
+    /// When its first Report arrived from this address.
+    pub(super) since: Instant,
+    /// When it was last given a sample of other nodes' addresses.
+    sampled: Instant,
+    pub(super) heard: Instant,
+    expires: Instant,
+    pub(super) observations: Vec<Observation>,
+    /// Core members that do not answer it.
+    pub(super) unreachable: Vec<NodeId>,
+    /// The digest of the signed items that it holds.
+    pub(super) digest: u64,
+    /// The low 32 bits of the number of this core member's last view that it holds.
+    pub(super) view: u32,
+    pub(super) info: Option<AgentInfo>,
+    /// The key that sealed its last Report.
+    pub(super) key: KeyId,
+    /// Its last Report announced that it leaves.
+    pub(super) left: bool,
+    pub(super) behind_nat: bool,
+}
+
+impl Worker {
+    fn observed(&self) -> impl Iterator<Item = Observed<'_>> {
+        self.observations.iter().map(|observation| (self.addr.ip(), observation))
+    }
+}
+
+/// The result of a Report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Recorded {
+    /// The entry is new, or updated.
+    Stored,
+    /// As [`Recorded::Stored`], and another node at this address has the same name.
+    Namesake(SocketAddr),
+    /// Not newer than the last Report from there: late, or replayed.
+    Stale,
+    /// Much older than the last Report from there, which had this generation.
+    Behind(u64),
+    /// There is no room.
+    Full,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct WorkerTable {
+    entries: BTreeMap<(NodeId, SocketAddr), Worker>,
+    by_address: BTreeMap<IpAddr, BTreeSet<(NodeId, SocketAddr)>>,
+    /// When to look for expired entries: at most once a second, because that passes over all of them.
+    expiry: Option<Instant>,
+    /// Nodes whose last entry expired.
+    departed: BTreeMap<NodeId, Worker>,
+    /// Nodes that reported to an earlier process and not yet to this one, with the key that they used.
+    former: BTreeMap<(NodeId, SocketAddr), KeyId>,
+    former_until: Option<Instant>,
+    /// Pushes to each address since the node there last confirmed one.
+    pub(super) unconfirmed_pushes: BTreeMap<SocketAddr, u32>,
+}
+
+impl WorkerTable {
+    /// Takes in the nodes that reported to an earlier process.
+    pub(super) fn restore(&mut self, now: Instant, nodes: &[(NodeId, SocketAddr, KeyId)]) {
+        self.former = nodes.iter().map(|(node, addr, key)| ((*node, *addr), *key)).take(MAX_WORKERS).collect();
+        self.former_until = Some(now + FORMER_LIFETIME).filter(|_| !self.former.is_empty());
+    }
+
+    /// The nodes to restore after the next start.
+    pub(super) fn to_restore(&self) -> impl Iterator<Item = (NodeId, SocketAddr, KeyId)> {
+        let current = self.iter().map(|worker| (worker.node, worker.addr, worker.key));
+        current.chain(self.former()).take(MAX_WORKERS)
+    }
+
+    /// Nodes that reported to an earlier process and not yet to this one.
+    pub(super) fn former(&self) -> impl Iterator<Item = (NodeId, SocketAddr, KeyId)> {
+        self.former.iter().map(|((node, addr), key)| (*node, *addr, *key))
+    }
+
+    /// Records a Report from an address that has shown that it receives.
+    pub(super) fn record(&mut self, now: Instant, from: SocketAddr, report: &Report, key: KeyId) -> Recorded {
+        let place = (report.node, from);
+        let version = (report.generation, report.sequence);
+        let before = self.entries.get(&place);
+        let is_full = || {
+            let held = self.by_address.get(&from.ip()).map_or(0, BTreeSet::len);
+            self.entries.len() >= MAX_WORKERS || held >= policy::MAX_NODES_PER_ADDRESS
+        };
+        match before {
+            Some(before) if (version.0, version.1.saturating_add(MAX_REORDERED)) < before.version => {
+                return Recorded::Behind(before.version.0);
+            }
+            Some(before) if version <= before.version => return Recorded::Stale,
+            None if is_full() => return Recorded::Full,
+            _ => {}
+        }
+        // A node tells about its agent once in each generation, and may have done so before it departed.
+        let departed = self.departed.remove(&report.node).filter(|worker| worker.version.0 == report.generation);
+        let info = report.info.as_ref().or(before.and_then(|before| before.info.as_ref()));
+        let info = info.or(departed.as_ref().and_then(|worker| worker.info.as_ref())).cloned();
+        let (since, sampled) = before.map_or((now, now), |before| (before.since, before.sampled));
+        let expires = now + 2 * Duration::from_secs(report.next_within_s.into()).min(MAX_ANNOUNCED) + EXPIRY_SLACK;
+        let worker = Worker {
+            node: report.node,
+            addr: from,
+            version,
+            since,
+            sampled,
+            heard: now,
+            expires,
+            observations: report.observations().collect(),
+            unreachable: report.unreachable.clone(),
+            digest: report.digest,
+            view: report.view,
+            info,
+            key,
+            left: report.next_within_s == 0,
+            behind_nat: report.behind_nat,
+        };
+        self.former.remove(&place);
+        self.expiry = Some(self.expiry.map_or(expires, |expiry| expiry.min(expires)));
+        if self.entries.insert(place, worker).is_none() {
+            self.by_address.entry(from.ip()).or_default().insert(place);
+        }
+        // Another node of this name counts only if it was heard after this one came: a node that has moved is not its own
+        // namesake.
+        let namesake = self.entries_of(report.node).find(|other| other.addr != from && other.heard > since);
+        namesake.map_or(Recorded::Stored, |other| Recorded::Namesake(other.addr))
+    }
+
+    /// Whether a node is due for a new sample of other nodes' addresses. The interval grows with the age of its entry.
+    pub(super) fn sample_is_due(&mut self, now: Instant, addr: SocketAddr, node: NodeId) -> bool {
+        let Some(worker) = self.entries.get_mut(&(node, addr)) else { return false };
+        let age = worker.sampled.saturating_duration_since(worker.since);
+        let is_due = now >= worker.sampled + (3 * age).clamp(SAMPLE_INTERVAL.0, SAMPLE_INTERVAL.1);
+        if is_due {
+            worker.sampled = now;
+        }
+        is_due
+    }
+
+    /// Drops expired entries. Returns whether there were any.
+    pub(super) fn expire(&mut self, now: Instant) -> bool {
+        if self.former_until.is_some_and(|until| now >= until) {
+            self.former_until = None;
+            for (_, addr) in std::mem::take(&mut self.former).into_keys() {
+                self.unconfirmed_pushes.remove(&addr);
+            }
+        }
+        if self.expiry.is_none_or(|expiry| now < expiry) {
+            return false;
+        }
+        let before = self.entries.len();
+        for (_, worker) in self.entries.extract_if(.., |_, worker| now >= worker.expires) {
+            self.unconfirmed_pushes.remove(&worker.addr);
+            self.by_address.entry(worker.addr.ip()).or_default().remove(&(worker.node, worker.addr));
+            self.departed.insert(worker.node, Worker { observations: Vec::new(), ..worker });
+            if self.departed.len() > MAX_DEPARTED {
+                let oldest = self.departed.values().min_by_key(|worker| worker.heard).map(|worker| worker.node);
+                oldest.and_then(|node| self.departed.remove(&node));
+            }
+        }
+        self.by_address.retain(|_, places| !places.is_empty());
+        let first = self.entries.values().map(|worker| worker.expires).min();
+        self.expiry = first.map(|first| first.max(now + Duration::from_secs(1)));
+        self.entries.len() < before
+    }
+
+    /// When [`WorkerTable::expire`] is due.
+    pub(super) fn next_expiry(&self) -> Option<Instant> {
+        self.expiry.into_iter().chain(self.former_until).min()
+    }
+
+    /// Nodes that departed within the last hour and have not returned to any address.
+    pub(super) fn departed(&self, now: Instant) -> impl Iterator<Item = &Worker> {
+        let recent = self.departed.values().filter(move |worker| now < worker.heard + DEPARTED_LIFETIME);
+        recent.filter(|worker| self.entries_of(worker.node).next().is_none())
+    }
+
+    /// The entries of one name.
+    fn entries_of(&self, node: NodeId) -> impl Iterator<Item = &Worker> {
+        let first = (node, SocketAddr::from(([0, 0, 0, 0], 0)));
+        self.entries.range(first..).map(|(_, worker)| worker).take_while(move |worker| worker.node == node)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Worker> {
+        self.entries.values()
+    }
+
+    /// The entries after this one, in order.
+    pub(super) fn after(&self, place: Option<(NodeId, SocketAddr)>) -> impl Iterator<Item = &Worker> {
+        let after = place.map_or(Bound::Unbounded, Bound::Excluded);
+        self.entries.range((after, Bound::Unbounded)).map(|(_, worker)| worker)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// The number of nodes, of which at most the given number count for one address.
+    pub(super) fn count(&self, nodes_per_address: usize) -> usize {
+        // The entries of an address are sorted by node.
+        let nodes = |places: &BTreeSet<(NodeId, SocketAddr)>| {
+            1 + places.iter().zip(places.iter().skip(1)).filter(|(one, next)| one.0 != next.0).count()
+        };
+        self.by_address.values().map(|places| nodes(places).min(nodes_per_address)).sum()
+    }
+
+    pub(super) fn observations(&self) -> impl Iterator<Item = Observed<'_>> {
+        self.iter().flat_map(Worker::observed)
+    }
+
+    /// The observations of one worker at each of the next `count` addresses above this one, and below it.
+    pub(super) fn observations_near(&self, ip: IpAddr, count: usize) -> impl Iterator<Item = Observed<'_>> {
+        let above = self.by_address.range((Bound::Excluded(ip), Bound::Unbounded)).take(count);
+        let below = self.by_address.range(..ip).rev().take(count);
+        above.chain(below).filter_map(|(_, places)| self.entries.get(places.first()?)).flat_map(Worker::observed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::summary::{EndpointFilter, connections, find_failing, priors};
+    use super::*;
+    use crate::engine::endpoint::EndpointTag;
+    use crate::engine::event::HealthState;
+    use crate::gossip::wire::EncodedObservation;
+
+    const KEY: KeyId = KeyId([1; 4]);
+
+    fn addr(host: u8, port: u16) -> SocketAddr {
+        SocketAddr::from(([10, 0, host / 100, host], port))
+    }
+
+    fn report(name: &str, generation: u64, sequence: u32, seen: &[Observation]) -> Report {
+        let observations = seen.iter().map(EncodedObservation::from).collect();
+        Report { observations, ..Report::new(NodeId::of(name), generation, sequence) }
+    }
+
+    /// Whatever is reported.
+    fn all() -> EndpointFilter<'static> {
+        static NONE: BTreeSet<EndpointTag> = BTreeSet::new();
+        EndpointFilter::new(&NONE, usize::MAX)
+    }
+
+    fn observation(endpoint: u32, state: HealthState, ms: u64) -> Observation {
+        Observation { endpoint: EndpointTag(endpoint), rtt: Some(Duration::from_millis(ms)), state, connections: 2 }
+    }
+
+    #[test]
+    fn an_old_report_changes_nothing_and_a_former_generation_is_reported() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY), Recorded::Stored);
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY), Recorded::Stale);
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 8, &[]), KEY), Recorded::Stale);
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 4, 99, &[]), KEY), Recorded::Behind(5));
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 6, 1, &[]), KEY), Recorded::Stored);
+        assert_eq!(workers.entries.len(), 1);
+    }
+
+    #[test]
+    fn a_node_that_runs_from_a_snapshot_is_behind() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        workers.record(now, addr(1, 1), &report("w", 5, 100, &[]), KEY);
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 83, &[]), KEY), Recorded::Behind(5));
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 84, &[]), KEY), Recorded::Stale, "it may be late");
+    }
+
+    #[test]
+    fn nodes_of_an_earlier_process_are_known_until_they_report_or_86_s() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        workers.restore(now, &[(NodeId::of("a"), addr(1, 1), KEY), (NodeId::of("b"), addr(2, 1), KEY)]);
+        assert!(workers.is_empty() && workers.former().count() == 2 && workers.count(4) == 0);
+        workers.record(now, addr(1, 1), &report("a", 5, 9, &[]), KEY);
+        assert_eq!(workers.former().map(|(node, ..)| node).collect::<Vec<_>>(), [NodeId::of("b")]);
+        assert_eq!(workers.to_restore().count(), 2);
+        assert!(workers.next_expiry().unwrap() <= now + Duration::from_secs(16));
+        workers.expire(now + Duration::from_secs(86));
+        assert_eq!((workers.former().count(), workers.next_expiry()), (0, None));
+    }
+
+    #[test]
+    fn one_address_changes_nothing_of_another() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        workers.record(now, addr(1, 1), &report("w", 5, 9, &[observation(1, HealthState::Ready, 1)]), KEY);
+        let later = now + Duration::from_secs(4);
+        assert_eq!(workers.record(later, addr(2, 1), &report("w", u64::MAX, u32::MAX, &[]), KEY), Recorded::Stored);
+        assert_eq!(workers.entries.len(), 2);
+        let result = workers.record(later, addr(1, 1), &report("w", 5, 10, &[]), KEY);
+        assert_eq!(result, Recorded::Namesake(addr(2, 1)), "it is held, and the other is reported");
+        let later = later + Duration::from_secs(4);
+        assert_eq!(workers.record(later, addr(2, 1), &report("w", u64::MAX, u32::MAX, &[]), KEY), Recorded::Stale);
+    }
+
+    #[test]
+    fn an_entry_expires_after_twice_the_announced_time_and_6_s() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY);
+        assert!(!workers.expire(now + Duration::from_millis(15_999)));
+        assert!(workers.expire(now + Duration::from_secs(16)));
+        let forever = Report { next_within_s: 255, ..report("w", 5, 10, &[]) };
+        workers.record(now, addr(1, 1), &forever, KEY);
+        assert!(workers.expire(now + Duration::from_secs(86)));
+    }
+
+    #[test]
+    fn a_departed_node_is_listed_for_an_hour_or_until_it_returns() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        let seconds = Duration::from_secs;
+        workers.record(now, addr(1, 1), &report("away", 5, 1, &[]), KEY);
+        workers.record(now, addr(2, 1), &Report { next_within_s: 0, ..report("left", 5, 1, &[]) }, KEY);
+        assert_eq!(workers.departed(now).count(), 0);
+        assert!(workers.expire(now + seconds(16)));
+        let gone = |workers: &WorkerTable, at: Instant| {
+            workers.departed(at).map(|worker| (worker.node, worker.left)).collect::<BTreeMap<_, _>>()
+        };
+        let both = BTreeMap::from([(NodeId::of("away"), false), (NodeId::of("left"), true)]);
+        assert_eq!(gone(&workers, now + seconds(3_599)), both);
+        assert!(gone(&workers, now + seconds(3_600)).is_empty());
+        workers.record(now + seconds(20), addr(3, 1), &report("away", 6, 1, &[]), KEY);
+        assert_eq!(gone(&workers, now + seconds(20)).len(), 1, "it is back at another address");
+    }
+
+    #[test]
+    fn of_too_many_departed_nodes_the_last_are_listed() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        for n in 0..2_000_u16 {
+            let [high, low] = n.to_be_bytes();
+            let from = SocketAddr::from(([10, 1, high, low], 7447));
+            workers.record(now + Duration::from_millis(n.into()), from, &report(&format!("w-{n}"), 1, 1, &[]), KEY);
+        }
+        let later = now + Duration::from_secs(60);
+        workers.expire(later);
+        let oldest = workers.departed(later).map(|worker| worker.heard).min().unwrap();
+        assert_eq!((workers.departed(later).count(), oldest), (1_024, now + Duration::from_millis(2_000 - 1_024)));
+    }
+
+    #[test]
+    fn a_full_table_keeps_its_entries() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        for n in 0..MAX_WORKERS {
+            let from = {
+                let [high, low] = u16::try_from(n).unwrap().to_be_bytes();
+                SocketAddr::from(([10, 1, high, low], 7447))
+            };
+            assert_eq!(workers.record(now, from, &report(&format!("w-{n}"), 1, 1, &[]), KEY), Recorded::Stored);
+        }
+        assert_eq!(workers.record(now, addr(1, 1), &report("new", 1, 1, &[]), KEY), Recorded::Full);
+        let inside = SocketAddr::from(([10, 1, 0, 0], 7447));
+        assert_eq!(workers.record(now, inside, &report("w-0", 1, 2, &[]), KEY), Recorded::Stored);
+        assert_eq!(workers.entries.len(), MAX_WORKERS);
+    }
+
+    #[test]
+    fn one_address_does_not_fill_the_table() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        for n in 0..2 * u16::try_from(policy::MAX_NODES_PER_ADDRESS).unwrap() {
+            workers.record(now, addr(1, n), &report(&format!("w-{n}"), 1, 1, &[]), KEY);
+        }
+        assert_eq!(workers.entries.len(), policy::MAX_NODES_PER_ADDRESS);
+        assert_eq!(workers.record(now, addr(2, 1), &report("other", 1, 1, &[]), KEY), Recorded::Stored);
+        let later = now + Duration::from_secs(60);
+        assert!(workers.expire(later) && workers.is_empty());
+        assert_eq!(workers.record(later, addr(1, 1), &report("w", 1, 1, &[]), KEY), Recorded::Stored);
+    }
+
+    #[test]
+    fn many_names_of_one_address_count_as_four() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        for n in 0..100 {
+            workers.record(now, addr(1, n), &report(&format!("w-{n}"), 1, 1, &[]), KEY);
+        }
+        workers.record(now, addr(2, 1), &report("other", 1, 1, &[]), KEY);
+        assert_eq!(workers.count(4), 5);
+    }
+
+    #[test]
+    fn one_address_alone_makes_no_endpoint_fail() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        for n in 0..50 {
+            workers.record(now, addr(1, n), &report(&format!("w-{n}"), 1, 1, &[observation(7, HealthState::Down, 1)]), KEY);
+        }
+        assert!(find_failing(workers.observations(), all()).is_empty());
+        workers.record(now, addr(2, 1), &report("other", 1, 1, &[observation(7, HealthState::Suspect, 1)]), KEY);
+        assert_eq!(find_failing(workers.observations(), all()), [EndpointTag(7)].into());
+    }
+
+    #[test]
+    fn invented_endpoints_displace_no_known_ones() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        let known = BTreeSet::from([EndpointTag(u32::MAX)]);
+        for host in 1..=200_u8 {
+            let first = 1 + u32::from(host) * 20;
+            let mut seen: Vec<Observation> = (first..first + 20).map(|tag| observation(tag, HealthState::Down, 1)).collect();
+            seen.push(observation(u32::MAX, HealthState::Down, 1));
+            workers.record(now, addr(host, 1), &report(&format!("w-{host}"), 1, 1, &seen), KEY);
+        }
+        let filter = || EndpointFilter::new(&known, 32);
+        let sums = connections(workers.observations(), filter());
+        assert_eq!((sums.len(), sums[&EndpointTag(u32::MAX)]), (32, 400));
+        assert!(find_failing(workers.observations(), filter()).contains(&EndpointTag(u32::MAX)));
+        let priors = priors(workers.observations(), addr(250, 1).ip(), EndpointFilter::new(&known, 8));
+        assert!(priors.len() == 8 && priors.contains_key(&EndpointTag(u32::MAX)));
+    }
+
+    #[test]
+    fn a_prior_is_the_median_of_nodes_in_the_same_network_first() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        for host in 1..=5 {
+            workers.record(
+                now,
+                addr(host, 1),
+                &report(&format!("near-{host}"), 1, 1, &[observation(7, HealthState::Ready, 3)]),
+                KEY,
+            );
+        }
+        for host in 101..=150 {
+            workers.record(
+                now,
+                addr(host, 1),
+                &report(&format!("far-{host}"), 1, 1, &[observation(7, HealthState::Ready, 80)]),
+                KEY,
+            );
+        }
+        let near = priors(workers.observations(), addr(9, 1).ip(), all())[&EndpointTag(7)];
+        assert!(near < Duration::from_millis(4), "{near:?}");
+        assert!(priors(workers.observations(), addr(160, 1).ip(), all())[&EndpointTag(7)] > Duration::from_millis(70));
+    }
+}

@@ -1,0 +1,346 @@
+//! Detects that no other node answers this node, and finds the most likely cause.
+//!
+//! The result is text for the log and `prismesh status`: after 10 s without an answer, when the cause changes, and when the
+//! isolation is over. No other decision depends on it.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::Node;
+use crate::gossip::Seeds;
+use crate::gossip::crypto::{KeyId, OpenError};
+use crate::gossip::stats::DropReason;
+
+/// A node without an answer for this time is isolated. Another cause is reported at most this often.
+const ISOLATION_DELAY: Duration = Duration::from_secs(10);
+/// Older observations do not count.
+const EVIDENCE_LIFETIME: Duration = Duration::from_secs(30);
+/// Minimum time between two warnings about datagrams that do not open.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of addresses in a text.
+const MAX_NAMED: usize = 3;
+/// The subject of the note about an isolation.
+pub(super) const ISOLATION: &str = "isolation";
+
+/// What a node knows about its own requests.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Connectivity {
+    /// A core member answers. On a core member: it hears any other node.
+    answered: bool,
+    /// A node that answers, but is not a core member and knows none that answers.
+    worker: Option<SocketAddr>,
+    /// This node has no address to which others could answer.
+    no_address: bool,
+    seeds: Seeds,
+    /// The addresses that are asked, without this node's own.
+    asked: Vec<SocketAddr>,
+    /// This node is a core member. Without seeds and known nodes it is alone, not isolated.
+    core: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum Cause {
+    #[error("it finds no address of its own that others could answer to; give one with --gossip-advertise")]
+    NoAddress,
+    #[error("its datagrams cannot be sent: {0}")]
+    Unsendable(String),
+    #[error(
+        "datagrams from {0} are sealed with the key {1}, which is not in this node's keyring: the keyring here or there is another \
+         cluster's, or older"
+    )]
+    OtherKey(SocketAddr, KeyId),
+    #[error(
+        "datagrams from {0} do not open, though the key {1} is in this node's keyring: the cluster id there is another, or they were \
+         changed on the way"
+    )]
+    OtherCluster(SocketAddr, KeyId),
+    #[error("datagrams from {0} are of another format: another program, or another version of prismesh, sends them")]
+    OtherFormat(SocketAddr),
+    #[error("{0} answers, and knows no core member that does")]
+    NoCore(SocketAddr),
+    #[error("datagrams from {0} arrive, and what this node sends is not answered: UDP is blocked on that way")]
+    OneWay(SocketAddr),
+    #[error("no seed has an address; `prismesh status` says which names cannot be resolved")]
+    Unresolved,
+    #[error("the only seed is this node itself; give the address of another node")]
+    OnlyItself,
+    #[error("no seed is given, and no other node is known from before; give --seed")]
+    NothingToAsk,
+    #[error(
+        "nothing arrives: nothing runs at these addresses, UDP to or from them is blocked, or the nodes there have another keyring or \
+         cluster id (then they say so in their logs)"
+    )]
+    Silence,
+}
+
+/// What to report.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum IsolationEvent {
+    /// The node is isolated, for the cause in this text.
+    Isolated(String),
+    /// The isolation is over, after this time.
+    Over(Duration),
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Isolation {
+    /// When answers ceased; [`None`] while there are any.
+    since: Option<Instant>,
+    /// The last report, while the isolation lasts.
+    reported: Option<(Instant, Cause)>,
+    /// The last datagram that opened.
+    opened: Option<(Instant, SocketAddr)>,
+    /// What the last datagram that did not open tells about its sender.
+    foreign: Option<(Instant, Cause)>,
+    unsendable: Option<(Instant, String)>,
+    warned: Option<Instant>,
+}
+
+impl Isolation {
+    pub(super) fn new(now: Instant) -> Isolation {
+        Isolation { since: Some(now), reported: None, opened: None, foreign: None, unsendable: None, warned: None }
+    }
+
+    /// A datagram of another node has arrived and opened.
+    pub(super) fn opened(&mut self, now: Instant, from: SocketAddr) {
+        self.opened = Some((now, from));
+    }
+
+    /// A datagram did not open. Returns a warning, at most one a minute.
+    fn rejected(&mut self, now: Instant, from: SocketAddr, error: OpenError) -> Option<String> {
+        let cause = match (error.reason, error.key) {
+            (DropReason::UnknownKey, Some(key)) => Cause::OtherKey(from, key),
+            (DropReason::Unauthentic, Some(key)) => Cause::OtherCluster(from, key),
+            (DropReason::Version, _) => Cause::OtherFormat(from),
+            _ => return None,
+        };
+        let warning = cause.to_string();
+        self.foreign = Some((now, cause));
+        if self.warned.is_some_and(|warned| now < warned + WARNING_INTERVAL) {
+            return None;
+        }
+        self.warned = Some(now);
+        Some(warning)
+    }
+
+    /// A datagram could not be sent.
+    pub(super) fn unsendable(&mut self, now: Instant, error: &std::io::Error) {
+        self.unsendable = Some((now, error.to_string()));
+    }
+
+    fn check(&mut self, now: Instant, node: &Connectivity) -> Option<IsolationEvent> {
+        let is_alone = node.core && !node.seeds.configured && node.asked.is_empty() && !node.no_address;
+        if node.answered || is_alone {
+            let since = self.since.take();
+            self.reported.take()?;
+            return since.map(|since| IsolationEvent::Over(now.saturating_duration_since(since)));
+        }
+        let since = *self.since.get_or_insert(now);
+        if now < since + ISOLATION_DELAY {
+            return None;
+        }
+        let cause = self.cause(now, node);
+        if let Some((at, reported)) = &self.reported
+            && (std::mem::discriminant(reported) == std::mem::discriminant(&cause) || now < *at + ISOLATION_DELAY)
+        {
+            return None;
+        }
+        let text = format!("no core member answers this node: {cause}{}", list(&node.asked));
+        self.reported = Some((now, cause));
+        Some(IsolationEvent::Isolated(text))
+    }
+
+    fn cause(&self, now: Instant, node: &Connectivity) -> Cause {
+        let is_recent = |at: &Instant| now < *at + EVIDENCE_LIFETIME;
+        if node.no_address {
+            return Cause::NoAddress;
+        }
+        if let Some((_, cause)) = self.foreign.as_ref().filter(|(at, _)| is_recent(at)) {
+            return cause.clone();
+        }
+        if let Some(worker) = node.worker {
+            return Cause::NoCore(worker);
+        }
+        // The last answers before the isolation do not show that datagrams still arrive.
+        if let Some((_, from)) = self.opened.filter(|(at, _)| is_recent(at) && Some(*at) > self.since) {
+            return Cause::OneWay(from);
+        }
+        if node.asked.is_empty() {
+            return match (node.seeds.configured, node.seeds.addrs.is_empty()) {
+                (true, true) => Cause::Unresolved,
+                (true, false) => Cause::OnlyItself,
+                (false, _) => Cause::NothingToAsk,
+            };
+        }
+        match &self.unsendable {
+            Some((at, error)) if is_recent(at) => Cause::Unsendable(error.clone()),
+            _ => Cause::Silence,
+        }
+    }
+}
+
+fn list(asked: &[SocketAddr]) -> String {
+    if asked.is_empty() {
+        return String::new();
+    }
+    let names: Vec<String> = asked.iter().take(MAX_NAMED).map(ToString::to_string).collect();
+    let more = asked.len().saturating_sub(MAX_NAMED);
+    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    format!("; asked are {}{more}", names.join(", "))
+}
+
+impl Node {
+    /// A datagram did not open.
+    pub(super) fn rejected(&mut self, now: Instant, from: SocketAddr, error: OpenError) {
+        self.shared.stats.count_drop(error.reason);
+        // A worker only receives answers and pushes. If these do not open, the report of its isolation says so.
+        if let Some(warning) = self.isolation.rejected(now, from, error).filter(|_| self.settings.core) {
+            warn!("{warning}");
+        }
+    }
+
+    pub(super) fn check_isolation(&mut self, now: Instant) {
+        if self.leaving.is_some() || self.shared.exchange().is_removed {
+            return;
+        }
+        let connectivity = self.connectivity(now);
+        let Some(event) = self.isolation.check(now, &connectivity) else { return };
+        match &event {
+            IsolationEvent::Isolated(text) => warn!("{text}"),
+            IsolationEvent::Over(lasted) => info!(after_s = lasted.as_secs(), "this node is answered again"),
+        }
+        let note = if let IsolationEvent::Isolated(text) = event { Some(text) } else { None };
+        self.shared.stats.isolated.set(u64::from(note.is_some()));
+        self.shared.set_note(ISOLATION, note);
+    }
+
+    fn connectivity(&self, now: Instant) -> Connectivity {
+        let exchange = self.shared.exchange();
+        let (answered, worker) = exchange.answered(now, ISOLATION_DELAY);
+        Connectivity {
+            answered,
+            worker,
+            no_address: self.identity.current().is_none(),
+            seeds: self.settings.seeds.borrow().clone(),
+            asked: exchange.known_addresses().into_iter().collect(),
+            core: self.settings.core,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: KeyId = KeyId([1, 2, 3, 4]);
+
+    fn addr(host: u8) -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, host], 7447))
+    }
+
+    fn asking() -> Connectivity {
+        Connectivity { seeds: Seeds { configured: true, addrs: vec![addr(1)] }, asked: vec![addr(1)], ..Connectivity::default() }
+    }
+
+    fn error(reason: DropReason) -> OpenError {
+        OpenError { reason, key: Some(KEY) }
+    }
+
+    /// The report after ten seconds in this state.
+    fn told(isolation: &mut Isolation, from: Instant, node: &Connectivity) -> String {
+        assert_eq!(isolation.check(from + Duration::from_millis(9_900), node), None, "not yet");
+        match isolation.check(from + ISOLATION_DELAY, node) {
+            Some(IsolationEvent::Isolated(text)) => text,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn each_cause_is_found_from_its_evidence() {
+        let now = Instant::now();
+        let soon = now + Duration::from_secs(5);
+        let mut seen = Isolation::new(now);
+        seen.rejected(soon, addr(7), error(DropReason::UnknownKey));
+        let text = told(&mut seen, now, &asking());
+        assert!(text.contains("10.0.0.7:7447 are sealed with the key 01020304"), "{text}");
+        let mut seen = Isolation::new(now);
+        seen.rejected(soon, addr(7), error(DropReason::Unauthentic));
+        assert!(told(&mut seen, now, &asking()).contains("the cluster id there is another"));
+        let mut seen = Isolation::new(now);
+        seen.opened(soon, addr(7));
+        assert!(told(&mut seen, now, &asking()).contains("UDP is blocked on that way"));
+        let mut seen = Isolation::new(now);
+        seen.unsendable(soon, &std::io::ErrorKind::NetworkUnreachable.into());
+        assert!(told(&mut seen, now, &asking()).contains("cannot be sent"));
+        let text = told(&mut Isolation::new(now), now, &asking());
+        assert!(text.contains("nothing arrives") && text.contains("asked are 10.0.0.1:7447"), "{text}");
+        let itself = Connectivity { asked: Vec::new(), ..asking() };
+        assert!(told(&mut Isolation::new(now), now, &itself).contains("this node itself"));
+        let unresolved = Connectivity { seeds: Seeds { configured: true, addrs: Vec::new() }, ..itself };
+        assert!(told(&mut Isolation::new(now), now, &unresolved).contains("no seed has an address"));
+        assert!(told(&mut Isolation::new(now), now, &Connectivity::default()).contains("give --seed"));
+        let worker = Connectivity { worker: Some(addr(8)), ..asking() };
+        assert!(told(&mut Isolation::new(now), now, &worker).contains("10.0.0.8:7447 answers, and knows no core member"));
+        let nowhere = Connectivity { no_address: true, ..asking() };
+        assert!(told(&mut Isolation::new(now), now, &nowhere).contains("--gossip-advertise"));
+    }
+
+    #[test]
+    fn an_outage_of_the_core_is_not_reported_as_a_firewall() {
+        let now = Instant::now();
+        let mut isolation = Isolation::new(now);
+        isolation.opened(now, addr(1));
+        isolation.check(now, &Connectivity { answered: true, ..asking() });
+        let since = now + Duration::from_secs(7);
+        isolation.check(since, &asking());
+        assert!(told(&mut isolation, since, &asking()).contains("nothing arrives"));
+    }
+
+    #[test]
+    fn an_isolation_is_reported_once_per_cause_and_when_it_is_over() {
+        let now = Instant::now();
+        let mut seen = Isolation::new(now);
+        told(&mut seen, now, &asking());
+        let at = |s: u64| now + Duration::from_secs(s);
+        assert_eq!(seen.check(at(60), &asking()), None, "the same cause");
+        seen.rejected(at(61), addr(7), error(DropReason::UnknownKey));
+        assert!(matches!(seen.check(at(62), &asking()), Some(IsolationEvent::Isolated(_))), "another cause");
+        seen.rejected(at(63), addr(8), error(DropReason::UnknownKey));
+        assert_eq!(seen.check(at(63), &asking()), None, "another sender is no other cause");
+        assert!(seen.reported.is_some());
+        let answered = Connectivity { answered: true, ..asking() };
+        assert_eq!(seen.check(at(70), &answered), Some(IsolationEvent::Over(Duration::from_secs(70))));
+        assert!(seen.check(at(71), &answered).is_none() && seen.reported.is_none());
+        assert_eq!(seen.check(at(80), &asking()), None);
+        assert!(matches!(seen.check(at(90), &asking()), Some(IsolationEvent::Isolated(_))), "ten seconds later it is again");
+    }
+
+    #[test]
+    fn junk_causes_one_report_in_10_s_and_one_warning_a_minute() {
+        let now = Instant::now();
+        let mut seen = Isolation::new(now);
+        let (mut lines, mut warnings) = (0, 0);
+        for tenth in 0..1_200_u32 {
+            let at = now + Duration::from_millis(100) * tenth;
+            let reason = if tenth % 2 == 0 { DropReason::UnknownKey } else { DropReason::Unauthentic };
+            warnings += u32::from(seen.rejected(at, addr(7), error(reason)).is_some());
+            lines += u32::from(seen.check(at, &asking()).is_some());
+        }
+        assert!(lines <= 12 && warnings == 2, "{lines} lines, {warnings} warnings");
+    }
+
+    #[test]
+    fn a_core_member_without_known_nodes_is_alone_but_not_isolated() {
+        let now = Instant::now();
+        let mut seen = Isolation::new(now);
+        let alone = Connectivity { core: true, ..Connectivity::default() };
+        assert_eq!(seen.check(now + Duration::from_secs(60), &alone), None);
+        let named = Connectivity { core: true, ..asking() };
+        assert_eq!(seen.check(now + Duration::from_secs(61), &named), None);
+        assert!(seen.check(now + Duration::from_secs(71), &named).is_some(), "it was told of others");
+    }
+}

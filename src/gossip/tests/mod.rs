@@ -1,0 +1,10 @@
+//! Tests of running nodes. The network is in memory, and the clock is tokio's, paused.
+
+mod discovery;
+mod identity;
+mod isolation;
+mod real_sockets;
+mod removal;
+mod replay;
+mod rotation;
+mod samples;

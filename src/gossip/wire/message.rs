@@ -1,0 +1,398 @@
+//! Reports and Updates. Each is harmless when it is replayed: what it changes is signed, or belongs to the address that it came
+//! from, or answers a request that is answered once.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::codes::{EncodedObservation, RoundTrip};
+use super::{codec, is_name};
+use crate::engine::endpoint::NodeId;
+use crate::engine::event::Observation;
+use crate::engine::policy;
+use crate::gossip::crypto::{Cookie, KeyId, MAX_PLAINTEXT, UNSET};
+
+/// Eight random bytes of a Report that its answer returns; [`UNSET`] in a push.
+pub type Echo = [u8; 8];
+
+/// Minimum bytes of a Report's plaintext. If its cookie has expired it gets a new one, in an answer that is no longer than it is.
+const MIN_REPORT: usize = 72;
+/// Maximum number of item tags in a message.
+pub const MAX_TAGS: usize = 24;
+/// Maximum number of unreachable core members in a Report.
+const MAX_UNREACHABLE: usize = 32;
+/// Maximum number of addresses in a sample.
+pub const MAX_SAMPLE: usize = 16;
+/// Maximum number of endpoints whose round trips an Update contains.
+pub const MAX_PRIORS: usize = 8;
+/// Maximum number of key ids of a node.
+const MAX_KEY_IDS: usize = 8;
+
+/// Identifies a signed item and its content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ItemTag {
+    /// A hash of the item's kind and node.
+    pub subject: [u8; 4],
+    /// A hash of its bytes.
+    pub content: [u8; 4],
+}
+
+/// What a node sends to each core member every few seconds.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Report {
+    /// The sender.
+    pub node: NodeId,
+    /// The sender is a core member that searches for the others. It does not enter the worker table.
+    pub core: bool,
+    /// The sender is behind a NAT: core members see it at another address than its own.
+    pub behind_nat: bool,
+    /// The sender's generation.
+    pub generation: u64,
+    /// Counts the sender's Reports within its generation.
+    pub sequence: u32,
+    /// Maximum seconds until the next Report; 0 if this is the last one.
+    pub next_within_s: u8,
+    /// The cookie that the receiver gave to the sender last.
+    pub cookie: Cookie,
+    /// Returned in the answer.
+    pub echo: Echo,
+    /// The digest of all signed items that the sender holds.
+    pub digest: u64,
+    /// The low 32 bits of the number of the receiver's last view that the sender holds.
+    pub view: u32,
+    /// Tags of the sender's items, if the receiver is assumed to hold others.
+    pub tags: Vec<ItemTag>,
+    /// What the sender observes of endpoints.
+    pub observations: Vec<EncodedObservation>,
+    /// Core members that do not answer the sender.
+    pub unreachable: Vec<NodeId>,
+    /// About the sender, until the receiver has answered once.
+    pub info: Option<AgentInfo>,
+    /// Asks for a page of the list of all nodes: the first one, or the one after this entry.
+    pub list: Option<Option<ListCursor>>,
+    /// Signed items that the receiver lacks.
+    pub items: Vec<Vec<u8>>,
+    /// Acknowledges a push. It is answered only if the receiver holds other items.
+    pub acknowledges: bool,
+}
+
+/// The position of an entry in the list of all nodes.
+pub type ListCursor = (Section, NodeId, SocketAddr);
+
+/// A section of the list of all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Section {
+    /// Live core members.
+    Core,
+    /// Nodes that report.
+    Workers,
+    /// Nodes that reported within the last hour.
+    Departed,
+}
+
+/// An entry of that list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListEntry {
+    /// Its position, which contains the node and its address.
+    pub cursor: ListCursor,
+    /// The node's generation.
+    pub generation: u64,
+    /// Seconds since it was last heard.
+    pub heard_s: u32,
+    /// It announced that it leaves.
+    pub left: bool,
+    /// Its connections to all endpoints.
+    pub connections: u32,
+    /// About its agent, if known.
+    pub info: Option<AgentInfo>,
+}
+
+/// What a node tells about its agent once in each generation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentInfo {
+    /// The node's name.
+    pub name: String,
+    /// The agent's version.
+    pub version: String,
+    /// The ids of its keys, the primary first.
+    pub keys: Vec<KeyId>,
+    /// It holds the full keyring.
+    pub full_keyring: bool,
+}
+
+/// The answer to a Report, or a push: what a core member sends unasked when something has changed.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Update {
+    /// The echo of the Report; [`UNSET`] in a push.
+    pub echo: Echo,
+    /// For the receiver's next Report.
+    pub cookie: Cookie,
+    /// The sender.
+    pub node: NodeId,
+    /// Whether the sender is a core member.
+    pub core: bool,
+    /// The digest of all signed items that the sender holds.
+    pub digest: u64,
+    /// The receiver's address as the sender sees it.
+    pub seen: SocketAddr,
+    /// The sender has heard later Reports of the receiver, up to this generation; 0 if it has not.
+    pub generation_floor: u64,
+    /// The address of another node that has the receiver's name.
+    pub namesake: Option<SocketAddr>,
+    /// The sender's signed view; empty if there is none.
+    pub view: Vec<u8>,
+    /// Signed items that the receiver lacks.
+    pub items: Vec<Vec<u8>>,
+    /// The receiver lacks more items than fit.
+    pub more: bool,
+    /// Subjects of items that the receiver holds and the sender lacks.
+    pub wanted: Vec<[u8; 4]>,
+    /// The median round trips that other nodes report.
+    pub priors: Vec<RoundTrip>,
+    /// Addresses of other nodes.
+    pub sample: Vec<SocketAddr>,
+    /// The page of the list of all nodes that was asked for. An empty page follows the last one.
+    pub list: Option<Vec<ListEntry>>,
+}
+
+impl Report {
+    /// A Report without content.
+    pub fn new(node: NodeId, generation: u64, sequence: u32) -> Report {
+        Report {
+            node,
+            core: false,
+            behind_nat: false,
+            generation,
+            sequence,
+            next_within_s: 5,
+            cookie: UNSET,
+            echo: UNSET,
+            digest: 0,
+            view: 0,
+            tags: Vec::new(),
+            observations: Vec::new(),
+            unreachable: Vec::new(),
+            info: None,
+            list: None,
+            items: Vec::new(),
+            acknowledges: false,
+        }
+    }
+
+    /// Encodes; [`None`] if it does not fit a datagram. A Report without a cookie is padded, because its answer is never longer
+    /// than it is.
+    pub fn encode(&self) -> Option<Vec<u8>> {
+        let mut bytes = codec::encode(self).filter(|bytes| bytes.len() <= MAX_PLAINTEXT)?;
+        let min = if self.cookie == UNSET { MAX_PLAINTEXT } else { MIN_REPORT };
+        bytes.resize(bytes.len().max(min), 0);
+        Some(bytes)
+    }
+
+    /// Decodes and checks.
+    pub fn decode(bytes: &[u8]) -> Option<Report> {
+        codec::decode(bytes).filter(|report: &Report| {
+            report.tags.len() <= MAX_TAGS
+                && report.observations.len() <= policy::MAX_OBSERVATIONS
+                && report.unreachable.len() <= MAX_UNREACHABLE
+                && report.info.iter().all(AgentInfo::is_valid)
+        })
+    }
+
+    /// The decoded observations.
+    pub fn observations(&self) -> impl Iterator<Item = Observation> {
+        self.observations.iter().filter_map(|observation| observation.decode())
+    }
+}
+
+impl AgentInfo {
+    /// Whether it is short enough, and can be shown on a terminal.
+    pub(crate) fn is_valid(&self) -> bool {
+        let version = self.version.len() <= 64 && self.version.bytes().all(|byte| (b' '..=b'~').contains(&byte));
+        version && is_name(&self.name) && self.keys.len() <= MAX_KEY_IDS
+    }
+}
+
+impl Update {
+    /// An Update without content, for the receiver at this address.
+    pub fn new(node: NodeId, core: bool, seen: SocketAddr) -> Update {
+        Update {
+            echo: UNSET,
+            cookie: UNSET,
+            node,
+            core,
+            digest: 0,
+            seen,
+            generation_floor: 0,
+            namesake: None,
+            view: Vec::new(),
+            items: Vec::new(),
+            more: false,
+            wanted: Vec::new(),
+            priors: Vec::new(),
+            sample: Vec::new(),
+            list: None,
+        }
+    }
+
+    /// Encodes; [`None`] if it does not fit a datagram.
+    pub fn encode(&self) -> Option<Vec<u8>> {
+        codec::encode(self).filter(|bytes| bytes.len() <= MAX_PLAINTEXT)
+    }
+
+    /// Encodes with as many of these items as fit into `limit` bytes of plaintext. `more` says that some did not fit.
+    pub fn encode_with(&mut self, items: impl IntoIterator<Item = impl AsRef<[u8]>>, limit: usize) -> Option<Vec<u8>> {
+        let limit = limit.min(MAX_PLAINTEXT);
+        let mut length = codec::encode(self)?.len();
+        for item in items {
+            // The item, its length, and one more byte for their number.
+            let added = item.as_ref().len() + 4;
+            if length + added > limit {
+                self.more = true;
+                continue;
+            }
+            length += added;
+            self.items.push(item.as_ref().to_vec());
+        }
+        self.encode().filter(|bytes| bytes.len() <= limit)
+    }
+
+    /// Adds a page with as many of these entries as fit into `limit` bytes of plaintext.
+    pub fn add_page(&mut self, entries: impl IntoIterator<Item = ListEntry>, limit: usize) {
+        let length = |bytes: Option<Vec<u8>>| bytes.map_or(limit, |bytes| bytes.len());
+        // The number of entries takes at most one byte more than that of an empty page.
+        let mut total = length(codec::encode(self)) + 2;
+        let fits = |entry: &ListEntry| {
+            total += length(codec::encode(entry));
+            total <= limit.min(MAX_PLAINTEXT)
+        };
+        self.list = Some(entries.into_iter().take_while(fits).collect());
+    }
+
+    /// Decodes and checks.
+    pub fn decode(bytes: &[u8]) -> Option<Update> {
+        codec::decode(bytes).filter(|update: &Update| {
+            update.sample.len() <= MAX_SAMPLE
+                && update.priors.len() <= MAX_PRIORS
+                && update.wanted.len() <= MAX_TAGS
+                && update.list.iter().flatten().filter_map(|entry| entry.info.as_ref()).all(AgentInfo::is_valid)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::engine::endpoint::EndpointTag;
+    use crate::engine::event::HealthState;
+    use crate::gossip::crypto::OVERHEAD;
+
+    /// What an idle worker of a cluster with three control planes and a load balancer sends.
+    fn idle() -> Report {
+        let seen = |n: u32| Observation {
+            endpoint: EndpointTag(n * 1_000_003_579),
+            rtt: Some(Duration::from_micros(700)),
+            state: HealthState::Ready,
+            connections: 5,
+        };
+        Report {
+            cookie: [7; 8],
+            echo: [9; 8],
+            digest: u64::MAX,
+            view: 1_000_000,
+            observations: (1..5).map(|n| EncodedObservation::from(&seen(n))).collect(),
+            ..Report::new(NodeId::of("worker-1"), 1_800_000_000_000, 100_000)
+        }
+    }
+
+    fn update() -> Update {
+        Update {
+            echo: [1; 8],
+            cookie: [2; 8],
+            digest: 5,
+            view: vec![1; 300],
+            priors: vec![RoundTrip::new(EndpointTag(3), Duration::from_millis(1))],
+            sample: vec!["10.0.0.1:7447".parse().unwrap()],
+            ..Update::new(NodeId::of("cp-1"), true, "[fd00::1]:7447".parse().unwrap())
+        }
+    }
+
+    #[test]
+    fn a_report_of_an_idle_worker_fits_its_budget_of_140_bytes_a_second() {
+        let datagram = 20 + 8 + OVERHEAD + idle().encode().unwrap().len();
+        assert!(3 * datagram / 4 <= 140, "{datagram} bytes every four seconds to each of three");
+    }
+
+    #[test]
+    fn the_shortest_report_has_room_for_the_shortest_answer() {
+        let empty = Update {
+            view: Vec::new(),
+            priors: Vec::new(),
+            sample: Vec::new(),
+            digest: u64::MAX,
+            generation_floor: u64::MAX,
+            ..update()
+        };
+        assert!(empty.encode().unwrap().len() <= MIN_REPORT);
+    }
+
+    #[test]
+    fn reports_and_updates_survive_their_encoding() {
+        assert_eq!(Report::decode(&idle().encode().unwrap()), Some(idle()));
+        assert_eq!(Update::decode(&update().encode().unwrap()), Some(update()));
+    }
+
+    #[test]
+    fn a_report_without_a_cookie_is_as_long_as_any_answer() {
+        let report = Report { cookie: UNSET, ..idle() };
+        let bytes = report.encode().unwrap();
+        assert_eq!(bytes.len(), MAX_PLAINTEXT);
+        assert_eq!(Report::decode(&bytes), Some(report));
+    }
+
+    #[test]
+    fn an_update_takes_the_items_that_fit_and_marks_that_there_are_more() {
+        let mut update = update();
+        let items = vec![vec![3; 300]; 9];
+        let bytes = update.encode_with(&items, MAX_PLAINTEXT).unwrap();
+        let back = Update::decode(&bytes).unwrap();
+        assert!(back.more && back.items.len() == 2, "{}", back.items.len());
+        let mut few = self::update();
+        few.encode_with(&items[..1], MAX_PLAINTEXT).unwrap();
+        assert!(!few.more);
+    }
+
+    #[test]
+    fn a_page_has_as_many_entries_as_fit() {
+        let entry = |n: u16| ListEntry {
+            cursor: (Section::Workers, NodeId::of(&format!("worker-{n}")), SocketAddr::from(([10, 0, 0, 1], n))),
+            generation: 1_800_000_000_000,
+            heard_s: 3,
+            left: false,
+            connections: 5,
+            info: Some(AgentInfo {
+                name: format!("worker-{n}.europe.example.com"),
+                version: "0.1.0".to_owned(),
+                keys: vec![KeyId([7; 4])],
+                full_keyring: false,
+            }),
+        };
+        let mut page = Update { view: Vec::new(), ..update() };
+        page.add_page((0..100).map(entry), MAX_PLAINTEXT);
+        let back = Update::decode(&page.encode().unwrap()).unwrap();
+        let entries = back.list.unwrap();
+        assert!((12..30).contains(&entries.len()), "{} entries", entries.len());
+        assert_eq!(entries.last(), Some(&entry(u16::try_from(entries.len()).unwrap() - 1)));
+    }
+
+    proptest! {
+        #[test]
+        fn decoding_arbitrary_messages_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..1200)) {
+            let _ = Report::decode(&bytes);
+            let _ = Update::decode(&bytes);
+        }
+    }
+}

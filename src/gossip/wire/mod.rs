@@ -1,0 +1,16 @@
+//! What nodes send to each other: Reports and Updates, the signed items in them, and their encoding.
+
+mod codes;
+mod message;
+mod signed_item;
+
+pub use self::codes::{EncodedObservation, RoundTrip};
+pub(crate) use self::codes::{endpoint_tag, tag_bytes};
+pub use self::message::{
+    AgentInfo, Echo, ItemTag, ListCursor, ListEntry, MAX_PRIORS, MAX_SAMPLE, MAX_TAGS, Report, Section, Update,
+};
+pub use self::signed_item::{
+    FORMAT, Item, ItemError, MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, Record, Removal, SignedItem, View, decode_item, is_name,
+};
+use super::codec;
+pub use super::crypto::{Cookie, UNSET};

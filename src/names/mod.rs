@@ -1,0 +1,255 @@
+//! Keeps the configured names resolved, so that no connection waits for DNS.
+//!
+//! DNS must not be able to take the cluster down. It delays no start: an address is used as soon as it is known. When DNS
+//! fails, the last known addresses stay in use for as long as the failure lasts. Configured IP addresses are available at once.
+//!
+//! One task looks up all names, each again when its TTL ends, and publishes all addresses when one has changed. The two address
+//! families of a name are independent ([`addresses`]): each is published when its answer arrives, and a failed one keeps its
+//! addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::config::{Host, HostPort};
+use crate::supervise::{Supervised, catch_panic};
+use crate::world::{Family, Lookup, ResolveError, Resolver};
+
+mod addresses;
+#[cfg(test)]
+mod tests;
+
+use addresses::NameState;
+
+/// Time limit for a look-up. Answers that arrived before it count.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The sorted addresses of each host. Hosts without a known address are left out.
+pub type Resolved = BTreeMap<HostPort, Vec<SocketAddr>>;
+
+/// Names that cannot be resolved.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unresolved {
+    /// The names whose last look-up failed in an address family, and why.
+    pub names: BTreeMap<String, String>,
+    /// Failed look-ups since the start, one for each address family.
+    pub failures: u64,
+}
+
+/// Keeps hosts resolved until it is dropped.
+#[derive(Debug)]
+pub struct Names {
+    resolved: watch::Receiver<Resolved>,
+    unresolved: watch::Receiver<Unresolved>,
+    task: Arc<Supervised>,
+    _running: AbortOnDropHandle<()>,
+}
+
+impl Names {
+    /// Starts to resolve `targets`, and follows their changes. Returns at once. Must be called within a tokio runtime.
+    pub fn start(resolver: Arc<dyn Resolver>, targets: watch::Receiver<Vec<HostPort>>) -> Names {
+        let mut refresher = Refresher::new(resolver, targets);
+        refresher.update_targets();
+        let (resolved, unresolved) = (refresher.resolved.subscribe(), refresher.unresolved.subscribe());
+        let task = Arc::new(Supervised::new("names"));
+        let running = tokio::spawn(keep_running(refresher, Arc::clone(&task)));
+        Names { resolved, unresolved, task, _running: AbortOnDropHandle::new(running) }
+    }
+
+    /// The record of the task that resolves.
+    pub fn task(&self) -> Arc<Supervised> {
+        Arc::clone(&self.task)
+    }
+
+    /// All known addresses, updated at each change.
+    pub fn resolved(&self) -> watch::Receiver<Resolved> {
+        self.resolved.clone()
+    }
+
+    /// The names that cannot be resolved, updated at each change.
+    pub fn unresolved(&self) -> watch::Receiver<Unresolved> {
+        self.unresolved.clone()
+    }
+}
+
+/// Restarts the refresher after a panic. It keeps what it knows.
+async fn keep_running(mut refresher: Refresher, task: Arc<Supervised>) {
+    while let Err(reason) = catch_panic(refresher.run()).await {
+        task.panicked(&reason).await;
+    }
+}
+
+/// The answer of one address family.
+struct FamilyAnswer {
+    name: String,
+    lookup: u64,
+    family: Family,
+    answer: Result<Lookup, ResolveError>,
+}
+
+/// The end of a look-up. The error explains why a family has no answer.
+struct LookupEnd {
+    name: String,
+    lookup: u64,
+    outcome: Result<(), String>,
+}
+
+/// Looks up names when they are due.
+struct Refresher {
+    resolver: Arc<dyn Resolver>,
+    targets: watch::Receiver<Vec<HostPort>>,
+    names: BTreeMap<String, NameState>,
+    lookups: JoinSet<LookupEnd>,
+    /// The number of the last look-up.
+    last_lookup: u64,
+    answers_in: mpsc::UnboundedSender<FamilyAnswer>,
+    answers: mpsc::UnboundedReceiver<FamilyAnswer>,
+    resolved: watch::Sender<Resolved>,
+    unresolved: watch::Sender<Unresolved>,
+}
+
+impl Refresher {
+    fn new(resolver: Arc<dyn Resolver>, targets: watch::Receiver<Vec<HostPort>>) -> Refresher {
+        // Each look-up sends at most two messages.
+        let (answers_in, answers) = mpsc::unbounded_channel();
+        Refresher {
+            resolver,
+            targets,
+            names: BTreeMap::new(),
+            lookups: JoinSet::new(),
+            last_lookup: 0,
+            answers_in,
+            answers,
+            resolved: watch::Sender::default(),
+            unresolved: watch::Sender::default(),
+        }
+    }
+
+    async fn run(&mut self) {
+        let mut targets_may_change = true;
+        loop {
+            self.start_due_lookups();
+            let next = self.names.values().filter_map(|name| name.due).min();
+            tokio::select! {
+                // The answers of a look-up must be handled before its end.
+                biased;
+                Some(answer) = self.answers.recv() => self.handle_answer(answer),
+                Some(end) = self.lookups.join_next() => match end {
+                    Ok(end) => self.handle_end(end),
+                    // Look-ups catch their panics and are not aborted.
+                    Err(error) => tracing::debug!(%error, "a look-up was cancelled"),
+                },
+                changed = self.targets.changed(), if targets_may_change => {
+                    // Without a sender the targets stay as they are.
+                    targets_may_change = changed.is_ok();
+                    self.update_targets();
+                }
+                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {}
+                () = self.resolved.closed() => return,
+            }
+        }
+    }
+
+    /// Adds new names and removes those that are no longer configured.
+    fn update_targets(&mut self) {
+        let targets = self.targets.borrow_and_update().clone();
+        let names: BTreeSet<String> = targets.into_iter().filter_map(|target| name(target.host)).collect();
+        self.names.retain(|name, _| names.contains(name));
+        for name in names {
+            self.names.entry(name).or_insert_with(|| NameState::new(Instant::now()));
+        }
+        self.publish();
+    }
+
+    fn start_due_lookups(&mut self) {
+        let now = Instant::now();
+        for (name, state) in &mut self.names {
+            if state.due.is_none_or(|due| due > now) {
+                continue;
+            }
+            self.last_lookup += 1;
+            let lookup = self.last_lookup;
+            state.start_lookup(lookup);
+            self.lookups.spawn(look_up(self.resolver.clone(), name.clone(), lookup, self.answers_in.clone()));
+        }
+    }
+
+    /// The state of a name, if this is its current look-up: the name may have been removed and added again since.
+    fn current(&mut self, name: &str, lookup: u64) -> Option<&mut NameState> {
+        self.names.get_mut(name).filter(|state| state.lookup == Some(lookup))
+    }
+
+    fn handle_answer(&mut self, FamilyAnswer { name, lookup, family, answer }: FamilyAnswer) {
+        let Some(state) = self.current(&name, lookup) else { return };
+        state.handle_answer(&name, family, answer.map_err(|error| error.reason));
+        self.publish();
+    }
+
+    fn handle_end(&mut self, LookupEnd { name, lookup, outcome }: LookupEnd) {
+        let Some(state) = self.current(&name, lookup) else { return };
+        let failures = state.end_lookup(&name, outcome.err().as_deref().unwrap_or("no answer"));
+        self.unresolved.send_modify(|unresolved| unresolved.failures += failures);
+        self.publish();
+    }
+
+    fn publish(&self) {
+        let targets = self.targets.borrow().clone();
+        let resolved: Resolved =
+            targets.into_iter().filter_map(|target| Some((target.clone(), self.addresses(&target)?))).collect();
+        self.resolved.send_if_modified(|published| replace(published, resolved));
+        let names = self.names.iter().filter_map(|(name, state)| Some((name.clone(), state.problem()?))).collect();
+        self.unresolved.send_if_modified(|unresolved| replace(&mut unresolved.names, names));
+    }
+
+    fn addresses(&self, target: &HostPort) -> Option<Vec<SocketAddr>> {
+        match &target.host {
+            Host::Ip(ip) => Some(vec![SocketAddr::new(ip.to_canonical(), target.port)]),
+            Host::Name(name) => {
+                let addrs = self.names.get(name)?.addrs();
+                (!addrs.is_empty()).then(|| addrs.iter().map(|ip: &IpAddr| SocketAddr::new(*ip, target.port)).collect())
+            }
+        }
+    }
+}
+
+/// Replaces a value. Returns whether it has changed.
+fn replace<T: PartialEq>(value: &mut T, new: T) -> bool {
+    let changed = *value != new;
+    *value = new;
+    changed
+}
+
+/// Looks up one name. A panic of the resolver counts as a failure.
+async fn look_up(
+    resolver: Arc<dyn Resolver>,
+    name: String,
+    lookup: u64,
+    answers: mpsc::UnboundedSender<FamilyAnswer>,
+) -> LookupEnd {
+    let send_answer = |family, answer| {
+        // The receiver may be gone.
+        let _ = answers.send(FamilyAnswer { name: name.clone(), lookup, family, answer });
+    };
+    let outcome = match catch_panic(timeout(LOOKUP_TIMEOUT, resolver.lookup(&name, &send_answer))).await {
+        Ok(Ok(outcome)) => outcome.map_err(|error| error.reason),
+        Ok(Err(_)) => Err(format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs())),
+        Err(panic) => {
+            tracing::error!(name, panic, "a look-up panicked; the name is looked up again");
+            Err(panic)
+        }
+    };
+    LookupEnd { name, lookup, outcome }
+}
+
+fn name(host: Host) -> Option<String> {
+    match host {
+        Host::Name(name) => Some(name),
+        Host::Ip(_) => None,
+    }
+}

@@ -1,0 +1,86 @@
+//! A single look at a server for `doctor` and `kubeconfig`. Unlike a probe, it also reports on a certificate that is rejected.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context as _;
+use http_body_util::Empty;
+use hyper::body::Bytes;
+use hyper::header::{DATE, HOST};
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_util::task::AbortOnDropHandle;
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+
+use super::Trust;
+use super::verify::ChainStatus;
+use crate::engine::event::ProbeOutcome;
+use crate::world::Net;
+
+/// Limit for each of dial, TLS handshake and answer.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a server showed.
+#[derive(Clone, Debug)]
+pub(crate) struct Inspection {
+    /// What is wrong with the certificate, apart from its validity period.
+    pub(crate) rejection: Option<String>,
+    /// Why the certificate is outside its validity period.
+    pub(crate) validity_problem: Option<String>,
+    pub(crate) remaining_validity: Option<Duration>,
+    /// The DNS names and addresses that the certificate covers.
+    pub(crate) names: BTreeSet<String>,
+    /// The answer to `GET /version`.
+    pub(crate) status: StatusCode,
+    /// Seconds by which the server's clock is ahead of this node's, to about a second.
+    pub(crate) clock_offset: Option<f64>,
+}
+
+impl Trust {
+    /// Sends `GET /version`, without a token. `name` replaces the configured server name.
+    ///
+    /// # Errors
+    /// The server did not answer.
+    pub(crate) async fn inspect(&self, net: &dyn Net, addr: SocketAddr, name: Option<&str>) -> anyhow::Result<Inspection> {
+        let server_name = self.server_name_for(name).context("the server name is invalid")?;
+        let (config, observed) = self.inspection_config();
+        let stream = timeout(TIMEOUT, net.connect(addr)).await.ok().context("the connection timed out")??;
+        let handshake = timeout(TIMEOUT, TlsConnector::from(config).connect(server_name, stream)).await.ok();
+        let stream = handshake.context("the TLS handshake timed out")?.context("the TLS handshake failed")?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+        let request = Request::get("/version").header(HOST, addr.to_string()).body(Empty::<Bytes>::new())?;
+        let response = timeout(TIMEOUT, sender.send_request(request)).await.ok().context("the request timed out")??;
+        let date = response.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+        let chain = observed.chain();
+        let (rejection, validity_problem) = match self.verify(&chain, name) {
+            Ok(ChainStatus::Trusted { expired }) => (None, self.validity_problem(&chain).filter(|_| expired)),
+            Ok(ChainStatus::Unverified(reason)) => (Some(reason.explain()), None),
+            Err(ProbeOutcome::Untrusted(reason) | ProbeOutcome::WrongName(reason)) => (Some(reason), None),
+            Err(_) => (Some("its certificate cannot be verified".to_owned()), None),
+        };
+        let seconds = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        Ok(Inspection {
+            rejection,
+            validity_problem,
+            remaining_validity: self.remaining_validity(&observed),
+            names: chain.first().and_then(|certificate| names(certificate)).unwrap_or_default(),
+            status: response.status(),
+            clock_offset: date.map(|date| seconds(date) - seconds(self.wall.now())),
+        })
+    }
+}
+
+fn names(certificate: &[u8]) -> Option<BTreeSet<String>> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    let text = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(&[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
+        GeneralName::IPAddress(bytes) => Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string()),
+        _ => None,
+    };
+    Some(parsed.subject_alternative_name().ok()??.value.general_names.iter().filter_map(text).collect())
+}

@@ -1,0 +1,473 @@
+//! A CA of the test's own, and scripted servers on loopback sockets.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use base64::Engine as _;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, date_time_ymd,
+};
+use rustls::ServerConfig;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::config::{Config, Listen, LogFormat, ProbeCredentials};
+use crate::engine::Endpoint;
+use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult};
+use crate::probe::{PreviousCa, TlsProber, Trust, TrustError};
+use crate::world::real::Files;
+use crate::world::testing::Plain;
+use crate::world::{BoxFuture, Clock, ConnectionStats, ForwardResult, Listener, Net, Prober as _, Stream, WallClock};
+
+/// 2026-07-01, the current time of all tests.
+const NOW: Duration = Duration::from_secs(1_782_864_000);
+
+struct FixedClock;
+
+impl WallClock for FixedClock {
+    fn now(&self) -> SystemTime {
+        UNIX_EPOCH + NOW
+    }
+}
+
+/// The years between which a certificate is valid.
+#[derive(Clone, Copy)]
+pub(super) struct Years(pub(super) i32, pub(super) i32);
+
+pub(super) const VALID: Years = Years(2026, 2036);
+pub(super) const EXPIRED: Years = Years(2020, 2025);
+pub(super) const NOT_YET_VALID: Years = Years(2030, 2040);
+
+fn params(names: &[&str], Years(from, to): Years) -> CertificateParams {
+    let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+    let mut params = CertificateParams::new(names).unwrap();
+    params.not_before = date_time_ymd(from, 1, 1);
+    params.not_after = date_time_ymd(to, 1, 1);
+    params
+}
+
+/// A certificate authority.
+pub(super) struct TestCa(CertifiedIssuer<'static, KeyPair>);
+
+impl TestCa {
+    fn params(years: Years) -> CertificateParams {
+        let mut params = params(&[], years);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params
+    }
+
+    /// An authority with this name.
+    pub(super) fn named(name: &str) -> TestCa {
+        TestCa::of_years(name, Years(2020, 2040))
+    }
+
+    /// An authority with this name whose certificate is valid between these years.
+    pub(super) fn of_years(name: &str, years: Years) -> TestCa {
+        let mut params = TestCa::params(years);
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        TestCa(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+    }
+
+    /// An authority with the name of a cluster's CA.
+    pub(super) fn new() -> TestCa {
+        TestCa::named("kubernetes")
+    }
+
+    pub(super) fn intermediate(&self, years: Years) -> TestCa {
+        let mut params = TestCa::params(years);
+        params.distinguished_name.push(rcgen::DnType::CommonName, "an intermediate");
+        TestCa(CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &self.0).unwrap())
+    }
+
+    pub(super) fn pem(&self) -> String {
+        self.0.pem()
+    }
+
+    /// A server certificate. The authority's own certificate follows it in the chain.
+    pub(super) fn server(&self, names: &[&str], years: Years) -> Identity {
+        self.sign(params(names, years))
+    }
+
+    pub(super) fn sign(&self, mut params: CertificateParams) -> Identity {
+        if params.extended_key_usages.is_empty() {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        let key = KeyPair::generate().unwrap();
+        let own = params.signed_by(&key, &self.0).unwrap().der().clone();
+        Identity { chain: vec![own, self.0.der().clone()], key }
+    }
+
+    /// A server certificate with changed parameters.
+    pub(super) fn server_with(&self, set: impl FnOnce(&mut CertificateParams)) -> Identity {
+        let mut params = params(&["kubernetes"], VALID);
+        set(&mut params);
+        self.sign(params)
+    }
+
+    pub(super) fn client(&self) -> (String, String) {
+        let mut params = params(&["a-node"], VALID);
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        let key = KeyPair::generate().unwrap();
+        (params.signed_by(&key, &self.0).unwrap().pem(), key.serialize_pem())
+    }
+
+    pub(super) fn root(&self) -> CertificateDer<'static> {
+        self.0.der().clone()
+    }
+}
+
+/// A server's certificate chain and key.
+pub(super) struct Identity {
+    pub(super) chain: Vec<CertificateDer<'static>>,
+    pub(super) key: KeyPair,
+}
+
+impl Identity {
+    /// A self-signed certificate that may sign others.
+    pub(super) fn self_signed(names: &[&str], years: Years) -> Identity {
+        let mut params = params(names, years);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().unwrap();
+        Identity { chain: vec![params.self_signed(&key).unwrap().der().clone()], key }
+    }
+
+    /// The server's own certificate in PEM.
+    pub(super) fn pem(&self) -> String {
+        let own = self.chain.first().expect("a certificate");
+        let lines = base64::engine::general_purpose::STANDARD.encode(own);
+        format!("-----BEGIN CERTIFICATE-----\n{lines}\n-----END CERTIFICATE-----\n")
+    }
+
+    pub(super) fn tls(&self) -> ServerConfig {
+        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.serialize_der()));
+        let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).unwrap();
+        // The server need not understand its own certificate, so it is not checked.
+        let key = CertifiedKey::new(self.chain.clone(), key);
+        builder().with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(key)))
+    }
+
+    pub(super) fn tls_asking(&self, clients: &TestCa) -> ServerConfig {
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(clients.root()).unwrap();
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let asks = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
+        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.serialize_der()));
+        builder().with_client_cert_verifier(asks).with_single_cert(self.chain.clone(), key).unwrap()
+    }
+}
+
+pub(super) fn builder() -> rustls::ConfigBuilder<ServerConfig, rustls::WantsVerifier> {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap()
+}
+
+/// A scripted server on a loopback port. It stops when dropped.
+pub(super) struct Server {
+    pub(super) endpoint: Endpoint,
+    accepted: Arc<AtomicUsize>,
+    requests: Arc<Mutex<Vec<String>>>,
+    tls: Arc<Mutex<Option<TlsAcceptor>>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// What a server does with a connection.
+#[derive(Clone)]
+pub(super) enum Behaviour {
+    /// Answers each request with these bytes.
+    Answers(String),
+    /// Answers one request, then closes.
+    AnswersOnce(String),
+    /// Answers the first request, and closes after the second.
+    AnswersFirstRequest(String),
+    /// Answers, then sends this text without a request, and closes.
+    AnswersThenSends(String, &'static str),
+    /// Answers after a delay.
+    AnswersAfter(Duration, String),
+    /// Answers with the first text, then sends the second one endlessly.
+    AnswersEndlessly(String, String),
+    /// Sends these bytes without a request, then waits.
+    Sends(Vec<u8>),
+    /// Closes at once.
+    Closes,
+    /// Closes after the first request.
+    ClosesAfterRequest,
+}
+
+pub(super) fn status(code: u16) -> String {
+    format!("HTTP/1.1 {code} Whatever\r\nContent-Length: 2\r\n\r\nok")
+}
+
+impl Server {
+    /// A server that speaks TLS.
+    pub(super) async fn tls(config: ServerConfig, behaviour: Behaviour) -> Server {
+        Server::start(Some(TlsAcceptor::from(Arc::new(config))), behaviour).await
+    }
+
+    /// A server without TLS.
+    pub(super) async fn plain(behaviour: Behaviour) -> Server {
+        Server::start(None, behaviour).await
+    }
+
+    async fn start(tls: Option<TlsAcceptor>, behaviour: Behaviour) -> Server {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = listener.local_addr().unwrap().into();
+        let accepted = Arc::new(AtomicUsize::new(0));
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let tls = Arc::new(Mutex::new(tls));
+        let (count, received, current_tls) = (accepted.clone(), requests.clone(), tls.clone());
+        let task = tokio::spawn(async move {
+            loop {
+                let (stream, _) = listener.accept().await.unwrap();
+                stream.set_nodelay(true).unwrap();
+                count.fetch_add(1, Ordering::SeqCst);
+                let (tls, behaviour, received) = (current_tls.lock().unwrap().clone(), behaviour.clone(), received.clone());
+                tokio::spawn(async move {
+                    let _ = match tls {
+                        None => perform(stream, behaviour, received).await,
+                        Some(tls) => match tls.accept(stream).await {
+                            Ok(stream) => perform(stream, behaviour, received).await,
+                            Err(error) => Err(error),
+                        },
+                    };
+                });
+            }
+        });
+        Server { endpoint, accepted, requests, tls, _task: AbortOnDropHandle::new(task) }
+    }
+
+    /// Replaces the certificate that new connections receive.
+    pub(super) fn replace_certificate(&self, config: ServerConfig) {
+        *self.tls.lock().unwrap() = Some(TlsAcceptor::from(Arc::new(config)));
+    }
+
+    pub(super) fn accepted(&self) -> usize {
+        self.accepted.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
+    }
+}
+
+async fn perform(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    behaviour: Behaviour,
+    received: Arc<Mutex<Vec<String>>>,
+) -> io::Result<()> {
+    match &behaviour {
+        Behaviour::Closes => return stream.shutdown().await,
+        Behaviour::Sends(bytes) => {
+            send(&mut stream, bytes).await?;
+            while stream.read(&mut [0; 1024]).await? > 0 {}
+            return Ok(());
+        }
+        _ => {}
+    }
+    loop {
+        let request = read_request(&mut stream).await?;
+        received.lock().unwrap().push(request);
+        if !answer(&mut stream, &behaviour).await? {
+            return stream.shutdown().await;
+        }
+    }
+}
+
+/// Answers one request. Returns false if the connection is to be closed.
+async fn answer(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), behaviour: &Behaviour) -> io::Result<bool> {
+    match behaviour {
+        Behaviour::Closes | Behaviour::Sends(_) | Behaviour::ClosesAfterRequest => return Ok(false),
+        Behaviour::Answers(answer) => send(stream, answer.as_bytes()).await?,
+        Behaviour::AnswersOnce(answer) => {
+            stream.write_all(answer.as_bytes()).await?;
+            return Ok(false);
+        }
+        Behaviour::AnswersFirstRequest(answer) => {
+            send(stream, answer.as_bytes()).await?;
+            read_request(stream).await?;
+            return Ok(false);
+        }
+        Behaviour::AnswersThenSends(answer, text) => {
+            send(stream, answer.as_bytes()).await?;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            send(stream, text.as_bytes()).await?;
+            return Ok(false);
+        }
+        Behaviour::AnswersAfter(delay, answer) => {
+            tokio::time::sleep(*delay).await;
+            send(stream, answer.as_bytes()).await?;
+        }
+        Behaviour::AnswersEndlessly(answer, more) => {
+            send(stream, answer.as_bytes()).await?;
+            loop {
+                send(stream, more.as_bytes()).await?;
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+    Ok(true)
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}
+
+async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
+    let mut read = String::new();
+    while !read.ends_with("\r\n\r\n") {
+        read.push(char::from(stream.read_u8().await?));
+    }
+    Ok(read)
+}
+
+/// Dials real sockets, except for the scripted dials.
+#[derive(Default)]
+pub(super) struct Loopback {
+    pub(super) script: Mutex<VecDeque<ScriptedDial>>,
+}
+
+/// How a dial ends.
+pub(super) enum ScriptedDial {
+    Connects,
+    /// It connects after a delay.
+    ConnectsAfter(Duration),
+    /// It never ends.
+    Hangs,
+    /// It fails after a delay.
+    Fails(Duration, rustix::io::Errno),
+}
+
+impl Net for Loopback {
+    fn listen(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+        unimplemented!("a prober does not listen")
+    }
+
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+        let dial = self.script.lock().unwrap().pop_front().unwrap_or(ScriptedDial::Connects);
+        Box::pin(async move {
+            match dial {
+                ScriptedDial::Connects => {}
+                ScriptedDial::ConnectsAfter(delay) => tokio::time::sleep(delay).await,
+                ScriptedDial::Hangs => std::future::pending().await,
+                ScriptedDial::Fails(delay, errno) => {
+                    tokio::time::sleep(delay).await;
+                    return Err(errno.into());
+                }
+            }
+            let stream = TcpStream::connect(to).await?;
+            stream.set_nodelay(true)?;
+            Ok(Box::new(Plain(stream)) as Box<dyn Stream>)
+        })
+    }
+
+    fn forward(&self, _: Box<dyn Stream>, _: Box<dyn Stream>, _: Arc<ConnectionStats>) -> BoxFuture<'static, ForwardResult> {
+        unimplemented!("a prober does not forward")
+    }
+}
+
+/// A prober, and the directory its files are in.
+pub(super) struct Fixture {
+    pub(super) directory: tempfile::TempDir,
+    pub(super) config: Config,
+    pub(super) net: Arc<Loopback>,
+}
+
+impl Fixture {
+    /// A fixture without a CA, so that nothing is verified.
+    pub(super) fn without_ca() -> Fixture {
+        let directory = tempfile::tempdir().unwrap();
+        let loopback = Listen { addr: "127.0.0.1:0".parse().unwrap(), is_explicit: true };
+        let config = Config {
+            cluster: "test".to_owned(),
+            node: "here".to_owned(),
+            listen: vec![loopback],
+            admin: loopback,
+            gossip: None,
+            apiservers: vec![],
+            local_apiserver: None,
+            load_balancers: vec![],
+            static_endpoints: vec![],
+            ca: None,
+            server_name: "kubernetes".to_owned(),
+            probe_credentials: None,
+            allow_cidrs: vec![],
+            max_connections: None,
+            state_dir: directory.path().to_owned(),
+            log_format: LogFormat::Human,
+            log_level: String::new(),
+            file: None,
+        };
+        Fixture { directory, config, net: Arc::default() }
+    }
+
+    /// A fixture that trusts this CA.
+    pub(super) fn with_ca(ca: &TestCa) -> Fixture {
+        let mut fixture = Fixture::without_ca();
+        fixture.config.ca = Some(fixture.file("ca.crt", ca.pem()));
+        fixture
+    }
+
+    pub(super) fn file(&self, name: &str, bytes: impl AsRef<[u8]>) -> PathBuf {
+        let path = self.directory.path().join(name);
+        std::fs::write(&path, bytes).unwrap();
+        path
+    }
+
+    pub(super) fn with_token(mut self, token: &str) -> Fixture {
+        self.config.probe_credentials = Some(ProbeCredentials::Token(self.file("token", token)));
+        self
+    }
+
+    pub(super) async fn trust(&self) -> Result<Trust, TrustError> {
+        self.trust_after(PreviousCa::Never).await
+    }
+
+    pub(super) async fn trust_after(&self, before: PreviousCa<'_>) -> Result<Trust, TrustError> {
+        Trust::load(Arc::new(Files), Arc::new(FixedClock), &self.config, before).await
+    }
+
+    pub(super) async fn prober(&self) -> TlsProber {
+        TlsProber::new(self.net.clone(), Clock::start(), self.trust().await.unwrap())
+    }
+
+    /// The outcome of one probe by a new prober.
+    pub(super) async fn outcome(&self, of: Endpoint) -> ProbeOutcome {
+        self.prober().await.probe(request(of)).await.outcome
+    }
+}
+
+/// The limit of each phase in tests where it is exceeded.
+pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A request that may use a kept connection, and keeps the connection.
+pub(super) fn request(endpoint: Endpoint) -> ProbeRequest {
+    ProbeRequest { id: 7, endpoint, server_name: None, fresh: false, keep: true, limits: ProbeLimits::of(Duration::from_secs(5)) }
+}
+
+pub(super) fn short_request(endpoint: Endpoint) -> ProbeRequest {
+    ProbeRequest { limits: ProbeLimits::of(SHORT_TIMEOUT), ..request(endpoint) }
+}
+
+/// The outcome of a probe that was answered with this status.
+pub(super) fn answered(code: u16) -> ProbeOutcome {
+    ProbeOutcome::Status { code, expired: false }
+}
+
+pub(super) fn expired(code: u16) -> ProbeOutcome {
+    ProbeOutcome::Status { code, expired: true }
+}
+
+/// `(fresh, outcome)` of a probe.
+pub(super) fn seen(probed: &ProbeResult) -> (bool, ProbeOutcome) {
+    (probed.fresh, probed.outcome.clone())
+}

@@ -1,0 +1,109 @@
+//! An upstream that has connected and has not yet won its race.
+
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
+
+use super::dial::DialTarget;
+use super::replay_buffer::{READ_CHUNK, ReplayBuffer};
+use crate::world::Stream;
+
+/// A connected upstream. It is sent the client's bytes, and its answer is awaited.
+pub(super) struct Attempt {
+    pub(super) candidate: DialTarget,
+    pub(super) stream: Box<dyn Stream>,
+    /// The number of the client's bytes that the upstream was sent.
+    pub(super) forwarded: usize,
+    /// When the upstream had been sent a complete ClientHello.
+    hello_sent_at: Option<Instant>,
+    /// The first-byte timeout has passed.
+    pub(super) is_late: bool,
+    /// The first bytes of an upstream that answered with something else than a TLS handshake. The client receives them if no
+    /// other upstream answers better.
+    pub(super) answer: Option<Vec<u8>>,
+    write_failed: bool,
+    is_shut_down: bool,
+}
+
+/// What happened to an attempt.
+pub(super) enum AttemptEvent {
+    /// The upstream was sent some of the client's bytes.
+    Forwarded,
+    FirstBytes(Vec<u8>),
+    Closed,
+    /// The connection was reset, or failed otherwise.
+    Reset,
+}
+
+impl Attempt {
+    pub(super) fn new(candidate: DialTarget, stream: Box<dyn Stream>) -> Attempt {
+        Attempt {
+            candidate,
+            stream,
+            forwarded: 0,
+            hello_sent_at: None,
+            is_late: false,
+            answer: None,
+            write_failed: false,
+            is_shut_down: false,
+        }
+    }
+
+    /// Whether the upstream has not answered yet.
+    pub(super) fn is_pending(&self) -> bool {
+        self.answer.is_none()
+    }
+
+    /// When the first-byte timeout passes; [`None`] if it does not run, or has passed and was handled.
+    pub(super) fn first_byte_deadline(&self) -> Option<Instant> {
+        self.hello_sent_at
+            .filter(|_| self.is_pending() && !self.is_late)
+            .map(|sent_at| sent_at + self.candidate.first_byte_timeout)
+    }
+
+    /// Sends the client's bytes, and reads the answer.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, buffer: &ReplayBuffer) -> Poll<AttemptEvent> {
+        if !self.is_pending() {
+            return Poll::Pending;
+        }
+        if !self.write_failed && self.forward(cx, buffer) {
+            return Poll::Ready(AttemptEvent::Forwarded);
+        }
+        let mut space = [const { MaybeUninit::uninit() }; READ_CHUNK];
+        let mut chunk = ReadBuf::uninit(&mut space);
+        Poll::Ready(match ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk)) {
+            Err(_) => AttemptEvent::Reset,
+            Ok(()) if chunk.filled().is_empty() && self.write_failed => AttemptEvent::Reset,
+            Ok(()) if chunk.filled().is_empty() => AttemptEvent::Closed,
+            Ok(()) => AttemptEvent::FirstBytes(chunk.filled().to_vec()),
+        })
+    }
+
+    /// Returns true if something was sent, or if sending failed. After a failure the stream is still read: the upstream may have
+    /// answered before.
+    fn forward(&mut self, cx: &mut Context<'_>, buffer: &ReplayBuffer) -> bool {
+        let before = self.forwarded;
+        while !buffer.bytes_from(self.forwarded).is_empty() {
+            match Pin::new(&mut self.stream).poll_write(cx, buffer.bytes_from(self.forwarded)) {
+                Poll::Ready(Ok(count)) if count > 0 => self.forwarded += count,
+                Poll::Ready(_) => {
+                    self.write_failed = true;
+                    return true;
+                }
+                Poll::Pending => break,
+            }
+        }
+        if buffer.bytes_from(self.forwarded).is_empty() {
+            if buffer.is_exactly_one_hello() && self.hello_sent_at.is_none() {
+                self.hello_sent_at = Some(Instant::now());
+            }
+            if buffer.is_eof() && !self.is_shut_down {
+                self.is_shut_down = Pin::new(&mut self.stream).poll_shutdown(cx).is_ready();
+            }
+        }
+        self.forwarded > before
+    }
+}

@@ -1,0 +1,359 @@
+//! Recognises a TLS ClientHello in the first bytes of a client.
+//!
+//! Only a ClientHello may be sent to more than one upstream, because it has no effect until it is answered. Anything doubtful is
+//! therefore [`HelloState::Other`], which is forwarded but never replayed. The same holds for a ClientHello that announces early
+//! data: that is application data, which follows without waiting for an answer.
+//!
+//! The parser examines each byte once, however the bytes are split into segments and records. Only a complete ClientHello is
+//! assembled, to search its extensions.
+
+/// What a client's bytes are, as far as they have arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HelloState {
+    /// The beginning of a ClientHello, or nothing yet.
+    Partial,
+    /// Exactly one complete ClientHello.
+    Complete {
+        /// The ClientHello announces early data.
+        early_data: bool,
+    },
+    /// A complete ClientHello, and more after it.
+    Followed,
+    /// Something else.
+    Other,
+}
+
+/// The type of TLS records that belong to a handshake.
+pub(super) const HANDSHAKE: u8 = 22;
+/// The type of TLS records that contain an alert.
+pub(super) const ALERT: u8 = 21;
+const RECORD_HEADER: usize = 5;
+/// Maximum content of a plaintext record (RFC 8446, section 5.1).
+const MAX_RECORD_CONTENT: usize = 1 << 14;
+const MESSAGE_HEADER: usize = 4;
+const CLIENT_HELLO: u8 = 1;
+const EARLY_DATA: u16 = 42;
+
+/// An incremental parser.
+#[derive(Clone, Debug)]
+pub struct HelloParser {
+    state: HelloState,
+    /// The header of the current record, of which `in_header` bytes are known.
+    header: [u8; RECORD_HEADER],
+    in_header: usize,
+    /// Bytes of the current record that have not been read.
+    record_left: usize,
+    message_header: [u8; MESSAGE_HEADER],
+    in_message_header: usize,
+    /// Bytes of the message that have not been read.
+    message_left: usize,
+    /// The size of the complete ClientHello with its record headers; 0 before it is complete.
+    length: usize,
+}
+
+impl Default for HelloParser {
+    fn default() -> HelloParser {
+        HelloParser {
+            state: HelloState::Partial,
+            header: [0; RECORD_HEADER],
+            in_header: 0,
+            record_left: 0,
+            message_header: [0; MESSAGE_HEADER],
+            in_message_header: 0,
+            message_left: 0,
+            length: 0,
+        }
+    }
+}
+
+impl HelloParser {
+    /// What the bytes so far are.
+    pub fn state(&self) -> HelloState {
+        self.state
+    }
+
+    /// The size of the complete ClientHello with its record headers; 0 before it is complete.
+    pub fn length(&self) -> usize {
+        self.length
+    }
+
+    /// Parses more bytes. `all` are the client's bytes from the beginning, of which the last `new` are new.
+    pub fn feed(&mut self, all: &[u8], new: usize) {
+        let mut rest = all.get(all.len().saturating_sub(new)..).unwrap_or_default();
+        while !rest.is_empty() {
+            match self.state {
+                HelloState::Partial => {
+                    rest = self.advance(rest);
+                    if matches!(self.state, HelloState::Complete { .. } | HelloState::Followed) {
+                        self.length = all.len() - rest.len();
+                    }
+                }
+                HelloState::Complete { .. } => self.state = HelloState::Followed,
+                HelloState::Followed | HelloState::Other => return,
+            }
+            if matches!(self.state, HelloState::Complete { .. }) {
+                let body = message_body(all.get(..all.len() - rest.len()).unwrap_or_default());
+                self.state = body
+                    .and_then(|body| early_data(&body))
+                    .map_or(HelloState::Other, |early_data| HelloState::Complete { early_data });
+            }
+        }
+    }
+
+    /// Reads some bytes and returns the others. Reads at least one byte, unless the state is decided.
+    fn advance<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
+        if self.in_header < RECORD_HEADER {
+            let rest = fill(&mut self.header, &mut self.in_header, bytes);
+            self.check_record();
+            return rest;
+        }
+        let within = bytes.len().min(self.record_left);
+        let (content, after) = bytes.split_at(within);
+        let left = if self.in_message_header < MESSAGE_HEADER {
+            let left = fill(&mut self.message_header, &mut self.in_message_header, content);
+            self.check_message();
+            left
+        } else {
+            let taken = content.len().min(self.message_left);
+            self.message_left -= taken;
+            content.split_at(taken).1
+        };
+        self.record_left -= content.len() - left.len();
+        let finished = self.in_message_header == MESSAGE_HEADER && self.message_left == 0;
+        if finished && self.state == HelloState::Partial {
+            self.state = if self.record_left > 0 { HelloState::Followed } else { HelloState::Complete { early_data: false } };
+        }
+        if self.record_left == 0 {
+            self.in_header = 0;
+        }
+        bytes.split_at(bytes.len() - after.len() - left.len()).1
+    }
+
+    /// Checks the header of the current record, as far as it is known.
+    fn check_record(&mut self) {
+        let [kind, major, _, high, low] = self.header;
+        let wrong = kind != HANDSHAKE || (self.in_header > 1 && major != 3);
+        let length = usize::from(u16::from_be_bytes([high, low]));
+        if wrong || (self.in_header == RECORD_HEADER && !(1..=MAX_RECORD_CONTENT).contains(&length)) {
+            self.state = HelloState::Other;
+        }
+        self.record_left = length;
+    }
+
+    /// Checks the header of the message, as far as it is known.
+    fn check_message(&mut self) {
+        let [kind, high, middle, low] = self.message_header;
+        let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+        if kind != CLIENT_HELLO || (self.in_message_header == MESSAGE_HEADER && length == 0) {
+            self.state = HelloState::Other;
+        }
+        self.message_left = length;
+    }
+}
+
+/// Completes `header`, of which `have` bytes are known. Returns the bytes that are left.
+fn fill<'b, const N: usize>(header: &mut [u8; N], have: &mut usize, bytes: &'b [u8]) -> &'b [u8] {
+    let (now, rest) = bytes.split_at(bytes.len().min(N - *have));
+    for (place, byte) in header.iter_mut().skip(*have).zip(now) {
+        *place = *byte;
+    }
+    *have += now.len();
+    rest
+}
+
+/// The body of the handshake message in these records.
+fn message_body(mut records: &[u8]) -> Option<Vec<u8>> {
+    let mut message = Vec::with_capacity(records.len());
+    while let Some((header, rest)) = records.split_first_chunk::<RECORD_HEADER>() {
+        let (content, after) = rest.split_at_checked(usize::from(u16::from_be_bytes([header[3], header[4]])))?;
+        message.extend_from_slice(content);
+        records = after;
+    }
+    (message.len() > MESSAGE_HEADER).then(|| message.split_off(MESSAGE_HEADER))
+}
+
+/// Whether a ClientHello announces early data; [`None`] if it is malformed.
+fn early_data(body: &[u8]) -> Option<bool> {
+    const VERSION_AND_RANDOM: usize = 2 + 32;
+    let mut rest = body.get(VERSION_AND_RANDOM..)?;
+    take_u8_block(&mut rest)?; // session id
+    take_u16_block(&mut rest)?; // cipher suites
+    take_u8_block(&mut rest)?; // compression methods
+    if rest.is_empty() {
+        return Some(false); // TLS 1.2 allows a ClientHello without extensions.
+    }
+    let mut extensions = take_u16_block(&mut rest)?;
+    if !rest.is_empty() {
+        return None;
+    }
+    let mut found = false;
+    while !extensions.is_empty() {
+        found |= take_u16(&mut extensions)? == EARLY_DATA;
+        take_u16_block(&mut extensions)?;
+    }
+    Some(found)
+}
+
+fn take_u16(rest: &mut &[u8]) -> Option<u16> {
+    let (number, after) = rest.split_first_chunk::<2>()?;
+    *rest = after;
+    Some(u16::from_be_bytes(*number))
+}
+
+fn take_u8_block<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
+    let (length, after) = rest.split_first()?;
+    take(rest, after, usize::from(*length))
+}
+
+fn take_u16_block<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
+    let length = take_u16(rest)?;
+    let after = *rest;
+    take(rest, after, usize::from(length))
+}
+
+fn take<'b>(rest: &mut &'b [u8], from: &'b [u8], length: usize) -> Option<&'b [u8]> {
+    let (block, after) = from.split_at_checked(length)?;
+    *rest = after;
+    Some(block)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use proptest::prelude::*;
+
+    use super::super::testing::{hello, hello_with};
+    use super::*;
+
+    fn state_of(bytes: &[u8], cuts: &[usize]) -> HelloState {
+        let mut ends: Vec<usize> = cuts.iter().map(|cut| cut % (bytes.len() + 1)).chain([bytes.len()]).collect();
+        ends.sort_unstable();
+        let (mut hello, mut before) = (HelloParser::default(), 0);
+        for end in ends {
+            hello.feed(&bytes[..end], end - before);
+            before = end;
+        }
+        hello.state()
+    }
+
+    /// Splits the message of a ClientHello into records of these sizes.
+    fn reframed(hello: &[u8], sizes: &[usize]) -> Vec<u8> {
+        let mut message = hello[RECORD_HEADER..].to_vec();
+        let mut out = Vec::new();
+        for size in sizes.iter().copied().chain([MAX_RECORD_CONTENT]) {
+            let content: Vec<u8> = message.drain(..size.clamp(1, MAX_RECORD_CONTENT).min(message.len())).collect();
+            if !content.is_empty() {
+                out.extend([HANDSHAKE, 3, 1]);
+                out.extend(u16::try_from(content.len()).expect("short").to_be_bytes());
+                out.extend(content);
+            }
+        }
+        out
+    }
+
+    /// The ClientHello of a real TLS client.
+    fn real_hello() -> Vec<u8> {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let config = rustls::ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .expect("versions")
+            .with_root_certificates(rustls::RootCertStore::empty())
+            .with_no_client_auth();
+        let mut client =
+            rustls::ClientConnection::new(Arc::new(config), "kubernetes".try_into().expect("a name")).expect("a client");
+        let mut bytes = Vec::new();
+        client.write_tls(&mut bytes).expect("written");
+        bytes
+    }
+
+    #[test]
+    fn a_client_hello_is_complete_with_its_last_byte() {
+        for hello in [real_hello(), hello()] {
+            assert_eq!(state_of(&hello, &[]), HelloState::Complete { early_data: false });
+            for end in 0..hello.len() {
+                assert_eq!(state_of(&hello[..end], &[]), HelloState::Partial, "after {end} bytes");
+            }
+        }
+    }
+
+    #[test]
+    fn early_data_is_found_wherever_its_extension_stands() {
+        assert_eq!(state_of(&hello_with(&[42]), &[]), HelloState::Complete { early_data: true });
+        assert_eq!(state_of(&hello_with(&[0, 43, 42, 51]), &[]), HelloState::Complete { early_data: true });
+        assert_eq!(state_of(&hello_with(&[]), &[]), HelloState::Complete { early_data: false });
+    }
+
+    #[test]
+    fn data_after_a_client_hello_is_recognised() {
+        let more = [hello(), vec![20]].concat();
+        assert_eq!(state_of(&more, &[]), HelloState::Followed);
+        let mut seen = HelloParser::default();
+        seen.feed(&more, more.len());
+        assert_eq!(seen.length(), hello().len(), "without the bytes that follow");
+        let mut same_record = hello();
+        same_record.push(0);
+        same_record[4] += 1;
+        assert_eq!(state_of(&same_record, &[]), HelloState::Followed);
+        assert_eq!(state_of(&same_record[..same_record.len() - 1], &[]), HelloState::Followed, "its record announces more");
+    }
+
+    #[test]
+    fn other_data_is_recognised_as_early_as_possible() {
+        let mut server_hello = hello();
+        server_hello[5] = 2;
+        let mut cut_short = hello();
+        let length = cut_short.len() - 1;
+        cut_short.truncate(length);
+        cut_short[4] -= 1;
+        cut_short[8] -= 1;
+        let wrong: [&[u8]; 8] = [
+            b"G",
+            b"\x15",
+            b"\x16\x02",
+            b"\x16\x03\x01\0\0",
+            b"\x16\x03\x01\x40\x01",
+            &server_hello,
+            &cut_short,
+            b"\x80\x2e\x01\x03",
+        ];
+        for bytes in wrong {
+            assert_eq!(state_of(bytes, &[]), HelloState::Other, "{bytes:x?}");
+        }
+        assert_eq!(state_of(b"\x16\x03\x01\0\x04\x01\0\0\0", &[]), HelloState::Other, "an empty hello");
+    }
+
+    proptest! {
+        #[test]
+        fn records_and_segments_do_not_change_the_result(
+            sizes in prop::collection::vec(1_usize..300, 0..20),
+            cuts in prop::collection::vec(any::<usize>(), 0..20),
+            extensions in prop::collection::vec(any::<u16>(), 0..30),
+        ) {
+            let bytes = reframed(&hello_with(&extensions), &sizes);
+            let early_data = extensions.contains(&EARLY_DATA);
+            prop_assert_eq!(state_of(&bytes, &cuts), HelloState::Complete { early_data });
+            prop_assert_eq!(state_of(&bytes[..bytes.len() - 1], &cuts), HelloState::Partial);
+        }
+
+        #[test]
+        fn the_result_does_not_depend_on_how_any_bytes_are_split(
+            begin in 0_usize..90,
+            noise in prop::collection::vec(any::<u8>(), 0..600),
+            cuts in prop::collection::vec(any::<usize>(), 0..20),
+        ) {
+            let mut bytes = hello();
+            bytes.truncate(begin);
+            bytes.extend(noise);
+            prop_assert_eq!(state_of(&bytes, &cuts), state_of(&bytes, &[]));
+        }
+
+        #[test]
+        fn one_wrong_byte_does_not_cause_a_panic(place in any::<prop::sample::Index>(), byte in any::<u8>(), cuts in prop::collection::vec(any::<usize>(), 0..5)) {
+            let mut bytes = hello_with(&[0, 42, 43]);
+            let place = place.index(bytes.len());
+            bytes[place] = byte;
+            prop_assert_eq!(state_of(&bytes, &cuts), state_of(&bytes, &[]));
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Detects connections that come back to this agent.
+//!
+//! An endpoint may be the listener of another agent, which in turn may have an endpoint that leads back here. A client's
+//! connection then returns as a new client, and would be forwarded again, until a node has no file descriptors left. Such a
+//! connection can be recognised: it begins with the ClientHello of a client that is still racing. TLS clients never send the same
+//! ClientHello twice, because it contains 32 random bytes.
+//!
+//! The race of a returned connection prefers upstreams of the same health state that do not have its ClientHello yet. It
+//! therefore passes each agent at most once for each of its endpoints. Where no other upstream exists, at most
+//! [`MAX_RACES_PER_HELLO`] races run with one ClientHello; further clients wait. They are not rejected, because a test tool may
+//! send the same ClientHello repeatedly.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::engine::Endpoint;
+
+/// Maximum number of concurrent races with the same ClientHello.
+const MAX_RACES_PER_HELLO: usize = 64;
+
+/// The ClientHellos of all clients that race now.
+#[derive(Debug, Default)]
+pub(super) struct LoopGuard {
+    /// Randomly keyed, so that a client cannot construct a collision.
+    hasher: RandomState,
+    hellos: Mutex<HashMap<u64, HelloRaces>>,
+    has_warned: AtomicBool,
+}
+
+/// The races with one ClientHello.
+#[derive(Debug)]
+struct HelloRaces {
+    count: usize,
+    permits: Arc<Semaphore>,
+    /// Endpoints that received the ClientHello, once for each connection.
+    forwarded_to: Vec<Endpoint>,
+}
+
+/// One race's entry in the [`LoopGuard`], removed when dropped.
+#[derive(Debug)]
+pub(super) struct LoopEntry {
+    guard: Arc<LoopGuard>,
+    key: u64,
+    forwarded_to: Vec<Endpoint>,
+    permits: Arc<Semaphore>,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl LoopGuard {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, HelloRaces>> {
+        self.hellos.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Logs the first loop.
+    pub(super) fn warn_once(&self) {
+        if !self.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "a connection came back to this agent: an endpoint leads here, perhaps through another agent's listener; \
+                 prismesh_looped_connections_total counts such connections"
+            );
+        }
+    }
+
+    /// Enters a race with this ClientHello. The second value is true if an endpoint has it already.
+    pub(super) fn enter(self: &Arc<LoopGuard>, hello: &[u8]) -> (LoopEntry, bool) {
+        let key = self.hasher.hash_one(hello);
+        let mut hellos = self.lock();
+        let permits = || Arc::new(Semaphore::new(MAX_RACES_PER_HELLO));
+        let races = hellos.entry(key).or_insert_with(|| HelloRaces { count: 0, permits: permits(), forwarded_to: Vec::new() });
+        races.count += 1;
+        let is_loop = !races.forwarded_to.is_empty();
+        let permits = races.permits.clone();
+        (LoopEntry { guard: self.clone(), key, forwarded_to: Vec::new(), permits, permit: None }, is_loop)
+    }
+}
+
+impl LoopEntry {
+    /// Waits until the race may start. Cancel-safe.
+    pub(super) async fn acquire(&mut self) {
+        // The semaphore is never closed.
+        self.permit = self.permits.clone().acquire_owned().await.ok();
+    }
+
+    /// Records that this race sends the ClientHello to an endpoint.
+    pub(super) fn record_forwarded(&mut self, endpoint: Endpoint) {
+        self.forwarded_to.push(endpoint);
+        if let Some(races) = self.guard.lock().get_mut(&self.key) {
+            races.forwarded_to.push(endpoint);
+        }
+    }
+
+    /// Within each run of candidates of the same `kind`, moves those behind the others that received this ClientHello from
+    /// another race.
+    pub(super) fn prefer_others<T, K: PartialEq>(
+        &self,
+        candidates: &mut [T],
+        endpoint: impl Fn(&T) -> Endpoint,
+        kind: impl Fn(&T) -> K,
+    ) {
+        let hellos = self.guard.lock();
+        let Some(races) = hellos.get(&self.key).filter(|races| races.forwarded_to.len() > self.forwarded_to.len()) else {
+            return;
+        };
+        let count = |all: &[Endpoint], endpoint| all.iter().filter(|one| **one == endpoint).count();
+        let has_it_already = |endpoint| count(&races.forwarded_to, endpoint) > count(&self.forwarded_to, endpoint);
+        for alike in candidates.chunk_by_mut(|one, next| kind(one) == kind(next)) {
+            alike.sort_by_key(|one| has_it_already(endpoint(one)));
+        }
+    }
+}
+
+impl Drop for LoopEntry {
+    fn drop(&mut self) {
+        let mut hellos = self.guard.lock();
+        let Some(races) = hellos.get_mut(&self.key) else { return };
+        races.count -= 1;
+        for endpoint in &self.forwarded_to {
+            if let Some(index) = races.forwarded_to.iter().position(|one| one == endpoint) {
+                races.forwarded_to.swap_remove(index);
+            }
+        }
+        if races.count == 0 {
+            hellos.remove(&self.key);
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The token bucket that limits replays.
+//!
+//! An overloaded control plane answers late, and each replay adds load. In the long run at most one in ten new connections may
+//! therefore cause a replay. The bucket starts full, so that a single hung upstream is left quickly.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use crate::engine::policy::{CONNECTIONS_PER_REPLAY_TOKEN, MAX_REPLAY_TOKENS};
+
+/// Counts in fractions of a token. Each new connection adds one fraction.
+#[derive(Debug)]
+pub(super) struct ReplayBudget(AtomicU32);
+
+const FULL: u32 = MAX_REPLAY_TOKENS * CONNECTIONS_PER_REPLAY_TOKEN;
+
+impl Default for ReplayBudget {
+    fn default() -> ReplayBudget {
+        ReplayBudget(AtomicU32::new(FULL))
+    }
+}
+
+impl ReplayBudget {
+    /// To be called for each new connection.
+    pub(super) fn refill(&self) {
+        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |parts| (parts < FULL).then(|| parts + 1));
+    }
+
+    /// Takes one token. Returns false if there is none.
+    pub(super) fn try_take(&self) -> bool {
+        let less = |parts: u32| parts.checked_sub(CONNECTIONS_PER_REPLAY_TOKEN);
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bucket_holds_ten_tokens_and_ten_connections_add_one() {
+        let budget = ReplayBudget::default();
+        budget.refill();
+        assert_eq!((0..20).filter(|_| budget.try_take()).count(), 10);
+        (0..9).for_each(|_| budget.refill());
+        assert!(!budget.try_take());
+        budget.refill();
+        assert!(budget.try_take());
+        assert!(!budget.try_take());
+    }
+}

@@ -1,0 +1,108 @@
+//! What a client has sent before an upstream answered.
+
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, ReadBuf};
+
+use super::client_hello::{HelloParser, HelloState};
+use crate::engine::policy::MAX_REPLAY_BYTES;
+use crate::world::Stream;
+
+/// Bytes read at once before a connection is established: room for a ClientHello, or for the beginning of its answer.
+pub(super) const READ_CHUNK: usize = 4 * 1024;
+
+/// The client's bytes. Positions count from the first byte that the client sent.
+#[derive(Debug, Default)]
+pub(super) struct ReplayBuffer {
+    bytes: Vec<u8>,
+    /// The number of bytes removed from the front.
+    discarded: usize,
+    hello: HelloParser,
+    is_eof: bool,
+}
+
+impl ReplayBuffer {
+    /// Reads more from the client. Returns false at the end of the stream.
+    /// Never completes while the buffer is full, nor after the end. Cancel-safe.
+    pub(super) async fn read_more(&mut self, client: &mut Box<dyn Stream>) -> io::Result<bool> {
+        poll_fn(|cx| self.poll_read_more(cx, client)).await
+    }
+
+    /// [`ReplayBuffer::read_more`] as a poll function.
+    pub(super) fn poll_read_more(&mut self, cx: &mut Context<'_>, client: &mut Box<dyn Stream>) -> Poll<io::Result<bool>> {
+        let room = READ_CHUNK.min(MAX_REPLAY_BYTES.saturating_sub(self.bytes.len()));
+        if room == 0 || self.is_eof {
+            return Poll::Pending;
+        }
+        let mut space = [const { MaybeUninit::uninit() }; READ_CHUNK];
+        let mut chunk = ReadBuf::uninit(space.split_at_mut(room).0);
+        ready!(Pin::new(client).poll_read(cx, &mut chunk))?;
+        let count = chunk.filled().len();
+        self.bytes.extend_from_slice(chunk.filled());
+        self.is_eof = count == 0;
+        if self.discarded == 0 {
+            self.hello.feed(&self.bytes, count);
+        }
+        Poll::Ready(Ok(count > 0))
+    }
+
+    /// Whether the bytes begin as a ClientHello does.
+    pub(super) fn is_tls(&self) -> bool {
+        self.hello.state() != HelloState::Other
+    }
+
+    /// Whether all bytes may be sent to one more upstream.
+    pub(super) fn is_replayable(&self) -> bool {
+        match self.hello.state() {
+            HelloState::Partial => self.discarded == 0 && self.bytes.len() < MAX_REPLAY_BYTES,
+            HelloState::Complete { early_data } => !early_data,
+            HelloState::Followed | HelloState::Other => false,
+        }
+    }
+
+    /// Whether the bytes may become a ClientHello and are not complete.
+    pub(super) fn is_partial_hello(&self) -> bool {
+        self.hello.state() == HelloState::Partial && self.discarded == 0 && self.bytes.len() < MAX_REPLAY_BYTES
+    }
+
+    /// Whether the bytes are exactly one complete ClientHello, so that the upstream has to answer.
+    pub(super) fn is_exactly_one_hello(&self) -> bool {
+        matches!(self.hello.state(), HelloState::Complete { .. })
+    }
+
+    /// Whether the bytes begin with a complete ClientHello.
+    pub(super) fn has_complete_hello(&self) -> bool {
+        matches!(self.hello.state(), HelloState::Complete { .. } | HelloState::Followed)
+    }
+
+    /// The complete ClientHello; empty if there is none.
+    pub(super) fn complete_hello(&self) -> &[u8] {
+        self.bytes.get(..self.hello.length()).unwrap_or_default()
+    }
+
+    /// Size of the ClientHello, as far as it has arrived.
+    pub(super) fn hello_bytes(&self) -> u32 {
+        u32::try_from(self.discarded + self.bytes.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Whether the client has closed its side.
+    pub(super) fn is_eof(&self) -> bool {
+        self.is_eof
+    }
+
+    /// The bytes from this position on, as far as they have arrived.
+    pub(super) fn bytes_from(&self, position: usize) -> &[u8] {
+        self.bytes.get(position.saturating_sub(self.discarded)..).unwrap_or_default()
+    }
+
+    /// Makes room by removing the bytes before this position.
+    pub(super) fn discard_before(&mut self, position: usize) {
+        let count = position.saturating_sub(self.discarded).min(self.bytes.len());
+        self.bytes.drain(..count);
+        self.discarded += count;
+    }
+}

@@ -1,0 +1,13 @@
+//! The rules of the data path, tested with in-memory connections and a paused clock.
+
+use super::testing::*;
+
+mod events;
+mod limits;
+mod loops;
+mod race;
+mod replay;
+mod resets;
+mod routing_changes;
+mod stop;
+mod waiting;

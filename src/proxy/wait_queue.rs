@@ -1,0 +1,157 @@
+//! The queue of clients that wait because no endpoint answers.
+//!
+//! A waiting client does not dial. A thousand clients that retry by themselves can prevent an apiserver from recovering.
+//! [`WaitQueue::release`] releases them in the order of their arrival, in batches.
+//!
+//! Releases are numbered. If a release happened while a client was still racing, and its race then fails, the client has not yet
+//! tried what that release was about. It joins the clients that are being released instead of waiting for the next release. It
+//! does not release the others again: they have had their turn.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::{oneshot, watch};
+
+use crate::engine::policy::{MAX_WAITING_CLIENTS, RELEASE_BATCH, RELEASE_BATCH_INTERVAL};
+
+/// The queue.
+#[derive(Debug)]
+pub(super) struct WaitQueue {
+    state: Mutex<State>,
+    len: watch::Sender<u32>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Slots in use, including those of released clients that race again.
+    slots: usize,
+    next_id: u64,
+    /// Clients that wait for a release, in the order of their arrival.
+    waiting: BTreeMap<u64, oneshot::Sender<()>>,
+    /// Released clients that leave with one of the next batches.
+    released: BTreeMap<u64, oneshot::Sender<()>>,
+    /// The number of releases so far.
+    releases: u64,
+    /// A task is sending out batches, or pauses after one.
+    is_releasing: bool,
+}
+
+/// A client's slot, from its first wait until it is served or gone.
+#[derive(Debug)]
+pub(super) struct QueueSlot(Arc<WaitQueue>);
+
+impl WaitQueue {
+    pub(super) fn new() -> Arc<WaitQueue> {
+        Arc::new(WaitQueue { state: Mutex::default(), len: watch::Sender::new(0) })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The number of clients that wait now.
+    pub(super) fn watch_len(&self) -> watch::Receiver<u32> {
+        self.len.subscribe()
+    }
+
+    /// The number of releases so far.
+    pub(super) fn releases(&self) -> u64 {
+        self.lock().releases
+    }
+
+    /// Reserves a slot; [`None`] if [`MAX_WAITING_CLIENTS`] are in use.
+    pub(super) fn reserve(self: &Arc<WaitQueue>) -> Option<QueueSlot> {
+        let mut state = self.lock();
+        (state.slots < MAX_WAITING_CLIENTS).then(|| {
+            state.slots += 1;
+            QueueSlot(self.clone())
+        })
+    }
+
+    /// Releases the clients that wait now.
+    pub(super) fn release(self: &Arc<WaitQueue>) {
+        let mut state = self.lock();
+        state.releases += 1;
+        let mut waiting = std::mem::take(&mut state.waiting);
+        state.released.append(&mut waiting);
+        self.start_batches(&mut state);
+    }
+
+    /// Starts the task that sends out batches, unless it runs or has nothing to do.
+    fn start_batches(self: &Arc<WaitQueue>, state: &mut State) {
+        if !state.is_releasing && !state.released.is_empty() {
+            state.is_releasing = true;
+            tokio::spawn(self.clone().send_batches());
+        }
+    }
+
+    async fn send_batches(self: Arc<WaitQueue>) {
+        while self.send_batch() {
+            // This also follows the last batch, so that a client that joins next does not leave earlier than with another batch.
+            tokio::time::sleep(RELEASE_BATCH_INTERVAL).await;
+        }
+    }
+
+    /// Returns false if there was no client to release.
+    fn send_batch(&self) -> bool {
+        let mut state = self.lock();
+        state.is_releasing = !state.released.is_empty();
+        for _ in 0..RELEASE_BATCH {
+            let Some((_, client)) = state.released.pop_first() else { break };
+            // Fails if the client is gone.
+            let _ = client.send(());
+        }
+        self.update_len(&state);
+        state.is_releasing
+    }
+
+    fn update_len(&self, state: &State) {
+        let new = u32::try_from(state.waiting.len() + state.released.len()).unwrap_or(u32::MAX);
+        self.len.send_if_modified(|len| std::mem::replace(len, new) != new);
+    }
+}
+
+impl QueueSlot {
+    /// Waits for a release. `releases` is the number of releases when the client's failed race began. Cancel-safe.
+    pub(super) async fn wait(&self, releases: u64) {
+        let queue = &self.0;
+        let (sender, released) = oneshot::channel();
+        let entry = {
+            let mut state = queue.lock();
+            let id = state.next_id;
+            state.next_id += 1;
+            if state.releases == releases {
+                state.waiting.insert(id, sender);
+            } else {
+                state.released.insert(id, sender);
+                queue.start_batches(&mut state);
+            }
+            queue.update_len(&state);
+            QueueEntry { queue, id }
+        };
+        let _ = released.await;
+        drop(entry);
+    }
+}
+
+impl Drop for QueueSlot {
+    fn drop(&mut self) {
+        let mut state = self.0.lock();
+        state.slots = state.slots.saturating_sub(1);
+    }
+}
+
+/// Removes a client from the queue that goes away while it waits.
+struct QueueEntry<'q> {
+    queue: &'q WaitQueue,
+    id: u64,
+}
+
+impl Drop for QueueEntry<'_> {
+    fn drop(&mut self) {
+        let mut state = self.queue.lock();
+        if state.waiting.remove(&self.id).or_else(|| state.released.remove(&self.id)).is_some() {
+            self.queue.update_len(&state);
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! The statistics of one established connection, and the requests to whatever forwards it.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::{Clock, Stream};
+use crate::engine::Moment;
+use crate::engine::event::ResetReason;
+use crate::engine::liveness::PeerHistory;
+
+/// Shared between [`Net::forward`](super::Net::forward), which updates the counts and handles the requests, and the proxy, which
+/// reads the counts and makes the requests.
+#[derive(Debug)]
+pub struct ConnectionStats {
+    clock: Clock,
+    to_upstream: AtomicU64,
+    to_client: AtomicU64,
+    last_from_upstream: AtomicU64,
+    last_to_upstream: AtomicU64,
+    /// When the client sent the first bytes after the upstream's last ones; 0 if it sent none.
+    unanswered_since: AtomicU64,
+    /// [`ConnectionStats::newly_unanswered`] has returned true since the upstream last sent something.
+    is_unanswered_reported: AtomicBool,
+    peer: Mutex<Option<PeerHistory>>,
+    is_peer_check_requested: AtomicBool,
+    reset: OnceLock<Option<ResetReason>>,
+    requests: Notify,
+}
+
+impl ConnectionStats {
+    /// Statistics of a connection whose upstream has just sent its first byte.
+    pub fn new(clock: Clock) -> ConnectionStats {
+        ConnectionStats {
+            clock,
+            to_upstream: AtomicU64::new(0),
+            to_client: AtomicU64::new(0),
+            last_from_upstream: AtomicU64::new(clock.now().as_nanos()),
+            last_to_upstream: AtomicU64::new(0),
+            unanswered_since: AtomicU64::new(0),
+            is_unanswered_reported: AtomicBool::new(false),
+            peer: Mutex::new(None),
+            is_peer_check_requested: AtomicBool::new(false),
+            reset: OnceLock::new(),
+            requests: Notify::new(),
+        }
+    }
+
+    /// Counts bytes that were written to the upstream's socket just now.
+    pub fn count_to_upstream(&self, bytes: usize) {
+        self.to_upstream.fetch_add(bytes as u64, Ordering::Relaxed);
+        let now = self.clock.now().as_nanos();
+        self.last_to_upstream.store(now, Ordering::Relaxed);
+        let _ = self.unanswered_since.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
+    /// Counts bytes that were read from the upstream's socket just now.
+    pub fn count_to_client(&self, bytes: usize) {
+        self.to_client.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.last_from_upstream.store(self.clock.now().as_nanos(), Ordering::Relaxed);
+        self.unanswered_since.store(0, Ordering::Relaxed);
+        self.is_unanswered_reported.store(false, Ordering::Relaxed);
+    }
+
+    /// Bytes forwarded to the upstream.
+    pub fn to_upstream(&self) -> u64 {
+        self.to_upstream.load(Ordering::Relaxed)
+    }
+
+    /// Bytes forwarded to the client.
+    pub fn to_client(&self) -> u64 {
+        self.to_client.load(Ordering::Relaxed)
+    }
+
+    /// When the upstream last sent something.
+    pub fn last_from_upstream(&self) -> Moment {
+        Moment::from_nanos(self.last_from_upstream.load(Ordering::Relaxed))
+    }
+
+    /// Since when the client has been waiting for an answer: when it sent the first bytes after the upstream's last ones.
+    pub fn unanswered_since(&self) -> Option<Moment> {
+        Some(self.unanswered_since.load(Ordering::Relaxed)).filter(|since| *since != 0).map(Moment::from_nanos)
+    }
+
+    /// Whether a check after the client's last bytes has shown that the upstream's machine has acknowledged them.
+    pub fn is_acknowledged(&self) -> bool {
+        let last_sent = Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed));
+        self.peer().is_some_and(|peer| peer.observed_at() > last_sent && peer.has_acknowledged_all())
+    }
+
+    /// Whether the client has continued to send for at least `after` without an answer. Returns true only once for each such
+    /// silence.
+    pub fn newly_unanswered(&self, after: Duration) -> bool {
+        let last = Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed));
+        self.unanswered_since().is_some_and(|since| last.since(since) >= after)
+            && !self.is_unanswered_reported.swap(true, Ordering::Relaxed)
+    }
+
+    /// Requests a check of the upstream's peer. Its result appears in [`ConnectionStats::peer`].
+    pub fn request_peer_check(&self) {
+        self.is_peer_check_requested.store(true, Ordering::Relaxed);
+        self.requests.notify_one();
+    }
+
+    /// The upstream's peer as of the last check; [`None`] before the first.
+    pub fn peer(&self) -> Option<PeerHistory> {
+        *self.peer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Requests a reset of both ends. [`None`] means that the upstream is not the reason. Only the first
+    /// request counts.
+    pub fn request_reset(&self, reason: Option<ResetReason>) {
+        let _ = self.reset.set(reason);
+        self.requests.notify_one();
+    }
+
+    /// The reason given to [`ConnectionStats::request_reset`]; the outer [`None`] if no reset was requested.
+    pub fn reset_reason(&self) -> Option<Option<ResetReason>> {
+        self.reset.get().copied()
+    }
+
+    /// Completes when a reset is requested.
+    pub async fn reset_requested(&self) {
+        while self.reset_reason().is_none() {
+            self.requests.notified().await;
+        }
+    }
+
+    /// For [`Net::forward`](super::Net::forward): completes after each request.
+    pub async fn next_request(&self) {
+        self.requests.notified().await;
+    }
+
+    /// For [`Net::forward`](super::Net::forward): checks the upstream's peer if that was requested.
+    pub fn check_peer_if_requested(&self, upstream: &dyn Stream) {
+        if self.is_peer_check_requested.swap(false, Ordering::Relaxed)
+            && let Some(state) = upstream.peer()
+        {
+            let mut peer = self.peer.lock().unwrap_or_else(PoisonError::into_inner);
+            *peer = Some(PeerHistory::observe(*peer, self.clock.now(), state));
+        }
+    }
+}

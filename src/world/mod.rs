@@ -1,0 +1,363 @@
+//! The six seams between the agent and the outside world: [`Datagram`], [`Net`], [`Prober`], [`Resolver`], [`Store`],
+//! [`WallClock`].
+//!
+//! The agent reaches sockets, files, names and the time of day only through these traits. A test or a simulation that replaces
+//! them runs the agent unchanged. Timers are tokio's, so a paused tokio clock controls everything that waits.
+//!
+//! All implementations guarantee:
+//!
+//! - *Cancellation*: a future may be dropped at any time. What it was waiting for is abandoned. Only where the documentation says
+//!   "cancel-safe" is nothing lost, so that the same method can be called again.
+//! - *Errors* are returned, never panics. Connection errors keep their errno or kind, because [`connection_error`] classifies
+//!   them.
+//! - *Time limits*: [`Prober`], [`Resolver`] and [`Store`] end by themselves. [`Datagram`] and [`Net`] may wait without limit.
+//!
+//! [`real`] has the implementations that the agent uses.
+
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::Instant;
+
+pub use self::connection_stats::ConnectionStats;
+use crate::engine::event::{ProbeRequest, ProbeResult};
+use crate::engine::liveness::PeerState;
+use crate::engine::{Endpoint, Moment};
+
+pub mod connection_error;
+mod connection_stats;
+pub mod real;
+#[cfg(test)]
+pub(crate) mod testing;
+
+/// The boxed future that the traits' methods return.
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// The seams of one agent.
+#[derive(Clone)]
+pub struct World {
+    /// UDP.
+    pub datagram: Arc<dyn Datagram>,
+    /// TCP.
+    pub net: Arc<dyn Net>,
+    /// Health checks.
+    pub prober: Arc<dyn Prober>,
+    /// Name resolution.
+    pub resolver: Arc<dyn Resolver>,
+    /// Files.
+    pub store: Arc<dyn Store>,
+    /// The time of day.
+    pub wall: Arc<dyn WallClock>,
+    /// The clock of the engine.
+    pub clock: Clock,
+}
+
+/// Converts between tokio's clock and the engine's [`Moment`]s, which count from the start of the agent.
+#[derive(Clone, Copy, Debug)]
+pub struct Clock {
+    start: Instant,
+}
+
+impl Clock {
+    /// A clock whose [`Moment::START`] is now.
+    pub fn start() -> Clock {
+        Clock { start: Instant::now() }
+    }
+
+    /// The current moment.
+    pub fn now(&self) -> Moment {
+        self.moment(Instant::now())
+    }
+
+    /// Converts tokio's time to the engine's. Times before the start become [`Moment::START`].
+    pub fn moment(&self, at: Instant) -> Moment {
+        Moment::START + at.saturating_duration_since(self.start)
+    }
+
+    /// Converts the engine's time to tokio's.
+    pub fn instant(&self, at: Moment) -> Instant {
+        self.start + at.since(Moment::START)
+    }
+}
+
+/// Seam: UDP. Datagrams may be lost, duplicated or reordered.
+pub trait Datagram: Send + Sync {
+    /// Binds a socket. Port 0 selects a free port. A socket bound to the IPv6 wildcard also serves IPv4, and reports IPv4 senders
+    /// as IPv4 addresses.
+    fn bind(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>>;
+
+    /// Binds a socket to an address that this machine may not have yet.
+    fn bind_nonlocal(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
+        self.bind(addr)
+    }
+
+    /// The source address that this machine would use for datagrams to `to`. Sends nothing.
+    ///
+    /// # Errors
+    /// There is no route.
+    fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr>;
+}
+
+/// A bound UDP socket.
+pub trait DatagramSocket: Send + Sync {
+    /// The address to which the socket is bound.
+    fn local_addr(&self) -> io::Result<SocketAddr>;
+
+    /// Sends one datagram. Success does not mean that it arrives.
+    fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
+
+    /// Sends one datagram from this address of the machine, if the socket is bound to the wildcard address. If the machine no
+    /// longer has the address, it sends from another one.
+    fn send_from<'a>(&'a self, _: IpAddr, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
+        self.send(to, bytes)
+    }
+
+    /// Gives each of these senders, and no others, a receive buffer of its own, which floods from other addresses cannot fill.
+    ///
+    /// # Errors
+    /// Some of the senders still share the common buffer.
+    fn reserve_buffers(&self, _senders: &BTreeSet<SocketAddr>) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Receives one datagram, truncated to `buffer`. Cancel-safe.
+    ///
+    /// # Errors
+    /// Only errors of this socket. What happened to a datagram that was sent before (a closed port, for example) is not reported.
+    fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>>;
+}
+
+/// A datagram that was received.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Received {
+    /// Bytes written to the buffer.
+    pub length: usize,
+    /// The sender.
+    pub from: SocketAddr,
+    /// The address of this machine to which the datagram was sent, if known.
+    pub at: Option<IpAddr>,
+    /// Datagrams that the kernel has dropped since the previous one, because the socket's buffer was full.
+    pub overflowed: u32,
+}
+
+impl Received {
+    /// A datagram of which only length and sender are known.
+    pub fn new(length: usize, from: SocketAddr) -> Received {
+        Received { length, from, at: None, overflowed: 0 }
+    }
+}
+
+/// Seam: TCP.
+pub trait Net: Send + Sync {
+    /// Listens for connections. Port 0 selects a free port.
+    fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
+
+    /// Listens at an address that this machine may not have yet.
+    fn listen_nonlocal(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+        self.listen(addr)
+    }
+
+    /// Dials. The caller limits the time; the kernel's own limit is about two minutes. The stream has `TCP_NODELAY` and the
+    /// keepalive of upstream connections.
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
+
+    /// Copies bytes in both directions until both ends have closed, one has failed, or [`ConnectionStats::request_reset`] was
+    /// called.
+    ///
+    /// An end of stream is forwarded as a half-close, and a reset as a reset. The implementation counts bytes in `stats`, and
+    /// handles its requests for peer checks. It is part of this trait so that an implementation may leave the work to the kernel.
+    fn forward(
+        &self,
+        client: Box<dyn Stream>,
+        upstream: Box<dyn Stream>,
+        stats: Arc<ConnectionStats>,
+    ) -> BoxFuture<'static, ForwardResult>;
+}
+
+/// A listening TCP socket. Dropping it resets the connections that were not accepted.
+pub trait Listener: Send + Sync {
+    /// The address at which the socket listens.
+    fn local_addr(&self) -> io::Result<SocketAddr>;
+
+    /// Whether the socket is bound to the IPv6 wildcard address and accepts IPv4 connections as well.
+    fn is_dual_stack(&self) -> bool {
+        false
+    }
+
+    /// Waits for the next connection, and returns it with the client's address. The stream has `TCP_NODELAY` and the keepalive of
+    /// client connections. Cancel-safe.
+    ///
+    /// # Errors
+    /// The listener stays usable, and the caller may try again.
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>>;
+
+    /// Returns a connection that the kernel has already completed, or [`None`] if there is none. Asks the kernel itself, so that
+    /// the result does not depend on the runtime's readiness events.
+    fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>>;
+}
+
+/// A TCP connection. Dropping it closes it in order.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
+    /// Makes a later drop reset the connection instead.
+    fn reset_on_drop(&mut self);
+
+    /// What the kernel knows of the peer; [`None`] if there is no kernel to ask, or it does not answer.
+    fn peer(&self) -> Option<PeerState> {
+        None
+    }
+}
+
+/// How [`Net::forward`] ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForwardResult {
+    /// Both ends closed in order.
+    Closed,
+    /// The client reset its connection or vanished.
+    ClientFailed,
+    /// The upstream reset its connection or vanished.
+    UpstreamFailed,
+    /// [`ConnectionStats::request_reset`] was called. Both ends were reset.
+    Reset,
+}
+
+/// Seam: health checks.
+pub trait Prober: Send + Sync {
+    /// Makes one probe. Each of its phases (dial, TLS handshake, answer) ends within the limit that the request sets. Failures
+    /// are outcomes of the result, not errors.
+    fn probe(&self, request: ProbeRequest) -> BoxFuture<'_, ProbeResult>;
+
+    /// Drops what is kept for an endpoint that will not be probed again.
+    fn forget(&self, _endpoint: Endpoint) {}
+
+    /// Says whether the certificate that the endpoint showed last has expired or is not valid yet, with its time and this node's.
+    fn validity_problem(&self, _endpoint: Endpoint) -> Option<String> {
+        None
+    }
+
+    /// When the certificate that each endpoint presented last expires, in seconds since 1970. Endpoints whose certificate is
+    /// unknown are missing.
+    fn certificate_expiry(&self) -> BTreeMap<Endpoint, i64> {
+        BTreeMap::new()
+    }
+}
+
+/// Seam: name resolution.
+pub trait Resolver: Send + Sync {
+    /// Resolves a name in both address families at once. Ends by itself, even if no name server answers.
+    ///
+    /// `found` is called with the answer of each family as soon as it is known, at most once for each family: IPv4 addresses do
+    /// not wait for an IPv6 answer that may never arrive.
+    ///
+    /// # Errors
+    /// Why there is no answer for the families for which `found` was not called.
+    fn lookup<'a>(&'a self, name: &'a str, found: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>>;
+}
+
+/// Receives the answer of one address family.
+pub type LookupCallback<'a> = &'a (dyn Fn(Family, Result<Lookup, ResolveError>) + Send + Sync);
+
+/// An address family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Family {
+    /// IPv4.
+    V4,
+    /// IPv6.
+    V6,
+}
+
+impl Family {
+    /// Both families.
+    pub const ALL: [Family; 2] = [Family::V4, Family::V6];
+
+    /// The family of an address.
+    pub fn of(ip: IpAddr) -> Family {
+        if ip.is_ipv4() { Family::V4 } else { Family::V6 }
+    }
+
+    /// The name for logs and status output.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Family::V4 => "IPv4",
+            Family::V6 => "IPv6",
+        }
+    }
+}
+
+/// The addresses of a name in one family.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Lookup {
+    /// Empty if the name exists without an address of this family.
+    pub addrs: Vec<IpAddr>,
+    /// When to resolve the name again.
+    pub ttl: Duration,
+    /// Whether these are all addresses, as in a hosts file. An answer from DNS may be a subset that changes from answer to
+    /// answer.
+    pub complete: bool,
+}
+
+/// A name could not be resolved. Addresses that are already known remain valid.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("cannot resolve {name}: {reason}")]
+pub struct ResolveError {
+    /// The name.
+    pub name: String,
+    /// What the resolver reported.
+    pub reason: String,
+}
+
+/// Seam: files.
+///
+/// Each call ends within seconds, if necessary with [`io::ErrorKind::TimedOut`], so that a file system that hangs does not stop
+/// its caller. The operation may then still complete later.
+pub trait Store: Send + Sync {
+    /// Reads a whole file. A file of more than `max_bytes` is an error of kind [`io::ErrorKind::FileTooLarge`].
+    fn read<'a>(&'a self, path: &'a Path, max_bytes: usize) -> BoxFuture<'a, io::Result<Vec<u8>>>;
+
+    /// Replaces a file atomically, with mode 0600. After a failure the old content is still there.
+    /// Creates missing parent directories with mode 0700.
+    fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
+
+    /// The permission bits of a file. Symbolic links are followed.
+    fn mode<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<u32>>;
+
+    /// Who may access a file or directory.
+    fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
+        Box::pin(async move { Ok(Access { owner: self.user(), mode: self.mode(path).await?, link_owners: BTreeSet::new() }) })
+    }
+
+    /// The user id of this process. A store without users returns an ordinary one that owns all files.
+    fn user(&self) -> u32 {
+        1
+    }
+}
+
+/// Who may access a file. Users are given by their id; root is 0.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Access {
+    /// The owner. Symbolic links are followed.
+    pub owner: u32,
+    /// The permission bits, including set-id and sticky bits. Symbolic links are followed.
+    pub mode: u32,
+    /// The owners of all symbolic links on the path.
+    pub link_owners: BTreeSet<u32>,
+}
+
+/// Seam: the time of day. It may jump in both directions.
+pub trait WallClock: Send + Sync {
+    /// The current time.
+    fn now(&self) -> SystemTime;
+
+    /// The current time in milliseconds since 1970; 0 before that.
+    fn unix_millis(&self) -> u64 {
+        let since = self.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    }
+}

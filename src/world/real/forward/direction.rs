@@ -1,0 +1,176 @@
+//! One of the two directions of a forwarded connection.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::ReadBuf;
+use tokio::task::coop::poll_proceed;
+
+use super::pipes::{Pipe, PipePool};
+use crate::world::Stream;
+use crate::world::real::net::socket_of;
+
+/// Maximum number of bytes that are copied at once, and kept.
+pub(super) const CHUNK: usize = 16 * 1024;
+/// A direction uses `splice` while its [`Direction::bulk_bytes`] are at least this many.
+const SPLICE_THRESHOLD: usize = 256 * 1024;
+/// Fewer bytes than these are cheaper to copy.
+const SMALL_READ: usize = 4 * 1024;
+
+/// How a direction ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DirectionEnd {
+    /// The source's end of stream was forwarded.
+    Complete,
+    ReadFailed,
+    WriteFailed(io::ErrorKind),
+}
+
+/// What a direction works with.
+pub(super) struct Ends<'a> {
+    pub(super) source: &'a mut dyn Stream,
+    pub(super) sink: &'a mut dyn Stream,
+    pub(super) pipes: &'static PipePool,
+    /// Counts bytes that came from the source.
+    pub(super) read: &'a dyn Fn(usize),
+    /// Counts bytes that the sink has accepted.
+    pub(super) written: &'a dyn Fn(usize),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Direction {
+    pub(super) state: State,
+    /// Grows with each large read, up to twice the threshold, and shrinks by a [`CHUNK`] with each small one. A watch that follows
+    /// a large list therefore returns to copying after 17 events at most.
+    bulk_bytes: usize,
+}
+
+/// Nothing is read while bytes wait for the sink. That keeps them in order when the path changes, and passes back-pressure on.
+#[derive(Debug, Default)]
+pub(super) enum State {
+    #[default]
+    Reading,
+    Writing(Vec<u8>),
+    Splicing(Pipe),
+    /// The source has reached its end of stream.
+    Closing,
+    Ended(DirectionEnd),
+}
+
+impl Direction {
+    /// Forwards until the direction has ended or has to wait. `reverse` is the end of the other direction.
+    pub(super) fn advance(&mut self, cx: &mut Context<'_>, ends: &mut Ends<'_>, reverse: Option<DirectionEnd>) {
+        while let Poll::Ready(next) = self.poll_next_state(cx, ends, reverse) {
+            self.state = next.unwrap_or_else(State::Ended);
+        }
+    }
+
+    pub(super) fn end(&self) -> Option<DirectionEnd> {
+        if let State::Ended(end) = self.state { Some(end) } else { None }
+    }
+
+    /// Whether the direction waits for its sink.
+    pub(super) fn is_blocked(&self) -> bool {
+        matches!(self.state, State::Writing(_) | State::Splicing(_))
+    }
+
+    fn poll_next_state(
+        &mut self,
+        cx: &mut Context<'_>,
+        ends: &mut Ends<'_>,
+        reverse: Option<DirectionEnd>,
+    ) -> Poll<Result<State, DirectionEnd>> {
+        Poll::Ready(Ok(match &mut self.state {
+            State::Reading => match ready!(self.poll_splice(cx, ends))? {
+                Some(pipe) => State::Splicing(pipe),
+                None => ready!(self.poll_copy(cx, ends))?,
+            },
+            State::Writing(bytes) => {
+                while !bytes.is_empty() {
+                    let count = ready!(ends.poll_write(cx, bytes))?;
+                    bytes.drain(..count);
+                }
+                State::Reading
+            }
+            State::Splicing(pipe) => {
+                while let Some(sink) = socket_of(ends.sink).filter(|_| !pipe.is_empty()) {
+                    let count = ends.count_written(ready!(pipe.poll_drain(cx, sink)))?;
+                    // tokio's budget counts calls. Charging it for bytes lets other connections run after about 2 MiB.
+                    for _ in 0..count / CHUNK {
+                        ready!(poll_proceed(cx)).made_progress();
+                    }
+                }
+                State::Reading
+            }
+            State::Closing => State::Ended(match reverse {
+                // The kernel reports an error only once. If a write received it, reads see an end of stream that was never sent.
+                // After a real end of stream, the error is a broken pipe.
+                Some(DirectionEnd::WriteFailed(error)) if error != io::ErrorKind::BrokenPipe => DirectionEnd::ReadFailed,
+                // Both streams are closed next.
+                Some(DirectionEnd::Complete) => DirectionEnd::Complete,
+                _ => {
+                    // An error means that the sink is gone. For this direction that is as good as closed.
+                    let _ = ready!(Pin::new(&mut *ends.sink).poll_shutdown(cx));
+                    DirectionEnd::Complete
+                }
+            }),
+            State::Ended(_) => return Poll::Pending,
+        }))
+    }
+
+    /// Moves bytes from the source into a pipe. [`None`] if the caller has to copy instead.
+    fn poll_splice(&mut self, cx: &mut Context<'_>, ends: &Ends<'_>) -> Poll<Result<Option<Pipe>, DirectionEnd>> {
+        if self.bulk_bytes < SPLICE_THRESHOLD {
+            return Poll::Ready(Ok(None));
+        }
+        let Some(source) = socket_of(ends.sink).and(socket_of(ends.source)) else { return Poll::Ready(Ok(None)) };
+        let pipe = ready!(ends.pipes.poll_fill(cx, source)).map_err(|_| DirectionEnd::ReadFailed)?;
+        Poll::Ready(Ok(pipe.inspect(|pipe| self.count_read(ends, pipe.len()))))
+    }
+
+    /// Reads one chunk, and writes as much of it as the sink accepts at once.
+    fn poll_copy(&mut self, cx: &mut Context<'_>, ends: &mut Ends<'_>) -> Poll<Result<State, DirectionEnd>> {
+        let mut space = [const { MaybeUninit::uninit() }; CHUNK];
+        let mut chunk = ReadBuf::uninit(&mut space);
+        ready!(Pin::new(&mut *ends.source).poll_read(cx, &mut chunk)).map_err(|_| DirectionEnd::ReadFailed)?;
+        let bytes = chunk.filled();
+        if bytes.is_empty() {
+            // A client that has closed its side waits for the upstream too.
+            (ends.written)(0);
+            return Poll::Ready(Ok(State::Closing));
+        }
+        self.count_read(ends, bytes.len());
+        let left = match ends.poll_write(cx, bytes)? {
+            Poll::Ready(count) => bytes.get(count..).unwrap_or_default(),
+            Poll::Pending => bytes,
+        };
+        Poll::Ready(Ok(if left.is_empty() { State::Reading } else { State::Writing(left.to_vec()) }))
+    }
+
+    fn count_read(&mut self, ends: &Ends<'_>, bytes: usize) {
+        (ends.read)(bytes);
+        self.bulk_bytes = match bytes {
+            ..SMALL_READ => self.bulk_bytes.saturating_sub(CHUNK),
+            _ => (self.bulk_bytes + bytes).min(2 * SPLICE_THRESHOLD),
+        };
+    }
+}
+
+impl Ends<'_> {
+    fn poll_write(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize, DirectionEnd>> {
+        Pin::new(&mut *self.sink).poll_write(cx, bytes).map(|result| self.count_written(result))
+    }
+
+    fn count_written(&self, result: io::Result<usize>) -> Result<usize, DirectionEnd> {
+        match result {
+            Ok(0) => Err(DirectionEnd::WriteFailed(io::ErrorKind::WriteZero)),
+            Ok(count) => {
+                (self.written)(count);
+                Ok(count)
+            }
+            Err(error) => Err(DirectionEnd::WriteFailed(error.kind())),
+        }
+    }
+}

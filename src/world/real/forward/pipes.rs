@@ -1,0 +1,161 @@
+//! The pipes through which `splice` moves bytes from one socket to another.
+//!
+//! A connection holds a pipe only while bytes are in it. Nothing depends on getting one: without a pipe, the bytes are copied.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use rustix::io::Errno;
+use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
+use tokio::io::Interest;
+use tokio::net::TcpStream;
+
+/// The size that the kernel is asked for. It grants 64 MiB to each user by default (`fs.pipe-user-pages-soft`).
+const PIPE_SIZE: usize = 256 * 1024;
+/// Maximum number of bytes in a pipe. It can exceed the size, which only counts buffers of any length as one page each.
+const MAX_PIPE_BYTES: usize = 1024 * 1024;
+/// Empty pipes that stay open for the next transfer.
+const MAX_IDLE: usize = 4;
+
+/// The pool of this process, whose descriptors it uses. It lends nothing before [`PipePool::set_limit`].
+pub static PIPES: PipePool = PipePool::new();
+
+/// A bounded number of pipes, which are created when they are needed.
+#[derive(Debug)]
+pub struct PipePool(Mutex<Pool>);
+
+#[derive(Debug)]
+struct Pool {
+    idle: Vec<Descriptors>,
+    stats: PipeStats,
+}
+
+/// The counts of a [`PipePool`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PipeStats {
+    /// Maximum number of pipes. It drops to 0 if the kernel refuses `splice`.
+    pub limit: u64,
+    /// Pipes that connections hold now.
+    pub in_use: u64,
+    /// Bytes that have entered a pipe.
+    pub spliced_bytes: u64,
+}
+
+#[derive(Debug)]
+struct Descriptors {
+    reader: OwnedFd,
+    writer: OwnedFd,
+}
+
+/// A pipe that a connection holds. Dropping it discards its bytes.
+#[derive(Debug)]
+pub(super) struct Pipe {
+    pool: &'static PipePool,
+    /// [`None`] only during the drop.
+    descriptors: Option<Descriptors>,
+    len: usize,
+}
+
+impl PipePool {
+    pub(super) const fn new() -> PipePool {
+        PipePool(Mutex::new(Pool { idle: Vec::new(), stats: PipeStats { limit: 0, in_use: 0, spliced_bytes: 0 } }))
+    }
+
+    /// Sets the maximum number of pipes. Each takes two file descriptors.
+    pub fn set_limit(&self, pipes: u64) {
+        let mut pool = self.lock();
+        pool.stats.limit = pipes;
+        pool.idle.clear();
+    }
+
+    /// The counts up to now.
+    pub fn stats(&self) -> PipeStats {
+        self.lock().stats
+    }
+
+    /// Waits for bytes from `source`, and returns them in a pipe. [`None`] if there is no pipe, or `splice` moved nothing: a read
+    /// then finds out whether the stream has ended.
+    pub(super) fn poll_fill(&'static self, cx: &mut Context<'_>, source: &TcpStream) -> Poll<io::Result<Option<Pipe>>> {
+        loop {
+            ready!(source.poll_read_ready(cx))?;
+            let Some(mut pipe) = self.take() else { return Poll::Ready(Ok(None)) };
+            match source.try_io(Interest::READABLE, || move_bytes(source, &pipe.descriptors()?.writer, MAX_PIPE_BYTES)) {
+                Ok(count) => {
+                    pipe.len = count;
+                    self.lock().stats.spliced_bytes += count as u64;
+                    return Poll::Ready(Ok((count > 0).then_some(pipe)));
+                }
+                Err(error) => match Errno::from_io_error(&error) {
+                    _ if error.kind() == io::ErrorKind::WouldBlock => {}
+                    // A sandbox or a filter of system calls.
+                    Some(Errno::INVAL | Errno::NOSYS | Errno::PERM) => {
+                        tracing::warn!(%error, "the kernel refuses splice: large transfers are copied, which takes more CPU");
+                        self.set_limit(0);
+                    }
+                    _ => return Poll::Ready(Err(error)),
+                },
+            }
+        }
+    }
+
+    fn take(&'static self) -> Option<Pipe> {
+        let mut pool = self.lock();
+        if pool.stats.in_use >= pool.stats.limit {
+            return None;
+        }
+        let descriptors = pool.idle.pop().or_else(|| {
+            let (reader, writer) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).ok()?;
+            // A smaller pipe works too.
+            let _ = fcntl_setpipe_size(&writer, PIPE_SIZE);
+            Some(Descriptors { reader, writer })
+        })?;
+        pool.stats.in_use += 1;
+        Some(Pipe { pool: self, descriptors: Some(descriptors), len: 0 })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Pool> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Pipe {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Moves some of the bytes to `sink`, and returns their number.
+    pub(super) fn poll_drain(&mut self, cx: &mut Context<'_>, sink: &TcpStream) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(sink.poll_write_ready(cx))?;
+            match sink.try_io(Interest::WRITABLE, || move_bytes(&self.descriptors()?.reader, sink, self.len)) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                result => return Poll::Ready(result.inspect(|count| self.len -= count)),
+            }
+        }
+    }
+
+    fn descriptors(&self) -> Result<&Descriptors, Errno> {
+        self.descriptors.as_ref().ok_or(Errno::BADF)
+    }
+}
+
+impl Drop for Pipe {
+    fn drop(&mut self) {
+        let mut pool = self.pool.lock();
+        pool.stats.in_use -= 1;
+        // Bytes that are left must never reach another connection.
+        if self.is_empty() && pool.idle.len() < MAX_IDLE {
+            pool.idle.extend(self.descriptors.take());
+        }
+    }
+}
+
+fn move_bytes(from: impl AsFd, to: impl AsFd, max_bytes: usize) -> io::Result<usize> {
+    Ok(rustix::io::retry_on_intr(|| splice(&from, None, &to, None, max_bytes, SpliceFlags::NONBLOCK))?)
+}

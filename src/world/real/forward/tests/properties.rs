@@ -1,0 +1,124 @@
+//! Random sizes of writes and reads, stalls and ways to close, on either path and while both directions compete for one pipe.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use socket2::SockRef;
+
+use super::*;
+
+/// What the client or the upstream does.
+#[derive(Clone, Debug)]
+struct Peer {
+    /// The size of each write, and whether a stall precedes it.
+    writes: Vec<(usize, bool)>,
+    /// The same for the first reads.
+    reads: Vec<(usize, bool)>,
+    has_small_window: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Ending {
+    /// Each peer closes its side after its last write.
+    Concurrent,
+    /// The second peer starts to write only after it has read the first one's end of stream.
+    AnswerAfterHalfClose,
+    /// The first peer reads nothing, and resets the connection after its last write.
+    PeerResets,
+    /// The same, but the proxy resets it.
+    ProxyResets,
+}
+
+fn peers() -> impl Strategy<Value = Peer> {
+    let steps = || vec((prop_oneof![1..100_usize, 100..20_000_usize, 20_000..1_500_000_usize], prop::bool::weighted(0.2)), 0..40);
+    (steps(), steps(), any::<bool>()).prop_map(|(writes, reads, has_small_window)| Peer { writes, reads, has_small_window })
+}
+
+impl Peer {
+    fn bytes(&self) -> Vec<u8> {
+        pattern(self.writes.iter().map(|(size, _)| size).sum())
+    }
+
+    async fn write(&self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+        let bytes = self.bytes();
+        let mut left = bytes.as_slice();
+        for (size, stalls) in &self.writes {
+            stall_if(*stalls).await;
+            stream.write_all(left.split_off(..*size).expect("enough bytes")).await?;
+        }
+        Ok(())
+    }
+
+    async fn read(&self, stream: &mut (impl AsyncRead + Unpin), got: &mut Vec<u8>) -> io::Result<()> {
+        for (size, stalls) in &self.reads {
+            stall_if(*stalls).await;
+            (&mut *stream).take(*size as u64).read_to_end(got).await?;
+        }
+        stream.read_to_end(got).await.map(drop)
+    }
+
+    /// Writes everything, closes its side, and reads to the end of the stream.
+    async fn exchange(&self, mut stream: TcpStream, reads_first: bool) -> io::Result<Vec<u8>> {
+        let ((mut reader, mut writer), mut got) = (stream.split(), Vec::new());
+        if reads_first {
+            self.read(&mut reader, &mut got).await?;
+        }
+        let writing = async { self.write(&mut writer).await.and(writer.shutdown().await) };
+        tokio::try_join!(writing, self.read(&mut reader, &mut got))?;
+        Ok(got)
+    }
+}
+
+async fn stall_if(stalls: bool) {
+    if stalls {
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}
+
+async fn play(pipes: &'static PipePool, [first, second]: &[Peer; 2], client_is_first: bool, ending: Ending) {
+    let Forwarding { client, upstream, stats, result } = start_forwarding(pipes).await;
+    let (mut one, mut other) = if client_is_first { (client, upstream) } else { (upstream, client) };
+    for (peer, stream) in [(first, &one), (second, &other)] {
+        stream.set_nodelay(true).expect("set");
+        if peer.has_small_window {
+            SockRef::from(stream).set_recv_buffer_size(128 * 1024).expect("set");
+        }
+    }
+    if let Ending::Concurrent | Ending::AnswerAfterHalfClose = ending {
+        let reads_first = matches!(ending, Ending::AnswerAfterHalfClose);
+        let got = tokio::try_join!(first.exchange(one, false), second.exchange(other, reads_first)).expect("no reset");
+        assert!(got == (second.bytes(), first.bytes()), "the bytes differ");
+        assert_eq!(result.await.expect("done"), ForwardResult::Closed);
+        assert_eq!(stats.to_client() + stats.to_upstream(), (got.0.len() + got.1.len()) as u64);
+        return;
+    }
+    let resetting = async {
+        first.write(&mut one).await.expect("written");
+        if let Ending::ProxyResets = ending {
+            stats.request_reset(None);
+            assert!(is_reset(&mut one).await);
+        }
+        one.set_zero_linger().expect("set");
+        drop(one);
+    };
+    let ((mut reader, mut writer), mut got) = (other.split(), Vec::new());
+    let ((), read, written) = tokio::join!(resetting, second.read(&mut reader, &mut got), second.write(&mut writer));
+    // Whichever call comes first receives the reset.
+    assert!([read, written].iter().any(|call| call.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)));
+    assert!(first.bytes().starts_with(&got), "the bytes differ");
+    assert_ne!(result.await.expect("done"), ForwardResult::Closed);
+}
+
+proptest! {
+    #[test]
+    fn bytes_half_closes_and_resets_arrive_as_they_were_sent(
+        limit in 0..=2_u64,
+        peers in [peers(), peers()],
+        client_is_first: bool,
+        ending in prop::sample::select(vec![Ending::Concurrent, Ending::AnswerAfterHalfClose, Ending::PeerResets, Ending::ProxyResets]),
+    ) {
+        let (pipes, runtime) = (pool(limit), tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), play(pipes, &peers, client_is_first, ending)).await })?;
+        prop_assert_eq!(pipes.stats().in_use, 0);
+        pipes.set_limit(0);
+    }
+}

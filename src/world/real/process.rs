@@ -1,0 +1,66 @@
+//! The resources that this process uses, as the kernel counts them.
+
+use std::{fs, io};
+
+use rustix::param::{clock_ticks_per_second, page_size};
+use rustix::process::{Resource, getrlimit};
+
+/// What `/proc` says of this process.
+#[derive(Clone, Copy, Debug)]
+pub struct ProcessStats {
+    /// CPU time in seconds, of user and system together.
+    pub cpu_seconds: f64,
+    /// Memory that is resident, in bytes.
+    pub resident_bytes: u64,
+    /// Open file descriptors.
+    pub open_fds: u64,
+    /// The soft limit of open file descriptors; [`u64::MAX`] if there is none.
+    pub max_fds: u64,
+    /// When the process started, in seconds since 1970.
+    pub start_time_seconds: f64,
+}
+
+impl ProcessStats {
+    /// Reads the current values, on a thread of its own: to count very many open descriptors takes long. [`None`] if `/proc` cannot
+    /// be read.
+    pub async fn read() -> Option<ProcessStats> {
+        #[expect(clippy::disallowed_methods, reason = "the real seam: blocking work belongs on a thread of its own")]
+        let stats = tokio::task::spawn_blocking(ProcessStats::read_blocking).await;
+        stats.ok()?.ok()
+    }
+
+    fn read_blocking() -> io::Result<ProcessStats> {
+        let invalid = || io::Error::from(io::ErrorKind::InvalidData);
+        let stat = fs::read_to_string("/proc/self/stat")?;
+        // The fields are numbered as in proc_pid_stat(5). The second is the program's name, which may contain anything.
+        let (_, fields) = stat.rsplit_once(')').ok_or_else(invalid)?;
+        let field = |number: usize| fields.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
+        let ticks = |number| Some(field(number)? as f64 / clock_ticks_per_second() as f64);
+        let system = fs::read_to_string("/proc/stat")?;
+        let boot = system.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok()).ok_or_else(invalid)?;
+        Ok(ProcessStats {
+            cpu_seconds: ticks(14).zip(ticks(15)).map(|(user, system)| user + system).ok_or_else(invalid)?,
+            resident_bytes: field(24).ok_or_else(invalid)? * page_size() as u64,
+            open_fds: fs::read_dir("/proc/self/fd")?.count() as u64,
+            max_fds: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
+            start_time_seconds: boot as f64 + ticks(22).ok_or_else(invalid)?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+
+    #[test]
+    fn the_kernel_tells_the_resources_of_this_process() {
+        let stats = ProcessStats::read_blocking().unwrap();
+        assert!(stats.cpu_seconds < 3_600.0 && stats.resident_bytes > 1 << 20, "{stats:?}");
+        assert!(stats.open_fds >= 3 && stats.open_fds <= stats.max_fds, "{stats:?}");
+        let modified = fs::metadata("/proc/self/stat").unwrap().modified().unwrap();
+        let now = modified.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs_f64();
+        assert!(stats.start_time_seconds <= now + 2.0 && now - stats.start_time_seconds < 86_400.0, "{stats:?} at {now}");
+    }
+}

@@ -1,0 +1,103 @@
+//! Reads which names the Rust code uses.
+//!
+//! It reads tokens instead of a syntax tree. Much of the asynchronous code is inside macros such as `select!`, for whose content
+//! there is no syntax tree.
+
+use std::fs;
+use std::sync::LazyLock;
+
+use proc_macro2::{Delimiter, TokenStream, TokenTree};
+
+/// The source files of both crates.
+pub(crate) static SOURCES: LazyLock<Vec<Source>> = LazyLock::new(|| {
+    ["src", "simulations"].into_iter().flat_map(|folder| super::files(folder, "rs")).map(Source::read).collect()
+});
+
+pub(crate) struct Source {
+    /// From the root of the repository.
+    pub(crate) path: String,
+    pub(crate) text: String,
+    names: Vec<Name>,
+}
+
+/// A name with its path, such as `crate::proxy::Race`. Its beginnings, here `crate` and `crate::proxy`, are names of their own.
+/// Groups in braces are written out: `crate::{log, names}` contains `crate::log` and `crate::names`.
+pub(crate) struct Name {
+    pub(crate) path: String,
+    pub(crate) line: usize,
+    is_test: bool,
+}
+
+impl Source {
+    fn read(path: String) -> Source {
+        let text = fs::read_to_string(&path).expect("a text file");
+        let tokens: TokenStream = text.parse().unwrap_or_else(|error| panic!("{path}: {error}"));
+        let is_test = path.split('/').any(|part| part == "tests");
+        let mut names = Vec::new();
+        collect(tokens, "", is_test, &mut names);
+        Source { path, text, names }
+    }
+
+    /// The names outside tests.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &Name> {
+        self.names.iter().filter(|name| !name.is_test)
+    }
+
+    /// The modules directly below `parent` that the code and its tests use, with lines. `parent` ends with `::`.
+    pub(crate) fn imports(&self, parent: &str) -> impl Iterator<Item = (usize, &str)> {
+        let below = self.names.iter().filter_map(move |name| Some((name.line, name.path.strip_prefix(parent)?)));
+        below.filter(|(_, module)| !module.contains("::"))
+    }
+}
+
+/// Adds the names in `tokens`, whose paths continue `parent`.
+fn collect(tokens: TokenStream, parent: &str, is_test: bool, names: &mut Vec<Name>) {
+    let mut path = parent.to_owned();
+    let mut is_test_item = is_test;
+    for token in tokens {
+        let line = token.span().start().line;
+        match token {
+            TokenTree::Ident(name) => {
+                if !path.ends_with("::") {
+                    path.clear();
+                }
+                path += &name.to_string();
+                names.push(Name { path: path.clone(), line, is_test: is_test_item });
+                continue;
+            }
+            TokenTree::Punct(sign) if sign.as_char() == ':' => {
+                path.push(':');
+                continue;
+            }
+            TokenTree::Group(group) => {
+                // `#[cfg(test)]` applies until the end of the item, which is a block or a semicolon.
+                is_test_item |=
+                    group.delimiter() == Delimiter::Bracket && group.stream().to_string().replace(' ', "") == "cfg(test)";
+                let inner = if path.ends_with("::") { path.as_str() } else { "" };
+                collect(group.stream(), inner, is_test_item, names);
+                if group.delimiter() == Delimiter::Brace {
+                    is_test_item = is_test;
+                }
+            }
+            TokenTree::Punct(sign) if sign.as_char() == ';' => is_test_item = is_test,
+            TokenTree::Punct(_) | TokenTree::Literal(_) => {}
+        }
+        path = parent.to_owned();
+    }
+}
+
+#[test]
+fn names_are_found_in_groups_and_macros_but_not_in_tests() {
+    let code = "use crate::{log, world::{Net, real}};
+        #[cfg(test)] mod tests { use std::fs; }
+        fn f() { select! { _ = tokio::net::lookup() => {} } }";
+    let mut names = Vec::new();
+    collect(code.parse().unwrap(), "", false, &mut names);
+    let source = Source { path: String::new(), text: String::new(), names };
+    let paths: Vec<&str> = source.names().map(|name| name.path.as_str()).collect();
+    for path in ["crate::log", "crate::world::Net", "crate::world::real", "tokio::net"] {
+        assert!(paths.contains(&path), "{path} is missing in {paths:?}");
+    }
+    assert!(!paths.contains(&"std::fs"));
+    assert_eq!(source.imports("crate::").collect::<Vec<_>>(), [(1, "log"), (1, "world")]);
+}

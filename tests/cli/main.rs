@@ -1,0 +1,113 @@
+//! Tests of the command line: exit codes, error messages and output.
+
+#![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking, as tests do")]
+
+mod configuration;
+mod keys;
+mod status;
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Output, Stdio};
+
+use tempfile::TempDir;
+
+/// A directory with a full keyring `k`, its reader keyring `r`, a CA `ca.pem` and a client certificate, in which commands run.
+struct Directory(TempDir);
+
+impl Directory {
+    fn new() -> Directory {
+        let dir = Directory(tempfile::tempdir().unwrap());
+        let made = rcgen::generate_simple_self_signed(["kubernetes".to_owned()]).unwrap();
+        dir.write("ca.pem", &made.cert.pem());
+        dir.write("key.pem", &made.signing_key.serialize_pem());
+        assert!(dir.run("keygen k").status.success());
+        dir.write("r", &out(&dir.run("key public k")));
+        fs::set_permissions(dir.path("r"), fs::Permissions::from_mode(0o600)).unwrap();
+        dir
+    }
+
+    fn path(&self, name: &str) -> std::path::PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.path(name), text).unwrap();
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_prismesh"));
+        command.args(line.split_whitespace()).env_clear().current_dir(self.0.path()).stdin(Stdio::null());
+        command
+    }
+
+    fn run(&self, line: &str) -> Output {
+        self.command(line).output().unwrap()
+    }
+
+    /// Runs a command that must fail with exit code 2, and returns its error message.
+    fn rejected(&self, line: &str) -> String {
+        error_line(&self.run(line), 2)
+    }
+}
+
+fn out(output: &Output) -> String {
+    String::from_utf8(output.stdout.clone()).unwrap()
+}
+
+fn error_line(output: &Output, code: i32) -> String {
+    let text = String::from_utf8(output.stderr.clone()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{text}");
+    assert_eq!(text.lines().count(), 1, "{text}");
+    text.strip_prefix("prismesh: ").expect("the message starts with the program's name").trim_end().to_owned()
+}
+
+#[test]
+fn an_unknown_flag_or_command_exits_2() {
+    let dir = Directory::new();
+    for line in ["run --bogus", "bogus", "", "run --cluster a --cluster b", "completions tcsh", "key add"] {
+        assert_eq!(dir.run(line).status.code(), Some(2), "{line}");
+    }
+}
+
+/// Answers one request with this body, in the background, as an agent's admin port would.
+fn admin(status: &'static str, body: &'static str) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        let mut request = [0; 1024];
+        let read = stream.read(&mut request).unwrap();
+        assert!(request[..read].starts_with(b"GET /status HTTP/1.1\r\n"));
+        let head = format!("HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n", body.len());
+        stream.write_all((head + body).as_bytes()).unwrap();
+    });
+    addr
+}
+
+#[test]
+fn a_closed_pipe_is_not_an_error() {
+    let dir = Directory::new();
+    for line in ["completions bash", "--help", "run --help", "--version", "config check --cluster a --keyring r --ca ca.pem"] {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let output = dir.command(line).stdout(writer).output().unwrap();
+        assert!(output.status.success() && output.stderr.is_empty(), "{line}: {output:?}");
+    }
+}
+
+#[test]
+fn completions_contain_commands_and_settings() {
+    let dir = Directory::new();
+    for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
+        let script = out(&dir.run(&format!("completions {shell}")));
+        assert!(script.contains("gossip-advertise") && script.contains("promote"), "{shell}");
+    }
+}
+
+#[test]
+fn the_version_is_that_of_the_package() {
+    assert_eq!(out(&Directory::new().run("--version")), format!("prismesh {}\n", env!("CARGO_PKG_VERSION")));
+}

@@ -1,0 +1,104 @@
+//! Commands that ask a running agent: `status`, `peers` and `explain`.
+
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
+use std::process::Stdio;
+
+use super::{Directory, admin, error_line, out};
+
+const STATUS: &str = r#"{"node":"w1","role":"worker","cluster":"prod","cluster_size":5,"version":"0.1.0","listen":["127.0.0.1:7445"],
+"admin":"127.0.0.1:7446","gossip":"[::]:7447","started_s_ago":3.5,"notes":["no CA"],"upstreams":[
+{"endpoint":"10.0.0.11:6443","state":"ready","sources":["gossip","load_balancer"],"rtt_ms":0.4123,"cluster_connections":12,"connections":3,"best":true,"eligible":true,"reasons":["near: 0.4 ms"]},
+{"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","sources":["cache"],"rtt_ms":null,"cluster_connections":null,"connections":0,"best":false,"reasons":["two probes \u001b[2Jfailed","refused"]}],
+"peers":[{"node":"abcdefgh","name":"cp1","role":"control-plane","agent":"running","apiserver":"ready","address":"10.0.0.11:7447","alive":true,"rtt_ms":0.31,"last_heard_s":0.2,"new":1},
+{"node":"zzzzzzzz","name":"w2","role":"worker","agent":"leaving","apiserver":null,"address":"10.0.0.21:7447","alive":false,"rtt_ms":null,"last_heard_s":null}]}"#;
+
+#[test]
+fn status_lists_endpoints_by_rank() {
+    let shown = out(&Directory::new().run(&format!("status --admin {}", admin("200 OK", STATUS))));
+    let expected = "\
+node     w1 (worker), prismesh 0.1.0
+cluster  prod, 5 nodes
+listen   127.0.0.1:7445
+admin    127.0.0.1:7446
+gossip   [::]:7447
+note     no CA
+
+   ENDPOINT        STATE  SOURCE                RTT      CONNECTIONS  CLUSTER  REASON
+*  10.0.0.11:6443  ready  gossip,load_balancer  0.41 ms  3            12       -
+   10.0.0.12:6443  down   cache                 -        0            -        refused
+";
+    assert_eq!(shown, expected);
+}
+
+#[test]
+fn peers_lists_the_other_nodes() {
+    let shown = out(&Directory::new().run(&format!("peers --admin {}", admin("200 OK", STATUS))));
+    let expected = "\
+NAME  ROLE           ADDRESS         STATE  RTT      HEARD
+cp1   control-plane  10.0.0.11:7447  ready  0.31 ms  0 s ago
+w2    worker         10.0.0.21:7447  left   -        -
+The cluster has about 5 nodes. Use --all to show the others.
+";
+    assert_eq!(shown, expected);
+}
+
+#[test]
+fn explain_lists_reasons_and_replaces_control_characters() {
+    let shown = out(&Directory::new().run(&format!("explain --admin {}", admin("200 OK", STATUS))));
+    let expected = "\
+1. 10.0.0.11:6443  ready, best
+     known from gossip, load_balancer, round trip 0.41 ms
+   - near: 0.4 ms
+2. 10.0.0.12:6443  down
+     known from cache, round trip -
+   - two probes \u{fffd}[2Jfailed
+   - refused
+Note: no CA
+";
+    assert_eq!(shown, expected);
+}
+
+#[test]
+fn json_output_keeps_unknown_fields() {
+    let dir = Directory::new();
+    let json = |command: &str| -> serde_json::Value {
+        let output = dir.run(&format!("{command} --json --admin {}", admin("200 OK", STATUS)));
+        serde_json::from_slice(&output.stdout).unwrap()
+    };
+    let whole: serde_json::Value = serde_json::from_str(STATUS).unwrap();
+    assert_eq!(json("status"), whole);
+    assert_eq!(json("peers"), whole["peers"]);
+    assert_eq!(json("explain"), whole["upstreams"]);
+}
+
+#[test]
+fn the_admin_port_is_taken_from_the_agents_configuration() {
+    let dir = Directory::new();
+    dir.write("c.yaml", &format!("admin: {}\n", admin("200 OK", STATUS)));
+    assert!(dir.command("status").env("PRISMESH_CONFIG", "c.yaml").output().unwrap().status.success());
+    let addr = admin("200 OK", STATUS).to_string();
+    assert!(dir.command("peers").env("PRISMESH_ADMIN", addr).output().unwrap().status.success());
+    let wildcard = format!("0.0.0.0:{}", admin("200 OK", STATUS).port());
+    assert!(dir.run(&format!("peers --admin {wildcard}")).status.success());
+    assert!(dir.rejected("status --admin nowhere").starts_with("flag --admin: \"nowhere\" has no port; "));
+}
+
+#[test]
+fn an_unusable_answer_of_the_admin_port_exits_1() {
+    let dir = Directory::new();
+    assert!(error_line(&dir.run("status --admin 127.0.0.1:1"), 1).contains("is it running"));
+    for (status, body) in [("200 OK", "hello"), ("200 OK", "[1]"), ("200 OK", "{\"upstreams\":7}"), ("500 Oops", "{}")] {
+        error_line(&dir.run(&format!("status --admin {}", admin(status, body))), 1);
+    }
+}
+
+#[test]
+fn watch_goes_on_when_the_agent_stops_answering() {
+    let dir = Directory::new();
+    let mut command = dir.command(&format!("status --watch --json --admin {}", admin("200 OK", STATUS)));
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    let lines: Vec<String> = BufReader::new(child.stdout.take().unwrap()).lines().take(2).map(Result::unwrap).collect();
+    assert!(lines[0].contains("upstreams") && lines[1].contains("is it running"), "{lines:?}");
+    assert!(child.wait().unwrap().success());
+}
