@@ -128,7 +128,7 @@ pub(crate) struct Exchange {
     expensive_limiter: RateLimiter,
     /// For the ordinary Reports of workers.
     report_limiter: RateLimiter,
-    /// Addresses of workers to pass on, and when they were drawn.
+    /// When the sample expires, and its addresses of workers.
     sample: (Instant, Vec<SocketAddr>),
     pushes: Pushes,
     list: Option<ListRequest>,

@@ -149,8 +149,8 @@ impl Exchange {
 
     /// Addresses of other nodes.
     fn sample(&mut self, now: Instant, receiver: SocketAddr) -> Vec<SocketAddr> {
-        if now >= self.sample.0 + SAMPLE_LIFETIME_PER_WORKER.mul_f64(self.workers.len() as f64) {
-            self.sample = (now, self.draw_sample(now));
+        if now >= self.sample.0 {
+            self.sample = (now + SAMPLE_LIFETIME_PER_WORKER.mul_f64(self.workers.len() as f64), self.draw_sample(now));
         }
         self.sample.1.iter().copied().filter(|addr| *addr != receiver).collect()
     }

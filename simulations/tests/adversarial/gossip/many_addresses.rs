@@ -14,13 +14,12 @@ use simulations::lab::netns::run;
 use simulations::lab::process::Process;
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::support::attacker::{Attacker, reader_keyring};
 use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, gossip_agent, keyring};
 use crate::support::{
-    Agent, AgentBuilder, START_TIMEOUT, TIMEOUT, TestEnv, create_keyring, print_measurement, run_test_inside_alone, secs,
-    wait_until,
+    Agent, AgentBuilder, START_TIMEOUT, TIMEOUT, TestEnv, create_keyring, print_measurement, run_test_inside_alone, wait_until,
 };
 
 /// Addresses of the program.
@@ -122,8 +121,6 @@ async fn report_from_all_addresses(cluster: &Cluster, reader: &Keyring) -> Resul
 
 /// The addresses of other nodes that a worker elsewhere gets with its first answer.
 async fn sample(reader: &Keyring) -> Result<Vec<SocketAddr>> {
-    // With so many workers a sample is reused for half a second. The last one may be from before they came.
-    sleep(secs(1)).await;
     let mut newcomer = attacker(addr(FIRST_DISTANT - 1, 1, GOSSIP_PORT), reader)?;
     newcomer.exchange(gossip_addr(CONTROL_PLANE), Vec::new()).await?;
     let info = AgentInfo { name: "newcomer".to_owned(), ..AgentInfo::default() };

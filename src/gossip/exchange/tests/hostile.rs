@@ -251,6 +251,18 @@ fn a_machine_with_many_ports_is_sampled_and_cached_once() {
 }
 
 #[test]
+fn a_sample_of_few_workers_is_not_reused_after_many_have_joined() {
+    let mut net = Net::cluster(1, 0);
+    net.start_worker(2, 1, &[1]);
+    net.run_until(ms(1_000), |net| !net.exchange(1).sample.1.is_empty()).unwrap();
+    for host in 3..300 {
+        net.start_worker(host, 1, &[1]);
+    }
+    net.run(ms(40));
+    assert!(net.exchange(299).known_addresses().len() > 10);
+}
+
+#[test]
 fn behind_a_nat_a_node_reports_within_20_s_and_is_not_sampled() {
     let mut net = Net::cluster(1, 3);
     let behind = |net: &Net| net.exchange(1).workers.iter().filter(|worker| worker.behind_nat).count();
