@@ -91,7 +91,8 @@ impl Sources {
         Ok((merged, self.unknown_variables().iter().map(|name| ignored(name)).collect()))
     }
 
-    fn defaults(&self) -> Layer {
+    /// The settings that apply if no source sets any.
+    pub(crate) fn defaults(&self) -> Layer {
         let mut layer = Layer::default();
         for setting in Setting::ALL {
             if let DefaultValue::Fixed(values) = setting.about().default {

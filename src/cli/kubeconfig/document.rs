@@ -80,6 +80,11 @@ impl Document {
         &self.content["clusters"][self.cluster]["name"]
     }
 
+    /// The server of the cluster with this name.
+    pub(super) fn server_of(&self, cluster: &Value) -> Option<&str> {
+        self.content["clusters"][position(&self.content["clusters"], cluster)?]["cluster"]["server"].as_str()
+    }
+
     /// A field of the current context's cluster or user, unless it is empty.
     pub(super) fn field(&self, name: &str) -> Option<&str> {
         let user = position(&self.content["users"], &context(&self.content)["user"]);

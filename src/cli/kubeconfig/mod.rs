@@ -62,8 +62,15 @@ pub(super) enum Kubeconfig {
     },
     /// Give files the server that they had before `point`
     ///
-    /// Keeps other changes since then, such as renewed certificates. Works without a running agent.
-    Restore(Selection),
+    /// Keeps other changes since then, such as renewed certificates. Works without a running agent. Refuses if the earlier server
+    /// does not work while the agent does.
+    Restore {
+        #[command(flatten)]
+        selection: Selection,
+        /// Restore the earlier server although it does not work
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -90,8 +97,8 @@ impl Kubeconfig {
                 Kubeconfig::Show { files, agent } => show(&agent.client(), files).await,
                 Kubeconfig::Point { selection, .. } if selection.kube_proxy => selection.point_kube_proxy().await,
                 Kubeconfig::Point { selection, control_plane } => selection.point(control_plane).await,
-                Kubeconfig::Restore(selection) if selection.kube_proxy => selection.restore_kube_proxy().await,
-                Kubeconfig::Restore(selection) => selection.restore().await,
+                Kubeconfig::Restore { selection, force } if selection.kube_proxy => selection.restore_kube_proxy(force).await,
+                Kubeconfig::Restore { selection, force } => selection.restore(force).await,
             }
         })?;
         print(&text)
@@ -100,7 +107,7 @@ impl Kubeconfig {
 
 /// A table of these files, or of all files of this node.
 pub(super) async fn show(agent: &AdminClient, files: Vec<PathBuf>) -> Result<String, Failure> {
-    let (listeners, kube_proxy) = (listeners(agent).await?, file::of_kube_proxy());
+    let (listeners, kube_proxy) = (listeners(agent).await, file::of_kube_proxy());
     let are_named = !files.is_empty();
     let mut rows = Vec::new();
     for path in if are_named { files } else { file::of_this_node() } {
@@ -121,13 +128,16 @@ pub(super) async fn show(agent: &AdminClient, files: Vec<PathBuf>) -> Result<Str
     Ok(table(["FILE", "PRISMESH", "SERVER", "TLS-SERVER-NAME", "BEFORE"], &rows))
 }
 
-/// Where the agent listens, or would listen if it were running.
-async fn listeners(agent: &AdminClient) -> Result<Vec<SocketAddr>, Failure> {
+/// Where the agent listens, or would listen if it were running. A broken configuration must not hide the agent's clients.
+async fn listeners(agent: &AdminClient) -> Vec<SocketAddr> {
     if let Ok(status) = agent.status().await {
-        return Ok(status.parsed.listen);
+        return status.parsed.listen;
     }
-    let (settings, _) = agent.0.merge(&real::Files).await?;
-    Ok(settings.values(Setting::Listen).iter().filter_map(|value| value.text.parse().ok()).collect())
+    let settings = agent.0.merge(&real::Files).await.map(|(settings, _)| settings).unwrap_or_else(|error| {
+        print_error(&printable(&format!("warning: assuming the default listeners: {error}")));
+        agent.0.defaults()
+    });
+    settings.values(Setting::Listen).iter().filter_map(|value| value.text.parse().ok()).collect()
 }
 
 /// The values with which a client uses this agent.
@@ -176,24 +186,23 @@ impl Selection {
     }
 
     /// Restores as many files as it can, even if the agent's configuration is broken.
-    async fn restore(&self) -> Result<String, Failure> {
-        let listeners = listeners(&self.agent.client()).await.unwrap_or_default();
+    async fn restore(&self, force: bool) -> Result<String, Failure> {
+        let listeners = listeners(&self.agent.client()).await;
         let mut results = Vec::new();
         for path in &self.files {
-            results.push(self.restore_file(path, &listeners).await);
+            results.push(self.restore_file(path, &listeners, force).await);
         }
         report(results)
     }
 
-    async fn restore_file(&self, path: &Path, listeners: &[SocketAddr]) -> Result<String> {
+    async fn restore_file(&self, path: &Path, listeners: &[SocketAddr], force: bool) -> Result<String> {
         let (file, backup) = (KubeconfigFile::read(path).await?, backup_of(path));
+        check_context(&file).await.with_context(|| path.display().to_string())?;
         if !was_pointed(&file).await && !file.points_at(listeners).await {
             return self.apply(&file, file.document.text.clone()).await;
         }
         let target = original_target(&file).await?;
-        if let Err(error) = file.check(&target, None).await {
-            print_error(&printable(&format!("warning: {} does not work with {}: {error:#}", path.display(), target.url())));
-        }
+        check_way_back(&file, &file.target(), &target, force).await.with_context(|| path.display().to_string())?;
         let report = self.apply(&file, file.document.with_target(&target)?).await?;
         if !self.dry_run {
             std::fs::remove_file(&backup).with_context(|| format!("cannot remove {}", backup.display()))?;
@@ -219,10 +228,8 @@ impl Selection {
     async fn point_kube_proxy(&self) -> Result<String, Failure> {
         let agent = self.agent.client().status().await?.parsed;
         let target = target_of(&agent)?;
-        // kube-proxy's CA and token exist only in its pod. kubelet has the same CA.
-        match KubeconfigFile::read(KUBELET.as_ref()).await {
-            Ok(kubelet) => kubelet.check(&target, Some(&agent)).await?,
-            Err(error) => print_error(&format!("warning: the new values were not tried: {error:#}")),
+        if let Some(kubelet) = in_place_of_kube_proxy().await {
+            kubelet.check(&target, Some(&agent)).await?;
         }
         let data = match self.kube_proxy_file().await? {
             Some(file) if has_backup_and_local_server(&file).await || file.points_at(&agent.listen).await => {
@@ -238,9 +245,14 @@ impl Selection {
         Ok(format!("{:#}\n", json!({"data": data})))
     }
 
-    async fn restore_kube_proxy(&self) -> Result<String, Failure> {
+    async fn restore_kube_proxy(&self, force: bool) -> Result<String, Failure> {
         let file = self.kube_proxy_file().await?.context(NO_POD)?;
-        let text = file.document.with_target(&original_target(&file).await?)?;
+        let is_pointed = has_backup_and_local_server(&file).await || file.points_at(&listeners(&self.agent.client()).await).await;
+        let target = if is_pointed { original_target(&file).await? } else { file.target() };
+        if let Some(kubelet) = in_place_of_kube_proxy().await {
+            check_way_back(&kubelet, &file.target(), &target, force).await?;
+        }
+        let text = file.document.with_target(&target)?;
         Ok(format!("{:#}\n", json!({"data": {KUBE_PROXY_KEY: text, backup_key(): null}})))
     }
 
@@ -252,6 +264,34 @@ impl Selection {
         ensure!(!has_credentials, "{} has credentials, so it does not belong in kube-proxy's ConfigMap", path.display());
         Ok(Some(file))
     }
+}
+
+/// kube-proxy's CA and token exist only in its pod. kubelet has the same CA, so its file can try a server for kube-proxy.
+async fn in_place_of_kube_proxy() -> Option<KubeconfigFile> {
+    let kubelet = KubeconfigFile::read(KUBELET.as_ref()).await;
+    kubelet.inspect_err(|error| print_error(&format!("warning: the new values were not tried: {error:#}"))).ok()
+}
+
+/// Fails if a client would lose the API by going back to its earlier server. Only warns if it has lost the API already.
+async fn check_way_back(client: &KubeconfigFile, current: &Target, earlier: &Target, force: bool) -> Result<()> {
+    let Err(error) = client.check(earlier, None).await else { return Ok(()) };
+    let problem = format!("the server {} does not work: {error:#}", earlier.url());
+    let is_worse = !force && client.check(current, None).await.is_ok();
+    ensure!(!is_worse, "{problem}. Start that server, set another one by hand, or give --force");
+    print_error(&printable(&format!("warning: {problem}")));
+    Ok(())
+}
+
+/// A file has one backup, so only one of its clusters can be pointed at a time. Fails if that is not the current one.
+async fn check_context(file: &KubeconfigFile) -> Result<()> {
+    let Ok(backup) = KubeconfigFile::read(&backup_of(&file.path)).await else { return Ok(()) };
+    let cluster = backup.document.cluster_name();
+    let is_pointed = file.document.server_of(cluster).is_some_and(|server| server != backup.target().server);
+    ensure!(
+        !is_pointed || cluster == file.document.cluster_name(),
+        "its cluster {cluster} was pointed, and is not the current one; make its context the current one and restore it first"
+    );
+    Ok(())
 }
 
 /// Whether the server in this file is still the one that `point` wrote. The agent may listen elsewhere by now.
@@ -280,8 +320,11 @@ fn backup_key() -> String {
 
 /// The text of a file that uses the agent, after a check that it works.
 async fn pointed(file: &KubeconfigFile, agent: &Status) -> Result<String> {
-    let target = target_of(agent)?;
+    let mut target = target_of(agent)?;
+    // The TLS bootstrap copies only the server and the CA to kubelet.conf.
+    target.server_name.take_if(|_| file.path.ends_with("bootstrap-kubelet.conf"));
     file.check_start_order()?;
+    check_context(file).await?;
     ensure!(file.document.field("proxy-url").is_none(), "it has a proxy-url, and a proxy cannot reach this node's agent");
     ensure!(file.target().address().is_some(), "its server is not https://HOST:PORT");
     if file.points_at(&agent.listen).await && file.check(&file.target(), Some(agent)).await.is_ok() {

@@ -78,6 +78,59 @@ async fn restore_keeps_a_server_that_was_set_later() -> Result<()> {
 }
 
 #[tokio::test]
+async fn restore_refuses_a_server_that_was_retired() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(12).await?;
+    let agent = env.agent().endpoint(12).start_ready(&[12]).await?;
+    let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
+    expect(&agent, &["point", &path], true, "now uses")?;
+    expect(&agent, &["restore", &path], false, "give --force")?;
+    expect(&agent, &["show", &path], true, " yes ")?;
+    expect(&agent, &["restore", "--force", &path], true, "does not work")?;
+    ensure!(fs::read_to_string(&path)? == original);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_change_of_the_context_does_not_hide_a_pointed_cluster() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11]).await?;
+    let (path, one) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
+    let contexts = "contexts: [{name: a, context: {cluster: a}}, {name: b, context: {cluster: b}}]\ncurrent-context: a\n";
+    let original = [&one, &one.replace("clusters:\n", "").replace("name: a", "name: b"), contexts].concat();
+    fs::write(&path, &original)?;
+    let use_context = |from, to| fs::write(&path, fs::read_to_string(&path)?.replace(from, to));
+    expect(&agent, &["point", &path], true, "now uses")?;
+    use_context("current-context: a", "current-context: b")?;
+    expect(&agent, &["restore", &path], false, "is not the current one")?;
+    expect(&agent, &["point", &path], false, "is not the current one")?;
+    use_context("current-context: b", "current-context: a")?;
+    expect(&agent, &["restore", &path], true, "now uses")?;
+    ensure!(fs::read_to_string(&path)? == original);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_bootstrap_file_has_to_work_without_a_server_name() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11]).await?;
+    let (path, _) = kubeconfig(&env, "bootstrap-kubelet.conf", &env.ca.cert_file())?;
+    expect(&agent, &["point", &path], false, "would be rejected")
+}
+
+#[tokio::test]
+async fn show_finds_clients_although_the_configuration_is_broken() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
+    fs::write(&path, original.replace(&env.endpoint(11).to_string(), "127.0.0.1:7445"))?;
+    let config = env.dir().join("broken.yaml");
+    fs::write(&config, "cluster: [")?;
+    let (succeeded, text) = run_prismesh(&["kubeconfig", "show", &path, "--config", &config.display().to_string()])?;
+    ensure!(succeeded && text.contains(" yes ") && text.contains("default listeners"), "{text}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn no_file_is_changed_if_one_would_not_work() -> Result<()> {
     let env = TestEnv::new().await?;
     let (apiservers, agent) = env.start_agent_with_apiservers(&[11]).await?;
