@@ -62,7 +62,7 @@ impl CaStatus {
 }
 
 /// Whether a CA was in force in an earlier run. If that is unknown, the answer is yes, which is the safe one.
-pub(super) async fn previous(store: &dyn Store, config: &Config) -> PreviousCa<'static> {
+pub(crate) async fn previous(store: &dyn Store, config: &Config) -> PreviousCa<'static> {
     let path = marker(config);
     match store.read(&path, MAX_MARKER).await {
         Err(error) if error.kind() == ErrorKind::NotFound => PreviousCa::Never,

@@ -21,6 +21,14 @@ prints 'kubelet.conf +yes +https://api.cluster.internal:7445' on worker-1 prisme
 
 prints 'another prismesh is running' on worker-1 prismesh run
 
+step "The worker is reset, its agent restarts, and it joins again"
+quietly on worker-1 'kubeadm reset --force; systemctl restart prismesh'
+prints 'FAIL.*can read the CA' on worker-1 prismesh doctor
+follow worker-1 new-cluster#join-again-after-a-reset
+quietly kubectl delete node worker-1
+join_by_guide worker-1
+within 60 uses_prismesh worker-1 kubelet
+
 step "doctor finds mistakes on a real node"
 # finds CHECK COMMANDS: the check passes before the commands, and not after them.
 finds() {
@@ -38,3 +46,6 @@ on worker-1 iptables -D INPUT -p udp --sport 7447 -j DROP
 finds state-directory 'chmod 500 /var/lib/prismesh'
 finds ca-file 'chmod 700 /etc/kubernetes/pki'
 finds keyring-file 'chgrp root /etc/prismesh/keyring'
+
+follow worker-1 uninstall#remove-an-agent-without-a-package
+fails on worker-1 'systemctl list-unit-files "prismesh*" || pgrep -x prismesh'

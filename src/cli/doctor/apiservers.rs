@@ -26,11 +26,12 @@ type Inspections = BTreeMap<SocketAddr, Inspection>;
 pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
     let (found, failures) = inspect_all(facts, announced).await;
     let answered = || if found.is_empty() { Err(skipped("no apiserver answers")) } else { Ok(&found) };
+    let have_all_answered = failures.is_empty();
     let mut checks = vec![
         ("reachable", "all endpoints answer", reachable(facts, &found, failures)),
         ("trust", "the CA and the server name fit all certificates", answered().and_then(|found| trust(facts, found))),
-        ("names", "all certificates cover the same local names", answered().and_then(names)),
-        ("expiry", "the certificates are valid for 30 more days", answered().and_then(expiry)),
+        ("names", "all certificates cover the same local names", answered().and_then(|found| names(found, have_all_answered))),
+        ("expiry", "their certificates are valid for 30 more days", answered().and_then(expiry)),
         ("clock", "the clock agrees with those of the apiservers", answered().and_then(clock)),
     ];
     if !facts.is_before_start {
@@ -80,14 +81,18 @@ fn trust(facts: &Facts, found: &Inspections) -> Finding {
 }
 
 /// A name that only some certificates cover works until the agent chooses another apiserver.
-fn names(found: &Inspections) -> Finding {
+fn names(found: &Inspections, have_all_answered: bool) -> Finding {
     let of_any: BTreeSet<&str> = found.values().flat_map(|inspection| &inspection.names).map(String::as_str).collect();
     problems(Level::Warning, found, |inspection| {
         let missing = list(LOCAL_NAMES.iter().filter(|name| of_any.contains(*name) && !inspection.names.contains(**name)));
         (!missing.is_empty()).then(|| format!("lacks {missing}, which other certificates cover"))
     })?;
     let of_all = list(of_any.iter().filter(|name| found.values().all(|inspection| inspection.names.contains(**name))));
-    if of_all.is_empty() { Err(warning("no name is in all certificates")) } else { Ok(format!("all cover {of_all}")) }
+    match (of_all.is_empty(), have_all_answered) {
+        (true, _) => Err(warning("no name is in all certificates")),
+        (false, false) => Err(skipped(format!("some endpoints do not answer; the others cover {of_all}"))),
+        (false, true) => Ok(format!("all cover {of_all}")),
+    }
 }
 
 fn expiry(found: &Inspections) -> Finding {

@@ -67,6 +67,7 @@ async fn mistakes_are_found_before_the_first_start() -> Result<()> {
         (node().flag("--gossip-advertise", "192.0.2.77:7447"), "addresses", "warning", "does not have 192.0.2.77"),
         (node().flag("--seed", "https://a:1"), "configuration", "error", "leave out https://"),
         (node().endpoint(12), "reachable", "warning", "refused"),
+        (node().endpoint(12), "names", "skipped", "the others cover"),
     ] {
         expect(&checks(&["--pre"], &agent)?, id, result, detail)?;
     }
