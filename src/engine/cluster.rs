@@ -91,6 +91,11 @@ impl Cluster {
         self.records.insert(record.node, record)
     }
 
+    /// The generation of a node's record.
+    pub(super) fn generation(&self, node: NodeId) -> Option<u64> {
+        self.records.get(&node).map(|record| record.generation)
+    }
+
     pub(super) fn remove_record(&mut self, node: NodeId) {
         self.records.remove(&node);
     }

@@ -272,8 +272,9 @@ impl Health {
         }
         self.probes = ProbeState::Answering(answer);
         let is_ready = matches!(answer.readiness, Readiness::Ready);
-        self.owner_report
-            .take_if(|report| report.received <= probe.sent && !answer.is_draining() && (report.retracted || is_ready));
+        // Any answer shows that it is not down. Its agent may have stopped, and then never reports that.
+        let is_refuted = |report: &OwnerReport| report.retracted || is_ready || report.state == ApiserverState::Down;
+        self.owner_report.take_if(|report| report.received <= probe.sent && !answer.is_draining() && is_refuted(report));
         self.reason = answer.reason().into();
     }
 
@@ -389,17 +390,17 @@ impl Health {
         }
     }
 
-    /// Its own node reports a new state.
+    /// Its own node reports a new state. That also ends the report of a node that had the address before.
     pub(crate) fn record_owner_report(&mut self, now: Moment, node: NodeId, state: ApiserverState) {
         match state {
-            ApiserverState::Ready => self.retract_owner_report(node),
+            ApiserverState::Ready => self.owner_report.iter_mut().for_each(|report| report.retracted = true),
             ApiserverState::Draining | ApiserverState::Down => {
                 self.owner_report = Some(OwnerReport { node, state, received: now, retracted: false });
             }
         }
     }
 
-    /// The node reports that it is ready, no longer names the endpoint, or is gone.
+    /// The node no longer names the endpoint, or is gone.
     pub(crate) fn retract_owner_report(&mut self, node: NodeId) {
         if let Some(report) = self.owner_report.as_mut().filter(|report| report.node == node) {
             report.retracted = true;

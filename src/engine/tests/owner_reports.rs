@@ -61,6 +61,35 @@ fn without_readable_readiness_draining_ends_with_the_record() {
 }
 
 #[test]
+fn a_node_inherits_no_report_from_the_one_that_had_its_address() {
+    use ApiserverState::{Down, Draining, Ready};
+    let cases =
+        [(Draining, Ready, HealthState::Ready), (Down, Ready, HealthState::Ready), (Ready, Draining, HealthState::Draining)];
+    for (old, new, expected) in cases {
+        for records in [[(1, old), (2, new)], [(2, new), (1, old)]] {
+            let mut harness = Harness::worker(1);
+            harness.set_server(apiserver(1), Server::Status(401));
+            for (n, state) in records {
+                let record = harness.next_record(n, &[apiserver(1)]);
+                harness.handle(Event::Record(MemberRecord { generation: n.into(), apiserver: Some(state), ..record }));
+                harness.run_for(secs(10));
+            }
+            assert_eq!(harness.state(apiserver(1)), expected, "{records:?}");
+        }
+    }
+}
+
+#[test]
+fn without_readable_readiness_any_later_answer_ends_a_down_report() {
+    let mut harness = Harness::with_apiservers(3, 1);
+    harness.set_server(apiserver(1), Server::Status(401));
+    harness.owner_reports(1, ApiserverState::Down);
+    assert_eq!(harness.state(apiserver(1)), HealthState::Suspect);
+    harness.run_for(longest_interval(1) + RTT);
+    assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
+}
+
+#[test]
 fn a_down_report_makes_suspect_until_a_later_probe_answers_200() {
     let mut harness = Harness::with_apiservers(3, 1);
     let since = harness.now;
