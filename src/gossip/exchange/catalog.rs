@@ -85,6 +85,8 @@ pub(crate) struct Catalog {
     view_lifetime: Duration,
     /// Name conflicts of other nodes, a sentence each.
     conflicts: Vec<String>,
+    /// For nodes in `items`: the last revision of which two different records were reported.
+    reported_conflicts: BTreeMap<NodeId, (u64, u64)>,
     /// The latest record with this node's name and another address: of another machine, or of this one before it moved.
     pub(crate) namesake: Option<Record>,
 }
@@ -120,6 +122,7 @@ impl Catalog {
             unreachable: Vec::new(),
             view_lifetime: MIN_VIEW_LIFETIME,
             conflicts: Vec::new(),
+            reported_conflicts: BTreeMap::new(),
             namesake: None,
         }
     }
@@ -151,7 +154,8 @@ impl Catalog {
         if let Some(held) = self.items.get(&node) {
             let (before, after) = (revision(&held.item), revision(&new.item));
             let records = held.item.as_record().zip(new.item.as_record());
-            if before == after {
+            // The record that loses can be replayed at any rate.
+            if before == after && self.reported_conflicts.insert(node, before) != Some(before) {
                 self.conflicts.extend(records.map(|(held, new)| name_conflict(held, new)));
             }
             if (after, new.tag.content) < (before, held.tag.content) {
@@ -390,6 +394,7 @@ impl Catalog {
         // This node signs its own record again.
         let own = self.own;
         self.items.retain(|node, held| ids.contains(&held.key) || *node == own && held.item.as_record().is_some());
+        self.reported_conflicts.retain(|node, _| self.items.contains_key(node));
         before.into_iter().filter(|node| !self.items.contains_key(node)).collect()
     }
 
@@ -489,10 +494,10 @@ mod tests {
         fixtures[1].catalog = Catalog::new(NodeId::of("me"), "c".to_owned(), fixtures[0].keyring.clone());
         let (first, second) = (fixtures[0].signed(Item::Record(one)), fixtures[0].signed(Item::Record(other)));
         for (fixture, order) in fixtures.iter_mut().zip([[&first, &second], [&second, &first]]) {
-            for signed in order {
+            for signed in [order, order].concat() {
                 let _ = fixture.catalog.merge(fixture.now, &signed.bytes).unwrap();
             }
-            assert_eq!(fixture.catalog.take_conflicts().len(), 1);
+            assert_eq!(fixture.catalog.take_conflicts().len(), 1, "replays are not reported again");
         }
         let kept = |fixture: &Fixture| fixture.catalog.record(NodeId::of("cp")).unwrap().gossip.clone();
         assert_eq!(kept(&fixtures[0]), kept(&fixtures[1]));

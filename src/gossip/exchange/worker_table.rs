@@ -63,6 +63,8 @@ pub(super) struct Worker {
     /// Its last Report announced that it leaves.
     pub(super) left: bool,
     pub(super) behind_nat: bool,
+    /// Its last Report was not the newest one of its name and generation.
+    is_overtaken: bool,
 }
 
 impl Worker {
@@ -143,6 +145,7 @@ impl WorkerTable {
         let info = info.or(departed.as_ref().and_then(|worker| worker.info.as_ref())).cloned();
         let (since, sampled) = before.map_or((now, now), |before| (before.since, before.sampled));
         let expires = now + 2 * Duration::from_secs(report.next_within_s.into()).min(MAX_ANNOUNCED) + EXPIRY_SLACK;
+        let is_overtaken = self.entries_of(report.node).any(|other| other.version.0 == version.0 && other.version >= version);
         let worker = Worker {
             node: report.node,
             addr: from,
@@ -159,15 +162,18 @@ impl WorkerTable {
             key,
             left: report.next_within_s == 0,
             behind_nat: report.behind_nat,
+            is_overtaken,
         };
         self.former.remove(&place);
         self.expiry = Some(self.expiry.map_or(expires, |expiry| expiry.min(expires)));
         if self.entries.insert(place, worker).is_none() {
             self.by_address.entry(from.ip()).or_default().insert(place);
         }
-        // Another node of this name counts only if it was heard after this one came: a node that has moved is not its own
-        // namesake.
-        let namesake = self.entries_of(report.node).find(|other| other.addr != from && other.heard > since);
+        // A node that moves is not its own namesake. After a restart, its old address is not heard again. Without one, it numbers its
+        // Reports in order at all addresses.
+        let is_other_process = |other: &Worker| other.version.0 != version.0 || is_overtaken || other.is_overtaken;
+        let namesake =
+            self.entries_of(report.node).find(|other| other.addr != from && other.heard > since && is_other_process(other));
         namesake.map_or(Recorded::Stored, |other| Recorded::Namesake(other.addr))
     }
 
@@ -337,6 +343,27 @@ mod tests {
         assert_eq!(result, Recorded::Namesake(addr(2, 1)), "it is held, and the other is reported");
         let later = later + Duration::from_secs(4);
         assert_eq!(workers.record(later, addr(2, 1), &report("w", u64::MAX, u32::MAX, &[]), KEY), Recorded::Stale);
+    }
+
+    #[test]
+    fn a_node_that_alternates_between_addresses_has_no_namesake() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        for (sequence, host) in (1..).zip([1, 2, 1, 2, 1]) {
+            let at = now + Duration::from_secs(sequence.into());
+            assert_eq!(workers.record(at, addr(host, 1), &report("w", 5, sequence, &[]), KEY), Recorded::Stored);
+        }
+    }
+
+    #[test]
+    fn two_clones_with_one_generation_are_both_told() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        let mut record = |second, host, sequence| {
+            workers.record(now + Duration::from_secs(second), addr(host, 1), &report("w", 5, sequence, &[]), KEY)
+        };
+        record(0, 1, 20);
+        record(1, 2, 10);
+        assert_eq!(record(4, 1, 21), Recorded::Namesake(addr(2, 1)));
+        assert_eq!(record(5, 2, 11), Recorded::Namesake(addr(1, 1)));
     }
 
     #[test]
