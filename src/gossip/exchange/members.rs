@@ -3,7 +3,7 @@
 //! A core member knows all nodes. A worker knows the core members, and asks one of them for the others, page by page. It does so
 //! in Reports, so a page goes only to an address that has shown that it receives.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ use crate::gossip::wire::{Echo, ListCursor, ListEntry, Record, Section};
 /// A page that does not arrive within this time is asked for again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of requests for one page. Where 30% of the datagrams are lost each way, half of the requests get no answer.
-const MAX_REQUESTS: u32 = 10;
+const MAX_REQUESTS: u32 = 16;
 
 /// Why there is no list of all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -44,7 +44,24 @@ pub(super) struct ListRequest {
 impl Exchange {
     /// On a core member all nodes that it hears, and workers that departed within the last hour. On a worker the core members.
     pub(crate) fn members(&self, now: Instant) -> Vec<MemberStatus> {
-        self.merge_list(now, self.list_entries(now, None))
+        let mut members = self.merge_list(now, self.list_entries(now, None));
+        let round_trips = self.reported_round_trips();
+        for member in members.iter_mut().filter(|member| member.alive) {
+            member.rtt_ms = member.rtt_ms.or(round_trips.get(&member.node).map(|rtt| rtt.as_secs_f64() * 1e3));
+        }
+        members
+    }
+
+    /// The round trips that other nodes report to this node's apiserver. A core member asks no node, so it measures none itself.
+    fn reported_round_trips(&self) -> BTreeMap<NodeId, Duration> {
+        let own = self.catalog.record(self.node).into_iter().flat_map(|record| &record.endpoints);
+        let own: Vec<_> = own.map(|endpoint| endpoint.tag()).collect();
+        let core = self.core.iter().map(|(node, member)| (*node, &member.observations));
+        let all = core.chain(self.workers.iter().map(|worker| (worker.node, &worker.observations)));
+        all.filter_map(|(node, seen)| {
+            Some((node, seen.iter().filter(|one| own.contains(&one.endpoint)).find_map(|one| one.rtt)?))
+        })
+        .collect()
     }
 
     /// What this node knows about core members, and what a core member lists. Core members come first, then the order is by

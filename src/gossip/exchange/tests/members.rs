@@ -15,13 +15,17 @@ fn of(net: &Net, at: usize, host: usize) -> MemberStatus {
 #[test]
 fn a_core_member_shows_all_nodes_and_a_worker_the_core_members() {
     let mut net = Net::cluster(2, 3);
-    net.observe(4, vec![Observation { endpoint: endpoint(1).tag(), rtt: None, state: HealthState::Ready, connections: 7 }]);
+    net.observe(
+        4,
+        vec![Observation { endpoint: endpoint(1).tag(), rtt: Some(ms(20)), state: HealthState::Ready, connections: 7 }],
+    );
     net.run(ms(10_000));
     let names = |at| shown(&net, at).into_iter().map(|member| member.name).collect::<Vec<_>>();
     assert_eq!(names(1), [name(2), name(3), name(4), name(5)]);
     assert_eq!(names(3), [name(1), name(2)]);
     let worker = of(&net, 1, 4);
     assert_eq!(worker.connections, Some(7));
+    assert!(worker.rtt_ms.is_some_and(|rtt| (19.0..21.0).contains(&rtt)) && of(&net, 2, 4).rtt_ms.is_none(), "{worker:?}");
     let info = worker.info.unwrap();
     assert_eq!((info.version.as_str(), info.keys, info.full_keyring), (env!("CARGO_PKG_VERSION"), net.full.key_ids(), false));
     let core = of(&net, 3, 2);
