@@ -18,7 +18,7 @@ use crate::gossip::stats::DropReason;
 const ISOLATION_DELAY: Duration = Duration::from_secs(10);
 /// Older observations do not count.
 const EVIDENCE_LIFETIME: Duration = Duration::from_secs(30);
-/// Minimum time between two warnings about datagrams that do not open.
+/// Minimum time between two warnings about datagrams that cannot be decrypted.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of addresses in a text.
 const MAX_NAMED: usize = 3;
@@ -34,6 +34,8 @@ pub(super) struct Connectivity {
     worker: Option<SocketAddr>,
     /// This node has no address to which others could answer.
     no_address: bool,
+    /// Its address is a loopback address.
+    is_loopback: bool,
     seeds: Seeds,
     /// The addresses that are asked, without this node's own.
     asked: Vec<SocketAddr>,
@@ -43,35 +45,34 @@ pub(super) struct Connectivity {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 enum Cause {
-    #[error("it finds no address of its own that others could answer to; give one with --gossip-advertise")]
+    #[error("this node finds no address of its own; set --gossip-advertise")]
     NoAddress,
-    #[error("its datagrams cannot be sent: {0}")]
+    #[error("this node gossips at a loopback address, which {0} cannot reach; correct --gossip-listen or --gossip-advertise")]
+    Loopback(SocketAddr),
+    #[error("datagrams cannot be sent: {0}")]
     Unsendable(String),
-    #[error(
-        "datagrams from {0} are sealed with the key {1}, which is not in this node's keyring: the keyring here or there is another \
-         cluster's, or older"
-    )]
+    #[error("datagrams from {0} use the unknown key {1}: one of the two keyrings is outdated, or belongs to another cluster")]
     OtherKey(SocketAddr, KeyId),
     #[error(
-        "datagrams from {0} do not open, though the key {1} is in this node's keyring: the cluster id there is another, or they were \
-         changed on the way"
+        "datagrams from {0} cannot be decrypted although the key {1} is known: the setting `cluster` differs, or they were \
+         modified in transit"
     )]
     OtherCluster(SocketAddr, KeyId),
-    #[error("datagrams from {0} are of another format: another program, or another version of prismesh, sends them")]
+    #[error("datagrams from {0} have an unknown format: the sender is another program, or another version of prismesh")]
     OtherFormat(SocketAddr),
-    #[error("{0} answers, and knows no core member that does")]
+    #[error("{0} answers, but knows no core member that does")]
     NoCore(SocketAddr),
-    #[error("datagrams from {0} arrive, and what this node sends is not answered: UDP is blocked on that way")]
+    #[error("datagrams from {0} arrive, but no answers: outgoing UDP is probably blocked")]
     OneWay(SocketAddr),
     #[error("no seed has an address; `prismesh status` says which names cannot be resolved")]
     Unresolved,
     #[error("the only seed is this node itself; give the address of another node")]
     OnlyItself,
-    #[error("no seed is given, and no other node is known from before; give --seed")]
+    #[error("no seed is configured, and no other node is cached; give --seed")]
     NothingToAsk,
     #[error(
-        "nothing arrives: nothing runs at these addresses, UDP to or from them is blocked, or the nodes there have another keyring or \
-         cluster id (then they say so in their logs)"
+        "nothing arrives: no agent runs at the addresses tried, UDP is blocked, or the keyring or the setting `cluster` differs \
+         (the other agents then log a warning)"
     )]
     Silence,
 }
@@ -92,9 +93,9 @@ pub(super) struct Isolation {
     since: Option<Instant>,
     /// The last report, while the isolation lasts.
     reported: Option<(Instant, Cause)>,
-    /// The last datagram that opened.
+    /// The last datagram that was decrypted.
     opened: Option<(Instant, SocketAddr)>,
-    /// What the last datagram that did not open tells about its sender.
+    /// What the last datagram that could not be decrypted tells about its sender.
     foreign: Option<(Instant, Cause)>,
     unsendable: Option<(Instant, String)>,
     warned: Option<Instant>,
@@ -105,12 +106,12 @@ impl Isolation {
         Isolation { since: Some(now), reported: None, opened: None, foreign: None, unsendable: None, warned: None }
     }
 
-    /// A datagram of another node has arrived and opened.
+    /// A datagram of another node has arrived and was decrypted.
     pub(super) fn opened(&mut self, now: Instant, from: SocketAddr) {
         self.opened = Some((now, from));
     }
 
-    /// A datagram did not open. Returns a warning, at most one a minute.
+    /// A datagram could not be decrypted. Returns a warning, at most one a minute.
     fn rejected(&mut self, now: Instant, from: SocketAddr, error: OpenError) -> Option<String> {
         let cause = match (error.reason, error.key) {
             (DropReason::UnknownKey, Some(key)) => Cause::OtherKey(from, key),
@@ -159,6 +160,10 @@ impl Isolation {
         if node.no_address {
             return Cause::NoAddress;
         }
+        // The configuration rejects this unless the seed is a name.
+        if let Some(seed) = node.seeds.addrs.iter().find(|seed| node.is_loopback && !seed.ip().is_loopback()) {
+            return Cause::Loopback(*seed);
+        }
         if let Some((_, cause)) = self.foreign.as_ref().filter(|(at, _)| is_recent(at)) {
             return cause.clone();
         }
@@ -190,14 +195,14 @@ fn list(asked: &[SocketAddr]) -> String {
     let names: Vec<String> = asked.iter().take(MAX_NAMED).map(ToString::to_string).collect();
     let more = asked.len().saturating_sub(MAX_NAMED);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    format!("; asked are {}{more}", names.join(", "))
+    format!("; tried {}{more}", names.join(", "))
 }
 
 impl Node {
-    /// A datagram did not open.
+    /// A datagram could not be decrypted.
     pub(super) fn rejected(&mut self, now: Instant, from: SocketAddr, error: OpenError) {
         self.shared.stats.count_drop(error.reason);
-        // A worker only receives answers and pushes. If these do not open, the report of its isolation says so.
+        // A worker only receives answers and pushes. If these cannot be decrypted, the report of its isolation says so.
         if let Some(warning) = self.isolation.rejected(now, from, error).filter(|_| self.settings.core) {
             warn!("{warning}");
         }
@@ -211,7 +216,9 @@ impl Node {
         let Some(event) = self.isolation.check(now, &connectivity) else { return };
         match &event {
             IsolationEvent::Isolated(text) => warn!("{text}"),
-            IsolationEvent::Over(lasted) => info!(after_s = lasted.as_secs(), "this node is answered again"),
+            IsolationEvent::Over(lasted) => {
+                info!(after_s = lasted.as_secs(), "gossip works again: a core member answers this node")
+            }
         }
         let note = if let IsolationEvent::Isolated(text) = event { Some(text) } else { None };
         self.shared.stats.isolated.set(u64::from(note.is_some()));
@@ -225,6 +232,7 @@ impl Node {
             answered,
             worker,
             no_address: self.identity.current().is_none(),
+            is_loopback: self.identity.current().is_some_and(|current| current.addr.ip().is_loopback()),
             seeds: self.settings.seeds.borrow().clone(),
             asked: exchange.known_addresses().into_iter().collect(),
             core: self.settings.core,
@@ -266,25 +274,27 @@ mod tests {
         let mut seen = Isolation::new(now);
         seen.rejected(soon, addr(7), error(DropReason::UnknownKey));
         let text = told(&mut seen, now, &asking());
-        assert!(text.contains("10.0.0.7:7447 are sealed with the key 01020304"), "{text}");
+        assert!(text.contains("10.0.0.7:7447 use the unknown key 01020304"), "{text}");
         let mut seen = Isolation::new(now);
         seen.rejected(soon, addr(7), error(DropReason::Unauthentic));
-        assert!(told(&mut seen, now, &asking()).contains("the cluster id there is another"));
+        assert!(told(&mut seen, now, &asking()).contains("the setting `cluster` differs"));
         let mut seen = Isolation::new(now);
         seen.opened(soon, addr(7));
-        assert!(told(&mut seen, now, &asking()).contains("UDP is blocked on that way"));
+        assert!(told(&mut seen, now, &asking()).contains("outgoing UDP is probably blocked"));
         let mut seen = Isolation::new(now);
         seen.unsendable(soon, &std::io::ErrorKind::NetworkUnreachable.into());
         assert!(told(&mut seen, now, &asking()).contains("cannot be sent"));
         let text = told(&mut Isolation::new(now), now, &asking());
-        assert!(text.contains("nothing arrives") && text.contains("asked are 10.0.0.1:7447"), "{text}");
+        assert!(text.contains("nothing arrives") && text.contains("tried 10.0.0.1:7447"), "{text}");
         let itself = Connectivity { asked: Vec::new(), ..asking() };
         assert!(told(&mut Isolation::new(now), now, &itself).contains("this node itself"));
         let unresolved = Connectivity { seeds: Seeds { configured: true, addrs: Vec::new() }, ..itself };
         assert!(told(&mut Isolation::new(now), now, &unresolved).contains("no seed has an address"));
         assert!(told(&mut Isolation::new(now), now, &Connectivity::default()).contains("give --seed"));
         let worker = Connectivity { worker: Some(addr(8)), ..asking() };
-        assert!(told(&mut Isolation::new(now), now, &worker).contains("10.0.0.8:7447 answers, and knows no core member"));
+        assert!(told(&mut Isolation::new(now), now, &worker).contains("10.0.0.8:7447 answers, but knows no core member"));
+        let loopback = Connectivity { is_loopback: true, ..asking() };
+        assert!(told(&mut Isolation::new(now), now, &loopback).contains("loopback address, which 10.0.0.1:7447 cannot reach"));
         let nowhere = Connectivity { no_address: true, ..asking() };
         assert!(told(&mut Isolation::new(now), now, &nowhere).contains("--gossip-advertise"));
     }

@@ -34,7 +34,7 @@ async fn core_members_with_different_keys_name_each_others_key() {
     let start = |host: u8, keyring| Machine::new(&lan, host, Role::ControlPlane).start(keyring, &[at(1), at(2)]);
     let mut nodes = [start(1, &keyrings[0]), start(2, &keyrings[1])];
     for (node, other) in nodes.iter_mut().zip([&keyrings[1], &keyrings[0]]) {
-        let key = format!("sealed with the key {}", other.key_ids()[0]);
+        let key = format!("use the unknown key {}", other.key_ids()[0]);
         node.until(13 * SECOND, "the report names the other key", |node| told(node, &key)).await;
     }
 }
@@ -48,7 +48,7 @@ async fn core_members_of_different_clusters_report_it() {
     settings.cluster = "another".to_owned();
     let mut other = other.start_with(settings);
     for node in [&mut one, &mut other] {
-        node.until(13 * SECOND, "the report names the cluster", |node| told(node, "the cluster id there is another")).await;
+        node.until(13 * SECOND, "the report names the cluster", |node| told(node, "although the key")).await;
     }
 }
 
