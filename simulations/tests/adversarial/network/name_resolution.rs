@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use simulations::lab::ca::Ca;
 use simulations::lab::netns::run;
 use simulations::lab::process::Process;
 use tokio::time::{Instant, sleep};
@@ -413,5 +414,23 @@ fn a_removed_endpoint_is_probed_while_it_has_connections() -> Result<()> {
         let is_gone = async || agent.state(env.endpoint(12)).await.is_empty();
         wait_until("the endpoint is removed", TIMEOUT, is_gone).await.with_context(|| agent.log())?;
         agent.check_no_panic().await
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn a_name_that_leads_to_a_foreign_server_gets_no_client_after_a_probe() -> Result<()> {
+    with_dns(a_name_that_leads_to_a_foreign_server_gets_no_client_after_a_probe, async |setup| {
+        let env = &setup.env;
+        let mut options = env.apiserver_options(12)?;
+        options.certificate = Ca::create(env.dir(), "other")?.server_certificate("api-12", &[options.listen.ip()])?;
+        options.log_client_hellos = true;
+        let foreign = env.start_apiserver_with(&options).await?;
+        setup.etc.write("hosts", format!("{} {NAME}\n", options.listen.ip()))?;
+        let agent = setup.start_agent(NAME).await?;
+        agent.wait_for_state(env.endpoint(12), "down", TIMEOUT).await?;
+        ensure!(env.client(&agent, "/")?.with_server_name("test-client")?.get(secs(1)).await.is_err());
+        ensure!(foreign.output().contains("\"hello\"") && !foreign.output().contains("test-client"), "{}", foreign.output());
+        Ok(())
     })
 }
