@@ -1,7 +1,7 @@
 //! The proxy on real sockets while this process has no file descriptors left. This test has a process of its own, because it
 //! lowers the limit of the process.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -58,7 +58,9 @@ async fn exhaust_and_recover(max_connections: usize, exhausted: impl Fn(&ProxySt
     let proxy = Proxy::start(&world(), vec![listener], routing, max_connections, events_in);
     request(port).await.expect("served before");
 
-    let crowd: Vec<Crowd> = (0..CROWD_PROCESSES).map(|_| Crowd::start(port)).collect();
+    // To start a process takes descriptors, so none connects before all are running.
+    let mut crowd: Vec<Crowd> = (0..CROWD_PROCESSES).map(|_| Crowd::start(port)).collect();
+    crowd.iter_mut().for_each(Crowd::connect);
     let exhaustion = async {
         while !exhausted(&proxy.stats()) {
             sleep(Duration::from_millis(10)).await;
@@ -97,6 +99,10 @@ impl Crowd {
             .spawn();
         Crowd(child.expect("a child"))
     }
+
+    fn connect(&mut self) {
+        self.0.stdin.as_mut().expect("piped").write_all(&[0]).expect("the child runs");
+    }
 }
 
 impl Drop for Crowd {
@@ -108,7 +114,7 @@ impl Drop for Crowd {
 
 /// What the child process does.
 fn open_connections(target: &str) {
-    use std::io::Write;
+    let _ = io::stdin().read(&mut [0; 1]);
     let connect = |_| {
         let mut stream = std::net::TcpStream::connect(target).ok()?;
         let _ = stream.write_all(&[22, 3, 1]);

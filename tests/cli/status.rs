@@ -1,7 +1,6 @@
 //! Commands that ask a running agent: `status`, `peers` and `explain`.
 
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::process::Stdio;
 
 use super::{Directory, admin, error_line, out};

@@ -255,10 +255,12 @@ fn a_sample_of_few_workers_is_not_reused_after_many_have_joined() {
     let mut net = Net::cluster(1, 0);
     net.start_worker(2, 1, &[1]);
     net.run_until(ms(1_000), |net| !net.exchange(1).sample.1.is_empty()).unwrap();
-    for host in 3..300 {
+    for host in 3..299 {
         net.start_worker(host, 1, &[1]);
     }
-    net.run(ms(40));
+    net.run(ms(10));
+    net.start_worker(299, 1, &[1]);
+    net.run(ms(10));
     assert!(net.exchange(299).known_addresses().len() > 10);
 }
 

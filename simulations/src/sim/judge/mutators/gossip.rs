@@ -228,14 +228,14 @@ struct TrustsOneReporter(BTreeMap<SocketAddr, BTreeSet<EndpointTag>>);
 impl GossipMutator for TrustsOneReporter {
     fn receive(&mut self, from: SocketAddr, message: &mut Message) {
         let Message::Report(report) = message else { return };
-        let failing = report.observations().filter(|saw| matches!(saw.state, HealthState::Suspect | HealthState::Down));
-        self.0.insert(from, failing.map(|saw| saw.endpoint).collect());
+        let failing = report.observations().filter(|observed| matches!(observed.state, HealthState::Suspect | HealthState::Down));
+        self.0.insert(from, failing.map(|observed| observed.endpoint).collect());
         let reported: BTreeSet<EndpointTag> = self.0.values().flatten().copied().collect();
-        let seen = report.observations().map(|mut saw| {
-            if reported.contains(&saw.endpoint) {
-                saw.state = saw.state.max(HealthState::Suspect);
+        let seen = report.observations().map(|mut observed| {
+            if reported.contains(&observed.endpoint) {
+                observed.state = observed.state.max(HealthState::Suspect);
             }
-            EncodedObservation::from(&saw)
+            EncodedObservation::from(&observed)
         });
         report.observations = seen.collect();
     }

@@ -165,8 +165,8 @@ pub(crate) const ALL: &[Mutation] = &[
             Event::ProbeFinished(ProbeResult { outcome: outcome @ ProbeOutcome::Unreachable(_), .. }) => {
                 *outcome = ProbeOutcome::LocalError("not tried".to_owned());
             }
-            Event::Traffic { event: saw @ UpstreamEvent::Unreachable(_), .. } => {
-                *saw = UpstreamEvent::LocalError("not tried".to_owned());
+            Event::Traffic { event: observed @ UpstreamEvent::Unreachable(_), .. } => {
+                *observed = UpstreamEvent::LocalError("not tried".to_owned());
             }
             _ => {}
         }))
