@@ -217,7 +217,7 @@ impl Node {
         match &event {
             IsolationEvent::Isolated(text) => warn!("{text}"),
             IsolationEvent::Over(lasted) => {
-                info!(after_s = lasted.as_secs(), "gossip works again")
+                info!(after_s = lasted.as_secs(), "gossip works again: a core member answers this node");
             }
         }
         let note = if let IsolationEvent::Isolated(text) = event { Some(text) } else { None };
