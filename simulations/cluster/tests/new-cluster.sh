@@ -44,7 +44,10 @@ prints 'gossip keys changed' on worker-1 journalctl -u prismesh
 step "Upgrade prismesh and roll back: the agent restarts, kubelet does not, and no connection is refused"
 pid() { on worker-1 systemctl show --value -p MainPID "$1"; }
 kubelet=$(pid kubelet)
-on worker-1 'until [ -e /run/upgraded ]; do curl -sS --retry 1 --cacert /shared/ca.crt https://127.0.0.1:7445/version; sleep 0.1; done' >/dev/null &
+on worker-1 'until [ -e /run/upgraded ]; do
+    curl -s -o /dev/null -w "%{exitcode} %{time_total} %{errormsg}\n" --cacert /shared/ca.crt https://127.0.0.1:7445/version || true
+    sleep 0.1
+done' >requests &
 client=$!
 for package in packages/next/*.deb packages/*.deb; do
     agent=$(pid prismesh)
@@ -53,6 +56,8 @@ for package in packages/next/*.deb packages/*.deb; do
 done
 on worker-1 touch /run/upgraded
 wait $client
+# An agent that stops may reset a connection after one second (DRAIN_MIN_CONNECTION_AGE). On a busy machine, a request can take longer.
+awk '$1 == 0 { served++ } $1 != 0 && !($2 >= 1 && /reset by peer/) { print; failed++ } END { exit failed || !served }' requests
 
 step "Change the address of a control-plane node"
 ip -netns cp-3 address add 10.99.1.13/32 dev emulated0
