@@ -123,6 +123,7 @@ pub(crate) const ALL: &[Scenario] = &[
     nodes::RESTARTS_ELSEWHERE,
     nodes::RESTARTS_ELSEWHERE_AFTER_ANOTHER_DIED,
     nodes::AGENTS_RESTART,
+    nodes::AGENTS_RESTART_WITH_LOAD_BALANCER,
     nodes::AGENTS_UPGRADED,
     nodes::AGENT_STALLS,
     nodes::SUSPENDED,

@@ -89,6 +89,21 @@ pub(super) const AGENTS_RESTART: Scenario = Scenario {
     ..Scenario::QUICK
 };
 
+pub(super) const AGENTS_RESTART_WITH_LOAD_BALANCER: Scenario = Scenario {
+    name: "agents-restart-with-load-balancer",
+    description: "The agents of all workers restart again and again. They know a load balancer, and have to verify the cached \
+                  apiservers first. No connection goes through the load balancer, where it would stay.",
+    plan: |setup| {
+        let plan = Plan::new(Cluster { balancer: Some(0), ..setup.cluster(&[1, 3]) }, 70_000);
+        let first = setup.moment("when", 12_000, 15_000);
+        (0..5).fold(plan, |plan, round| plan.fault(first + round * 9_000, 500, Fault::AgentRestart { of: named("worker-*") }))
+    },
+    expect: |run| {
+        run.unused(&run.load_balancer(0), 5_000..).no_failures_while_running(&run.all_nodes(), 5_000..);
+    },
+    ..Scenario::QUICK
+};
+
 /// An agent that was restarted knows all members, and they know it, after this time, in ms.
 const REJOINED: Ms = 15_000;
 

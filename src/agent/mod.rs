@@ -305,6 +305,7 @@ fn identity(config: &Config) -> Identity {
     Identity {
         name: config.node.clone(),
         advertised: config.apiservers.iter().copied().map(Endpoint::from).collect(),
+        has_gossip: config.gossip.is_some(),
         seed: rand::random(),
     }
 }

@@ -52,6 +52,8 @@ pub struct Identity {
     pub name: String,
     /// The addresses at which other nodes reach its apiserver; empty on workers.
     pub advertised: Vec<Endpoint>,
+    /// Whether gossip and the peer cache can name endpoints.
+    pub has_gossip: bool,
     /// Seed for the jitter. It must differ between nodes, so that they do not probe in step.
     pub seed: u64,
 }
@@ -181,7 +183,8 @@ impl Engine {
     pub fn next_deadline(&self) -> Option<Moment> {
         let per_endpoint = self.endpoints.values().flat_map(|known| {
             let reset = known.reset_due().filter(|due| *due > self.now);
-            [Some(known.schedule.due()), reset, known.health.suspicion_expiry()]
+            let deferral = known.is_deferred.then(|| Moment::START + policy::LOAD_BALANCER_START_DELAY);
+            [Some(known.schedule.due()), reset, known.health.suspicion_expiry(), deferral]
         });
         let others = [self.slow_start_step_due(), self.published.next_due()];
         per_endpoint.chain(others).flatten().chain(self.termination_deadlines()).min()

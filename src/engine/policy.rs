@@ -54,6 +54,9 @@ pub const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
 
 // The wait queue.
 
+/// Maximum time after the start in which clients wait for an apiserver from gossip or the cache, instead of using the load balancer.
+/// Verifying one takes about four round trips.
+pub const LOAD_BALANCER_START_DELAY: Duration = Duration::from_millis(500);
 /// Maximum time in the wait queue, counted from the client's first byte. client-go abandons a TLS handshake after 10 s.
 pub const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Capacity of the wait queue. Further clients are reset.

@@ -52,6 +52,8 @@ pub(super) struct KnownEndpoint {
     pub(super) node_removed: bool,
     /// Since when it receives no new connections because it has to be removed.
     pub(super) terminating_since: Option<Moment>,
+    /// It is a load balancer that receives no connections yet, because the agent has just started.
+    pub(super) is_deferred: bool,
 
     pub(super) health: Health,
     pub(super) latency: Latency,
@@ -98,6 +100,7 @@ impl KnownEndpoint {
             moved: false,
             node_removed: false,
             terminating_since: None,
+            is_deferred: false,
             health: Health::new(),
             latency: Latency::default(),
             schedule: Schedule::new(now),
@@ -115,9 +118,9 @@ impl KnownEndpoint {
         }
     }
 
-    /// Why it is known, sorted. One that is no longer named by any source counts as cached.
+    /// Why it is known, sorted. One that only gossip has named, and no longer does, counts as cached.
     pub(super) fn sources(&self) -> Vec<Source> {
-        let mut sources: Vec<Source> = self.configured.iter().map(|configured| configured.source).collect();
+        let mut sources: Vec<Source> = self.current_and_former_configuration().map(|configured| configured.source).collect();
         if !self.members.is_empty() {
             sources.push(Source::Gossip);
         }
@@ -132,6 +135,11 @@ impl KnownEndpoint {
     /// Whether it is this node's own apiserver.
     pub(super) fn is_local(&self) -> bool {
         self.configured.iter().any(|configured| configured.source == Source::Local)
+    }
+
+    /// Whether it is known only as a load balancer.
+    pub(super) fn is_load_balancer(&self) -> bool {
+        !self.is_discovered() && self.members.is_empty() && self.configured.iter().all(|one| one.source == Source::LoadBalancer)
     }
 
     /// Whether only gossip or the peer cache names it.
@@ -167,6 +175,7 @@ impl KnownEndpoint {
     /// Whether it may receive new connections. A discovered endpoint must have been verified first.
     pub(super) fn is_eligible(&self) -> bool {
         self.terminating_since.is_none()
+            && !self.is_deferred
             && self.health.rejection().is_none()
             && (self.health.is_verified() || !self.is_discovered())
     }
@@ -175,7 +184,7 @@ impl KnownEndpoint {
     pub(super) fn cannot_serve(&self) -> bool {
         self.health.state() == HealthState::Down
             || self.reachability.unreachable_since().is_some()
-            || !self.is_eligible() && (self.health.is_unverifiable() || self.health.is_answering())
+            || !self.is_eligible() && !self.is_deferred && (self.health.is_unverifiable() || self.health.is_answering())
     }
 
     /// The main evidence for its state.

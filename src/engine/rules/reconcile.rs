@@ -5,7 +5,9 @@ use std::time::Duration;
 use crate::engine::endpoint::Endpoint;
 use crate::engine::event::{Effect, HealthState, Notice, ProbeRequest, ResetReason};
 use crate::engine::known_endpoint::{KnownEndpoint, LastRanking};
-use crate::engine::policy::{CLIENT_WAIT_TIMEOUT, MAX_PROBE_GAP_IN_USE, RESET_SPREAD, SLOW_START, SLOW_START_STEP};
+use crate::engine::policy::{
+    CLIENT_WAIT_TIMEOUT, LOAD_BALANCER_START_DELAY, MAX_PROBE_GAP_IN_USE, RESET_SPREAD, SLOW_START, SLOW_START_STEP,
+};
 use crate::engine::probing::{self, PendingProbe};
 use crate::engine::selection::{Distance, rank};
 use crate::engine::time::Moment;
@@ -20,6 +22,7 @@ impl Engine {
         self.report_unsupported_algorithms(effects);
         self.report_outage(effects);
         self.reset_hung_connections(effects);
+        self.defer_load_balancers();
         self.update_routing(effects);
         self.release_waiting_clients(effects);
         self.publish_report(effects);
@@ -158,6 +161,21 @@ impl Engine {
             let silent_since = known.health.take_due_reset(self.now, may_be_load_balancer);
             if silent_since.is_some() {
                 effects.push(Effect::Reset { endpoint, reason: ResetReason::Hung, silent_since, spread: RESET_SPREAD });
+            }
+        }
+    }
+
+    /// After a restart, all clients of the node connect at once, before a cached apiserver is verified. Their connections last for days,
+    /// and would stay on the load balancer. So they wait a moment, unless an apiserver answers already.
+    fn defer_load_balancers(&mut self) {
+        let is_deferred = self.identity.has_gossip
+            && self.now.since(Moment::START) < LOAD_BALANCER_START_DELAY
+            && !self.endpoints.values().any(|known| !known.is_load_balancer() && known.health.is_answering());
+        for known in self.endpoints.values_mut() {
+            let is_deferred = is_deferred && known.is_load_balancer();
+            if std::mem::replace(&mut known.is_deferred, is_deferred) != is_deferred {
+                self.needs_ranking = true;
+                self.has_new_answer |= !is_deferred;
             }
         }
     }

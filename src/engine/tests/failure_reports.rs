@@ -34,7 +34,8 @@ fn a_reported_failure_is_confirmed_by_few_nodes_and_by_affected_ones() {
     let mut confirming = 0;
     for (n, name) in nodes.iter().enumerate() {
         for has_connections in [false, true] {
-            let mut harness = Harness::node(Identity { name: name.clone(), advertised: Vec::new(), seed: n as u64 });
+            let mut harness =
+                Harness::node(Identity { name: name.clone(), advertised: Vec::new(), has_gossip: false, seed: n as u64 });
             let endpoint = apiserver(99);
             harness.set_server(endpoint, Server::Status(200));
             harness.record(99, &[endpoint]);

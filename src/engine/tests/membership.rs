@@ -381,7 +381,7 @@ fn endpoints_in_the_record_of_a_worker_are_ignored() {
 
 #[test]
 fn a_node_does_not_discover_its_own_apiserver() {
-    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], seed: 1 });
+    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
     harness.configure(&[(address([127, 0, 0, 1]), Source::Local)]);
     harness.record(2, &[apiserver(1), apiserver(2)]);
     harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(1))], cluster_size: 3 });
@@ -391,7 +391,7 @@ fn a_node_does_not_discover_its_own_apiserver() {
 
 #[test]
 fn a_node_ignores_its_own_record() {
-    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: Vec::new(), seed: 1 });
+    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: Vec::new(), has_gossip: false, seed: 1 });
     harness.record(1, &[apiserver(1)]);
     assert!(!harness.is_known(apiserver(1)));
 }

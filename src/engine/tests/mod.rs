@@ -127,7 +127,7 @@ fn longest_interval(nodes: u32) -> Duration {
 impl Harness {
     /// A worker that knows no endpoint.
     fn worker(seed: u64) -> Harness {
-        Harness::node(Identity { name: "worker".into(), advertised: Vec::new(), seed })
+        Harness::node(Identity { name: "worker".into(), advertised: Vec::new(), has_gossip: false, seed })
     }
 
     fn node(identity: Identity) -> Harness {

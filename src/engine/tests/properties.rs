@@ -155,7 +155,7 @@ struct Driver {
 
 impl Driver {
     fn new(seed: u64) -> Driver {
-        let identity = Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], seed };
+        let identity = Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed };
         Driver {
             engine: Engine::new(identity),
             now: Moment::START,

@@ -4,7 +4,7 @@ use super::*;
 
 /// A control-plane node with its own apiserver at the returned address, and two others.
 fn control_plane_node() -> (Harness, Endpoint) {
-    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], seed: 1 });
+    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
     let local = address([127, 0, 0, 1]);
     harness.set_server(local, Server::Status(200));
     harness.configure(&[(local, Source::Local)]);

@@ -37,7 +37,7 @@ fn the_routing_is_sorted_by_health_state() {
 
 #[test]
 fn the_local_apiserver_is_best_whenever_it_is_ready() {
-    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], seed: 1 });
+    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
     let local = address([127, 0, 0, 1]);
     harness.set_server(local, Server::Status(200));
     harness.set_server(apiserver(2), Server::Status(200));

@@ -4,7 +4,7 @@ use super::*;
 
 /// Some of every kind of event.
 fn scenario(seed: u64) -> Harness {
-    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], seed });
+    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed });
     let local = address([127, 0, 0, 1]);
     harness.noise = 0.3;
     harness.handle(Event::Cached { endpoints: vec![cached(apiserver(5), Some(control_plane(5)), secs(5))], cluster_size: 30 });
@@ -45,7 +45,7 @@ fn log_of(events: &[(Moment, Event)]) -> String {
 }
 
 fn effects_of(log: &str, seed: u64) -> String {
-    let mut engine = Engine::new(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], seed });
+    let mut engine = Engine::new(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed });
     let mut effects = String::new();
     for line in log.lines() {
         let (when, event): (Moment, Event) = serde_json::from_str(line).unwrap();

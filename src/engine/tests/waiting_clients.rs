@@ -161,3 +161,33 @@ fn a_total_outage_and_its_end_are_reported_once_each() {
         assert_eq!([1, 2].map(|n| notices_after(n, Server::Status(200))), ["ended", ""], "{failure:?}");
     }
 }
+
+/// A worker with gossip that has just started. Its load balancer is nearer than the cached apiserver, and a client waits.
+fn restarted_behind_load_balancer(cached_server: Server) -> (Harness, Endpoint) {
+    let mut harness = Harness::node(Identity { name: "worker".into(), advertised: Vec::new(), has_gossip: true, seed: 1 });
+    let load_balancer = apiserver(9);
+    harness.set_server(load_balancer, Server::Status(200));
+    harness.set_server(apiserver(1), cached_server);
+    harness.set_round_trip(apiserver(1), ms(100));
+    harness.configure(&[(load_balancer, Source::LoadBalancer)]);
+    harness.handle(Event::ClientsWaiting(1));
+    harness.run_for(ms(10));
+    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), None, secs(1))], cluster_size: 3 });
+    (harness, load_balancer)
+}
+
+#[test]
+fn after_a_restart_a_cached_apiserver_comes_before_the_load_balancer() {
+    let (mut harness, load_balancer) = restarted_behind_load_balancer(Server::Status(200));
+    let waited = harness.run_until(secs(1), |harness| !harness.ranked().is_empty());
+    assert!(waited < ms(110), "{waited:?}");
+    assert_eq!(harness.ranked(), [apiserver(1), load_balancer]);
+}
+
+#[test]
+fn clients_wait_for_a_silent_cached_apiserver_for_half_a_second() {
+    let (mut harness, load_balancer) = restarted_behind_load_balancer(Server::Silent);
+    harness.run_for(ms(490));
+    assert_eq!(harness.ranked(), [load_balancer]);
+    assert!(harness.effects.contains(&(at(ms(500)), Effect::ReleaseClients)));
+}
