@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Once;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
@@ -14,7 +15,7 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 
-use super::output::{Failure, printable};
+use super::output::{Failure, print_error, printable};
 use crate::admin::{PeerStatus, Status};
 use crate::config::{Config, Layer, Origin, Setting, Sources};
 use crate::world::real;
@@ -110,9 +111,23 @@ impl AdminClient {
         Ok(parse(&body).with_context(|| format!("the server at {admin} is not a prismesh agent of a compatible version"))?)
     }
 
+    /// An agent keeps running after a mistake in its configuration file, and must still be found.
+    async fn address(&self) -> Result<SocketAddr, Failure> {
+        static WARNING: Once = Once::new();
+        match Config::admin_of(&self.0, &real::Files).await {
+            Err(error) if self.0.file.as_ref().is_some_and(|file| file.exists()) => {
+                let admin = Config::admin_of(&Sources { file: None, ..self.0.clone() }, &real::Files).await?;
+                WARNING
+                    .call_once(|| print_error(&printable(&format!("warning: trying the agent at {admin}, because of {error}"))));
+                Ok(admin)
+            }
+            admin => Ok(admin?),
+        }
+    }
+
     /// Returns the address of the agent and the body of its answer. `failed` says what it means that the answer is not 200.
     async fn send(&self, request: Request<Full<Bytes>>, limit: Duration, failed: &str) -> Result<(SocketAddr, Bytes), Failure> {
-        let admin = reachable(Config::admin_of(&self.0, &real::Files).await?);
+        let admin = reachable(self.address().await?);
         let (code, body) = match tokio::time::timeout(limit, exchange(admin, request)).await {
             Ok(answer) => answer.with_context(|| format!("cannot connect to the agent at {admin}"))?,
             Err(_) => return Err(anyhow!("the agent at {admin} did not answer within {} s", limit.as_secs()).into()),

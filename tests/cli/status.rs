@@ -84,6 +84,14 @@ fn the_admin_port_is_taken_from_the_agents_configuration() {
 }
 
 #[test]
+fn a_mistake_in_the_configuration_file_does_not_hide_the_agent() {
+    let dir = Directory::new();
+    dir.write("c.yaml", "loadbalancers: []\n");
+    let output = dir.run(&format!("status --config c.yaml --admin {}", admin("200 OK", STATUS)));
+    assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("unknown setting"), "{output:?}");
+}
+
+#[test]
 fn an_unusable_answer_of_the_admin_port_exits_1() {
     let dir = Directory::new();
     assert!(error_line(&dir.run("status --admin 127.0.0.1:1"), 1).contains("is it running"));

@@ -21,6 +21,12 @@ prints 'kubelet.conf +yes +https://api.cluster.internal:7445' on worker-1 prisme
 
 prints 'another prismesh is running' on worker-1 prismesh run
 
+step "A mistake in the configuration fails the reload, and the agent keeps serving"
+on worker-1 'echo "loadbalancers: []" >>/etc/prismesh/config.yaml'
+fails on worker-1 systemctl reload prismesh
+within 30 prints '10.99.0.11:6443 +ready' on worker-1 prismesh status
+on worker-1 'sed -i /^loadbalancers/d /etc/prismesh/config.yaml; systemctl reload prismesh'
+
 step "The worker is reset, its agent restarts, and it joins again"
 quietly on worker-1 'kubeadm reset --force; systemctl restart prismesh'
 prints 'FAIL.*can read the CA' on worker-1 prismesh doctor

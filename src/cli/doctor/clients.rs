@@ -19,7 +19,7 @@ pub(super) async fn check(facts: &Facts) -> Category {
         ("kubelet", "kubelet.conf names the agent or the node's own apiserver", kubelet(facts).await),
         ("kubelet-rewritten", "kubelet.conf is unchanged since it was pointed", rewritten()),
         ("kube-proxy", "kube-proxy's ConfigMap names the agent and works with it", kube_proxy(facts).await),
-        ("load-balancer", "no program on this node uses the load balancer", load_balancer(facts).await),
+        ("load-balancer", "no other program on this node uses the load balancer", load_balancer(facts).await),
     ];
     Category::new("clients", checks)
 }
@@ -91,5 +91,12 @@ async fn load_balancer(facts: &Facts) -> Finding {
     addrs.first().ok_or_else(|| skipped("no load balancer is known"))?;
     let users = socket_table::clients(&addrs).into_iter().filter(|holder| !holder.is_prismesh());
     none_of(Level::Warning, users.map(|holder| format!("{holder} has a connection to it")))?;
-    if nix::unistd::geteuid().is_root() { Ok(String::new()) } else { Err(skipped("needs root")) }
+    if !nix::unistd::geteuid().is_root() {
+        return Err(skipped("needs root"));
+    }
+    let through_agent = status.upstreams.iter().filter(|one| one.sources == [Source::LoadBalancer]).map(|one| one.connections);
+    Ok(match through_agent.sum::<u32>() {
+        0 => String::new(),
+        open => format!("{open} connections of the agent do; their clients connect again if it stops"),
+    })
 }

@@ -116,7 +116,7 @@ impl fmt::Display for Check {
             Level::Warning => "WARN",
             Level::Error => "FAIL",
         };
-        writeln!(f, "{label}  expected: {description}")?;
+        writeln!(f, "{label}  not true: {description}")?;
         detail.lines().try_for_each(|line| writeln!(f, "        {}", printable(line)))?;
         writeln!(f, "        see {hint}")
     }
