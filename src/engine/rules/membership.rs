@@ -54,13 +54,12 @@ impl Engine {
         self.apply_record(&record, effects);
         let (node, apiserver, generation) = (record.node, record.apiserver, record.generation);
         let previous = self.cluster.store(record);
-        let is_first = previous.is_none();
         // After a restart, every state is news: a machine that lost power never reported that its apiserver was no longer ready.
         let reported = previous.filter(|previous| previous.generation == generation).and_then(|previous| previous.apiserver);
         if let Some(state) = apiserver
             && reported != Some(state)
         {
-            self.handle_owner_report(node, state, is_first);
+            self.handle_owner_report(node, state);
         }
     }
 
@@ -114,11 +113,10 @@ impl Engine {
         moved
     }
 
-    /// The first record that this node sees of another one may be old. It says nothing about an address that a node with a later start
-    /// has taken over.
-    fn handle_owner_report(&mut self, node: NodeId, state: ApiserverState, is_first: bool) {
+    /// Of several nodes that name one address, only the one that started last counts. The records of those it replaced can arrive late.
+    fn handle_owner_report(&mut self, node: NodeId, state: ApiserverState) {
         let is_replaced = |known: &KnownEndpoint| {
-            is_first && known.members.iter().any(|other| self.cluster.generation(*other) > self.cluster.generation(node))
+            known.members.iter().any(|other| self.cluster.generation(*other) > self.cluster.generation(node))
         };
         let named = self.endpoints.values().filter(|known| known.members.contains(&node) && !is_replaced(known));
         for endpoint in named.map(|known| known.endpoint).collect::<Vec<_>>() {

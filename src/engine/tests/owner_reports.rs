@@ -66,10 +66,10 @@ fn a_node_inherits_no_report_from_the_one_that_had_its_address() {
     let cases =
         [(Draining, Ready, HealthState::Ready), (Down, Ready, HealthState::Ready), (Ready, Draining, HealthState::Draining)];
     for (old, new, expected) in cases {
-        for records in [[(1, old), (2, new)], [(2, new), (1, old)]] {
+        for records in [&[(1, old), (2, new)][..], &[(2, new), (1, old)], &[(1, new), (2, new), (1, old)]] {
             let mut harness = Harness::worker(1);
             harness.set_server(apiserver(1), Server::Status(401));
-            for (n, state) in records {
+            for &(n, state) in records {
                 let record = harness.next_record(n, &[apiserver(1)]);
                 harness.handle(Event::Record(MemberRecord { generation: n.into(), apiserver: Some(state), ..record }));
                 harness.run_for(secs(10));
