@@ -111,33 +111,37 @@ impl AdminClient {
         Ok(parse(&body).with_context(|| format!("the server at {admin} is not a prismesh agent of a compatible version"))?)
     }
 
-    /// An agent keeps running after a mistake in its configuration file, and must still be found.
-    async fn address(&self) -> Result<SocketAddr, Failure> {
-        static WARNING: Once = Once::new();
-        match Config::admin_of(&self.0, &real::Files).await {
-            Err(error) if self.0.file.as_ref().is_some_and(|file| file.exists()) => {
-                let admin = Config::admin_of(&Sources { file: None, ..self.0.clone() }, &real::Files).await?;
-                WARNING
-                    .call_once(|| print_error(&printable(&format!("warning: trying the agent at {admin}, because of {error}"))));
-                Ok(admin)
-            }
-            admin => Ok(admin?),
-        }
-    }
-
-    /// Returns the address of the agent and the body of its answer. `failed` says what it means that the answer is not 200.
+    /// As [`send_to`]. An agent keeps running after a mistake in its configuration file, so the address without that file is tried too.
     async fn send(&self, request: Request<Full<Bytes>>, limit: Duration, failed: &str) -> Result<(SocketAddr, Bytes), Failure> {
-        let admin = reachable(self.address().await?);
-        let (code, body) = match tokio::time::timeout(limit, exchange(admin, request)).await {
-            Ok(answer) => answer.with_context(|| format!("cannot connect to the agent at {admin}"))?,
-            Err(_) => return Err(anyhow!("the agent at {admin} did not answer within {} s", limit.as_secs()).into()),
+        static WARNING: Once = Once::new();
+        let error = match Config::admin_of(&self.0, &real::Files).await {
+            Err(error) if self.0.file.as_ref().is_some_and(|file| file.exists()) => error,
+            admin => return send_to(reachable(admin?), request, limit, failed).await,
         };
-        if code != StatusCode::OK {
-            let reason = printable(String::from_utf8_lossy(&body).trim());
-            return Err(anyhow!("the agent at {admin} {failed} ({code}): {reason}").into());
-        }
-        Ok((admin, body))
+        let admin = reachable(Config::admin_of(&Sources { file: None, ..self.0.clone() }, &real::Files).await?);
+        // Silence at a guessed address does not show that no agent runs.
+        let Ok(answer) = send_to(admin, request, limit, failed).await else { return Err(error.into()) };
+        WARNING.call_once(|| print_error(&printable(&format!("warning: using the agent at {admin}, in spite of {error}"))));
+        Ok(answer)
     }
+}
+
+/// Returns the address of the agent and the body of its answer. `failed` says what it means that the answer is not 200.
+async fn send_to(
+    admin: SocketAddr,
+    request: Request<Full<Bytes>>,
+    limit: Duration,
+    failed: &str,
+) -> Result<(SocketAddr, Bytes), Failure> {
+    let (code, body) = match tokio::time::timeout(limit, exchange(admin, request)).await {
+        Ok(answer) => answer.with_context(|| format!("cannot connect to the agent at {admin}"))?,
+        Err(_) => return Err(anyhow!("the agent at {admin} did not answer within {} s", limit.as_secs()).into()),
+    };
+    if code != StatusCode::OK {
+        let reason = printable(String::from_utf8_lossy(&body).trim());
+        return Err(anyhow!("the agent at {admin} {failed} ({code}): {reason}").into());
+    }
+    Ok((admin, body))
 }
 
 /// Where a listener is reached from this machine.
