@@ -62,7 +62,7 @@ impl CaStatus {
 }
 
 /// Whether a CA was in force in an earlier run. If that is unknown, the answer is yes, which is the safe one.
-pub(crate) async fn previous(store: &dyn Store, config: &Config) -> PreviousCa<'static> {
+pub(super) async fn previous(store: &dyn Store, config: &Config) -> PreviousCa<'static> {
     let path = marker(config);
     match store.read(&path, MAX_MARKER).await {
         Err(error) if error.kind() == ErrorKind::NotFound => PreviousCa::Never,
@@ -90,6 +90,7 @@ pub(super) async fn remember(store: &dyn Store, config: &Config, trust: &Trust) 
     }
 }
 
-fn marker(config: &Config) -> PathBuf {
+/// The file that says that a CA was in force.
+pub(crate) fn marker(config: &Config) -> PathBuf {
     config.state_dir.join(MARKER)
 }

@@ -42,7 +42,7 @@ mod tests;
 
 use backend::{Addresses, AdminBackend, Conditions};
 pub use ca::CaStatus;
-pub(crate) use ca::previous as previous_ca;
+pub(crate) use ca::marker as ca_marker;
 use cache::PeerCache;
 use counters::Counters;
 use driver::{Command, Driver, Inputs};

@@ -9,13 +9,13 @@ use zeroize::Zeroizing;
 
 use super::Facts;
 use super::report::{Category, Finding, Level, error, none_of, skipped, warning};
-use crate::agent::previous_ca;
+use crate::agent::ca_marker;
 use crate::cli::kubeconfig::APISERVER_MANIFEST;
 use crate::cli::service_user::ServiceUser;
 use crate::config::{Config, MAX_FILE_BYTES, Setting, Sources, access};
 use crate::gossip::Keyring;
 use crate::log::list;
-use crate::probe::Trust;
+use crate::probe::{PreviousCa, Trust};
 use crate::world::{Datagram as _, Store as _, real};
 
 pub(super) async fn check(facts: &mut Facts, sources: &Sources) -> Category {
@@ -101,7 +101,7 @@ fn keyring_kind(facts: &Facts) -> Finding {
 
 async fn ca_file(facts: &mut Facts) -> Finding {
     let config = facts.config()?.clone();
-    let previous = previous_ca(&real::Files, &config).await;
+    let previous = if ca_marker(&config).exists() { PreviousCa::EarlierRun } else { PreviousCa::Never };
     let trust = Trust::load(Arc::new(real::Files), Arc::new(real::SystemClock), &config, previous).await;
     none_of(Level::Error, facts.trust.insert(trust.map_err(error)?).problem().map(str::to_owned))?;
     let missing = || warning("there is no CA, so apiservers are not verified. This is normal until the node has joined");

@@ -253,7 +253,11 @@ impl Selection {
             check_way_back(&kubelet, &file.target(), &target, force).await?;
         }
         let text = file.document.with_target(&target)?;
-        Ok(format!("{:#}\n", json!({"data": {KUBE_PROXY_KEY: text, backup_key(): null}})))
+        if !is_pointed {
+            print_error(&printable(&format!("note: kube-proxy keeps {}, which is no listener of this agent", target.url())));
+        }
+        let data = if is_pointed { json!({KUBE_PROXY_KEY: text, backup_key(): null}) } else { json!({KUBE_PROXY_KEY: text}) };
+        Ok(format!("{:#}\n", json!({"data": data})))
     }
 
     async fn kube_proxy_file(&self) -> Result<Option<KubeconfigFile>> {
