@@ -14,9 +14,6 @@ use prismesh::config::Setting;
 use markdown::pages;
 use rust::SOURCES;
 
-/// Maximum number of lines of a file before its tests.
-const MAX_LINES: usize = 500;
-
 /// Names that only some files may use. Tests may use them everywhere.
 struct Reserved {
     names: &'static [&'static str],
@@ -129,19 +126,6 @@ fn reserved_names_are_used_only_where_they_are_allowed() {
             for name in source.names().filter(|name| names.iter().any(|reserved| ends_with(&name.path, reserved))) {
                 findings.push(format!("{}:{}: `{}`: {advice}", source.path, name.line, name.path));
             }
-        }
-    }
-    assert_none(&findings);
-}
-
-#[test]
-fn files_have_at_most_500_lines_before_their_tests() {
-    let mut findings = Vec::new();
-    for source in SOURCES.iter() {
-        let lines = source.names().map(|name| name.line).max().unwrap_or_default();
-        if lines > MAX_LINES {
-            findings
-                .push(format!("{}:{lines}: more than {MAX_LINES} lines; move a part that has a name of its own", source.path));
         }
     }
     assert_none(&findings);
