@@ -16,7 +16,7 @@ use super::own_listeners::OwnListeners;
 use super::policy_engine::PolicyEngine;
 use crate::config::Config;
 use crate::engine::event::{
-    HealthState, NodeReport, Notice, ProbeOutcome, ProbeRequest, ProbeResult, Reverification, UpstreamEvent,
+    HealthState, LocalHealth, Notice, ProbeOutcome, ProbeRequest, ProbeResult, Reverification, UpstreamEvent,
 };
 use crate::engine::policy;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
@@ -237,7 +237,7 @@ impl Driver {
             }
             Effect::Reset { endpoint, reason, silent_since, spread } => self.proxy.reset(endpoint, reason, silent_since, spread),
             Effect::ReleaseClients => self.proxy.release_clients(),
-            Effect::Publish { report, urgent } => self.publish(report, urgent),
+            Effect::Publish { health, urgent } => self.publish(health, urgent),
             Effect::SaveEndpoints { endpoints, cluster_size } => self.cache.save_endpoints(&endpoints, cluster_size),
             Effect::ForgetEndpoint(endpoint) => {
                 self.counters.forget(endpoint);
@@ -265,8 +265,8 @@ impl Driver {
         });
     }
 
-    fn publish(&mut self, report: NodeReport, urgent: bool) {
-        self.published.report = report;
+    fn publish(&mut self, health: LocalHealth, urgent: bool) {
+        self.published.health = health;
         if let Some(gossip) = self.gossip.get() {
             gossip.publish(self.published.clone(), urgent);
         }

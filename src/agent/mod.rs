@@ -15,8 +15,8 @@ use tracing::info;
 
 use crate::admin::{self, Backend as _};
 use crate::config::{Config, HostPort};
-use crate::engine::event::{AgentState, NodeReport, Reverification, Role};
-use crate::engine::{Endpoint, Engine, Identity, Routing, policy};
+use crate::engine::event::{AgentState, LocalHealth, Reverification, Role};
+use crate::engine::{Endpoint, Engine, EngineSettings, Routing, policy};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, Gossip, LocalState};
 use crate::names::Names;
@@ -138,7 +138,7 @@ impl Agent {
         let cache_task = AbortOnDropHandle::new(tokio::spawn(cache.clone().run(gossip_events_in.clone())));
         let config = Arc::new(config);
         let mut driver = Driver {
-            engine: wrap_engine(Engine::new(identity(&config))),
+            engine: wrap_engine(Engine::new(engine_settings(&config))),
             world: world.clone(),
             config: config.clone(),
             own_listeners: OwnListeners::new(listeners),
@@ -300,9 +300,9 @@ fn role(config: &Config) -> Role {
     if config.apiservers.is_empty() { Role::Worker } else { Role::ControlPlane }
 }
 
-/// The identity of this node's engine. Its seed differs at each start.
-fn identity(config: &Config) -> Identity {
-    Identity {
+/// The settings of this node's engine. The seed differs at each start.
+fn engine_settings(config: &Config) -> EngineSettings {
+    EngineSettings {
         name: config.node.clone(),
         advertised: config.apiservers.iter().copied().map(Endpoint::from).collect(),
         has_gossip: config.gossip.is_some(),
@@ -316,7 +316,7 @@ fn first_publication(config: &Config) -> LocalState {
         role: role(config),
         agent: AgentState::Running,
         endpoints: config.apiservers.clone(),
-        report: NodeReport::default(),
+        health: LocalHealth::default(),
     }
 }
 

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{Effect, Endpoint, Engine, Event, Explanation, Identity, Moment, Source};
+use crate::engine::{Effect, Endpoint, Engine, EngineSettings, Event, Explanation, Moment, Source};
 
 /// An [`Engine`], or a decorator around one.
 pub trait PolicyEngine: Send {
@@ -47,12 +47,12 @@ impl PolicyEngine for Engine {
     }
 }
 
-/// One line of an event log. The first entry is the engine's identity.
+/// One line of an event log. The first entry is the engine's settings.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EventLogEntry {
-    /// An engine started with this identity.
-    Identity(Identity),
+    /// An engine started with these settings.
+    Settings(EngineSettings),
     /// The engine handled an event.
     Step {
         /// The time of the event.
@@ -64,7 +64,7 @@ pub enum EventLogEntry {
     },
 }
 
-/// An engine that records all events and effects. Another engine with the same identity returns the same effects for the same
+/// An engine that records all events and effects. Another engine with the same settings returns the same effects for the same
 /// events.
 pub struct RecordingEngine<W> {
     engine: Engine,
@@ -72,9 +72,9 @@ pub struct RecordingEngine<W> {
 }
 
 impl<W: FnMut(&EventLogEntry) + Send> RecordingEngine<W> {
-    /// Calls `write` with each entry, first with the engine's identity.
+    /// Calls `write` with each entry, first with the engine's settings.
     pub fn new(engine: Engine, mut write: W) -> RecordingEngine<W> {
-        write(&EventLogEntry::Identity(engine.identity().clone()));
+        write(&EventLogEntry::Settings(engine.settings().clone()));
         RecordingEngine { engine, write }
     }
 }

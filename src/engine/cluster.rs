@@ -114,7 +114,7 @@ impl Cluster {
         std::mem::replace(&mut self.failing, failing)
     }
 
-    pub(super) fn is_reported_failing(&self, endpoint: EndpointTag) -> bool {
+    pub(super) fn is_failing_elsewhere(&self, endpoint: EndpointTag) -> bool {
         self.failing.contains(&endpoint)
     }
 

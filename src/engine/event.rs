@@ -45,7 +45,7 @@ pub enum Event {
         node: NodeId,
     },
     /// What other nodes report about the health of endpoints. Replaces the previous report.
-    FailureReports {
+    FailingElsewhere {
         /// Endpoints that at least [`MIN_REPORTING_NODES`](super::policy::MIN_REPORTING_NODES) other live nodes report as suspect
         /// or down.
         failing: BTreeSet<EndpointTag>,
@@ -311,7 +311,7 @@ pub enum UpstreamEvent {
         hello_bytes: u32,
     },
     /// The peer of an established connection acknowledged nothing any more, and the connection was reset.
-    PeerSilent,
+    FellSilent,
     /// On an established connection, a client kept sending for [`UNANSWERED_TIMEOUT`](super::policy::UNANSWERED_TIMEOUT) without
     /// any answer.
     Unanswered,
@@ -346,7 +346,7 @@ pub enum Effect {
     /// Publish this report by gossip.
     Publish {
         /// The report. It replaces the previous one.
-        report: NodeReport,
+        health: LocalHealth,
         /// The state of this node's own apiserver has changed: push the report to all live members at once.
         urgent: bool,
     },
@@ -368,7 +368,7 @@ pub enum Effect {
 #[serde(rename_all = "snake_case")]
 pub enum ResetReason {
     /// The peer acknowledges nothing any more.
-    PeerSilent,
+    Silent,
     /// The process accepts connections and does not answer TLS, while another apiserver answers.
     Hung,
     /// The configuration no longer trusts the endpoint.
@@ -377,12 +377,12 @@ pub enum ResetReason {
 
 impl ResetReason {
     /// All variants, for metrics.
-    pub const ALL: [ResetReason; 3] = [ResetReason::PeerSilent, ResetReason::Hung, ResetReason::TrustWithdrawn];
+    pub const ALL: [ResetReason; 3] = [ResetReason::Silent, ResetReason::Hung, ResetReason::TrustWithdrawn];
 
     /// The name in logs and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
-            ResetReason::PeerSilent => "peer_silent",
+            ResetReason::Silent => "peer_silent",
             ResetReason::Hung => "hung",
             ResetReason::TrustWithdrawn => "trust_withdrawn",
         }
@@ -391,7 +391,7 @@ impl ResetReason {
 
 /// What this node reports to the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeReport {
+pub struct LocalHealth {
     /// The state of its own apiserver; [`None`] on workers, and before the first probe.
     pub apiserver: Option<ApiserverState>,
     /// What it observed about the endpoints that it knows, the nearest first.

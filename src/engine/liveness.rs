@@ -6,21 +6,21 @@
 //!
 //! Dials to the same address add one fact: whether the path works. After some seconds without an acknowledgement, the kernel
 //! retransmits only every few seconds, so a path that works again does not show on the connection yet. While dials are answered, the
-//! connection therefore gets [`PEER_SILENCE_TIMEOUT_WHILE_REACHABLE`]. An unanswered dial alone never resets a connection, since a full
+//! connection therefore gets [`SILENCE_TIMEOUT_WHILE_REACHABLE`]. An unanswered dial alone never resets a connection, since a full
 //! accept queue drops SYNs too. Before a reset the address is dialled once more: the path may have recovered since the last
 //! retransmission. On a long path, all of this takes correspondingly longer.
 
 use std::time::Duration;
 
 use super::policy::{
-    DIAL_TIMEOUT_ROUND_TRIPS, FINAL_DIAL_TIMEOUT, MAX_ROUND_TRIP, MIN_ATTEMPT_DELAY_ROUND_TRIPS, MIN_WINDOW_PROBES,
-    PEER_DIAL_INTERVAL, PEER_SILENCE_TIMEOUT, PEER_SILENCE_TIMEOUT_WHILE_REACHABLE, UPSTREAM_KEEPALIVE_IDLE,
+    DIAL_TIMEOUT_ROUND_TRIPS, FINAL_DIAL_TIMEOUT, LIVENESS_DIAL_INTERVAL, MAX_ROUND_TRIP, MIN_ATTEMPT_DELAY_ROUND_TRIPS,
+    MIN_WINDOW_PROBES, SILENCE_TIMEOUT, SILENCE_TIMEOUT_WHILE_REACHABLE, UPSTREAM_KEEPALIVE_IDLE,
 };
 use super::time::Moment;
 
 /// What the kernel knows about the peer of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerState {
+pub struct AckState {
     /// What the peer has not acknowledged.
     pub unacknowledged: Unacknowledged,
     /// Time since the peer last acknowledged or sent anything.
@@ -50,16 +50,16 @@ pub enum Unacknowledged {
 
 /// The observations of one connection's peer so far.
 #[derive(Clone, Copy, Debug)]
-pub struct PeerHistory {
+pub struct AckHistory {
     observed_at: Moment,
-    state: PeerState,
+    state: AckState,
     /// When retransmitted data or a zero-window probe was first seen unacknowledged. Cleared by an acknowledgement.
     unacknowledged_since: Option<Moment>,
 }
 
-impl PeerHistory {
+impl AckHistory {
     /// Adds an observation to `previous`.
-    pub fn observe(previous: Option<PeerHistory>, now: Moment, state: PeerState) -> PeerHistory {
+    pub fn observe(previous: Option<AckHistory>, now: Moment, state: AckState) -> AckHistory {
         let last_acknowledged = now.since(Moment::START).saturating_sub(state.since_acknowledged);
         let unacknowledged_since = match state.unacknowledged {
             Unacknowledged::Data => {
@@ -72,7 +72,7 @@ impl PeerHistory {
             }
             Unacknowledged::Nothing | Unacknowledged::FreshData | Unacknowledged::Keepalives => None,
         };
-        PeerHistory { observed_at: now, state, unacknowledged_since }
+        AckHistory { observed_at: now, state, unacknowledged_since }
     }
 
     /// The round trip to the peer, at most [`MAX_ROUND_TRIP`].
@@ -101,7 +101,7 @@ impl PeerHistory {
             return false;
         }
         let silent_for = self.state.since_acknowledged;
-        let timeout = PEER_SILENCE_TIMEOUT + self.round_trip();
+        let timeout = SILENCE_TIMEOUT + self.round_trip();
         let last_acknowledged = Moment::START + self.observed_at.since(Moment::START).saturating_sub(silent_for);
         let unacknowledged_for = self.unacknowledged_since.map_or(Duration::ZERO, |since| self.observed_at.since(since));
         // A dial counts if it began after the peer was last heard, or after data was first seen unacknowledged.
@@ -111,11 +111,11 @@ impl PeerHistory {
         }
         match self.state.unacknowledged {
             Unacknowledged::WindowProbes(count) => {
-                count >= MIN_WINDOW_PROBES && unacknowledged_for >= PEER_SILENCE_TIMEOUT_WHILE_REACHABLE
+                count >= MIN_WINDOW_PROBES && unacknowledged_for >= SILENCE_TIMEOUT_WHILE_REACHABLE
             }
             _ => {
                 (dials.is_unreachable_since(last_acknowledged) && silent_for >= timeout)
-                    || silent_for.max(unacknowledged_for) >= PEER_SILENCE_TIMEOUT_WHILE_REACHABLE
+                    || silent_for.max(unacknowledged_for) >= SILENCE_TIMEOUT_WHILE_REACHABLE
             }
         }
     }
@@ -123,7 +123,7 @@ impl PeerHistory {
 
 /// Timeout of a dial to the address of a suspect peer at this distance.
 pub fn dial_timeout(round_trip: Duration) -> Duration {
-    PEER_DIAL_INTERVAL.max(round_trip.saturating_mul(DIAL_TIMEOUT_ROUND_TRIPS))
+    LIVENESS_DIAL_INTERVAL.max(round_trip.saturating_mul(DIAL_TIMEOUT_ROUND_TRIPS))
 }
 
 /// The dials to an address while one of its connections was suspect.
@@ -177,8 +177,8 @@ mod tests {
         Moment::START + Duration::from_millis(ms)
     }
 
-    fn state(unacknowledged: Unacknowledged, ago_ms: u64) -> PeerState {
-        PeerState {
+    fn state(unacknowledged: Unacknowledged, ago_ms: u64) -> AckState {
+        AckState {
             unacknowledged,
             since_acknowledged: Duration::from_millis(ago_ms),
             acknowledged_bytes: 7,
@@ -192,7 +192,7 @@ mod tests {
     }
 
     fn silent(unacknowledged: Unacknowledged, ago_ms: u64, dials: DialHistory) -> bool {
-        PeerHistory::observe(None, at(100_000 + ago_ms), state(unacknowledged, ago_ms)).is_silent(&dials)
+        AckHistory::observe(None, at(100_000 + ago_ms), state(unacknowledged, ago_ms)).is_silent(&dials)
     }
 
     #[test]
@@ -208,7 +208,7 @@ mod tests {
         let mut history = None;
         let mut silent_at = None;
         for check in 0..40_u64 {
-            let next = PeerHistory::observe(history, at(200_000 + 250 * check), state(Unacknowledged::Data, 10));
+            let next = AckHistory::observe(history, at(200_000 + 250 * check), state(Unacknowledged::Data, 10));
             if next.is_silent(&DialHistory { last_timeout: Some(at(201_000)), ..DialHistory::default() }) {
                 silent_at.get_or_insert(250 * check);
             }
@@ -221,8 +221,8 @@ mod tests {
     fn a_slow_upload_with_partial_acknowledgements_is_not_silence() {
         let mut history = None;
         for check in 0..400_u64 {
-            let state = PeerState { acknowledged_bytes: check / 4, ..state(Unacknowledged::Data, 10) };
-            let next = PeerHistory::observe(history, at(200_000 + 250 * check), state);
+            let state = AckState { acknowledged_bytes: check / 4, ..state(Unacknowledged::Data, 10) };
+            let next = AckHistory::observe(history, at(200_000 + 250 * check), state);
             assert!(!next.is_silent(&DialHistory { last_timeout: Some(at(201_000)), ..DialHistory::default() }));
             history = Some(next);
         }
@@ -262,8 +262,8 @@ mod tests {
         for ms in [250, 500, 1_000] {
             let far = Duration::from_millis(ms);
             let silent = |ago_ms| {
-                let state = PeerState { round_trip: far, ..state(Unacknowledged::Keepalives, ago_ms) };
-                PeerHistory::observe(None, at(100_000 + ago_ms), state).is_silent(&unreachable())
+                let state = AckState { round_trip: far, ..state(Unacknowledged::Keepalives, ago_ms) };
+                AckHistory::observe(None, at(100_000 + ago_ms), state).is_silent(&unreachable())
             };
             assert!(!silent(5_000 + ms - 1) && silent(5_000 + ms), "{ms} ms");
             assert!(dial_timeout(far) >= 4 * far);
@@ -272,7 +272,7 @@ mod tests {
             assert!(!dials.was_redialled(at(9_000), at(9_000) + far, far), "the answer may still be on its way");
             assert!(dials.was_redialled(at(9_000), at(9_000) + 2 * far, far));
         }
-        assert_eq!(dial_timeout(Duration::from_millis(1)), PEER_DIAL_INTERVAL);
+        assert_eq!(dial_timeout(Duration::from_millis(1)), LIVENESS_DIAL_INTERVAL);
     }
 
     #[test]
@@ -290,7 +290,7 @@ mod tests {
             let is_pending = check % 240 == 0;
             let unacknowledged = if is_pending { Unacknowledged::WindowProbes(1) } else { Unacknowledged::Nothing };
             let next =
-                PeerHistory::observe(history, now, state(unacknowledged, 250 * (check % 240) + 60_000 * u64::from(is_pending)));
+                AckHistory::observe(history, now, state(unacknowledged, 250 * (check % 240) + 60_000 * u64::from(is_pending)));
             assert!(!next.is_silent(&unreachable()), "check {check}");
             history = Some(next);
         }
@@ -303,7 +303,7 @@ mod tests {
             let (mut history, mut silent_at) = (None, None);
             for check in 0..80_u64 {
                 let state = state(Unacknowledged::WindowProbes(probes), 60_000 + 250 * check);
-                let next = PeerHistory::observe(history, at(200_000 + 250 * check), state);
+                let next = AckHistory::observe(history, at(200_000 + 250 * check), state);
                 if next.is_silent(&dials) {
                     silent_at.get_or_insert(250 * check);
                 }
@@ -318,7 +318,7 @@ mod tests {
         let mut history = None;
         let mut silent_at = None;
         for check in 0..40_u64 {
-            let next = PeerHistory::observe(
+            let next = AckHistory::observe(
                 history,
                 at(200_000 + 250 * check),
                 state(Unacknowledged::WindowProbes(2), 60_000 + 250 * check),

@@ -47,7 +47,7 @@ use rules::{OwnListeners, Published};
 
 /// What the engine needs to know about its own node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Identity {
+pub struct EngineSettings {
     /// The node's name.
     pub name: String,
     /// The addresses at which other nodes reach its apiserver; empty on workers.
@@ -62,7 +62,7 @@ pub struct Identity {
 /// The policy engine of one agent.
 #[derive(Debug)]
 pub struct Engine {
-    identity: Identity,
+    settings: EngineSettings,
     /// The time of the last event.
     now: Moment,
     cluster: Cluster,
@@ -117,10 +117,10 @@ pub struct Explanation {
 
 impl Engine {
     /// An engine that knows no endpoint yet.
-    pub fn new(identity: Identity) -> Engine {
+    pub fn new(settings: EngineSettings) -> Engine {
         Engine {
-            cluster: Cluster::new(NodeId::of(&identity.name)),
-            identity,
+            cluster: Cluster::new(NodeId::of(&settings.name)),
+            settings,
             now: Moment::START,
             endpoints: BTreeMap::new(),
             own_listeners: OwnListeners::default(),
@@ -149,7 +149,7 @@ impl Engine {
             Event::OwnListeners(addresses) => self.set_own_listeners(addresses, &mut effects),
             Event::NodeNamed(name) => {
                 self.cluster.rename_this_node(NodeId::of(&name));
-                self.identity.name = name;
+                self.settings.name = name;
             }
             Event::Configured(all) => self.set_configuration(&all, &mut effects),
             Event::Cached { endpoints, cluster_size } => self.load_cache(&endpoints, cluster_size, &mut effects),
@@ -157,7 +157,7 @@ impl Engine {
             Event::Record(record) => self.handle_record(record, &mut effects),
             Event::RecordExpired(node) => self.expire_record(node),
             Event::NodeRemoved { node } => self.remove_node(node),
-            Event::FailureReports { failing } => self.handle_failure_reports(failing),
+            Event::FailingElsewhere { failing } => self.set_failing_elsewhere(failing),
             Event::Priors(priors) => self.set_priors(priors),
             Event::ClusterConnections(connections) => {
                 self.cluster_connections = Some(connections);
@@ -192,8 +192,8 @@ impl Engine {
     }
 
     /// What the engine knows about its own node.
-    pub fn identity(&self) -> &Identity {
-        &self.identity
+    pub fn settings(&self) -> &EngineSettings {
+        &self.settings
     }
 
     /// The current routing.
@@ -251,7 +251,7 @@ impl Engine {
     /// The tag by which other nodes know an endpoint. They reach this node's own apiserver at an advertised address, and not at the one
     /// that this node uses.
     fn public_tag(&self, known: &KnownEndpoint) -> EndpointTag {
-        match self.identity.advertised.first() {
+        match self.settings.advertised.first() {
             Some(advertised) if known.is_local() => advertised.tag(),
             _ => known.tag,
         }
@@ -271,7 +271,7 @@ impl Engine {
             "the routing contains only known endpoints"
         );
         debug_assert!(
-            self.endpoints.values().all(|known| known.health.state() == known.reported_state),
+            self.endpoints.values().all(|known| known.health.state() == known.logged_state),
             "every change of a health state was reported"
         );
     }

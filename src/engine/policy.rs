@@ -76,20 +76,20 @@ pub const DRAIN_MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 // Established connections: keepalives and silent peers.
 
 /// Idle time after which the kernel sends a keepalive to an upstream. On a live connection the last acknowledgement is therefore
-/// never much older than this, which [`PEER_SILENCE_TIMEOUT`] relies on.
+/// never much older than this, which [`SILENCE_TIMEOUT`] relies on.
 pub const UPSTREAM_KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 /// Time between two unacknowledged keepalives to an upstream.
 pub const UPSTREAM_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Unacknowledged keepalives after which the kernel ends an upstream connection. This is a fallback, and therefore slower than
-/// [`PEER_SILENCE_TIMEOUT_WHILE_REACHABLE`].
+/// [`SILENCE_TIMEOUT_WHILE_REACHABLE`].
 pub const UPSTREAM_KEEPALIVE_PROBES: u32 = 20;
 /// Time without an acknowledgement after which a peer is silent, if its address does not answer dials either. The peer has had
 /// [`UPSTREAM_KEEPALIVE_IDLE`] less to answer, so it may pause for 3 s, as a virtual machine does during live migration. The
 /// connection is reset within 6 s.
-pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_millis(5_000);
+pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(5_000);
 /// Time without an acknowledgement after which a peer is silent although its address answers dials. Then only this connection loses
 /// its packets: through heavy loss, or because a device on the path has dropped its state.
-pub const PEER_SILENCE_TIMEOUT_WHILE_REACHABLE: Duration = Duration::from_secs(15);
+pub const SILENCE_TIMEOUT_WHILE_REACHABLE: Duration = Duration::from_secs(15);
 /// Unacknowledged zero-window probes before a peer with a closed window can be silent while its address answers dials. The kernel
 /// sends them at growing intervals.
 pub const MIN_WINDOW_PROBES: u32 = 3;
@@ -97,14 +97,14 @@ pub const MIN_WINDOW_PROBES: u32 = 3;
 /// balancers of cloud providers up to 30 s.
 pub const LOAD_BALANCER_DETECTION_TIME: Duration = Duration::from_secs(60);
 /// Time between two checks of the established connections.
-pub const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+pub const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time without an answer to a client's data after which a connection is part of every check.
-pub const PEER_CHECK_AFTER: Duration = Duration::from_secs(1);
+pub const LIVENESS_CHECK_AFTER: Duration = Duration::from_secs(1);
 /// Time between two checks of the quietest of the remaining connections to an endpoint. If it has unacknowledged data, all
 /// connections to this endpoint are checked.
-pub const PEER_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+pub const LIVENESS_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two dials to the address of a peer that leaves data unacknowledged, and minimum timeout of such a dial.
-pub const PEER_DIAL_INTERVAL: Duration = Duration::from_secs(1);
+pub const LIVENESS_DIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time for the answer to the last dial before a connection is reset.
 pub const FINAL_DIAL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Idle time after which the kernel sends a keepalive to a client. There is no user timeout on this side, because a client may stop

@@ -50,7 +50,7 @@ pub use self::stats::{DropReason, Stats};
 use self::wire::AgentInfo;
 use crate::engine::Event;
 use crate::engine::endpoint::{Endpoint, NodeId};
-use crate::engine::event::{AgentState, ApiserverState, NodeReport, Role};
+use crate::engine::event::{AgentState, ApiserverState, LocalHealth, Role};
 use crate::supervise::Supervised;
 use crate::world::{DatagramSocket, World};
 
@@ -113,7 +113,7 @@ pub struct LocalState {
     /// Where other nodes reach its apiserver.
     pub endpoints: Vec<SocketAddr>,
     /// The state of its apiserver, and its observations of endpoints.
-    pub report: NodeReport,
+    pub health: LocalHealth,
 }
 
 /// Another node, as `prismesh peers` shows it.

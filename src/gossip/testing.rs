@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{Gossip, LocalState, SavedState, Seeds, Settings, unpoisoned};
 use crate::engine::Event;
 use crate::engine::endpoint::{EndpointTag, NodeId};
-use crate::engine::event::{AgentState, MemberRecord, NodeReport, Role};
+use crate::engine::event::{AgentState, LocalHealth, MemberRecord, Role};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::wire::View;
 use crate::world::testing::{Disk, Unused, Wall};
@@ -164,7 +164,7 @@ impl Machine {
 
     pub(super) fn state(&self) -> LocalState {
         let endpoints = if self.role == Role::ControlPlane { vec![self.endpoint()] } else { Vec::new() };
-        LocalState { role: self.role, agent: AgentState::Running, endpoints, report: NodeReport::default() }
+        LocalState { role: self.role, agent: AgentState::Running, endpoints, health: LocalHealth::default() }
     }
 
     pub(super) fn world(&self) -> World {
@@ -244,7 +244,7 @@ impl Node {
             Event::RecordExpired(node) | Event::NodeRemoved { node } => {
                 self.records.remove(node);
             }
-            Event::FailureReports { failing } => self.failing.clone_from(failing),
+            Event::FailingElsewhere { failing } => self.failing.clone_from(failing),
             Event::Priors(priors) => self.priors.clone_from(priors),
             Event::ClusterConnections(connections) => self.connections.clone_from(connections),
             _ => {}

@@ -21,7 +21,7 @@ use super::trust::Trust;
 use super::verify::ObservedCertificate;
 use crate::engine::Endpoint;
 use crate::engine::event::{ProbeOutcome, ProbeRequest};
-use crate::engine::liveness::{PeerState, Unacknowledged};
+use crate::engine::liveness::{AckState, Unacknowledged};
 use crate::engine::policy;
 use crate::world::{Net, Stream};
 
@@ -149,7 +149,7 @@ async fn handshake(
 }
 
 /// The kernel has acknowledged the ClientHello, and the process has sent nothing.
-fn is_hung(peer: &PeerState) -> bool {
+fn is_hung(peer: &AckState) -> bool {
     peer.unacknowledged == Unacknowledged::Nothing && !peer.has_sent
 }
 

@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::Shared;
 use crate::engine::event::{ResetReason, UpstreamEvent};
-use crate::engine::liveness::{DialHistory, PeerHistory, dial_timeout};
-use crate::engine::policy::{PEER_CHECK_AFTER, PEER_CHECK_INTERVAL, PEER_SAMPLE_INTERVAL, UNANSWERED_TIMEOUT};
+use crate::engine::liveness::{AckHistory, DialHistory, dial_timeout};
+use crate::engine::policy::{LIVENESS_CHECK_AFTER, LIVENESS_CHECK_INTERVAL, LIVENESS_SAMPLE_INTERVAL, UNANSWERED_TIMEOUT};
 use crate::engine::{Endpoint, Moment};
 use crate::world::ConnectionStats;
 use crate::world::connection_error::ConnectionError;
@@ -63,7 +63,7 @@ pub(super) async fn run(shared: Arc<Shared>, closing: CancellationToken) {
             // The tasks of the sampled connections run their checks.
             tokio::task::yield_now().await;
             let is_quiet = watcher.endpoints.values().all(|peers| peers.is_quiet(now));
-            sleep_until(clock.instant(now + if is_quiet { PEER_SAMPLE_INTERVAL } else { PEER_CHECK_INTERVAL })).await;
+            sleep_until(clock.instant(now + if is_quiet { LIVENESS_SAMPLE_INTERVAL } else { LIVENESS_CHECK_INTERVAL })).await;
         }
     };
     closing.run_until_cancelled(watching).await;
@@ -114,7 +114,7 @@ impl Watcher {
                 .dials
                 .last_dial()
                 .is_none_or(|last| now.since(last) >= limit || peers.silent_since.is_some_and(|since| last < since));
-            if !is_due || peers.last_suspect.is_none_or(|last| now.since(last) > PEER_CHECK_INTERVAL) {
+            if !is_due || peers.last_suspect.is_none_or(|last| now.since(last) > LIVENESS_CHECK_INTERVAL) {
                 continue;
             }
             peers.dials.record_dial(now);
@@ -140,15 +140,15 @@ impl EndpointPeers {
         connections: &mut dyn Iterator<Item = &Arc<ConnectionStats>>,
         mut report: impl FnMut(UpstreamEvent),
     ) {
-        let takes_sample = self.last_sample.is_none_or(|last| now.since(last) >= PEER_SAMPLE_INTERVAL);
-        let checks_all = self.last_suspect.is_some_and(|last| now.since(last) <= PEER_SAMPLE_INTERVAL);
+        let takes_sample = self.last_sample.is_none_or(|last| now.since(last) >= LIVENESS_SAMPLE_INTERVAL);
+        let checks_all = self.last_suspect.is_some_and(|last| now.since(last) <= LIVENESS_SAMPLE_INTERVAL);
         let mut quietest: Option<&Arc<ConnectionStats>> = None;
         let mut any_silent = false;
         self.round_trip = Duration::ZERO;
         self.is_busy = checks_all;
         for connection in connections {
             any_silent |= self.reset_if_silent(now, connection, &mut report);
-            let is_waiting = connection.unanswered_since().is_some_and(|since| now.since(since) >= PEER_CHECK_AFTER);
+            let is_waiting = connection.unanswered_since().is_some_and(|since| now.since(since) >= LIVENESS_CHECK_AFTER);
             if is_waiting && connection.newly_unanswered(UNANSWERED_TIMEOUT) {
                 report(UpstreamEvent::Unanswered);
             }
@@ -176,7 +176,7 @@ impl EndpointPeers {
 
     /// Returns whether the connection's peer counts as silent, judged by its last check if that is recent.
     fn reset_if_silent(&mut self, now: Moment, connection: &ConnectionStats, report: &mut impl FnMut(UpstreamEvent)) -> bool {
-        let is_recent = |peer: &PeerHistory| now.since(peer.observed_at()) <= 2 * PEER_CHECK_INTERVAL;
+        let is_recent = |peer: &AckHistory| now.since(peer.observed_at()) <= 2 * LIVENESS_CHECK_INTERVAL;
         let Some(peer) = connection.peer().filter(is_recent) else { return false };
         self.round_trip = self.round_trip.max(peer.round_trip());
         if peer.is_suspect() {
@@ -184,8 +184,8 @@ impl EndpointPeers {
         }
         let is_silent = peer.is_silent(&self.dials) && connection.reset_reason().is_none();
         if is_silent && self.silent_since.is_some_and(|since| self.dials.was_redialled(since, now, peer.round_trip())) {
-            connection.request_reset(Some(ResetReason::PeerSilent));
-            report(UpstreamEvent::PeerSilent);
+            connection.request_reset(Some(ResetReason::Silent));
+            report(UpstreamEvent::FellSilent);
         }
         is_silent
     }
@@ -210,7 +210,7 @@ mod tests {
     use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
     use super::*;
-    use crate::engine::liveness::{PeerState, Unacknowledged};
+    use crate::engine::liveness::{AckState, Unacknowledged};
     use crate::world::{Clock, Stream};
 
     /// A stream that reports this state of its peer, and counts the checks.
@@ -219,9 +219,9 @@ mod tests {
     impl Stream for FakeStream {
         fn reset_on_drop(&mut self) {}
 
-        fn peer(&self) -> Option<PeerState> {
+        fn peer(&self) -> Option<AckState> {
             self.1.fetch_add(1, Ordering::Relaxed);
-            Some(PeerState {
+            Some(AckState {
                 unacknowledged: self.0,
                 since_acknowledged: Duration::from_secs(3),
                 acknowledged_bytes: 0,
@@ -262,7 +262,7 @@ mod tests {
             for _ in 0..5 {
                 peers.check(clock.now(), &mut connections.iter().map(|(stats, _)| stats), |_| {});
                 connections.iter().for_each(|(stats, stream)| stats.check_peer_if_requested(stream));
-                tokio::time::sleep(PEER_CHECK_INTERVAL).await;
+                tokio::time::sleep(LIVENESS_CHECK_INTERVAL).await;
             }
             let checks: u32 = connections.iter().map(|(_, stream)| stream.1.load(Ordering::Relaxed)).sum();
             assert_eq!(checks, expected, "{state:?}");
@@ -273,14 +273,14 @@ mod tests {
     async fn a_client_that_spoke_last_is_checked_until_it_is_acknowledged() {
         for (state, expected, is_quiet) in [(Unacknowledged::Nothing, 5 + 1, true), (Unacknowledged::FreshData, 5 * 5, false)] {
             let clock = Clock::start();
-            tokio::time::sleep(PEER_CHECK_AFTER).await;
+            tokio::time::sleep(LIVENESS_CHECK_AFTER).await;
             let (connections, stream) =
                 ([(); 5].map(|()| Arc::new(ConnectionStats::new(clock))), FakeStream(state, AtomicU32::new(0)));
             connections.iter().for_each(|stats| stats.count_to_upstream(1));
-            tokio::time::sleep(PEER_CHECK_AFTER).await;
+            tokio::time::sleep(LIVENESS_CHECK_AFTER).await;
             let mut peers = EndpointPeers::default();
             for _ in 0..5 {
-                tokio::time::sleep(PEER_CHECK_INTERVAL).await;
+                tokio::time::sleep(LIVENESS_CHECK_INTERVAL).await;
                 peers.check(clock.now(), &mut connections.iter(), |_| {});
                 connections.iter().for_each(|stats| stats.check_peer_if_requested(&stream));
             }

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use super::{Clock, Stream};
 use crate::engine::Moment;
 use crate::engine::event::ResetReason;
-use crate::engine::liveness::PeerHistory;
+use crate::engine::liveness::AckHistory;
 
 /// Shared between [`Net::forward`](super::Net::forward), which updates the counts and handles the requests, and the proxy, which
 /// reads the counts and makes the requests.
@@ -24,7 +24,7 @@ pub struct ConnectionStats {
     unanswered_since: AtomicU64,
     /// [`ConnectionStats::newly_unanswered`] has returned true since the upstream last sent something.
     is_unanswered_reported: AtomicBool,
-    peer: Mutex<Option<PeerHistory>>,
+    peer: Mutex<Option<AckHistory>>,
     is_peer_check_requested: AtomicBool,
     reset: OnceLock<Option<ResetReason>>,
     requests: Notify,
@@ -105,7 +105,7 @@ impl ConnectionStats {
     }
 
     /// The upstream's peer as of the last check; [`None`] before the first.
-    pub fn peer(&self) -> Option<PeerHistory> {
+    pub fn peer(&self) -> Option<AckHistory> {
         *self.peer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -139,7 +139,7 @@ impl ConnectionStats {
             && let Some(state) = upstream.peer()
         {
             let mut peer = self.peer.lock().unwrap_or_else(PoisonError::into_inner);
-            *peer = Some(PeerHistory::observe(*peer, self.clock.now(), state));
+            *peer = Some(AckHistory::observe(*peer, self.clock.now(), state));
         }
     }
 }

@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 pub use self::connection_stats::ConnectionStats;
 use crate::engine::event::{ProbeRequest, ProbeResult};
-use crate::engine::liveness::PeerState;
+use crate::engine::liveness::AckState;
 use crate::engine::{Endpoint, Moment};
 
 pub mod connection_error;
@@ -210,7 +210,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
     fn reset_on_drop(&mut self);
 
     /// What the kernel knows of the peer; [`None`] if there is no kernel to ask, or it does not answer.
-    fn peer(&self) -> Option<PeerState> {
+    fn peer(&self) -> Option<AckState> {
         None
     }
 }

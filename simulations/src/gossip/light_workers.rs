@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use prismesh::engine::Endpoint;
-use prismesh::engine::event::{AgentState, HealthState, NodeReport, Observation, ProbeRequest, ProbeResult, Role};
+use prismesh::engine::event::{AgentState, HealthState, LocalHealth, Observation, ProbeRequest, ProbeResult, Role};
 use prismesh::gossip::{DEAD_MEMBER_GRACE, Gossip, Keyring, LocalState, SavedState, Seeds, Settings};
 use prismesh::world::real::{RealDatagram, RealDatagramSocket, RealNet, SystemClock, SystemResolver};
 use prismesh::world::{BoxFuture, Clock, Prober, Store, World};
@@ -40,8 +40,8 @@ impl LightWorkers {
             state: HealthState::Ready,
             connections: 1,
         });
-        let report = NodeReport { observations: observations.collect(), ..NodeReport::default() };
-        let state = LocalState { role: Role::Worker, agent: AgentState::Running, endpoints: Vec::new(), report };
+        let health = LocalHealth { observations: observations.collect(), ..LocalHealth::default() };
+        let state = LocalState { role: Role::Worker, agent: AgentState::Running, endpoints: Vec::new(), health };
         let runtime = Some(Builder::new_multi_thread().worker_threads(1).enable_all().build()?);
         let mut workers = LightWorkers { runtime, settings: Vec::new(), state, running: Vec::new() };
         let seed = &cluster.nodes[0];

@@ -110,7 +110,7 @@ enum Verification {
 
 /// What the endpoint's own node reports against it.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct OwnerReport {
+struct OwnerClaim {
     node: NodeId,
     /// [`ApiserverState::Draining`] or [`ApiserverState::Down`].
     state: ApiserverState,
@@ -124,7 +124,7 @@ pub(crate) struct Health {
     probes: ProbeState,
     verification: Verification,
     suspicion: Option<Suspicion>,
-    owner_report: Option<OwnerReport>,
+    owner_claim: Option<OwnerClaim>,
     /// When it became `down`, within [`FLAP_WINDOW`].
     down_times: Vec<Moment>,
     last_answer: Option<Moment>,
@@ -138,7 +138,7 @@ impl Health {
             probes: ProbeState::Unknown,
             verification: Verification::Unverified { was_verified: false, withdrawn_at: None },
             suspicion: None,
-            owner_report: None,
+            owner_claim: None,
             down_times: Vec::new(),
             last_answer: None,
             reason: "not probed yet".into(),
@@ -152,7 +152,7 @@ impl Health {
             }
             ProbeState::Down { .. } => HealthState::Down,
             ProbeState::Failing { previous: Some(_), .. } => HealthState::Suspect,
-            ProbeState::Answering(answer) => match self.owner_report.map(|report| report.state) {
+            ProbeState::Answering(answer) => match self.owner_claim.map(|claim| claim.state) {
                 _ if self.suspicion.is_some() => HealthState::Suspect,
                 _ if answer.unverified => HealthState::Unverified,
                 Some(ApiserverState::Down) => HealthState::Suspect,
@@ -169,7 +169,7 @@ impl Health {
 
     /// The evidence behind the state, for people.
     pub(crate) fn reason(&self) -> String {
-        match (&self.probes, &self.suspicion, self.owner_report.map(|report| report.state)) {
+        match (&self.probes, &self.suspicion, self.owner_claim.map(|claim| claim.state)) {
             (ProbeState::Answering(_), Some(suspicion), _) => suspicion.reason.clone(),
             (ProbeState::Answering(_), None, Some(ApiserverState::Down)) => "its own node reports that it is down".into(),
             (ProbeState::Answering(_), None, Some(ApiserverState::Draining)) => "its own node reports that it is draining".into(),
@@ -273,8 +273,8 @@ impl Health {
         self.probes = ProbeState::Answering(answer);
         let is_ready = matches!(answer.readiness, Readiness::Ready);
         // Any answer shows that it is not down. Its agent may have stopped, and then never reports that.
-        let is_refuted = |report: &OwnerReport| report.retracted || is_ready || report.state == ApiserverState::Down;
-        self.owner_report.take_if(|report| report.received <= probe.sent && !answer.is_draining() && is_refuted(report));
+        let is_refuted = |claim: &OwnerClaim| claim.retracted || is_ready || claim.state == ApiserverState::Down;
+        self.owner_claim.take_if(|claim| claim.received <= probe.sent && !answer.is_draining() && is_refuted(claim));
         self.reason = answer.reason().into();
     }
 
@@ -391,19 +391,19 @@ impl Health {
     }
 
     /// Its own node reports a new state. That also ends the report of a node that had the address before.
-    pub(crate) fn record_owner_report(&mut self, now: Moment, node: NodeId, state: ApiserverState) {
+    pub(crate) fn record_owner_claim(&mut self, now: Moment, node: NodeId, state: ApiserverState) {
         match state {
-            ApiserverState::Ready => self.owner_report.iter_mut().for_each(|report| report.retracted = true),
+            ApiserverState::Ready => self.owner_claim.iter_mut().for_each(|claim| claim.retracted = true),
             ApiserverState::Draining | ApiserverState::Down => {
-                self.owner_report = Some(OwnerReport { node, state, received: now, retracted: false });
+                self.owner_claim = Some(OwnerClaim { node, state, received: now, retracted: false });
             }
         }
     }
 
     /// The node no longer names the endpoint, or is gone.
-    pub(crate) fn retract_owner_report(&mut self, node: NodeId) {
-        if let Some(report) = self.owner_report.as_mut().filter(|report| report.node == node) {
-            report.retracted = true;
+    pub(crate) fn retract_owner_claim(&mut self, node: NodeId) {
+        if let Some(claim) = self.owner_claim.as_mut().filter(|claim| claim.node == node) {
+            claim.retracted = true;
         }
     }
 

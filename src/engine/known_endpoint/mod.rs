@@ -69,9 +69,9 @@ pub(super) struct KnownEndpoint {
     pub(super) unsupported_algorithm: Option<String>,
 
     /// The content of the last notices about it.
-    pub(super) reported_state: HealthState,
-    pub(super) reported_expired: bool,
-    pub(super) reported_algorithm: Option<String>,
+    pub(super) logged_state: HealthState,
+    pub(super) logged_expired: bool,
+    pub(super) logged_algorithm: Option<String>,
 
     /// It has not answered since it became known or failed. The next answer begins a slow start.
     needs_slow_start: bool,
@@ -109,9 +109,9 @@ impl KnownEndpoint {
             had_slow_handshake: false,
             overtaken_dials: 0,
             unsupported_algorithm: None,
-            reported_state: HealthState::Unverified,
-            reported_expired: false,
-            reported_algorithm: None,
+            logged_state: HealthState::Unverified,
+            logged_expired: false,
+            logged_algorithm: None,
             needs_slow_start: true,
             slow_start_began: None,
             last_ranking: None,
@@ -222,8 +222,8 @@ impl KnownEndpoint {
     }
 
     /// Records the new health state. An endpoint that starts to answer enters slow start.
-    pub(super) fn set_reported_state(&mut self, now: Moment, state: HealthState) {
-        self.reported_state = state;
+    pub(super) fn set_logged_state(&mut self, now: Moment, state: HealthState) {
+        self.logged_state = state;
         match state {
             HealthState::Unverified | HealthState::Down => self.needs_slow_start = true,
             // A probe failed. The endpoint may have lost its connections, even if it recovers before it is `down`.

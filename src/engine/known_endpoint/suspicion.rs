@@ -10,7 +10,7 @@ use crate::engine::time::Moment;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Evidence {
     /// Other nodes report that the endpoint fails. Any answered probe refutes this.
-    Reports,
+    OtherNodes,
     /// A dial failed, or the peer of an established connection fell silent. A probe on a fresh connection refutes this.
     Connection,
     /// A ClientHello of this size in bytes was not answered. An answer to one of about the same size refutes this.
@@ -21,7 +21,7 @@ impl Evidence {
     /// Evidence that is harder to refute replaces weaker evidence.
     fn strength(self) -> u32 {
         match self {
-            Evidence::Reports => 0,
+            Evidence::OtherNodes => 0,
             Evidence::Connection => 1,
             Evidence::ClientHello(bytes) => bytes.saturating_add(1),
         }
@@ -61,7 +61,7 @@ impl Suspicion {
         let fresh = probe.hello_bytes > 0;
         self.raised_at <= probe.sent
             && match self.evidence {
-                Evidence::Reports => true,
+                Evidence::OtherNodes => true,
                 Evidence::Connection => fresh,
                 Evidence::ClientHello(_) => fresh && !probe.slow_handshake && self.is_refuted_by_hello(probe.hello_bytes),
             }

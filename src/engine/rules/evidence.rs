@@ -155,7 +155,7 @@ impl Engine {
     /// the evidence is not new, and the next probe is already scheduled.
     pub(super) fn prompt_probe(&mut self, endpoint: Endpoint) {
         let size = self.cluster.size();
-        let drawn = share(hash(&[self.identity.seed, u64::from(endpoint.tag().0), self.now.as_nanos()]));
+        let drawn = share(hash(&[self.settings.seed, u64::from(endpoint.tag().0), self.now.as_nanos()]));
         let delay = prompted_probe_spread(size).mul_f64(drawn);
         if let Some(known) = self.endpoints.get_mut(&endpoint).filter(|known| known.health.is_answering()) {
             let min_gap = known.pace(size).interval();
@@ -180,7 +180,7 @@ fn evidence_against(event: &UpstreamEvent) -> Option<(String, FailureMode, Evide
             ("closed a connection before its first byte", Refuses, Evidence::ClientHello(*hello_bytes))
         }
         UpstreamEvent::NotTls => ("answered a ClientHello with something other than TLS", Refuses, Evidence::Connection),
-        UpstreamEvent::PeerSilent => ("an established connection is not acknowledged", Silent, Evidence::Connection),
+        UpstreamEvent::FellSilent => ("an established connection is not acknowledged", Silent, Evidence::Connection),
         UpstreamEvent::Unanswered => ("a client keeps sending and gets no answer", Silent, Evidence::Connection),
     };
     Some((reason.to_owned(), failure_mode, evidence))

@@ -36,7 +36,7 @@ impl Engine {
     pub(crate) fn load_cache(&mut self, all: &[CachedEndpoint], cluster_size: u32, effects: &mut Vec<Effect>) {
         self.cluster.add_size(self.now, cluster_size);
         for one in all {
-            if self.identity.advertised.contains(&one.endpoint) {
+            if self.settings.advertised.contains(&one.endpoint) {
                 continue;
             }
             if let Some(known) = self.admit(one.endpoint, Source::Cache, effects) {
@@ -59,7 +59,7 @@ impl Engine {
         if let Some(state) = apiserver
             && reported != Some(state)
         {
-            self.handle_owner_report(node, state);
+            self.handle_owner_claim(node, state);
         }
     }
 
@@ -73,7 +73,7 @@ impl Engine {
             self.prompt_probe(endpoint);
         }
         for endpoint in named {
-            if self.identity.advertised.contains(&endpoint) {
+            if self.settings.advertised.contains(&endpoint) {
                 continue;
             }
             if let Some(known) = self.admit(endpoint, Source::Gossip, effects) {
@@ -99,7 +99,7 @@ impl Engine {
             if !(was_member || is_owner) || named.contains(&known.endpoint) {
                 continue;
             }
-            known.health.retract_owner_report(node);
+            known.health.retract_owner_claim(node);
             if !is_owner || named.is_empty() {
                 continue;
             }
@@ -114,31 +114,31 @@ impl Engine {
     }
 
     /// Of several nodes that name one address, only the one that started last counts. The records of those it replaced can arrive late.
-    fn handle_owner_report(&mut self, node: NodeId, state: ApiserverState) {
+    fn handle_owner_claim(&mut self, node: NodeId, state: ApiserverState) {
         let is_replaced = |known: &KnownEndpoint| {
             known.members.iter().any(|other| self.cluster.generation(*other) > self.cluster.generation(node))
         };
         let named = self.endpoints.values().filter(|known| known.members.contains(&node) && !is_replaced(known));
         for endpoint in named.map(|known| known.endpoint).collect::<Vec<_>>() {
             if let Some(known) = self.endpoints.get_mut(&endpoint) {
-                known.health.record_owner_report(self.now, node, state);
+                known.health.record_owner_claim(self.now, node, state);
             }
             match state {
-                ApiserverState::Ready => self.handle_reported_recovery(endpoint),
-                ApiserverState::Draining | ApiserverState::Down => self.confirm_reported_failure(endpoint),
+                ApiserverState::Ready => self.handle_recovery_elsewhere(endpoint),
+                ApiserverState::Draining | ApiserverState::Down => self.confirm_failure_elsewhere(endpoint),
             }
         }
         self.needs_ranking = true;
     }
 
     /// Only changes count: an endpoint that other nodes newly report as failing, or no longer report.
-    pub(crate) fn handle_failure_reports(&mut self, failing: BTreeSet<EndpointTag>) {
+    pub(crate) fn set_failing_elsewhere(&mut self, failing: BTreeSet<EndpointTag>) {
         let previous = self.cluster.set_failing(failing);
         let known: Vec<(Endpoint, EndpointTag)> = self.endpoints.values().map(|known| (known.endpoint, known.tag)).collect();
         for (endpoint, tag) in known {
-            match (previous.contains(&tag), self.cluster.is_reported_failing(tag)) {
-                (false, true) => self.handle_reported_failure(endpoint),
-                (true, false) => self.handle_reported_recovery(endpoint),
+            match (previous.contains(&tag), self.cluster.is_failing_elsewhere(tag)) {
+                (false, true) => self.handle_failure_elsewhere(endpoint),
+                (true, false) => self.handle_recovery_elsewhere(endpoint),
                 _ => {}
             }
         }
@@ -152,26 +152,26 @@ impl Engine {
     }
 
     /// A recent answer to this node's own probe outweighs the reports of all other nodes.
-    fn handle_reported_failure(&mut self, endpoint: Endpoint) {
+    fn handle_failure_elsewhere(&mut self, endpoint: Endpoint) {
         let (now, max_age) = (self.now, 2 * self.probe_interval());
         if let Some(known) = self.endpoints.get_mut(&endpoint)
             && known.health.last_answer().is_none_or(|answer| now.since(answer) > max_age)
         {
-            known.health.suspect(now, "other nodes report that it fails", FailureMode::Responds, Evidence::Reports);
+            known.health.suspect(now, "other nodes report that it fails", FailureMode::Responds, Evidence::OtherNodes);
             self.needs_ranking = true;
         }
-        self.confirm_reported_failure(endpoint);
+        self.confirm_failure_elsewhere(endpoint);
     }
 
     /// Prompts a probe if this node has connections to the endpoint, or is one of the few nodes that confirm reports about it.
-    fn confirm_reported_failure(&mut self, endpoint: Endpoint) {
+    fn confirm_failure_elsewhere(&mut self, endpoint: Endpoint) {
         let has_connections = self.endpoints.get(&endpoint).is_some_and(|known| known.connections > 0);
         if has_connections || self.cluster.is_confirming_node(endpoint) {
             self.prompt_probe(endpoint);
         }
     }
 
-    fn handle_reported_recovery(&mut self, endpoint: Endpoint) {
+    fn handle_recovery_elsewhere(&mut self, endpoint: Endpoint) {
         let soon = self.now + self.probe_interval();
         if let Some(known) = self.endpoints.get_mut(&endpoint) {
             known.schedule.no_later_than(soon);
@@ -182,7 +182,7 @@ impl Engine {
         self.cluster.remove_record(node);
         for known in self.endpoints.values_mut() {
             known.members.remove(&node);
-            known.health.retract_owner_report(node);
+            known.health.retract_owner_claim(node);
         }
         self.needs_ranking = true;
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::engine::Engine;
 use crate::engine::endpoint::{Endpoint, NodeId};
-use crate::engine::event::{CachedEndpoint, Effect, NodeReport, Observation};
+use crate::engine::event::{CachedEndpoint, Effect, LocalHealth, Observation};
 use crate::engine::known_endpoint::KnownEndpoint;
 use crate::engine::policy::{MAX_HEALTH_REPORTS_PER_SECOND, MAX_OBSERVATIONS, MIN_HEALTH_REPORT_INTERVAL, PUBLISH_INTERVAL};
 use crate::engine::time::Moment;
@@ -28,7 +28,7 @@ const CONNECTIONS_SLACK: f64 = 4.0;
 /// What was published and saved last.
 #[derive(Debug, Default)]
 pub(crate) struct Published {
-    report: Option<(Moment, NodeReport)>,
+    health: Option<(Moment, LocalHealth)>,
     /// When a changed state of this node's own apiserver was last published.
     apiserver_changed: Option<Moment>,
     /// When the next report is due, if there is something to report.
@@ -46,17 +46,17 @@ impl Published {
 }
 
 impl Engine {
-    pub(super) fn publish_report(&mut self, effects: &mut Vec<Effect>) {
-        let report = self.report();
-        let (due, urgent) = match &self.published.report {
-            None => (self.now, report.apiserver.is_some()),
-            Some((_, last)) if last.apiserver != report.apiserver => {
+    pub(super) fn publish_health(&mut self, effects: &mut Vec<Effect>) {
+        let health = self.health();
+        let (due, urgent) = match &self.published.health {
+            None => (self.now, health.apiserver.is_some()),
+            Some((_, last)) if last.apiserver != health.apiserver => {
                 (self.published.apiserver_changed.map_or(self.now, |then| then + MIN_HEALTH_REPORT_INTERVAL), true)
             }
-            Some((then, last)) if self.has_health_change(last, &report) => {
+            Some((then, last)) if self.has_health_change(last, &health) => {
                 (*then + health_report_interval(self.cluster.size()), false)
             }
-            Some((then, last)) if has_considerable_change(last, &report) => (*then + PUBLISH_INTERVAL, false),
+            Some((then, last)) if has_considerable_change(last, &health) => (*then + PUBLISH_INTERVAL, false),
             Some(_) => {
                 self.published.next_due = None;
                 return;
@@ -70,28 +70,28 @@ impl Engine {
         if urgent {
             self.published.apiserver_changed = Some(self.now);
         }
-        self.published.report = Some((self.now, report.clone()));
-        effects.push(Effect::Publish { report, urgent });
+        self.published.health = Some((self.now, health.clone()));
+        effects.push(Effect::Publish { health, urgent });
     }
 
     /// Whether the health state of an endpoint differs between the reports. If there are too many endpoints for one report, noise decides
     /// which ones are in it, so a new one is no change.
-    fn has_health_change(&self, last: &NodeReport, report: &NodeReport) -> bool {
+    fn has_health_change(&self, last: &LocalHealth, health: &LocalHealth) -> bool {
         let is_complete = self.endpoints.len() <= MAX_OBSERVATIONS;
-        report.observations.iter().any(|observation| {
+        health.observations.iter().any(|observation| {
             let previous = last.observations.iter().find(|previous| previous.endpoint == observation.endpoint);
             previous.map_or(is_complete, |previous| previous.state != observation.state)
         })
     }
 
-    fn report(&self) -> NodeReport {
+    fn health(&self) -> LocalHealth {
         let mut observations: Vec<(Option<Duration>, Observation)> =
             self.endpoints.values().map(|known| (known.latency.estimate(), self.observation(known))).collect();
         observations.sort_by_key(|(rtt, observation)| (rtt.is_none(), *rtt, observation.endpoint));
         observations.truncate(MAX_OBSERVATIONS);
-        let last_apiserver = self.published.report.as_ref().and_then(|(_, last)| last.apiserver);
+        let last_apiserver = self.published.health.as_ref().and_then(|(_, last)| last.apiserver);
         let local = self.endpoints.values().find(|known| known.is_local());
-        NodeReport {
+        LocalHealth {
             apiserver: local.and_then(|known| known.health.apiserver_state()).or(last_apiserver),
             observations: observations.into_iter().map(|(_, observation)| observation).collect(),
         }
@@ -138,13 +138,13 @@ fn health_report_interval(cluster_size: u32) -> Duration {
         .clamp(MIN_HEALTH_REPORT_INTERVAL, PUBLISH_INTERVAL)
 }
 
-fn has_considerable_change(last: &NodeReport, report: &NodeReport) -> bool {
+fn has_considerable_change(last: &LocalHealth, health: &LocalHealth) -> bool {
     let differs = |one: f64, two: f64| one.max(two) > one.min(two) * CHANGE_FACTOR;
     let connections = |observation: &Observation| f64::from(observation.connections) + CONNECTIONS_SLACK;
     // An unmeasured round trip differs from every measured one.
     let seconds = |observation: &Observation| observation.rtt.map_or(f64::MAX, |rtt| rtt.as_secs_f64().max(1e-4));
-    last.observations.len() != report.observations.len()
-        || report.observations.iter().any(|observation| {
+    last.observations.len() != health.observations.len()
+        || health.observations.iter().any(|observation| {
             last.observations.iter().find(|previous| previous.endpoint == observation.endpoint).is_none_or(|previous| {
                 differs(connections(observation), connections(previous)) || differs(seconds(observation), seconds(previous))
             })

@@ -18,14 +18,14 @@ impl Engine {
         self.remove_disallowed_endpoints(effects);
         self.remove_obsolete_endpoints(effects);
         self.send_due_probes(effects);
-        self.report_health_changes(effects);
-        self.report_unsupported_algorithms(effects);
-        self.report_outage(effects);
+        self.log_health_changes(effects);
+        self.log_unsupported_algorithms(effects);
+        self.log_outage(effects);
         self.reset_hung_connections(effects);
         self.defer_load_balancers();
         self.update_routing(effects);
         self.release_waiting_clients(effects);
-        self.publish_report(effects);
+        self.publish_health(effects);
         self.save_endpoints(effects);
     }
 
@@ -49,7 +49,7 @@ impl Engine {
                     known.schedule.no_later_than(sent + max_gap.min(MAX_PROBE_GAP_IN_USE));
                 } else if known.connections > 0 {
                     // After a failure all nodes move their connections at once. Their probes must not coincide too.
-                    let spread = share(hash(&[self.identity.seed, u64::from(known.tag.0)]));
+                    let spread = share(hash(&[self.settings.seed, u64::from(known.tag.0)]));
                     let latest = self.now + MAX_PROBE_GAP_IN_USE.mul_f64(spread);
                     known.schedule.no_later_than(latest.max(sent + MAX_PROBE_GAP_IN_USE.mul_f64(0.8 + 0.2 * spread)));
                 }
@@ -68,34 +68,34 @@ impl Engine {
             let limits = known.probe_limits(some_endpoint_answers);
             self.last_probe_id += 1;
             let id = self.last_probe_id;
-            let seed = hash(&[self.identity.seed, u64::from(known.tag.0)]);
+            let seed = hash(&[self.settings.seed, u64::from(known.tag.0)]);
             known.schedule.record_sent(self.now, PendingProbe { id, limits }, pace, seed);
             effects.push(Effect::Probe(ProbeRequest { id, endpoint, server_name: known.server_name(), fresh, keep, limits }));
         }
     }
 
-    fn report_health_changes(&mut self, effects: &mut Vec<Effect>) {
+    fn log_health_changes(&mut self, effects: &mut Vec<Effect>) {
         for known in self.endpoints.values_mut() {
             known.health.expire_suspicion(self.now);
-            let (from, to) = (known.reported_state, known.health.state());
+            let (from, to) = (known.logged_state, known.health.state());
             if from != to {
-                known.set_reported_state(self.now, to);
+                known.set_logged_state(self.now, to);
                 self.needs_ranking = true;
                 let reason = known.health.reason();
                 effects.push(Effect::Notice(Notice::HealthChanged { endpoint: known.endpoint, from, to, reason }));
             }
-            if known.health.has_expired_certificate() && !known.reported_expired {
+            if known.health.has_expired_certificate() && !known.logged_expired {
                 effects.push(Effect::Notice(Notice::CertificateExpired(known.endpoint)));
             }
             if known.health.is_answering() {
-                known.reported_expired = known.health.has_expired_certificate();
+                known.logged_expired = known.health.has_expired_certificate();
             }
         }
     }
 
     /// An outage begins when all endpoints have failed, or a client waits and none is known. It ends only with an answer, so a new
     /// endpoint that fails too does not make two outages of it.
-    fn report_outage(&mut self, effects: &mut Vec<Effect>) {
+    fn log_outage(&mut self, effects: &mut Vec<Effect>) {
         let all = || self.endpoints.values();
         let has_waited_for_gossip = self.waiting_clients > 0 && self.now.since(Moment::START) > CLIENT_WAIT_TIMEOUT;
         match self.outage_began {
@@ -168,7 +168,7 @@ impl Engine {
     /// After a restart, all clients of the node connect at once, before a cached apiserver is verified. Their connections last for days,
     /// and would stay on the load balancer. So they wait a moment, unless an apiserver answers already.
     fn defer_load_balancers(&mut self) {
-        let is_deferred = self.identity.has_gossip
+        let is_deferred = self.settings.has_gossip
             && self.now.since(Moment::START) < LOAD_BALANCER_START_DELAY
             && !self.endpoints.values().any(|known| !known.is_load_balancer() && known.health.is_answering());
         for known in self.endpoints.values_mut() {

@@ -67,12 +67,12 @@ impl Engine {
     }
 
     /// Reports each endpoint once whose certificate needs an algorithm that this build does not support.
-    pub(super) fn report_unsupported_algorithms(&mut self, effects: &mut Vec<Effect>) {
+    pub(super) fn log_unsupported_algorithms(&mut self, effects: &mut Vec<Effect>) {
         for known in self.endpoints.values_mut() {
-            if known.unsupported_algorithm == known.reported_algorithm {
+            if known.unsupported_algorithm == known.logged_algorithm {
                 continue;
             }
-            known.reported_algorithm.clone_from(&known.unsupported_algorithm);
+            known.logged_algorithm.clone_from(&known.unsupported_algorithm);
             if let Some(algorithm) = known.unsupported_algorithm.clone() {
                 let (endpoint, eligible) = (known.endpoint, known.is_eligible());
                 effects.push(Effect::Notice(Notice::UnsupportedAlgorithm { endpoint, algorithm, eligible }));

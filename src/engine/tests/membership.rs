@@ -28,10 +28,10 @@ fn an_endpoint_from_the_cache_is_eligible_once_verified() {
 fn other_nodes_cannot_verify_an_endpoint_for_this_node() {
     let mut harness = Harness::worker(1);
     harness.record(1, &[apiserver(1)]);
-    harness.owner_reports(1, ApiserverState::Ready);
+    harness.owner_claims(1, ApiserverState::Ready);
     harness.handle(Event::Priors([(apiserver(1).tag(), ms(1))].into()));
-    harness.others_report_failing(&[apiserver(1)]);
-    harness.others_report_failing(&[]);
+    harness.failing_elsewhere(&[apiserver(1)]);
+    harness.failing_elsewhere(&[]);
     harness.run_for(secs(5));
     assert!(!harness.is_eligible(apiserver(1)));
 }
@@ -381,7 +381,8 @@ fn endpoints_in_the_record_of_a_worker_are_ignored() {
 
 #[test]
 fn a_node_does_not_discover_its_own_apiserver() {
-    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
+    let mut harness =
+        Harness::node(EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
     harness.configure(&[(address([127, 0, 0, 1]), Source::Local)]);
     harness.record(2, &[apiserver(1), apiserver(2)]);
     harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(1))], cluster_size: 3 });
@@ -391,7 +392,7 @@ fn a_node_does_not_discover_its_own_apiserver() {
 
 #[test]
 fn a_node_ignores_its_own_record() {
-    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: Vec::new(), has_gossip: false, seed: 1 });
+    let mut harness = Harness::node(EngineSettings { name: "cp-1".into(), advertised: Vec::new(), has_gossip: false, seed: 1 });
     harness.record(1, &[apiserver(1)]);
     assert!(!harness.is_known(apiserver(1)));
 }

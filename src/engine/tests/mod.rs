@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use super::endpoint::{Endpoint, NodeId, Source};
 use super::event::{
-    AgentState, ApiserverState, CachedEndpoint, Configured, Effect, Event, HealthState, MemberRecord, NodeReport, Notice,
+    AgentState, ApiserverState, CachedEndpoint, Configured, Effect, Event, HealthState, LocalHealth, MemberRecord, Notice,
     ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult, ResetReason, Reverification, Role, UnverifiedReason, UpstreamEvent,
 };
-use super::{Engine, Explanation, Identity, Moment, policy};
+use super::{Engine, EngineSettings, Explanation, Moment, policy};
 
-mod failure_reports;
+mod failing_elsewhere;
 mod health;
 mod membership;
 mod own_listeners;
-mod owner_reports;
+mod owner_claims;
 mod probing;
 mod properties;
 mod publishing;
@@ -127,12 +127,12 @@ fn longest_interval(nodes: u32) -> Duration {
 impl Harness {
     /// A worker that knows no endpoint.
     fn worker(seed: u64) -> Harness {
-        Harness::node(Identity { name: "worker".into(), advertised: Vec::new(), has_gossip: false, seed })
+        Harness::node(EngineSettings { name: "worker".into(), advertised: Vec::new(), has_gossip: false, seed })
     }
 
-    fn node(identity: Identity) -> Harness {
+    fn node(settings: EngineSettings) -> Harness {
         Harness {
-            engine: Engine::new(identity),
+            engine: Engine::new(settings),
             now: Moment::START,
             servers: BTreeMap::new(),
             round_trips: BTreeMap::new(),
@@ -225,14 +225,14 @@ impl Harness {
     }
 
     /// Control-plane node `n` reports this state of its own apiserver.
-    fn owner_reports(&mut self, n: u8, state: ApiserverState) {
+    fn owner_claims(&mut self, n: u8, state: ApiserverState) {
         let record = MemberRecord { apiserver: Some(state), ..self.next_record(n, &[apiserver(n)]) };
         self.handle(Event::Record(record));
     }
 
     /// Other nodes report exactly these endpoints as failing.
-    fn others_report_failing(&mut self, failing: &[Endpoint]) {
-        self.handle(Event::FailureReports { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() });
+    fn failing_elsewhere(&mut self, failing: &[Endpoint]) {
+        self.handle(Event::FailingElsewhere { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() });
     }
 
     /// The proxy observes something about an upstream.
@@ -444,9 +444,9 @@ impl Harness {
     }
 
     /// The published reports, and whether each was urgent.
-    fn published(&self, since: Moment) -> Vec<(Moment, (NodeReport, bool))> {
+    fn published(&self, since: Moment) -> Vec<(Moment, (LocalHealth, bool))> {
         self.effects_since(since, |effect| match effect {
-            Effect::Publish { report, urgent } => Some((report.clone(), *urgent)),
+            Effect::Publish { health, urgent } => Some((health.clone(), *urgent)),
             _ => None,
         })
     }

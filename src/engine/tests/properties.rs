@@ -78,7 +78,7 @@ fn traffic() -> impl Strategy<Value = Event> {
         deadline.clone().prop_map(|deadline| UpstreamEvent::Overtaken { deadline }),
         deadline.clone().prop_map(|deadline| UpstreamEvent::DialTimedOut { deadline }),
         (deadline, any::<u32>()).prop_map(|(deadline, hello_bytes)| UpstreamEvent::NoFirstByte { deadline, hello_bytes }),
-        Just(UpstreamEvent::PeerSilent),
+        Just(UpstreamEvent::FellSilent),
         Just(UpstreamEvent::Unanswered),
         Just(UpstreamEvent::ClosedEarly { hello_bytes: HELLO_BYTES }),
         Just(UpstreamEvent::NotTls),
@@ -114,7 +114,7 @@ fn gossip(max_size: u32) -> impl Strategy<Value = Event> {
         1 => a_node().prop_map(Event::RecordExpired),
         1 => a_node().prop_map(|node| Event::NodeRemoved { node }),
         2 => vec(an_endpoint(), 0..6)
-            .prop_map(|failing| Event::FailureReports { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() }),
+            .prop_map(|failing| Event::FailingElsewhere { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() }),
         1 => vec((an_endpoint(), a_duration()), 0..6)
             .prop_map(|priors| Event::Priors(priors.into_iter().map(|(endpoint, rtt)| (endpoint.tag(), rtt)).collect())),
         1 => vec((an_endpoint(), any::<u32>()), 0..6)
@@ -140,7 +140,7 @@ fn a_step(max_size: u32) -> impl Strategy<Value = Step> {
 }
 
 /// Carries out the engine's effects, and checks the invariants after each event.
-struct Driver {
+struct Checker {
     engine: Engine,
     now: Moment,
     pending: Vec<(Moment, ProbeRequest)>,
@@ -153,11 +153,11 @@ struct Driver {
     hung: BTreeSet<Endpoint>,
 }
 
-impl Driver {
-    fn new(seed: u64) -> Driver {
-        let identity = Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed };
-        Driver {
-            engine: Engine::new(identity),
+impl Checker {
+    fn new(seed: u64) -> Checker {
+        let settings = EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed };
+        Checker {
+            engine: Engine::new(settings),
             now: Moment::START,
             pending: Vec::new(),
             verified: BTreeSet::new(),
@@ -238,7 +238,7 @@ impl Driver {
                         "the last verified endpoint was removed"
                     );
                 }
-                Effect::Publish { report, .. } => assert!(report.observations.len() <= policy::MAX_OBSERVATIONS),
+                Effect::Publish { health, .. } => assert!(health.observations.len() <= policy::MAX_OBSERVATIONS),
                 _ => {}
             }
         }
@@ -323,9 +323,9 @@ proptest! {
 
     #[test]
     fn any_sequence_of_events_keeps_the_invariants(seed in any::<u64>(), steps in vec(a_step(u32::MAX), 1..80)) {
-        let mut driver = Driver::new(seed);
+        let mut checker = Checker::new(seed);
         for step in steps {
-            driver.apply(step);
+            checker.apply(step);
         }
     }
 
@@ -337,17 +337,17 @@ proptest! {
 
     #[test]
     fn a_ready_endpoint_is_found_after_any_sequence_of_events(seed in any::<u64>(), steps in vec(a_step(200), 1..60)) {
-        let mut driver = Driver::new(seed);
+        let mut checker = Checker::new(seed);
         for step in steps {
-            driver.apply(step);
+            checker.apply(step);
         }
-        driver.handle(Event::ClientsWaiting(0));
-        driver.handle(Event::Configured(vec![configured(apiserver(5), Source::Static)]));
+        checker.handle(Event::ClientsWaiting(0));
+        checker.handle(Event::Configured(vec![configured(apiserver(5), Source::Static)]));
         let (mut stable, stable_enough) = (0, 300);
         for _ in 0..3_000 {
-            driver.wait(ms(100));
-            driver.apply(Step::AnswerAll);
-            stable = if driver.state(apiserver(5)) == Some(HealthState::Ready) { stable + 1 } else { 0 };
+            checker.wait(ms(100));
+            checker.apply(Step::AnswerAll);
+            stable = if checker.state(apiserver(5)) == Some(HealthState::Ready) { stable + 1 } else { 0 };
             if stable == stable_enough {
                 break;
             }

@@ -4,7 +4,8 @@ use super::*;
 
 /// A control-plane node with its own apiserver at the returned address, and two others.
 fn control_plane_node() -> (Harness, Endpoint) {
-    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
+    let mut harness =
+        Harness::node(EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
     let local = address([127, 0, 0, 1]);
     harness.set_server(local, Server::Status(200));
     harness.configure(&[(local, Source::Local)]);
@@ -76,7 +77,7 @@ fn a_change_of_the_own_apiserver_is_published_at_once_and_urgently() {
             .published(since)
             .into_iter()
             .filter(|(_, (_, urgent))| *urgent)
-            .filter_map(|(_, (report, _))| report.apiserver)
+            .filter_map(|(_, (health, _))| health.apiserver)
             .collect();
         assert_eq!(urgent, [state]);
     }
@@ -100,7 +101,7 @@ fn a_flapping_own_apiserver_is_published_at_most_once_a_second() {
 #[test]
 fn a_worker_reports_no_own_apiserver() {
     let harness = Harness::with_apiservers(3, 1);
-    assert!(harness.published(Moment::START).iter().all(|(_, (report, urgent))| report.apiserver.is_none() && !urgent));
+    assert!(harness.published(Moment::START).iter().all(|(_, (health, urgent))| health.apiserver.is_none() && !urgent));
 }
 
 #[test]
@@ -112,8 +113,8 @@ fn a_report_has_the_16_nearest_endpoints() {
         harness.record(n, &[apiserver(n)]);
     }
     harness.run_for(secs(30));
-    let (_, (report, _)) = harness.published(Moment::START).pop().unwrap();
-    let reported: Vec<_> = report.observations.iter().map(|observation| observation.endpoint).collect();
+    let (_, (health, _)) = harness.published(Moment::START).pop().unwrap();
+    let reported: Vec<_> = health.observations.iter().map(|observation| observation.endpoint).collect();
     let nearest: Vec<_> = (1..=16).map(|n| apiserver(n).tag()).collect();
     assert_eq!(reported, nearest);
 }
@@ -123,14 +124,14 @@ fn the_own_apiserver_is_reported_at_its_advertised_address() {
     let (mut harness, local) = control_plane_node();
     harness.set_connections(local, 40);
     harness.run_for(secs(20));
-    let (_, (report, _)) = harness.published(Moment::START).pop().unwrap();
-    let own = report
+    let (_, (health, _)) = harness.published(Moment::START).pop().unwrap();
+    let own = health
         .observations
         .iter()
         .find(|observation| observation.endpoint == apiserver(1).tag())
-        .expect("the report has the own apiserver");
+        .expect("the observations have the own apiserver");
     assert_eq!((own.rtt, own.connections), (None, 40));
-    assert!(report.observations.iter().all(|observation| observation.endpoint != local.tag()));
+    assert!(health.observations.iter().all(|observation| observation.endpoint != local.tag()));
 }
 
 #[test]
@@ -143,7 +144,7 @@ fn a_report_never_repeats_the_round_trips_of_other_nodes() {
         harness
             .published(Moment::START)
             .iter()
-            .all(|(_, (report, _))| report.observations.iter().all(|observation| observation.rtt.is_none()))
+            .all(|(_, (health, _))| health.observations.iter().all(|observation| observation.rtt.is_none()))
     );
 }
 

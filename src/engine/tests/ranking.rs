@@ -37,7 +37,8 @@ fn the_routing_is_sorted_by_health_state() {
 
 #[test]
 fn the_local_apiserver_is_best_whenever_it_is_ready() {
-    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
+    let mut harness =
+        Harness::node(EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
     let local = address([127, 0, 0, 1]);
     harness.set_server(local, Server::Status(200));
     harness.set_server(apiserver(2), Server::Status(200));
@@ -182,7 +183,7 @@ fn an_endpoint_that_recovers_to_suspect_enters_slow_start_later() {
     harness.set_server(apiserver(1), Server::Status(200));
     let since = harness.now;
     harness.run_until(secs(3), |harness| harness.probes(apiserver(1), since).len() == 2);
-    harness.owner_reports(1, ApiserverState::Down);
+    harness.owner_claims(1, ApiserverState::Down);
     harness.run_for(ms(110));
     assert_eq!(harness.state(apiserver(1)), HealthState::Suspect);
     harness.run_for(secs(2));

@@ -4,7 +4,8 @@ use super::*;
 
 /// Some of every kind of event.
 fn scenario(seed: u64) -> Harness {
-    let mut harness = Harness::node(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed });
+    let mut harness =
+        Harness::node(EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed });
     let local = address([127, 0, 0, 1]);
     harness.noise = 0.3;
     harness.handle(Event::Cached { endpoints: vec![cached(apiserver(5), Some(control_plane(5)), secs(5))], cluster_size: 30 });
@@ -21,12 +22,12 @@ fn scenario(seed: u64) -> Harness {
     harness.run_for(secs(10));
     harness.set_connections(apiserver(2), 30);
     harness.handle(Event::ClusterConnections([(apiserver(2).tag(), 90), (apiserver(3).tag(), 20)].into()));
-    harness.owner_reports(3, ApiserverState::Draining);
+    harness.owner_claims(3, ApiserverState::Draining);
     harness.observe(apiserver(5), UpstreamEvent::NoFirstByte { deadline: harness.now, hello_bytes: HELLO_BYTES });
     harness.set_server(apiserver(2), Server::Silent);
-    harness.others_report_failing(&[apiserver(2)]);
+    harness.failing_elsewhere(&[apiserver(2)]);
     harness.run_for(secs(8));
-    harness.others_report_failing(&[]);
+    harness.failing_elsewhere(&[]);
     harness.handle(Event::ClientsWaiting(3));
     harness.set_server(apiserver(3), Server::Ends(ProbeOutcome::Untrusted("another CA".into())));
     harness.run_for(secs(8));
@@ -45,7 +46,7 @@ fn log_of(events: &[(Moment, Event)]) -> String {
 }
 
 fn effects_of(log: &str, seed: u64) -> String {
-    let mut engine = Engine::new(Identity { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed });
+    let mut engine = Engine::new(EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed });
     let mut effects = String::new();
     for line in log.lines() {
         let (when, event): (Moment, Event) = serde_json::from_str(line).unwrap();
@@ -101,12 +102,12 @@ fn an_early_wake_up_does_nothing() {
     }
 }
 
-/// Replays the log of a simulated node on which an earlier engine failed. The first line is the node's identity, the others are its
+/// Replays the log of a simulated node on which an earlier engine failed. The first line is the node's settings, the others are its
 /// events. The log has no effects, because the policy may change and only the rule of the test must hold. `docs/SIMULATIONS.md` describes
 /// how to write such a log.
 fn replay(log: &str) -> Harness {
     let mut lines = log.lines();
-    let mut harness = Harness::node(serde_json::from_str(lines.next().expect("the identity")).unwrap());
+    let mut harness = Harness::node(serde_json::from_str(lines.next().expect("the settings")).unwrap());
     for line in lines {
         let (when, event): (Moment, Event) = serde_json::from_str(line).unwrap();
         // The deadlines are those of the current engine.

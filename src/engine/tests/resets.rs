@@ -245,9 +245,9 @@ fn evidence_without_failed_probes_resets_nothing() {
         harness.observe(apiserver(1), UpstreamEvent::Refused);
         harness.observe(apiserver(1), UpstreamEvent::ClosedEarly { hello_bytes: HELLO_BYTES });
         harness.observe(apiserver(1), UpstreamEvent::NoFirstByte { deadline: harness.now, hello_bytes: HELLO_BYTES });
-        harness.observe(apiserver(1), UpstreamEvent::PeerSilent);
-        harness.others_report_failing(if round % 2 == 0 { &failing } else { &[] });
-        harness.owner_reports(1, ApiserverState::Down);
+        harness.observe(apiserver(1), UpstreamEvent::FellSilent);
+        harness.failing_elsewhere(if round % 2 == 0 { &failing } else { &[] });
+        harness.owner_claims(1, ApiserverState::Down);
         harness.run_for(ms(50));
     }
     assert!(harness.resets(apiserver(1), since).is_empty());

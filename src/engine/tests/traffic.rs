@@ -10,7 +10,7 @@ fn failures() -> Vec<UpstreamEvent> {
         UpstreamEvent::DialTimedOut { deadline },
         UpstreamEvent::NoFirstByte { deadline, hello_bytes: HELLO_BYTES },
         UpstreamEvent::ClosedEarly { hello_bytes: HELLO_BYTES },
-        UpstreamEvent::PeerSilent,
+        UpstreamEvent::FellSilent,
         UpstreamEvent::Unanswered,
     ]
 }
@@ -239,8 +239,8 @@ fn any_amount_of_evidence_at_most_doubles_the_probes() {
                 harness.observe(apiserver(1), event);
             }
             match round % 10 {
-                0 => harness.others_report_failing(&[apiserver(1)]),
-                5 => harness.others_report_failing(&[]),
+                0 => harness.failing_elsewhere(&[apiserver(1)]),
+                5 => harness.failing_elsewhere(&[]),
                 _ => {}
             }
             harness.run_for(ms(20));

@@ -164,7 +164,7 @@ fn a_total_outage_and_its_end_are_reported_once_each() {
 
 /// A worker with gossip that has just started. Its load balancer is nearer than the cached apiserver, and a client waits.
 fn restarted_behind_load_balancer(cached_server: Server) -> (Harness, Endpoint) {
-    let mut harness = Harness::node(Identity { name: "worker".into(), advertised: Vec::new(), has_gossip: true, seed: 1 });
+    let mut harness = Harness::node(EngineSettings { name: "worker".into(), advertised: Vec::new(), has_gossip: true, seed: 1 });
     let load_balancer = apiserver(9);
     harness.set_server(load_balancer, Server::Status(200));
     harness.set_server(apiserver(1), cached_server);

@@ -41,7 +41,7 @@ impl Node {
     }
 
     async fn publish(&mut self, urgent: bool) {
-        let observations = self.state().report.observations;
+        let observations = self.state().health.observations;
         self.shared.exchange().observe(Instant::now(), observations, urgent);
         self.publish_record(false);
         self.publish_to_core().await;
@@ -64,7 +64,7 @@ impl Node {
             version: last.map_or(1, |last| last.version + 1),
             role: state.role,
             agent: state.agent,
-            apiserver: state.report.apiserver,
+            apiserver: state.health.apiserver,
             endpoints: endpoints.take(policy::MAX_ENDPOINTS_PER_MEMBER).collect(),
             gossip: vec![current.addr],
         };

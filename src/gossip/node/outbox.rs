@@ -23,7 +23,7 @@ fn place(event: &Event) -> (u8, Option<NodeId>) {
         Event::NodeRemoved { node } => (2, Some(*node)),
         Event::Record(record) => (3, Some(record.node)),
         Event::ClusterSize(_) => (4, None),
-        Event::FailureReports { .. } => (5, None),
+        Event::FailingElsewhere { .. } => (5, None),
         Event::Priors(_) => (6, None),
         _ => (7, None),
     }
@@ -43,7 +43,7 @@ impl Outbox {
         let ClusterSummary { cluster_size, connections, failing, priors } = summary.clone();
         let changed = [
             (before.cluster_size != cluster_size, Event::ClusterSize(cluster_size)),
-            (before.failing != failing, Event::FailureReports { failing }),
+            (before.failing != failing, Event::FailingElsewhere { failing }),
             (before.priors != priors, Event::Priors(priors)),
             (before.connections != connections, Event::ClusterConnections(connections)),
         ];

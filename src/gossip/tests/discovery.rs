@@ -72,7 +72,7 @@ async fn a_change_of_an_apiserver_is_known_before_the_next_gossip_round() {
     // Between two rounds of chitchat, which could deliver the change by chance.
     nodes[0].idle(5 * SECOND + Duration::from_millis(130)).await;
     let mut state = machines[0].state();
-    state.report.apiserver = Some(ApiserverState::Draining);
+    state.health.apiserver = Some(ApiserverState::Draining);
     nodes[0].gossip.publish(state, true);
     for node in &mut nodes[1..] {
         node.catch_up();
@@ -91,7 +91,7 @@ async fn chitchat_delivers_what_a_push_could_not() {
     // Nodes 1 and 3 reach each other only through node 2.
     lan.cut(&[ip(1)], &[ip(3)]);
     let mut state = machines[0].state();
-    state.report.apiserver = Some(ApiserverState::Draining);
+    state.health.apiserver = Some(ApiserverState::Draining);
     nodes[0].gossip.publish(state, true);
     let draining = |node: &Node| node.record("node-1").unwrap().apiserver == Some(ApiserverState::Draining);
     nodes[2].until(4 * SECOND, "draining", draining).await;
@@ -110,7 +110,7 @@ async fn an_unchanged_state_is_not_published_again() {
     let before = versions(&nodes[1]);
     for apiserver in [ApiserverState::Ready, ApiserverState::Draining, ApiserverState::Down] {
         let mut state = machines[0].state();
-        state.report.apiserver = Some(apiserver);
+        state.health.apiserver = Some(apiserver);
         nodes[0].gossip.publish(state.clone(), false);
         let told = |node: &Node| node.record("node-1").unwrap().apiserver == Some(apiserver);
         nodes[1].until(2 * SECOND, "the state", told).await;
@@ -125,7 +125,7 @@ async fn an_unchanged_state_is_not_published_again() {
 /// The state of a machine with one observation.
 fn seeing(machine: &Machine, seen: Observation) -> LocalState {
     let mut state = machine.state();
-    state.report.observations = vec![seen];
+    state.health.observations = vec![seen];
     state
 }
 
@@ -176,7 +176,7 @@ async fn connections_are_summed_over_live_members_and_this_node() {
     for (node, connections) in nodes.iter().zip([1, 10, 100]) {
         let mut state = machines[0].state();
         let seen = Observation { endpoint: EndpointTag(7), rtt: None, state: HealthState::Ready, connections };
-        state.report.observations = vec![seen];
+        state.health.observations = vec![seen];
         node.gossip.publish(state, false);
     }
     nodes[0].until(20 * SECOND, "the sum of three nodes", |node| node.connections.get(&EndpointTag(7)) == Some(&111)).await;
@@ -337,7 +337,7 @@ async fn chitchat_is_restarted_after_a_failure_and_nothing_is_lost() {
     }
     // It receives and sends changes again.
     let mut state = machines[1].state();
-    state.report.apiserver = Some(ApiserverState::Down);
+    state.health.apiserver = Some(ApiserverState::Down);
     nodes[1].gossip.publish(state, true);
     let down = |node: &Node| node.record("node-2").unwrap().apiserver == Some(ApiserverState::Down);
     nodes[0].until(3 * SECOND, "node 2's state", down).await;

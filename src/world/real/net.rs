@@ -21,7 +21,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::forward::forward;
 use super::tcp_info::peer_state;
-use crate::engine::liveness::PeerState;
+use crate::engine::liveness::AckState;
 use crate::engine::policy::{
     CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_PROBES, UPSTREAM_KEEPALIVE_IDLE,
     UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
@@ -203,7 +203,7 @@ impl Stream for RealStream {
         let _ = self.0.set_zero_linger();
     }
 
-    fn peer(&self) -> Option<PeerState> {
+    fn peer(&self) -> Option<AckState> {
         peer_state(&self.0).ok()
     }
 }

@@ -8,13 +8,13 @@ use std::mem::size_of;
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
-use crate::engine::liveness::{PeerState, Unacknowledged};
+use crate::engine::liveness::{AckState, Unacknowledged};
 
 /// The state of the peer of a connected socket.
 ///
 /// # Errors
 /// The socket is not a TCP socket.
-pub(super) fn peer_state(socket: impl AsFd) -> io::Result<PeerState> {
+pub(super) fn peer_state(socket: impl AsFd) -> io::Result<AckState> {
     let (info, filled) = tcp_info(socket)?;
     // Since Linux 5.4 the kernel reports the peer's window.
     let tells_window = filled >= std::mem::offset_of!(libc::tcp_info, tcpi_snd_wnd) + size_of::<u32>();
@@ -27,7 +27,7 @@ pub(super) fn peer_state(socket: impl AsFd) -> io::Result<PeerState> {
         (_, 0) if info.tcpi_retransmits == 0 => Unacknowledged::FreshData,
         _ => Unacknowledged::Data,
     };
-    Ok(PeerState {
+    Ok(AckState {
         unacknowledged,
         // Received data acknowledges as well. A connection that only receives gets no other acknowledgements.
         since_acknowledged: Duration::from_millis(info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv).into()),

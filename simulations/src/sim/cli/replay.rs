@@ -73,7 +73,7 @@ impl Replay {
 }
 
 impl Replay {
-    /// Writes the identity and one line per event with its time, until the agent restarted.
+    /// Writes the settings and one line per event with its time, until the agent restarted.
     fn extract(&self, log: &Path, events: &Path) -> anyhow::Result<bool> {
         let text = std::fs::read_to_string(log).with_context(|| format!("cannot read {}", log.display()))?;
         let until = self.until.map_or(Duration::MAX, Duration::from_millis);
@@ -81,7 +81,7 @@ impl Replay {
         for (place, line) in text.lines().enumerate() {
             let entry = serde_json::from_str(line);
             let written = match entry.map_err(|error| no_entry(&format!("{}:{}", log.display(), place + 1), &error))? {
-                EventLogEntry::Identity(identity) if !begun => serde_json::to_string(&identity)?,
+                EventLogEntry::Settings(settings) if !begun => serde_json::to_string(&settings)?,
                 EventLogEntry::Step { at, event, .. } if at.since(Moment::START) <= until => serde_json::to_string(&(at, event))?,
                 _ => break,
             };
@@ -100,7 +100,7 @@ fn no_entry(place: &str, error: &serde_json::Error) -> anyhow::Error {
     anyhow::anyhow!("{place}: not an entry of an event log, as `--record` writes them: {what}")
 }
 
-/// Feeds every event to an engine. Each identity starts a new engine, as after a restart of the agent.
+/// Feeds every event to an engine. Each entry with settings starts a new engine, as after a restart of the agent.
 fn replay(path: &Path) -> anyhow::Result<Outcome> {
     anyhow::ensure!(!path.is_dir(), "{} is a directory; name its files, one per node", path.display());
     let mut file = BufReader::new(File::open(path).with_context(|| format!("cannot read {}", path.display()))?);
@@ -120,8 +120,8 @@ fn replay(path: &Path) -> anyhow::Result<Outcome> {
             Err(error) => return Err(no_entry(&place(), &error)),
         };
         match (entry, &mut engine) {
-            (EventLogEntry::Identity(identity), engine) => *engine = Some(Engine::new(identity)),
-            (EventLogEntry::Step { .. }, None) => anyhow::bail!("{}: a step before the identity of its engine", place()),
+            (EventLogEntry::Settings(settings), engine) => *engine = Some(Engine::new(settings)),
+            (EventLogEntry::Step { .. }, None) => anyhow::bail!("{}: a step before the settings of its engine", place()),
             (EventLogEntry::Step { at, event, effects: then }, Some(engine)) => {
                 steps += 1;
                 let now = engine.handle(at, event.clone());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use prismesh::engine::Endpoint;
-use prismesh::engine::event::{AgentState, ApiserverState, HealthState, NodeReport, Observation, Role};
+use prismesh::engine::event::{AgentState, ApiserverState, HealthState, LocalHealth, Observation, Role};
 use prismesh::gossip::crypto::{DatagramCipher, DatagramKind, MAX_PLAINTEXT};
 use prismesh::gossip::{DEAD_MEMBER_GRACE, Gossip, Keyring, LocalState, Seeds, Settings};
 use prismesh::world::Datagram;
@@ -74,8 +74,8 @@ pub(crate) fn begin(live: &mut LiveCluster, node: &str, act: &Hostility) -> anyh
         }
         Hostility::Oversize => {
             let mut max = forged_endpoints(&attacker);
-            max.report =
-                all_down(&(0..u16::MAX / 64).map(|port| SocketAddr::new(own_addr.ip(), port)).collect::<Vec<_>>()).report;
+            max.health =
+                all_down(&(0..u16::MAX / 64).map(|port| SocketAddr::new(own_addr.ip(), port)).collect::<Vec<_>>()).health;
             tasks.spawn(attacker.clone().join_and_stay(0, max));
             tasks.spawn(attacker.send_garbage(targets, rng));
         }
@@ -134,7 +134,7 @@ fn forged_endpoints(attacker: &HostileMember) -> LocalState {
         role: Role::ControlPlane,
         agent: AgentState::Running,
         endpoints: vec![attacker.own_addr, unused],
-        report: NodeReport { apiserver: Some(ApiserverState::Ready), observations: Vec::new() },
+        health: LocalHealth { apiserver: Some(ApiserverState::Ready), observations: Vec::new() },
     }
 }
 
@@ -146,8 +146,8 @@ fn all_down(apiservers: &[SocketAddr]) -> LocalState {
         state: HealthState::Down,
         connections: 0,
     };
-    let report = NodeReport { apiserver: None, observations: apiservers.iter().map(down).collect() };
-    LocalState { role: Role::Worker, agent: AgentState::Running, endpoints: Vec::new(), report }
+    let health = LocalHealth { apiserver: None, observations: apiservers.iter().map(down).collect() };
+    LocalState { role: Role::Worker, agent: AgentState::Running, endpoints: Vec::new(), health }
 }
 
 impl HostileMember {
@@ -191,7 +191,7 @@ impl HostileMember {
             for state in [ApiserverState::Down, ApiserverState::Draining, ApiserverState::Ready] {
                 sleep(STORM_INTERVAL).await;
                 let mut published = forged_endpoints(&self);
-                published.report.apiserver = Some(state);
+                published.health.apiserver = Some(state);
                 gossip.publish(published, true);
             }
         }

@@ -42,9 +42,9 @@ fn replay(log: &Path) -> Result<BTreeSet<String>> {
     ensure!(text.ends_with('\n'), "the last line is incomplete");
     let mut lines = text.lines();
     let first = lines.next().context("a first line")?;
-    let EventLogEntry::Identity(identity) = serde_json::from_str(first)? else { bail!("no identity: {first}") };
-    ensure!(identity.name == "newcomer", "{identity:?}");
-    let mut engine = Engine::new(identity);
+    let EventLogEntry::Settings(settings) = serde_json::from_str(first)? else { bail!("no settings: {first}") };
+    ensure!(settings.name == "newcomer", "{settings:?}");
+    let mut engine = Engine::new(settings);
     let mut kinds = BTreeSet::new();
     for line in lines {
         let EventLogEntry::Step { at, event, .. } = serde_json::from_str(line)? else { bail!("no step: {line}") };

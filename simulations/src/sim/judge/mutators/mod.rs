@@ -283,7 +283,7 @@ pub(crate) const WITHOUT_PRIORS: Mutation = engine_mutation(
     "round trips and failures that other nodes measured are discarded",
     || {
         Box::new(Events(|event| match event {
-            Event::FailureReports { failing } => failing.clear(),
+            Event::FailingElsewhere { failing } => failing.clear(),
             Event::Priors(priors) => priors.clear(),
             _ => {}
         }))

@@ -10,7 +10,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use prismesh::engine::event::{ProbeOutcome, ProbeRequest, ProbeResult, Reverification, UnverifiedReason};
-use prismesh::engine::liveness::{PeerState, Unacknowledged};
+use prismesh::engine::liveness::{AckState, Unacknowledged};
 use prismesh::engine::{Endpoint, policy};
 use prismesh::world::connection_error::ConnectionError;
 use prismesh::world::{BoxFuture, Clock, Prober, Stream as _};
@@ -259,7 +259,7 @@ impl SimProber {
         measured.hello_bytes = u32::try_from(hello.len()).unwrap_or(u32::MAX);
         let mut read = Vec::new();
         let answer = timeout(order.limits.handshake, next_record(&mut stream, &mut read)).await;
-        let hangs = |peer: PeerState| peer.unacknowledged == Unacknowledged::Nothing && !peer.has_sent;
+        let hangs = |peer: AckState| peer.unacknowledged == Unacknowledged::Nothing && !peer.has_sent;
         let hung = || ProbeOutcome::HandshakeTimedOut { hung: stream.peer().is_none_or(hangs) };
         let (kind, content) = answer.map_err(|_| hung())?.map_err(|error| of_error(&error))?;
         let shown = wire::shown(&content).filter(|_| kind == wire::HANDSHAKE).ok_or(ProbeOutcome::NotTls)?;

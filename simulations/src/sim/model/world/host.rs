@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
 use prismesh::engine::event::{ProbeRequest, ProbeResult};
-use prismesh::engine::liveness::PeerState;
+use prismesh::engine::liveness::AckState;
 use prismesh::world::real::forward::forward;
 use prismesh::world::{
     BoxFuture, Clock, ConnectionStats, Datagram, DatagramSocket, Family, ForwardResult, Listener, Lookup, LookupCallback, Net,
@@ -224,7 +224,7 @@ impl Stream for SimStream {
         self.host.sim.core().reset_on_drop(self.conn, self.end);
     }
 
-    fn peer(&self) -> Option<PeerState> {
+    fn peer(&self) -> Option<AckState> {
         self.host.sim.core().peer(self.conn, self.end)
     }
 }

@@ -249,7 +249,7 @@ impl Node {
         // No agent here can read the records of a later build.
         let gossips = config.gossip.is_some() && !self.later_build;
         let agent = Agent::start(config, &world, sockets, max_connections, move |engine| {
-            let record = record.map(|record| record.begin(engine.identity()));
+            let record = record.map(|record| record.begin(engine.settings()));
             Box::new(ObservedEngine { engine, sim, machine, run, mutator, interval: Duration::ZERO, record })
         })?;
         agent.trust_changed(ca, None).await;

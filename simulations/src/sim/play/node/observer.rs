@@ -70,9 +70,9 @@ impl ObservedEngine {
                 Effect::Notice(Notice::HealthChanged { endpoint, to, .. }) => {
                     core.log.health_changes.push(HealthChange { at, machine: self.machine, endpoint: *endpoint, to: *to });
                 }
-                Effect::Publish { report, .. } => {
+                Effect::Publish { health, .. } => {
                     let published = core.log.own_apiserver.entry(self.run).or_default();
-                    if let Some(state) = report.apiserver.filter(|state| published.last().is_none_or(|(_, last)| last != state)) {
+                    if let Some(state) = health.apiserver.filter(|state| published.last().is_none_or(|(_, last)| last != state)) {
                         published.push((at, state));
                     }
                 }
@@ -87,7 +87,7 @@ fn gossip_input(event: &Event) -> Option<GossipInput> {
         Event::Record(record) => Some(GossipInput::Record(record.clone())),
         Event::NodeRemoved { node } => Some(GossipInput::Removal(*node)),
         Event::ClusterSize(nodes) => Some(GossipInput::ClusterSize(*nodes)),
-        Event::FailureReports { failing } => Some(GossipInput::Failing(failing.clone())),
+        Event::FailingElsewhere { failing } => Some(GossipInput::Failing(failing.clone())),
         _ => None,
     }
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use prismesh::agent::policy_engine::EventLogEntry;
-use prismesh::engine::{Effect, Event, Identity, Moment};
+use prismesh::engine::{Effect, EngineSettings, Event, Moment};
 
 use crate::sim::model::state::MachineId;
 
@@ -18,7 +18,7 @@ pub(crate) struct Recorder {
     files: Arc<Mutex<BTreeMap<MachineId, Recording>>>,
 }
 
-/// One node's log. When its agent is started again, the log continues with another identity.
+/// One node's log. When its agent is started again, the log continues with new settings.
 #[derive(Clone)]
 pub(crate) struct Recording(Arc<Mutex<Lines>>);
 
@@ -49,11 +49,11 @@ impl Recorder {
 
 impl Recording {
     /// A process of the agent begins. Earlier processes write nothing from now on.
-    pub(crate) fn begin(&self, identity: &Identity) -> StepWriter {
+    pub(crate) fn begin(&self, settings: &EngineSettings) -> StepWriter {
         let mut lines = self.lines();
         lines.processes += 1;
         let process = lines.processes;
-        lines.write(&EventLogEntry::Identity(identity.clone()));
+        lines.write(&EventLogEntry::Settings(settings.clone()));
         drop(lines);
         let recording = self.clone();
         Arc::new(move |at, event, effects| {

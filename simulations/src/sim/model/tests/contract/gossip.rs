@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::engine::event::{AgentState, NodeReport, Role};
+use prismesh::engine::event::{AgentState, LocalHealth, Role};
 use prismesh::gossip::{DEAD_MEMBER_GRACE, Gossip, INTERVAL, Keyring, LocalState, Seeds, Settings};
 use prismesh::world::real::{Files, RealDatagram, RealNet, SystemClock, SystemResolver};
 use prismesh::world::{Clock, World};
@@ -78,7 +78,7 @@ async fn traffic(places: Vec<Place>, span: Duration) -> Traffic {
             state_dir: place.state_dir,
         };
         let role = if control_plane { Role::ControlPlane } else { Role::Worker };
-        let say = LocalState { role, agent: AgentState::Running, endpoints, report: NodeReport::default() };
+        let say = LocalState { role, agent: AgentState::Running, endpoints, health: LocalHealth::default() };
         let (sender, mut heard) = mpsc::channel(64);
         let gossip = Gossip::start(&place.world, settings, say, sender);
         let listening = tokio::spawn(async move { while heard.recv().await.is_some() {} });

@@ -78,7 +78,7 @@ impl Core {
     }
 
     /// What the kernel knows of the peer (`TCP_INFO`). Keepalives fail only with the path, never by random loss.
-    pub(crate) fn peer(&self, id: ConnId, end: usize) -> Option<PeerState> {
+    pub(crate) fn peer(&self, id: ConnId, end: usize) -> Option<AckState> {
         let conn = self.tcp.conns.get(&id)?;
         let (this, flow) = (&conn.ends[end], &conn.flows[end]);
         let data = flow.retry.is_some();
@@ -101,7 +101,7 @@ impl Core {
             false if silent >= KEEPALIVE_UPSTREAM && conn.broken.is_some() => Unacknowledged::Keepalives,
             false => Unacknowledged::Nothing,
         };
-        Some(PeerState {
+        Some(AckState {
             unacknowledged,
             since_acknowledged: Duration::from_millis(silent),
             acknowledged_bytes: flow.delivered,
@@ -112,7 +112,7 @@ impl Core {
 
     /// The same while the window is closed: the kernel sends window probes at growing intervals, and a live peer acknowledges
     /// them.
-    fn behind_a_closed_window(&self, conn: &Conn, end: usize, closed: Ms) -> PeerState {
+    fn behind_a_closed_window(&self, conn: &Conn, end: usize, closed: Ms) -> AckState {
         let (mut at, mut gap) = (closed, WINDOW_PROBE_FIRST);
         let (mut acknowledged, mut unacknowledged) = (conn.ends[end].last_received.max(closed), 0);
         while at + gap <= self.now {
@@ -127,7 +127,7 @@ impl Core {
         if self.closed_windows_are_silent {
             acknowledged = closed;
         }
-        PeerState {
+        AckState {
             unacknowledged: if self.closed_windows_are_silent {
                 Unacknowledged::Data
             } else if unacknowledged > 0 {

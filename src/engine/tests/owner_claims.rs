@@ -6,7 +6,7 @@ use super::*;
 fn a_draining_report_applies_until_a_later_probe_answers_200() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(apiserver(1), Server::Status(503));
-    harness.owner_reports(1, ApiserverState::Draining);
+    harness.owner_claims(1, ApiserverState::Draining);
     assert_eq!(harness.state(apiserver(1)), HealthState::Draining, "at once");
     assert_eq!(harness.ranked().last(), Some(&apiserver(1)));
     harness.run_for(secs(20));
@@ -22,7 +22,7 @@ fn an_answer_to_an_earlier_probe_does_not_end_a_draining_report() {
     harness.set_round_trip(apiserver(1), ms(100));
     let since = harness.now;
     harness.run_until(secs(2), |harness| !harness.probes(apiserver(1), since).is_empty());
-    harness.owner_reports(1, ApiserverState::Draining);
+    harness.owner_claims(1, ApiserverState::Draining);
     harness.run_for(ms(101));
     assert_eq!(harness.state(apiserver(1)), HealthState::Draining);
 }
@@ -32,7 +32,7 @@ fn a_draining_report_applies_without_a_recent_answer() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::LocalError("no ports".into())));
     harness.run_for(secs(10));
-    harness.owner_reports(1, ApiserverState::Draining);
+    harness.owner_claims(1, ApiserverState::Draining);
     assert_eq!(harness.state(apiserver(1)), HealthState::Draining, "it still answers, so it is not suspect");
 }
 
@@ -41,10 +41,10 @@ fn without_readable_readiness_draining_ends_with_the_next_report() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(apiserver(1), Server::Status(401));
     harness.run_for(secs(3));
-    harness.owner_reports(1, ApiserverState::Draining);
+    harness.owner_claims(1, ApiserverState::Draining);
     harness.run_for(secs(60));
     assert_eq!(harness.state(apiserver(1)), HealthState::Draining, "a 401 does not tell the readiness");
-    harness.owner_reports(1, ApiserverState::Ready);
+    harness.owner_claims(1, ApiserverState::Ready);
     harness.run_for(longest_interval(1) + RTT);
     assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
 }
@@ -53,7 +53,7 @@ fn without_readable_readiness_draining_ends_with_the_next_report() {
 fn without_readable_readiness_draining_ends_with_the_record() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(apiserver(1), Server::Status(401));
-    harness.owner_reports(1, ApiserverState::Draining);
+    harness.owner_claims(1, ApiserverState::Draining);
     harness.run_for(secs(10));
     harness.handle(Event::RecordExpired(control_plane(1)));
     harness.run_for(longest_interval(1) + RTT);
@@ -83,7 +83,7 @@ fn a_node_inherits_no_report_from_the_one_that_had_its_address() {
 fn without_readable_readiness_any_later_answer_ends_a_down_report() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(apiserver(1), Server::Status(401));
-    harness.owner_reports(1, ApiserverState::Down);
+    harness.owner_claims(1, ApiserverState::Down);
     assert_eq!(harness.state(apiserver(1)), HealthState::Suspect);
     harness.run_for(longest_interval(1) + RTT);
     assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
@@ -93,7 +93,7 @@ fn without_readable_readiness_any_later_answer_ends_a_down_report() {
 fn a_down_report_makes_suspect_until_a_later_probe_answers_200() {
     let mut harness = Harness::with_apiservers(3, 1);
     let since = harness.now;
-    harness.owner_reports(1, ApiserverState::Down);
+    harness.owner_claims(1, ApiserverState::Down);
     assert_eq!(harness.state(apiserver(1)), HealthState::Suspect);
     harness.run_for(longest_interval(1) + RTT);
     assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Suspect, HealthState::Ready]);
@@ -127,13 +127,13 @@ fn a_reported_recovery_is_probed_within_the_periodic_interval() {
         harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
         harness.record(1, &[apiserver(1)]);
         harness.handle(Event::ClusterSize(3));
-        harness.others_report_failing(&[apiserver(1)]);
+        harness.failing_elsewhere(&[apiserver(1)]);
         harness.run_for(secs(1200));
         harness.set_server(apiserver(1), Server::Status(200));
         if by_other_nodes {
-            harness.others_report_failing(&[]);
+            harness.failing_elsewhere(&[]);
         } else {
-            harness.owner_reports(1, ApiserverState::Ready);
+            harness.owner_claims(1, ApiserverState::Ready);
         }
         harness.run_for(harness.engine.probe_interval() + policy::RECOVERY_GAP + ms(10));
         assert_eq!(harness.state(apiserver(1)), HealthState::Ready, "the backoff had reached 5 min");
@@ -143,10 +143,10 @@ fn a_reported_recovery_is_probed_within_the_periodic_interval() {
 #[test]
 fn the_first_report_after_a_restart_is_probed_within_the_interval() {
     let mut harness = Harness::worker(1);
-    harness.owner_reports(1, ApiserverState::Ready);
+    harness.owner_claims(1, ApiserverState::Ready);
     harness.run_for(secs(1200));
     harness.set_server(apiserver(1), Server::Status(200));
-    harness.owner_reports(1, ApiserverState::Ready);
+    harness.owner_claims(1, ApiserverState::Ready);
     harness.run_for(harness.engine.probe_interval() + policy::RECOVERY_GAP + ms(10));
     assert_eq!(harness.state(apiserver(1)), HealthState::Down, "a repeated report changes nothing");
     let record = harness.next_record(1, &[apiserver(1)]);
@@ -160,9 +160,9 @@ fn forged_reports_about_all_apiservers_last_for_one_probe() {
     let mut harness = Harness::with_connections(3, 1);
     let since = harness.now;
     for n in 1..=3 {
-        harness.owner_reports(n, ApiserverState::Down);
+        harness.owner_claims(n, ApiserverState::Down);
     }
-    harness.others_report_failing(&[1, 2, 3].map(apiserver));
+    harness.failing_elsewhere(&[1, 2, 3].map(apiserver));
     assert_eq!(harness.ranked().len(), 3, "all are still eligible");
     harness.run_for(longest_interval(1) + RTT);
     for n in 1..=3 {

@@ -7,9 +7,9 @@ fn reports_of_a_failure_do_not_outweigh_recent_answers() {
     let mut harness = Harness::with_apiservers(3, 1);
     let since = harness.now;
     for _ in 0..50 {
-        harness.others_report_failing(&[apiserver(1)]);
+        harness.failing_elsewhere(&[apiserver(1)]);
         harness.run_for(ms(100));
-        harness.others_report_failing(&[]);
+        harness.failing_elsewhere(&[]);
         harness.run_for(ms(100));
     }
     harness.assert_unchanged(since);
@@ -24,7 +24,7 @@ fn a_reported_failure_makes_suspect_without_a_recent_answer() {
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::LocalError("no ports".into())));
     harness.run_for(secs(40));
     assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
-    harness.others_report_failing(&[apiserver(1)]);
+    harness.failing_elsewhere(&[apiserver(1)]);
     assert_eq!(harness.state(apiserver(1)), HealthState::Suspect);
 }
 
@@ -35,7 +35,7 @@ fn a_reported_failure_is_confirmed_by_few_nodes_and_by_affected_ones() {
     for (n, name) in nodes.iter().enumerate() {
         for has_connections in [false, true] {
             let mut harness =
-                Harness::node(Identity { name: name.clone(), advertised: Vec::new(), has_gossip: false, seed: n as u64 });
+                Harness::node(EngineSettings { name: name.clone(), advertised: Vec::new(), has_gossip: false, seed: n as u64 });
             let endpoint = apiserver(99);
             harness.set_server(endpoint, Server::Status(200));
             harness.record(99, &[endpoint]);
@@ -49,7 +49,7 @@ fn a_reported_failure_is_confirmed_by_few_nodes_and_by_affected_ones() {
             harness.run_until(secs(4), |harness| !harness.probes(endpoint, before).is_empty());
             harness.run_for(ms(10));
             let since = harness.now;
-            harness.others_report_failing(&[endpoint]);
+            harness.failing_elsewhere(&[endpoint]);
             harness.run_for(ms(610));
             match harness.probes(endpoint, since).len() {
                 0 => assert!(!has_connections, "a node with connections confirms within N / 100 s"),
@@ -68,9 +68,9 @@ fn flapping_reports_prompt_one_probe_per_interval() {
         harness.run_for(secs(60));
         let since = harness.now;
         for _ in 0..600 {
-            harness.others_report_failing(&[apiserver(1)]);
+            harness.failing_elsewhere(&[apiserver(1)]);
             harness.run_for(ms(100));
-            harness.others_report_failing(&[]);
+            harness.failing_elsewhere(&[]);
             harness.run_for(ms(100));
         }
         let intervals = harness.now.since(since).as_secs_f64() / harness.engine.probe_interval().as_secs_f64();
@@ -91,9 +91,9 @@ fn flapping_reports_prompt_one_probe_of_an_unverified_endpoint() {
     harness.run_for(secs(1200));
     let since = harness.now;
     for _ in 0..300 {
-        harness.others_report_failing(&[apiserver(1)]);
+        harness.failing_elsewhere(&[apiserver(1)]);
         harness.run_for(ms(100));
-        harness.others_report_failing(&[]);
+        harness.failing_elsewhere(&[]);
         harness.run_for(ms(100));
     }
     let probes = harness.probes(apiserver(1), since);
@@ -103,10 +103,10 @@ fn flapping_reports_prompt_one_probe_of_an_unverified_endpoint() {
 #[test]
 fn a_repeated_report_prompts_no_probe() {
     let mut harness = Harness::with_connections(3, 1);
-    harness.others_report_failing(&[apiserver(1)]);
+    harness.failing_elsewhere(&[apiserver(1)]);
     harness.run_for(secs(60));
     let since = harness.now;
-    harness.others_report_failing(&[apiserver(1), apiserver(9)]);
+    harness.failing_elsewhere(&[apiserver(1), apiserver(9)]);
     harness.run_for(ms(50));
     assert!(harness.probes(apiserver(1), since).iter().all(|(_, request)| !request.fresh));
 }
