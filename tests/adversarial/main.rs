@@ -63,3 +63,11 @@ mod process {
     mod startup;
     mod systemd;
 }
+
+/// The lab itself, on which all other tests rely.
+mod harness {
+    mod network;
+    mod servers;
+}
+
+lab::server_entry_point!();

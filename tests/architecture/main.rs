@@ -197,13 +197,13 @@ fn commands_in_the_documentation_are_valid() {
 
 #[test]
 fn a_test_on_real_kubernetes_runs_each_shell_block_of_the_guides() {
-    let scripts: String = files("simulations/cluster", "sh").iter().map(|path| fs::read_to_string(path).unwrap()).collect();
+    let scripts: String = files("tests/cluster", "sh").iter().map(|path| fs::read_to_string(path).unwrap()).collect();
     let executed: HashSet<&str> = words(&scripts, "#-").collect();
     let mut findings = Vec::new();
     for page in pages() {
         let Some(guide) = page.path.trim_end_matches(".md").strip_prefix("docs/guides/") else { continue };
         for (line, anchor) in page.shell_blocks.iter().filter(|(_, anchor)| !executed.contains(&*format!("{guide}#{anchor}"))) {
-            findings.push(format!("{}:{line}: add `follow MACHINE {guide}#{anchor}` to simulations/cluster/tests", page.path));
+            findings.push(format!("{}:{line}: add `follow MACHINE {guide}#{anchor}` to tests/cluster/tests", page.path));
         }
     }
     assert_none(&findings);

@@ -8,9 +8,10 @@ use std::sync::LazyLock;
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-/// The source files of both crates.
+/// The source files of all crates, and of the tests with real processes.
 pub(crate) static SOURCES: LazyLock<Vec<Source>> = LazyLock::new(|| {
-    ["src", "simulations"].into_iter().flat_map(|folder| super::files(folder, "rs")).map(Source::read).collect()
+    let folders = ["src", "simulations", "tests/lab", "tests/adversarial", "tests/faults", "tests/differential", "tests/gossip"];
+    folders.into_iter().flat_map(|folder| super::files(folder, "rs")).map(Source::read).collect()
 });
 
 pub(crate) struct Source {

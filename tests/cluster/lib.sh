@@ -6,7 +6,7 @@ shopt -s inherit_errexit
 set -a
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-repository=${here%/simulations/cluster}
+repository=${here%/tests/cluster}
 PATH=$here:$PROGRAMS:$PATH
 KUBECONFIG=/run/shared/admin.conf
 KUBECACHEDIR=/run/kubectl
@@ -169,7 +169,7 @@ create_halves() {
     even=$(seq -s ' ' -f worker-%g 2 2 "$1")
     create_cluster "$(seq -f worker-%g "$1")"
     step "The kubelets of $even are pointed at prismesh"
-    cp "${BINARY:-$SIMULATIONS}" prismesh
+    cp "${PRISMESH_BINARY}" prismesh
     cp -r "$repository/docs/deploy/systemd" .
     ./prismesh keygen >keyring.cp
     ./prismesh key public keyring.cp >keyring.worker

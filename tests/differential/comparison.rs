@@ -15,7 +15,7 @@ const MARGIN_SHARE: u32 = 4;
 
 /// The result of comparing the clients of a pair.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Comparison {
+pub(crate) enum Comparison {
     /// Both exchanges ended as they would have without a fault.
     BothSurvived,
     BothFailed,
@@ -39,7 +39,7 @@ impl fmt::Display for Comparison {
     }
 }
 
-pub(super) fn compare(pair: &PairResult, outages: &[Outage]) -> Comparison {
+pub(crate) fn compare(pair: &PairResult, outages: &[Outage]) -> Comparison {
     let comparisons: Vec<Comparison> =
         pair.direct.iter().map(|(apiserver, direct)| compare_with(pair, *apiserver, direct, outages)).collect();
     // Where prismesh connected to no apiserver there is a direct client for each, and the worst comparison counts.

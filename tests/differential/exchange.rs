@@ -19,13 +19,13 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::kubernetes::CHANGING_WIDGET;
 use super::trial::{ApiserverKind, ClientKind};
-use crate::lab::apiserver::WATCH_INTERVAL;
-use crate::lab::client::Connection;
-use crate::lab::kubernetes::WIDGETS;
+use lab::apiserver::WATCH_INTERVAL;
+use lab::client::Connection;
+use lab::kubernetes::WIDGETS;
 
 const HOST: (&str, &str) = ("host", "kubernetes");
 /// Receive buffer of a client that reads slowly, in bytes.
-pub(super) const SMALL_RECEIVE_BUFFER: u32 = 16 * 1024;
+pub(crate) const SMALL_RECEIVE_BUFFER: u32 = 16 * 1024;
 const LIST_BYTES: u64 = 6_000_000;
 const UPLOAD_BYTES: u64 = 20_000_000;
 /// Real API servers accept 3 MiB at most.
@@ -39,7 +39,7 @@ const SLOW_READ_INTERVAL: Duration = Duration::from_millis(100);
 type Sender = http1::SendRequest<BoxBody<Bytes, Infallible>>;
 
 /// Performs the whole exchange. Returns a description of the result.
-pub(super) async fn run(
+pub(crate) async fn run(
     kind: ClientKind,
     apiservers: ApiserverKind,
     connection: Connection,

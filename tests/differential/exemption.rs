@@ -18,20 +18,20 @@ const EXIT_RECORDING_DELAY: Duration = Duration::from_millis(100);
 
 /// What really happened to an apiserver. Times are relative to the start of the trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Outage {
+pub(crate) struct Outage {
     /// Index of the apiserver.
-    pub apiserver: usize,
+    pub(crate) apiserver: usize,
     /// What happened.
-    pub kind: OutageKind,
+    pub(crate) kind: OutageKind,
     /// When it began.
-    pub from: Duration,
+    pub(crate) from: Duration,
     /// When it ended; [`None`] if it has not.
-    pub to: Option<Duration>,
+    pub(crate) to: Option<Duration>,
 }
 
 /// Kinds of outages that can justify a reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OutageKind {
+pub(crate) enum OutageKind {
     /// Packets are lost in one or both directions.
     PacketLoss,
     /// The process is suspended.
@@ -43,7 +43,7 @@ pub enum OutageKind {
 /// Why a reset counts as no difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Exemption {
+pub(crate) enum Exemption {
     /// Packets were lost for longer than tolerated.
     Silent,
     /// The process was suspended for longer than tolerated.
@@ -53,7 +53,7 @@ pub enum Exemption {
 }
 
 /// The exemption for a client that connected to this apiserver at `connected` and was reset at `reset`, if there is one.
-pub fn exemption(outages: &[Outage], apiserver: usize, connected: Duration, reset: Duration) -> Option<Exemption> {
+pub(crate) fn exemption(outages: &[Outage], apiserver: usize, connected: Duration, reset: Duration) -> Option<Exemption> {
     let of = |kind| outages.iter().filter(move |outage| outage.apiserver == apiserver && outage.kind == kind);
     if exit_after(outages, apiserver, connected).is_some_and(|exit| reset + EXIT_RECORDING_DELAY >= exit) {
         return Some(Exemption::Dead);
@@ -69,7 +69,7 @@ pub fn exemption(outages: &[Outage], apiserver: usize, connected: Duration, rese
 }
 
 /// When the process exited to which a connection made at `connected` leads.
-pub fn exit_after(outages: &[Outage], apiserver: usize, connected: Duration) -> Option<Duration> {
+pub(crate) fn exit_after(outages: &[Outage], apiserver: usize, connected: Duration) -> Option<Duration> {
     let exits = outages.iter().filter(|outage| outage.apiserver == apiserver && outage.kind == OutageKind::Exited);
     exits.map(|outage| outage.from).filter(|from| *from + EXIT_RECORDING_DELAY >= connected).min()
 }

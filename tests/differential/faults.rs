@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 use super::exemption::{Outage, OutageKind};
 use super::servers::{Server, Servers};
 use super::trial::{Fault, FaultKind};
-use crate::lab::netns::{Direction, PacketLoss};
-use crate::lab::process::Process;
+use lab::netns::{Direction, PacketLoss};
+use lab::process::Process;
 
 /// How often terminated processes are checked for their exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -21,10 +21,10 @@ const SHUTDOWN_TIME: Duration = Duration::from_secs(1);
 
 /// The outages so far. Clones share the record.
 #[derive(Clone, Default)]
-pub(super) struct OutageLog(Arc<Mutex<Vec<Outage>>>);
+pub(crate) struct OutageLog(Arc<Mutex<Vec<Outage>>>);
 
 impl OutageLog {
-    pub(super) fn outages(&self) -> Vec<Outage> {
+    pub(crate) fn outages(&self) -> Vec<Outage> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -43,7 +43,7 @@ impl OutageLog {
 }
 
 /// Injects all faults. Then waits for terminated processes to exit, until `done` is cancelled.
-pub(super) async fn inject(
+pub(crate) async fn inject(
     faults: &[Fault],
     servers: &mut Servers,
     began: Instant,

@@ -7,12 +7,12 @@ use anyhow::{Context, Result};
 use tokio::task::JoinHandle;
 
 use super::servers::Servers;
-use crate::lab::client::Client;
-use crate::lab::kubernetes::{self, WIDGETS, create_widget, update_widget, wait_until_served};
-use crate::lab::process::{Process, ProcessSpec};
+use lab::client::Client;
+use lab::kubernetes::{self, WIDGETS, create_widget, update_widget, wait_until_served};
+use lab::process::{Process, ProcessSpec};
 
 /// Name of the widget that changes all the time.
-pub(super) const CHANGING_WIDGET: &str = "changing";
+pub(crate) const CHANGING_WIDGET: &str = "changing";
 /// Number and size of the widgets that make a list large.
 const LARGE_WIDGETS: usize = 60;
 const LARGE_WIDGET_BYTES: usize = 100_000;
@@ -22,13 +22,13 @@ const ETCD_START_TIMEOUT: Duration = Duration::from_secs(30);
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Real API servers on one etcd, and a client that changes a widget.
-pub(super) struct KubernetesServers {
-    pub(super) servers: Servers,
+pub(crate) struct KubernetesServers {
+    pub(crate) servers: Servers,
     writer: JoinHandle<()>,
 }
 
 impl KubernetesServers {
-    pub(super) async fn start(program: &Path) -> Result<KubernetesServers> {
+    pub(crate) async fn start(program: &Path) -> Result<KubernetesServers> {
         let mut servers = Servers::prepare(program)?;
         let etcd = servers.subnet.addr(ETCD_HOST, ETCD_PORT);
         let args = kubernetes::etcd_args(etcd, &servers.dir().join("etcd"));

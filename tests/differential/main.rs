@@ -9,124 +9,89 @@
 //! The test assumes nothing about the agent's policy except the limits that prismesh promises.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use clap::Parser;
 use tokio::time::Instant;
 
-use crate::lab::kubernetes::Build;
-use crate::lab::netns::{self, Namespace};
-use crate::span;
 use kubernetes::KubernetesServers;
+use lab::kubernetes::Build;
+use lab::netns;
+use lab::span;
 use report::{Report, print};
 use servers::{AgentProgram, Servers};
 use trial::{ApiserverKind, Capabilities, Trial};
 
 mod comparison;
 mod exchange;
-pub mod exemption;
+mod exemption;
 mod faults;
 mod kubernetes;
 mod pair;
 mod report;
 mod runner;
 mod servers;
-pub mod trial;
+mod trial;
 
 /// The longest duration of a trial. No trial starts later than this before the end of the run.
 const MAX_TRIAL_DURATION: Duration = Duration::from_secs(45);
 
-/// Command line of `simulations differential`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Options {
+/// The options in the environment variable `PRISMESH_DIFFERENTIAL`.
+#[derive(Parser)]
+#[command(no_binary_name = true)]
+pub(crate) struct Options {
     /// Duration of the run: 2m, 10m, 1h
     #[arg(long = "for", default_value = "2m", value_name = "SPAN", value_parser = span::parse)]
-    pub duration_ms: u64,
+    pub(crate) duration_ms: u64,
     /// Determines all trials; random by default
     #[arg(long, value_name = "S")]
-    pub seed: Option<u64>,
+    pub(crate) seed: Option<u64>,
     /// Run only this trial of the seed
     #[arg(long, value_name = "N")]
-    pub trial: Option<u64>,
+    pub(crate) trial: Option<u64>,
     /// Write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
-    pub json: Option<PathBuf>,
+    pub(crate) json: Option<PathBuf>,
     /// Test this prismesh executable instead of this build
     #[arg(long, value_name = "PROGRAM")]
-    pub agent: Option<PathBuf>,
+    pub(crate) agent: Option<PathBuf>,
     /// Number of trials that run at the same time with the lab's own apiservers
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=16))]
-    pub lanes: u8,
+    pub(crate) lanes: u8,
     /// Run no trials with real API servers
     #[arg(long)]
-    pub lab_only: bool,
-    /// Program with the real API servers, if it is built already
-    #[arg(long, hide = true, value_name = "PROGRAM")]
-    pub kubernetes_program: Option<PathBuf>,
+    pub(crate) lab_only: bool,
 }
 
-/// Runs the test. Exit codes: 0 no pair differs; 1 one does; 2 the test could not run.
-pub fn main(options: &Options) -> ExitCode {
-    match start(options) {
-        Ok(code) => code,
-        Err(error) => {
-            print(&format!("the differential test was aborted: {error:#}"));
-            ExitCode::from(2)
-        }
-    }
-}
+lab::server_entry_point!();
 
-fn start(options: &Options) -> Result<ExitCode> {
+#[test]
+#[ignore = "takes two minutes, or as long as PRISMESH_DIFFERENTIAL says"]
+fn clients_survive_with_prismesh_what_they_survive_without() -> Result<()> {
+    let line = std::env::var("PRISMESH_DIFFERENTIAL").unwrap_or_default();
+    let options = Options::try_parse_from(line.split_whitespace())?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let mut options = options.clone();
-    let seed = *options.seed.get_or_insert_with(|| rand::random_range(1..1_000_000));
-    // Built outside the namespace, because Go may have to download modules.
-    if !options.lab_only && options.kubernetes_program.is_none() && !netns::is_inside() {
-        match runtime.block_on(crate::lab::kubernetes::build())? {
-            Build::Program(program) => options.kubernetes_program = Some(program),
-            Build::Unavailable(reason) => print(&format!("SKIPPED: trials with real API servers. {reason}")),
-        }
-    }
-    let packet_loss = match netns::run_inside(options.args())? {
-        Namespace::Inside => true,
-        Namespace::Exited(code) => return Ok(code),
-        Namespace::Unavailable(reason) => {
+    let build =
+        if options.lab_only { Build::Unavailable("--lab-only".into()) } else { runtime.block_on(lab::kubernetes::build())? };
+    let packet_loss = match netns::unavailable()? {
+        None if !netns::run_long_test_inside(clients_survive_with_prismesh_what_they_survive_without)? => return Ok(()),
+        None => true,
+        Some(reason) => {
             print(&format!("SKIPPED: faults that drop packets. {reason}"));
             false
         }
     };
-    let capabilities = Capabilities { packet_loss, kubernetes: !options.lab_only && options.kubernetes_program.is_some() };
-    // Dropping the run ends all its processes.
-    runtime.block_on(async {
-        tokio::select! {
-            result = run(&options, seed, capabilities) => result,
-            _ = tokio::signal::ctrl_c() => Ok(ExitCode::from(130)),
+    let kubernetes = match build {
+        Build::Program(program) => Some(program),
+        Build::Unavailable(reason) => {
+            print(&format!("SKIPPED: trials with real API servers. {reason}"));
+            None
         }
-    })
-}
-
-impl Options {
-    /// The command line that sets these options.
-    fn args(&self) -> Vec<OsString> {
-        let mut args: Vec<OsString> = vec!["differential".into()];
-        let mut flag =
-            |name: &str, value: Option<OsString>| args.extend(value.into_iter().flat_map(|value| [name.into(), value]));
-        flag("--for", Some(self.duration_ms.to_string().into()));
-        flag("--seed", self.seed.map(|seed| seed.to_string().into()));
-        flag("--trial", self.trial.map(|trial| trial.to_string().into()));
-        flag("--json", self.json.clone().map(OsString::from));
-        flag("--agent", self.agent.clone().map(OsString::from));
-        flag("--lanes", Some(self.lanes.to_string().into()));
-        flag("--kubernetes-program", self.kubernetes_program.clone().map(OsString::from));
-        if self.lab_only {
-            args.push("--lab-only".into());
-        }
-        args
-    }
+    };
+    runtime.block_on(run(&options, packet_loss, kubernetes.as_deref()))
 }
 
 /// Hands out the trials of the run.
@@ -155,12 +120,13 @@ impl Queue {
     }
 }
 
-async fn run(options: &Options, seed: u64, capabilities: Capabilities) -> Result<ExitCode> {
-    let this_program = std::env::current_exe().context("cannot find this executable")?;
-    let agent = match &options.agent {
-        Some(program) => AgentProgram { program: program.clone(), args: vec!["run".into()] },
-        None => AgentProgram { program: this_program.clone(), args: vec!["agent".into(), "run".into()] },
-    };
+/// `kubernetes` is the program that runs real API servers.
+async fn run(options: &Options, packet_loss: bool, kubernetes: Option<&Path>) -> Result<()> {
+    let seed = options.seed.unwrap_or_else(|| rand::random_range(1..1_000_000));
+    let capabilities = Capabilities { packet_loss, kubernetes: kubernetes.is_some() };
+    let this_program = lab::programs::this_program();
+    let agent =
+        AgentProgram { program: options.agent.clone().map_or_else(lab::programs::prismesh, Ok)?, args: vec!["run".into()] };
     let queue = Queue {
         seed,
         capabilities,
@@ -172,9 +138,9 @@ async fn run(options: &Options, seed: u64, capabilities: Capabilities) -> Result
     print(&format!("seed {seed}: --seed {seed} repeats the trials, --seed {seed} --trial N one of them"));
     let lab = (0..options.lanes).map(|_| run_lab_trials(&queue, &this_program, &agent, &report));
     let kubernetes = async {
-        match &options.kubernetes_program {
-            Some(servers) if capabilities.kubernetes => run_kubernetes_trials(&queue, servers, &agent, &report).await,
-            _ => Ok(()),
+        match kubernetes {
+            Some(servers) => run_kubernetes_trials(&queue, servers, &agent, &report).await,
+            None => Ok(()),
         }
     };
     futures_util::future::try_join(futures_util::future::try_join_all(lab), kubernetes).await?;
@@ -183,7 +149,8 @@ async fn run(options: &Options, seed: u64, capabilities: Capabilities) -> Result
     if let Some(file) = &options.json {
         std::fs::write(file, serde_json::to_vec_pretty(&report)?).with_context(|| format!("cannot write {}", file.display()))?;
     }
-    Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    ensure!(report.passed(), "the reasons are above");
+    Ok(())
 }
 
 /// Runs one trial after another, each with new apiservers.

@@ -14,53 +14,53 @@ use super::exchange::{self, SMALL_RECEIVE_BUFFER};
 use super::exemption::exemption;
 use super::faults::OutageLog;
 use super::trial::{ApiserverKind, ClientKind, Pair};
-use crate::lab::client::{Client, Connection};
-use crate::lab::status::admin_page;
+use lab::client::{Client, Connection};
+use lab::status::admin_page;
 
 /// client-go gives up a connection or a TLS handshake after this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a pair has to know about its trial.
 #[derive(Clone)]
-pub(super) struct TrialContext {
-    pub(super) apiservers: ApiserverKind,
-    pub(super) began: Instant,
+pub(crate) struct TrialContext {
+    pub(crate) apiservers: ApiserverKind,
+    pub(crate) began: Instant,
     /// Clients that have not ended by then have failed.
-    pub(super) deadline: Duration,
-    pub(super) proxied: Client,
+    pub(crate) deadline: Duration,
+    pub(crate) proxied: Client,
     /// A client for each apiserver.
-    pub(super) direct: Vec<Client>,
+    pub(crate) direct: Vec<Client>,
     /// The certificate of each apiserver.
-    pub(super) certificates: Vec<rustls::pki_types::CertificateDer<'static>>,
-    pub(super) admin: SocketAddr,
-    pub(super) outages: OutageLog,
+    pub(crate) certificates: Vec<rustls::pki_types::CertificateDer<'static>>,
+    pub(crate) admin: SocketAddr,
+    pub(crate) outages: OutageLog,
 }
 
 /// How a client ended.
 #[derive(Clone, Debug)]
-pub(super) struct ClientResult {
+pub(crate) struct ClientResult {
     /// Its own address, if it was connected.
-    pub(super) local: Option<SocketAddr>,
+    pub(crate) local: Option<SocketAddr>,
     /// When it ended, after the start of the trial.
-    pub(super) at: Duration,
-    pub(super) result: Result<String, String>,
+    pub(crate) at: Duration,
+    pub(crate) result: Result<String, String>,
 }
 
 /// How both clients of a pair ended.
 #[derive(Clone, Debug)]
-pub(super) struct PairResult {
-    pub(super) pair: Pair,
+pub(crate) struct PairResult {
+    pub(crate) pair: Pair,
     /// When both started to connect.
-    pub(super) connected: Duration,
-    pub(super) proxied: ClientResult,
+    pub(crate) connected: Duration,
+    pub(crate) proxied: ClientResult,
     /// The direct client of the apiserver that prismesh chose, or of each apiserver if it chose none.
-    pub(super) direct: Vec<(usize, ClientResult)>,
+    pub(crate) direct: Vec<(usize, ClientResult)>,
     /// Sockets and agent at the moment when the client of prismesh had failed.
-    pub(super) diagnostics: Option<String>,
+    pub(crate) diagnostics: Option<String>,
 }
 
 /// Runs both clients to their end.
-pub(super) async fn run(pair: Pair, context: TrialContext) -> PairResult {
+pub(crate) async fn run(pair: Pair, context: TrialContext) -> PairResult {
     sleep_until(context.began + pair.start).await;
     let connected = context.began.elapsed();
     let connecting: Vec<JoinHandle<Result<Connection>>> =

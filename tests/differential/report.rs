@@ -17,7 +17,7 @@ const MAX_STALL: Duration = Duration::from_secs(1);
 /// Lines of the agent's log that are shown with a difference.
 const LOG_LINES: usize = 60;
 
-pub(super) fn print(text: &str) {
+pub(crate) fn print(text: &str) {
     use std::io::Write as _;
     let _ = writeln!(std::io::stdout(), "{text}");
 }
@@ -35,7 +35,7 @@ struct Counts {
 
 /// The results of all trials.
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub(crate) struct Report {
     seed: u64,
     /// Number of trials that were evaluated.
     trials: BTreeMap<ApiserverKind, u64>,
@@ -51,7 +51,7 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) fn new(seed: u64) -> Report {
+    pub(crate) fn new(seed: u64) -> Report {
         Report {
             seed,
             trials: BTreeMap::new(),
@@ -63,7 +63,7 @@ impl Report {
         }
     }
 
-    pub(super) fn passed(&self) -> bool {
+    pub(crate) fn passed(&self) -> bool {
         self.differences.is_empty() && !self.kinds.is_empty() && self.not_evaluated <= self.evaluated()
     }
 
@@ -72,7 +72,7 @@ impl Report {
     }
 
     /// Adds the results of a trial, and returns a description of them.
-    pub(super) fn add(&mut self, result: &TrialResult) -> String {
+    pub(crate) fn add(&mut self, result: &TrialResult) -> String {
         let mut text = summarise(result);
         if result.longest_stall > MAX_STALL {
             self.not_evaluated += 1;
@@ -136,7 +136,7 @@ impl Report {
     }
 
     /// The table that is printed at the end.
-    pub(super) fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let trials: Vec<String> = self.trials.iter().map(|(apiservers, count)| format!("{count} {apiservers}")).collect();
         let mut text = format!(
             "\nseed {}: {} trials ({}), {} of them with exemptions; {} more were not evaluated, because this machine was \

@@ -20,18 +20,18 @@ const FINAL_TIMEOUT: Duration = Duration::from_secs(30);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The results of a trial.
-pub(super) struct TrialResult {
-    pub(super) trial: Trial,
-    pub(super) pairs: Vec<(PairResult, Comparison)>,
-    pub(super) outages: Vec<Outage>,
+pub(crate) struct TrialResult {
+    pub(crate) trial: Trial,
+    pub(crate) pairs: Vec<(PairResult, Comparison)>,
+    pub(crate) outages: Vec<Outage>,
     /// An exit or a panic of the agent.
-    pub(super) agent_error: Option<String>,
-    pub(super) agent_log: String,
+    pub(crate) agent_error: Option<String>,
+    pub(crate) agent_log: String,
     /// The longest time for which this process was not scheduled.
-    pub(super) longest_stall: Duration,
+    pub(crate) longest_stall: Duration,
 }
 
-pub(super) async fn run(trial: Trial, servers: &mut Servers, program: &AgentProgram) -> Result<TrialResult> {
+pub(crate) async fn run(trial: Trial, servers: &mut Servers, program: &AgentProgram) -> Result<TrialResult> {
     let mut agent = servers.start_agent(program, trial.number).await?;
     let outages = OutageLog::default();
     let began = Instant::now();

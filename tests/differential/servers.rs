@@ -12,14 +12,14 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::trial::APISERVERS;
-use crate::lab::apiserver::Options;
-use crate::lab::behaviour::Behaviour;
-use crate::lab::ca::{Ca, CertificateFiles};
-use crate::lab::client::Client;
-use crate::lab::cluster::{ADMIN_PORT, APISERVER_PORT, PROXY_PORT};
-use crate::lab::process::{Process, ProcessSpec};
-use crate::lab::status::Status;
-use crate::lab::subnet::Subnet;
+use lab::apiserver::Options;
+use lab::behaviour::Behaviour;
+use lab::ca::{Ca, CertificateFiles};
+use lab::client::Client;
+use lab::cluster::{ADMIN_PORT, APISERVER_PORT, PROXY_PORT};
+use lab::process::{Process, ProcessSpec};
+use lab::status::Status;
+use lab::subnet::Subnet;
 
 const FIRST_APISERVER_HOST: u8 = 11;
 const AGENT_HOST: u8 = 31;
@@ -30,22 +30,22 @@ const APISERVER_START_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An apiserver.
-pub(super) struct Server {
-    pub(super) name: String,
-    pub(super) addr: SocketAddr,
-    pub(super) options: Options,
-    pub(super) certificate: CertificateDer<'static>,
-    pub(super) program: PathBuf,
-    pub(super) args: Vec<OsString>,
+pub(crate) struct Server {
+    pub(crate) name: String,
+    pub(crate) addr: SocketAddr,
+    pub(crate) options: Options,
+    pub(crate) certificate: CertificateDer<'static>,
+    pub(crate) program: PathBuf,
+    pub(crate) args: Vec<OsString>,
     dir: PathBuf,
-    pub(super) process: Option<Process>,
+    pub(crate) process: Option<Process>,
     terminated: bool,
     behaviour: Behaviour,
 }
 
 impl Server {
     /// Starts the process without waiting for it.
-    pub(super) fn start(&mut self) -> Result<()> {
+    pub(crate) fn start(&mut self) -> Result<()> {
         let (name, program, args) = (self.name.clone(), self.program.clone(), self.args.clone());
         self.process = Some(Process::start(ProcessSpec { name, program, args, dir: self.dir.clone(), socket: None })?);
         self.behaviour = Behaviour::default();
@@ -54,13 +54,13 @@ impl Server {
     }
 
     /// Sends SIGTERM. The process exits when its pending requests are done.
-    pub(super) fn terminate(&mut self) {
+    pub(crate) fn terminate(&mut self) {
         self.terminated = true;
         let _ = self.process.as_mut().map(Process::terminate);
     }
 
     /// Changes the behaviour of the process, if it runs.
-    pub(super) fn change(&mut self, change: impl FnOnce(&mut Behaviour)) -> Result<()> {
+    pub(crate) fn change(&mut self, change: impl FnOnce(&mut Behaviour)) -> Result<()> {
         change(&mut self.behaviour);
         let line = serde_json::to_string(&self.behaviour)?;
         if let Some(process) = &mut self.process {
@@ -71,20 +71,20 @@ impl Server {
 }
 
 /// The apiservers with their files and addresses.
-pub(super) struct Servers {
-    pub(super) all: Vec<Server>,
-    pub(super) ca: Ca,
+pub(crate) struct Servers {
+    pub(crate) all: Vec<Server>,
+    pub(crate) ca: Ca,
     /// The certificate of clients, where the apiservers ask for one.
-    pub(super) client_certificate: Option<CertificateFiles>,
-    pub(super) etcd: Option<Process>,
-    pub(super) subnet: Subnet,
+    pub(crate) client_certificate: Option<CertificateFiles>,
+    pub(crate) etcd: Option<Process>,
+    pub(crate) subnet: Subnet,
     // Dropped last, after the processes that write there.
     dir: TempDir,
 }
 
 impl Servers {
     /// Starts apiservers of the lab, and waits until they are ready.
-    pub(super) async fn start_lab(program: &Path) -> Result<Servers> {
+    pub(crate) async fn start_lab(program: &Path) -> Result<Servers> {
         let mut servers = Servers::prepare(program)?;
         for server in &mut servers.all {
             server.start()?;
@@ -96,7 +96,7 @@ impl Servers {
     }
 
     /// Apiservers of the lab that are not started.
-    pub(super) fn prepare(program: &Path) -> Result<Servers> {
+    pub(crate) fn prepare(program: &Path) -> Result<Servers> {
         let dir = tempfile::Builder::new().prefix("prismesh-differential-").tempdir()?;
         let (ca, subnet) = (Ca::create(dir.path(), "ca")?, Subnet::claim()?);
         let mut servers = Servers { all: Vec::new(), ca, client_certificate: None, etcd: None, subnet, dir };
@@ -123,12 +123,12 @@ impl Servers {
     }
 
     /// Directory of their files.
-    pub(super) fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         self.dir.path()
     }
 
     /// Starts every apiserver that has exited or was terminated, and waits until all are ready.
-    pub(super) async fn restore(&mut self) -> Result<()> {
+    pub(crate) async fn restore(&mut self) -> Result<()> {
         for server in &mut self.all {
             let running = server.process.as_mut().is_some_and(|process| process.exit_status().is_none());
             if !running || server.terminated {
@@ -148,12 +148,12 @@ impl Servers {
     }
 
     /// A client of an apiserver or of an agent.
-    pub(super) fn client(&self, addr: SocketAddr) -> Result<Client> {
+    pub(crate) fn client(&self, addr: SocketAddr) -> Result<Client> {
         Client::new(addr, "/", &self.ca.cert_file(), self.client_certificate.as_ref())
     }
 
     /// Starts an agent that is configured with all apiservers, and waits until it considers them ready.
-    pub(super) async fn start_agent(&self, program: &AgentProgram, number: u64) -> Result<Agent> {
+    pub(crate) async fn start_agent(&self, program: &AgentProgram, number: u64) -> Result<Agent> {
         let (proxy, admin) = (self.subnet.addr(AGENT_HOST, PROXY_PORT), self.subnet.addr(AGENT_HOST, ADMIN_PORT));
         let name = format!("agent-{number}");
         let mut args = program.args.clone();
@@ -177,17 +177,17 @@ impl Servers {
 
 /// How to start an agent.
 #[derive(Clone, Debug)]
-pub(super) struct AgentProgram {
-    pub(super) program: PathBuf,
+pub(crate) struct AgentProgram {
+    pub(crate) program: PathBuf,
     /// The arguments before the flags.
-    pub(super) args: Vec<OsString>,
+    pub(crate) args: Vec<OsString>,
 }
 
 /// A running agent.
-pub(super) struct Agent {
+pub(crate) struct Agent {
     process: Process,
-    pub(super) proxy: SocketAddr,
-    pub(super) admin: SocketAddr,
+    pub(crate) proxy: SocketAddr,
+    pub(crate) admin: SocketAddr,
     log: PathBuf,
 }
 
@@ -208,12 +208,12 @@ impl Agent {
     }
 
     /// Everything that it has logged.
-    pub(super) fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
     /// An exit or a panic of the agent, which is an error whatever its clients saw.
-    pub(super) fn error(&mut self) -> Option<String> {
+    pub(crate) fn error(&mut self) -> Option<String> {
         if let Some(status) = self.process.unexpected_exit() {
             return Some(format!("the agent exited ({status}):\n{}", self.process.output()));
         }

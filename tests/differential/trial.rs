@@ -9,10 +9,10 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};
 use serde::Serialize;
 
-use crate::lab::netns::Direction;
+use lab::netns::Direction;
 
 /// Number of apiservers.
-pub const APISERVERS: usize = 3;
+pub(crate) const APISERVERS: usize = 3;
 /// When faults start, in milliseconds after the start of the trial.
 const FAULT_START_MS: RangeInclusive<u64> = 1_000..=14_000;
 const FAULTS_PER_TRIAL: RangeInclusive<usize> = 2..=6;
@@ -26,7 +26,7 @@ const FAULT_ATTEMPTS: usize = 20;
 /// The apiservers of a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ApiserverKind {
+pub(crate) enum ApiserverKind {
     /// The lab's own.
     Lab,
     /// Real Kubernetes API servers.
@@ -45,7 +45,7 @@ impl fmt::Display for ApiserverKind {
 /// What both clients of a pair do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ClientKind {
+pub(crate) enum ClientKind {
     /// A watch without events.
     QuietWatch,
     /// A watch with five events per second.
@@ -95,18 +95,18 @@ impl fmt::Display for ClientKind {
 
 /// Two clients that do the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pair {
+pub(crate) struct Pair {
     /// What they do.
-    pub kind: ClientKind,
+    pub(crate) kind: ClientKind,
     /// When they connect, after the start of the trial.
-    pub start: Duration,
+    pub(crate) start: Duration,
     /// How long their exchange takes without faults.
-    pub duration: Duration,
+    pub(crate) duration: Duration,
 }
 
 /// What fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum FaultKind {
+pub(crate) enum FaultKind {
     /// The process is suspended (SIGSTOP).
     Suspended,
     /// The process is killed, and started again at the end of the fault.
@@ -170,15 +170,15 @@ impl FaultKind {
 
 /// A fault of one or more apiservers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub(crate) struct Fault {
     /// What fails.
-    pub kind: FaultKind,
+    pub(crate) kind: FaultKind,
     /// Indices of the apiservers.
-    pub apiservers: Vec<usize>,
+    pub(crate) apiservers: Vec<usize>,
     /// When it starts, after the start of the trial.
-    pub start: Duration,
+    pub(crate) start: Duration,
     /// How long it lasts.
-    pub duration: Duration,
+    pub(crate) duration: Duration,
 }
 
 impl fmt::Display for Fault {
@@ -191,29 +191,29 @@ impl fmt::Display for Fault {
 
 /// The clients and faults of a trial.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trial {
+pub(crate) struct Trial {
     /// Its number, from 0.
-    pub number: u64,
+    pub(crate) number: u64,
     /// Its apiservers.
-    pub apiservers: ApiserverKind,
+    pub(crate) apiservers: ApiserverKind,
     /// Its clients.
-    pub pairs: Vec<Pair>,
+    pub(crate) pairs: Vec<Pair>,
     /// Its faults, in the order of their start.
-    pub faults: Vec<Fault>,
+    pub(crate) faults: Vec<Fault>,
 }
 
 /// What this machine supports.
 #[derive(Clone, Copy, Debug)]
-pub struct Capabilities {
+pub(crate) struct Capabilities {
     /// Packets can be dropped.
-    pub packet_loss: bool,
+    pub(crate) packet_loss: bool,
     /// Real API servers can be started.
-    pub kubernetes: bool,
+    pub(crate) kubernetes: bool,
 }
 
 impl Trial {
     /// The trial of this seed and number. On the same machine it is always the same one.
-    pub fn draw(seed: u64, number: u64, capabilities: Capabilities) -> Trial {
+    pub(crate) fn draw(seed: u64, number: u64, capabilities: Capabilities) -> Trial {
         // Neighbouring seeds must not share their trials.
         let mut random = StdRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(number));
         // Drawn even if there are no real API servers, so that other draws depend as little as possible on the machine.
@@ -238,7 +238,7 @@ impl Trial {
     }
 
     /// The end of the last fault.
-    pub fn faults_end(&self) -> Duration {
+    pub(crate) fn faults_end(&self) -> Duration {
         self.faults.iter().map(|fault| fault.start + fault.duration).max().unwrap_or_default()
     }
 }

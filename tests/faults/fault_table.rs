@@ -3,14 +3,14 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
+use lab::cluster::{Cluster, ClusterConfig};
+use lab::netns::{self, Blackhole};
+use lab::request_log::Request;
+use lab::testing::{millis, secs};
 use prismesh::engine::policy::SLOW_START;
-use simulations::lab::cluster::{Cluster, ClusterConfig};
-use simulations::lab::netns::{self, Blackhole};
-use simulations::lab::request_log::Request;
-use simulations::lab::testing::{millis, secs};
 
 use crate::checks::{Checks, allowed, check_guarantee, lock_machine, strict_or_ordinary};
-use crate::loaded_cluster::{LoadedCluster, NOT_LATE, program};
+use crate::loaded_cluster::{LoadedCluster, NOT_LATE};
 
 /// Limit for reactions that need only the kernel: it reports a closed connection.
 const IMMEDIATELY: Duration = millis(500);
@@ -255,7 +255,7 @@ fn a_recovered_apiserver_is_used_again_and_not_overloaded() {
 fn an_agent_restart_with_an_inherited_socket_fails_no_request() {
     check_guarantee("a worker's agent restarts with an inherited socket", async |checks| {
         let worker = 4;
-        let mut cluster = Cluster::prepare(ClusterConfig::new(program()))?;
+        let mut cluster = Cluster::prepare(ClusterConfig::default())?;
         let socket = TcpListener::bind(cluster.nodes[worker].proxy())?;
         cluster.start_servers().await?;
         for node in 0..cluster.nodes.len() {

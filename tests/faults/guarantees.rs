@@ -5,20 +5,19 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use simulations::lab::apiserver::bulk_byte;
-use simulations::lab::ca::Ca;
-use simulations::lab::client::Client;
-use simulations::lab::cluster::{Apiserver, Cluster, ClusterConfig, Node};
-use simulations::lab::testing::{millis, secs, wait_until};
+use lab::apiserver::bulk_byte;
+use lab::ca::Ca;
+use lab::client::Client;
+use lab::cluster::{Apiserver, Cluster, ClusterConfig, Node};
+use lab::testing::{millis, secs, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
 use crate::checks::{Checks, allowed, check_guarantee, is_strict, strict_or_ordinary};
-use crate::loaded_cluster::program;
 
 /// A cluster whose agents are not configured with the load balancer: they know the apiservers only by gossip.
 fn without_load_balancer() -> ClusterConfig {
-    ClusterConfig { load_balancer: false, ..ClusterConfig::new(program()) }
+    ClusterConfig { load_balancer: false, ..ClusterConfig::default() }
 }
 
 /// The endpoints that a node knows.
@@ -87,7 +86,7 @@ fn the_new_address_of_a_control_plane_node_replaces_the_old_one() {
         sleep(secs(2)).await;
         let options = cluster.apiserver_options("api-3-moved", new_host)?;
         let new = options.listen;
-        cluster.apiservers[moved] = Apiserver::new(&program(), &options);
+        cluster.apiservers[moved] = Apiserver::new(&options);
         cluster.start_apiserver(moved)?;
         cluster.wait_for_apiserver(moved).await?;
         cluster.nodes[moved].ip = cluster.subnet().ip(new_host + 1);
@@ -146,7 +145,7 @@ async fn add_control_plane(cluster: &mut Cluster, of_another_ca: bool) -> Result
         options.certificate = Ca::create(cluster.dir(), "other-ca")?.server_certificate("added", &[options.listen.ip()])?;
     }
     options.log_client_hellos = true;
-    cluster.apiservers.push(Apiserver::new(&program(), &options));
+    cluster.apiservers.push(Apiserver::new(&options));
     let index = cluster.apiservers.len() - 1;
     cluster.start_apiserver(index)?;
     cluster.apiservers[index].process()?.wait_until_ready(secs(10)).await?;
@@ -211,7 +210,7 @@ async fn check_isolated(cluster: &mut Cluster, outsider: usize, checks: &mut Che
 #[test]
 fn a_client_that_pauses_while_reading_loses_no_byte() {
     check_guarantee("a client stops reading", async |checks| {
-        let cluster = Cluster::start(ClusterConfig::new(program())).await?;
+        let cluster = Cluster::start(ClusterConfig::default()).await?;
         let bytes: u64 = 64 << 20;
         let pause = strict_or_ordinary(secs(60), secs(6));
         let client = cluster.agent_client(3, &format!("/bulk?bytes={bytes}"))?;
@@ -259,7 +258,7 @@ async fn read_with_pause(client: &Client, pause: Duration) -> Result<(u64, Optio
 #[cfg_attr(debug_assertions, ignore = "measures CPU time, so it needs an optimised build")]
 fn idle_agents_use_little_cpu_and_memory() {
     check_guarantee("five idle nodes", async |checks| {
-        let cluster = Cluster::start(ClusterConfig::new(program())).await?;
+        let cluster = Cluster::start(ClusterConfig::default()).await?;
         // The agents are busy at their start.
         sleep(secs(5)).await;
         let agents: Vec<_> = cluster.nodes.iter().filter_map(|node| Some((node, node.agent.as_ref()?))).collect();

@@ -2,17 +2,16 @@
 //! The proxy copies one watch and splices the other, so each fault hits both data paths.
 //! Its methods `check_*` add what was guaranteed, and what was measured, to the [`Checks`] of an attempt.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use simulations::lab::cluster::{Cluster, ClusterConfig};
-use simulations::lab::load::{LoadGenerator, LoadOptions};
-use simulations::lab::process::Process;
-use simulations::lab::request_log::{Request, RequestLog, median_duration};
-use simulations::lab::status::admin_page;
-use simulations::lab::testing::{millis, secs, wait_until};
-use simulations::lab::watcher::{End, Stream, Watcher};
+use lab::cluster::{Cluster, ClusterConfig};
+use lab::load::{LoadGenerator, LoadOptions};
+use lab::process::Process;
+use lab::request_log::{Request, RequestLog, median_duration};
+use lab::status::admin_page;
+use lab::testing::{millis, secs, wait_until};
+use lab::watcher::{End, Stream, Watcher};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::checks::{Checks, allowed, is_strict, strict_or_ordinary};
@@ -27,11 +26,6 @@ pub(crate) const NOT_LATE: Duration = millis(50);
 /// The state of an apiserver on a node whose agent does not answer.
 const NO_ANSWER: &str = "no answer";
 const POLL_INTERVAL: Duration = millis(20);
-
-/// The executable whose hidden subcommands run the processes.
-pub(crate) fn program() -> PathBuf {
-    PathBuf::from(env!("CARGO_BIN_EXE_simulations"))
-}
 
 /// Half of the clients of a node.
 struct NodeClients {
@@ -63,7 +57,7 @@ pub(crate) struct LoadedCluster {
 impl LoadedCluster {
     /// Starts a cluster, and loads it until the usual duration of a request is known.
     pub(crate) async fn start() -> Result<LoadedCluster> {
-        LoadedCluster::load(Cluster::start(ClusterConfig::new(program())).await?).await
+        LoadedCluster::load(Cluster::start(ClusterConfig::default()).await?).await
     }
 
     /// Loads a cluster that runs already.

@@ -1,13 +1,13 @@
 //! Apiservers that answer wrongly: the health state that follows on every node, while no client fails.
 
 use anyhow::Result;
-use simulations::lab::apiserver::{ConnectionMode, Options};
-use simulations::lab::ca::{Ca, CertificateFiles};
-use simulations::lab::cluster::Apiserver;
-use simulations::lab::testing::secs;
+use lab::apiserver::{ConnectionMode, Options};
+use lab::ca::{Ca, CertificateFiles};
+use lab::cluster::Apiserver;
+use lab::testing::secs;
 
 use crate::checks::{Checks, allowed, check_guarantee};
-use crate::loaded_cluster::{LoadedCluster, program};
+use crate::loaded_cluster::LoadedCluster;
 
 /// Index of the apiserver that misbehaves: the last of three.
 const MISBEHAVING: usize = 2;
@@ -70,7 +70,7 @@ async fn check_state(
     cluster.apiserver(MISBEHAVING)?.kill();
     cluster.restart_clock();
     cluster.wait_until(allowed(secs(5)), async |cluster| cluster.is_ready_nowhere(MISBEHAVING).await).await;
-    cluster.cluster.apiservers[MISBEHAVING] = Apiserver::new(&program(), options);
+    cluster.cluster.apiservers[MISBEHAVING] = Apiserver::new(options);
     cluster.cluster.start_apiserver(MISBEHAVING)?;
     cluster.apiserver(MISBEHAVING)?.wait_until_ready(secs(10)).await?;
     cluster.restart_clock();

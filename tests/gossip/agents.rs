@@ -18,11 +18,11 @@ use super::{
     NEW_NODES, NODES_PER_BATCH, NODES_PER_SAMPLE, Options, POLL_INTERVAL, PRECISE_POLL_INTERVAL, WAIT_TIMEOUT, idle, mean,
     median_and_slowest, millis, sample,
 };
-use crate::lab::cluster::{ADMIN_PORT, Cluster, ClusterConfig, FIRST_NODE_HOST, MAX_NODES, Node, PROXY_PORT};
-use crate::lab::process::{Process, run_to_exit};
-use crate::lab::procfs::{Memory, cpu, memory};
-use crate::lab::status::{Status, admin_page};
-use crate::lab::testing::wait_until;
+use lab::cluster::{ADMIN_PORT, Cluster, ClusterConfig, FIRST_NODE_HOST, MAX_NODES, Node, PROXY_PORT};
+use lab::process::{Process, run_to_exit};
+use lab::procfs::{Memory, cpu, memory};
+use lab::status::{Status, admin_page};
+use lab::testing::wait_until;
 
 /// Number of agents without gossip. An idle agent uses little CPU, so the mean of several is taken.
 const AGENTS_WITHOUT_GOSSIP: u8 = 4;
@@ -34,7 +34,7 @@ const HEADER_BYTES: u64 = 28;
 const DELAY_AFTER_METRICS: Duration = Duration::from_millis(200);
 
 /// Takes all measurements. After an error, `measurements` has those that were complete.
-pub(super) async fn measure(options: &Options, measurements: &mut Measurements, plausibility: &mut Plausibility) -> Result<()> {
+pub(crate) async fn measure(options: &Options, measurements: &mut Measurements, plausibility: &mut Plausibility) -> Result<()> {
     let mut benchmark = Benchmark::start(options).await?;
     let keyring = Keyring::parse(&std::fs::read(&benchmark.reader_keyring)?)?;
     let mut light_workers = LightWorkers::new(options.light_workers, &benchmark.cluster, &keyring)?;
@@ -69,15 +69,10 @@ struct Benchmark {
 impl Benchmark {
     /// Starts all agents, and waits until they know the core members.
     async fn start(options: &Options) -> Result<Benchmark> {
-        let program = std::env::current_exe().context("cannot find this executable")?;
+        let program = lab::programs::prismesh()?;
         let workers = options.nodes - options.core;
-        let config = ClusterConfig {
-            program: program.clone(),
-            control_planes: options.core,
-            workers,
-            load_balancer: false,
-            kubernetes: None,
-        };
+        let config =
+            ClusterConfig { prismesh: None, control_planes: options.core, workers, load_balancer: false, kubernetes: None };
         let mut cluster = Cluster::prepare(config)?;
         let core = usize::from(options.core);
         let reader_keyring = create_reader_keyring(&cluster, &program)?;
@@ -139,8 +134,7 @@ impl Benchmark {
         let addr = |port| self.cluster.subnet().addr(FIRST_FREE_HOST + number, port).to_string();
         let state = self.cluster.dir().join(format!("{name}-state"));
         let ca = self.cluster.ca.cert_file();
-        let mut args: Vec<std::ffi::OsString> =
-            ["agent", "run", "--cluster", "lab", "--gossip-listen", "off"].map(Into::into).into();
+        let mut args: Vec<std::ffi::OsString> = ["run", "--cluster", "lab", "--gossip-listen", "off"].map(Into::into).into();
         let (listen, admin) = (addr(PROXY_PORT), addr(ADMIN_PORT));
         args.extend(["--node", &name, "--listen", &listen, "--admin", &admin].map(Into::into));
         args.extend(["--state-dir".into(), state.into(), "--ca".into(), ca.into()]);
@@ -386,7 +380,7 @@ async fn wait_for_one(agent: SocketAddr, every: Duration, condition: &(impl Fn(&
 /// Writes the reader keyring, which workers have, to a file.
 fn create_reader_keyring(cluster: &Cluster, program: &Path) -> Result<PathBuf> {
     let full = &cluster.nodes.first().context("there are nodes")?.keyring;
-    let output = run_to_exit(Command::new(program).args(["agent", "key", "public"]).arg(full))?;
+    let output = run_to_exit(Command::new(program).args(["key", "public"]).arg(full))?;
     ensure!(output.status.success(), "key public failed: {}", String::from_utf8_lossy(&output.stderr));
     let reader = cluster.dir().join("keyring.reader");
     let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&reader)?;

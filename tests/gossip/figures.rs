@@ -8,7 +8,7 @@ use serde::Serialize;
 /// What is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Figure {
+pub(crate) enum Figure {
     /// Traffic that an idle worker sends, IPv4 and UDP headers included.
     WorkerSent,
     WorkerPackets,
@@ -105,44 +105,44 @@ impl Figure {
     }
 }
 
-pub(super) type Measurements = BTreeMap<Figure, f64>;
+pub(crate) type Measurements = BTreeMap<Figure, f64>;
 
 /// How and where the figures were measured.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Conditions {
+pub(crate) struct Conditions {
     /// Number of agents and light workers.
-    pub(super) nodes: u16,
+    pub(crate) nodes: u16,
     /// Number of core members among them.
-    pub(super) core: u8,
+    pub(crate) core: u8,
     /// How long idle agents were measured.
-    pub(super) seconds: f64,
+    pub(crate) seconds: f64,
     /// Whether this is an optimised build.
-    pub(super) optimised: bool,
+    pub(crate) optimised: bool,
     /// Number of the machine's cores.
-    pub(super) cores: usize,
+    pub(crate) cores: usize,
     /// Load average before the first agent was started.
-    pub(super) load_average: f64,
+    pub(crate) load_average: f64,
 }
 
 /// Values that show whether the figures can be trusted.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub(super) struct Plausibility {
+pub(crate) struct Plausibility {
     /// Cores that all other processes used at the same time, apiservers of the lab included.
-    pub(super) others_cores: f64,
+    pub(crate) others_cores: f64,
     /// UDP datagrams per second in the whole network, by the kernel's counter.
-    pub(super) kernel_udp_per_second: f64,
+    pub(crate) kernel_udp_per_second: f64,
     /// The same by the agents' own counters.
-    pub(super) agents_udp_per_second: Option<f64>,
+    pub(crate) agents_udp_per_second: Option<f64>,
     /// IP bytes per second of all protocols in the whole network, probes included.
-    pub(super) network_bytes_per_second: f64,
+    pub(crate) network_bytes_per_second: f64,
 }
 
 #[derive(Debug)]
-pub(super) struct Report {
-    pub(super) conditions: Conditions,
-    pub(super) prismesh: Measurements,
-    pub(super) plausibility: Plausibility,
-    pub(super) serf: Option<(Measurements, Plausibility)>,
+pub(crate) struct Report {
+    pub(crate) conditions: Conditions,
+    pub(crate) prismesh: Measurements,
+    pub(crate) plausibility: Plausibility,
+    pub(crate) serf: Option<(Measurements, Plausibility)>,
 }
 
 #[derive(Debug, Serialize)]
@@ -167,7 +167,7 @@ struct Json<'a> {
 }
 
 impl Report {
-    pub(super) fn json(&self) -> serde_json::Result<Vec<u8>> {
+    pub(crate) fn json(&self) -> serde_json::Result<Vec<u8>> {
         serde_json::to_vec_pretty(&Json {
             conditions: &self.conditions,
             prismesh_check: self.plausibility,
@@ -176,7 +176,7 @@ impl Report {
         })
     }
 
-    pub(super) fn table(&self) -> String {
+    pub(crate) fn table(&self) -> String {
         let rows = self.rows();
         let width = rows.iter().map(|row| row.what.chars().count()).max().unwrap_or_default();
         let mut text = String::new();

@@ -6,19 +6,19 @@ use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
 use super::figures::Plausibility;
-use crate::lab::procfs::{Network, cpu, machine_cpu, network};
+use lab::procfs::{Network, cpu, machine_cpu, network};
 
 /// What processes and their network did while nothing happened.
-pub(super) struct Idle {
+pub(crate) struct Idle {
     /// CPU of each process in percent of a core, in the order of the process ids.
-    pub(super) cpu: Vec<f64>,
+    pub(crate) cpu: Vec<f64>,
     /// IP packets per second that the namespace sent.
-    pub(super) packets: f64,
-    pub(super) plausibility: Plausibility,
+    pub(crate) packets: f64,
+    pub(crate) plausibility: Plausibility,
 }
 
 /// Measures for this duration.
-pub(super) async fn measure(pids: &[u32], duration: Duration) -> Result<Idle> {
+pub(crate) async fn measure(pids: &[u32], duration: Duration) -> Result<Idle> {
     let before = Counters::read(pids)?;
     sleep(duration).await;
     let after = Counters::read(pids)?;

@@ -16,13 +16,13 @@ use prismesh::world::{BoxFuture, Clock, Prober, Store, World};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, watch};
 
-use crate::lab::cluster::{Cluster, GOSSIP_PORT};
+use lab::cluster::{Cluster, GOSSIP_PORT};
 
 /// Below all subnets of the lab.
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 0);
 
 /// The workers end when this is dropped.
-pub(super) struct LightWorkers {
+pub(crate) struct LightWorkers {
     /// [`None`] only while this is dropped.
     runtime: Option<Runtime>,
     settings: Vec<Settings>,
@@ -32,7 +32,7 @@ pub(super) struct LightWorkers {
 
 impl LightWorkers {
     /// Binds the sockets of so many workers. The first node of the cluster is their seed.
-    pub(super) fn new(count: u16, cluster: &Cluster, keyring: &Keyring) -> Result<LightWorkers> {
+    pub(crate) fn new(count: u16, cluster: &Cluster, keyring: &Keyring) -> Result<LightWorkers> {
         prismesh::service::raise_descriptor_limit();
         let observations = cluster.apiservers.iter().map(|apiserver| Observation {
             endpoint: Endpoint::from(apiserver.addr).tag(),
@@ -69,7 +69,7 @@ impl LightWorkers {
     }
 
     /// Starts all workers, or kills them and starts them again with their caches.
-    pub(super) fn start(&mut self) {
+    pub(crate) fn start(&mut self) {
         let _runtime = self.runtime.as_ref().map(Runtime::enter);
         let world = World {
             datagram: Arc::new(RealDatagram),
@@ -91,7 +91,7 @@ impl LightWorkers {
     }
 
     /// Whether so many core members have answered each worker.
-    pub(super) fn are_answered_by(&self, core: usize) -> bool {
+    pub(crate) fn are_answered_by(&self, core: usize) -> bool {
         self.running.iter().all(|gossip| gossip.members().iter().filter(|member| member.rtt_ms.is_some()).count() >= core)
     }
 }

@@ -4,26 +4,24 @@
 //! The agents run in a network namespace of their own. The kernel's counters thus count nothing else, and several runs on one
 //! machine can use the same ports. A figure that misses its goal is marked in the table, but does not fail the run.
 
-use std::ffi::OsString;
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Signal, set_parent_process_death_signal};
+use clap::Parser;
 
-use crate::lab::cluster::MAX_NODES;
-use crate::lab::netns::{self, Namespace};
-use crate::lab::process::wait_for_signal;
-use crate::lab::procfs;
-use crate::span;
 use figures::{Conditions, Measurements, Plausibility, Report};
+use lab::cluster::MAX_NODES;
+use lab::netns;
+use lab::procfs;
+use lab::span;
 
 mod agents;
 mod figures;
 mod idle;
 mod light_workers;
 mod serf;
+mod short_run;
 
 /// Upper estimate for the memory of a process, in bytes. The private pages of an agent take 5 to 10 MB.
 const MEMORY_PER_PROCESS: u64 = 32 << 20;
@@ -43,71 +41,59 @@ const PRECISE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum of the durations that can be set.
 const MAX_DURATION: Duration = Duration::from_secs(3600);
 
-/// Command line of `simulations gossip`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Options {
+/// The options in the environment variable `PRISMESH_GOSSIP_COST`.
+#[derive(Debug, Parser)]
+#[command(no_binary_name = true)]
+pub(crate) struct Options {
     /// Number of agents
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=i64::from(MAX_NODES)))]
-    pub nodes: u8,
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u8).range(2..=i64::from(MAX_NODES)))]
+    pub(crate) nodes: u8,
     /// Number of them that are core members: control-plane nodes, each with an apiserver
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=16))]
-    pub core: u8,
+    pub(crate) core: u8,
     /// Number of further workers that run only gossip, all in this process, as load for the core members
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=16_000), conflicts_with = "peer")]
-    pub light_workers: u16,
+    pub(crate) light_workers: u16,
     /// How long idle agents are measured: 30s, 2m
     #[arg(long = "for", default_value = "60s", value_name = "SPAN", value_parser = span::parse)]
-    pub duration_ms: u64,
+    pub(crate) duration_ms: u64,
     /// Delay before that, in which the agents settle
     #[arg(long = "settle", default_value = "15s", value_name = "SPAN", value_parser = span::parse)]
-    pub settle_ms: u64,
+    pub(crate) settle_ms: u64,
     /// Measure another program in the same way
     #[arg(long, value_enum, value_name = "PROGRAM")]
-    pub peer: Option<Peer>,
+    pub(crate) peer: Option<Peer>,
     /// Write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
-    pub json: Option<PathBuf>,
+    pub(crate) json: Option<PathBuf>,
 }
 
 /// Another program with a gossip protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Peer {
+pub(crate) enum Peer {
     /// HashiCorp's serf; it must be installed
     Serf,
 }
 
-/// Runs the measurement. Exit codes: 0 everything was measured; 1 a measurement failed; 2 the run could not start.
-pub fn main(options: &Options) -> ExitCode {
-    match start(options) {
-        Ok(code) => code,
-        Err(error) => {
-            print(&format!("gossip cannot be measured: {error:#}"));
-            ExitCode::from(2)
-        }
-    }
-}
+lab::server_entry_point!();
 
-fn start(options: &Options) -> Result<ExitCode> {
-    options.validate()?;
-    match netns::run_inside(options.args())? {
-        Namespace::Inside => {}
-        Namespace::Exited(code) => return Ok(code),
-        Namespace::Unavailable(reason) => anyhow::bail!("{reason}"),
+#[test]
+#[ignore = "a measurement that takes minutes; PRISMESH_GOSSIP_COST has its options"]
+fn measure() -> Result<()> {
+    let options = Options::from_line(&std::env::var("PRISMESH_GOSSIP_COST").unwrap_or_default())?;
+    if netns::run_long_test_inside(measure)? {
+        run(&options)?;
     }
-    // If the process outside the namespace is killed, this one ends too.
-    set_parent_process_death_signal(Some(Signal::TERM))?;
-    // With one thread the measurement disturbs the agents least.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // Dropping the run ends all its processes.
-    runtime.block_on(async {
-        tokio::select! {
-            result = run(options) => result,
-            signal = wait_for_signal() => signal,
-        }
-    })
+    Ok(())
 }
 
 impl Options {
+    fn from_line(line: &str) -> Result<Options> {
+        let options = Options::try_parse_from(line.split_whitespace())?;
+        options.validate()?;
+        Ok(options)
+    }
+
     fn validate(&self) -> Result<()> {
         ensure!(self.nodes > self.core, "{} nodes, {} of them core members: there is no worker", self.nodes, self.core);
         let measured = self.duration_ms > 0 && self.idle_duration() <= MAX_DURATION;
@@ -133,29 +119,11 @@ impl Options {
     fn idle_duration(&self) -> Duration {
         Duration::from_millis(self.duration_ms)
     }
-
-    /// The command line that sets these options.
-    fn args(&self) -> Vec<OsString> {
-        let mut args: Vec<OsString> = vec!["gossip".into()];
-        let mut flag = |name: &str, value: OsString| args.extend([name.into(), value]);
-        flag("--nodes", self.nodes.to_string().into());
-        flag("--core", self.core.to_string().into());
-        flag("--for", self.duration_ms.to_string().into());
-        flag("--settle", self.settle_ms.to_string().into());
-        if self.light_workers > 0 {
-            flag("--light-workers", self.light_workers.to_string().into());
-        }
-        if let Some(Peer::Serf) = self.peer {
-            flag("--peer", "serf".into());
-        }
-        if let Some(file) = &self.json {
-            flag("--json", file.into());
-        }
-        args
-    }
 }
 
-async fn run(options: &Options) -> Result<ExitCode> {
+/// Measures and prints all figures. With one thread the measurement disturbs the agents least.
+#[tokio::main(flavor = "current_thread")]
+async fn run(options: &Options) -> Result<Report> {
     let conditions = Conditions {
         nodes: u16::from(options.nodes) + options.light_workers,
         core: options.core,
@@ -179,11 +147,7 @@ async fn run(options: &Options) -> Result<ExitCode> {
     if let Some(file) = &options.json {
         std::fs::write(file, report.json()?).with_context(|| format!("cannot write {}", file.display()))?;
     }
-    if let Err(error) = result {
-        print(&format!("FAILED: {error:#}"));
-        return Ok(ExitCode::FAILURE);
-    }
-    Ok(ExitCode::SUCCESS)
+    result.map(|()| report)
 }
 
 fn print(text: &str) {

@@ -18,20 +18,20 @@ use super::{
     NEW_NODES, NODES_PER_BATCH, NODES_PER_SAMPLE, Options, POLL_INTERVAL, PRECISE_POLL_INTERVAL, WAIT_TIMEOUT, idle, mean,
     median_and_slowest, millis, sample,
 };
-use crate::lab::cluster::FIRST_NODE_HOST;
-use crate::lab::process::{Process, ProcessSpec};
-use crate::lab::procfs::memory;
-use crate::lab::subnet::Subnet;
+use lab::cluster::FIRST_NODE_HOST;
+use lab::process::{Process, ProcessSpec};
+use lab::procfs::memory;
+use lab::subnet::Subnet;
 
 const GOSSIP_PORT: u16 = 7946;
 const RPC_PORT: u16 = 7373;
 
-pub(super) fn is_installed() -> bool {
+pub(crate) fn is_installed() -> bool {
     Command::new("serf").arg("version").output().is_ok_and(|output| output.status.success())
 }
 
 /// Takes all measurements. After an error, `measurements` has those that were complete.
-pub(super) async fn measure(options: &Options, measurements: &mut Measurements, plausibility: &mut Plausibility) -> Result<()> {
+pub(crate) async fn measure(options: &Options, measurements: &mut Measurements, plausibility: &mut Plausibility) -> Result<()> {
     let mut cluster = SerfCluster::new()?;
     let nodes = usize::from(options.nodes);
     while cluster.members.len() < nodes {
@@ -80,9 +80,7 @@ impl SerfCluster {
         let host = FIRST_NODE_HOST + self.started;
         self.started += 1;
         let name = format!("serf-{}", self.started);
-        // serf does not exit when its standard input closes, so the kernel has to kill it when this process ends.
-        let mut args: Vec<String> =
-            ["--pdeathsig", "KILL", "serf", "agent", "-profile=lan", "-log-level=info"].map(Into::into).into();
+        let mut args: Vec<String> = ["agent", "-profile=lan", "-log-level=info"].map(Into::into).into();
         args.push(format!("-node={name}"));
         args.push(format!("-bind={}", self.subnet.addr(host, GOSSIP_PORT)));
         args.push(format!("-rpc-addr={}", self.subnet.addr(host, RPC_PORT)));
@@ -93,7 +91,7 @@ impl SerfCluster {
         let args = args.into_iter().map(Into::into).collect();
         let dir = self.dir.path().to_owned();
         let log = dir.join(format!("{name}.out"));
-        let process = Process::start(ProcessSpec { name: name.clone(), program: "setpriv".into(), args, dir, socket: None })?;
+        let process = Process::start(ProcessSpec { name: name.clone(), program: "serf".into(), args, dir, socket: None })?;
         self.members.push(Member { name, process, log });
         Ok(())
     }

@@ -1,9 +1,11 @@
-//! `simulations gossip` measures all figures, and an idle worker sends no more than its goal allows.
+//! A short run measures all figures, and an idle worker sends no more than its goal allows.
 
 use std::collections::BTreeMap;
-use std::process::{Command, Output};
 
+use lab::netns::run_test_inside;
 use serde_json::Value;
+
+use crate::{Options, run};
 
 const FIGURES: [&str; 21] = [
     "worker_sent",
@@ -37,22 +39,14 @@ const WORKER_GOAL: f64 = 140.0;
 const REPORT_INTERVAL: f64 = 4.0;
 const MIN_REPORT_INTERVAL: f64 = 3.2;
 
-fn measure_gossip(args: &[&str]) -> (Output, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_simulations")).arg("gossip").args(args).output().expect("it starts");
-    let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    (output, text)
-}
-
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn all_figures_are_measured_and_an_idle_worker_meets_its_goal() -> anyhow::Result<()> {
-    let dir = tempfile::tempdir()?;
-    let json = dir.path().join("figures.json");
-    let (output, text) =
-        measure_gossip(&["--nodes", "5", "--settle", "4s", "--for", "5s", "--json", json.to_str().expect("UTF-8")]);
-    assert_eq!(output.status.code(), Some(0), "{text}");
-
-    let result: Value = serde_json::from_slice(&std::fs::read(&json)?)?;
+    if !run_test_inside(all_figures_are_measured_and_an_idle_worker_meets_its_goal)? {
+        return Ok(());
+    }
+    let report = run(&Options::from_line("--nodes 5 --settle 4s --for 5s")?)?;
+    let (text, result) = (report.table(), serde_json::from_slice::<Value>(&report.json()?)?);
     let rows = result["figures"].as_array().expect("figures");
     let measured: BTreeMap<&str, f64> =
         rows.iter().filter_map(|row| Some((row["figure"].as_str()?, row["prismesh"].as_f64()?))).collect();
@@ -73,12 +67,11 @@ fn all_figures_are_measured_and_an_idle_worker_meets_its_goal() -> anyhow::Resul
 #[test]
 fn impossible_measurements_are_rejected_with_the_reason() {
     for (args, reason) in [
-        (["--nodes", "3", "--core", "3"], "there is no worker"),
-        (["--nodes", "5", "--for", "2h"], "idle agents are measured for"),
-        (["--nodes", "250", "--core", "3"], "250 is not in"),
+        ("--nodes 3 --core 3", "there is no worker"),
+        ("--nodes 5 --for 2h", "idle agents are measured for"),
+        ("--nodes 250 --core 3", "250 is not in"),
     ] {
-        let (output, text) = measure_gossip(&args);
-        assert_eq!(output.status.code(), Some(2), "{args:?}: {text}");
+        let text = Options::from_line(args).unwrap_err().to_string();
         assert!(text.contains(reason), "{args:?}: {text}");
     }
 }

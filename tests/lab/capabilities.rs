@@ -16,8 +16,9 @@ const CAPABILITIES: [(&str, &str); 5] = [
     ("has_fuse", "test $(id -u) = 0 && unshare --mount true </dev/fuse"),
 ];
 
+#[expect(clippy::print_stdout, reason = "cargo reads these lines")]
 fn main() {
-    println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rerun-if-changed=tests/lab/capabilities.rs");
     for (name, command) in CAPABILITIES {
         println!("cargo::rustc-check-cfg=cfg({name})");
         if Command::new("sh").args(["-c", command]).output().is_ok_and(|output| output.status.success()) {

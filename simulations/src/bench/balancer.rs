@@ -10,12 +10,12 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::lab::client::Client;
-use crate::lab::cluster::{Cluster, Node};
-use crate::lab::kubernetes::{Build, build_go};
-use crate::lab::process::{Process, ProcessSpec};
-use crate::lab::procfs::{self, Memory};
-use crate::lab::testing::{millis, secs};
+use lab::client::Client;
+use lab::cluster::{Cluster, Node};
+use lab::kubernetes::{Build, build_go};
+use lab::process::{Process, ProcessSpec};
+use lab::procfs::{self, Memory};
+use lab::testing::{millis, secs};
 
 pub(super) const PRISMESH: &str = "prismesh";
 pub(super) const KUBEPRISM: &str = "KubePrism";
@@ -70,7 +70,7 @@ pub(super) async fn find_all(prismesh: &Path, compared: &[PathBuf]) -> Result<(V
 }
 
 async fn kubeprism() -> Result<Balancer> {
-    let program = match build_go("kubeprism", &["-ldflags=-s -w"]).await? {
+    let program = match build_go(concat!(env!("CARGO_MANIFEST_DIR"), "/kubeprism"), &["-ldflags=-s -w"]).await? {
         Build::Program(program) => program,
         Build::Unavailable(reason) => bail!(reason),
     };
@@ -149,11 +149,9 @@ impl Balancer {
                 return Ok(Instance { clients, process: None, start_time: None });
             }
         };
-        // These programs do not end with their standard input.
-        let args = [vec!["--pdeathsig=TERM".into(), self.program.clone().into()], args].concat();
         let (client, began) = (cluster.client(listen, "/livez")?, Instant::now());
         let mut process =
-            Process::start(ProcessSpec { name, program: "setpriv".into(), args, dir: cluster.dir().into(), socket: None })?;
+            Process::start(ProcessSpec { name, program: self.program.clone(), args, dir: cluster.dir().into(), socket: None })?;
         while let Err(error) = client.get(START_TIMEOUT).await {
             let may_start = process.exit_status().is_none() && began.elapsed() < START_TIMEOUT;
             ensure!(may_start, "{} does not serve: {error}\n{}", self.name, process.output());

@@ -14,11 +14,11 @@ use super::balancer::{Balancer, DIRECT, Instance};
 use super::load::{CONCURRENT_DIALS, Connection, TURN, Work, difference};
 use super::results::Results;
 use super::{Options, Suite};
-use crate::lab::apiserver::WATCH_INTERVAL;
-use crate::lab::cluster::{Cluster, ClusterConfig, Node};
-use crate::lab::procfs::Memory;
-use crate::lab::testing::{millis, secs};
 use crate::sim::judge::queries::quantile;
+use lab::apiserver::WATCH_INTERVAL;
+use lab::cluster::{Cluster, ClusterConfig, Node};
+use lab::procfs::Memory;
+use lab::testing::{millis, secs};
 
 /// The memory that connections add. Pages of files are left out, because the kernel drops and loads them at any time.
 const ANONYMOUS: fn(Memory) -> u64 = |memory| memory.anonymous;
@@ -43,8 +43,12 @@ enum Workload {
 /// `descriptors` is the limit of open files of each process.
 pub(super) async fn run(options: &Options, balancers: &[Balancer], descriptors: u64, results: &mut Results) -> Result<()> {
     let workers = u8::try_from(2 * balancers.len())?;
-    let mut cluster =
-        Cluster::prepare(ClusterConfig { workers, load_balancer: false, ..ClusterConfig::new(std::env::current_exe()?) })?;
+    let mut cluster = Cluster::prepare(ClusterConfig {
+        prismesh: Some(balancers[0].program.clone()),
+        workers,
+        load_balancer: false,
+        ..ClusterConfig::default()
+    })?;
     cluster.start_servers().await?;
     (0..cluster.apiservers.len()).try_for_each(|node| cluster.start_agent(node))?;
     cluster.wait_until_converged(secs(60)).await?;

@@ -12,13 +12,13 @@ use tokio_util::task::AbortOnDropHandle;
 use super::Options;
 use super::balancer::{Balancer, Instance, Kind};
 use super::results::Results;
-use crate::lab::cluster::{Cluster, ClusterConfig};
-use crate::lab::kubernetes::{WIDGETS, create_widget, define_widgets, update_widget, wait_until_served};
-use crate::lab::load::{LoadGenerator, LoadOptions};
-use crate::lab::netns::Blackhole;
-use crate::lab::request_log::{Request, RequestLog};
-use crate::lab::testing::{millis, secs, wait_until};
-use crate::lab::watcher::Watcher;
+use lab::cluster::{Cluster, ClusterConfig};
+use lab::kubernetes::{WIDGETS, create_widget, define_widgets, update_widget, wait_until_served};
+use lab::load::{LoadGenerator, LoadOptions};
+use lab::netns::Blackhole;
+use lab::request_log::{Request, RequestLog};
+use lab::testing::{millis, secs, wait_until};
+use lab::watcher::Watcher;
 
 pub(super) const FAILED: &str = "failed before the first byte";
 pub(super) const FAILED_LATER: &str = "failed after the first byte";
@@ -64,7 +64,7 @@ pub(super) async fn run(options: &Options, balancers: &[Balancer], kubernetes: &
     for round in 0..options.rounds() {
         let selected = FAULTS.into_iter().filter(|(name, _)| options.begins(round, name));
         for (name, fault) in selected.take(options.full_or_smoke(FAULTS.len(), 1)) {
-            let (mut cluster, _writer) = start_cluster(kubernetes).await?;
+            let (mut cluster, _writer) = start_cluster(&balancers[0].program, kubernetes).await?;
             let mut groups = Vec::new();
             for balancer in balancers.iter().filter(|balancer| balancer.kind != Kind::Compared) {
                 groups.push(Group::start(balancer, &cluster).await?);
@@ -90,8 +90,12 @@ pub(super) async fn run(options: &Options, balancers: &[Balancer], kubernetes: &
 }
 
 /// Returns the cluster, and the task that gives its watches events.
-async fn start_cluster(kubernetes: &Path) -> Result<(Cluster, AbortOnDropHandle<()>)> {
-    let config = ClusterConfig { kubernetes: Some(kubernetes.to_owned()), ..ClusterConfig::new(std::env::current_exe()?) };
+async fn start_cluster(prismesh: &Path, kubernetes: &Path) -> Result<(Cluster, AbortOnDropHandle<()>)> {
+    let config = ClusterConfig {
+        prismesh: Some(prismesh.to_owned()),
+        kubernetes: Some(kubernetes.to_owned()),
+        ..ClusterConfig::default()
+    };
     let mut cluster = Cluster::prepare(config)?;
     cluster.start_servers().await?;
     // Faults of one apiserver hit the first.
@@ -207,7 +211,7 @@ fn request_figures(all: &[Request], fault: Instant) -> [(&'static str, f64); 5] 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::client::{ApiResponse, RequestError};
+    use lab::client::{ApiResponse, RequestError};
 
     #[test]
     fn in_flight_requests_are_counted_separately() {

@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::balancer::Instance;
-use crate::lab::client::{Client, get_request};
-use crate::lab::kubernetes::request;
+use lab::client::{Client, get_request};
+use lab::kubernetes::request;
 
 /// Connections that are opened at the same time.
 pub(super) const CONCURRENT_DIALS: usize = 16;

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use self::balancer::Balancer;
 use self::results::Results;
-use crate::lab::kubernetes::{self, Build, target_dir};
-use crate::lab::netns::{self, Namespace};
-use crate::lab::process::wait_for_signal;
+use lab::kubernetes::{self, Build, target_dir};
+use lab::netns::{self, Namespace};
+use lab::process::wait_for_signal;
 
 mod balancer;
 mod cost;

@@ -1,7 +1,7 @@
 //! The test bed with real Kubernetes: machines with systemd in namespaces, on which kubeadm creates clusters.
 //!
 //! Its tests are shell scripts, because they run the commands of the guides. This module builds Kubernetes, provides the
-//! namespaces and the network, and runs one script. `simulations/cluster/README.md` describes the rest.
+//! namespaces and the network, and runs one script. `tests/cluster/README.md` describes the rest.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::lab::network::{Link, Network, host_ip};
-use crate::lab::{netns, process};
+use lab::network::{Link, Network, host_ip};
+use lab::programs::{PRISMESH_BINARY, prismesh};
+use lab::{netns, process};
 
 pub mod observer;
 mod report;
 
-const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster");
+const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/cluster");
 /// A named pipe. Each line that a script writes to it changes a link: see [`change_link`].
 const LINKS: &str = "/run/links";
 /// Maximum number of workers.
@@ -27,11 +28,11 @@ pub const MAX_WORKERS: u8 = 16;
 /// Command line of `simulations cluster`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Name of a script in simulations/cluster/tests, such as `faults`
+    /// Name of a script in tests/cluster/tests, such as `faults`
     pub script: String,
     /// Arguments of the script
     pub arguments: Vec<String>,
-    /// Version of Kubernetes, such as 1.35.4 [default: that of simulations/cluster/go.mod]
+    /// Version of Kubernetes, such as 1.35.4 [default: that of tests/cluster/go.mod]
     #[arg(long, value_name = "VERSION")]
     pub kubernetes: Option<String>,
 }
@@ -59,12 +60,14 @@ impl Options {
 fn run_isolated(options: &Options) -> Result<bool> {
     ensure!(options.script_file().exists(), "there is no script {}", options.script_file().display());
     ensure!(rustix::process::geteuid().is_root(), "its machines need root");
+    let prismesh = prismesh()?;
     let build = Command::new(format!("{SOURCE}/build")).args(&options.kubernetes).stderr(Stdio::inherit()).output()?;
     ensure!(build.status.success(), "the reason is above");
     let mut child = Command::new(format!("{SOURCE}/isolate"))
         .arg(std::env::current_exe()?)
         .args(["cluster", &options.script, "--"])
         .args(&options.arguments)
+        .env(PRISMESH_BINARY, prismesh)
         .env("PROGRAMS", String::from_utf8(build.stdout)?.trim())
         .stdin(Stdio::piped())
         // Ctrl-C ends only this process. The child then sees its input close, and cleans up.

@@ -18,10 +18,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::report::{self, Figures};
-use crate::lab::ca::CertificateFiles;
-use crate::lab::client::{Client, send_request};
-use crate::lab::kubernetes::{create, request};
-use crate::lab::network::host_ip;
+use lab::ca::CertificateFiles;
+use lab::client::{Client, send_request};
+use lab::kubernetes::{create, request};
+use lab::network::host_ip;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// client-go's limit for a TLS handshake, and kubelet's for a heartbeat.

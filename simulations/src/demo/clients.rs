@@ -7,12 +7,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::script::Action;
-use crate::lab::client::Client;
-use crate::lab::cluster::{Apiserver, Cluster};
-use crate::lab::load::{LoadGenerator, LoadOptions};
-use crate::lab::request_log::RequestLog;
-use crate::lab::status::Status;
-use crate::lab::watcher::Watcher;
+use lab::client::Client;
+use lab::cluster::{Apiserver, Cluster};
+use lab::load::{LoadGenerator, LoadOptions};
+use lab::request_log::RequestLog;
+use lab::status::Status;
+use lab::watcher::Watcher;
 
 /// client-go gives up a TLS handshake after this time.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

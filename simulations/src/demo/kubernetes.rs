@@ -15,9 +15,9 @@ use tokio::time::sleep;
 
 use super::clients::{Paths, REQUEST_TIMEOUT};
 use super::terminal::Terminal;
-use crate::lab::ca::CertificateFiles;
-use crate::lab::cluster::Cluster;
-use crate::lab::kubernetes::{self, Build, WIDGETS, create_widget, update_widget, wait_until_served};
+use lab::ca::CertificateFiles;
+use lab::cluster::Cluster;
+use lab::kubernetes::{self, Build, WIDGETS, create_widget, update_widget, wait_until_served};
 
 const WIDGET: &str = "demo";
 /// Delay before a `kubectl get --watch` that has ended is started again.

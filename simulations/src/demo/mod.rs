@@ -11,10 +11,10 @@ use anyhow::{Context, Result};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::cluster::{self, MAX_WORKERS};
-use crate::lab::cluster::{Cluster, ClusterConfig, MAX_NODES};
-use crate::lab::process::wait_for_signal;
 use clients::{Demo, Paths};
 use kubernetes::KubernetesClients;
+use lab::cluster::{Cluster, ClusterConfig, MAX_NODES};
+use lab::process::wait_for_signal;
 use report::{PhaseTimes, Report};
 use script::Phase;
 use terminal::{Reaction, Terminal};
@@ -102,9 +102,7 @@ pub fn main(options: &Options) -> ExitCode {
 }
 
 async fn run(options: &Options, terminal: &mut Terminal) -> Result<ExitCode> {
-    let program = std::env::current_exe().context("cannot find this executable")?;
-    let mut config = ClusterConfig::new(program);
-    config.workers = options.nodes - CONTROL_PLANES;
+    let mut config = ClusterConfig { workers: options.nodes - CONTROL_PLANES, ..ClusterConfig::default() };
     if options.kubernetes.is_some() {
         match kubernetes::build(terminal).await? {
             Some(program) => config.kubernetes = Some(program),
@@ -232,4 +230,18 @@ fn finish(
         terminal.error(&format!("  after {:?}: {reason}", request.took()));
     }
     Ok(ExitCode::FAILURE)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Args as _;
+
+    use super::*;
+
+    #[test]
+    fn the_demo_rejects_fewer_nodes_than_apiservers() {
+        let error = Options::augment_args(clap::Command::new("demo")).try_get_matches_from(["demo", "--nodes", "2"]).unwrap_err();
+        assert_eq!(error.exit_code(), 2);
+        assert!(error.to_string().contains("3..=200"), "the error does not give the range");
+    }
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::clients::{ClientGroup, Demo};
-use crate::lab::request_log::Request;
+use lab::request_log::Request;
 
 /// Shorter gaps of a watch are not shown. A line comes every 200 ms.
 const MIN_SHOWN_GAP: Duration = Duration::from_millis(500);

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::clients::{ClientGroup, Demo};
 use super::script::Action;
-use crate::lab::cluster::Cluster;
-use crate::lab::status::Status;
+use lab::cluster::Cluster;
+use lab::status::Status;
 
 const BOLD: &str = "1";
 const DIM: &str = "2";

@@ -1,8 +1,8 @@
 //! Apiservers that misbehave: the health state that follows, and the reason that `explain` gives.
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::apiserver::{ConnectionMode, Options};
-use simulations::lab::ca::Ca;
+use lab::apiserver::{ConnectionMode, Options};
+use lab::ca::Ca;
 use tokio::time::sleep;
 
 use crate::support::{START_TIMEOUT, TestEnv, secs};

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::apiserver::Options;
-use simulations::lab::load_balancer;
-use simulations::lab::netns::Blackhole;
-use simulations::lab::process::Process;
+use lab::apiserver::Options;
+use lab::load_balancer;
+use lab::netns::Blackhole;
+use lab::process::Process;
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncReadExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
@@ -19,7 +19,7 @@ use crate::support::emulated_network::RequestStats;
 use crate::support::name_server::Etc;
 use crate::support::raw_client::{RawClient, check_connections, check_no_resets, connect_nine};
 use crate::support::{
-    Agent, START_TIMEOUT, TIMEOUT, TestEnv, allowed, millis, print_measurement, program, run_test_inside, secs, wait_until,
+    Agent, START_TIMEOUT, TIMEOUT, TestEnv, allowed, millis, print_measurement, run_test_inside, secs, this_program, wait_until,
 };
 
 const NAME: &str = "api.cluster.example";
@@ -64,7 +64,7 @@ impl Setup {
             Access::LoadBalancer => {
                 let listen = env.endpoint(LOAD_BALANCER_HOST);
                 let options = load_balancer::Options { listen, backends };
-                let mut process = env.spawn("load-balancer", program(), options.args())?;
+                let mut process = env.spawn("load-balancer", this_program(), options.args())?;
                 process.wait_until_ready(START_TIMEOUT).await?;
                 (env.agent().flag("--load-balancer", listen.to_string()), Some(process), vec![listen])
             }

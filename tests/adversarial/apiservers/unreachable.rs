@@ -1,7 +1,7 @@
 //! Endpoints to which the kernel has no route, or that a routing rule forbids, while others are reachable.
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::netns::run;
+use lab::netns::run;
 use tokio::time::sleep;
 
 use crate::support::{TIMEOUT, TestEnv, run_test_inside, secs};

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lab::process::Process;
 use rustls::server::Acceptor;
-use simulations::lab::process::{Process, exit_with_stdin};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
@@ -137,7 +137,6 @@ fn start_client_process(env: &TestEnv, name: &str, proxy: SocketAddr) -> Result<
 async fn client_process() -> Result<()> {
     let Some(proxy) = std::env::var(PROXY_VARIABLE).ok() else { return Ok(()) };
     let proxy: SocketAddr = proxy.parse()?;
-    exit_with_stdin();
     let hello = client_hello()?;
     let mut clients = JoinSet::new();
     for number in 0..CLIENTS_PER_PROCESS {

@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lab::client::{Client, Connection};
+use lab::netns::Blackhole;
 use prismesh::engine::policy::CLIENT_KEEPALIVE_IDLE;
-use simulations::lab::client::{Client, Connection};
-use simulations::lab::netns::Blackhole;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 

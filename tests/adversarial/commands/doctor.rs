@@ -5,8 +5,8 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context, Result, ensure};
+use lab::ca::Ca;
 use serde_json::Value;
-use simulations::lab::ca::Ca;
 
 use crate::support::gossip_cluster::{GossipCluster, WORKER, gossip_agent, keyring};
 use crate::support::{AgentBuilder, TestEnv, run_prismesh};
@@ -14,7 +14,7 @@ use crate::support::{AgentBuilder, TestEnv, run_prismesh};
 /// Runs a command with the settings of an agent.
 fn run(command: &[&str], agent: &AgentBuilder<'_>) -> Result<(bool, String)> {
     let settings = agent.args();
-    run_prismesh(&command.iter().copied().chain(settings[2..].iter().filter_map(|arg| arg.to_str())).collect::<Vec<_>>())
+    run_prismesh(&command.iter().copied().chain(settings[1..].iter().filter_map(|arg| arg.to_str())).collect::<Vec<_>>())
 }
 
 fn checks(flags: &[&str], agent: &AgentBuilder<'_>) -> Result<Vec<Value>> {
@@ -39,7 +39,7 @@ async fn a_healthy_node_passes_and_each_check_is_documented() -> Result<()> {
     for id in ["agent", "ports", "seeds", "mtu", "udp", "key-ids", "versions", "reachable", "trust", "names", "clock"] {
         expect(&checks, id, "success", "")?;
     }
-    let page = fs::read_to_string("../docs/DOCTOR.md")?;
+    let page = fs::read_to_string("docs/DOCTOR.md")?;
     let anchors: Vec<&str> = checks.iter().filter_map(|check| Some(check["hint"].as_str()?.split_once('#')?.1)).collect();
     ensure!(page.lines().filter_map(|line| line.strip_prefix("### ")).eq(anchors.clone()), "{anchors:?}");
     let peers = cluster.control_plane.status().await?["peers"].clone();

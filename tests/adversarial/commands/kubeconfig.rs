@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use simulations::lab::ca::Ca;
+use lab::ca::Ca;
 
 use crate::support::{Agent, TIMEOUT, TestEnv, run_prismesh};
 

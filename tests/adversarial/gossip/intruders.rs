@@ -3,8 +3,8 @@
 use std::net::{SocketAddr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::ca::Ca;
-use simulations::lab::status::admin_page;
+use lab::ca::Ca;
+use lab::status::admin_page;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::gossip_cluster::{

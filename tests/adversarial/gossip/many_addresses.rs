@@ -4,14 +4,14 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, ensure};
+use lab::apiserver::Options;
+use lab::cluster::{APISERVER_PORT, GOSSIP_PORT};
+use lab::netns::run;
+use lab::process::Process;
 use prismesh::engine::NodeId;
 use prismesh::engine::policy::{COUNTED_NODES_PER_ADDRESS, MAX_NODES_PER_ADDRESS};
 use prismesh::gossip::Keyring;
 use prismesh::gossip::wire::{AgentInfo, MAX_SAMPLE, Report};
-use simulations::lab::apiserver::Options;
-use simulations::lab::cluster::{APISERVER_PORT, GOSSIP_PORT};
-use simulations::lab::netns::run;
-use simulations::lab::process::Process;
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;

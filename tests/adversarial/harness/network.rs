@@ -4,13 +4,12 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::netns::run_test_inside;
-use simulations::lab::network::{Link, Network, TEST_HOST, host_ip};
-use simulations::lab::testing::{millis, wait_until};
+use lab::network::{Link, Network, TEST_HOST, host_ip};
+use lab::testing::{millis, wait_until};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 
-use crate::TIMEOUT;
+use crate::support::{TIMEOUT, run_test_inside};
 
 const FIRST: u8 = 11;
 const SECOND: u8 = 12;

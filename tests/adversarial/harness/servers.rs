@@ -1,27 +1,18 @@
-//! Tests of the lab itself: the other tests rely on it.
-
-mod network;
+//! The lab's apiservers and its load balancer behave like real ones.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use anyhow::{Context, Result};
-use simulations::lab::cluster::{Cluster, ClusterConfig};
-use simulations::lab::testing::{millis, secs, wait_until};
-use simulations::lab::watcher::{End, Watcher};
+use anyhow::Result;
+use lab::cluster::{Cluster, ClusterConfig};
+use lab::testing::{millis, wait_until};
+use lab::watcher::{End, Watcher};
 use tokio::time::Instant;
 
-const TIMEOUT: Duration = secs(10);
-
-fn program() -> PathBuf {
-    PathBuf::from(env!("CARGO_BIN_EXE_simulations"))
-}
+use crate::support::TIMEOUT;
 
 /// Starts apiservers and a load balancer, without agents.
 async fn start_servers() -> Result<Cluster> {
-    let mut cluster = Cluster::prepare(ClusterConfig { workers: 0, ..ClusterConfig::new(program()) })?;
+    let mut cluster = Cluster::prepare(ClusterConfig { workers: 0, ..ClusterConfig::default() })?;
     cluster.start_servers().await?;
     Ok(cluster)
 }
@@ -78,29 +69,5 @@ async fn a_suspended_apiserver_accepts_connections_and_continues_later() -> Resu
     let gap_is_recorded = async || watcher.longest_gap(begin, Instant::now()) > millis(600);
     assert!(wait_until(TIMEOUT, gap_is_recorded).await.is_some(), "the gap is not recorded");
     assert_eq!(watcher.streams().len(), 1, "the watch was started again");
-    Ok(())
-}
-
-#[test]
-fn a_child_exits_when_its_parent_closes_the_pipe() -> Result<()> {
-    let mut child = Command::new(program())
-        .args(["load-balancer", "--listen", "127.0.0.1:0"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()?;
-    let mut line = String::new();
-    let stdout = child.stdout.take().context("piped")?;
-    std::io::BufRead::read_line(&mut std::io::BufReader::new(stdout), &mut line)?;
-    assert!(line.contains("ready"), "it does not run: {line}");
-    drop(child.stdin.take());
-    assert!(child.wait()?.success());
-    Ok(())
-}
-
-#[test]
-fn the_demo_rejects_fewer_nodes_than_apiservers() -> Result<()> {
-    let output = Command::new(program()).args(["demo", "--nodes", "2"]).output()?;
-    assert_eq!(output.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("3..=200"), "the error does not give the range");
     Ok(())
 }

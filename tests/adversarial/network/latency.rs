@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::network::Link;
+use lab::network::Link;
 use tokio::time::sleep;
 
 use crate::support::emulated_network::{RankingChanges, RequestStats, with_distant_apiservers};

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::ca::Ca;
-use simulations::lab::netns::run;
-use simulations::lab::process::Process;
+use lab::ca::Ca;
+use lab::netns::run;
+use lab::process::Process;
 use tokio::time::{Instant, sleep};
 
 use crate::support::name_server::{

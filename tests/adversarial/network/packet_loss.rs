@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use simulations::lab::client::Client;
-use simulations::lab::network::{Link, TEST_HOST};
+use lab::client::Client;
+use lab::network::{Link, TEST_HOST};
 
 use crate::support::emulated_network::{DistantApiservers, RankingChanges, RequestStats, with_distant_apiservers};
 use crate::support::{Agent, START_TIMEOUT, client_hello, millis, print_measurement, secs, wait_until};

@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
+use lab::client::Client;
+use lab::status::{Status, admin_page};
+use lab::watcher::Watcher;
 use prismesh::agent::policy_engine::{EventLogEntry, PolicyEngine, RecordingEngine};
 use prismesh::engine::event::{HealthState, Notice};
 use prismesh::engine::{Effect, Endpoint};
 use prismesh::world::WallClock;
 use prismesh::world::real::SystemClock;
 use serde_json::Value;
-use simulations::lab::client::Client;
-use simulations::lab::status::{Status, admin_page};
-use simulations::lab::watcher::Watcher;
 use tokio::time::sleep;
 
 use crate::support::gossip_cluster::keyring;

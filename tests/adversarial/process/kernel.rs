@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use anyhow::Result;
+use lab::netns;
 use prismesh::world::real::{Files, RealDatagram, RealListener};
 use prismesh::world::{Datagram as _, Listener as _, Received, Store as _};
-use simulations::lab::netns;
 
 use crate::support::run_test_inside;
 

@@ -6,9 +6,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+use lab::process::Process;
+use lab::status::admin_page;
 use rustix::process::Signal;
-use simulations::lab::process::Process;
-use simulations::lab::status::admin_page;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{Agent, TIMEOUT, TestEnv, allowed, millis, secs, wait_until};

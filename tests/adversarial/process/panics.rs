@@ -7,6 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lab::client::Client;
+use lab::status::admin_page;
+use lab::watcher::Watcher;
 use prismesh::agent::Sockets;
 use prismesh::agent::policy_engine::PolicyEngine;
 use prismesh::agent::process::{self, StartError};
@@ -18,9 +21,6 @@ use prismesh::world::real::{Files, SystemClock};
 use prismesh::world::{
     BoxFuture, DatagramSocket, Family, Listener, Lookup, LookupCallback, Prober, Received, ResolveError, Resolver, Stream, World,
 };
-use simulations::lab::client::Client;
-use simulations::lab::status::admin_page;
-use simulations::lab::watcher::Watcher;
 use tokio::time::timeout;
 
 use crate::support::gossip_cluster::keyring;

@@ -4,9 +4,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::ca::Ca;
-use simulations::lab::process::Process;
-use simulations::lab::watcher::Watcher;
+use lab::ca::Ca;
+use lab::process::Process;
+use lab::watcher::Watcher;
 use tokio::time::sleep;
 
 use crate::support::gossip_cluster::keyring;

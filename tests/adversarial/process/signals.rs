@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use simulations::lab::process::Process;
-use simulations::lab::watcher::Watcher;
+use lab::process::Process;
+use lab::watcher::Watcher;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{Agent, TIMEOUT, TestEnv, allowed, millis, secs, wait_until};

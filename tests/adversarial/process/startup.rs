@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
+use lab::netns::run;
 use serde_json::Value;
-use simulations::lab::netns::run;
 use tokio::time::sleep;
 
 use super::admin_port;

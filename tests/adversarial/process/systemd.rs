@@ -6,8 +6,8 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::client::Client;
-use simulations::lab::status::Status;
+use lab::client::Client;
+use lab::status::Status;
 use tokio::net::UnixDatagram;
 use tokio::time::{Instant, timeout};
 

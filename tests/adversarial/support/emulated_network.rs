@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::apiserver::Options;
-use simulations::lab::client::{Client, RequestError};
-use simulations::lab::cluster::APISERVER_PORT;
-use simulations::lab::network::{Network, TEST_HOST};
-use simulations::lab::process::Process;
+use lab::apiserver::Options;
+use lab::client::{Client, RequestError};
+use lab::cluster::APISERVER_PORT;
+use lab::network::{Network, TEST_HOST};
+use lab::process::Process;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::{Agent, AgentBuilder, START_TIMEOUT, TestEnv, program, run_test_inside};
+use super::{Agent, AgentBuilder, START_TIMEOUT, TestEnv, run_test_inside, this_program};
 
 /// Limit for a request: client-go allows 10 s for the TLS handshake alone.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,7 +53,7 @@ impl DistantApiservers {
     async fn start_apiserver(&mut self, host: u8) -> Result<()> {
         let (name, listen) = (format!("api-{host}"), self.endpoint(host)?);
         let options = Options::new(&name, listen, self.env.ca.server_certificate(&name, &[listen.ip()])?);
-        let spawn = || self.env.spawn(&name, program(), options.args());
+        let spawn = || self.env.spawn(&name, this_program(), options.args());
         let mut process = self.network.host(host)?.run(spawn)??;
         process.wait_until_ready(START_TIMEOUT).await?;
         self.apiservers.insert(host, process);

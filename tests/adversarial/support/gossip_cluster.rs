@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use lab::process::Process;
 use prismesh::engine::{Endpoint, NodeId};
 use prismesh::gossip::crypto::open_file;
-use simulations::lab::process::Process;
 
 use super::attacker::{CLUSTER, read_keyring};
 use super::{Agent, AgentBuilder, TIMEOUT, TestEnv, create_keyring, wait_until};

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use lab::cluster::{ADMIN_PORT, PROXY_PORT};
+use lab::status::Status;
 use prismesh::agent::policy_engine::PolicyEngine;
 use prismesh::agent::{Agent, Sockets};
 use prismesh::config::{Config, Sources};
@@ -13,8 +15,6 @@ use prismesh::gossip::crypto::Keyring;
 use prismesh::probe::{PreviousCa, TlsProber, Trust};
 use prismesh::world::real::{Files, RealDatagram, RealDatagramSocket, RealListener, RealNet, SystemResolver};
 use prismesh::world::{Clock, Store as _, WallClock, World};
-use simulations::lab::cluster::{ADMIN_PORT, PROXY_PORT};
-use simulations::lab::status::Status;
 
 use super::gossip_cluster::keyring;
 use super::{START_TIMEOUT, TestEnv, metric, wait_until};

@@ -15,19 +15,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use lab::apiserver::Options;
+use lab::ca::Ca;
+use lab::client::Client;
+use lab::cluster::{ADMIN_PORT, APISERVER_PORT, GOSSIP_PORT, PROXY_PORT};
+use lab::process::{Process, ProcessSpec, run_to_exit};
+pub(crate) use lab::programs::this_program;
+use lab::status::admin_page;
+use lab::subnet::Subnet;
+pub(crate) use lab::testing::{millis, secs};
+use lab::watcher::Watcher;
+use lab::{netns, testing};
 use rustix::process::Signal;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use serde_json::Value;
-use simulations::lab::apiserver::Options;
-use simulations::lab::ca::Ca;
-use simulations::lab::client::Client;
-use simulations::lab::cluster::{ADMIN_PORT, APISERVER_PORT, GOSSIP_PORT, PROXY_PORT};
-use simulations::lab::process::{Process, ProcessSpec, run_to_exit};
-use simulations::lab::status::admin_page;
-use simulations::lab::subnet::Subnet;
-pub(crate) use simulations::lab::testing::{millis, secs};
-use simulations::lab::watcher::Watcher;
-use simulations::lab::{netns, testing};
 use tempfile::TempDir;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::time::{Instant, sleep};
@@ -66,9 +67,9 @@ pub(crate) fn allowed(promised: Duration) -> Duration {
     if cfg!(debug_assertions) { promised * 5 } else { promised }
 }
 
-/// The executable whose hidden subcommands run the processes.
+/// The executable `prismesh`.
 pub(crate) fn program() -> PathBuf {
-    PathBuf::from(env!("CARGO_BIN_EXE_simulations"))
+    lab::programs::prismesh().unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Waits until a condition is true, and returns how long that took. `what` describes it in the error.
@@ -97,12 +98,12 @@ pub(crate) fn client_hello_for(name: &'static str) -> Result<Vec<u8>> {
 
 /// Creates a keyring with a new key.
 pub(crate) fn create_keyring(file: &Path) -> Result<()> {
-    simulations::lab::cluster::create_keyring(&program(), file)
+    lab::cluster::create_keyring(&program(), file)
 }
 
 /// Runs a subcommand of prismesh. Returns whether it succeeded, and its output.
 pub(crate) fn run_prismesh(args: &[&str]) -> Result<(bool, String)> {
-    let output = run_to_exit(Command::new(program()).arg("agent").args(args))?;
+    let output = run_to_exit(Command::new(program()).args(args))?;
     let text = [output.stdout, output.stderr].concat();
     Ok((output.status.success(), String::from_utf8_lossy(&text).into_owned()))
 }
@@ -155,7 +156,7 @@ impl TestEnv {
 
     /// Starts an apiserver with these options, and waits until it listens.
     pub(crate) async fn start_apiserver_with(&self, options: &Options) -> Result<Process> {
-        let mut process = self.spawn(&options.name, program(), options.args())?;
+        let mut process = self.spawn(&options.name, this_program(), options.args())?;
         process.wait_until_ready(START_TIMEOUT).await?;
         Ok(process)
     }
@@ -291,7 +292,7 @@ impl AgentBuilder<'_> {
 
     /// The arguments of the program.
     pub(crate) fn args(&self) -> Vec<OsString> {
-        let mut args: Vec<OsString> = vec!["agent".into(), "run".into()];
+        let mut args: Vec<OsString> = vec!["run".into()];
         let is_set = |name| self.flags.iter().any(|(flag, _)| *flag == name);
         if !is_set("--listen") {
             args.extend(["--listen".into(), self.proxy.to_string().into()]);
@@ -461,7 +462,7 @@ impl Agent {
 
     /// The output of a subcommand that asks this agent; an error if the subcommand fails.
     pub(crate) fn run_subcommand(&self, subcommand: &str) -> Result<String> {
-        let args = ["agent", subcommand, "--admin", &self.admin.to_string()];
+        let args = [subcommand, "--admin", &self.admin.to_string()];
         let output = run_to_exit(Command::new(program()).args(args))?;
         ensure!(output.status.success(), "{subcommand} failed: {}", String::from_utf8_lossy(&output.stderr));
         Ok(String::from_utf8(output.stdout)?)

@@ -1,7 +1,7 @@
 //! Clients that speak HTTP by hand over TLS. They can stay quiet on an open connection, and notice when it is reset.
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::client::Connection;
+use lab::client::Connection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{Agent, TestEnv};

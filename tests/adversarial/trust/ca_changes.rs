@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use simulations::lab::apiserver::Options;
-use simulations::lab::ca::Ca;
-use simulations::lab::client::Client;
-use simulations::lab::process::Process;
-use simulations::lab::watcher::{End, Watcher};
+use lab::apiserver::Options;
+use lab::ca::Ca;
+use lab::client::Client;
+use lab::process::Process;
+use lab::watcher::{End, Watcher};
 use tokio::time::{Instant, sleep};
 
 use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent, gossip_agent, keyring};

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lab::apiserver::Options;
+use lab::ca::{Ca, CertificateFiles};
+use lab::process::Process;
 use serde_json::Value;
-use simulations::lab::apiserver::Options;
-use simulations::lab::ca::{Ca, CertificateFiles};
-use simulations::lab::process::Process;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -20,7 +20,7 @@ const CA_TIMEOUT: Duration = secs(8);
 const END_OF_CERTIFICATE: &str = "-----END CERTIFICATE-----\n";
 
 fn prepared_certificate(kind: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/certificates/{kind}.pem"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/certificates/{kind}.pem"))
 }
 
 /// An apiserver with a certificate of `tests/certificates`. Each file there has an authority, a certificate and its key.

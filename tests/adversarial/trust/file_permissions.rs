@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use anyhow::{Result, ensure};
-use simulations::lab::process::run_to_exit;
+use lab::process::run_to_exit;
 use tempfile::TempDir;
 
 use crate::support::{TIMEOUT, TestEnv, create_keyring, program, wait_until};
@@ -29,7 +29,7 @@ impl SharedDir {
     fn create() -> Result<SharedDir> {
         let dir = tempfile::Builder::new().prefix("prismesh-user-").permissions(fs::Permissions::from_mode(0o755)).tempdir()?;
         // If this process wrote the copy, a starting child of another test could hold it open: "Text file busy".
-        let copied = run_to_exit(Command::new("install").args(["-m", "755"]).arg(program()).arg(dir.path().join("simulations")))?;
+        let copied = run_to_exit(Command::new("install").args(["-m", "755"]).arg(program()).arg(dir.path().join("prismesh")))?;
         ensure!(copied.status.success(), "{copied:?}");
         Ok(SharedDir { dir })
     }
@@ -39,7 +39,7 @@ impl SharedDir {
     }
 
     fn program(&self) -> PathBuf {
-        self.path("simulations")
+        self.path("prismesh")
     }
 
     fn create_keyring(&self, name: &str, access: Access) -> Result<PathBuf> {
@@ -53,7 +53,7 @@ impl SharedDir {
     fn run_as(&self, user: u32, args: &[&str]) -> Result<Output> {
         let id = user.to_string();
         let mut command = Command::new("setpriv");
-        run_to_exit(command.args(["--reuid", &id, "--regid", &id, "--clear-groups"]).arg(self.program()).arg("agent").args(args))
+        run_to_exit(command.args(["--reuid", &id, "--regid", &id, "--clear-groups"]).arg(self.program()).args(args))
     }
 
     /// Whether `config check` accepts a keyring and a state directory, and its errors.

@@ -4,7 +4,7 @@
 The simulator's constants come from these measurements (docs/SIMULATIONS.md). The script needs Python 3, curl and openssl,
 and takes two minutes. Its argument is the built program:
 
-    simulations/kubernetes/measure.py target/kubernetes/prismesh-kubernetes
+    tests/lab/kubernetes/measure.py target/kubernetes/prismesh-kubernetes
 """
 
 import os, pathlib, signal, ssl, subprocess, sys, tempfile, threading, time

@@ -24,6 +24,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::server::Acceptor;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
@@ -32,6 +33,7 @@ use tokio_rustls::LazyConfigAcceptor;
 
 use super::behaviour::{self, Behaviour};
 use super::ca::CertificateFiles;
+use super::programs::Server;
 
 /// Interval between two lines of a watch.
 pub const WATCH_INTERVAL: Duration = Duration::from_millis(200);
@@ -40,7 +42,7 @@ const ALPN_HTTP2: &[u8] = b"h2";
 const BULK_FRAME_BYTES: usize = 32 * 1024;
 
 /// What happens to a new TCP connection.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConnectionMode {
     /// TLS and HTTP, as a kube-apiserver speaks them.
     #[default]
@@ -55,38 +57,28 @@ pub enum ConnectionMode {
     Alert,
 }
 
-/// Command line of the hidden subcommand that runs one apiserver.
-#[derive(Clone, Debug, clap::Args)]
+/// The settings of one apiserver.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Options {
     /// Name that it reports in its responses
-    #[arg(long)]
     pub name: String,
     /// Address that it listens on
-    #[arg(long)]
     pub listen: SocketAddr,
     /// Certificate that it presents, read again for new connections when the file changes
-    #[command(flatten)]
     pub certificate: CertificateFiles,
     /// Status code of `/readyz`
-    #[arg(long, default_value_t = 200)]
     pub readyz_status: u16,
     /// Delay of `/readyz` in milliseconds
-    #[arg(long, default_value_t = 0)]
     pub readyz_delay_ms: u64,
     /// Time from SIGTERM to the exit, in milliseconds
-    #[arg(long, default_value_t = 5000)]
     pub shutdown_delay_ms: u64,
     /// Close the port on SIGTERM and serve open connections until the exit, like kube-apiserver without a shutdown delay
-    #[arg(long)]
     pub closes_port_first: bool,
     /// What happens to a new TCP connection
-    #[arg(long, value_enum, default_value_t)]
     pub connection_mode: ConnectionMode,
     /// Print a line with the server name of every ClientHello
-    #[arg(long)]
     pub log_client_hellos: bool,
     /// Print a line with the path and the `Authorization` header of every request
-    #[arg(long)]
     pub log_requests: bool,
 }
 
@@ -107,30 +99,9 @@ impl Options {
         }
     }
 
-    /// The command line that sets these options.
+    /// The arguments that run this server.
     pub fn args(&self) -> Vec<OsString> {
-        let mode = clap::ValueEnum::to_possible_value(&self.connection_mode);
-        let mode = mode.map_or_else(String::new, |value| value.get_name().to_owned());
-        let mut args: Vec<OsString> = vec!["apiserver".into()];
-        let mut flag = |name: &str, value: OsString| args.extend([OsString::from(name), value]);
-        flag("--name", self.name.clone().into());
-        flag("--listen", self.listen.to_string().into());
-        flag("--cert", self.certificate.cert.clone().into());
-        flag("--key", self.certificate.key.clone().into());
-        flag("--readyz-status", self.readyz_status.to_string().into());
-        flag("--readyz-delay-ms", self.readyz_delay_ms.to_string().into());
-        flag("--shutdown-delay-ms", self.shutdown_delay_ms.to_string().into());
-        flag("--connection-mode", mode.into());
-        if self.closes_port_first {
-            args.push("--closes-port-first".into());
-        }
-        if self.log_client_hellos {
-            args.push("--log-client-hellos".into());
-        }
-        if self.log_requests {
-            args.push("--log-requests".into());
-        }
-        args
+        Server::Apiserver(self.clone()).args()
     }
 }
 
@@ -170,7 +141,7 @@ struct Apiserver {
 
 /// Serves until SIGTERM and the shutdown delay, or until standard input closes. Each line of standard input changes the
 /// server's [`Behaviour`].
-pub async fn serve(options: Options) -> Result<()> {
+pub(crate) async fn serve(options: Options) -> Result<()> {
     let mut behaviour = behaviour::from_stdin(Behaviour { readyz_delay_ms: options.readyz_delay_ms, ..Behaviour::default() });
     let mut tls = ReloadingTls::load(&options.certificate)?;
     let mut terminated = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;

@@ -11,18 +11,17 @@ use rcgen::{
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use serde::{Deserialize, Serialize};
 
 /// Names that every apiserver certificate of a Kubernetes cluster covers.
 const SERVER_NAMES: [&str; 4] = ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost"];
 
 /// A certificate and its private key, as PEM files.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CertificateFiles {
     /// File with the certificate
-    #[arg(long)]
     pub cert: PathBuf,
     /// File with its private key
-    #[arg(long)]
     pub key: PathBuf,
 }
 

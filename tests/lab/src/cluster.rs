@@ -18,6 +18,7 @@ use super::client::Client;
 use super::kubernetes;
 use super::load_balancer;
 use super::process::{Process, ProcessSpec, run_to_exit};
+use super::programs::{prismesh, this_program};
 use super::status::{Status, admin_page};
 use super::subnet::Subnet;
 
@@ -49,8 +50,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// What a cluster consists of.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
-    /// The executable whose hidden subcommands run the processes.
-    pub program: PathBuf,
+    /// The executable of the agents, if it is not [`prismesh`].
+    pub prismesh: Option<PathBuf>,
     /// Number of nodes with an apiserver.
     pub control_planes: u8,
     /// Number of nodes without.
@@ -61,10 +62,10 @@ pub struct ClusterConfig {
     pub kubernetes: Option<PathBuf>,
 }
 
-impl ClusterConfig {
+impl Default for ClusterConfig {
     /// Three control-plane nodes, two workers, and a load balancer that the agents know.
-    pub fn new(program: PathBuf) -> ClusterConfig {
-        ClusterConfig { program, control_planes: 3, workers: 2, load_balancer: true, kubernetes: None }
+    fn default() -> ClusterConfig {
+        ClusterConfig { prismesh: None, control_planes: 3, workers: 2, load_balancer: true, kubernetes: None }
     }
 }
 
@@ -85,9 +86,9 @@ pub struct Apiserver {
 
 impl Apiserver {
     /// One of the lab's own apiservers, not started.
-    pub fn new(program: &Path, options: &apiserver::Options) -> Apiserver {
+    pub fn new(options: &apiserver::Options) -> Apiserver {
         let apiserver::Options { name, listen, .. } = options;
-        Apiserver { name: name.clone(), addr: *listen, program: program.to_owned(), args: options.args(), process: None }
+        Apiserver { name: name.clone(), addr: *listen, program: this_program(), args: options.args(), process: None }
     }
 
     /// Its process; an error if it was not started.
@@ -285,7 +286,7 @@ impl Cluster {
     pub fn start_load_balancer(&mut self) -> Result<()> {
         let backends = self.apiservers.iter().map(|apiserver| apiserver.addr).collect();
         let options = load_balancer::Options { listen: self.load_balancer_addr(), backends };
-        self.load_balancer = Some(self.start_subcommand("load-balancer", options.args())?);
+        self.load_balancer = Some(self.spawn("load-balancer", this_program(), options.args(), None)?);
         Ok(())
     }
 
@@ -297,8 +298,8 @@ impl Cluster {
     /// As [`Cluster::start_agent`], with a listening socket that the agent inherits.
     pub fn start_agent_with_socket(&mut self, index: usize, socket: Option<OwnedFd>) -> Result<()> {
         let node = self.nodes.get(index).context("no such node")?;
-        let args = [vec!["agent".into()], node.agent_args(self.dir.path(), &self.ca.cert_file())].concat();
-        let process = self.spawn(&node.name, self.config.program.clone(), args, socket)?;
+        let args = node.agent_args(self.dir.path(), &self.ca.cert_file());
+        let process = self.spawn(&node.name, self.prismesh()?, args, socket)?;
         self.nodes[index].agent = Some(process);
         Ok(())
     }
@@ -370,13 +371,17 @@ impl Cluster {
     /// Creates a keyring with a new key by `prismesh keygen`.
     pub fn create_keyring(&self, name: &str) -> Result<PathBuf> {
         let keyring = self.dir.path().join(name);
-        create_keyring(&self.config.program, &keyring)?;
+        create_keyring(&self.prismesh()?, &keyring)?;
         Ok(keyring)
     }
 
-    /// Starts a subcommand of the lab's executable.
+    /// Starts a subcommand of prismesh.
     pub fn start_subcommand(&self, name: &str, args: Vec<OsString>) -> Result<Process> {
-        self.spawn(name, self.config.program.clone(), args, None)
+        self.spawn(name, self.prismesh()?, args, None)
+    }
+
+    fn prismesh(&self) -> Result<PathBuf> {
+        self.config.prismesh.clone().map_or_else(prismesh, Ok)
     }
 
     /// Describes a process that has exited although the lab did not end it.
@@ -399,7 +404,7 @@ impl Cluster {
 
     fn prepare_apiserver(&self, index: u8) -> Result<Apiserver> {
         let options = self.apiserver_options(&format!("api-{}", index + 1), FIRST_APISERVER_HOST + index)?;
-        let mut apiserver = Apiserver::new(&self.config.program, &options);
+        let mut apiserver = Apiserver::new(&options);
         if let Some(program) = &self.config.kubernetes {
             apiserver.program = program.clone();
             apiserver.args = kubernetes::apiserver_args(&options, self.etcd_addr(), &self.ca.cert_file(), "5s");
@@ -426,9 +431,9 @@ impl Cluster {
     }
 }
 
-/// Creates a keyring with a new key. `program` is the lab's executable.
+/// Creates a keyring with a new key.
 pub fn create_keyring(program: &Path, file: &Path) -> Result<()> {
-    let output = run_to_exit(std::process::Command::new(program).args(["agent", "keygen"]).arg(file))?;
+    let output = run_to_exit(std::process::Command::new(program).arg("keygen").arg(file))?;
     ensure!(output.status.success(), "keygen failed: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }

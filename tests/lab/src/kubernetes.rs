@@ -16,9 +16,10 @@ use tokio::time::{Instant, sleep};
 
 use super::apiserver::{Options, WATCH_INTERVAL};
 use super::client::Client;
+use super::netns;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-const DEFINITION: &str = include_str!("../../kubernetes/widget.yaml");
+const DEFINITION: &str = include_str!("../kubernetes/widget.yaml");
 /// Path of the custom resources that the clients use.
 pub const WIDGETS: &str = "/apis/demo.prismesh.dev/v1/namespaces/default/widgets";
 /// Limit for a server to serve a new resource, on a busy machine.
@@ -37,9 +38,9 @@ pub enum Build {
 
 /// Builds the program that runs etcd and the API servers.
 pub async fn build() -> Result<Build> {
-    // The flags of simulations/cluster/build, so that both share Go's cache.
+    // The flags of tests/cluster/build, so that both share Go's cache.
     let flags = ["-gcflags=k8s.io/...=-dwarf=false -l", "-ldflags=-s -w -X k8s.io/component-base/version.gitVersion=v1.37.2"];
-    build_go("kubernetes", &flags).await
+    build_go(concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes"), &flags).await
 }
 
 /// Cargo's target directory.
@@ -50,16 +51,21 @@ pub fn target_dir() -> Result<PathBuf> {
     Ok(tagged.or(exe.ancestors().nth(2)).context("not in a target directory")?.to_owned())
 }
 
-/// Builds the Go program in a folder of `simulations`.
-pub async fn build_go(folder: &str, flags: &[&str]) -> Result<Build> {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
+/// Builds the Go program in a directory. Inside a namespace, where Go cannot download modules, only looks for the program.
+pub async fn build_go(source: &str, flags: &[&str]) -> Result<Build> {
+    let folder = source.rsplit('/').next().unwrap_or_default();
     let go = Command::new("go").arg("version").stdout(Stdio::null()).stderr(Stdio::null()).status().await;
     if !go.is_ok_and(|status| status.success()) {
-        return Ok(Build::Unavailable(format!(
-            "simulations/{folder} is built with Go, which is not in PATH (https://go.dev/dl)"
-        )));
+        return Ok(Build::Unavailable(format!("{source} is built with Go, which is not in PATH (https://go.dev/dl)")));
     }
     let program = target_dir()?.join(folder).join(format!("prismesh-{folder}"));
+    if netns::is_inside() {
+        return Ok(if program.exists() {
+            Build::Program(program)
+        } else {
+            Build::Unavailable(format!("{source} was not built"))
+        });
+    }
     let status = Command::new("go")
         .envs([("CGO_ENABLED", "0"), ("GOGC", "400")])
         .args(["build", "-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false"])
@@ -67,14 +73,15 @@ pub async fn build_go(folder: &str, flags: &[&str]) -> Result<Build> {
         .arg("-o")
         .arg(&program)
         .arg(".")
-        .current_dir(&source)
+        .current_dir(source)
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .status()
         .await
         .context("cannot run go")?;
     if !status.success() {
-        return Ok(Build::Unavailable(format!("go could not build {}; its errors are above", source.display())));
+        let _ = std::fs::remove_file(program);
+        return Ok(Build::Unavailable(format!("go could not build {source}; its errors are above")));
     }
     Ok(Build::Program(program))
 }

@@ -1,4 +1,7 @@
 //! A control plane of real processes on loopback, its clients, and the faults that tests inject.
+//!
+//! Each server and agent is a child process, so signals such as SIGKILL and SIGSTOP are real. Each has a loopback address of its
+//! own (127.A.B.x), which exists only on Linux.
 
 pub mod apiserver;
 pub mod behaviour;
@@ -11,8 +14,10 @@ pub mod load_balancer;
 pub mod netns;
 pub mod network;
 pub mod process;
-pub(crate) mod procfs;
+pub mod procfs;
+pub mod programs;
 pub mod request_log;
+pub mod span;
 pub mod status;
 pub mod subnet;
 pub mod testing;

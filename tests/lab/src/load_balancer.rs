@@ -9,11 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
+use serde::{Deserialize, Serialize};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{interval, sleep, timeout};
 
 use super::apiserver::print_line;
+use super::programs::Server;
 
 /// HAProxy: `inter`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -24,25 +26,19 @@ const SUCCESSES_UNTIL_UP: u32 = 2;
 /// HAProxy: `timeout connect`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Command line of the hidden subcommand that runs the load balancer.
-#[derive(Clone, Debug, clap::Args)]
+/// The settings of the load balancer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Options {
     /// Address that it listens on
-    #[arg(long)]
     pub listen: SocketAddr,
-    /// Address of an apiserver; may be repeated
-    #[arg(long = "backend")]
+    /// Addresses of the apiservers
     pub backends: Vec<SocketAddr>,
 }
 
 impl Options {
-    /// The command line that sets these options.
+    /// The arguments that run this server.
     pub fn args(&self) -> Vec<OsString> {
-        let mut args: Vec<OsString> = vec!["load-balancer".into(), "--listen".into(), self.listen.to_string().into()];
-        for backend in &self.backends {
-            args.extend(["--backend".into(), backend.to_string().into()]);
-        }
-        args
+        Server::LoadBalancer(self.clone()).args()
     }
 }
 
@@ -57,7 +53,7 @@ struct LoadBalancer {
 }
 
 /// Serves until the process ends.
-pub async fn serve(options: Options) -> Result<()> {
+pub(crate) async fn serve(options: Options) -> Result<()> {
     let backends = options.backends.into_iter().map(|addr| Backend { addr, up: AtomicBool::new(true) }).collect();
     let balancer = Arc::new(LoadBalancer { backends, next: AtomicUsize::new(0) });
     for index in 0..balancer.backends.len() {

@@ -8,10 +8,11 @@
 use std::ffi::OsString;
 use std::net::IpAddr;
 use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Signal, set_parent_process_death_signal};
 
 /// With the value 1, a program fails if it cannot have a namespace, instead of leaving out what needs one.
 const DEMAND: &str = "PRISMESH_DEMAND_NETNS";
@@ -35,14 +36,19 @@ pub fn run_inside(args: Vec<OsString>) -> Result<Namespace> {
         prepare()?;
         return Ok(Namespace::Inside);
     }
-    if let Err(error) = check_available() {
-        let reason = format!("{error:#}");
-        ensure!(std::env::var_os(DEMAND).is_none_or(|value| value != "1"), "{DEMAND}=1, but {reason}");
+    if let Some(reason) = unavailable()? {
         return Ok(Namespace::Unavailable(reason));
     }
     let status = unshare(&std::env::current_exe()?).args(args).env(INSIDE, "").status().context("cannot run unshare")?;
     let code = status.code().and_then(|code| u8::try_from(code).ok());
     Ok(Namespace::Exited(ExitCode::from(code.unwrap_or(1))))
+}
+
+/// The reason why this machine does not allow namespaces, if it does not. With [`DEMAND`] that is an error.
+pub fn unavailable() -> Result<Option<String>> {
+    let Some(error) = (!is_inside()).then(check_available).and_then(Result::err) else { return Ok(None) };
+    ensure!(std::env::var_os(DEMAND).is_none_or(|value| value != "1"), "{DEMAND}=1, but {error:#}");
+    Ok(Some(format!("{error:#}")))
 }
 
 /// Whether this process runs in a namespace that [`run_inside`] or [`run_test_inside`] made.
@@ -54,12 +60,23 @@ pub fn is_inside() -> bool {
 ///
 /// Returns true inside the namespace, where the test must go on. Returns false outside, where the test is over: it has
 /// passed inside.
-#[expect(clippy::print_stderr, reason = "the harness captures what the print macros print")]
 pub fn run_test_inside<T: Copy>(_test: T) -> Result<bool> {
+    run_test::<T>(Stdio::piped)
+}
+
+/// As [`run_test_inside`], for a test whose output is shown while it runs.
+pub fn run_long_test_inside<T: Copy>(_test: T) -> Result<bool> {
+    run_test::<T>(Stdio::inherit)
+}
+
+#[expect(clippy::print_stderr, reason = "the harness captures what the print macros print")]
+fn run_test<T>(output: fn() -> Stdio) -> Result<bool> {
     // The test harness names tests by their path without the crate.
     let path = std::any::type_name::<T>();
     let test = path.split_once("::").map_or(path, |(_crate, test)| test);
     if let Some(started) = std::env::var_os(INSIDE) {
+        // If the process outside is killed, this one ends too.
+        set_parent_process_death_signal(Some(Signal::TERM))?;
         prepare()?;
         std::fs::write(started, test).context("cannot record that the test has started")?;
         return Ok(true);
@@ -67,8 +84,10 @@ pub fn run_test_inside<T: Copy>(_test: T) -> Result<bool> {
     // The harness succeeds without running anything if no test has this name, so the test has to record its start.
     let started = tempfile::NamedTempFile::new()?;
     let output = unshare(&std::env::current_exe()?)
-        .args([test, "--exact", "--include-ignored", "--nocapture", "--test-threads=1"])
+        .args([test, "--exact", "--include-ignored", "--nocapture", "--quiet", "--test-threads=1"])
         .env(INSIDE, started.path())
+        .stdout(output())
+        .stderr(output())
         .output()
         .context("cannot run unshare")?;
     eprint!("{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));

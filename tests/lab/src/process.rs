@@ -1,9 +1,8 @@
 //! Child processes of the lab. They are always reaped, and they end when their parent does.
 //!
-//! A child watches its standard input, a pipe whose other end only the parent holds open, and exits when it closes
-//! ([`exit_with_stdin`]). Each child leads a process group of its own. Therefore Ctrl-C reaches only the parent, and the
-//! kernel ends a suspended child whose parent was killed (POSIX: a process group that becomes orphaned while a member is
-//! stopped receives SIGHUP and SIGCONT).
+//! Each child leads a process group of its own, so Ctrl-C reaches only the parent. A second child, the guard, waits on a pipe
+//! whose other end only the parent holds open. If the parent is killed, the pipe closes and the guard kills the group. The
+//! kernel's parent-death signal cannot do this: it is sent when the *thread* that started the child ends.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -41,6 +40,7 @@ pub struct ProcessSpec {
 pub struct Process {
     name: String,
     child: Child,
+    guard: Child,
     stdout: PathBuf,
     /// Bytes in `stdout` from earlier processes with the same name.
     stdout_offset: usize,
@@ -83,7 +83,10 @@ impl Process {
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {name} ({})", program.display()))?;
-        Ok(Process { name, child, stdout, stdout_offset, stderr, exit_expected: false })
+        let mut guard = Command::new("sh");
+        guard.args(["-c", "read _; kill -s KILL -- -$0", &child.id().to_string()]).stdout(Stdio::null()).stderr(Stdio::null());
+        let guard = guard.stdin(Stdio::piped()).process_group(0).spawn().context("cannot run sh")?;
+        Ok(Process { name, child, guard, stdout, stdout_offset, stderr, exit_expected: false })
     }
 
     /// The name that it was started with.
@@ -129,6 +132,7 @@ impl Process {
             let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
         }
         let _ = self.child.wait();
+        self.exit_status();
     }
 
     /// Sends SIGTERM.
@@ -163,7 +167,11 @@ impl Process {
 
     /// Its exit status; [`None`] while it runs.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().ok().flatten()
+        let status = self.child.try_wait().ok().flatten()?;
+        // The id of the group may be given to another process now.
+        let _ = self.guard.kill();
+        let _ = self.guard.wait();
+        Some(status)
     }
 
     /// Waits for the exit.
@@ -199,13 +207,9 @@ impl Drop for Process {
     }
 }
 
-/// Runs a command that ends by itself. Its standard input stays open until then, because the subcommands of the lab's
-/// executable exit when it closes.
+/// Runs a command that ends by itself, without the variable that only the lab understands.
 pub fn run_to_exit(command: &mut Command) -> Result<Output> {
-    let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut child = spawned.with_context(|| format!("cannot run {command:?}"))?;
-    let _stdin = child.stdin.take();
-    Ok(child.wait_with_output()?)
+    command.env_remove(crate::programs::PRISMESH_BINARY).output().with_context(|| format!("cannot run {command:?}"))
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP, and returns the exit code that shells expect after it.
@@ -240,4 +244,19 @@ fn tail(path: &Path) -> String {
     const MAX_BYTES: usize = 8 * 1024;
     let bytes = std::fs::read(path).unwrap_or_default();
     String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(MAX_BYTES)..]).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_child_is_killed_when_its_parent_closes_the_pipe() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let (name, program, args) = ("child".into(), "sleep".into(), vec!["600".into()]);
+        let mut process = Process::start(ProcessSpec { name, program, args, dir: dir.path().into(), socket: None })?;
+        process.suspend()?;
+        drop(process.guard.stdin.take());
+        process.wait_for_exit(Duration::from_secs(30)).await.map(drop)
+    }
 }

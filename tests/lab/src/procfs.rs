@@ -14,42 +14,42 @@ const ETHERNET_HEADER_BYTES: u64 = 14;
 
 /// Memory of a process in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Memory {
+pub struct Memory {
     /// Shared pages count proportionally (`Pss`).
-    pub(crate) proportional: u64,
+    pub proportional: u64,
     /// Shared pages count in full (`Rss`).
-    pub(crate) resident: u64,
+    pub resident: u64,
     /// The part of `proportional` that is not a copy of a file, and that the kernel therefore cannot drop (`Pss_Anon`).
-    pub(crate) anonymous: u64,
+    pub anonymous: u64,
 }
 
 /// What a network namespace has sent over loopback.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Network {
+pub struct Network {
     /// UDP datagrams before fragmentation.
-    pub(crate) udp_datagrams: u64,
+    pub udp_datagrams: u64,
     /// IP packets of all protocols.
-    pub(crate) packets: u64,
+    pub packets: u64,
     /// Bytes of these packets, IP headers included.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
 }
 
 /// CPU time of a process: user and system, of all threads that it has had.
 ///
 /// Its clock counts the scheduler's nanoseconds. /proc/PID/stat rounds to 10 ms, which is all that an idle agent uses in 10 s.
-pub(crate) fn cpu(pid: u32) -> Result<Duration> {
+pub fn cpu(pid: u32) -> Result<Duration> {
     let time = ClockId::pid_cpu_clock_id(Pid::from_raw(pid.try_into()?)).and_then(ClockId::now);
     Ok(time.with_context(|| format!("process {pid} has exited"))?.into())
 }
 
 /// The processes of a process group.
-pub(crate) fn group(leader: u32) -> Result<Vec<u32>> {
+pub fn group(leader: u32) -> Result<Vec<u32>> {
     let leader = Pid::from_raw(leader.try_into()?);
     let all = std::fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok());
     Ok(all.filter(|pid| getpgid(Some(Pid::from_raw(*pid))) == Ok(leader)).map(i32::unsigned_abs).collect())
 }
 
-pub(crate) fn memory(pid: u32) -> Result<Memory> {
+pub fn memory(pid: u32) -> Result<Memory> {
     let text = read_to_string(format!("/proc/{pid}/smaps_rollup")).with_context(|| format!("memory of process {pid}"))?;
     Ok(Memory {
         proportional: kilobytes(&text, "Pss:")?,
@@ -59,18 +59,18 @@ pub(crate) fn memory(pid: u32) -> Result<Memory> {
 }
 
 /// Memory that new processes can use, in bytes.
-pub(crate) fn available_memory() -> Result<u64> {
+pub fn available_memory() -> Result<u64> {
     kilobytes(&read_to_string("/proc/meminfo")?, "MemAvailable:")
 }
 
 /// The load average of the last minute.
-pub(crate) fn load_average() -> Result<f64> {
+pub fn load_average() -> Result<f64> {
     let text = read_to_string("/proc/loadavg")?;
     Ok(text.split_ascii_whitespace().next().context("/proc/loadavg is empty")?.parse()?)
 }
 
 /// CPU time that all processes of the machine have used.
-pub(crate) fn machine_cpu() -> Result<Duration> {
+pub fn machine_cpu() -> Result<Duration> {
     let text = read_to_string("/proc/stat")?;
     let line = text.lines().next().context("/proc/stat is empty")?;
     let ticks: Vec<u64> = line.split_ascii_whitespace().skip(1).map_while(|number| number.parse().ok()).collect();
@@ -80,7 +80,7 @@ pub(crate) fn machine_cpu() -> Result<Duration> {
 }
 
 /// The counters of this process's network namespace.
-pub(crate) fn network() -> Result<Network> {
+pub fn network() -> Result<Network> {
     let snmp = read_to_string("/proc/self/net/snmp")?;
     let mut udp = snmp.lines().filter_map(|line| line.strip_prefix("Udp:")).map(str::split_ascii_whitespace);
     let (names, numbers) = udp.next().zip(udp.next()).context("/proc/net/snmp has no counters for UDP")?;

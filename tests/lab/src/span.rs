@@ -11,7 +11,7 @@ type Ms = u64;
 const UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Span(pub(crate) Ms);
+pub struct Span(pub Ms);
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -21,7 +21,7 @@ impl fmt::Display for Span {
     }
 }
 
-pub(crate) fn parse(text: &str) -> Result<Ms, String> {
+pub fn parse(text: &str) -> Result<Ms, String> {
     let wrong = || format!("{text:?} is no span of time; write 250ms, 10s, 1.5m or 2h");
     let digits = text.find(|sign: char| !sign.is_ascii_digit() && sign != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
@@ -75,24 +75,24 @@ impl Serialize for Span {
 }
 
 /// For `#[serde(with = "span")]`.
-pub(crate) fn serialize<S: Serializer>(ms: &Ms, serializer: S) -> Result<S::Ok, S::Error> {
+pub fn serialize<S: Serializer>(ms: &Ms, serializer: S) -> Result<S::Ok, S::Error> {
     Span(*ms).serialize(serializer)
 }
 
 /// For `#[serde(with = "span")]`.
-pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Ms, D::Error> {
+pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Ms, D::Error> {
     Span::deserialize(deserializer).map(|span| span.0)
 }
 
 /// The same for durations that may be missing.
-pub(crate) mod maybe {
+pub mod maybe {
     use serde::{Serialize, Serializer};
 
     use super::Ms;
     use super::Span;
 
     /// For `#[serde(serialize_with = "span::maybe::serialize")]`.
-    pub(crate) fn serialize<S: Serializer>(ms: &Option<Ms>, serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(ms: &Option<Ms>, serializer: S) -> Result<S::Ok, S::Error> {
         ms.map(Span).serialize(serializer)
     }
 }

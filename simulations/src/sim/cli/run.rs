@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use super::support::baselines;
 use super::support::jobs::{self, Job};
 use super::support::selection::{ScenarioArgs, SelectedScenario, quoted};
-use crate::lab::process;
 use crate::sim::measure::{calibration, growth, priors};
 use crate::sim::play::error_capture;
 use crate::sim::play::run::{self, Forwarder, Options};
 use crate::sim::results::outcome::{Outcome, Peaks};
 use crate::sim::results::{self, Results, format};
+use lab::process;
 
 /// Maximum duration of a baseline.
 const TIMEOUT: Duration = Duration::from_secs(300);

@@ -7,14 +7,14 @@ use anyhow::Context as _;
 use tokio::time::{Instant, sleep};
 
 use super::growth::Figures;
-use crate::lab::cluster::{Cluster, ClusterConfig};
-use crate::lab::load::{LoadGenerator, LoadOptions};
-use crate::lab::request_log::{Request, RequestLog};
-use crate::lab::watcher::{Stream, Watcher};
 use crate::sim::model::log::{ClientConn, ClientKind};
 use crate::sim::model::state::{Mode, Ms};
 use crate::sim::plan::{self, Fault, Node, Plan, Step, named};
 use crate::sim::play::run::RunResult;
+use lab::cluster::{Cluster, ClusterConfig};
+use lab::load::{LoadGenerator, LoadOptions};
+use lab::request_log::{Request, RequestLog};
+use lab::watcher::{Stream, Watcher};
 
 /// Interval of new connections per node, in ms.
 const CLIENT_INTERVAL: Ms = 100;
@@ -178,8 +178,7 @@ impl Measurement {
 
 /// Runs one fault on real sockets.
 pub(crate) async fn real(row: Row) -> anyhow::Result<Figures> {
-    let program = std::env::current_exe().context("cannot find this program's file")?;
-    let mut cluster = Cluster::start(ClusterConfig::new(program)).await?;
+    let mut cluster = Cluster::start(ClusterConfig::default()).await?;
     let options = LoadOptions { interval: Duration::from_millis(CLIENT_INTERVAL), timeout: CLIENT_TIMEOUT, retries: false };
     let (began, mut tallies, mut watchers, mut generators) = (Instant::now(), Vec::new(), Vec::new(), Vec::new());
     for node in 0..cluster.nodes.len() {

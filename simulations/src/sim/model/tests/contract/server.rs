@@ -18,8 +18,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
-use crate::lab::ca::{Ca, CertificateFiles};
 use crate::sim::model::state::Mode;
+use lab::ca::{Ca, CertificateFiles};
 
 pub(crate) struct Server {
     pub(crate) addr: SocketAddr,

@@ -1,0 +1,77 @@
+//! The executables that the lab starts: `prismesh` itself, and the lab's own servers.
+//!
+//! The servers have no executable of their own, because cargo builds the executables of a package only for the tests of that
+//! package. Instead the running executable starts itself again. A test executable provides the entry point with
+//! [`server_entry_point!`](crate::server_entry_point), and any other program calls [`serve_if_asked`] first in `main`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use serde::{Deserialize, Serialize};
+
+use crate::{apiserver, load_balancer};
+
+/// Names the `prismesh` to run, instead of the one in the target directory.
+pub const PRISMESH_BINARY: &str = "PRISMESH_BINARY";
+/// The arguments with which the test harness runs only the entry point. It takes the server's JSON as another name of a test.
+const ENTRY_POINT: [&str; 6] = ["lab_server", "--exact", "--ignored", "--quiet", "--nocapture", "--test-threads=1"];
+
+/// The executable in [`PRISMESH_BINARY`], or else the one that was built with the same profile as this program.
+pub fn prismesh() -> Result<PathBuf> {
+    let program = match std::env::var_os(PRISMESH_BINARY) {
+        Some(program) => std::path::absolute(program)?,
+        None => {
+            let this = std::env::current_exe()?;
+            this.ancestors().skip(1).find(|dir| !dir.ends_with("deps")).context("a directory")?.join("prismesh")
+        }
+    };
+    let release = if cfg!(debug_assertions) { "" } else { " --release" };
+    ensure!(program.is_file(), "{} does not exist. Build it with `cargo build --workspace{release}`", program.display());
+    Ok(program)
+}
+
+/// A server of the lab.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Server {
+    Apiserver(apiserver::Options),
+    LoadBalancer(load_balancer::Options),
+}
+
+impl Server {
+    /// The arguments with which this executable runs the server.
+    pub(crate) fn args(&self) -> Vec<OsString> {
+        let json = serde_json::to_string(self).expect("the lab's paths are UTF-8");
+        ENTRY_POINT.into_iter().chain([json.as_str()]).map(OsString::from).collect()
+    }
+}
+
+/// The executable that runs the lab's servers.
+pub fn this_program() -> PathBuf {
+    std::env::current_exe().expect("/proc is mounted")
+}
+
+/// If this process was started as a server of the lab, serves and never returns.
+pub fn serve_if_asked() {
+    let args: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let Some((json, _)) = args.split_last().filter(|(_, before)| *before == ENTRY_POINT) else { return };
+    // One thread, because the processes of the lab share few cores.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let served = match serde_json::from_slice(json.as_encoded_bytes()).expect("the options of a server") {
+        Server::Apiserver(options) => runtime.block_on(apiserver::serve(options)),
+        Server::LoadBalancer(options) => runtime.block_on(load_balancer::serve(options)),
+    };
+    panic!("the server has ended: {served:?}");
+}
+
+/// Lets the lab start its servers from this test executable. Belongs at the root of the crate.
+#[macro_export]
+macro_rules! server_entry_point {
+    () => {
+        #[test]
+        #[ignore = "not a test: the lab starts its servers with it"]
+        fn lab_server() {
+            $crate::programs::serve_if_asked();
+        }
+    };
+}
