@@ -5,7 +5,7 @@
 //! | `/healthz` | whether the agent works. A liveness check may restart the agent when it fails |
 //! | `/readyz` | whether an apiserver answers. For people and alerts: a restart of the agent does not help here |
 //! | `/metrics` | metrics for Prometheus |
-//! | `/status`, `/peers` | JSON, for the command line |
+//! | `/status` | JSON, for the command line |
 //! | `POST /forget` | takes the signed removal of a node, the only request that changes something |
 //!
 //! The port shares a process with the data path, so its costs are bounded: the number of connections, their lifetime, the time
@@ -58,8 +58,6 @@ const MAX_HEAD: usize = 16 << 10;
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 /// Time limit for a health check. An agent that needs longer counts as hung.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit for the list of all nodes. A worker asks a control-plane node for it, which sends about a thousand nodes a second.
-const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause after a failed accept, so that a lack of file descriptors does not cause a busy loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -76,9 +74,6 @@ pub trait Backend: Send + Sync {
 
     /// The answer to `/metrics`.
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, String>>;
-
-    /// All other nodes. A worker asks a control-plane node for those that it does not know.
-    fn peers(&self) -> BoxFuture<'_, Result<Vec<PeerStatus>, String>>;
 
     /// Takes a signed removal. Returns what was done, as a sentence.
     fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, RemovalError>>;
@@ -114,8 +109,6 @@ struct Shared {
     address: SocketAddr,
     rejections: Arc<Rejections>,
     expensive_requests: Arc<Semaphore>,
-    /// Separate from the others, because a list of all nodes waits for answers of other nodes.
-    list_requests: Semaphore,
 }
 
 /// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted. Its connections end with
@@ -127,13 +120,8 @@ pub fn serve(
     rejections: Arc<Rejections>,
     task: Arc<Supervised>,
 ) -> JoinHandle<()> {
-    let shared = Arc::new(Shared {
-        backend,
-        address,
-        rejections,
-        expensive_requests: Arc::new(Semaphore::new(MAX_EXPENSIVE_REQUESTS)),
-        list_requests: Semaphore::new(MAX_EXPENSIVE_REQUESTS),
-    });
+    let shared =
+        Arc::new(Shared { backend, address, rejections, expensive_requests: Arc::new(Semaphore::new(MAX_EXPENSIVE_REQUESTS)) });
     tokio::spawn(async move { task.run(|| accept(&*listener, &shared)).await })
 }
 
@@ -208,7 +196,7 @@ impl Shared {
 }
 
 const HELP: &str = "prismesh: /healthz (the agent works), /readyz (an apiserver answers), /metrics (Prometheus), \
-    /status and /peers (JSON); POST /forget takes a signed removal\n";
+    /status (JSON); POST /forget takes a signed removal\n";
 
 const WRONG_HOST: &str =
     "the request's Host does not name this agent: use an address of this machine, localhost or the node's name\n";
@@ -219,13 +207,13 @@ async fn answer(request: Request<Incoming>, shared: &Shared) -> Answer {
     if path == "/forget" {
         return forget::answer(request, shared).await;
     }
-    if !matches!(path, "/" | "/healthz" | "/readyz" | "/metrics" | "/status" | "/peers") {
+    if !matches!(path, "/" | "/healthz" | "/readyz" | "/metrics" | "/status") {
         return text(StatusCode::NOT_FOUND, HELP);
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return method_not_allowed("GET, HEAD");
     }
-    if matches!(path, "/metrics" | "/status" | "/peers")
+    if matches!(path, "/metrics" | "/status")
         && let Some(rejection) = shared.check_host(&request)
     {
         return rejection;
@@ -253,13 +241,6 @@ async fn answer(request: Request<Incoming>, shared: &Shared) -> Answer {
                 drop(permit);
             });
             answer.unwrap_or_else(|reason| check(Err(reason)))
-        }
-        "/peers" => {
-            // The semaphore is never closed.
-            let _permit = shared.list_requests.acquire().await;
-            let peers = timeout(LIST_TIMEOUT, backend.peers()).await;
-            let peers = peers.unwrap_or_else(|_| Err(format!("no list of nodes within {} s", LIST_TIMEOUT.as_secs())));
-            peers.map_or_else(|reason| check(Err(reason)), |peers| json(&peers))
         }
         _ => text(StatusCode::OK, HELP),
     }

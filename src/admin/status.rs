@@ -1,4 +1,4 @@
-//! The JSON of `/status` and `/peers`. The admin server writes these types, and the command line reads them.
+//! The JSON of `/status`. The admin server writes these types, and the command line reads them.
 //!
 //! A later version may add fields. Readers ignore fields that they do not know.
 
@@ -16,6 +16,9 @@ pub struct Status {
     pub node: String,
     /// Whether the node runs a kube-apiserver.
     pub role: Role,
+    /// Whether the node is a core member, which knows all other nodes.
+    #[serde(default)]
+    pub core: bool,
     /// The cluster's id.
     pub cluster: String,
     /// The number of nodes in the cluster, this one included, as far as this node knows.
@@ -44,7 +47,7 @@ pub struct Status {
     pub started_s_ago: f64,
     /// All known endpoints, the best first.
     pub upstreams: Vec<UpstreamStatus>,
-    /// The other nodes. A worker lists core members only; `/peers` lists all nodes.
+    /// The other nodes. Only a core member lists workers.
     pub peers: Vec<PeerStatus>,
     /// Problems that an operator should know of, a sentence each.
     pub notes: Vec<String>,

@@ -20,7 +20,7 @@ use crate::admin::{self, RemovalError};
 use crate::config::Config;
 use crate::engine::event::HealthState;
 use crate::engine::{Explanation, Moment, Routing};
-use crate::gossip::{AcceptedRemoval, ForgetError, Gossip, ListError, MemberStatus};
+use crate::gossip::{AcceptedRemoval, ForgetError, Gossip, MemberStatus};
 use crate::log;
 use crate::metrics::Metrics;
 use crate::names::Unresolved;
@@ -168,6 +168,7 @@ impl admin::Backend for AdminBackend {
             Ok(Status {
                 node: config.node.clone(),
                 role: super::role(&config),
+                core: config.is_core(),
                 cluster: config.cluster.clone(),
                 cluster_size: engine.cluster_size,
                 version: env!("CARGO_PKG_VERSION").into(),
@@ -191,14 +192,6 @@ impl admin::Backend for AdminBackend {
             // Panics are counted for the process only where the agent has it for itself. In a simulation many agents share one.
             let process = if supervise::panics().is_some() { ProcessStats::read().await } else { None };
             Ok(self.collect(&self.engine_status().await?, process))
-        })
-    }
-
-    fn peers(&self) -> BoxFuture<'_, Result<Vec<PeerStatus>, String>> {
-        Box::pin(async {
-            let gossip = self.gossip.get().ok_or_else(|| ListError::NotRunning.to_string())?;
-            let members = gossip.all_members().await.map_err(|error| error.to_string())?;
-            Ok(members.into_iter().map(peer_status).collect())
         })
     }
 

@@ -16,14 +16,12 @@ use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 
 use super::output::{Failure, print_error, printable};
-use crate::admin::{PeerStatus, Status};
+use crate::admin::Status;
 use crate::config::{Config, Layer, Origin, Setting, Sources};
 use crate::world::real;
 
 /// An agent on this machine answers within milliseconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The agent of a worker asks for the list of all nodes page by page, for up to 30 s.
-const LIST_TIMEOUT: Duration = Duration::from_secs(35);
 /// Maximum size of an answer: a few hundred bytes a node for a very large cluster.
 const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
 
@@ -83,17 +81,14 @@ pub(super) struct AdminClient(pub(super) Sources);
 
 impl AdminClient {
     pub(super) async fn status(&self) -> Result<ParsedResponse<Status>, Failure> {
-        self.get("/status", ANSWER_TIMEOUT, "did not return its status").await
-    }
-
-    /// All nodes. The agent of a worker asks a core member for them.
-    pub(super) async fn peers(&self) -> Result<ParsedResponse<Vec<PeerStatus>>, Failure> {
-        self.get("/peers", LIST_TIMEOUT, "has no list of all nodes").await
+        let request = Request::get("/status").body(Full::default()).context("cannot build the request")?;
+        let (admin, body) = self.send(request, "did not return its status").await?;
+        Ok(parse(&body).with_context(|| format!("the server at {admin} is not a prismesh agent of a compatible version"))?)
     }
 
     pub(super) async fn metrics(&self) -> Result<String, Failure> {
         let request = Request::get("/metrics").body(Full::default()).context("cannot build the request")?;
-        let (_, body) = self.send(request, ANSWER_TIMEOUT, "did not return its metrics").await?;
+        let (_, body) = self.send(request, "did not return its metrics").await?;
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
@@ -101,41 +96,30 @@ impl AdminClient {
     pub(super) async fn forget(&self, removal: &[u8]) -> Result<(), Failure> {
         let request = Request::post("/forget").header(CONTENT_TYPE, "application/octet-stream");
         let request = request.body(Full::from(removal.to_vec())).context("cannot build the request")?;
-        self.send(request, ANSWER_TIMEOUT, "rejected the removal").await?;
+        self.send(request, "rejected the removal").await?;
         Ok(())
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &str, limit: Duration, failed: &str) -> Result<ParsedResponse<T>, Failure> {
-        let request = Request::get(path).body(Full::default()).context("cannot build the request")?;
-        let (admin, body) = self.send(request, limit, failed).await?;
-        Ok(parse(&body).with_context(|| format!("the server at {admin} is not a prismesh agent of a compatible version"))?)
-    }
-
     /// As [`send_to`]. An agent keeps running after a mistake in its configuration file, so the address without that file is tried too.
-    async fn send(&self, request: Request<Full<Bytes>>, limit: Duration, failed: &str) -> Result<(SocketAddr, Bytes), Failure> {
+    async fn send(&self, request: Request<Full<Bytes>>, failed: &str) -> Result<(SocketAddr, Bytes), Failure> {
         static WARNING: Once = Once::new();
         let error = match Config::admin_of(&self.0, &real::Files).await {
             Err(error) if self.0.file.as_ref().is_some_and(|file| file.exists()) => error,
-            admin => return send_to(reachable(admin?), request, limit, failed).await,
+            admin => return send_to(reachable(admin?), request, failed).await,
         };
         let admin = reachable(Config::admin_of(&Sources { file: None, ..self.0.clone() }, &real::Files).await?);
         // Silence at a guessed address does not show that no agent runs.
-        let Ok(answer) = send_to(admin, request, limit, failed).await else { return Err(error.into()) };
+        let Ok(answer) = send_to(admin, request, failed).await else { return Err(error.into()) };
         WARNING.call_once(|| print_error(&printable(&format!("warning: using the agent at {admin}, in spite of {error}"))));
         Ok(answer)
     }
 }
 
 /// Returns the address of the agent and the body of its answer. `failed` says what it means that the answer is not 200.
-async fn send_to(
-    admin: SocketAddr,
-    request: Request<Full<Bytes>>,
-    limit: Duration,
-    failed: &str,
-) -> Result<(SocketAddr, Bytes), Failure> {
-    let (code, body) = match tokio::time::timeout(limit, exchange(admin, request)).await {
+async fn send_to(admin: SocketAddr, request: Request<Full<Bytes>>, failed: &str) -> Result<(SocketAddr, Bytes), Failure> {
+    let (code, body) = match tokio::time::timeout(ANSWER_TIMEOUT, exchange(admin, request)).await {
         Ok(answer) => answer.with_context(|| format!("cannot connect to the agent at {admin}"))?,
-        Err(_) => return Err(anyhow!("the agent at {admin} did not answer within {} s", limit.as_secs()).into()),
+        Err(_) => return Err(anyhow!("the agent at {admin} did not answer within {} s", ANSWER_TIMEOUT.as_secs()).into()),
     };
     if code != StatusCode::OK {
         let reason = printable(String::from_utf8_lossy(&body).trim());
@@ -204,6 +188,7 @@ pub(super) mod testing {
     /// The status of a worker that knows these nodes.
     pub(in crate::cli) fn status(peers: Vec<PeerStatus>) -> Status {
         Status {
+            core: false,
             node: "me".to_owned(),
             role: Role::Worker,
             cluster: "c".to_owned(),

@@ -50,7 +50,6 @@ async fn collect(sources: Sources) -> String {
         ("configuration", sources.merge(&real::Files).await.map(|(settings, _)| settings.to_yaml()).map_err(Failure::from)),
         ("kubeconfig", kubeconfig::show(&agent, Vec::new()).await),
         ("status", agent.status().await.map(|status| format!("{:#}", status.json))),
-        ("peers", agent.peers().await.map(|peers| format!("{:#}", peers.json))),
         ("metrics", agent.metrics().await),
         ("log", journal().await),
     ];

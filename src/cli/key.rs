@@ -12,7 +12,6 @@ use super::admin::{AgentOptions, runtime};
 use super::output::{Failure, print, print_error, printable};
 use crate::admin::{PeerStatus, Status};
 use crate::config::MAX_FILE_BYTES;
-use crate::engine::event::Role;
 use crate::gossip::crypto::{EditError, Edited, KeyId, Keyring};
 use crate::world::Store as _;
 use crate::world::real;
@@ -103,7 +102,7 @@ impl Readiness {
             return Ok(());
         }
         let runtime = runtime()?;
-        let mut status = match runtime.block_on(self.agent.client().status()) {
+        let status = match runtime.block_on(self.agent.client().status()) {
             Ok(status) => status.parsed,
             Err(Failure::Runtime(error)) => {
                 print_error(&format!("not checked whether all nodes are ready: {error:#}"));
@@ -117,12 +116,8 @@ impl Readiness {
         }
         let refuse =
             |reason: String| Err(anyhow!("the keyring was not changed: {reason}; use --force to change it anyway").into());
-        if status.role == Role::Worker {
-            // A worker knows the other workers only through a core member.
-            status.peers = match runtime.block_on(self.agent.client().peers()) {
-                Err(Failure::Runtime(error)) => return refuse(format!("{error:#}")),
-                peers => peers?.parsed,
-            };
+        if !status.core {
+            return refuse("a worker does not know the keys of other nodes, so run this on a control-plane node".to_owned());
         }
         not_ready(&status, problem, ready).map_or(Ok(()), refuse)
     }
@@ -183,6 +178,7 @@ fn rewrite(path: &Path, change: impl FnOnce(&[u8]) -> Result<Edited, EditError>)
 mod tests {
     use super::super::admin::testing;
     use super::*;
+    use crate::engine::event::Role;
 
     fn status(peers: &[(&str, bool, &[&str])]) -> Status {
         let peer = |(name, alive, keys): &(&str, bool, &[&str])| PeerStatus {

@@ -1,8 +1,9 @@
 //! `prismesh peers`: the other nodes.
 
+use anyhow::anyhow;
 use clap::Args;
 
-use super::admin::{StatusOptions, runtime};
+use super::admin::StatusOptions;
 use super::output::{Failure, print};
 use super::table::{NONE, milliseconds, optional, table};
 use crate::admin::{PeerStatus, Status};
@@ -10,7 +11,7 @@ use crate::engine::event::{AgentState, ApiserverState, Role};
 
 #[derive(Debug, Args)]
 pub(super) struct Peers {
-    /// Show all nodes, also on a worker
+    /// Fail on a worker, which knows only the control-plane nodes
     #[arg(long)]
     all: bool,
 
@@ -21,24 +22,21 @@ pub(super) struct Peers {
 impl Peers {
     pub(super) fn execute(self) -> Result<(), Failure> {
         let answer = self.options.status()?;
-        let (mut json, mut status) = (answer.json["peers"].clone(), answer.parsed);
-        let mut more = more_nodes(&status);
-        if self.all && status.gossip.is_some() {
-            let all = runtime()?.block_on(self.options.agent.client().peers())?;
-            (json, status.peers) = (all.json, all.parsed);
-            more.clear();
+        let (json, status) = (&answer.json["peers"], &answer.parsed);
+        if self.all && status.gossip.is_some() && !status.core {
+            return Err(anyhow!("a worker does not know all nodes; run this on a control-plane node").into());
         }
-        print(&if self.options.json { format!("{json:#}\n") } else { text(&status) + &more })
+        print(&if self.options.json { format!("{json:#}\n") } else { text(status) + &more_nodes(status) })
     }
 }
 
 /// A hint that the agent of a worker does not know all nodes.
 fn more_nodes(status: &Status) -> String {
     let known = 1 + status.peers.len() as u64;
-    if status.role != Role::Worker || u64::from(status.cluster_size) <= known {
+    if status.core || u64::from(status.cluster_size) <= known {
         return String::new();
     }
-    format!("The cluster has about {} nodes. Use --all to show the others.\n", status.cluster_size)
+    format!("The cluster has about {} nodes. Run this on a control-plane node to see all.\n", status.cluster_size)
 }
 
 fn text(status: &Status) -> String {

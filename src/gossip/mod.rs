@@ -43,7 +43,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 pub use self::crypto::{KeyId, Keyring, KeyringError};
-pub use self::exchange::{AcceptedRemoval, ForgetError, ListError, SavedState};
+pub use self::exchange::{AcceptedRemoval, ForgetError, SavedState};
 use self::exchange::{Exchange, ExchangeConfig};
 pub use self::metrics::add_metrics;
 pub use self::stats::{DropReason, Stats};
@@ -166,7 +166,6 @@ enum Command {
     },
     Reload,
     Forget(Vec<u8>, oneshot::Sender<Result<AcceptedRemoval, ForgetError>>),
-    List(oneshot::Sender<Result<Vec<MemberStatus>, ListError>>),
     Leave,
     #[cfg(test)]
     StopChitchat,
@@ -259,13 +258,6 @@ impl Gossip {
     /// The other nodes that this node knows: on a core member all, on a worker the core members.
     pub fn members(&self) -> Vec<MemberStatus> {
         self.shared.exchange().members(Instant::now())
-    }
-
-    /// All other nodes. A worker gets them from a core member, page by page.
-    pub async fn all_members(&self) -> Result<Vec<MemberStatus>, ListError> {
-        let (done, list) = oneshot::channel();
-        self.send(Command::List(done));
-        list.await.unwrap_or(Err(ListError::NotRunning))
     }
 
     /// The ids of this node's keys, the one in use first.

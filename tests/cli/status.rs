@@ -37,7 +37,7 @@ fn peers_lists_the_other_nodes() {
 NAME  ROLE           ADDRESS         STATE  RTT      HEARD
 cp1   control-plane  10.0.0.11:7447  ready  0.31 ms  0 s ago
 w2    worker         10.0.0.21:7447  left   -        -
-The cluster has about 5 nodes. Use --all to show the others.
+The cluster has about 5 nodes. Run this on a control-plane node to see all.
 ";
     assert_eq!(shown, expected);
 }

@@ -66,9 +66,6 @@ impl Backend for FakeBackend {
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, String>> {
         Box::pin(async { Ok(some_metrics()) })
     }
-    fn peers(&self) -> BoxFuture<'_, Result<Vec<PeerStatus>, String>> {
-        Box::pin(async { Ok(self.status().await?.peers) })
-    }
 
     fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, RemovalError>> {
         Box::pin(async move {
@@ -99,6 +96,7 @@ fn endpoint() -> Endpoint {
 
 fn a_status() -> Status {
     Status {
+        core: true,
         node: "worker-1".to_owned(),
         role: Role::Worker,
         cluster: "test".to_owned(),
@@ -245,6 +243,7 @@ async fn the_status_is_json_with_the_documented_fields() {
         "admin",
         "cluster",
         "cluster_size",
+        "core",
         "gossip",
         "isolated",
         "keys",

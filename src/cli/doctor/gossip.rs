@@ -122,6 +122,7 @@ fn key_ids(facts: &Facts) -> Finding {
     if let Some(file) = facts.keyring.as_ref().map(|keyring| list(keyring.key_ids())).filter(|file| *file != list(own)) {
         return Err(warning(format!("the agent uses {}, but its file has {file}", list(own))));
     }
+    knows_all_nodes(facts)?;
     let differing: Vec<&PeerStatus> = facts.peers.iter().filter(|peer| !peer.keys.is_empty() && peer.keys != *own).collect();
     let is_compatible = |peer: &&PeerStatus| peer.keys.contains(primary) && own.contains(&peer.keys[0]);
     let level = if differing.iter().all(is_compatible) { Level::Warning } else { Level::Error };
@@ -137,5 +138,12 @@ fn versions(facts: &Facts) -> Finding {
         Level::Warning,
         differing.map(|(name, version)| format!("{name} has version {version}; this node's agent has {own}")),
     )?;
+    knows_all_nodes(facts)?;
     Ok(own.clone())
+}
+
+/// Skips a comparison with other nodes on a worker, whose agent knows neither their keys nor their versions.
+fn knows_all_nodes(facts: &Facts) -> Finding {
+    let status = facts.status()?;
+    if status.core || status.gossip.is_none() { Ok(String::new()) } else { Err(skipped("run this on a control-plane node")) }
 }

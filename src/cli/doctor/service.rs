@@ -31,10 +31,7 @@ pub(super) async fn check(facts: &mut Facts, agent: &AdminClient) -> Category {
 
 async fn ask(facts: &mut Facts, agent: &AdminClient) -> Finding {
     let status = facts.status.insert(agent.status().await.map_err(error)?.parsed);
-    // Without a live core member, the request for all nodes would wait for its timeout.
-    let all = if status.peers.iter().any(|peer| peer.alive) { agent.peers().await.ok() } else { None };
-    facts.peers = all.map_or_else(|| status.peers.clone(), |all| all.parsed);
-    facts.peers.retain(|peer| peer.alive);
+    facts.peers = status.peers.iter().filter(|peer| peer.alive).cloned().collect();
     if let Some(config) =
         facts.config.as_ref().filter(|config| (&config.cluster, &config.node) != (&status.cluster, &status.node))
     {

@@ -36,8 +36,6 @@ use tracing::error;
 
 use self::catalog::{Catalog, Merged};
 use self::limiter::{REPORT_LIMIT, RateLimiter, STRICT_LIMIT};
-pub use self::members::ListError;
-use self::members::ListRequest;
 use self::pushes::{Pushes, ViewChange};
 pub use self::removals::{AcceptedRemoval, ForgetError};
 use self::report_schedule::ReportSchedule;
@@ -45,7 +43,6 @@ pub use self::saved_state::SavedState;
 pub(crate) use self::summary::ClusterSummary;
 use self::summary::VIEW_INTERVAL;
 use self::worker_table::WorkerTable;
-use super::MemberStatus;
 use super::crypto::{Cookies, DatagramCipher, DatagramKind, Keyring, OpenedDatagram};
 use super::stats::{DropReason, Stats};
 use super::wire::{AgentInfo, Item, ItemError, Record};
@@ -100,8 +97,6 @@ pub(crate) enum Change {
     OwnNameConflict(SocketAddr),
     /// [`Exchange::summary`] is new.
     Summary,
-    /// The list of all nodes that was asked for.
-    List(Result<Vec<MemberStatus>, ListError>),
 }
 
 /// See the module.
@@ -131,7 +126,6 @@ pub(crate) struct Exchange {
     /// When the sample expires, and its addresses of workers.
     sample: (Instant, Vec<SocketAddr>),
     pushes: Pushes,
-    list: Option<ListRequest>,
     /// What this node observes of endpoints.
     pub(crate) observations: Vec<Observation>,
     /// The other core members, on a core member. Dead ones stay as long as they have a record.
@@ -178,7 +172,6 @@ impl Exchange {
             report_limiter: RateLimiter::new(now, REPORT_LIMIT),
             sample: (now, Vec::new()),
             pushes: Pushes::default(),
-            list: None,
             observations: Vec::new(),
             core: BTreeMap::new(),
             view: None,
@@ -397,15 +390,13 @@ impl Exchange {
             self.summarise(now);
         }
         self.send_reports(now);
-        self.request_list(now);
         self.send_pushes(now);
     }
 
     /// When to call [`Exchange::tick`].
     pub(crate) fn next_tick(&self) -> Option<Instant> {
         let report = self.schedule.next().filter(|_| self.generation > 0);
-        let list = self.list.as_ref().map(|list| list.retry);
-        [report, list, self.pushes.next(), self.summary_due, self.workers.next_expiry()].into_iter().flatten().min()
+        [report, self.pushes.next(), self.summary_due, self.workers.next_expiry()].into_iter().flatten().min()
     }
 
     pub(crate) fn take_sends(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {

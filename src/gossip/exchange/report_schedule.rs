@@ -330,18 +330,6 @@ impl ReportSchedule {
         reports
     }
 
-    /// An additional Report, which replaces the next regular one. The first goes to the nearest core member. Later ones go to the
-    /// `last` receiver if it has answered, else to the next in turn.
-    pub(super) fn additional(&mut self, now: Instant, last: Option<NodeId>) -> Option<DueReport> {
-        let answering = self.peers.iter().filter(|(_, peer)| peer.answers());
-        let node = match last {
-            Some(last) => *answering.min_by_key(|(node, peer)| if peer.tries == 0 { **node < last } else { **node <= last })?.0,
-            None => self.nearest()?,
-        };
-        self.peers.get_mut(&node)?.tries = 0;
-        self.report_to(now, node)
-    }
-
     /// The core member with the shortest round trip among those that answer. Those that are reported as gone come last.
     fn nearest(&self) -> Option<NodeId> {
         let answering = self.peers.iter().filter(|(_, peer)| peer.answers());

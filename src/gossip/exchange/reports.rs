@@ -62,7 +62,7 @@ impl Exchange {
         if is_current && (is_in_sync || report.acknowledges) {
             self.workers.unconfirmed_pushes.remove(&from);
         }
-        if report.acknowledges && is_current && is_in_sync && report.info.is_none() && report.list.is_none() {
+        if report.acknowledges && is_current && is_in_sync && report.info.is_none() {
             return Ok(report.node);
         }
         update.wanted = self.catalog.unknown_subjects(&report.tags);
@@ -71,17 +71,7 @@ impl Exchange {
             update.priors = priors.map(|(endpoint, rtt)| RoundTrip::new(endpoint, rtt)).collect();
             update.sample = self.sample(now, from);
         }
-        let page = report.list.filter(|_| is_current && self.config.core);
-        if page.is_some() && is_fresh && !self.expensive_limiter.admits(now, from.ip()) {
-            return Err(DropReason::Limited);
-        }
-        // The view comes with the first page only: later ones have more room for nodes.
-        if !matches!(page, Some(Some(_))) {
-            update.view = self.view(now);
-        }
-        if let Some(after) = page {
-            update.add_page(self.list_entries(now, after), limit);
-        }
+        update.view = self.view(now);
         let missing = if is_in_sync { Vec::new() } else { self.catalog.missing_from(&report.tags, MAX_TAGS) };
         if update.encode().is_none_or(|bytes| bytes.len() > limit) {
             // The cookie is enough: the sender reports again with it.

@@ -10,14 +10,14 @@ use super::report_schedule::DueReport;
 use super::{Change, Exchange, MAX_PEER_ADDRS, Merged, NodeId};
 use crate::gossip::crypto::DatagramKind;
 use crate::gossip::stats::DropReason;
-use crate::gossip::wire::{EncodedObservation, ItemError, ListCursor, MAX_TAGS, Report, UNSET, Update, View};
+use crate::gossip::wire::{EncodedObservation, ItemError, MAX_TAGS, Report, UNSET, Update, View};
 
 impl Exchange {
     pub(super) fn send_reports(&mut self, now: Instant) {
         if self.generation > 0 && self.schedule.next().is_some_and(|next| now >= next) {
             let known = self.search_candidates();
             for due in self.schedule.due(now, &known) {
-                self.send_report(due, None);
+                self.send_report(due);
             }
         }
     }
@@ -39,7 +39,7 @@ impl Exchange {
         known.filter(|addr| Some(*addr) != self.own_addr).collect()
     }
 
-    pub(super) fn send_report(&mut self, due: DueReport, list: Option<Option<ListCursor>>) {
+    fn send_report(&mut self, due: DueReport) {
         self.sequence = self.sequence.saturating_add(1);
         let digest = self.catalog.digest();
         let view = due.node.and_then(|node| self.catalog.view(node));
@@ -60,7 +60,6 @@ impl Exchange {
             observations: self.observations.iter().map(EncodedObservation::from).collect(),
             unreachable: self.schedule.unreachable(),
             info: due.with_info.then(|| self.info()),
-            list,
             items,
             acknowledges: due.acknowledges,
             ..Report::new(self.node, self.generation, self.sequence)
@@ -118,7 +117,6 @@ impl Exchange {
             if !items.is_empty() || update.more || needs_tags {
                 self.schedule.follow_up(now, update.node, items, has_news);
             }
-            self.take_page(now, update.echo, update.list);
         } else {
             self.schedule.pushed(now, update.node, update.digest, items, has_news);
         }

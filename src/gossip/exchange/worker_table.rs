@@ -17,7 +17,7 @@ use crate::gossip::crypto::KeyId;
 use crate::gossip::wire::{AgentInfo, MAX_REPORTING_NODES, Report};
 
 /// Maximum number of entries. Those inside stay; further nodes are answered and not held.
-pub(super) const MAX_WORKERS: usize = MAX_REPORTING_NODES as usize;
+const MAX_WORKERS: usize = MAX_REPORTING_NODES as usize;
 /// An entry expires this long after twice the announced time.
 const EXPIRY_SLACK: Duration = Duration::from_secs(6);
 /// Maximum time in which a next Report may be announced.
@@ -234,12 +234,6 @@ impl WorkerTable {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Worker> {
         self.entries.values()
-    }
-
-    /// The entries after this one, in order.
-    pub(super) fn after(&self, place: Option<(NodeId, SocketAddr)>) -> impl Iterator<Item = &Worker> {
-        let after = place.map_or(Bound::Unbounded, Bound::Excluded);
-        self.entries.range((after, Bound::Unbounded)).map(|(_, worker)| worker)
     }
 
     pub(super) fn len(&self) -> usize {

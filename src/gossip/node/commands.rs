@@ -23,10 +23,6 @@ impl Node {
                 // The caller may have gone.
                 let _ = done.send(result);
             }
-            Command::List(done) => {
-                self.list_waiters.push(done);
-                self.shared.exchange().list(Instant::now());
-            }
             Command::Leave => self.leave().await,
             #[cfg(test)]
             Command::StopChitchat => self.chitchat_failed(&anyhow::anyhow!("a test ends it")),

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout_at};
 
 use self::core_link::Reconnect;
@@ -34,7 +34,7 @@ use super::core::{ChitchatInstance, Fragmenter, Output, Reassembler};
 use super::crypto::{DatagramKind, MAX_DATAGRAM};
 use super::exchange::Change;
 use super::stats::DropReason;
-use super::{Command, INTERVAL, ListError, MemberStatus, SavedState, Settings, Shared, unpoisoned};
+use super::{Command, INTERVAL, SavedState, Settings, Shared, unpoisoned};
 use crate::engine::Event;
 use crate::engine::endpoint::NodeId;
 use crate::supervise::catch_panic;
@@ -71,8 +71,6 @@ pub(super) struct Node {
     reported_core_size: usize,
     /// When gossip ends, because the agent leaves.
     leaving: Option<Instant>,
-    /// Callers that wait for the list of all nodes.
-    list_waiters: Vec<oneshot::Sender<Result<Vec<MemberStatus>, ListError>>>,
 }
 
 /// Runs gossip until the last handle is dropped or this node has left. If it panics it is restarted after a pause.
@@ -175,7 +173,6 @@ impl Node {
             isolation: Isolation::new(now),
             reported_core_size: 0,
             leaving: None,
-            list_waiters: Vec::new(),
             settings,
             world,
             shared,
@@ -274,12 +271,6 @@ impl Node {
                     self.next_save = self.next_save.min(Instant::now() + SAVE_DELAY);
                 }
                 Change::OwnNameConflict(theirs) => self.name_conflict(theirs),
-                Change::List(list) => {
-                    for done in self.list_waiters.drain(..) {
-                        // The caller may have gone.
-                        let _ = done.send(list.clone());
-                    }
-                }
             }
         }
         self.check_generation();

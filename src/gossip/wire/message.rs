@@ -68,43 +68,10 @@ pub struct Report {
     pub unreachable: Vec<NodeId>,
     /// About the sender, until the receiver has answered once.
     pub info: Option<AgentInfo>,
-    /// Asks for a page of the list of all nodes: the first one, or the one after this entry.
-    pub list: Option<Option<ListCursor>>,
     /// Signed items that the receiver lacks.
     pub items: Vec<Vec<u8>>,
     /// Acknowledges a push. It is answered only if the receiver holds other items.
     pub acknowledges: bool,
-}
-
-/// The position of an entry in the list of all nodes.
-pub type ListCursor = (Section, NodeId, SocketAddr);
-
-/// A section of the list of all nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Section {
-    /// Live core members.
-    Core,
-    /// Nodes that report.
-    Workers,
-    /// Nodes that reported within the last hour.
-    Departed,
-}
-
-/// An entry of that list.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListEntry {
-    /// Its position, which contains the node and its address.
-    pub cursor: ListCursor,
-    /// The node's generation.
-    pub generation: u64,
-    /// Seconds since it was last heard.
-    pub heard_s: u32,
-    /// It announced that it leaves.
-    pub left: bool,
-    /// Its connections to all endpoints.
-    pub connections: u32,
-    /// About its agent, if known.
-    pub info: Option<AgentInfo>,
 }
 
 /// What a node tells about its agent once in each generation.
@@ -151,8 +118,6 @@ pub struct Update {
     pub priors: Vec<RoundTrip>,
     /// Addresses of other nodes.
     pub sample: Vec<SocketAddr>,
-    /// The page of the list of all nodes that was asked for. An empty page follows the last one.
-    pub list: Option<Vec<ListEntry>>,
 }
 
 impl Report {
@@ -173,7 +138,6 @@ impl Report {
             observations: Vec::new(),
             unreachable: Vec::new(),
             info: None,
-            list: None,
             items: Vec::new(),
             acknowledges: false,
         }
@@ -230,7 +194,6 @@ impl Update {
             wanted: Vec::new(),
             priors: Vec::new(),
             sample: Vec::new(),
-            list: None,
         }
     }
 
@@ -256,25 +219,10 @@ impl Update {
         self.encode().filter(|bytes| bytes.len() <= limit)
     }
 
-    /// Adds a page with as many of these entries as fit into `limit` bytes of plaintext.
-    pub fn add_page(&mut self, entries: impl IntoIterator<Item = ListEntry>, limit: usize) {
-        let length = |bytes: Option<Vec<u8>>| bytes.map_or(limit, |bytes| bytes.len());
-        // The number of entries takes at most one byte more than that of an empty page.
-        let mut total = length(codec::encode(self)) + 2;
-        let fits = |entry: &ListEntry| {
-            total += length(codec::encode(entry));
-            total <= limit.min(MAX_PLAINTEXT)
-        };
-        self.list = Some(entries.into_iter().take_while(fits).collect());
-    }
-
     /// Decodes and checks.
     pub fn decode(bytes: &[u8]) -> Option<Update> {
         codec::decode(bytes).filter(|update: &Update| {
-            update.sample.len() <= MAX_SAMPLE
-                && update.priors.len() <= MAX_PRIORS
-                && update.wanted.len() <= MAX_TAGS
-                && update.list.iter().flatten().filter_map(|entry| entry.info.as_ref()).all(AgentInfo::is_valid)
+            update.sample.len() <= MAX_SAMPLE && update.priors.len() <= MAX_PRIORS && update.wanted.len() <= MAX_TAGS
         })
     }
 }
@@ -363,29 +311,6 @@ mod tests {
         let mut few = self::update();
         few.encode_with(&items[..1], MAX_PLAINTEXT).unwrap();
         assert!(!few.more);
-    }
-
-    #[test]
-    fn a_page_has_as_many_entries_as_fit() {
-        let entry = |n: u16| ListEntry {
-            cursor: (Section::Workers, NodeId::of(&format!("worker-{n}")), SocketAddr::from(([10, 0, 0, 1], n))),
-            generation: 1_800_000_000_000,
-            heard_s: 3,
-            left: false,
-            connections: 5,
-            info: Some(AgentInfo {
-                name: format!("worker-{n}.europe.example.com"),
-                version: "0.1.0".to_owned(),
-                keys: vec![KeyId([7; 4])],
-                full_keyring: false,
-            }),
-        };
-        let mut page = Update { view: Vec::new(), ..update() };
-        page.add_page((0..100).map(entry), MAX_PLAINTEXT);
-        let back = Update::decode(&page.encode().unwrap()).unwrap();
-        let entries = back.list.unwrap();
-        assert!((12..30).contains(&entries.len()), "{} entries", entries.len());
-        assert_eq!(entries.last(), Some(&entry(u16::try_from(entries.len()).unwrap() - 1)));
     }
 
     proptest! {

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use lab::ca::Ca;
 use serde_json::Value;
 
-use crate::support::gossip_cluster::{GossipCluster, WORKER, gossip_agent, keyring};
+use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, keyring};
 use crate::support::{AgentBuilder, TestEnv, run_prismesh};
 
 /// Runs a command with the settings of an agent.
@@ -35,8 +35,13 @@ fn expect(checks: &[Value], id: &str, result: &str, detail: &str) -> Result<()> 
 #[tokio::test]
 async fn a_healthy_node_passes_and_each_check_is_documented() -> Result<()> {
     let cluster = GossipCluster::start().await?;
+    let of_control_plane = checks(&[], &control_plane_agent(&cluster.env, "first", CONTROL_PLANE, 11))?;
     let checks = checks(&[], &gossip_agent(&cluster.env, "worker", WORKER))?;
-    for id in ["agent", "ports", "seeds", "mtu", "udp", "key-ids", "versions", "reachable", "trust", "names", "clock"] {
+    for id in ["key-ids", "versions"] {
+        expect(&of_control_plane, id, "success", "")?;
+        expect(&checks, id, "skipped", "run this on a control-plane node")?;
+    }
+    for id in ["agent", "ports", "seeds", "mtu", "udp", "reachable", "trust", "names", "clock"] {
         expect(&checks, id, "success", "")?;
     }
     let page = fs::read_to_string("docs/DOCTOR.md")?;

@@ -31,25 +31,25 @@ async fn post_forget(admin: SocketAddr, body: &[u8]) -> Result<String> {
 }
 
 #[tokio::test]
-async fn a_worker_lists_all_nodes_and_checks_their_keyrings() -> Result<()> {
+async fn a_control_plane_lists_all_nodes_and_a_worker_refers_to_it() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let (env, worker) = (&cluster.env, &cluster.worker);
     let others =
         [gossip_agent(env, "third", 43).start_ready(&[11]).await?, gossip_agent(env, "fourth", 44).start_ready(&[11]).await?];
-    let admin = worker.admin.to_string();
+    let (admin, worker_admin) = (cluster.control_plane.admin.to_string(), worker.admin.to_string());
     let list = || anyhow::Ok(run_prismesh(&["peers", "--all", "--admin", &admin])?.1);
-    let all_listed = async || list().is_ok_and(|text| ["first", "third", "fourth"].iter().all(|name| text.contains(name)));
+    let all_listed = async || list().is_ok_and(|text| ["third", "fourth"].iter().all(|name| text.contains(name)));
     wait_until("all nodes are listed", START_TIMEOUT, all_listed).await.with_context(|| list().unwrap_or_default())?;
     let text = list()?;
     let rows: Vec<&str> = text.lines().collect();
-    ensure!(rows.len() == 4 && rows[0].starts_with("NAME") && rows[1].starts_with("first"), "{text}");
+    ensure!(rows.len() == 4 && rows[0].starts_with("NAME") && rows[3].starts_with("worker"), "{text}");
     let key = Keyring::parse(&std::fs::read(keyring(env))?)?.key_ids()[0].to_string();
     let complete = rows[1..].iter().all(|row| row.contains(&key) && row.contains(env!("CARGO_PKG_VERSION")));
     ensure!(complete, "each row has a key and a version: {text}");
     let counted = async || worker.status().await.is_ok_and(|status| status["cluster_size"] == 4);
     wait_until("the cluster size is known", START_TIMEOUT, counted).await?;
-    let text = run_prismesh(&["peers", "--admin", &admin])?.1;
-    ensure!(text.contains("The cluster has about 4 nodes. Use --all"), "{text}");
+    let text = run_prismesh(&["peers", "--admin", &worker_admin])?.1;
+    ensure!(text.contains("The cluster has about 4 nodes. Run this on a control-plane node"), "{text}");
     let json: serde_json::Value = serde_json::from_str(&run_prismesh(&["peers", "--all", "--json", "--admin", &admin])?.1)?;
     ensure!(json.as_array().is_some_and(|peers| peers.len() == 3), "{json}");
     // No node has the key that is added here.
@@ -61,13 +61,13 @@ async fn a_worker_lists_all_nodes_and_checks_their_keyrings() -> Result<()> {
     let (succeeded, text) = run_prismesh(&["key", "promote", &new, &file, "--admin", &admin])?;
     let named = ["first", "third", "fourth", "--force"].iter().all(|word| text.contains(word));
     ensure!(!succeeded && named, "{text}");
+    for command in [&["peers", "--all"][..], &["key", "promote", &new, &file]] {
+        let (succeeded, text) = run_prismesh(&[command, &["--admin", &worker_admin]].concat())?;
+        ensure!(!succeeded && text.contains("run this on a control-plane node"), "{text}");
+    }
     drop(others);
     cluster.control_plane.check_no_panic().await?;
-    worker.check_no_panic().await?;
-    drop(cluster.control_plane);
-    let (succeeded, text) = run_prismesh(&["peers", "--all", "--admin", &admin])?;
-    ensure!(!succeeded && text.contains("no control plane answers"), "{text}");
-    Ok(())
+    worker.check_no_panic().await
 }
 
 #[tokio::test]

@@ -63,8 +63,6 @@ fn a_replay_of_every_datagram_changes_nothing() {
     net.start_worker(4, 1, &[1]);
     net.start_worker(5, 1, &[4]);
     net.run(ms(6_000));
-    let now = net.now;
-    net.nodes.get_mut(&4).unwrap().exchange.list(now);
     net.change(1, |record| record.apiserver = Some(ApiserverState::Draining));
     net.run(ms(6_000));
     net.nodes.get_mut(&3).unwrap().up = false;

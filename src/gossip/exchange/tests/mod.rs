@@ -2,7 +2,6 @@
 
 mod convergence;
 mod hostile;
-mod list;
 mod members;
 mod pushes;
 mod removals;
