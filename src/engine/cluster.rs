@@ -76,14 +76,9 @@ impl Cluster {
         self.sizes.front().map_or(1, |(_, size)| *size).max(1)
     }
 
-    /// Whether a record is of another node, and newer than the stored one. The same version with other content counts as newer: the
-    /// endpoints that this node accepts from a record have changed.
-    pub(super) fn is_newer(&self, record: &MemberRecord) -> bool {
-        let replaces = |stored: &MemberRecord| {
-            let (version, stored_version) = ((record.generation, record.version), (stored.generation, stored.version));
-            version > stored_version || (version == stored_version && record != stored)
-        };
-        record.node != self.this_node && self.records.get(&record.node).is_none_or(replaces)
+    /// Whether a record is of another node, and differs from the stored record. Gossip has compared the versions already.
+    pub(super) fn is_news(&self, record: &MemberRecord) -> bool {
+        record.node != self.this_node && self.records.get(&record.node) != Some(record)
     }
 
     /// Stores a record and returns the one that it replaces.

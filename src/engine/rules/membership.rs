@@ -47,7 +47,7 @@ impl Engine {
     }
 
     pub(crate) fn handle_record(&mut self, mut record: MemberRecord, effects: &mut Vec<Effect>) {
-        if !self.cluster.is_newer(&record) {
+        if !self.cluster.is_news(&record) {
             return;
         }
         record.endpoints.truncate(MAX_ENDPOINTS_PER_MEMBER);

@@ -398,27 +398,12 @@ fn a_node_ignores_its_own_record() {
 }
 
 #[test]
-fn the_newest_record_counts_by_generation_then_version() {
-    let mut harness = Harness::worker(1);
-    let record = |harness: &mut Harness, generation, version, last| {
-        let record = MemberRecord { generation, version, ..harness.next_record(1, &[apiserver(last)]) };
-        harness.handle(Event::Record(record));
-    };
-    record(&mut harness, 2, 5, 1);
-    record(&mut harness, 2, 4, 2);
-    record(&mut harness, 1, 999, 4);
-    assert_eq!(harness.explain_all().iter().map(|one| one.endpoint).collect::<Vec<_>>(), [apiserver(1)]);
-    record(&mut harness, 3, 0, 5);
-    assert!(harness.is_known(apiserver(5)), "a higher generation counts whatever its version is");
-}
-
-#[test]
 fn a_record_of_the_same_version_with_other_endpoints_is_applied() {
     let mut harness = Harness::worker(1);
     let record = harness.next_record(1, &[apiserver(1)]);
     harness.handle(Event::Record(record.clone()));
     harness.handle(Event::Record(MemberRecord { endpoints: vec![apiserver(1), apiserver(2)], ..record }));
-    assert!(harness.is_known(apiserver(2)), "this node may have allowed the address since");
+    assert!(harness.is_known(apiserver(2)), "gossip may have admitted a loopback address since");
 }
 
 #[test]
