@@ -16,23 +16,36 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: .ci/run quick
-  standard:
+  default:
     if: github.event_name == 'push'
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5
         with:
           go-version: stable
       - run: sudo --preserve-env=PATH,HOME .ci/run
-  full:
+  list:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
-    timeout-minutes: 330
+    outputs:
+      steps: ${{ steps.list.outputs.steps }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "steps=$(.ci/run list | jq -Rsc 'split("\n")[:-1]')" >>"$GITHUB_OUTPUT"
+  slow:
+    needs: list
+    strategy:
+      fail-fast: false
+      matrix:
+        step: ${{ fromJSON(needs.list.outputs.steps) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5
         with:
           go-version: stable
-      - run: sudo --preserve-env=PATH,HOME .ci/run full
+      - run: sudo --preserve-env=PATH,HOME .ci/run ${{ matrix.step }}

@@ -1,0 +1,26 @@
+# The main job, from the deb and by the guides: a worker keeps working while the load balancer is dead. Waits for events, and
+# measures no times.
+source "$(dirname "$0")/../guides.sh"
+
+create_cluster worker-1
+install_agents "$control_planes" worker-1
+
+step "Point kubelet"
+follow worker-1 existing-cluster#keep-the-load-balancer-as-a-fallback
+wait_for_apiservers worker-1
+follow worker-1 existing-cluster#point-kubelet
+within 120 uses_prismesh worker-1 kubelet
+
+step "The load balancer dies"
+load_balancer_answers() { on worker-1 curl --silent --insecure https://10.99.0.10:6443/readyz; }
+within 60 load_balancer_answers
+kill_load_balancer
+fails load_balancer_answers
+
+step "The worker renews its lease, and runs a new pod"
+lease() { kubectl -n kube-node-lease get lease worker-1 -o 'jsonpath={.spec.renewTime}'; }
+has_renewed() { now=$(lease) && [[ $now != "$1" ]]; }
+before=$(lease)
+within 120 has_renewed "$before"
+within 60 kubectl run new --image sleep:1 --overrides '{"spec": {"nodeName": "worker-1", "hostNetwork": true}}' --command -- sleep infinity
+within 120 kubectl wait --for condition=Ready --timeout 5s pod/new node/worker-1
