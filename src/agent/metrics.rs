@@ -17,10 +17,10 @@ use crate::engine::{Endpoint, Explanation};
 use crate::gossip;
 use crate::log;
 use crate::metrics::{Kind, Metrics};
+use crate::proxy::forward::{PIPES, PipeStats};
 use crate::proxy::{DialOutcome, ProxyStats, UpstreamCounts};
 use crate::supervise::{self, Supervised};
 use crate::world::real::ProcessStats;
-use crate::world::real::forward::{PIPES, PipeStats};
 
 const HEALTH_STATES: [HealthState; 5] =
     [HealthState::Ready, HealthState::Draining, HealthState::Unverified, HealthState::Suspect, HealthState::Down];

@@ -20,7 +20,9 @@ use crate::config::{Config, Layer, Loaded, MissingFile, Reload, Setting, Snapsho
 use crate::engine::Engine;
 use crate::gossip::crypto::Keyring;
 use crate::log::list;
+use crate::names::SystemResolver;
 use crate::probe::{PreviousCa, TlsProber};
+use crate::proxy::forward::PIPES;
 use crate::service::{self, Inherited};
 use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 
@@ -86,7 +88,7 @@ pub async fn run(
         datagram: Arc::new(real::RealDatagram),
         net,
         prober: prober.clone(),
-        resolver: Arc::new(real::SystemResolver::default()),
+        resolver: Arc::new(SystemResolver::default()),
         store,
         wall,
         clock,
@@ -95,7 +97,7 @@ pub async fn run(
     for socket in inherited.take_rest() {
         warn!(%socket, "closed an inherited socket: no setting names it. Set its FileDescriptorName=, or configure its address");
     }
-    real::forward::PIPES.set_limit(max_pipes(descriptors));
+    PIPES.set_limit(max_pipes(descriptors));
     let max_connections = max_connections(config.max_connections, descriptors);
     let agent = Agent::start(config, &world, sockets, max_connections, wrap_engine).map_err(machine)?;
     agent.trust_changed(CaStatus::of(&prober.trust()), None).await;

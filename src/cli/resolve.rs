@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::mpsc;
 
 use crate::config::{Host, HostPort};
+use crate::names::SystemResolver;
 use crate::world::Resolver as _;
-use crate::world::real::SystemResolver;
 
 /// All addresses of a host; none if its name cannot be resolved.
 pub(super) async fn resolve(HostPort { host, port }: &HostPort) -> Vec<SocketAddr> {

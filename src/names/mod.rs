@@ -22,10 +22,12 @@ use crate::supervise::{Supervised, catch_panic};
 use crate::world::{Family, Lookup, ResolveError, Resolver};
 
 mod addresses;
+mod resolver;
 #[cfg(test)]
 mod tests;
 
 use addresses::NameState;
+pub use resolver::SystemResolver;
 
 /// Time limit for a look-up. Answers that arrived before it count.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);

@@ -7,9 +7,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use super::forward::ConnectionStats;
 use super::stats::RejectReason;
 use crate::engine::{Endpoint, Moment, policy};
-use crate::world::ConnectionStats;
 
 /// The table of clients.
 #[derive(Debug)]

@@ -11,7 +11,7 @@
 //! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the one that connects (`attempt`). The first upstream that
 //!    answers wins. `replay_budget` limits replays, and `loop_guard` detects connections that come back to this agent.
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then races again.
-//! 5. [`Net::forward`] copies bytes in both directions. `watch_peers` resets connections whose peer no longer acknowledges.
+//! 5. `forward` copies bytes in both directions. `watch_peers` resets connections whose peer no longer acknowledges.
 //!
 //! The proxy never waits for the engine. Each new connection reads the newest [`Routing`], and `events` tells the engine what the
 //! proxy observes.
@@ -42,6 +42,7 @@ pub mod client_hello;
 mod clients;
 mod dial;
 mod events;
+pub mod forward;
 mod loop_guard;
 mod race;
 mod replay_budget;

@@ -10,13 +10,14 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Shared;
 use super::clients::{ConnectionPermit, ForwardingGuard};
+use super::forward::{ConnectionStats, ForwardResult, forward};
 use super::loop_guard::LoopEntry;
 use super::race::{ClientContext, Race, RaceOutcome, Winner};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
 use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, policy};
-use crate::world::{BoxFuture, ConnectionStats, ForwardResult, Stream};
+use crate::world::{BoxFuture, Stream};
 
 /// What follows the search for an upstream.
 enum NextStep {
@@ -94,7 +95,7 @@ async fn establish<'p>(
             stats.request_reset(None);
         }
     }
-    Some(Established { endpoint, forwarding: shared.net.forward(client, stream, stats.clone()), stats, _listed: listed })
+    Some(Established { endpoint, forwarding: Box::pin(forward(client, stream, stats.clone())), stats, _listed: listed })
 }
 
 /// Reads the ClientHello and races until an upstream answers.

@@ -16,9 +16,8 @@ use tokio::time::{Instant, sleep};
 use super::Proxy;
 use crate::engine::event::{HealthState, UpstreamEvent};
 use crate::engine::{Endpoint, Event, Routing, Source, Upstream, policy};
-use crate::world::real::forward::forward;
 use crate::world::testing::Unused;
-use crate::world::{BoxFuture, Clock, ConnectionStats, ForwardResult, Listener, Net, Stream, World};
+use crate::world::{BoxFuture, Clock, Listener, Net, Stream, World};
 
 /// How an upstream behaves.
 #[derive(Clone, Copy, Debug)]
@@ -306,15 +305,6 @@ impl Net for FakeNet {
             tokio::spawn(FakeUpstream { port: to.port(), stream: far, dials, index }.run(behaviour));
             Ok(Box::new(near) as Box<dyn Stream>)
         })
-    }
-
-    fn forward(
-        &self,
-        client: Box<dyn Stream>,
-        upstream: Box<dyn Stream>,
-        stats: Arc<ConnectionStats>,
-    ) -> BoxFuture<'static, ForwardResult> {
-        Box::pin(forward(client, upstream, stats))
     }
 }
 

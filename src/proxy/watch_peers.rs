@@ -19,11 +19,11 @@ use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::Shared;
+use super::forward::ConnectionStats;
 use crate::engine::event::{ResetReason, UpstreamEvent};
 use crate::engine::liveness::{AckHistory, DialHistory, dial_timeout};
 use crate::engine::policy::{LIVENESS_CHECK_AFTER, LIVENESS_CHECK_INTERVAL, LIVENESS_SAMPLE_INTERVAL, UNANSWERED_TIMEOUT};
 use crate::engine::{Endpoint, Moment};
-use crate::world::ConnectionStats;
 use crate::world::connection_error::ConnectionError;
 
 /// What is known of all connections to one endpoint.

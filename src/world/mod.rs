@@ -27,13 +27,11 @@ use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
-pub use self::connection_stats::ConnectionStats;
 use crate::engine::event::{ProbeRequest, ProbeResult};
 use crate::engine::liveness::AckState;
 use crate::engine::{Endpoint, Moment};
 
 pub mod connection_error;
-mod connection_stats;
 pub mod real;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -168,18 +166,6 @@ pub trait Net: Send + Sync {
     /// Dials. The caller limits the time; the kernel's own limit is about two minutes. The stream has `TCP_NODELAY` and the
     /// keepalive of upstream connections.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
-
-    /// Copies bytes in both directions until both ends have closed, one has failed, or [`ConnectionStats::request_reset`] was
-    /// called.
-    ///
-    /// An end of stream is forwarded as a half-close, and a reset as a reset. The implementation counts bytes in `stats`, and
-    /// handles its requests for peer checks. It is part of this trait so that an implementation may leave the work to the kernel.
-    fn forward(
-        &self,
-        client: Box<dyn Stream>,
-        upstream: Box<dyn Stream>,
-        stats: Arc<ConnectionStats>,
-    ) -> BoxFuture<'static, ForwardResult>;
 }
 
 /// A listening TCP socket. Dropping it resets the connections that were not accepted.
@@ -213,19 +199,6 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
     fn peer(&self) -> Option<AckState> {
         None
     }
-}
-
-/// How [`Net::forward`] ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ForwardResult {
-    /// Both ends closed in order.
-    Closed,
-    /// The client reset its connection or vanished.
-    ClientFailed,
-    /// The upstream reset its connection or vanished.
-    UpstreamFailed,
-    /// [`ConnectionStats::request_reset`] was called. Both ends were reset.
-    Reset,
 }
 
 /// Seam: health checks.

@@ -6,8 +6,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
@@ -15,8 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use super::{
-    BoxFuture, ConnectionStats, Datagram, DatagramSocket, ForwardResult, Listener, LookupCallback, Net, Prober, ResolveError,
-    Resolver, Store, Stream, WallClock,
+    BoxFuture, Datagram, DatagramSocket, Listener, LookupCallback, Net, Prober, ResolveError, Resolver, Store, Stream, WallClock,
 };
 use crate::engine::event::{ProbeRequest, ProbeResult};
 
@@ -44,10 +43,6 @@ impl Net for Unused {
 
     fn connect(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         refused()
-    }
-
-    fn forward(&self, _: Box<dyn Stream>, _: Box<dyn Stream>, _: Arc<ConnectionStats>) -> BoxFuture<'static, ForwardResult> {
-        Box::pin(std::future::ready(ForwardResult::Reset))
     }
 }
 

@@ -34,14 +34,24 @@ const RESERVED: [Reserved; 7] = [
     Reserved {
         names: &["tokio::net", "TcpStream", "UdpSocket"],
         folder: "src/",
-        // `cli` connects to the admin port of a running agent. The others take over inherited sockets.
-        except: &["src/world/real/", "src/cli/", "src/service.rs", "src/agent/sockets.rs"],
+        except: &[
+            "src/world/real/",
+            // Implements one of the traits.
+            "src/names/resolver/",
+            // Splices only between streams that are real sockets.
+            "src/proxy/forward/pipes.rs",
+            // Connects to the admin port of a running agent.
+            "src/cli/",
+            // These two take over inherited sockets.
+            "src/service.rs",
+            "src/agent/sockets.rs",
+        ],
         advice: "use the traits in src/world/mod.rs, so that simulations can replace the network",
     },
     Reserved {
         names: &["std::fs", "tokio::fs"],
         folder: "src/",
-        except: &["src/world/real/", "src/cli/"],
+        except: &["src/world/real/", "src/names/resolver/", "src/cli/"],
         advice: "use the traits in src/world/mod.rs, so that simulations can replace the files",
     },
     Reserved {

@@ -26,7 +26,7 @@ use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult}
 use crate::probe::{PreviousCa, TlsProber, Trust, TrustError};
 use crate::world::real::Files;
 use crate::world::testing::Plain;
-use crate::world::{BoxFuture, Clock, ConnectionStats, ForwardResult, Listener, Net, Prober as _, Stream, WallClock};
+use crate::world::{BoxFuture, Clock, Listener, Net, Prober as _, Stream, WallClock};
 
 /// 2026-07-01, the current time of all tests.
 const NOW: Duration = Duration::from_secs(1_782_864_000);
@@ -368,10 +368,6 @@ impl Net for Loopback {
             stream.set_nodelay(true)?;
             Ok(Box::new(Plain(stream)) as Box<dyn Stream>)
         })
-    }
-
-    fn forward(&self, _: Box<dyn Stream>, _: Box<dyn Stream>, _: Arc<ConnectionStats>) -> BoxFuture<'static, ForwardResult> {
-        unimplemented!("a prober does not forward")
     }
 }
 

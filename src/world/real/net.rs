@@ -12,21 +12,19 @@ use std::any::Any;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use super::forward::forward;
 use super::tcp_info::peer_state;
 use crate::engine::liveness::AckState;
 use crate::engine::policy::{
     CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_PROBES, UPSTREAM_KEEPALIVE_IDLE,
     UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
 };
-use crate::world::{BoxFuture, ConnectionStats, ForwardResult, Listener, Net, Stream};
+use crate::world::{BoxFuture, Listener, Net, Stream};
 
 /// Connections that the kernel queues before they are accepted. The kernel limits this to `net.core.somaxconn` (4096 since Linux
 /// 5.4).
@@ -47,15 +45,6 @@ impl Net for RealNet {
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         Box::pin(async move { Ok(Box::new(dial(to).await?) as Box<dyn Stream>) })
-    }
-
-    fn forward(
-        &self,
-        client: Box<dyn Stream>,
-        upstream: Box<dyn Stream>,
-        stats: Arc<ConnectionStats>,
-    ) -> BoxFuture<'static, ForwardResult> {
-        Box::pin(forward(client, upstream, stats))
     }
 }
 
@@ -170,7 +159,7 @@ fn set_client_options(socket: &Socket) -> io::Result<()> {
 }
 
 /// The socket of a stream; [`None`] if it is not one of this module.
-pub(super) fn socket_of(stream: &dyn Stream) -> Option<&TcpStream> {
+pub(crate) fn socket_of(stream: &dyn Stream) -> Option<&TcpStream> {
     (stream as &dyn Any).downcast_ref().map(|RealStream(socket)| socket)
 }
 

@@ -104,7 +104,7 @@ fn permits(path: &Path) -> Arc<Semaphore> {
 }
 
 /// Opens a regular file for reading. Blocks.
-pub(super) fn open_regular(path: &Path) -> io::Result<File> {
+pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
     // Without this, opening a FIFO would wait for a writer.
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).map_err(io::Error::other)?;
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;

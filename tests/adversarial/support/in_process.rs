@@ -12,8 +12,9 @@ use prismesh::agent::{Agent, Sockets};
 use prismesh::config::{Config, Sources};
 use prismesh::engine::Engine;
 use prismesh::gossip::crypto::Keyring;
+use prismesh::names::SystemResolver;
 use prismesh::probe::{PreviousCa, TlsProber, Trust};
-use prismesh::world::real::{Files, RealDatagram, RealDatagramSocket, RealListener, RealNet, SystemResolver};
+use prismesh::world::real::{Files, RealDatagram, RealDatagramSocket, RealListener, RealNet};
 use prismesh::world::{Clock, Store as _, WallClock, World};
 
 use super::gossip_cluster::keyring;

@@ -11,8 +11,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use prismesh::world::real::forward::forward;
-use prismesh::world::{Clock, ConnectionStats};
+use prismesh::proxy::forward::{ConnectionStats, forward};
+use prismesh::world::Clock;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::sim::model::world::host::{Host, SimListener, SimStream};

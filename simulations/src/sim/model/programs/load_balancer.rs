@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::world::real::forward::forward;
-use prismesh::world::{Clock, ConnectionStats};
+use prismesh::proxy::forward::{ConnectionStats, forward};
+use prismesh::world::Clock;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

@@ -13,10 +13,9 @@ use std::time::{Duration, SystemTime};
 
 use prismesh::engine::event::{ProbeRequest, ProbeResult};
 use prismesh::engine::liveness::AckState;
-use prismesh::world::real::forward::forward;
 use prismesh::world::{
-    BoxFuture, Clock, ConnectionStats, Datagram, DatagramSocket, Family, ForwardResult, Listener, Lookup, LookupCallback, Net,
-    Prober, Received, ResolveError, Resolver, Store, Stream, WallClock, World,
+    BoxFuture, Clock, Datagram, DatagramSocket, Family, Listener, Lookup, LookupCallback, Net, Prober, Received, ResolveError,
+    Resolver, Store, Stream, WallClock, World,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -118,15 +117,6 @@ impl Net for Host {
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         Box::pin(async move { Ok(Box::new(self.dial(to, self.owner()).await?) as Box<dyn Stream>) })
-    }
-
-    fn forward(
-        &self,
-        client: Box<dyn Stream>,
-        upstream: Box<dyn Stream>,
-        stats: Arc<ConnectionStats>,
-    ) -> BoxFuture<'static, ForwardResult> {
-        Box::pin(forward(client, upstream, stats))
     }
 }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use prismesh::engine::event::{AgentState, LocalHealth, Role};
 use prismesh::gossip::{DEAD_MEMBER_GRACE, Gossip, INTERVAL, Keyring, LocalState, Seeds, Settings};
-use prismesh::world::real::{Files, RealDatagram, RealNet, SystemClock, SystemResolver};
+use prismesh::names::SystemResolver;
+use prismesh::world::real::{Files, RealDatagram, RealNet, SystemClock};
 use prismesh::world::{Clock, World};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};

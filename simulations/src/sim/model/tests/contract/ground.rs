@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::world::real::{Files, RealDatagram, RealNet, SystemClock, SystemResolver};
+use prismesh::names::SystemResolver;
+use prismesh::world::real::{Files, RealDatagram, RealNet, SystemClock};
 use prismesh::world::{Datagram, Net, Resolver, Store, WallClock};
 use tokio::time::timeout;
 

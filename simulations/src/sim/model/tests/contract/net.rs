@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::world::{Clock, ConnectionStats, ForwardResult, Listener, Stream};
+use prismesh::proxy::forward::{ConnectionStats, ForwardResult, forward};
+use prismesh::world::{Clock, Listener, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -322,7 +323,7 @@ async fn line(ground: &Fixture) -> Line {
     let (client, front) = connected(ground).await;
     let (back, upstream) = connected(ground).await;
     let meter = Arc::new(ConnectionStats::new(Clock::start()));
-    let forwarded = tokio::spawn(ground.here.net.forward(front, back, meter.clone()));
+    let forwarded = tokio::spawn(forward(front, back, meter.clone()));
     Line { client, upstream, meter, forwarded }
 }
 

@@ -10,7 +10,7 @@ use tokio::task::coop::poll_proceed;
 
 use super::pipes::{Pipe, PipePool};
 use crate::world::Stream;
-use crate::world::real::net::socket_of;
+use crate::world::real::socket_of;
 
 /// Maximum number of bytes that are copied at once, and kept.
 pub(super) const CHUNK: usize = 16 * 1024;

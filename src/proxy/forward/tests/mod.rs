@@ -13,9 +13,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-use super::super::net::RealNet;
 use super::direction::{CHUNK, State};
 use super::*;
+use crate::world::real::RealNet;
 use crate::world::{Clock, Net};
 
 /// A client and an upstream on real sockets, with a forwarded connection between them.

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::{Clock, Stream};
 use crate::engine::Moment;
 use crate::engine::event::ResetReason;
 use crate::engine::liveness::AckHistory;
+use crate::world::{Clock, Stream};
 
-/// Shared between [`Net::forward`](super::Net::forward), which updates the counts and handles the requests, and the proxy, which
+/// Shared between [`forward`](super::forward), which updates the counts and handles the requests, and the proxy, which
 /// reads the counts and makes the requests.
 #[derive(Debug)]
 pub struct ConnectionStats {
@@ -128,12 +128,12 @@ impl ConnectionStats {
         }
     }
 
-    /// For [`Net::forward`](super::Net::forward): completes after each request.
+    /// For [`forward`](super::forward): completes after each request.
     pub async fn next_request(&self) {
         self.requests.notified().await;
     }
 
-    /// For [`Net::forward`](super::Net::forward): checks the upstream's peer if that was requested.
+    /// For [`forward`](super::forward): checks the upstream's peer if that was requested.
     pub fn check_peer_if_requested(&self, upstream: &dyn Stream) {
         if self.is_peer_check_requested.swap(false, Ordering::Relaxed)
             && let Some(state) = upstream.peer()

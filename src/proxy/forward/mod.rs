@@ -20,16 +20,32 @@ use std::task::Poll;
 
 use tokio::task::coop::has_budget_remaining;
 
+pub use self::connection_stats::ConnectionStats;
 use self::direction::{Direction, DirectionEnd, Ends};
 pub use self::pipes::{PIPES, PipePool, PipeStats};
-use crate::world::{ConnectionStats, ForwardResult, Stream};
+use crate::world::Stream;
 
+mod connection_stats;
 mod direction;
 mod pipes;
 #[cfg(test)]
 mod tests;
 
-/// Implements [`Net::forward`](crate::world::Net::forward) for any streams.
+/// How [`forward`] ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForwardResult {
+    /// Both ends closed in order.
+    Closed,
+    /// The client reset its connection or vanished.
+    ClientFailed,
+    /// The upstream reset its connection or vanished.
+    UpstreamFailed,
+    /// [`ConnectionStats::request_reset`] was called. Both ends were reset.
+    Reset,
+}
+
+/// Copies bytes in both directions until both ends have closed, one has failed, or [`ConnectionStats::request_reset`] was called.
+/// Counts the bytes in `stats`, and carries out the requests that arrive there.
 pub fn forward(
     client: Box<dyn Stream>,
     upstream: Box<dyn Stream>,

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::super::store::open_regular;
 use super::conf::Conf;
+use crate::world::real::open_regular;
 
 /// How long a look-up waits for a file.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
