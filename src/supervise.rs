@@ -216,21 +216,21 @@ impl Essential {
 
     /// Runs a task. `name` appears in the reported reason.
     pub fn run<F: Future<Output = ()>>(&self, name: &'static str, work: F) -> impl Future<Output = ()> + use<F> {
-        let reporter = EndReporter { name, ended: self.ended.clone() };
+        let guard = EndGuard { name, ended: self.ended.clone() };
         async move {
             let panic = catch_panic(work).await.err();
-            reporter.report(panic.as_deref().unwrap_or("it returned"));
+            guard.report(panic.as_deref().unwrap_or("it returned"));
         }
     }
 }
 
 /// Reports the end of one task, also if the task is aborted.
-struct EndReporter {
+struct EndGuard {
     name: &'static str,
     ended: watch::Sender<Option<String>>,
 }
 
-impl EndReporter {
+impl EndGuard {
     fn report(&self, reason: &str) {
         self.ended.send_if_modified(|ended| {
             let first = ended.is_none();
@@ -240,7 +240,7 @@ impl EndReporter {
     }
 }
 
-impl Drop for EndReporter {
+impl Drop for EndGuard {
     fn drop(&mut self) {
         self.report("its task was dropped");
     }

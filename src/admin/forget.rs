@@ -12,7 +12,7 @@ use hyper::header::CONTENT_TYPE;
 use hyper::{Method, Request, StatusCode};
 use tokio::time::timeout;
 
-use super::{Answer, Shared, method_not_allowed, text};
+use super::{Answer, Server, method_not_allowed, text};
 
 /// Maximum size of the body in bytes. A removal has at most a quarter of this.
 const MAX_BODY: usize = 4 << 10;
@@ -28,11 +28,11 @@ pub enum RemovalError {
     Unavailable(String),
 }
 
-pub(super) async fn answer(request: Request<Incoming>, shared: &Shared) -> Answer {
+pub(super) async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
     if request.method() != Method::POST {
         return method_not_allowed("POST");
     }
-    if let Some(rejection) = shared.check_host(&request) {
+    if let Some(rejection) = server.check_host(&request) {
         return rejection;
     }
     if request.headers().get(CONTENT_TYPE).is_none_or(|kind| kind != "application/octet-stream") {
@@ -48,12 +48,12 @@ pub(super) async fn answer(request: Request<Incoming>, shared: &Shared) -> Answe
         Err(_) => return text(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time\n"),
     };
     // The semaphore is never closed.
-    let _permit = shared.expensive_requests.acquire().await;
-    let result = timeout(TIMEOUT, shared.backend.forget(removal.to_vec())).await;
+    let _permit = server.expensive_requests.acquire().await;
+    let result = timeout(TIMEOUT, server.backend.forget(removal.to_vec())).await;
     match result.unwrap_or_else(|_| Err(RemovalError::Unavailable("gossip does not answer".to_owned()))) {
         Ok(done) => text(StatusCode::OK, format!("{done}\n")),
         Err(RemovalError::Rejected(reason)) => {
-            shared.rejections.removal.fetch_add(1, Ordering::Relaxed);
+            server.rejections.removal.fetch_add(1, Ordering::Relaxed);
             text(StatusCode::FORBIDDEN, format!("{reason}\n"))
         }
         Err(RemovalError::Unavailable(reason)) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),

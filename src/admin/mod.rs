@@ -103,7 +103,7 @@ impl Rejections {
 }
 
 /// What all connections share.
-struct Shared {
+struct Server {
     backend: Arc<dyn Backend>,
     /// Where the admin port listens.
     address: SocketAddr,
@@ -120,12 +120,12 @@ pub fn serve(
     rejections: Arc<Rejections>,
     task: Arc<Supervised>,
 ) -> JoinHandle<()> {
-    let shared =
-        Arc::new(Shared { backend, address, rejections, expensive_requests: Arc::new(Semaphore::new(MAX_EXPENSIVE_REQUESTS)) });
-    tokio::spawn(async move { task.run(|| accept(&*listener, &shared)).await })
+    let server =
+        Arc::new(Server { backend, address, rejections, expensive_requests: Arc::new(Semaphore::new(MAX_EXPENSIVE_REQUESTS)) });
+    tokio::spawn(async move { task.run(|| accept(&*listener, &server)).await })
 }
 
-async fn accept(listener: &dyn Listener, shared: &Arc<Shared>) {
+async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
     let connections = Connections::new(MAX_CONNECTIONS);
     let mut tasks = JoinSet::new();
     loop {
@@ -141,36 +141,36 @@ async fn accept(listener: &dyn Listener, shared: &Arc<Shared>) {
         let permit = match connections.admit() {
             Admission::Free(permit) => permit,
             Admission::Evicting(permit) => {
-                shared.rejections.evicted.fetch_add(1, Ordering::Relaxed);
+                server.rejections.evicted.fetch_add(1, Ordering::Relaxed);
                 permit
             }
             Admission::Full => {
-                shared.rejections.full.fetch_add(1, Ordering::Relaxed);
+                server.rejections.full.fetch_add(1, Ordering::Relaxed);
                 stream.reset_on_drop();
                 continue;
             }
         };
-        tasks.spawn(serve_connection(stream, permit, shared.clone()));
+        tasks.spawn(serve_connection(stream, permit, server.clone()));
         // A request that arrived with its connection is read before the next connection can evict this one.
         yield_now().await;
     }
 }
 
 /// Serves a connection until its client closes it, it is evicted or its lifetime is over.
-async fn serve_connection(stream: Box<dyn Stream>, permit: Permit, shared: Arc<Shared>) {
+async fn serve_connection(stream: Box<dyn Stream>, permit: Permit, server: Arc<Server>) {
     tokio::select! {
         biased;
         () = permit.evicted() => {}
-        _ = timeout(CONNECTION_LIFETIME, serve_requests(stream, &permit, &shared)) => {}
+        _ = timeout(CONNECTION_LIFETIME, serve_requests(stream, &permit, &server)) => {}
     }
 }
 
-async fn serve_requests(stream: Box<dyn Stream>, permit: &Permit, shared: &Shared) -> hyper::Result<()> {
+async fn serve_requests(stream: Box<dyn Stream>, permit: &Permit, server: &Server) -> hyper::Result<()> {
     let service = service_fn(|request: Request<Incoming>| async move {
         if request.uri().path() == "/healthz" {
             permit.forbid_eviction();
         }
-        let answer = answer(request, shared).await;
+        let answer = answer(request, server).await;
         permit.allow_eviction();
         Ok::<_, Infallible>(answer)
     });
@@ -184,7 +184,7 @@ async fn serve_requests(stream: Box<dyn Stream>, permit: &Permit, shared: &Share
 
 type Answer = Response<Full<Bytes>>;
 
-impl Shared {
+impl Server {
     /// The answer to a request whose `Host` does not name this agent; [`None`] if it does.
     fn check_host(&self, request: &Request<Incoming>) -> Option<Answer> {
         if host::names_this_agent(request, self.address, &*self.backend) {
@@ -201,11 +201,11 @@ const HELP: &str = "prismesh: /healthz (the agent works), /readyz (an apiserver 
 const WRONG_HOST: &str =
     "the request's Host does not name this agent: use an address of this machine, localhost or the node's name\n";
 
-async fn answer(request: Request<Incoming>, shared: &Shared) -> Answer {
-    let backend = &*shared.backend;
+async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
+    let backend = &*server.backend;
     let path = request.uri().path();
     if path == "/forget" {
-        return forget::answer(request, shared).await;
+        return forget::answer(request, server).await;
     }
     if !matches!(path, "/" | "/healthz" | "/readyz" | "/metrics" | "/status") {
         return text(StatusCode::NOT_FOUND, HELP);
@@ -214,7 +214,7 @@ async fn answer(request: Request<Incoming>, shared: &Shared) -> Answer {
         return method_not_allowed("GET, HEAD");
     }
     if matches!(path, "/metrics" | "/status")
-        && let Some(rejection) = shared.check_host(&request)
+        && let Some(rejection) = server.check_host(&request)
     {
         return rejection;
     }
@@ -227,7 +227,7 @@ async fn answer(request: Request<Incoming>, shared: &Shared) -> Answer {
         "/readyz" => check(backend.ready()),
         "/metrics" | "/status" => {
             // The semaphore is never closed.
-            let permit = shared.expensive_requests.clone().acquire_owned().await;
+            let permit = server.expensive_requests.clone().acquire_owned().await;
             let begin = Instant::now();
             let answer = if path == "/metrics" {
                 backend.metrics().await.map(|metrics| scrape(&metrics, Format::requested(request.headers())))

@@ -129,10 +129,10 @@ impl Store for RetryingStore {
 
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            let attempt = Attempt { store: self, path, bytes, ended: false };
+            let pending = PendingWrite { store: self, path, bytes, ended: false };
             let _writing = self.writing.lock().await;
             let result = self.store.write(path, bytes).await;
-            attempt.end(&result);
+            pending.end(&result);
             result
         })
     }
@@ -151,14 +151,14 @@ impl Store for RetryingStore {
 }
 
 /// A write under way. If its caller drops it before its end, it counts as failed.
-struct Attempt<'a> {
+struct PendingWrite<'a> {
     store: &'a RetryingStore,
     path: &'a Path,
     bytes: &'a [u8],
     ended: bool,
 }
 
-impl Attempt<'_> {
+impl PendingWrite<'_> {
     fn end(mut self, result: &io::Result<()>) {
         self.ended = true;
         match result {
@@ -168,7 +168,7 @@ impl Attempt<'_> {
     }
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for PendingWrite<'_> {
     fn drop(&mut self) {
         if !self.ended {
             self.store.record_failure(self.path, "it took too long".into(), self.bytes.to_owned());

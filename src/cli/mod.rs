@@ -44,11 +44,11 @@ use output::Failure;
 )]
 struct Cli {
     #[command(subcommand)]
-    command: Command,
+    command: CliCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum CliCommand {
     /// Run the agent of this node.
     Run(Box<run::Run>),
     /// Show this node's agent and the endpoints that it knows, best first.
@@ -115,22 +115,22 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     output::finish(execute(command))
 }
 
-fn execute(command: Command) -> Result<(), Failure> {
+fn execute(command: CliCommand) -> Result<(), Failure> {
     match command {
-        Command::Run(run) => run::run(*run),
-        Command::Status(status) => status.execute(),
-        Command::Peers(peers) => peers.execute(),
-        Command::Explain(explain) => explain.execute(),
-        Command::Doctor(doctor) => doctor.execute(),
-        Command::Kubeconfig(kubeconfig) => kubeconfig.execute(),
-        Command::Manifest(manifest) => manifest.execute(),
-        Command::Bundle(bundle) => bundle.execute(),
-        Command::Man { directory } => Ok(clap_mangen::generate_to(Cli::command(), directory).map_err(anyhow::Error::from)?),
-        Command::Forget(forget) => forget.execute(),
-        Command::Keygen(keygen) => keygen.execute(),
-        Command::Key(key) => key.execute(),
-        Command::Config(ConfigCommand::Check(settings)) => config_check::check(*settings),
-        Command::Completions(completions) => completions.execute(),
+        CliCommand::Run(run) => run::run(*run),
+        CliCommand::Status(status) => status.execute(),
+        CliCommand::Peers(peers) => peers.execute(),
+        CliCommand::Explain(explain) => explain.execute(),
+        CliCommand::Doctor(doctor) => doctor.execute(),
+        CliCommand::Kubeconfig(kubeconfig) => kubeconfig.execute(),
+        CliCommand::Manifest(manifest) => manifest.execute(),
+        CliCommand::Bundle(bundle) => bundle.execute(),
+        CliCommand::Man { directory } => Ok(clap_mangen::generate_to(Cli::command(), directory).map_err(anyhow::Error::from)?),
+        CliCommand::Forget(forget) => forget.execute(),
+        CliCommand::Keygen(keygen) => keygen.execute(),
+        CliCommand::Key(key) => key.execute(),
+        CliCommand::Config(ConfigCommand::Check(settings)) => config_check::check(*settings),
+        CliCommand::Completions(completions) => completions.execute(),
     }
 }
 

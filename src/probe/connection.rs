@@ -142,15 +142,15 @@ async fn handshake(
         }
         Ok(Err(error)) => Err(outcome::of_stream(&error)),
         Err(_) => {
-            let peer = connecting.get_ref().and_then(|counter| counter.stream.peer());
-            Err(ProbeOutcome::HandshakeTimedOut { hung: peer.as_ref().is_none_or(is_hung) })
+            let acks = connecting.get_ref().and_then(|counter| counter.stream.ack_state());
+            Err(ProbeOutcome::HandshakeTimedOut { hung: acks.as_ref().is_none_or(is_hung) })
         }
     }
 }
 
 /// The kernel has acknowledged the ClientHello, and the process has sent nothing.
-fn is_hung(peer: &AckState) -> bool {
-    peer.unacknowledged == Unacknowledged::Nothing && !peer.has_sent
+fn is_hung(acks: &AckState) -> bool {
+    acks.unacknowledged == Unacknowledged::Nothing && !acks.has_sent
 }
 
 /// A stream that counts the bytes written before the first answer, which are the ClientHello.

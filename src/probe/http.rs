@@ -50,7 +50,7 @@ enum Body {
 pub(super) struct Http {
     sender: Sender,
     /// Reads and writes the connection while it is polled. [`None`] once the connection has ended.
-    driver: Option<Driver>,
+    io: Option<ConnectionFuture>,
     authority: String,
     authorization: Option<HeaderValue>,
 }
@@ -60,7 +60,7 @@ enum Sender {
     Http2(h2::client::SendRequest<Bytes>),
 }
 
-type Driver = Pin<Box<dyn Future<Output = Result<(), ProbeOutcome>> + Send>>;
+type ConnectionFuture = Pin<Box<dyn Future<Output = Result<(), ProbeOutcome>> + Send>>;
 
 impl Http {
     /// Prepares the client. Does not wait for the server.
@@ -73,7 +73,7 @@ impl Http {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let (sender, driver): (_, Driver) = if alpn == Some(HTTP2) {
+        let (sender, io): (_, ConnectionFuture) = if alpn == Some(HTTP2) {
             // HTTP/2 begins a connection with several writes, each of which would be a segment.
             let stream = BufWriter::new(stream);
             let (sender, connection) = h2::client::Builder::new()
@@ -91,7 +91,7 @@ impl Http {
                 .map_err(|error| outcome::of_http1(&error))?;
             (Sender::Http1(sender), Box::pin(connection.map_err(|error| outcome::of_http1(&error))))
         };
-        Ok(Http { sender, driver: Some(driver), authority, authorization })
+        Ok(Http { sender, io: Some(io), authority, authorization })
     }
 
     /// Sends the request, and waits for the head of the response. If the connection ends meanwhile, its error is returned,
@@ -104,7 +104,7 @@ impl Http {
                     sender.ready().await?;
                     sender.send_request(request).await
                 };
-                let (response, ended) = drive(&mut self.driver, exchange).await;
+                let (response, ended) = drive(&mut self.io, exchange).await;
                 let response = response.map_err(|error| outcome::of_http1(&error));
                 (response.map(|response| Response { status: response.status(), body: Body::Http1(response.into_body()) }), ended)
             }
@@ -114,7 +114,7 @@ impl Http {
                     poll_fn(|context| sender.poll_ready(context)).await?;
                     sender.send_request(request, true)?.0.await
                 };
-                let (response, ended) = drive(&mut self.driver, exchange).await;
+                let (response, ended) = drive(&mut self.io, exchange).await;
                 let response = response.map_err(|error| outcome::of_http2(&error));
                 (response.map(|response| Response { status: response.status(), body: Body::Http2(response.into_body()) }), ended)
             }
@@ -135,8 +135,8 @@ impl Http {
                 Sender::Http2(sender) => poll_fn(|context| sender.poll_ready(context)).await.ok(),
             }
         };
-        let finished = timeout_at(Instant::now() + BODY_TIMEOUT, drive(&mut self.driver, rest)).await;
-        matches!(finished, Ok((Some(()), _))) && self.driver.is_some()
+        let finished = timeout_at(Instant::now() + BODY_TIMEOUT, drive(&mut self.io, rest)).await;
+        matches!(finished, Ok((Some(()), _))) && self.io.is_some()
     }
 }
 
@@ -178,18 +178,18 @@ fn request<B>(
 }
 
 /// Completes `work` while polling the connection. Also returns the error with which the connection ended meanwhile, if it did.
-async fn drive<T>(driver: &mut Option<Driver>, work: impl Future<Output = T>) -> (T, Option<ProbeOutcome>) {
+async fn drive<T>(io: &mut Option<ConnectionFuture>, work: impl Future<Output = T>) -> (T, Option<ProbeOutcome>) {
     let mut work = pin!(work);
     let mut ended = None;
     let done = poll_fn(|context| {
         if let Poll::Ready(done) = work.as_mut().poll(context) {
             return Poll::Ready(done);
         }
-        if let Some(running) = driver
+        if let Some(running) = io
             && let Poll::Ready(end) = running.as_mut().poll(context)
         {
             ended = end.err();
-            *driver = None;
+            *io = None;
         }
         work.as_mut().poll(context)
     })

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::clients::ConnectionPermit;
 use super::stats::RejectReason;
-use super::{Shared, session};
+use super::{ProxyState, session};
 use crate::supervise::catch_panic;
 use crate::world::{Listener, Stream};
 
@@ -31,7 +31,7 @@ pub(super) type HealthPing = oneshot::Sender<()>;
 /// # Panics
 /// After [`MAX_PANICS`] panics in a row.
 pub(super) async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     listener: Box<dyn Listener>,
     mut pings: mpsc::Receiver<HealthPing>,
     closing: CancellationToken,
@@ -51,7 +51,7 @@ pub(super) async fn run(
 }
 
 struct AcceptLoop {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     listener: Box<dyn Listener>,
     /// The last accept failed, and that was logged.
     is_failing: bool,
@@ -117,7 +117,7 @@ impl AcceptLoop {
     }
 }
 
-fn admit(shared: &Arc<Shared>, mut client: Box<dyn Stream>) {
+fn admit(shared: &Arc<ProxyState>, mut client: Box<dyn Stream>) {
     match shared.clients.admit() {
         Some(permit) => {
             tokio::spawn(serve(shared.clone(), client, permit));
@@ -129,13 +129,13 @@ fn admit(shared: &Arc<Shared>, mut client: Box<dyn Stream>) {
     }
 }
 
-async fn serve(shared: Arc<Shared>, client: Box<dyn Stream>, permit: ConnectionPermit) {
+async fn serve(shared: Arc<ProxyState>, client: Box<dyn Stream>, permit: ConnectionPermit) {
     let _panics = CountPanic(&shared);
     session::serve(&shared, client, &permit).await;
 }
 
 /// Counts a panic that unwinds through it.
-struct CountPanic<'s>(&'s Shared);
+struct CountPanic<'s>(&'s ProxyState);
 
 impl Drop for CountPanic<'_> {
     fn drop(&mut self) {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
-use super::Shared;
+use super::ProxyState;
 use crate::engine::event::UpstreamEvent;
 use crate::engine::{Endpoint, Event};
 
@@ -24,7 +24,7 @@ const WAITING_DELAY: Duration = Duration::from_millis(1);
 /// The same for the numbers of connections. Connections that end within this time cause no event.
 const CONNECTIONS_DELAY: Duration = Duration::from_secs(1);
 
-impl Shared {
+impl ProxyState {
     /// Reports an observation of an upstream. Never waits.
     pub(super) fn report(&self, endpoint: Endpoint, event: UpstreamEvent) {
         if self.events.try_send(Event::Traffic { endpoint, event }).is_err() {

@@ -11,7 +11,7 @@
 //! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the one that connects (`attempt`). The first upstream that
 //!    answers wins. `replay_budget` limits replays, and `loop_guard` detects connections that come back to this agent.
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then races again.
-//! 5. `forward` copies bytes in both directions. `watch_peers` resets connections whose peer no longer acknowledges.
+//! 5. `forward` copies bytes in both directions. `liveness` resets connections whose upstream no longer acknowledges.
 //!
 //! The proxy never waits for the engine. Each new connection reads the newest [`Routing`], and `events` tells the engine what the
 //! proxy observes.
@@ -43,6 +43,7 @@ mod clients;
 mod dial;
 mod events;
 pub mod forward;
+mod liveness;
 mod loop_guard;
 mod race;
 mod replay_budget;
@@ -54,7 +55,6 @@ mod testing;
 #[cfg(test)]
 mod tests;
 mod wait_queue;
-mod watch_peers;
 
 /// An accept loop that does not answer a [`HealthPing`] within this time counts as stuck.
 const HEALTH_PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -66,7 +66,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The running proxy. Clones share it.
 #[derive(Clone)]
 pub struct Proxy {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     health_pings: Arc<[mpsc::Sender<HealthPing>]>,
     accept_loops: TaskTracker,
     /// Stops the accept loops.
@@ -76,7 +76,7 @@ pub struct Proxy {
 }
 
 /// What all connections share.
-struct Shared {
+struct ProxyState {
     net: Arc<dyn Net>,
     clock: Clock,
     routing: watch::Receiver<Arc<Routing>>,
@@ -99,7 +99,7 @@ impl Proxy {
         max_connections: usize,
         events: mpsc::Sender<Event>,
     ) -> Proxy {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ProxyState {
             net: world.net.clone(),
             clock: world.clock,
             routing,
@@ -123,7 +123,7 @@ impl Proxy {
         accept_loops.close();
         let watch_task = Arc::new(Supervised::new("connections"));
         let (watched, watching, closed) = (shared.clone(), watch_task.clone(), closing.clone());
-        tokio::spawn(async move { watching.run(|| watch_peers::run(watched.clone(), closed.clone())).await });
+        tokio::spawn(async move { watching.run(|| liveness::run(watched.clone(), closed.clone())).await });
         Proxy { shared, health_pings, accept_loops, closing, ended, watch_task }
     }
 
@@ -132,7 +132,7 @@ impl Proxy {
         self.ended.clone()
     }
 
-    /// The task that watches the peers of established connections.
+    /// The task that watches the upstreams of established connections.
     pub fn watch_task(&self) -> &Supervised {
         &self.watch_task
     }
@@ -244,7 +244,7 @@ impl Proxy {
     }
 }
 
-impl Shared {
+impl ProxyState {
     /// Whether trust in an endpoint was withdrawn and the routing has not named it again since. An upstream may answer a client
     /// after its trust was withdrawn.
     fn is_distrusted(&self, endpoint: Endpoint) -> bool {

@@ -32,7 +32,7 @@ use std::task::Poll;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Shared;
+use super::ProxyState;
 use super::attempt::{Attempt, AttemptEvent};
 use super::client_hello::{ALERT, HANDSHAKE};
 use super::dial::{Dial, DialTarget, Dials};
@@ -80,7 +80,7 @@ pub(super) struct ClientContext<'a> {
 
 /// A race.
 pub(super) struct Race<'a, 'c> {
-    shared: &'a Shared,
+    shared: &'a ProxyState,
     routing: watch::Receiver<Arc<Routing>>,
     context: &'a mut ClientContext<'c>,
     /// Upstreams to dial, the next one first.
@@ -109,7 +109,7 @@ enum RaceEvent<'n> {
 
 impl<'a, 'c> Race<'a, 'c> {
     /// A race over the upstreams of the newest routing.
-    pub(super) fn new(shared: &'a Shared, context: &'a mut ClientContext<'c>) -> Race<'a, 'c> {
+    pub(super) fn new(shared: &'a ProxyState, context: &'a mut ClientContext<'c>) -> Race<'a, 'c> {
         let mut race = Race {
             shared,
             routing: shared.routing.clone(),

@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout_at};
 
-use super::Shared;
+use super::ProxyState;
 use super::clients::{ConnectionPermit, ForwardingGuard};
 use super::forward::{ConnectionStats, ForwardResult, forward};
 use super::loop_guard::LoopEntry;
@@ -38,7 +38,7 @@ struct Established<'p> {
 }
 
 /// Serves one client.
-pub(super) async fn serve(shared: &Arc<Shared>, client: Box<dyn Stream>, permit: &ConnectionPermit) {
+pub(super) async fn serve(shared: &Arc<ProxyState>, client: Box<dyn Stream>, permit: &ConnectionPermit) {
     let mut reset_requested = pin!(permit.reset_requested().fuse());
     // Boxed, so that the memory of the search is freed before forwarding, which can last for days.
     let Some(mut connection) = Box::pin(establish(shared, client, permit, &mut reset_requested)).await else { return };
@@ -59,7 +59,7 @@ pub(super) async fn serve(shared: &Arc<Shared>, client: Box<dyn Stream>, permit:
 
 /// Finds an upstream, and passes on what was buffered until then. [`None`] if the client's connection has ended without one.
 async fn establish<'p>(
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyState>,
     mut client: Box<dyn Stream>,
     permit: &'p ConnectionPermit,
     reset_requested: &mut (impl Future<Output = RejectReason> + Unpin),
@@ -99,7 +99,7 @@ async fn establish<'p>(
 }
 
 /// Reads the ClientHello and races until an upstream answers.
-async fn find_upstream(shared: &Arc<Shared>, client: &mut Box<dyn Stream>, permit: &ConnectionPermit) -> NextStep {
+async fn find_upstream(shared: &Arc<ProxyState>, client: &mut Box<dyn Stream>, permit: &ConnectionPermit) -> NextStep {
     let hello_deadline = permit.accepted_at() + policy::CLIENT_HELLO_TIMEOUT;
     let mut buffer = ReplayBuffer::default();
     while buffer.is_partial_hello() {
@@ -125,7 +125,7 @@ async fn find_upstream(shared: &Arc<Shared>, client: &mut Box<dyn Stream>, permi
 }
 
 /// Races until an upstream answers. After each failed race the client waits in the queue.
-async fn race_and_wait(shared: &Arc<Shared>, mut context: ClientContext<'_>) -> NextStep {
+async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>) -> NextStep {
     let mut slot = None;
     loop {
         let releases = shared.wait_queue.releases();
@@ -156,7 +156,7 @@ async fn race_and_wait(shared: &Arc<Shared>, mut context: ClientContext<'_>) -> 
 }
 
 /// Enters the client's ClientHello, if it sent one, and waits until a race with it may start.
-async fn enter_loop_guard(shared: &Arc<Shared>, context: &mut ClientContext<'_>) -> Result<Option<LoopEntry>, NextStep> {
+async fn enter_loop_guard(shared: &Arc<ProxyState>, context: &mut ClientContext<'_>) -> Result<Option<LoopEntry>, NextStep> {
     if !context.buffer.has_complete_hello() {
         return Ok(None);
     }
@@ -182,7 +182,7 @@ async fn closed_by_client(context: &mut ClientContext<'_>) {
     while let Ok(true) = context.buffer.read_more(context.client).await {}
 }
 
-fn reject(shared: &Shared, reason: RejectReason, next: NextStep) -> NextStep {
+fn reject(shared: &ProxyState, reason: RejectReason, next: NextStep) -> NextStep {
     shared.stats.count_rejection(reason);
     next
 }

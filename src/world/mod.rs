@@ -195,8 +195,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
     /// Makes a later drop reset the connection instead.
     fn reset_on_drop(&mut self);
 
-    /// What the kernel knows of the peer; [`None`] if there is no kernel to ask, or it does not answer.
-    fn peer(&self) -> Option<AckState> {
+    /// What the remote end has acknowledged, from `TCP_INFO`; [`None`] if there is no kernel to ask, or it does not answer.
+    fn ack_state(&self) -> Option<AckState> {
         None
     }
 }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use futures_util::future::join_all;
 
 use super::Facts;
-use super::report::{Category, Finding, Level, error, none_of, skipped, warning};
+use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::cli::resolve::resolve;
 use crate::engine::Endpoint;
 use crate::engine::event::HealthState;

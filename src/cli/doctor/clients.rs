@@ -4,7 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 
 use super::Facts;
-use super::report::{Category, Finding, Level, error, none_of, skipped, warning};
+use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::cli::kubeconfig::APISERVER_MANIFEST;
 use crate::cli::kubeconfig::file::{KUBELET, KubeconfigFile, backup_of, of_kube_proxy, was_rewritten};
 use crate::cli::resolve::resolve;

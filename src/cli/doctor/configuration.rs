@@ -8,7 +8,7 @@ use rustix::fs::{Access, AtFlags, CWD, accessat, statvfs};
 use zeroize::Zeroizing;
 
 use super::Facts;
-use super::report::{Category, Finding, Level, error, none_of, skipped, warning};
+use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::agent::ca_marker;
 use crate::cli::kubeconfig::APISERVER_MANIFEST;
 use crate::cli::service_user::ServiceUser;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use futures_util::future::join_all;
 
 use super::Facts;
-use super::report::{Category, Finding, Level, error, none_of, skipped, warning};
+use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::admin::PeerStatus;
 use crate::cli::resolve::resolve;
 use crate::config::{Config, HostPort};

@@ -4,7 +4,7 @@
 
 use clap::{Args, ValueEnum};
 
-use self::report::{Level, Report, skipped};
+use self::diagnosis::{Diagnosis, Level, skipped};
 use super::admin::{AdminClient, runtime};
 use super::output::{Failure, print};
 use super::settings::Settings;
@@ -16,8 +16,8 @@ use crate::probe::Trust;
 mod apiservers;
 mod clients;
 mod configuration;
+mod diagnosis;
 mod gossip;
-mod report;
 mod service;
 
 #[derive(Debug, Args)]
@@ -65,16 +65,16 @@ impl Facts {
 
 impl Doctor {
     pub(super) fn execute(self) -> Result<(), Failure> {
-        let report = runtime()?.block_on(examine(&self.settings.sources(), self.pre));
+        let diagnosis = runtime()?.block_on(examine(&self.settings.sources(), self.pre));
         let printed = print(&match self.output {
-            Format::Text => report.to_string(),
-            Format::Json => serde_json::to_string_pretty(&report).map_err(anyhow::Error::from)? + "\n",
+            Format::Text => diagnosis.to_string(),
+            Format::Json => serde_json::to_string_pretty(&diagnosis).map_err(anyhow::Error::from)? + "\n",
         });
-        if report.success { printed } else { Err(Failure::Reported(1)) }
+        if diagnosis.success { printed } else { Err(Failure::Reported(1)) }
     }
 }
 
-pub(super) async fn examine(sources: &Sources, is_before_start: bool) -> Report {
+pub(super) async fn examine(sources: &Sources, is_before_start: bool) -> Diagnosis {
     let mut facts = Facts { is_before_start, ..Facts::default() };
     let configuration = configuration::check(&mut facts, sources).await;
     let service = service::check(&mut facts, &AdminClient(sources.clone())).await;
@@ -83,5 +83,5 @@ pub(super) async fn examine(sources: &Sources, is_before_start: bool) -> Report 
     if !is_before_start {
         categories.push(clients::check(&facts).await);
     }
-    Report::new(categories)
+    Diagnosis::new(categories)
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::Facts;
-use super::report::{Category, Finding, Level, error, none_of, skipped, warning};
+use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::cli::admin::AdminClient;
 use crate::log::list;
 use crate::world::real::socket_table::{Holder, Protocol, listeners};

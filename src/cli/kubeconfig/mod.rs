@@ -169,7 +169,7 @@ impl Selection {
         for (file, text) in changes {
             results.push(self.point_file(&file, text, &agent).await);
         }
-        report(results)
+        summary(results)
     }
 
     async fn point_file(&self, file: &KubeconfigFile, text: String, agent: &Status) -> Result<String> {
@@ -178,11 +178,11 @@ impl Selection {
         if !self.dry_run && text != file.document.text && !is_backed_up {
             file.back_up().await.with_context(|| format!("cannot write {}", backup.display()))?;
         }
-        let report = self.apply(file, text).await?;
+        let done = self.apply(file, text).await?;
         if !self.dry_run && backup.exists() {
             file.mark_as_pointed().with_context(|| format!("cannot set the time of {}", backup.display()))?;
         }
-        Ok(report)
+        Ok(done)
     }
 
     /// Restores as many files as it can, even if the agent's configuration is broken.
@@ -192,7 +192,7 @@ impl Selection {
         for path in &self.files {
             results.push(self.restore_file(path, &listeners, force).await);
         }
-        report(results)
+        summary(results)
     }
 
     async fn restore_file(&self, path: &Path, listeners: &[SocketAddr], force: bool) -> Result<String> {
@@ -203,11 +203,11 @@ impl Selection {
         }
         let target = original_target(&file).await?;
         check_way_back(&file, &file.target(), &target, force).await.with_context(|| path.display().to_string())?;
-        let report = self.apply(&file, file.document.with_target(&target)?).await?;
+        let done = self.apply(&file, file.document.with_target(&target)?).await?;
         if !self.dry_run {
             std::fs::remove_file(&backup).with_context(|| format!("cannot remove {}", backup.display()))?;
         }
-        Ok(report)
+        Ok(done)
     }
 
     /// Gives a file this text, unless this is a dry run. Returns what to tell the operator.
@@ -308,7 +308,7 @@ async fn has_backup_and_local_server(file: &KubeconfigFile) -> bool {
 }
 
 /// What happened to each file. If one has failed, prints all of that and fails.
-fn report(results: Vec<Result<String>>) -> Result<String, Failure> {
+fn summary(results: Vec<Result<String>>) -> Result<String, Failure> {
     let done: String = results.iter().flatten().map(String::as_str).collect();
     if results.iter().all(Result::is_ok) {
         return Ok(done);

@@ -33,15 +33,15 @@ const IPV4_TIMEOUT: Duration = Duration::from_secs(2);
 const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives the answer of one address family.
-pub(super) type Report<'a> = &'a (dyn Fn(Family, Result<Lookup, String>) + Send + Sync);
+pub(super) type OnAnswer<'a> = &'a (dyn Fn(Family, Result<Lookup, String>) + Send + Sync);
 
 /// Searches for the first of these names that has an address, and reports its addresses.
 ///
 /// # Errors
 /// None of the names has an address. Nothing was reported.
-pub(super) async fn search(conf: Arc<Conf>, names: Vec<Name>, report: Report<'_>) -> Result<(), String> {
+pub(super) async fn search(conf: Arc<Conf>, names: Vec<Name>, found: OnAnswer<'_>) -> Result<(), String> {
     let (candidates, in_flight, reported) = (Vec::new(), JoinSet::new(), BTreeSet::new());
-    Search { started: Instant::now(), conf, names, candidates, in_flight, chosen: None, reported }.run(report).await
+    Search { started: Instant::now(), conf, names, candidates, in_flight, chosen: None, reported }.run(found).await
 }
 
 struct Search {
@@ -85,7 +85,7 @@ impl SearchName {
 }
 
 impl Search {
-    async fn run(&mut self, report: Report<'_>) -> Result<(), String> {
+    async fn run(&mut self, found: OnAnswer<'_>) -> Result<(), String> {
         loop {
             let now = Instant::now();
             while self.next_due().is_some_and(|due| due <= now) {
@@ -93,7 +93,7 @@ impl Search {
             }
             self.chosen = self.chosen.or_else(|| self.choose(now));
             if let Some(chosen) = self.chosen.map(|chosen| &self.candidates[chosen]) {
-                report_new(chosen, &mut self.reported, report);
+                report_new(chosen, &mut self.reported, found);
                 if chosen.is_settled() {
                     return Ok(());
                 }
@@ -168,7 +168,7 @@ impl Search {
 }
 
 /// Reports the answers of the chosen candidate that were not reported yet.
-fn report_new(chosen: &SearchName, reported: &mut BTreeSet<Family>, report: Report<'_>) {
+fn report_new(chosen: &SearchName, reported: &mut BTreeSet<Family>, found: OnAnswer<'_>) {
     for family in Family::ALL {
         let Some(answer) = &chosen.answers[family as usize] else { continue };
         if !reported.insert(family) {
@@ -181,6 +181,6 @@ fn report_new(chosen: &SearchName, reported: &mut BTreeSet<Family>, report: Repo
             Ok(DnsAnswer::NoData | DnsAnswer::NoName) => Ok(Lookup { addrs: Vec::new(), ttl: MAX_TTL, complete: false }),
             Err(reason) => Err(reason.clone()),
         };
-        report(family, lookup);
+        found(family, lookup);
     }
 }

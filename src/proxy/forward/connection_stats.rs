@@ -24,8 +24,8 @@ pub struct ConnectionStats {
     unanswered_since: AtomicU64,
     /// [`ConnectionStats::newly_unanswered`] has returned true since the upstream last sent something.
     is_unanswered_reported: AtomicBool,
-    peer: Mutex<Option<AckHistory>>,
-    is_peer_check_requested: AtomicBool,
+    acks: Mutex<Option<AckHistory>>,
+    is_ack_check_requested: AtomicBool,
     reset: OnceLock<Option<ResetReason>>,
     requests: Notify,
 }
@@ -41,8 +41,8 @@ impl ConnectionStats {
             last_to_upstream: AtomicU64::new(0),
             unanswered_since: AtomicU64::new(0),
             is_unanswered_reported: AtomicBool::new(false),
-            peer: Mutex::new(None),
-            is_peer_check_requested: AtomicBool::new(false),
+            acks: Mutex::new(None),
+            is_ack_check_requested: AtomicBool::new(false),
             reset: OnceLock::new(),
             requests: Notify::new(),
         }
@@ -87,7 +87,7 @@ impl ConnectionStats {
     /// Whether a check after the client's last bytes has shown that the upstream's machine has acknowledged them.
     pub fn is_acknowledged(&self) -> bool {
         let last_sent = Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed));
-        self.peer().is_some_and(|peer| peer.observed_at() > last_sent && peer.has_acknowledged_all())
+        self.acks().is_some_and(|acks| acks.observed_at() > last_sent && acks.has_acknowledged_all())
     }
 
     /// Whether the client has continued to send for at least `after` without an answer. Returns true only once for each such
@@ -98,15 +98,15 @@ impl ConnectionStats {
             && !self.is_unanswered_reported.swap(true, Ordering::Relaxed)
     }
 
-    /// Requests a check of the upstream's peer. Its result appears in [`ConnectionStats::peer`].
-    pub fn request_peer_check(&self) {
-        self.is_peer_check_requested.store(true, Ordering::Relaxed);
+    /// Requests a check of the upstream's acks, which costs a system call. The result appears in [`ConnectionStats::acks`].
+    pub fn request_ack_check(&self) {
+        self.is_ack_check_requested.store(true, Ordering::Relaxed);
         self.requests.notify_one();
     }
 
-    /// The upstream's peer as of the last check; [`None`] before the first.
-    pub fn peer(&self) -> Option<AckHistory> {
-        *self.peer.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The upstream's acks as of the last check; [`None`] before the first.
+    pub fn acks(&self) -> Option<AckHistory> {
+        *self.acks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Requests a reset of both ends. [`None`] means that the upstream is not the reason. Only the first
@@ -133,13 +133,13 @@ impl ConnectionStats {
         self.requests.notified().await;
     }
 
-    /// For [`forward`](super::forward): checks the upstream's peer if that was requested.
-    pub fn check_peer_if_requested(&self, upstream: &dyn Stream) {
-        if self.is_peer_check_requested.swap(false, Ordering::Relaxed)
-            && let Some(state) = upstream.peer()
+    /// For [`forward`](super::forward): reads the upstream's acks from the kernel, if a check was requested.
+    pub fn check_acks_if_requested(&self, upstream: &dyn Stream) {
+        if self.is_ack_check_requested.swap(false, Ordering::Relaxed)
+            && let Some(state) = upstream.ack_state()
         {
-            let mut peer = self.peer.lock().unwrap_or_else(PoisonError::into_inner);
-            *peer = Some(AckHistory::observe(*peer, self.clock.now(), state));
+            let mut acks = self.acks.lock().unwrap_or_else(PoisonError::into_inner);
+            *acks = Some(AckHistory::observe(*acks, self.clock.now(), state));
         }
     }
 }

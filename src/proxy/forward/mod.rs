@@ -66,7 +66,7 @@ async fn forward_with(
     let mut request = pin!(stats.next_request());
     let forwarding = std::future::poll_fn(|cx| {
         while request.as_mut().poll(cx).is_ready() {
-            stats.check_peer_if_requested(&*upstream);
+            stats.check_acks_if_requested(&*upstream);
             request.set(stats.next_request());
         }
         if stats.reset_reason().is_some() {

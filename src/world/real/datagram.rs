@@ -316,11 +316,11 @@ mod tests {
     async fn errors_of_earlier_datagrams_are_skipped() {
         let socket = RealDatagram.bind(LOCAL.into()).await.expect("binds");
         let gone = std::net::UdpSocket::bind(LOCAL).expect("binds").local_addr().expect("bound");
-        let peer = RealDatagram.bind(LOCAL.into()).await.expect("binds");
+        let other = RealDatagram.bind(LOCAL.into()).await.expect("binds");
         let mut buffer = [0; 4];
         for _ in 0..3 {
             socket.send(gone, b"anyone?").await.expect("sent");
-            peer.send(socket.local_addr().expect("bound"), b"longer than that").await.expect("sent");
+            other.send(socket.local_addr().expect("bound"), b"longer than that").await.expect("sent");
             assert_eq!(socket.receive(&mut buffer).await.expect("received").length, 4, "cut off at the buffer's end");
         }
     }

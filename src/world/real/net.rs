@@ -2,7 +2,7 @@
 //!
 //! All socket options of the data path are set here. The keepalive of upstream connections is shorter than that of client
 //! connections, because a dead upstream must be noticed even where no probe watches it. Neither side has `TCP_USER_TIMEOUT`,
-//! which mistakes a closed window for a dead peer: a client (`kubectl logs | less`) and an apiserver may stop reading for any
+//! which mistakes a closed window for a dead remote end: a client (`kubectl logs | less`) and an apiserver may stop reading for any
 //! time. [`liveness`](crate::engine::liveness) evaluates unacknowledged data instead.
 //!
 //! Inherited sockets enter through [`RealListener::from_std`]. They are only closed, never shut down, because their owner may
@@ -18,7 +18,7 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use super::tcp_info::peer_state;
+use super::tcp_info::ack_state;
 use crate::engine::liveness::AckState;
 use crate::engine::policy::{
     CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_PROBES, UPSTREAM_KEEPALIVE_IDLE,
@@ -192,8 +192,8 @@ impl Stream for RealStream {
         let _ = self.0.set_zero_linger();
     }
 
-    fn peer(&self) -> Option<AckState> {
-        peer_state(&self.0).ok()
+    fn ack_state(&self) -> Option<AckState> {
+        ack_state(&self.0).ok()
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the kernel knows of a connection's peer: `TCP_INFO`, see tcp(7).
+//! What the kernel knows of a connection's remote end: `TCP_INFO`, see tcp(7).
 //!
 //! No library on crates.io reads it without compiling C headers. This is therefore the only `unsafe` block in the agent: it calls
 //! getsockopt(2) with a structure of plain numbers. Older kernels fill only its first part, and the rest remains zero.
@@ -10,13 +10,10 @@ use std::time::Duration;
 
 use crate::engine::liveness::{AckState, Unacknowledged};
 
-/// The state of the peer of a connected socket.
-///
-/// # Errors
-/// The socket is not a TCP socket.
-pub(super) fn peer_state(socket: impl AsFd) -> io::Result<AckState> {
+/// Fails if the socket is not a TCP socket.
+pub(super) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
     let (info, filled) = tcp_info(socket)?;
-    // Since Linux 5.4 the kernel reports the peer's window.
+    // Since Linux 5.4 the kernel reports the window of the remote end.
     let tells_window = filled >= std::mem::offset_of!(libc::tcp_info, tcpi_snd_wnd) + size_of::<u32>();
     let window_closed = !tells_window || info.tcpi_snd_wnd == 0 || (info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0);
     let unacknowledged = match (info.tcpi_unacked, info.tcpi_probes) {
@@ -66,18 +63,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_that_does_not_read_has_a_closed_window_and_acknowledges() {
+    fn a_remote_that_does_not_read_has_a_closed_window_and_acknowledges() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut here = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut there, _) = listener.accept().unwrap();
-        assert_eq!(peer_state(&here).unwrap().unacknowledged, Unacknowledged::Nothing);
-        assert!(!peer_state(&here).unwrap().has_sent);
+        assert_eq!(ack_state(&here).unwrap().unacknowledged, Unacknowledged::Nothing);
+        assert!(!ack_state(&here).unwrap().has_sent);
         there.write_all(b"something").unwrap();
         here.read_exact(&mut [0; 9]).unwrap();
-        assert!(peer_state(&here).unwrap().has_sent);
+        assert!(ack_state(&here).unwrap().has_sent);
         here.set_nonblocking(true).unwrap();
         while here.write(&[0; 65_536]).is_ok() {}
-        let state = peer_state(&here).unwrap();
+        let state = ack_state(&here).unwrap();
         assert!(matches!(state.unacknowledged, Unacknowledged::FreshData | Unacknowledged::WindowProbes(_)), "{state:?}");
     }
 }

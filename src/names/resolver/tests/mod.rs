@@ -33,10 +33,10 @@ impl Files {
 }
 
 /// The answers that a look-up has reported, in their order.
-type Reported = Vec<(Family, Result<Lookup, String>)>;
+type Found = Vec<(Family, Result<Lookup, String>)>;
 
-async fn look_up(resolver: &SystemResolver, name: &str) -> (Reported, Result<(), ResolveError>) {
-    let reported = Mutex::new(Reported::new());
+async fn look_up(resolver: &SystemResolver, name: &str) -> (Found, Result<(), ResolveError>) {
+    let reported = Mutex::new(Found::new());
     let found = |family, answer: Result<Lookup, ResolveError>| {
         reported.lock().unwrap().push((family, answer.map_err(|error| error.reason)));
     };

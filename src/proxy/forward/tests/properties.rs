@@ -8,7 +8,7 @@ use super::*;
 
 /// What the client or the upstream does.
 #[derive(Clone, Debug)]
-struct Peer {
+struct Remote {
     /// The size of each write, and whether a stall precedes it.
     writes: Vec<(usize, bool)>,
     /// The same for the first reads.
@@ -18,22 +18,22 @@ struct Peer {
 
 #[derive(Clone, Copy, Debug)]
 enum Ending {
-    /// Each peer closes its side after its last write.
+    /// Each remote closes its side after its last write.
     Concurrent,
-    /// The second peer starts to write only after it has read the first one's end of stream.
+    /// The second remote starts to write only after it has read the first one's end of stream.
     AnswerAfterHalfClose,
-    /// The first peer reads nothing, and resets the connection after its last write.
-    PeerResets,
+    /// The first remote reads nothing, and resets the connection after its last write.
+    RemoteResets,
     /// The same, but the proxy resets it.
     ProxyResets,
 }
 
-fn peers() -> impl Strategy<Value = Peer> {
+fn remotes() -> impl Strategy<Value = Remote> {
     let steps = || vec((prop_oneof![1..100_usize, 100..20_000_usize, 20_000..1_500_000_usize], prop::bool::weighted(0.2)), 0..40);
-    (steps(), steps(), any::<bool>()).prop_map(|(writes, reads, has_small_window)| Peer { writes, reads, has_small_window })
+    (steps(), steps(), any::<bool>()).prop_map(|(writes, reads, has_small_window)| Remote { writes, reads, has_small_window })
 }
 
-impl Peer {
+impl Remote {
     fn bytes(&self) -> Vec<u8> {
         pattern(self.writes.iter().map(|(size, _)| size).sum())
     }
@@ -74,12 +74,12 @@ async fn stall_if(stalls: bool) {
     }
 }
 
-async fn play(pipes: &'static PipePool, [first, second]: &[Peer; 2], client_is_first: bool, ending: Ending) {
+async fn play(pipes: &'static PipePool, [first, second]: &[Remote; 2], client_is_first: bool, ending: Ending) {
     let Forwarding { client, upstream, stats, result } = start_forwarding(pipes).await;
     let (mut one, mut other) = if client_is_first { (client, upstream) } else { (upstream, client) };
-    for (peer, stream) in [(first, &one), (second, &other)] {
+    for (remote, stream) in [(first, &one), (second, &other)] {
         stream.set_nodelay(true).expect("set");
-        if peer.has_small_window {
+        if remote.has_small_window {
             SockRef::from(stream).set_recv_buffer_size(128 * 1024).expect("set");
         }
     }
@@ -112,12 +112,12 @@ proptest! {
     #[test]
     fn bytes_half_closes_and_resets_arrive_as_they_were_sent(
         limit in 0..=2_u64,
-        peers in [peers(), peers()],
+        remotes in [remotes(), remotes()],
         client_is_first: bool,
-        ending in prop::sample::select(vec![Ending::Concurrent, Ending::AnswerAfterHalfClose, Ending::PeerResets, Ending::ProxyResets]),
+        ending in prop::sample::select(vec![Ending::Concurrent, Ending::AnswerAfterHalfClose, Ending::RemoteResets, Ending::ProxyResets]),
     ) {
         let (pipes, runtime) = (pool(limit), tokio::runtime::Builder::new_current_thread().enable_all().build()?);
-        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), play(pipes, &peers, client_is_first, ending)).await })?;
+        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), play(pipes, &remotes, client_is_first, ending)).await })?;
         prop_assert_eq!(pipes.stats().in_use, 0);
         pipes.set_limit(0);
     }

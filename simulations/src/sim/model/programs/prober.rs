@@ -260,7 +260,7 @@ impl SimProber {
         let mut read = Vec::new();
         let answer = timeout(order.limits.handshake, next_record(&mut stream, &mut read)).await;
         let hangs = |peer: AckState| peer.unacknowledged == Unacknowledged::Nothing && !peer.has_sent;
-        let hung = || ProbeOutcome::HandshakeTimedOut { hung: stream.peer().is_none_or(hangs) };
+        let hung = || ProbeOutcome::HandshakeTimedOut { hung: stream.ack_state().is_none_or(hangs) };
         let (kind, content) = answer.map_err(|_| hung())?.map_err(|error| of_error(&error))?;
         let shown = wire::shown(&content).filter(|_| kind == wire::HANDSHAKE).ok_or(ProbeOutcome::NotTls)?;
         self.state().shown.insert(order.endpoint, shown.ca);

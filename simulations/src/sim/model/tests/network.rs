@@ -107,7 +107,7 @@ fn unacknowledged_data_is_visible() {
         impair(&sim, HERE, THERE, Impairment::Block);
         one.write_all(b"request").await.expect("taken");
         sleep(ms(5_000)).await;
-        let state = one.peer().expect("a kernel");
+        let state = one.ack_state().expect("a kernel");
         assert_eq!(state.unacknowledged, Unacknowledged::Data);
         assert!((ms(4_900)..=ms(5_000)).contains(&state.since_acknowledged), "{state:?}");
     });
@@ -119,11 +119,11 @@ fn broken_idle_paths_show_unacknowledged_keepalives() {
         let (own, run) = agent(&sim, HERE);
         let (one, _other) = connected(&own, Owner::Agent(run), &listening(&sim)).await;
         sleep(ms(61_000)).await;
-        let state = one.peer().expect("a kernel");
+        let state = one.ack_state().expect("a kernel");
         assert!(state.unacknowledged == Unacknowledged::Nothing && state.since_acknowledged < ms(2_000), "{state:?}");
         impair(&sim, HERE, THERE, Impairment::Block);
         sleep(ms(5_000)).await;
-        let state = one.peer().expect("a kernel");
+        let state = one.ack_state().expect("a kernel");
         assert!(state.unacknowledged == Unacknowledged::Keepalives && state.since_acknowledged >= ms(5_000), "{state:?}");
     });
 }
@@ -149,7 +149,7 @@ fn a_live_peer_acknowledges_window_probes() {
         heal(&sim);
         other.read_exact(&mut vec![0; 400_000]).await.expect("all of it");
         let one = writing.await.expect("no panic");
-        assert_eq!(one.peer().expect("a kernel").unacknowledged, Unacknowledged::Nothing);
+        assert_eq!(one.ack_state().expect("a kernel").unacknowledged, Unacknowledged::Nothing);
     });
 }
 
@@ -165,7 +165,7 @@ fn an_mtu_black_hole_drops_long_segments_and_blocks_later_data() {
         one.write_all(&[2; 1_700]).await.expect("taken");
         one.write_all(b"and this").await.expect("taken");
         timeout(ms(20_000), other.read(&mut read)).await.expect_err("nothing comes");
-        assert_eq!(one.peer().expect("a kernel").unacknowledged, Unacknowledged::Data);
+        assert_eq!(one.ack_state().expect("a kernel").unacknowledged, Unacknowledged::Data);
         other.write_all(&[3; 1_700]).await.expect("taken");
         assert_eq!(one.read(&mut read).await.expect("the other way is whole"), 1_700);
         heal(&sim);

@@ -214,7 +214,7 @@ impl Stream for SimStream {
         self.host.sim.core().reset_on_drop(self.conn, self.end);
     }
 
-    fn peer(&self) -> Option<AckState> {
+    fn ack_state(&self) -> Option<AckState> {
         self.host.sim.core().peer(self.conn, self.end)
     }
 }

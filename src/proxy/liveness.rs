@@ -1,4 +1,4 @@
-//! Watches the peers of established connections, and resets connections whose peer acknowledges nothing any more.
+//! Watches the upstreams of established connections, and resets connections whose upstream acknowledges nothing any more.
 //!
 //! [`liveness`](crate::engine::liveness) has the rules. This module decides which connections to check, because each check costs
 //! a system call:
@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::Shared;
+use super::ProxyState;
 use super::forward::ConnectionStats;
 use crate::engine::event::{ResetReason, UpstreamEvent};
 use crate::engine::liveness::{AckHistory, DialHistory, dial_timeout};
@@ -28,7 +28,7 @@ use crate::world::connection_error::ConnectionError;
 
 /// What is known of all connections to one endpoint.
 #[derive(Default)]
-struct EndpointPeers {
+struct EndpointLiveness {
     /// When one of the connections was last suspect.
     last_suspect: Option<Moment>,
     /// When one of the quiet connections was last checked.
@@ -52,7 +52,7 @@ struct DialResult {
 }
 
 /// Runs until `closing` is cancelled.
-pub(super) async fn run(shared: Arc<Shared>, closing: CancellationToken) {
+pub(super) async fn run(shared: Arc<ProxyState>, closing: CancellationToken) {
     let mut watcher = Watcher { shared, endpoints: BTreeMap::new(), dial_results: mpsc::channel(64) };
     let clock = watcher.shared.clock;
     let watching = async {
@@ -62,7 +62,7 @@ pub(super) async fn run(shared: Arc<Shared>, closing: CancellationToken) {
             watcher.tick(now);
             // The tasks of the sampled connections run their checks.
             tokio::task::yield_now().await;
-            let is_quiet = watcher.endpoints.values().all(|peers| peers.is_quiet(now));
+            let is_quiet = watcher.endpoints.values().all(|liveness| liveness.is_quiet(now));
             sleep_until(clock.instant(now + if is_quiet { LIVENESS_SAMPLE_INTERVAL } else { LIVENESS_CHECK_INTERVAL })).await;
         }
     };
@@ -70,8 +70,8 @@ pub(super) async fn run(shared: Arc<Shared>, closing: CancellationToken) {
 }
 
 struct Watcher {
-    shared: Arc<Shared>,
-    endpoints: BTreeMap<Endpoint, EndpointPeers>,
+    shared: Arc<ProxyState>,
+    endpoints: BTreeMap<Endpoint, EndpointLiveness>,
     dial_results: (mpsc::Sender<DialResult>, mpsc::Receiver<DialResult>),
 }
 
@@ -82,11 +82,12 @@ impl Watcher {
         let mut events = Vec::new();
         let before = &mut self.endpoints;
         // All endpoints are sampled at the same ticks.
-        let last_sample = before.values().find_map(|peers| peers.last_sample);
+        let last_sample = before.values().find_map(|liveness| liveness.last_sample);
         self.shared.clients.for_each_upstream(|endpoint, connections| {
-            let mut peers = before.remove(&endpoint).unwrap_or_else(|| EndpointPeers { last_sample, ..EndpointPeers::default() });
-            peers.check(now, connections, |event| events.push((endpoint, event)));
-            endpoints.insert(endpoint, peers);
+            let mut liveness =
+                before.remove(&endpoint).unwrap_or_else(|| EndpointLiveness { last_sample, ..EndpointLiveness::default() });
+            liveness.check(now, connections, |event| events.push((endpoint, event)));
+            endpoints.insert(endpoint, liveness);
         });
         self.endpoints = endpoints;
         for (endpoint, event) in events {
@@ -97,10 +98,10 @@ impl Watcher {
 
     fn record_dial_results(&mut self, now: Moment) {
         while let Ok(DialResult { endpoint, started, answered }) = self.dial_results.1.try_recv() {
-            let Some(peers) = self.endpoints.get_mut(&endpoint) else { continue };
+            let Some(liveness) = self.endpoints.get_mut(&endpoint) else { continue };
             match answered {
-                Some(true) => peers.dials.record_answer(now),
-                Some(false) => peers.dials.record_timeout(started),
+                Some(true) => liveness.dials.record_answer(now),
+                Some(false) => liveness.dials.record_timeout(started),
                 None => {}
             }
         }
@@ -108,16 +109,16 @@ impl Watcher {
 
     /// Dials the endpoints with suspect connections: again after each dial timeout, and once more when a connection falls silent.
     fn dial_suspects(&mut self, now: Moment) {
-        for (endpoint, peers) in &mut self.endpoints {
-            let limit = dial_timeout(peers.round_trip);
-            let is_due = peers
+        for (endpoint, liveness) in &mut self.endpoints {
+            let limit = dial_timeout(liveness.round_trip);
+            let is_due = liveness
                 .dials
                 .last_dial()
-                .is_none_or(|last| now.since(last) >= limit || peers.silent_since.is_some_and(|since| last < since));
-            if !is_due || peers.last_suspect.is_none_or(|last| now.since(last) > LIVENESS_CHECK_INTERVAL) {
+                .is_none_or(|last| now.since(last) >= limit || liveness.silent_since.is_some_and(|since| last < since));
+            if !is_due || liveness.last_suspect.is_none_or(|last| now.since(last) > LIVENESS_CHECK_INTERVAL) {
                 continue;
             }
-            peers.dials.record_dial(now);
+            liveness.dials.record_dial(now);
             let (shared, endpoint, results) = (self.shared.clone(), *endpoint, self.dial_results.0.clone());
             tokio::spawn(async move {
                 let answered = match timeout(limit, shared.net.connect(endpoint.addr())).await {
@@ -132,7 +133,7 @@ impl Watcher {
     }
 }
 
-impl EndpointPeers {
+impl EndpointLiveness {
     /// Evaluates the last checks, and requests new ones.
     fn check(
         &mut self,
@@ -155,7 +156,7 @@ impl EndpointPeers {
             let is_unacknowledged = connection.unanswered_since().is_some() && !connection.is_acknowledged();
             self.is_busy |= is_unacknowledged;
             if checks_all || is_waiting && is_unacknowledged {
-                connection.request_peer_check();
+                connection.request_ack_check();
             } else if takes_sample && quietest.is_none_or(|quiet| connection.last_from_upstream() < quiet.last_from_upstream()) {
                 quietest = Some(connection);
             }
@@ -164,26 +165,26 @@ impl EndpointPeers {
         if takes_sample {
             self.last_sample = Some(now);
         }
-        self.sampled = quietest.inspect(|connection| connection.request_peer_check()).cloned();
+        self.sampled = quietest.inspect(|connection| connection.request_ack_check()).cloned();
     }
 
     /// Whether the tick at `now` and the result of its sample leave nothing to do before the next sample.
     fn is_quiet(&self, now: Moment) -> bool {
-        let sample = self.sampled.as_ref().and_then(|connection| connection.peer());
-        let is_healthy = sample.is_some_and(|peer| peer.observed_at() >= now && !peer.is_suspect());
+        let sample = self.sampled.as_ref().and_then(|connection| connection.acks());
+        let is_healthy = sample.is_some_and(|acks| acks.observed_at() >= now && !acks.is_suspect());
         is_healthy && !self.is_busy && self.last_suspect != Some(now)
     }
 
-    /// Returns whether the connection's peer counts as silent, judged by its last check if that is recent.
+    /// Returns whether the connection's upstream counts as silent, judged by its last check if that is recent.
     fn reset_if_silent(&mut self, now: Moment, connection: &ConnectionStats, report: &mut impl FnMut(UpstreamEvent)) -> bool {
-        let is_recent = |peer: &AckHistory| now.since(peer.observed_at()) <= 2 * LIVENESS_CHECK_INTERVAL;
-        let Some(peer) = connection.peer().filter(is_recent) else { return false };
-        self.round_trip = self.round_trip.max(peer.round_trip());
-        if peer.is_suspect() {
+        let is_recent = |acks: &AckHistory| now.since(acks.observed_at()) <= 2 * LIVENESS_CHECK_INTERVAL;
+        let Some(acks) = connection.acks().filter(is_recent) else { return false };
+        self.round_trip = self.round_trip.max(acks.round_trip());
+        if acks.is_suspect() {
             self.last_suspect = Some(now);
         }
-        let is_silent = peer.is_silent(&self.dials) && connection.reset_reason().is_none();
-        if is_silent && self.silent_since.is_some_and(|since| self.dials.was_redialled(since, now, peer.round_trip())) {
+        let is_silent = acks.is_silent(&self.dials) && connection.reset_reason().is_none();
+        if is_silent && self.silent_since.is_some_and(|since| self.dials.was_redialled(since, now, acks.round_trip())) {
             connection.request_reset(Some(ResetReason::Silent));
             report(UpstreamEvent::FellSilent);
         }
@@ -219,7 +220,7 @@ mod tests {
     impl Stream for FakeStream {
         fn reset_on_drop(&mut self) {}
 
-        fn peer(&self) -> Option<AckState> {
+        fn ack_state(&self) -> Option<AckState> {
             self.1.fetch_add(1, Ordering::Relaxed);
             Some(AckState {
                 unacknowledged: self.0,
@@ -257,11 +258,11 @@ mod tests {
             let clock = Clock::start();
             let connections: Vec<_> =
                 (0..5).map(|_| (Arc::new(ConnectionStats::new(clock)), FakeStream(state, AtomicU32::new(0)))).collect();
-            let mut peers = EndpointPeers::default();
+            let mut liveness = EndpointLiveness::default();
             // The first tick requests one check, the second sees its result. From then on all are checked if that one is suspect.
             for _ in 0..5 {
-                peers.check(clock.now(), &mut connections.iter().map(|(stats, _)| stats), |_| {});
-                connections.iter().for_each(|(stats, stream)| stats.check_peer_if_requested(stream));
+                liveness.check(clock.now(), &mut connections.iter().map(|(stats, _)| stats), |_| {});
+                connections.iter().for_each(|(stats, stream)| stats.check_acks_if_requested(stream));
                 tokio::time::sleep(LIVENESS_CHECK_INTERVAL).await;
             }
             let checks: u32 = connections.iter().map(|(_, stream)| stream.1.load(Ordering::Relaxed)).sum();
@@ -278,13 +279,13 @@ mod tests {
                 ([(); 5].map(|()| Arc::new(ConnectionStats::new(clock))), FakeStream(state, AtomicU32::new(0)));
             connections.iter().for_each(|stats| stats.count_to_upstream(1));
             tokio::time::sleep(LIVENESS_CHECK_AFTER).await;
-            let mut peers = EndpointPeers::default();
+            let mut liveness = EndpointLiveness::default();
             for _ in 0..5 {
                 tokio::time::sleep(LIVENESS_CHECK_INTERVAL).await;
-                peers.check(clock.now(), &mut connections.iter(), |_| {});
-                connections.iter().for_each(|stats| stats.check_peer_if_requested(&stream));
+                liveness.check(clock.now(), &mut connections.iter(), |_| {});
+                connections.iter().for_each(|stats| stats.check_acks_if_requested(&stream));
             }
-            assert_eq!((stream.1.load(Ordering::Relaxed), peers.is_quiet(clock.now())), (expected, is_quiet), "{state:?}");
+            assert_eq!((stream.1.load(Ordering::Relaxed), liveness.is_quiet(clock.now())), (expected, is_quiet), "{state:?}");
         }
     }
 }

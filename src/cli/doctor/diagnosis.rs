@@ -51,7 +51,7 @@ pub(super) fn none_of(level: Level, problems: impl IntoIterator<Item = String>) 
 }
 
 #[derive(Debug, Serialize)]
-pub(in crate::cli) struct Report {
+pub(in crate::cli) struct Diagnosis {
     /// No check has found an error.
     pub(super) success: bool,
     categories: Vec<Category>,
@@ -84,9 +84,9 @@ impl Category {
     }
 }
 
-impl Report {
-    pub(super) fn new(categories: Vec<Category>) -> Report {
-        Report { success: count(&categories, Level::Error) == 0, categories }
+impl Diagnosis {
+    pub(super) fn new(categories: Vec<Category>) -> Diagnosis {
+        Diagnosis { success: count(&categories, Level::Error) == 0, categories }
     }
 }
 
@@ -94,7 +94,7 @@ fn count(categories: &[Category], level: Level) -> usize {
     categories.iter().flat_map(|category| &category.checks).filter(|check| check.result == level).count()
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for Diagnosis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for Category { name, checks } in &self.categories {
             writeln!(f, "{name}\n{}", "-".repeat(name.len()))?;
