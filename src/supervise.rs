@@ -8,8 +8,9 @@
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
+use std::fmt::Display;
 use std::future::{Future, poll_fn};
-use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
+use std::panic::{AssertUnwindSafe, Location, catch_unwind};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
@@ -33,7 +34,7 @@ thread_local! {
     /// Whether this thread polls a future in [`catch_panic`].
     static CATCHING: Cell<bool> = const { Cell::new(false) };
     /// The panic that the hook saw meanwhile.
-    static CAUGHT: RefCell<Option<String>> = const { RefCell::new(None) };
+    static CAUGHT: RefCell<Option<Panic>> = const { RefCell::new(None) };
 }
 
 /// Counts all panics of this process from now on, and writes them to the log instead of standard error, where a stalled reader
@@ -43,7 +44,7 @@ pub fn hook_panics() {
     ONCE.call_once(|| {
         std::panic::set_hook(Box::new(|panic| {
             PANICS.fetch_add(1, Ordering::Relaxed);
-            let description = describe_with_location(panic);
+            let description = Panic::new(panic.payload(), panic.location());
             if CATCHING.get() {
                 CAUGHT.set(Some(description));
             } else {
@@ -61,21 +62,25 @@ pub fn panics() -> Option<u64> {
     HOOKED.load(Ordering::Relaxed).then(|| PANICS.load(Ordering::Relaxed))
 }
 
-fn describe_with_location(panic: &PanicHookInfo<'_>) -> String {
-    let description = describe(panic.payload());
-    match panic.location() {
-        Some(at) => format!("{description} ({}:{})", at.file(), at.line()),
-        None => description,
+/// A panic that was caught.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("panicked: {message}{location}")]
+pub struct Panic {
+    message: String,
+    /// ` (FILE:LINE)`. Empty without [`hook_panics`], because only a hook learns the location.
+    location: String,
+}
+
+impl Panic {
+    fn new(payload: &(dyn Any + Send), location: Option<&Location<'_>>) -> Panic {
+        let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+        let location = location.map(|at| format!(" ({}:{})", at.file(), at.line()));
+        Panic { message: text.unwrap_or("without a message").to_owned(), location: location.unwrap_or_default() }
     }
 }
 
-fn describe(payload: &(dyn Any + Send)) -> String {
-    let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-    format!("panicked: {}", text.unwrap_or("without a message"))
-}
-
-/// Runs a future. A panic becomes an error that describes it.
-pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, String> {
+/// Runs a future, and returns its panic as an error.
+pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, Panic> {
     let mut work = pin!(work);
     poll_fn(|cx| {
         let outer = CATCHING.replace(true);
@@ -83,7 +88,7 @@ pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, String> 
         CATCHING.set(outer);
         match polled {
             Ok(polled) => polled.map(Ok),
-            Err(payload) => Poll::Ready(Err(CAUGHT.take().unwrap_or_else(|| describe(&*payload)))),
+            Err(payload) => Poll::Ready(Err(CAUGHT.take().unwrap_or_else(|| Panic::new(&*payload, None)))),
         }
     })
     .await
@@ -122,26 +127,28 @@ impl Supervised {
     }
 
     /// Records a panic of the task, and completes when the task may restart.
-    pub async fn panicked(&self, reason: &str) {
+    pub async fn panicked(&self, panic: impl Display) {
         self.count_panic();
-        self.ended(reason).await;
-    }
-
-    /// Records the end of the task, and completes when the task may restart.
-    pub async fn ended(&self, reason: &str) {
-        sleep(self.failed(reason)).await;
+        sleep(self.failed(panic)).await;
         self.restarted();
     }
 
-    /// Records the end of the task, and returns the pause before it may restart. Of several failures in a row the first is
+    /// Records the end of the task, and returns the backoff before its restart. Only the first of several failures in a row is
     /// logged as an error.
-    pub fn failed(&self, reason: &str) -> Duration {
-        let (first, delay) = self.record_failure(reason);
-        if first {
+    pub fn failed(&self, reason: impl Display) -> Duration {
+        let (now, reason) = (Instant::now(), reason.to_string());
+        let mut history = self.history();
+        if now >= history.started + MAX_RESTART_DELAY {
+            history.failures = 0;
+        }
+        let delay = MIN_RESTART_DELAY.saturating_mul(2_u32.saturating_pow(history.failures)).min(MAX_RESTART_DELAY);
+        if history.failures == 0 {
             tracing::error!(task = self.name, reason, "the task has ended and will restart");
         } else {
             tracing::debug!(task = self.name, reason, delay_s = delay.as_secs_f64(), "the task has ended again");
         }
+        history.failures = history.failures.saturating_add(1);
+        history.last_failure = Some((now, reason));
         delay
     }
 
@@ -154,19 +161,6 @@ impl Supervised {
     /// Counts a panic of the task, or of a part of it.
     pub fn count_panic(&self) {
         self.panics.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Returns whether this is the first failure in a row, and the pause before a restart.
-    fn record_failure(&self, reason: &str) -> (bool, Duration) {
-        let mut history = self.history();
-        let now = Instant::now();
-        if now >= history.started + MAX_RESTART_DELAY {
-            history.failures = 0;
-        }
-        let doublings = history.failures.min(u32::BITS - 1);
-        history.failures = history.failures.saturating_add(1);
-        history.last_failure = Some((now, reason.to_owned()));
-        (doublings == 0, MIN_RESTART_DELAY.saturating_mul(1_u32 << doublings).min(MAX_RESTART_DELAY))
     }
 
     /// The task's name.
@@ -218,8 +212,10 @@ impl Essential {
     pub fn run<F: Future<Output = ()>>(&self, name: &'static str, work: F) -> impl Future<Output = ()> + use<F> {
         let guard = EndGuard { name, ended: self.ended.clone() };
         async move {
-            let panic = catch_panic(work).await.err();
-            guard.report(panic.as_deref().unwrap_or("it returned"));
+            match catch_panic(work).await {
+                Ok(()) => guard.report("it returned"),
+                Err(panic) => guard.report(panic),
+            }
         }
     }
 }
@@ -231,7 +227,7 @@ struct EndGuard {
 }
 
 impl EndGuard {
-    fn report(&self, reason: &str) {
+    fn report(&self, reason: impl Display) {
         self.ended.send_if_modified(|ended| {
             let first = ended.is_none();
             ended.get_or_insert_with(|| format!("{} has ended: {reason}", self.name));
@@ -299,9 +295,9 @@ mod tests {
     async fn a_panic_becomes_an_error_with_its_message() {
         assert_eq!(catch_panic(async { 7 }).await, Ok(7));
         let number = 7;
-        let error = catch_panic(async { panic!("no {number}") }).await.map(|(): ()| ()).unwrap_err();
+        let error = catch_panic(async { panic!("no {number}") }).await.map(|(): ()| ()).unwrap_err().to_string();
         assert!(error.starts_with("panicked: no 7"), "{error}");
-        let error = catch_panic(async { std::panic::panic_any(7) }).await.map(|(): ()| ()).unwrap_err();
+        let error = catch_panic(async { std::panic::panic_any(7) }).await.map(|(): ()| ()).unwrap_err().to_string();
         assert!(error.starts_with("panicked: without a message"), "{error}");
     }
 

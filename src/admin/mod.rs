@@ -61,19 +61,34 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a failed accept, so that a lack of file descriptors does not cause a busy loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What the admin port serves. The agent implements it. Errors are sentences for the client.
+/// Why a request is answered with 503. The message is the body.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Unavailable {
+    #[error("the engine's driver has ended")]
+    DriverEnded,
+    #[error("the engine's driver does not answer")]
+    DriverStuck,
+    #[error("an accept loop does not answer")]
+    AcceptLoopStuck,
+    #[error("the agent did not respond within {} s", HEALTH_TIMEOUT.as_secs())]
+    HealthTimedOut,
+    #[error("no upstream answers")]
+    NoUpstream,
+}
+
+/// What the admin port serves. The agent implements it.
 pub trait Backend: Send + Sync {
-    /// Checks that the agent's main loops respond. The error names the loop that does not.
-    fn healthy(&self) -> BoxFuture<'_, Result<(), String>>;
+    /// Checks that the agent's main loops respond.
+    fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>>;
 
     /// Whether an apiserver answers.
-    fn ready(&self) -> Result<(), String>;
+    fn ready(&self) -> Result<(), Unavailable>;
 
     /// The answer to `/status`.
-    fn status(&self) -> BoxFuture<'_, Result<Status, String>>;
+    fn status(&self) -> BoxFuture<'_, Result<Status, Unavailable>>;
 
     /// The answer to `/metrics`.
-    fn metrics(&self) -> BoxFuture<'_, Result<Metrics, String>>;
+    fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>>;
 
     /// Takes a signed removal. Returns what was done, as a sentence.
     fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, RemovalError>>;
@@ -219,11 +234,7 @@ async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
         return rejection;
     }
     match path {
-        "/healthz" => check(
-            timeout(HEALTH_TIMEOUT, backend.healthy())
-                .await
-                .unwrap_or_else(|_| Err(format!("the agent did not respond within {} s", HEALTH_TIMEOUT.as_secs()))),
-        ),
+        "/healthz" => check(timeout(HEALTH_TIMEOUT, backend.healthy()).await.unwrap_or(Err(Unavailable::HealthTimedOut))),
         "/readyz" => check(backend.ready()),
         "/metrics" | "/status" => {
             // The semaphore is never closed.
@@ -253,7 +264,7 @@ fn method_not_allowed(allowed: &'static str) -> Answer {
 }
 
 /// The answer to a check: 200, or 503 with the reason.
-fn check(result: Result<(), String>) -> Answer {
+fn check(result: Result<(), Unavailable>) -> Answer {
     match result {
         Ok(()) => text(StatusCode::OK, "ok\n"),
         Err(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),

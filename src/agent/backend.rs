@@ -16,7 +16,7 @@ use super::counters::Counters;
 use super::driver::{Command, EngineStatus};
 use super::retrying_store::RetryingStore;
 use crate::admin::status::{PeerStatus, Status, UpstreamStatus};
-use crate::admin::{self, RemovalError};
+use crate::admin::{self, RemovalError, Unavailable};
 use crate::config::Config;
 use crate::engine::event::HealthState;
 use crate::engine::{Explanation, Moment, Routing};
@@ -84,7 +84,7 @@ impl AdminBackend {
     }
 
     /// Asks the driver, which answers between two events.
-    pub(super) async fn engine_status(&self) -> Result<EngineStatus, String> {
+    pub(super) async fn engine_status(&self) -> Result<EngineStatus, Unavailable> {
         let (reply, answer) = oneshot::channel();
         let asked = async {
             self.commands.send(Command::Explain(reply)).await.ok()?;
@@ -92,8 +92,8 @@ impl AdminBackend {
         };
         match timeout(DRIVER_TIMEOUT, asked).await {
             Ok(Some(status)) => Ok(status),
-            Ok(None) => Err("the engine's driver has ended".into()),
-            Err(_) => Err("the engine's driver does not answer".into()),
+            Ok(None) => Err(Unavailable::DriverEnded),
+            Err(_) => Err(Unavailable::DriverStuck),
         }
     }
 
@@ -119,10 +119,10 @@ impl AdminBackend {
         ])
     }
 
-    /// Checks that the driver and the accept loops respond. The error names the one that does not.
-    pub(super) async fn check_health(&self) -> Result<(), String> {
+    /// Checks that the driver and the accept loops respond.
+    pub(super) async fn check_health(&self) -> Result<(), Unavailable> {
         self.engine_status().await?;
-        if self.proxy.is_responsive().await { Ok(()) } else { Err("an accept loop does not answer".into()) }
+        if self.proxy.is_responsive().await { Ok(()) } else { Err(Unavailable::AcceptLoopStuck) }
     }
 
     /// Problems that an operator should know of, a sentence each.
@@ -151,15 +151,15 @@ impl AdminBackend {
 }
 
 impl admin::Backend for AdminBackend {
-    fn healthy(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>> {
         Box::pin(self.check_health())
     }
 
-    fn ready(&self) -> Result<(), String> {
-        if self.routing.borrow().has_available_upstream() { Ok(()) } else { Err("no upstream answers".into()) }
+    fn ready(&self) -> Result<(), Unavailable> {
+        if self.routing.borrow().has_available_upstream() { Ok(()) } else { Err(Unavailable::NoUpstream) }
     }
 
-    fn status(&self) -> BoxFuture<'_, Result<Status, String>> {
+    fn status(&self) -> BoxFuture<'_, Result<Status, Unavailable>> {
         Box::pin(async {
             let engine = self.engine_status().await?;
             let config = self.config.load();
@@ -187,7 +187,7 @@ impl admin::Backend for AdminBackend {
         })
     }
 
-    fn metrics(&self) -> BoxFuture<'_, Result<Metrics, String>> {
+    fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>> {
         Box::pin(async {
             // Panics are counted for the process only where the agent has it for itself. In a simulation many agents share one.
             let process = if supervise::panics().is_some() { ProcessStats::read().await } else { None };

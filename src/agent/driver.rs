@@ -255,7 +255,8 @@ impl Driver {
         let (prober, counters, results) = (self.world.prober.clone(), self.counters.clone(), self.probe_results.clone());
         let (id, endpoint, sent) = (request.id, request.endpoint, self.world.clock.now());
         tokio::spawn(async move {
-            let result = catch_panic(prober.probe(request)).await.unwrap_or_else(|reason| {
+            let result = catch_panic(prober.probe(request)).await.unwrap_or_else(|panic| {
+                let reason = panic.to_string();
                 counters.count_probe_panic(endpoint, &reason);
                 let outcome = ProbeOutcome::LocalError(reason);
                 ProbeResult { id, endpoint, sent, fresh: true, rtt: None, handshake: None, hello_bytes: 0, outcome }

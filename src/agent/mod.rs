@@ -236,10 +236,7 @@ impl Agent {
     }
 
     /// Checks that the engine's driver and the accept loops respond.
-    ///
-    /// # Errors
-    /// The one that does not, in words.
-    pub async fn healthy(&self) -> Result<(), String> {
+    pub async fn healthy(&self) -> Result<(), admin::Unavailable> {
         self.backend.check_health().await
     }
 

@@ -14,7 +14,8 @@ use tracing::{error, info, warn};
 
 use super::ca::{self, CaStatus};
 use super::policy_engine::PolicyEngine;
-use super::secrets::Secrets;
+use super::secrets::{LoadError, Secrets};
+use super::sockets::SocketError;
 use super::{Agent, Sockets, WaitingFor, sockets};
 use crate::config::{Config, Layer, Loaded, MissingFile, Reload, Setting, Snapshot, Sources};
 use crate::engine::Engine;
@@ -41,12 +42,15 @@ const DEFAULT_MAX_CONNECTIONS: usize = 20_000;
 /// Why [`run`] ended other than by a signal.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The configuration, or a file that it names, is wrong. Nothing was started.
-    #[error("{0}")]
-    Configuration(String),
-    /// The operating system refused something, such as a port. Nothing was started.
-    #[error("{0}")]
-    Machine(String),
+    /// Nothing was started.
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    /// Nothing was started.
+    #[error(transparent)]
+    Socket(#[from] SocketError),
+    /// The operating system refused something else. Nothing was started.
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
     /// The agent ran, and a task without which it is of no use has ended.
     #[error("{0}")]
     Ended(String),
@@ -69,13 +73,12 @@ pub async fn run(
     wrap_engine: impl FnOnce(Engine) -> Box<dyn PolicyEngine>,
 ) -> Result<(), StartError> {
     let descriptors = service::raise_descriptor_limit();
-    let machine = |error: std::io::Error| StartError::Machine(error.to_string());
     let store: Arc<dyn Store> = Arc::new(real::Files);
     let wall: Arc<dyn WallClock> = Arc::new(real::SystemClock);
     let net: Arc<dyn Net> = Arc::new(real::RealNet);
     let clock = Clock::start();
     let previous_ca = ca::previous(&*store, &loaded.config).await;
-    let secrets = Secrets::load(&loaded, files.clone(), wall.clone(), previous_ca).await.map_err(StartError::Configuration)?;
+    let secrets = Secrets::load(&loaded, files.clone(), wall.clone(), previous_ca).await?;
     for warning in loaded.warnings.iter().chain(&secrets.warning(&loaded.config)) {
         warn!("{warning}");
     }
@@ -99,7 +102,7 @@ pub async fn run(
     }
     PIPES.set_limit(max_pipes(descriptors));
     let max_connections = max_connections(config.max_connections, descriptors);
-    let agent = Agent::start(config, &world, sockets, max_connections, wrap_engine).map_err(machine)?;
+    let agent = Agent::start(config, &world, sockets, max_connections, wrap_engine)?;
     agent.trust_changed(CaStatus::of(&prober.trust()), None).await;
     service::ready();
     let process = Process { agent: &agent, world: &world, prober: &prober, reload_requested: Notify::new() };
@@ -202,7 +205,7 @@ impl Process<'_> {
             ticks.tick().await;
             match self.agent.healthy().await {
                 Ok(()) => service::notify_watchdog(),
-                Err(reason) => error!(reason, "the agent is not healthy: the watchdog is not notified"),
+                Err(reason) => error!(%reason, "the agent is not healthy: the watchdog is not notified"),
             }
         }
     }
@@ -262,7 +265,8 @@ impl Process<'_> {
                 self.report_missing(state);
                 fingerprint
             }
-            Err(reason) => {
+            Err(error) => {
+                let reason = error.to_string();
                 if changed || state.reload_error.as_ref() != Some(&reason) {
                     // Counted before it is logged, so that a reader of the log finds it in the metrics.
                     self.agent.reload_failed(reason.clone());
@@ -305,11 +309,16 @@ impl Process<'_> {
     }
 
     /// Loads configuration, trust and keyring. A file that was there at the last load must still be there.
-    async fn load(&self, state: &FileState, before: &Config, files: &Arc<Snapshot>) -> Result<(Reload, Loaded, Secrets), String> {
-        let mut loaded = Config::load(&state.sources, &**files).await.map_err(|error| error.to_string())?;
+    async fn load(
+        &self,
+        state: &FileState,
+        before: &Config,
+        files: &Arc<Snapshot>,
+    ) -> Result<(Reload, Loaded, Secrets), LoadError> {
+        let mut loaded = Config::load(&state.sources, &**files).await?;
         let was_missing = |one: &&MissingFile| state.missing.iter().any(|before| before.setting == one.setting);
         if let Some(gone) = loaded.missing.iter().find(|one| !was_missing(one)) {
-            return Err(gone.error.to_string());
+            return Err(gone.error.clone().into());
         }
         let reload = before.reload(loaded.config);
         loaded.config = reload.config.clone();
@@ -358,16 +367,15 @@ async fn bind(
     world: &World,
     keyring: Option<Keyring>,
     inherited: &mut Inherited,
-) -> Result<(Sockets, Option<Box<dyn DatagramSocket>>), StartError> {
-    let machine = |error: sockets::SocketError| StartError::Machine(error.to_string());
+) -> Result<(Sockets, Option<Box<dyn DatagramSocket>>), SocketError> {
     let mut gossip = match &config.gossip {
-        Some(gossip) => Some(sockets::gossip(world, gossip.listen, inherited).await.map_err(machine)?),
+        Some(gossip) => Some(sockets::gossip(world, gossip.listen, inherited).await?),
         None => None,
     };
     let keyring = keyring.filter(|_| !config.is_unnamed());
     let sockets = Sockets {
-        proxy: sockets::proxy(world, config, inherited).await.map_err(machine)?,
-        admin: sockets::admin(world, config, inherited).await.map_err(machine)?,
+        proxy: sockets::proxy(world, config, inherited).await?,
+        admin: sockets::admin(world, config, inherited).await?,
         gossip: gossip.take_if(|_| keyring.is_some()).zip(keyring),
     };
     Ok((sockets, gossip))

@@ -4,10 +4,19 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
-use crate::config::{Config, Loaded, MAX_FILE_BYTES, Setting};
+use crate::config::{Config, ConfigError, Loaded, MAX_FILE_BYTES, Setting};
 use crate::gossip::Keyring;
-use crate::probe::{PreviousCa, Trust};
+use crate::probe::{PreviousCa, Trust, TrustError};
 use crate::world::{Store, WallClock};
+
+/// The configuration, or a file that it names, is wrong.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Trust(#[from] TrustError),
+}
 
 pub(crate) struct Secrets {
     /// What probes trust, and their credentials.
@@ -17,25 +26,25 @@ pub(crate) struct Secrets {
 }
 
 impl Secrets {
-    /// Reads all files except those that the configuration has found missing. The error is a message for the operator.
+    /// Reads all files except those that the configuration has found missing.
     pub(crate) async fn load(
         loaded: &Loaded,
         store: Arc<dyn Store>,
         wall: Arc<dyn WallClock>,
         previous_ca: PreviousCa<'_>,
-    ) -> Result<Secrets, String> {
+    ) -> Result<Secrets, LoadError> {
         let Loaded { config, missing, effective, .. } = loaded;
         let lacks = |setting| missing.iter().any(|one| one.setting == setting);
         let credentials = [Setting::ProbeCert, Setting::ProbeKey, Setting::ProbeTokenFile];
         let probe_credentials = config.probe_credentials.clone().filter(|_| !credentials.into_iter().any(lacks));
         let trusting = Config { probe_credentials, ..config.clone() };
-        let trust = Trust::load(store.clone(), wall, &trusting, previous_ca).await.map_err(|error| error.to_string())?;
+        let trust = Trust::load(store.clone(), wall, &trusting, previous_ca).await?;
         let Some(gossip) = config.gossip.as_ref().filter(|_| !lacks(Setting::Keyring)) else {
             return Ok(Secrets { trust, keyring: None });
         };
         let wrong = |error: &dyn std::error::Error| {
             let problem = format!("{} is not a keyring that this node can use: {error}", gossip.keyring.display());
-            effective.error(Setting::Keyring, problem, "copy it from another node with the same role").to_string()
+            effective.error(Setting::Keyring, problem, "copy it from another node with the same role")
         };
         let text = Zeroizing::new(store.read(&gossip.keyring, MAX_FILE_BYTES).await.map_err(|error| wrong(&error))?);
         let keyring = Keyring::parse_for(&text, gossip.is_core).map_err(|error| wrong(&error))?;

@@ -15,7 +15,7 @@ use crate::world::{DatagramSocket, Listener, World};
 /// A socket cannot be bound.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {addr}: {reason}; {}set another address with {setting}", self.holder())]
-pub(super) struct SocketError {
+pub struct SocketError {
     addr: SocketAddr,
     reason: std::io::Error,
     setting: &'static str,

@@ -25,7 +25,7 @@ pub(super) fn check(settings: Settings) -> Result<(), Failure> {
         return Err(missing.error.clone().into());
     }
     let secrets = runtime.block_on(Secrets::load(&loaded, Arc::new(real::Files), Arc::new(real::SystemClock), PreviousCa::Never));
-    let secrets = secrets.map_err(|error| Failure::Start(StartError::Configuration(error)))?;
+    let secrets = secrets.map_err(StartError::Load)?;
     for warning in loaded.warnings.iter().chain(&secrets.warning(&loaded.config)) {
         print_error(&format!("warning: {warning}"));
     }

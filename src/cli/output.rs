@@ -30,7 +30,7 @@ impl Failure {
     pub(super) fn exit_code(&self) -> u8 {
         match self {
             Failure::Closed => 0,
-            Failure::Config(_) | Failure::Start(StartError::Configuration(_)) => 2,
+            Failure::Config(_) | Failure::Start(StartError::Load(_)) => 2,
             Failure::Runtime(_) | Failure::Start(_) => 1,
             Failure::Reported(code) => *code,
         }

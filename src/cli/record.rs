@@ -12,12 +12,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, TrySendError, sync_channel};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use rustix::fs::OFlags;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::output::Failure;
 use crate::agent::policy_engine::EventLogEntry;
-use crate::agent::process::StartError;
+use crate::config::ConfigError;
 
 /// Maximum number of entries that wait for the disk: a few seconds of a busy engine.
 const MAX_QUEUED_ENTRIES: usize = 4096;
@@ -39,16 +41,10 @@ pub(super) struct Recording {
 
 impl Recording {
     /// Creates the file, readable by its owner only, or truncates an existing one.
-    ///
-    /// # Errors
-    ///
-    /// The file cannot be written.
-    pub(super) async fn create(path: &Path) -> Result<Recording, StartError> {
+    pub(super) async fn create(path: &Path) -> Result<Recording, Failure> {
         let cannot_write = |error: io::Error| {
-            StartError::Configuration(format!(
-                "flag --record: cannot write {}: {error}; name a file in an existing directory",
-                path.display()
-            ))
+            let problem = format!("cannot write {}: {error}", path.display());
+            ConfigError::new("flag --record", problem, "name a file in an existing directory")
         };
         let (lines, queue) = sync_channel(MAX_QUEUED_ENTRIES);
         let (ending, ended) = sync_channel(0);
@@ -67,7 +63,7 @@ impl Recording {
             }
             drop(ending);
         });
-        thread.map_err(|error| StartError::Machine(format!("cannot start a thread: {error}")))?;
+        thread.context("cannot start a thread")?;
         let hangs = || Ok(Err(io::Error::new(io::ErrorKind::TimedOut, "the file system does not respond")));
         let ended_early = |_| Err(io::Error::other("the thread that writes it has ended"));
         timeout(OPEN_TIMEOUT, opened).await.unwrap_or_else(|_| hangs()).unwrap_or_else(ended_early).map_err(cannot_write)?;

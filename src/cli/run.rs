@@ -46,7 +46,7 @@ pub(super) fn run(run: Run) -> Result<(), Failure> {
     supervise::hook_panics();
     let ended = runtime().and_then(|runtime| {
         let agent = serve(sources, inherited, run.record.as_deref(), log);
-        let ended = runtime.block_on(catch_panic(agent)).unwrap_or_else(|panic| Err(StartError::Ended(panic).into()));
+        let ended = runtime.block_on(catch_panic(agent)).unwrap_or_else(|panic| Err(StartError::Ended(panic.to_string()).into()));
         // Does not wait for blocking calls, which never return on a file system that hangs.
         runtime.shutdown_background();
         ended

@@ -10,36 +10,47 @@ use rustls_pki_types::pem::{Error, PemObject};
 const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
 
 /// The usable certificates of a bundle.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Bundle {
     /// The trust anchors, at least one.
     pub roots: RootCertStore,
     /// The same certificates, in the order of the file.
     pub certificates: Vec<CertificateDer<'static>>,
-    /// A line for each certificate that was skipped, with the reason.
-    pub skipped: Vec<String>,
+    pub skipped: Vec<BundleError>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum BundleError {
+    #[error("holds no certificate in PEM")]
+    Empty,
+    /// `number` counts from 1.
+    #[error("certificate {number} of {count} cannot be used: {reason}")]
+    Unusable { number: usize, count: usize, reason: CertificateError },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    #[error("{}", describe(.0))]
+    Pem(#[from] Error),
+    #[error(transparent)]
+    NoTrustAnchor(#[from] rustls::Error),
 }
 
 impl Bundle {
-    /// Parses a PEM file.
-    ///
-    /// # Errors
-    ///
-    /// The file holds no certificate, or none that can be used.
-    pub fn parse(pem: &[u8]) -> Result<Bundle, String> {
+    /// Parses a PEM file. Fails unless at least one certificate can be used.
+    pub fn parse(pem: &[u8]) -> Result<Bundle, BundleError> {
         let mut bundle = Bundle { roots: RootCertStore::empty(), certificates: Vec::new(), skipped: Vec::new() };
         let blocks = blocks(pem);
         for (number, block) in (1..).zip(&blocks) {
             match usable(block, &mut bundle.roots) {
                 Ok(certificate) => bundle.certificates.push(certificate),
-                Err(reason) => bundle.skipped.push(format!("certificate {number} of {} cannot be used: {reason}", blocks.len())),
+                Err(reason) => bundle.skipped.push(BundleError::Unusable { number, count: blocks.len(), reason }),
             }
         }
-        match bundle.skipped.first() {
-            _ if !bundle.certificates.is_empty() => Ok(bundle),
-            Some(first) => Err(first.clone()),
-            None => Err("holds no certificate in PEM".to_owned()),
+        if bundle.certificates.is_empty() {
+            return Err(bundle.skipped.into_iter().next().unwrap_or(BundleError::Empty));
         }
+        Ok(bundle)
     }
 }
 
@@ -55,9 +66,9 @@ fn blocks(pem: &[u8]) -> Vec<&[u8]> {
     begins.iter().zip(ends).map(|(begin, end)| &pem[*begin..end]).collect()
 }
 
-fn usable(block: &[u8], roots: &mut RootCertStore) -> Result<CertificateDer<'static>, String> {
-    let certificate = CertificateDer::from_pem_slice(block).map_err(|error| describe(&error))?;
-    roots.add(certificate.clone()).map_err(|error| error.to_string())?;
+fn usable(block: &[u8], roots: &mut RootCertStore) -> Result<CertificateDer<'static>, CertificateError> {
+    let certificate = CertificateDer::from_pem_slice(block)?;
+    roots.add(certificate.clone())?;
     Ok(certificate)
 }
 
@@ -88,14 +99,14 @@ mod tests {
         for bad in [not_der, not_base64, without_end] {
             let bundle = Bundle::parse(format!("# old\n{one}{bad}{other}").as_bytes()).unwrap();
             assert_eq!((bundle.roots.len(), bundle.certificates.len(), bundle.skipped.len()), (2, 2, 1), "{bad}");
-            assert!(bundle.skipped[0].starts_with("certificate 2 of 3 cannot be used: "), "{:?}", bundle.skipped);
+            assert!(bundle.skipped[0].to_string().starts_with("certificate 2 of 3 cannot be used: "), "{:?}", bundle.skipped);
         }
     }
 
     #[test]
     fn a_file_without_a_usable_certificate_is_an_error() {
-        assert_eq!(Bundle::parse(b"hello").unwrap_err(), "holds no certificate in PEM");
+        assert_eq!(Bundle::parse(b"hello").unwrap_err().to_string(), "holds no certificate in PEM");
         let cut_off = &ca()[..200];
-        assert!(Bundle::parse(cut_off.as_bytes()).unwrap_err().starts_with("certificate 1 of 1 cannot be used: "));
+        assert!(Bundle::parse(cut_off.as_bytes()).unwrap_err().to_string().starts_with("certificate 1 of 1 cannot be used: "));
     }
 }

@@ -34,8 +34,8 @@ pub(super) async fn check(config: &Config, given: &Layer, store: &dyn Store) -> 
     }
     // A missing directory is created; one that cannot be examined fails when it is written to.
     if let Ok(access) = store.access(&config.state_dir).await {
-        let checked = access::state_directory(&access, store.user());
-        checked.map_err(|(problem, fix)| files.error(Setting::StateDir, &config.state_dir, &problem, &fix))?;
+        let checked = access::state_directory(&config.state_dir, &access, store.user());
+        checked.map_err(|invalid| given.error(Setting::StateDir, invalid.problem, invalid.fix))?;
     }
     if let Some(ca) = &config.ca {
         files.check_ca(ca).await?;
@@ -85,7 +85,7 @@ impl Files<'_> {
             Err(error) => return self.note_missing(Setting::Keyring, path, &error),
         };
         let checked = access::secret(path, &access, self.store.user());
-        checked.map_err(|(problem, fix)| self.error(Setting::Keyring, path, &problem, &fix))?;
+        checked.map_err(|invalid| self.given.error(Setting::Keyring, invalid.problem, invalid.fix))?;
         if bytes.trim_ascii().is_empty() {
             return Err(self.error(
                 Setting::Keyring,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::log::list;
-use crate::world::{Family, Lookup};
+use crate::world::{Family, Lookup, ResolveError};
 
 /// Pause after a failed look-up. It doubles with each further failure in a row.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -46,9 +46,9 @@ pub(super) struct NameState {
 struct Addresses {
     known: BTreeMap<IpAddr, LastSeen>,
     /// The TTL, or the error, that the look-up under way has brought for this family.
-    answer: Option<Result<Duration, String>>,
+    answer: Option<Result<Duration, ResolveError>>,
     /// Why the last look-up failed, and how many have failed in a row.
-    failure: Option<(String, u32)>,
+    failure: Option<(ResolveError, u32)>,
 }
 
 /// When an answer last held an address.
@@ -70,7 +70,7 @@ impl NameState {
     }
 
     /// Takes the answer for one family.
-    pub(super) fn handle_answer(&mut self, name: &str, family: Family, answer: Result<Lookup, String>) {
+    pub(super) fn handle_answer(&mut self, name: &str, family: Family, answer: Result<Lookup, ResolveError>) {
         let before = self.addrs();
         let other_has_addresses =
             Family::ALL.iter().any(|other| *other != family && !self.families[*other as usize].known.is_empty());
@@ -92,15 +92,15 @@ impl NameState {
 
     /// Ends the look-up and schedules the next one. Families without an answer have failed for this reason. Returns how many
     /// have failed.
-    pub(super) fn end_lookup(&mut self, name: &str, reason: &str) -> u64 {
+    pub(super) fn end_lookup(&mut self, name: &str, reason: &ResolveError) -> u64 {
         self.lookup = None;
         if self.addrs().is_empty() && self.families.iter().all(|family| matches!(family.answer, Some(Ok(_)))) {
-            self.families.iter_mut().for_each(|family| family.answer = Some(Err("the name has no address".to_owned())));
+            self.families.iter_mut().for_each(|family| family.answer = Some(Err(ResolveError::NoAddress)));
         }
         let (mut failed, mut recovered) = (Vec::new(), Vec::new());
         let (mut failures, mut ttl, mut retry) = (0, None, None);
         for (family, addresses) in Family::ALL.iter().zip(&mut self.families) {
-            match addresses.answer.take().unwrap_or_else(|| Err(reason.to_owned())) {
+            match addresses.answer.take().unwrap_or_else(|| Err(reason.clone())) {
                 Ok(answered) => {
                     ttl = ttl.min(Some(answered)).or(Some(answered));
                     recovered.extend(addresses.failure.take().map(|_| family.as_str()));
@@ -109,7 +109,7 @@ impl NameState {
                     failures += 1;
                     let before = addresses.failure.as_ref().map_or(0, |(_, times)| *times);
                     if before == 0 {
-                        failed.push((family.as_str(), reason.clone()));
+                        failed.push((family.as_str(), reason.to_string()));
                     }
                     let delay = MIN_RETRY_DELAY.saturating_mul(1 << before.min(16));
                     retry = retry.min(Some(delay)).or(Some(delay));

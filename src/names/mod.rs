@@ -99,7 +99,7 @@ struct FamilyAnswer {
 struct LookupEnd {
     name: String,
     lookup: u64,
-    outcome: Result<(), String>,
+    outcome: Result<(), ResolveError>,
 }
 
 /// Looks up names when they are due.
@@ -189,13 +189,13 @@ impl Refresher {
 
     fn handle_answer(&mut self, FamilyAnswer { name, lookup, family, answer }: FamilyAnswer) {
         let Some(state) = self.current(&name, lookup) else { return };
-        state.handle_answer(&name, family, answer.map_err(|error| error.reason));
+        state.handle_answer(&name, family, answer);
         self.publish();
     }
 
     fn handle_end(&mut self, LookupEnd { name, lookup, outcome }: LookupEnd) {
         let Some(state) = self.current(&name, lookup) else { return };
-        let failures = state.end_lookup(&name, outcome.err().as_deref().unwrap_or("no answer"));
+        let failures = state.end_lookup(&name, &outcome.err().unwrap_or(ResolveError::NoAnswer));
         self.unresolved.send_modify(|unresolved| unresolved.failures += failures);
         self.publish();
     }
@@ -239,11 +239,11 @@ async fn look_up(
         let _ = answers.send(FamilyAnswer { name: name.clone(), lookup, family, answer });
     };
     let outcome = match catch_panic(timeout(LOOKUP_TIMEOUT, resolver.lookup(&name, &send_answer))).await {
-        Ok(Ok(outcome)) => outcome.map_err(|error| error.reason),
-        Ok(Err(_)) => Err(format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs())),
+        Ok(Ok(outcome)) => outcome,
+        Ok(Err(_)) => Err(ResolveError::TimedOut(LOOKUP_TIMEOUT)),
         Err(panic) => {
-            tracing::error!(name, panic, "a look-up panicked; the name is looked up again");
-            Err(panic)
+            tracing::error!(name, %panic, "a look-up panicked; the name is looked up again");
+            Err(ResolveError::Other(Arc::new(panic)))
         }
     };
     LookupEnd { name, lookup, outcome }

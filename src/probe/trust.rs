@@ -295,8 +295,8 @@ async fn load_ca(
 
 fn parse_ca(path: &Path, pem: &[u8], provider: &Arc<CryptoProvider>) -> Result<CaBundle, TrustError> {
     let Bundle { roots, certificates, skipped } = Bundle::parse(pem).map_err(|what| malformed(CA, path, &what))?;
-    for line in skipped {
-        tracing::warn!(path = %path.display(), problem = line, "a certificate of the CA bundle is skipped; the others count");
+    for problem in skipped {
+        tracing::warn!(path = %path.display(), %problem, "a certificate of the CA bundle is skipped; the others count");
     }
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .build()

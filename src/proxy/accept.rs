@@ -37,7 +37,8 @@ pub(super) async fn run(
     closing: CancellationToken,
 ) {
     let mut accept_loop = AcceptLoop { shared, listener, is_failing: false, panics: 0 };
-    while let Err(reason) = catch_panic(accept_loop.run(&mut pings, &closing)).await {
+    while let Err(panic) = catch_panic(accept_loop.run(&mut pings, &closing)).await {
+        let reason = panic.to_string();
         accept_loop.shared.stats.count(|counts| counts.panics += 1);
         accept_loop.panics += 1;
         if accept_loop.panics == 1 {

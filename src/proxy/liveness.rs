@@ -214,7 +214,7 @@ mod tests {
     use crate::engine::liveness::{AckState, Unacknowledged};
     use crate::world::{Clock, Stream};
 
-    /// A stream that reports this state of its peer, and counts the checks.
+    /// A stream that returns this ack state, and counts the checks.
     struct FakeStream(Unacknowledged, AtomicU32);
 
     impl Stream for FakeStream {

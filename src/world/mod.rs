@@ -16,6 +16,7 @@
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -276,14 +277,20 @@ pub struct Lookup {
     pub complete: bool,
 }
 
-/// A name could not be resolved. Addresses that are already known remain valid.
+/// Why a name could not be resolved. Addresses that are already known remain valid.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("cannot resolve {name}: {reason}")]
-pub struct ResolveError {
-    /// The name.
-    pub name: String,
-    /// What the resolver reported.
-    pub reason: String,
+pub enum ResolveError {
+    #[error("there is no such name")]
+    NoSuchName,
+    #[error("the name has no address")]
+    NoAddress,
+    #[error("no answer")]
+    NoAnswer,
+    #[error("no answer within {} s", .0.as_secs())]
+    TimedOut(Duration),
+    /// An error of one implementation, such as the failures of its name servers.
+    #[error(transparent)]
+    Other(Arc<dyn Error + Send + Sync>),
 }
 
 /// Seam: files.

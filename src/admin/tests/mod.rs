@@ -43,12 +43,12 @@ impl Listener for Queue {
 /// A backend with fixed answers.
 struct FakeBackend {
     /// [`None`]: no answer.
-    healthy: Option<Result<(), String>>,
-    ready: Result<(), String>,
+    healthy: Option<Result<(), Unavailable>>,
+    ready: Result<(), Unavailable>,
 }
 
 impl Backend for FakeBackend {
-    fn healthy(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>> {
         let healthy = self.healthy.clone();
         Box::pin(async move {
             match healthy {
@@ -57,13 +57,13 @@ impl Backend for FakeBackend {
             }
         })
     }
-    fn ready(&self) -> Result<(), String> {
+    fn ready(&self) -> Result<(), Unavailable> {
         self.ready.clone()
     }
-    fn status(&self) -> BoxFuture<'_, Result<Status, String>> {
+    fn status(&self) -> BoxFuture<'_, Result<Status, Unavailable>> {
         Box::pin(async { Ok(a_status()) })
     }
-    fn metrics(&self) -> BoxFuture<'_, Result<Metrics, String>> {
+    fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>> {
         Box::pin(async { Ok(some_metrics()) })
     }
 
@@ -209,8 +209,8 @@ async fn healthz(clients: &mpsc::Sender<Option<DuplexStream>>) -> String {
 #[tokio::test(start_paused = true)]
 async fn healthz_fails_if_the_agent_is_unhealthy_or_does_not_respond() {
     assert_eq!(get(HEALTHY, "/healthz").await, (200, "ok\n".to_owned()));
-    let stuck = FakeBackend { healthy: Some(Err("the accept loop stands still".to_owned())), ..HEALTHY };
-    assert_eq!(get(stuck, "/healthz").await, (503, "the accept loop stands still\n".to_owned()));
+    let stuck = FakeBackend { healthy: Some(Err(Unavailable::AcceptLoopStuck)), ..HEALTHY };
+    assert_eq!(get(stuck, "/healthz").await, (503, "an accept loop does not answer\n".to_owned()));
     let begun = Instant::now();
     assert_eq!(get(FakeBackend { healthy: None, ..HEALTHY }, "/healthz").await.0, 503);
     assert_eq!(begun.elapsed(), HEALTH_TIMEOUT);
@@ -219,8 +219,8 @@ async fn healthz_fails_if_the_agent_is_unhealthy_or_does_not_respond() {
 #[tokio::test(start_paused = true)]
 async fn readyz_fails_with_the_reason_while_no_apiserver_answers() {
     assert_eq!(get(HEALTHY, "/readyz").await.0, 200);
-    let unready = FakeBackend { ready: Err("all 3 upstreams are down".to_owned()), ..HEALTHY };
-    assert_eq!(get(unready, "/readyz").await, (503, "all 3 upstreams are down\n".to_owned()));
+    let unready = FakeBackend { ready: Err(Unavailable::NoUpstream), ..HEALTHY };
+    assert_eq!(get(unready, "/readyz").await, (503, "no upstream answers\n".to_owned()));
 }
 
 #[tokio::test(start_paused = true)]

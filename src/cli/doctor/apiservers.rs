@@ -66,7 +66,8 @@ fn reachable(facts: &Facts, found: &Inspections, failures: Vec<String>) -> Findi
     // In a new cluster the agents start before the apiservers.
     let level = if found.is_empty() && !facts.is_before_start { Level::Error } else { Level::Warning };
     none_of(level, failures)?;
-    if found.is_empty() { Err((level, "no endpoint is known".into())) } else { Ok(list(found.keys())) }
+    none_of(level, found.is_empty().then(|| "no endpoint is known".into()))?;
+    Ok(list(found.keys()))
 }
 
 fn problems(level: Level, found: &Inspections, problem: impl Fn(&Inspection) -> Option<String>) -> Finding {

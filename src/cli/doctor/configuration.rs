@@ -84,7 +84,7 @@ async fn keyring_file(facts: &mut Facts, user: &str) -> Finding {
     let text = Zeroizing::new(real::Files.read(&path, MAX_FILE_BYTES).await.map_err(unreadable)?);
     facts.keyring = Some(Keyring::parse(&text).map_err(|reason| error(format!("{name} is not a keyring: {reason}")))?);
     let found = real::Files.access(&path).await.map_err(unreadable)?;
-    access::secret(&path, &found, real::Files.user()).map_err(|(problem, fix)| error(format!("{name} {problem}; {fix}")))?;
+    access::secret(&path, &found, real::Files.user()).map_err(error)?;
     Ok(format!("mode {:04o}", found.mode))
 }
 
@@ -118,7 +118,7 @@ async fn state_directory(facts: &Facts, user: &str) -> Finding {
         }
         found => found.map_err(|reason| error(format!("{name}: {reason}")))?,
     };
-    access::state_directory(&found, real::Files.user()).map_err(|(problem, fix)| error(format!("{name} {problem}; {fix}")))?;
+    access::state_directory(path, &found, real::Files.user()).map_err(error)?;
     let writable = accessat(CWD, path.join("."), Access::WRITE_OK, AtFlags::EACCESS);
     writable.map_err(|reason| error(format!("{user} cannot write to {name}: {reason}")))?;
     if statvfs(path).is_ok_and(|disk| disk.f_bavail == 0 && disk.f_blocks > 0) {

@@ -24,19 +24,24 @@ pub(super) enum Level {
     Error,
 }
 
-/// A level and its details. A check returns a problem as [`Err`], so that it can stop at the first one.
-pub(super) type Finding = Result<String, (Level, String)>;
+/// The details of a successful check, or its problem. A problem is an [`Err`], so that `?` ends the check at the first problem.
+pub(super) type Finding = Result<String, Problem>;
 
-pub(super) fn skipped(reason: impl fmt::Display) -> (Level, String) {
-    (Level::Skipped, reason.to_string())
+pub(super) struct Problem {
+    pub(super) level: Level,
+    pub(super) detail: String,
 }
 
-pub(super) fn warning(problem: impl fmt::Display) -> (Level, String) {
-    (Level::Warning, problem.to_string())
+pub(super) fn skipped(reason: impl fmt::Display) -> Problem {
+    Problem { level: Level::Skipped, detail: reason.to_string() }
 }
 
-pub(super) fn error(problem: impl fmt::Display) -> (Level, String) {
-    (Level::Error, problem.to_string())
+pub(super) fn warning(problem: impl fmt::Display) -> Problem {
+    Problem { level: Level::Warning, detail: problem.to_string() }
+}
+
+pub(super) fn error(problem: impl fmt::Display) -> Problem {
+    Problem { level: Level::Error, detail: problem.to_string() }
 }
 
 /// Succeeds without details if there is no problem. Otherwise lists the first ones, a line each.
@@ -47,7 +52,7 @@ pub(super) fn none_of(level: Level, problems: impl IntoIterator<Item = String>) 
         let more = lines.drain(MAX_LINES..).count();
         lines.push(format!("and {more} more"));
     }
-    if lines.is_empty() { Ok(String::new()) } else { Err((level, lines.join("\n"))) }
+    if lines.is_empty() { Ok(String::new()) } else { Err(Problem { level, detail: lines.join("\n") }) }
 }
 
 #[derive(Debug, Serialize)]
@@ -77,7 +82,8 @@ impl Category {
     pub(super) fn new(name: &'static str, checks: impl IntoIterator<Item = (&'static str, &'static str, Finding)>) -> Category {
         let directory = if Path::new(INSTALLED).join(PAGE).exists() { INSTALLED } else { "" };
         let check = |(id, description, finding): (_, _, Finding)| {
-            let (result, detail) = finding.map_or_else(|problem| problem, |detail| (Level::Success, detail));
+            let (result, detail) =
+                finding.map_or_else(|problem| (problem.level, problem.detail), |detail| (Level::Success, detail));
             Check { id, description, result, detail, hint: format!("{directory}{PAGE}#{id}") }
         };
         Category { name, checks: checks.into_iter().map(check).collect() }

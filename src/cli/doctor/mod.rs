@@ -4,7 +4,7 @@
 
 use clap::{Args, ValueEnum};
 
-use self::diagnosis::{Diagnosis, Level, skipped};
+use self::diagnosis::{Diagnosis, Problem, skipped};
 use super::admin::{AdminClient, runtime};
 use super::output::{Failure, print};
 use super::settings::Settings;
@@ -54,11 +54,11 @@ struct Facts {
 }
 
 impl Facts {
-    fn config(&self) -> Result<&Config, (Level, String)> {
+    fn config(&self) -> Result<&Config, Problem> {
         self.config.as_ref().ok_or_else(|| skipped("needs a valid configuration"))
     }
 
-    fn status(&self) -> Result<&Status, (Level, String)> {
+    fn status(&self) -> Result<&Status, Problem> {
         self.status.as_ref().ok_or_else(|| skipped("needs a running agent"))
     }
 }

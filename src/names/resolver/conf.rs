@@ -3,6 +3,7 @@
 //! The `resolv-conf` crate cannot replace it: it rejects a whole line for one byte that is not UTF-8, even in a comment, and a
 //! name server whose interface is called `br-lan`.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use hickory_proto::rr::Name;
 use tokio::time::Instant;
 
+use super::error::{InvalidName, QueryError};
 use crate::world::Family;
 
 /// glibc uses three. More cost nothing while the first ones answer.
@@ -62,11 +64,8 @@ impl Server {
         until.is_some_and(|until| until > Instant::now())
     }
 
-    /// The socket address of the server.
-    ///
-    /// # Errors
-    /// The interface does not exist.
-    pub(super) fn address(&self) -> Result<SocketAddr, String> {
+    /// Fails if the interface of a link-local address does not exist.
+    pub(super) fn address(&self) -> Result<SocketAddr, QueryError> {
         let (IpAddr::V6(ip), Some(scope)) = (self.ip, &self.scope) else { return Ok(SocketAddr::new(self.ip, self.port)) };
         let index = scope.parse().or_else(|_| index_of(scope))?;
         Ok(SocketAddrV6::new(ip, self.port, 0, index).into())
@@ -89,10 +88,10 @@ impl std::fmt::Display for Server {
     }
 }
 
-fn index_of(interface: &str) -> Result<u32, String> {
+fn index_of(interface: &str) -> Result<u32, QueryError> {
     let any = rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::DGRAM, None);
-    let any = any.map_err(|error| error.to_string())?;
-    rustix::net::netdevice::name_to_index(any, interface).map_err(|error| format!("interface {interface}: {error}"))
+    rustix::net::netdevice::name_to_index(any.map_err(io::Error::from)?, interface)
+        .map_err(|error| QueryError::NoInterface(interface.to_owned(), error))
 }
 
 impl Conf {
@@ -137,7 +136,7 @@ impl Conf {
     }
 
     /// The names to ask for, in the order of preference.
-    pub(super) fn candidates(&self, name: &str) -> Result<Vec<Name>, String> {
+    pub(super) fn candidates(&self, name: &str) -> Result<Vec<Name>, InvalidName> {
         let as_it_is = absolute(name)?;
         if name.ends_with('.') {
             return Ok(vec![as_it_is]);
@@ -153,8 +152,8 @@ impl Conf {
 }
 
 /// Parses a name as a fully qualified one.
-fn absolute(name: &str) -> Result<Name, String> {
-    let mut parsed = Name::from_str_relaxed(name).map_err(|error| format!("not a name: {error}"))?;
+fn absolute(name: &str) -> Result<Name, InvalidName> {
+    let mut parsed = Name::from_str_relaxed(name)?;
     parsed.set_fqdn(true);
     Ok(parsed)
 }

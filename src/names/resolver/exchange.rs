@@ -1,7 +1,6 @@
 //! One question to one name server.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
 
 use super::conf::{Conf, Server};
+use super::error::QueryError;
 use crate::world::Family;
 
 /// When the question is sent again over UDP, because datagrams may be lost.
@@ -40,13 +40,9 @@ pub(super) enum DnsAnswer {
 }
 
 /// Asks one name server, and repeats the question if necessary. The caller limits the time.
-///
-/// # Errors
-/// Why there is no answer. The text begins with the name server.
-pub(super) async fn query_server(server: &Server, conf: &Conf, name: &Name, family: Family) -> Result<DnsAnswer, String> {
+pub(super) async fn query_server(server: &Server, conf: &Conf, name: &Name, family: Family) -> Result<DnsAnswer, QueryError> {
     let question = Question::new(name, family);
-    let with_server = |error: String| format!("{server}: {error}");
-    let addr = server.address().map_err(with_server)?;
+    let addr = server.address()?;
     match query_over_any(addr, conf, &question, conf.edns0).await {
         // Old servers answer like this if they do not know EDNS.
         Err(QueryError::Code(ResponseCode::FormErr | ResponseCode::NotImp)) if conf.edns0 => {
@@ -54,18 +50,6 @@ pub(super) async fn query_server(server: &Server, conf: &Conf, name: &Name, fami
         }
         answer => answer,
     }
-    .map_err(|error| with_server(error.to_string()))
-}
-
-/// Why there is no answer.
-#[derive(Debug, thiserror::Error)]
-enum QueryError {
-    #[error("{0}")]
-    Io(#[from] io::Error),
-    #[error("answers {0}")]
-    Code(ResponseCode),
-    #[error("{0}")]
-    Message(String),
 }
 
 struct Question {
@@ -117,8 +101,7 @@ impl Question {
             edns.set_max_payload(EDNS_PAYLOAD_BYTES);
             message.set_edns(edns);
         }
-        let bytes = message.to_vec().map_err(|error| QueryError::Message(error.to_string()))?;
-        Ok((message.metadata.id, bytes))
+        Ok((message.metadata.id, message.to_vec()?))
     }
 
     /// Parses a message; [`None`] if it does not belong to this question.
@@ -142,11 +125,11 @@ impl Question {
             return Ok(DnsAnswer::Addresses(addrs, ttl));
         }
         if message.is_incomplete {
-            return Err(QueryError::Message("its answer cannot be read".to_owned()));
+            return Err(QueryError::Unreadable);
         }
         let metadata = &message.metadata;
         if message.answers.is_empty() && !metadata.authoritative && !metadata.recursion_available {
-            return Err(QueryError::Message("does not resolve names for this machine".to_owned()));
+            return Err(QueryError::NoRecursion);
         }
         Ok(DnsAnswer::NoData)
     }
@@ -232,18 +215,18 @@ async fn query_over_udp(addr: SocketAddr, question: &Question, edns: bool) -> Re
         // Some addresses are better than none.
         _ => match question.answer(&message)? {
             answer @ DnsAnswer::Addresses(..) => Ok(answer),
-            _ => Err(QueryError::Message("its answer is truncated, and there is none over TCP".to_owned())),
+            _ => Err(QueryError::Truncated),
         },
     }
 }
 
 async fn query_over_tcp(addr: SocketAddr, question: &Question, edns: bool) -> Result<DnsAnswer, QueryError> {
     let (id, bytes) = question.message(edns)?;
-    let length = u16::try_from(bytes.len()).map_err(|_| QueryError::Message("the question is too long".to_owned()))?;
+    let length = u16::try_from(bytes.len()).map_err(|_| QueryError::TooLong)?;
     let mut stream = TcpStream::connect(addr).await?;
     stream.write_all(&[&length.to_be_bytes()[..], &bytes].concat()).await?;
     let mut answer = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut answer).await?;
     let message = question.parse_reply(id, &answer);
-    question.answer(&message.ok_or_else(|| QueryError::Message("its answer over TCP belongs to another question".to_owned()))?)
+    question.answer(&message.ok_or(QueryError::WrongQuestion)?)
 }

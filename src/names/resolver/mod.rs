@@ -14,11 +14,13 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::world::{BoxFuture, Family, Lookup, LookupCallback, ResolveError, Resolver};
 
 mod conf;
+mod error;
 mod exchange;
 mod files;
 mod search;
@@ -54,7 +56,7 @@ impl SystemResolver {
         SystemResolver { hosts: Hosts::new(hosts), resolv_conf: ResolvConf::new(resolv_conf, DNS_PORT) }
     }
 
-    async fn resolve(&self, name: &str, found: LookupCallback<'_>) -> Result<(), String> {
+    async fn resolve(&self, name: &str, found: LookupCallback<'_>) -> Result<(), ResolveError> {
         let report_all = |addrs: &[IpAddr], ttl, complete| {
             for family in Family::ALL {
                 let addrs = addrs.iter().copied().filter(|ip| Family::of(*ip) == family).collect();
@@ -70,17 +72,14 @@ impl SystemResolver {
             return report_all(&[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()], MAX_TTL, true);
         }
         let conf = self.resolv_conf.current().await;
-        let candidates = conf.candidates(name)?;
-        let report = |family, answer: Result<Lookup, String>| {
-            found(family, answer.map_err(|reason| ResolveError { name: name.to_owned(), reason }));
-        };
-        search::search(conf, candidates, &report).await
+        let candidates = conf.candidates(name).map_err(|error| ResolveError::Other(Arc::new(error)))?;
+        search::search(conf, candidates, found).await
     }
 }
 
 impl Resolver for SystemResolver {
     fn lookup<'a>(&'a self, name: &'a str, found: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
-        Box::pin(async move { self.resolve(name, found).await.map_err(|reason| ResolveError { name: name.to_owned(), reason }) })
+        Box::pin(self.resolve(name, found))
     }
 }
 

@@ -17,10 +17,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::conf::Conf;
+use super::error::ServerErrors;
 use super::exchange::DnsAnswer;
 use super::servers::query_servers;
 use super::{MAX_TTL, MIN_TTL};
-use crate::world::{Family, Lookup};
+use crate::world::{Family, Lookup, LookupCallback, ResolveError};
 
 /// The next candidate starts after this time, even if the previous one has not been answered.
 const NEXT_CANDIDATE_DELAY: Duration = Duration::from_secs(1);
@@ -32,14 +33,11 @@ const IPV4_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time without an answer the search skips a candidate.
 const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Receives the answer of one address family.
-pub(super) type OnAnswer<'a> = &'a (dyn Fn(Family, Result<Lookup, String>) + Send + Sync);
-
 /// Searches for the first of these names that has an address, and reports its addresses.
 ///
 /// # Errors
 /// None of the names has an address. Nothing was reported.
-pub(super) async fn search(conf: Arc<Conf>, names: Vec<Name>, found: OnAnswer<'_>) -> Result<(), String> {
+pub(super) async fn search(conf: Arc<Conf>, names: Vec<Name>, found: LookupCallback<'_>) -> Result<(), ResolveError> {
     let (candidates, in_flight, reported) = (Vec::new(), JoinSet::new(), BTreeSet::new());
     Search { started: Instant::now(), conf, names, candidates, in_flight, chosen: None, reported }.run(found).await
 }
@@ -50,7 +48,7 @@ struct Search {
     names: Vec<Name>,
     /// The names that were started, in order.
     candidates: Vec<SearchName>,
-    in_flight: JoinSet<(usize, Family, Result<DnsAnswer, String>)>,
+    in_flight: JoinSet<(usize, Family, Result<DnsAnswer, ServerErrors>)>,
     /// The candidate whose answers are reported.
     chosen: Option<usize>,
     reported: BTreeSet<Family>,
@@ -58,7 +56,7 @@ struct Search {
 
 struct SearchName {
     started: Instant,
-    answers: [Option<Result<DnsAnswer, String>>; 2],
+    answers: [Option<Result<DnsAnswer, ServerErrors>>; 2],
     /// One family has answered that the name does not exist. This is believed from this time on.
     nxdomain_final_at: Option<Instant>,
 }
@@ -85,7 +83,7 @@ impl SearchName {
 }
 
 impl Search {
-    async fn run(&mut self, found: OnAnswer<'_>) -> Result<(), String> {
+    async fn run(&mut self, found: LookupCallback<'_>) -> Result<(), ResolveError> {
         loop {
             let now = Instant::now();
             while self.next_due().is_some_and(|due| due <= now) {
@@ -146,9 +144,9 @@ impl Search {
         self.candidates.push(candidate);
     }
 
-    fn record_answer(&mut self, index: usize, family: Family, answer: Result<DnsAnswer, String>) {
+    fn record_answer(&mut self, index: usize, family: Family, answer: Result<DnsAnswer, ServerErrors>) {
         let candidate = &mut self.candidates[index];
-        if answer == Ok(DnsAnswer::NoName) {
+        if matches!(answer, Ok(DnsAnswer::NoName)) {
             let timeout = if family == Family::V4 { OTHER_FAMILY_TIMEOUT } else { IPV4_TIMEOUT };
             let final_at = Instant::now() + timeout;
             candidate.nxdomain_final_at = Some(candidate.nxdomain_final_at.map_or(final_at, |at| at.min(final_at)));
@@ -156,19 +154,19 @@ impl Search {
         candidate.answers[family as usize] = Some(answer);
     }
 
-    fn failure(&self) -> String {
-        let answers = self.candidates.iter().flat_map(|candidate| candidate.answers.iter().flatten());
-        let errors: BTreeSet<String> = answers.clone().filter_map(|answer| answer.clone().err()).collect();
+    fn failure(&self) -> ResolveError {
+        let mut answers = self.candidates.iter().flat_map(|candidate| candidate.answers.iter().flatten());
+        let errors: Vec<_> = answers.clone().filter_map(|answer| answer.clone().err()).flat_map(|errors| errors.0).collect();
         if !errors.is_empty() {
-            return errors.into_iter().collect::<Vec<_>>().join("; ");
+            return ServerErrors(errors).into();
         }
-        let exists = answers.into_iter().any(|answer| *answer == Ok(DnsAnswer::NoData));
-        if exists { "the name has no address".to_owned() } else { "there is no such name".to_owned() }
+        let exists = answers.any(|answer| matches!(answer, Ok(DnsAnswer::NoData)));
+        if exists { ResolveError::NoAddress } else { ResolveError::NoSuchName }
     }
 }
 
 /// Reports the answers of the chosen candidate that were not reported yet.
-fn report_new(chosen: &SearchName, reported: &mut BTreeSet<Family>, found: OnAnswer<'_>) {
+fn report_new(chosen: &SearchName, reported: &mut BTreeSet<Family>, found: LookupCallback<'_>) {
     for family in Family::ALL {
         let Some(answer) = &chosen.answers[family as usize] else { continue };
         if !reported.insert(family) {
@@ -179,7 +177,7 @@ fn report_new(chosen: &SearchName, reported: &mut BTreeSet<Family>, found: OnAns
                 Ok(Lookup { addrs: addrs.clone(), ttl: (*ttl).clamp(MIN_TTL, MAX_TTL), complete: false })
             }
             Ok(DnsAnswer::NoData | DnsAnswer::NoName) => Ok(Lookup { addrs: Vec::new(), ttl: MAX_TTL, complete: false }),
-            Err(reason) => Err(reason.clone()),
+            Err(errors) => Err(errors.clone().into()),
         };
         found(family, lookup);
     }

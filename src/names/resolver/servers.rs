@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::conf::Conf;
+use super::error::{QueryError, ServerErrors};
 use super::exchange::{DnsAnswer, query_server};
 use crate::world::Family;
 
@@ -33,14 +34,11 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 enum QueryState {
     /// Since when the answer is awaited.
     Pending(Instant),
-    Done(Result<DnsAnswer, String>),
+    Done(Result<DnsAnswer, Arc<QueryError>>),
 }
 
 /// Asks the name servers for the addresses of a name in one family.
-///
-/// # Errors
-/// Why none of them has answered.
-pub(super) async fn query_servers(conf: Arc<Conf>, name: Name, family: Family) -> Result<DnsAnswer, String> {
+pub(super) async fn query_servers(conf: Arc<Conf>, name: Name, family: Family) -> Result<DnsAnswer, ServerErrors> {
     let mut race = ServerRace { conf, name, family, queries: Vec::new(), in_flight: JoinSet::new() };
     match timeout(QUERY_TIMEOUT, race.run()).await {
         Ok(answer) => answer,
@@ -53,11 +51,11 @@ struct ServerRace {
     name: Name,
     family: Family,
     queries: Vec<QueryState>,
-    in_flight: JoinSet<(usize, Result<DnsAnswer, String>)>,
+    in_flight: JoinSet<(usize, Result<DnsAnswer, QueryError>)>,
 }
 
 impl ServerRace {
-    async fn run(&mut self) -> Result<DnsAnswer, String> {
+    async fn run(&mut self) -> Result<DnsAnswer, ServerErrors> {
         self.ask_next();
         loop {
             self.mark_unresponsive();
@@ -70,7 +68,7 @@ impl ServerRace {
                     Ok((server, answer)) => {
                         let failed = answer.is_err();
                         self.conf.servers[server].record_response(self.family, true);
-                        self.queries[server] = QueryState::Done(answer);
+                        self.queries[server] = QueryState::Done(answer.map_err(Arc::new));
                         if failed {
                             self.ask_next();
                         }
@@ -135,7 +133,7 @@ impl ServerRace {
     }
 
     /// The answer, as soon as it is certain which one counts.
-    fn answer(&self) -> Option<Result<DnsAnswer, String>> {
+    fn answer(&self) -> Option<Result<DnsAnswer, ServerErrors>> {
         for (server, query) in self.queries.iter().enumerate() {
             match query {
                 QueryState::Done(Ok(answer)) => return Some(Ok(answer.clone())),
@@ -149,11 +147,11 @@ impl ServerRace {
         (all_asked && all_failed).then(|| Err(self.failures()))
     }
 
-    fn failures(&self) -> String {
-        let each = self.queries.iter().zip(&self.conf.servers).map(|(query, server)| match query {
-            QueryState::Done(Err(reason)) => reason.clone(),
-            QueryState::Done(Ok(_)) | QueryState::Pending(_) => format!("{server}: no answer"),
+    fn failures(&self) -> ServerErrors {
+        let errors = self.queries.iter().map(|query| match query {
+            QueryState::Done(Err(error)) => error.clone(),
+            _ => Arc::new(QueryError::NoAnswer),
         });
-        each.collect::<Vec<_>>().join("; ")
+        ServerErrors(self.conf.servers.iter().map(ToString::to_string).zip(errors).collect())
     }
 }

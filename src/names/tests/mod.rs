@@ -45,10 +45,10 @@ fn answer(found: LookupCallback<'_>, addrs: &[&str], ttl: u64, complete: bool, f
 }
 
 impl Resolver for Script {
-    fn lookup<'a>(&'a self, name: &'a str, found: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
+    fn lookup<'a>(&'a self, _: &'a str, found: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
         self.lookups.lock().unwrap().push(Instant::now());
         let scripted = self.answers.lock().unwrap().pop_front().unwrap_or(Answer::Fails);
-        let failed = || Err(ResolveError { name: name.to_owned(), reason: "scripted".to_owned() });
+        let failed = || Err(ResolveError::Other(Arc::new(std::io::Error::other("scripted"))));
         Box::pin(async move {
             match scripted {
                 Answer::Addresses(addrs, ttl) => answer(found, addrs, ttl, false, &Family::ALL),

@@ -38,7 +38,7 @@ type Found = Vec<(Family, Result<Lookup, String>)>;
 async fn look_up(resolver: &SystemResolver, name: &str) -> (Found, Result<(), ResolveError>) {
     let reported = Mutex::new(Found::new());
     let found = |family, answer: Result<Lookup, ResolveError>| {
-        reported.lock().unwrap().push((family, answer.map_err(|error| error.reason)));
+        reported.lock().unwrap().push((family, answer.map_err(|error| error.to_string())));
     };
     let ended = resolver.lookup(name, &found).await;
     (reported.into_inner().unwrap(), ended)
@@ -53,7 +53,7 @@ async fn addrs(resolver: &SystemResolver, name: &str) -> Vec<String> {
 async fn reason(resolver: &SystemResolver, name: &str) -> String {
     let (reported, ended) = look_up(resolver, name).await;
     assert_eq!(reported, []);
-    ended.unwrap_err().reason
+    ended.unwrap_err().to_string()
 }
 
 #[tokio::test]

@@ -279,7 +279,7 @@ impl Drop for SimSocket {
 impl Resolver for Host {
     fn lookup<'a>(&'a self, name: &'a str, found: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
         Box::pin(async move {
-            let error = |reason: &str| ResolveError { name: name.to_owned(), reason: reason.to_owned() };
+            let error = |reason: &str| ResolveError::Other(Arc::new(io::Error::other(reason)));
             self.pass().await.map_err(|_| error("the process is gone"))?;
             let written = name.trim_end_matches('.').to_lowercase();
             let answer = self.sim.core().state.names.get(&written).cloned();
@@ -304,10 +304,10 @@ impl Resolver for Host {
                 }
                 Some(DnsAnswer::Silent) => {
                     tokio::time::sleep(DNS_TIMEOUT).await;
-                    Err(error("no answer"))
+                    Err(ResolveError::NoAnswer)
                 }
                 Some(DnsAnswer::Fails) => Err(error("SERVFAIL")),
-                Some(DnsAnswer::Rotating(_)) | None => Err(error("NXDOMAIN")),
+                Some(DnsAnswer::Rotating(_)) | None => Err(ResolveError::NoSuchName),
             }
         })
     }
