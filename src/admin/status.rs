@@ -28,20 +28,16 @@ pub struct Status {
     /// The addresses at which the proxy listens, with the ports that were really bound.
     pub listen: Vec<SocketAddr>,
     /// The name that the certificates of apiservers must cover.
-    #[serde(default)]
     pub server_name: String,
     /// The address of the admin port.
     pub admin: SocketAddr,
     /// The address at which other nodes reach this node's gossip; [`None`] when gossip is off.
     pub gossip: Option<SocketAddr>,
     /// The configured seeds.
-    #[serde(default)]
     pub seeds: Vec<String>,
     /// The ids of the node's gossip keys, the one in use first.
-    #[serde(default)]
     pub keys: Vec<String>,
     /// Whether no core member answers this node.
-    #[serde(default)]
     pub isolated: bool,
     /// Seconds since the agent started.
     pub started_s_ago: f64,
@@ -75,10 +71,8 @@ pub struct UpstreamStatus {
     /// The endpoint's health state.
     pub state: HealthState,
     /// The main evidence for that state.
-    #[serde(default)]
     pub reason: String,
     /// Whether this node's kernel has no route to the endpoint, or forbids connections to it.
-    #[serde(default)]
     pub unreachable: bool,
     /// Why the endpoint is known.
     pub sources: Vec<Source>,
@@ -91,7 +85,6 @@ pub struct UpstreamStatus {
     /// Whether new connections go to this endpoint first. Several endpoints can be equally good.
     pub best: bool,
     /// Whether the endpoint may receive connections at all.
-    #[serde(default)]
     pub eligible: bool,
     /// The evidence for state and rank, a sentence each.
     pub reasons: Vec<String>,
@@ -113,7 +106,6 @@ pub struct PeerStatus {
     /// Whether the node runs a kube-apiserver.
     pub role: Role,
     /// Whether the node is a core member.
-    #[serde(default)]
     pub core: bool,
     /// Whether the node's agent runs or is about to stop.
     pub agent: AgentState,
@@ -128,15 +120,12 @@ pub struct PeerStatus {
     /// Seconds since this node last received something from it.
     pub last_heard_s: Option<f64>,
     /// The start counter of the node's gossip.
-    #[serde(default)]
     pub generation: u64,
     /// The addresses at which the node's apiserver is reached, as the node reports them.
-    #[serde(default)]
     pub endpoints: Vec<Endpoint>,
     /// The agent's version, if known.
     pub version: Option<String>,
     /// The ids of the node's keys, if known. The first one seals.
-    #[serde(default)]
     pub keys: Vec<String>,
     /// Whether a worker holds the full keyring, which it does not need.
     pub full_keyring: Option<bool>,

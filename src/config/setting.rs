@@ -160,15 +160,6 @@ settings! {
     }
 }
 
-/// Keys of early builds whose new names cannot be found by similarity.
-const RENAMED: [(&str, Setting); 5] = [
-    ("allow", Setting::AllowCidrs),
-    ("endpoint", Setting::StaticEndpoints),
-    ("endpoints", Setting::StaticEndpoints),
-    ("external", Setting::LoadBalancers),
-    ("log", Setting::LogLevel),
-];
-
 impl Setting {
     /// The setting with this key in the configuration file.
     pub fn from_key(key: &str) -> Option<Setting> {
@@ -194,9 +185,7 @@ impl Setting {
         }
         let key = key.to_ascii_lowercase().replace('_', "-");
         let edits = |setting: &Setting| strsim::levenshtein(&key, setting.key());
-        let renamed = RENAMED.into_iter().find(|(old, _)| *old == key).map(|(_, setting)| setting);
-        let similar = || Setting::ALL.into_iter().min_by_key(edits);
-        renamed.or_else(|| similar().filter(|setting| edits(setting) <= MAX_EDITS.min(setting.key().len() / 2)))
+        Setting::ALL.into_iter().min_by_key(edits).filter(|setting| edits(setting) <= MAX_EDITS.min(setting.key().len() / 2))
     }
 }
 
@@ -228,16 +217,10 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_or_renamed_key_finds_its_setting() {
-        for (key, setting) in [
-            ("seed", Setting::Seeds),
-            ("state_dir", Setting::StateDir),
-            ("external", Setting::LoadBalancers),
-            ("endpoint", Setting::StaticEndpoints),
-            ("allow", Setting::AllowCidrs),
-            ("log", Setting::LogLevel),
-            ("gossip-allow-cidr", Setting::GossipAllowCidrs),
-        ] {
+    fn a_misspelt_key_finds_its_setting() {
+        for (key, setting) in
+            [("seed", Setting::Seeds), ("state_dir", Setting::StateDir), ("gossip-allow-cidr", Setting::GossipAllowCidrs)]
+        {
             assert_eq!(Setting::closest(key), Some(setting), "{key}");
         }
         assert_eq!(Setting::closest("colour"), None);

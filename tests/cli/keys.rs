@@ -110,8 +110,9 @@ fn a_key_that_a_live_node_lacks_is_promoted_by_force_only() {
     assert!(dir.run("key add k").status.success());
     let before = fs::read(dir.path("k")).unwrap();
     let body = r#"{"node":"cp1","role":"control-plane","core":true,"cluster":"prod","cluster_size":2,"version":"0.1.0","listen":[],
-"admin":"127.0.0.1:7446","gossip":"10.0.0.1:7447","started_s_ago":3.5,"notes":[],"upstreams":[],"peers":[
-{"node":"abcdefgh","name":"w-1","role":"worker","agent":"running","address":"10.0.0.21:7447","alive":true,"keys":["00000000"]}]}"#;
+"admin":"127.0.0.1:7446","gossip":"10.0.0.1:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,
+"started_s_ago":3.5,"notes":[],"upstreams":[],"peers":[
+{"node":"abcdefgh","name":"w-1","core":false,"generation":1,"endpoints":[],"role":"worker","agent":"running","address":"10.0.0.21:7447","alive":true,"keys":["00000000"]}]}"#;
     let new = Keyring::parse(&before).unwrap().key_ids()[1];
     let line = |more: &str| format!("key promote {new} k --admin {} {more}", admin("200 OK", body));
     let rejected = error_line(&dir.run(&line("")), 1);

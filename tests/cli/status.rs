@@ -6,11 +6,12 @@ use std::process::Stdio;
 use super::{Directory, admin, error_line, out};
 
 const STATUS: &str = r#"{"node":"w1","role":"worker","cluster":"prod","cluster_size":5,"version":"0.1.0","listen":["127.0.0.1:7445"],
-"admin":"127.0.0.1:7446","gossip":"[::]:7447","started_s_ago":3.5,"notes":["no CA"],"upstreams":[
-{"endpoint":"10.0.0.11:6443","state":"ready","sources":["gossip","load_balancer"],"rtt_ms":0.4123,"cluster_connections":12,"connections":3,"best":true,"eligible":true,"reasons":["near: 0.4 ms"]},
-{"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","sources":["cache"],"rtt_ms":null,"cluster_connections":null,"connections":0,"best":false,"reasons":["two probes \u001b[2Jfailed","refused"]}],
-"peers":[{"node":"abcdefgh","name":"cp1","role":"control-plane","agent":"running","apiserver":"ready","address":"10.0.0.11:7447","alive":true,"rtt_ms":0.31,"last_heard_s":0.2,"new":1},
-{"node":"zzzzzzzz","name":"w2","role":"worker","agent":"leaving","apiserver":null,"address":"10.0.0.21:7447","alive":false,"rtt_ms":null,"last_heard_s":null}]}"#;
+"admin":"127.0.0.1:7446","gossip":"[::]:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,
+"started_s_ago":3.5,"notes":["no CA"],"upstreams":[
+{"endpoint":"10.0.0.11:6443","state":"ready","reason":"","unreachable":false,"sources":["gossip","load_balancer"],"rtt_ms":0.4123,"cluster_connections":12,"connections":3,"best":true,"eligible":true,"reasons":["near: 0.4 ms"]},
+{"endpoint":"10.0.0.12:6443","state":"down","reason":"refused","unreachable":false,"eligible":false,"sources":["cache"],"rtt_ms":null,"cluster_connections":null,"connections":0,"best":false,"reasons":["two probes \u001b[2Jfailed","refused"]}],
+"peers":[{"node":"abcdefgh","name":"cp1","core":true,"generation":1,"endpoints":[],"keys":[],"role":"control-plane","agent":"running","apiserver":"ready","address":"10.0.0.11:7447","alive":true,"rtt_ms":0.31,"last_heard_s":0.2,"new":1},
+{"node":"zzzzzzzz","name":"w2","core":false,"generation":1,"endpoints":[],"keys":[],"role":"worker","agent":"leaving","apiserver":null,"address":"10.0.0.21:7447","alive":false,"rtt_ms":null,"last_heard_s":null}]}"#;
 
 #[test]
 fn status_lists_endpoints_by_rank() {
