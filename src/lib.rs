@@ -7,6 +7,7 @@ pub mod engine;
 pub mod gossip;
 pub mod log;
 pub mod metrics;
+mod mutex;
 pub mod names;
 pub mod probe;
 pub mod proxy;

@@ -10,12 +10,14 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use tokio::time::Instant;
+
+use crate::mutex::Mutex;
 
 /// Maximum number of queued lines.
 const QUEUE_CAPACITY: usize = 1024;
@@ -139,12 +141,12 @@ impl State {
     }
 
     fn set(&self, write: WriteState) {
-        *self.write.lock().unwrap_or_else(PoisonError::into_inner) = write;
+        *self.write.lock() = write;
     }
 
     fn problem(&self) -> Option<String> {
         let dropped = self.dropped();
-        match &*self.write.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.write.lock() {
             WriteState::Writing(since) if since.elapsed() >= STALL_TIMEOUT => {
                 let stalled = since.elapsed().as_secs();
                 Some(format!("the log is stalled: its reader has read nothing for {stalled} s; {dropped} lines were dropped"))
@@ -219,7 +221,7 @@ impl Writer {
     /// Logs the number of lines that were dropped since the last report, once the log can be written again.
     fn report_dropped_lines(&mut self) {
         let dropped = self.state.dropped();
-        let failed = matches!(*self.state.write.lock().unwrap_or_else(PoisonError::into_inner), WriteState::Failed(_));
+        let failed = matches!(*self.state.write.lock(), WriteState::Failed(_));
         if dropped > self.reported && !failed {
             tracing::warn!(
                 lines = dropped - self.reported,

@@ -7,12 +7,13 @@ use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{self as unix, UnixDatagram};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use listenfd::ListenFd;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
+
+use crate::mutex::Mutex;
 
 /// Maximum number of inherited sockets. An agent uses at most six: proxy, admin and gossip in both address families.
 const MAX_INHERITED_SOCKETS: usize = 64;
@@ -53,7 +54,7 @@ pub fn status(text: &str) {
 pub async fn retry_notifications() {
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
-        let mut unsent = UNSENT.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unsent = UNSENT.lock();
         for message in unsent.iter_mut() {
             message.take_if(|message| send(message).is_ok());
         }
@@ -77,7 +78,7 @@ fn notify(kind: usize, states: &[NotifyState<'_>]) {
     if let Some(error) = &failed {
         tracing::warn!(%error, "cannot reach the service manager; prismesh tries again");
     }
-    let mut unsent = UNSENT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut unsent = UNSENT.lock();
     unsent[kind] = failed.map(|_| message);
 }
 

@@ -12,13 +12,15 @@ use std::fmt::Display;
 use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, Location, catch_unwind};
 use std::pin::pin;
+use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
+
+use crate::mutex::Mutex;
 
 /// Pause before a task restarts after its first failure. It doubles with each further failure in a row.
 const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -137,7 +139,7 @@ impl Supervised {
     /// logged as an error.
     pub fn failed(&self, reason: impl Display) -> Duration {
         let (now, reason) = (Instant::now(), reason.to_string());
-        let mut history = self.history();
+        let mut history = self.history.lock();
         if now >= history.started + MAX_RESTART_DELAY {
             history.failures = 0;
         }
@@ -155,7 +157,7 @@ impl Supervised {
     /// Records that the task restarts now.
     pub fn restarted(&self) {
         self.restarts.fetch_add(1, Ordering::Relaxed);
-        self.history().started = Instant::now();
+        self.history.lock().started = Instant::now();
     }
 
     /// Counts a panic of the task, or of a part of it.
@@ -180,14 +182,10 @@ impl Supervised {
 
     /// A sentence for the operator, if the task failed within the last ten minutes.
     pub fn note(&self) -> Option<String> {
-        let history = self.history();
+        let history = self.history.lock();
         let (at, reason) = history.last_failure.as_ref().filter(|(at, _)| at.elapsed() < NOTE_LIFETIME)?;
         let (name, ago, restarts) = (self.name, at.elapsed().as_secs(), self.restarts());
         Some(format!("{name} ended {ago} s ago and restarts ({restarts} restarts so far): {reason}"))
-    }
-
-    fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,9 +4,11 @@
 //! neither idle clients nor clients that send requests without end can block others, and accepting never waits.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
+
+use crate::mutex::Mutex;
 
 /// The table of open connections.
 #[derive(Debug)]
@@ -48,12 +50,8 @@ impl Connections {
         Arc::new(Connections { max, table: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn admit(self: &Arc<Connections>) -> Admission {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let room = table.open < self.max;
         if room {
             table.open += 1;
@@ -72,7 +70,7 @@ impl Connections {
 impl Permit {
     /// Allows new connections to evict this one.
     pub(super) fn allow_eviction(&self) {
-        let mut table = self.connections.lock();
+        let mut table = self.connections.table.lock();
         // Tokens are cancelled under this lock only.
         if !self.evicted.is_cancelled() {
             table.evictable.insert(self.id, self.evicted.clone());
@@ -81,7 +79,7 @@ impl Permit {
 
     /// Protects this connection from eviction.
     pub(super) fn forbid_eviction(&self) {
-        self.connections.lock().evictable.remove(&self.id);
+        self.connections.table.lock().evictable.remove(&self.id);
     }
 
     /// Completes when this connection was evicted.
@@ -95,7 +93,7 @@ impl Drop for Permit {
         self.forbid_eviction();
         // The connection that evicted this one is counted in its stead.
         if !self.evicted.is_cancelled() {
-            let mut table = self.connections.lock();
+            let mut table = self.connections.table.lock();
             table.open = table.open.saturating_sub(1);
         }
     }

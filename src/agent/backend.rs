@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -23,6 +23,7 @@ use crate::engine::{Explanation, Moment, Routing};
 use crate::gossip::{AcceptedRemoval, ForgetError, Gossip, MemberStatus};
 use crate::log;
 use crate::metrics::Metrics;
+use crate::mutex::Mutex;
 use crate::names::Unresolved;
 use crate::proxy::Proxy;
 use crate::supervise::{self, Supervised};
@@ -79,10 +80,6 @@ pub(super) struct AdminBackend {
 }
 
 impl AdminBackend {
-    pub(super) fn conditions(&self) -> MutexGuard<'_, Conditions> {
-        self.conditions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Asks the driver, which answers between two events.
     pub(super) async fn engine_status(&self) -> Result<EngineStatus, Unavailable> {
         let (reply, answer) = oneshot::channel();
@@ -129,7 +126,7 @@ impl AdminBackend {
     fn notes(&self) -> Vec<String> {
         let mut notes: Vec<String> = self.supervised().filter_map(Supervised::note).collect();
         notes.extend(log::problem());
-        let conditions = self.conditions();
+        let conditions = self.conditions.lock();
         notes.extend(conditions.reload_error.iter().map(|error| {
             format!("the last reload failed, and the configuration before it stays in force, except for a valid new CA: {error}")
         }));

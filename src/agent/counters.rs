@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::engine::event::{ProbeOutcome, UnverifiedReason};
 use crate::engine::{Endpoint, Explanation};
 use crate::metrics::Histogram;
+use crate::mutex::Mutex;
 
 /// Upper bounds of the buckets for the duration of dials, in seconds.
 const DIAL_DURATIONS: [f64; 14] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -59,12 +59,8 @@ impl Default for UpstreamCounters {
 }
 
 impl Counters {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Endpoint, UpstreamCounters>> {
-        self.upstreams.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn count_probe(&self, endpoint: Endpoint, outcome: &ProbeOutcome) {
-        *self.lock().entry(endpoint).or_default().probes.entry(probe_outcome(outcome)).or_default() += 1;
+        *self.upstreams.lock().entry(endpoint).or_default().probes.entry(probe_outcome(outcome)).or_default() += 1;
     }
 
     /// Counts a panic of a probe and logs the 1st, 2nd, 4th, 8th and so on.
@@ -77,20 +73,20 @@ impl Counters {
 
     /// Counts a dial of a client's connection that connected.
     pub(super) fn count_dial(&self, endpoint: Endpoint, duration: Duration) {
-        self.lock().entry(endpoint).or_default().dial_durations.observe(duration.as_secs_f64());
+        self.upstreams.lock().entry(endpoint).or_default().dial_durations.observe(duration.as_secs_f64());
     }
 
     /// Drops the counts of all endpoints but these.
     pub(super) fn retain(&self, known: &[Explanation]) {
-        self.lock().retain(|endpoint, _| known.iter().any(|known| known.endpoint == *endpoint));
+        self.upstreams.lock().retain(|endpoint, _| known.iter().any(|known| known.endpoint == *endpoint));
     }
 
     pub(super) fn forget(&self, endpoint: Endpoint) {
-        self.lock().remove(&endpoint);
+        self.upstreams.lock().remove(&endpoint);
     }
 
     pub(super) fn upstream(&self, endpoint: Endpoint) -> UpstreamCounters {
-        self.lock().get(&endpoint).cloned().unwrap_or_default()
+        self.upstreams.lock().get(&endpoint).cloned().unwrap_or_default()
     }
 }
 

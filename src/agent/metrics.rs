@@ -57,7 +57,7 @@ impl AdminBackend {
         metrics.gauge("prismesh_ready", "1 if an endpoint is ready or draining, else 0", self.ready().is_ok());
         let help = "Nodes in the cluster, this one included, as far as this node knows";
         metrics.gauge("prismesh_cluster_size", help, u64::from(engine.cluster_size));
-        let conditions = self.conditions();
+        let conditions = self.conditions.lock();
         let help = "1 if no CA is in force, so that apiservers cannot be verified, else 0";
         metrics.gauge("prismesh_ca_missing", help, !conditions.ca.in_force);
         let help = "1 if the file of a CA that is configured, or was in force, cannot be read, else 0";
@@ -328,7 +328,7 @@ pub(super) mod tests {
         let agent = agent().await;
         agent.reload_failed("a test".to_owned());
         agent.trust_changed(CaStatus { in_force: false, problem: Some("a test".to_owned()) }, None).await;
-        agent.backend.conditions().waiting.insert(WaitingFor::NodeName, "a test".to_owned());
+        agent.backend.conditions.lock().waiting.insert(WaitingFor::NodeName, "a test".to_owned());
         let text = scrape(&agent).await.encode(Format::Classic);
         for line in [
             concat!("prismesh_build_info{version=\"", env!("CARGO_PKG_VERSION"), "\"} 1"),

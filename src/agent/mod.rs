@@ -5,7 +5,7 @@
 //! its effects. Nothing here makes policy decisions: those belong in `src/engine`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, watch};
@@ -19,6 +19,7 @@ use crate::engine::event::{AgentState, LocalHealth, Reverification, Role};
 use crate::engine::{Endpoint, Engine, EngineSettings, Routing, policy};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, Gossip, LocalState};
+use crate::mutex::Mutex;
 use crate::names::Names;
 use crate::proxy::Proxy;
 use crate::supervise::{Ended, Essential, Supervised};
@@ -183,7 +184,7 @@ impl Agent {
 
     /// Applies a new configuration, except for settings that need a restart. Connections stay.
     pub async fn reload(&self, config: Config, keyring: Option<Keyring>) {
-        self.backend.conditions().reload_error = None;
+        self.backend.conditions.lock().reload_error = None;
         self.resolved_hosts.send_replace(hosts_to_resolve(&config));
         let config = Arc::new(config);
         self.config.store(config.clone());
@@ -193,7 +194,7 @@ impl Agent {
     /// Tells the agent which CA the prober uses, at the start and after each reload. If the CA has changed, `reverified` holds
     /// for each endpoint whether the certificate that it showed last is valid under the new CA.
     pub async fn trust_changed(&self, ca: CaStatus, reverified: Option<BTreeMap<Endpoint, Reverification>>) {
-        let before = std::mem::replace(&mut self.backend.conditions().ca, ca.clone());
+        let before = std::mem::replace(&mut self.backend.conditions.lock().ca, ca.clone());
         ca.log_change(&before);
         if let Some(reverified) = reverified {
             self.command(Command::TrustChanged(reverified)).await;
@@ -220,7 +221,7 @@ impl Agent {
 
     /// Records that a reload failed. The configuration before it stays in force.
     fn reload_failed(&self, reason: String) {
-        let mut conditions = self.backend.conditions();
+        let mut conditions = self.backend.conditions.lock();
         conditions.reload_failures += 1;
         conditions.reload_error = Some(reason);
     }

@@ -357,7 +357,7 @@ impl Process<'_> {
         let notes: Vec<&str> = waiting.values().map(String::as_str).collect();
         service::status(&notes.join("; "));
         state.waiting.clone_from(&waiting);
-        self.agent.backend.conditions().waiting = waiting;
+        self.agent.backend.conditions.lock().waiting = waiting;
     }
 }
 

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use crate::mutex::Mutex;
 use crate::supervise::Supervised;
 use crate::world::{Access, BoxFuture, Store};
 
@@ -69,20 +70,16 @@ impl RetryingStore {
     }
 
     async fn repeat_writes(&self) {
-        let paths: Vec<PathBuf> = self.failed().keys().cloned().collect();
+        let paths: Vec<PathBuf> = self.failed.lock().keys().cloned().collect();
         for path in paths {
             let _writing = self.writing.lock().await;
             // A newer write may have succeeded meanwhile.
-            let Some(content) = self.failed().get(&path).map(|failed| failed.content.clone()) else { continue };
+            let Some(content) = self.failed.lock().get(&path).map(|failed| failed.content.clone()) else { continue };
             match self.store.write(&path, &content).await {
                 Ok(()) => self.record_success(&path),
                 Err(error) => self.record_failure(&path, error.to_string(), content),
             }
         }
-    }
-
-    fn failed(&self) -> MutexGuard<'_, BTreeMap<PathBuf, FailedWrite>> {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The number of failed writes so far.
@@ -92,7 +89,7 @@ impl RetryingStore {
 
     /// Whether the last write of any file failed.
     pub(super) fn is_failing(&self) -> bool {
-        !self.failed().is_empty()
+        !self.failed.lock().is_empty()
     }
 
     /// A sentence for each file that could not be written.
@@ -103,20 +100,20 @@ impl RetryingStore {
                 path.display()
             )
         };
-        self.failed().iter().map(note).collect()
+        self.failed.lock().iter().map(note).collect()
     }
 
     fn record_failure(&self, path: &Path, reason: String, content: Vec<u8>) {
         self.failures.fetch_add(1, Ordering::Relaxed);
-        if !self.failed().contains_key(path) {
+        if !self.failed.lock().contains_key(path) {
             warn!(path = %path.display(), %reason, "cannot write a file; trying again");
         }
-        self.failed().insert(path.to_owned(), FailedWrite { reason, content });
+        self.failed.lock().insert(path.to_owned(), FailedWrite { reason, content });
         self.failure.notify_one();
     }
 
     fn record_success(&self, path: &Path) {
-        if self.failed().remove(path).is_some() {
+        if self.failed.lock().remove(path).is_some() {
             info!(path = %path.display(), "the file is written again");
         }
     }

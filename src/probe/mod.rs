@@ -17,7 +17,7 @@
 //! is the engine's decision.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout};
 use crate::engine::Endpoint;
 use crate::engine::event::{ProbeOutcome, ProbeRequest, ProbeResult};
 use crate::engine::policy;
+use crate::mutex::Mutex;
 use crate::world::{BoxFuture, Clock, Net, Prober};
 
 mod algorithms;
@@ -81,7 +82,7 @@ impl TlsProber {
 
     /// The trust that new probes use.
     pub fn trust(&self) -> Arc<Trust> {
-        self.state().trust.clone()
+        self.state.lock().trust.clone()
     }
 
     async fn run(&self, request: ProbeRequest) -> ProbeResult {
@@ -144,7 +145,7 @@ impl TlsProber {
 
     /// The current trust, and the kept connection to the endpoint if the probe may use it.
     fn take_connection(&self, request: &ProbeRequest, now: Instant) -> (Arc<Trust>, Option<Connection>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.idle.retain(|_, connection| now.saturating_duration_since(connection.last_used()) < MAX_IDLE_TIME);
         let kept = state.idle.remove(&request.endpoint);
         let usable = kept.filter(|connection| !request.fresh && connection.can_serve(request.server_name.as_deref(), now));
@@ -153,14 +154,10 @@ impl TlsProber {
 
     /// Keeps a connection for the next probe, unless the trust has changed since it was verified.
     fn keep_connection(&self, endpoint: Endpoint, trust: &Arc<Trust>, connection: Connection) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if Arc::ptr_eq(&state.trust, trust) {
             state.idle.insert(endpoint, connection);
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -170,18 +167,18 @@ impl Prober for TlsProber {
     }
 
     fn forget(&self, endpoint: Endpoint) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.idle.remove(&endpoint);
         state.certificates.remove(&endpoint);
     }
 
     fn validity_problem(&self, endpoint: Endpoint) -> Option<String> {
-        let state = self.state();
+        let state = self.state.lock();
         state.trust.validity_problem(&state.certificates.get(&endpoint)?.chain)
     }
 
     fn certificate_expiry(&self) -> BTreeMap<Endpoint, i64> {
-        let state = self.state();
+        let state = self.state.lock();
         state.certificates.iter().filter_map(|(endpoint, certificate)| Some((*endpoint, certificate.not_after?))).collect()
     }
 }

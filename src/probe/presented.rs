@@ -37,14 +37,14 @@ impl TlsProber {
     pub async fn replace(&self, trust: Trust) -> Option<BTreeMap<Endpoint, Reverification>> {
         let trust = Arc::new(trust);
         let (before, idle) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             (std::mem::replace(&mut state.trust, trust.clone()), std::mem::take(&mut state.idle))
         };
         drop(idle);
         if trust.is_equivalent_to(&before) {
             return None;
         }
-        let certificates = self.state().certificates.clone();
+        let certificates = self.state.lock().certificates.clone();
         let mut fetches = JoinSet::new();
         for (endpoint, certificate) in certificates {
             if matches!(certificate.reverify(&trust), Reverification::Rejected(_)) {
@@ -53,10 +53,10 @@ impl TlsProber {
         }
         while let Some(fetched) = fetches.join_next().await {
             if let Ok((endpoint, Some(certificate))) = fetched {
-                self.state().certificates.entry(endpoint).and_modify(|known| *known = certificate);
+                self.state.lock().certificates.entry(endpoint).and_modify(|known| *known = certificate);
             }
         }
-        let certificates = self.state().certificates.clone();
+        let certificates = self.state.lock().certificates.clone();
         Some(certificates.into_iter().map(|(endpoint, certificate)| (endpoint, certificate.reverify(&trust))).collect())
     }
 
@@ -68,7 +68,7 @@ impl TlsProber {
         trust_of_probe: &Arc<Trust>,
         observed: &ObservedCertificate,
     ) -> ProbeOutcome {
-        let trust = self.state().trust.clone();
+        let trust = self.state.lock().trust.clone();
         let ProbeOutcome::Status { code, .. } = outcome else { return outcome };
         if Arc::ptr_eq(&trust, trust_of_probe) {
             return outcome;
@@ -83,7 +83,7 @@ impl TlsProber {
     pub(super) fn record_certificate(&self, request: &ProbeRequest, observed: &ObservedCertificate) {
         let certificate = PresentedCertificate::new(observed, request.server_name.clone());
         let now = certificate.presented_at;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.certificates.retain(|_, known| now.saturating_duration_since(known.presented_at) < CERTIFICATE_LIFETIME);
         state.certificates.insert(request.endpoint, certificate);
     }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use hyper::header::HeaderValue;
@@ -19,6 +19,7 @@ use super::outcome;
 use super::verify::{CaBundle, CaState, Chain, ChainStatus, ObservedCertificate, Verifier, describe_invalidity, verify_chain};
 use crate::config::{Bundle, Config, ProbeCredentials};
 use crate::engine::event::ProbeOutcome;
+use crate::mutex::Mutex;
 use crate::world::{Store, WallClock};
 
 /// Maximum size of a CA, certificate or key file. The public CA bundle of a Linux distribution is a quarter of this.
@@ -354,7 +355,7 @@ impl Token {
     async fn header(&self) -> HeaderValue {
         let read = timeout(TOKEN_READ_TIMEOUT, self.store.read(&self.path, MAX_TOKEN_BYTES)).await;
         let now = read.ok().and_then(Result::ok).and_then(|bytes| bearer(&bytes));
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         if now.is_none() && !last.is_unreadable {
             tracing::warn!(path = %self.path.display(), "the probe token cannot be read; the last one is used");
         }

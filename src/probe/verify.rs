@@ -5,7 +5,7 @@
 //! verified again for a time at which it was valid. Signatures, purposes and names remain mandatory, and the engine learns that
 //! the certificate has expired.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -18,6 +18,7 @@ use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
 use super::algorithms;
 use crate::engine::event::UnverifiedReason;
+use crate::mutex::Mutex;
 
 /// Maximum number of intermediate certificates whose validity is considered. Cluster PKIs have none or one.
 const MAX_INTERMEDIATES: usize = 4;
@@ -85,25 +86,21 @@ struct Observation {
 impl ObservedCertificate {
     /// Whether the chain is trusted but outside its validity.
     pub(super) fn is_expired(&self) -> bool {
-        self.lock().is_expired
+        self.0.lock().is_expired
     }
 
     /// The end of the certificate's validity, in seconds since 1970.
     pub(super) fn not_after(&self) -> Option<i64> {
-        self.lock().not_after
+        self.0.lock().not_after
     }
 
     /// Why the certificate could not be verified; [`None`] if it was verified.
     pub(super) fn unverified_reason(&self) -> Option<UnverifiedReason> {
-        self.lock().unverified_reason.clone()
+        self.0.lock().unverified_reason.clone()
     }
 
     pub(super) fn chain(&self) -> Chain {
-        self.lock().chain.clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Observation> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().chain.clone()
     }
 }
 
@@ -131,7 +128,7 @@ impl Verifier {
             Err(error) => algorithms::unsupported(error, std::iter::once(cert), &[]),
         };
         let Some(name) = unsupported else { return verified };
-        self.observed.lock().unverified_reason.get_or_insert(UnverifiedReason::Algorithm(name));
+        self.observed.0.lock().unverified_reason.get_or_insert(UnverifiedReason::Algorithm(name));
         Ok(HandshakeSignatureValid::assertion())
     }
 }
@@ -153,7 +150,7 @@ impl ServerCertVerifier for Verifier {
             ChainStatus::Unverified(reason) => (validity.is_some_and(|validity| !validity.covers(now)), Some(reason)),
         };
         let chain = std::iter::once(end_entity).chain(intermediates).map(|presented| presented.clone().into_owned()).collect();
-        *self.observed.lock() = Observation { chain, is_expired, not_after, unverified_reason };
+        *self.observed.0.lock() = Observation { chain, is_expired, not_after, unverified_reason };
         Ok(ServerCertVerified::assertion())
     }
 

@@ -1,7 +1,7 @@
 //! The table of connected clients: enforces the connection limit, and knows which connections lead to which upstream.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::forward::ConnectionStats;
 use super::stats::RejectReason;
 use crate::engine::{Endpoint, Moment, policy};
+use crate::mutex::Mutex;
 
 /// The table of clients.
 #[derive(Debug)]
@@ -75,13 +76,9 @@ impl Clients {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Issues a permit. At the limit it evicts the client that has been silent for longest; [`None`] if no client is silent.
     pub(super) fn admit(self: &Arc<Clients>) -> Option<ConnectionPermit> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if table.open >= self.max_connections {
             let (_, oldest) = table.silent.pop_first()?;
             oldest.cancel();
@@ -98,7 +95,7 @@ impl Clients {
 
     /// The number of connected clients, whatever their phase.
     pub(super) fn open(&self) -> usize {
-        self.lock().open
+        self.table.lock().open
     }
 
     /// Whether the limit of connections is reached.
@@ -135,27 +132,27 @@ impl Clients {
 
     /// Connections and bytes by upstream. Bytes include those of closed connections.
     pub(super) fn totals(&self) -> BTreeMap<Endpoint, Totals> {
-        self.lock().traffic.iter().map(|(endpoint, traffic)| (*endpoint, traffic.totals())).collect()
+        self.table.lock().traffic.iter().map(|(endpoint, traffic)| (*endpoint, traffic.totals())).collect()
     }
 
     /// Whether an upstream has established connections.
     pub(super) fn has_connections(&self, endpoint: Endpoint) -> bool {
-        self.lock().traffic.get(&endpoint).is_some_and(|traffic| !traffic.open.is_empty())
+        self.table.lock().traffic.get(&endpoint).is_some_and(|traffic| !traffic.open.is_empty())
     }
 
     /// The established connections to an upstream.
     pub(super) fn connections_to(&self, endpoint: Endpoint) -> Vec<Arc<ConnectionStats>> {
-        self.lock().traffic.get(&endpoint).into_iter().flat_map(|traffic| traffic.open.values()).cloned().collect()
+        self.table.lock().traffic.get(&endpoint).into_iter().flat_map(|traffic| traffic.open.values()).cloned().collect()
     }
 
     /// Whether any connection, open or closed, has received something from an upstream after that moment.
     pub(super) fn has_received_since(&self, endpoint: Endpoint, since: Moment) -> bool {
-        self.lock().traffic.get(&endpoint).is_some_and(|traffic| traffic.last_received().is_some_and(|last| last > since))
+        self.table.lock().traffic.get(&endpoint).is_some_and(|traffic| traffic.last_received().is_some_and(|last| last > since))
     }
 
     /// Calls `visit` with the established connections of each upstream that has some. The table is locked meanwhile.
     pub(super) fn for_each_upstream(&self, mut visit: impl FnMut(Endpoint, &mut dyn Iterator<Item = &Arc<ConnectionStats>>)) {
-        let table = self.lock();
+        let table = self.table.lock();
         for (endpoint, traffic) in table.traffic.iter().filter(|(_, traffic)| !traffic.open.is_empty()) {
             visit(*endpoint, &mut traffic.open.values());
         }
@@ -164,7 +161,7 @@ impl Clients {
     /// Records that trust in an endpoint was withdrawn. If there are too many such endpoints, those without connections are
     /// dropped.
     pub(super) fn distrust(&self, endpoint: Endpoint) {
-        let Table { distrusted, traffic, .. } = &mut *self.lock();
+        let Table { distrusted, traffic, .. } = &mut *self.table.lock();
         if distrusted.len() > policy::MAX_ENDPOINTS {
             distrusted.retain(|known| traffic.get(known).is_some_and(|traffic| !traffic.open.is_empty()));
         }
@@ -173,7 +170,7 @@ impl Clients {
 
     /// Whether trust in an endpoint was withdrawn. An endpoint that is routed again is trusted again.
     pub(super) fn is_distrusted(&self, endpoint: Endpoint, is_routed: bool) -> bool {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if is_routed {
             table.distrusted.remove(&endpoint);
         }
@@ -182,7 +179,7 @@ impl Clients {
 
     /// Drops the totals of the selected upstreams, unless they have established connections.
     pub(super) fn drop_idle_totals(&self, is_selected: impl Fn(Endpoint) -> bool) {
-        self.lock().traffic.retain(|endpoint, traffic| !is_selected(*endpoint) || !traffic.open.is_empty());
+        self.table.lock().traffic.retain(|endpoint, traffic| !is_selected(*endpoint) || !traffic.open.is_empty());
     }
 }
 
@@ -208,12 +205,12 @@ impl ConnectionPermit {
 
     /// Protects the client from eviction, because it has sent a complete ClientHello or was answered.
     pub(super) fn protect(&self) {
-        self.clients.lock().silent.remove(&self.id);
+        self.clients.table.lock().silent.remove(&self.id);
     }
 
     /// Lists the connection under its upstream until the guard is dropped.
     pub(super) fn forwarding(&self, endpoint: Endpoint, stats: Arc<ConnectionStats>) -> ForwardingGuard<'_> {
-        let mut table = self.clients.lock();
+        let mut table = self.clients.table.lock();
         let traffic = table.traffic.entry(endpoint).or_default();
         traffic.open.insert(self.id, stats);
         self.clients.update_connections(endpoint, traffic);
@@ -235,7 +232,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut table = self.clients.lock();
+        let mut table = self.clients.table.lock();
         table.silent.remove(&self.id);
         // The client that evicted this one took over its share of the limit.
         if !self.evicted.is_cancelled() {
@@ -254,7 +251,7 @@ pub(super) struct ForwardingGuard<'p> {
 
 impl Drop for ForwardingGuard<'_> {
     fn drop(&mut self) {
-        let mut table = self.permit.clients.lock();
+        let mut table = self.permit.clients.table.lock();
         let Some(traffic) = table.traffic.get_mut(&self.endpoint) else { return };
         if let Some(connection) = traffic.open.remove(&self.permit.id) {
             traffic.closed.to_upstream += connection.to_upstream();

@@ -12,12 +12,13 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::engine::Endpoint;
+use crate::mutex::Mutex;
 
 /// Maximum number of concurrent races with the same ClientHello.
 const MAX_RACES_PER_HELLO: usize = 64;
@@ -51,10 +52,6 @@ pub(super) struct LoopEntry {
 }
 
 impl LoopGuard {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, HelloRaces>> {
-        self.hellos.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Logs the first loop.
     pub(super) fn warn_once(&self) {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
@@ -68,7 +65,7 @@ impl LoopGuard {
     /// Enters a race with this ClientHello. The second value is true if an endpoint has it already.
     pub(super) fn enter(self: &Arc<LoopGuard>, hello: &[u8]) -> (LoopEntry, bool) {
         let key = self.hasher.hash_one(hello);
-        let mut hellos = self.lock();
+        let mut hellos = self.hellos.lock();
         let permits = || Arc::new(Semaphore::new(MAX_RACES_PER_HELLO));
         let races = hellos.entry(key).or_insert_with(|| HelloRaces { count: 0, permits: permits(), forwarded_to: Vec::new() });
         races.count += 1;
@@ -88,7 +85,7 @@ impl LoopEntry {
     /// Records that this race sends the ClientHello to an endpoint.
     pub(super) fn record_forwarded(&mut self, endpoint: Endpoint) {
         self.forwarded_to.push(endpoint);
-        if let Some(races) = self.guard.lock().get_mut(&self.key) {
+        if let Some(races) = self.guard.hellos.lock().get_mut(&self.key) {
             races.forwarded_to.push(endpoint);
         }
     }
@@ -101,7 +98,7 @@ impl LoopEntry {
         endpoint: impl Fn(&T) -> Endpoint,
         kind: impl Fn(&T) -> K,
     ) {
-        let hellos = self.guard.lock();
+        let hellos = self.guard.hellos.lock();
         let Some(races) = hellos.get(&self.key).filter(|races| races.forwarded_to.len() > self.forwarded_to.len()) else {
             return;
         };
@@ -115,7 +112,7 @@ impl LoopEntry {
 
 impl Drop for LoopEntry {
     fn drop(&mut self) {
-        let mut hellos = self.guard.lock();
+        let mut hellos = self.guard.hellos.lock();
         let Some(races) = hellos.get_mut(&self.key) else { return };
         races.count -= 1;
         for endpoint in &self.forwarded_to {

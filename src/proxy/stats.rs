@@ -1,7 +1,6 @@
 //! The proxy's counts since its start, for metrics and `/status`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -9,6 +8,7 @@ use tokio::time::Instant;
 use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, policy};
 use crate::metrics::{Kind, Metrics};
+use crate::mutex::Mutex;
 
 /// How a dial ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -178,22 +178,18 @@ pub(super) struct Stats {
 }
 
 impl Stats {
-    fn lock(&self) -> MutexGuard<'_, ProxyStats> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The counts without those of open connections and those that say "now".
     pub(super) fn snapshot(&self) -> ProxyStats {
-        self.lock().clone()
+        self.counts.lock().clone()
     }
 
     pub(super) fn count(&self, change: impl FnOnce(&mut ProxyStats)) {
-        change(&mut self.lock());
+        change(&mut self.counts.lock());
     }
 
     pub(super) fn count_rejection(&self, reason: RejectReason) {
-        let total = *self.lock().rejections.entry(reason).and_modify(|total| *total += 1).or_insert(1);
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let total = *self.counts.lock().rejections.entry(reason).and_modify(|total| *total += 1).or_insert(1);
+        let mut logged = self.logged.lock();
         // The end of the drain is part of every normal stop.
         if reason != RejectReason::Shutdown && logged.get(&reason).is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
             logged.insert(reason, Instant::now());
@@ -203,7 +199,7 @@ impl Stats {
 
     /// Changes the counts of one upstream. Returns true if there are counts of too many upstreams.
     pub(super) fn count_upstream(&self, endpoint: Endpoint, change: impl FnOnce(&mut UpstreamCounts)) -> bool {
-        let mut counts = self.lock();
+        let mut counts = self.counts.lock();
         change(counts.upstreams.entry(endpoint).or_default());
         counts.upstreams.len() > MAX_UPSTREAMS
     }

@@ -8,11 +8,12 @@
 //! does not release the others again: they have had their turn.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::{oneshot, watch};
 
 use crate::engine::policy::{MAX_WAITING_CLIENTS, RELEASE_BATCH, RELEASE_BATCH_INTERVAL};
+use crate::mutex::Mutex;
 
 /// The queue.
 #[derive(Debug)]
@@ -45,10 +46,6 @@ impl WaitQueue {
         Arc::new(WaitQueue { state: Mutex::default(), len: watch::Sender::new(0) })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The number of clients that wait now.
     pub(super) fn watch_len(&self) -> watch::Receiver<u32> {
         self.len.subscribe()
@@ -56,12 +53,12 @@ impl WaitQueue {
 
     /// The number of releases so far.
     pub(super) fn releases(&self) -> u64 {
-        self.lock().releases
+        self.state.lock().releases
     }
 
     /// Reserves a slot; [`None`] if [`MAX_WAITING_CLIENTS`] are in use.
     pub(super) fn reserve(self: &Arc<WaitQueue>) -> Option<QueueSlot> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.slots < MAX_WAITING_CLIENTS).then(|| {
             state.slots += 1;
             QueueSlot(self.clone())
@@ -70,7 +67,7 @@ impl WaitQueue {
 
     /// Releases the clients that wait now.
     pub(super) fn release(self: &Arc<WaitQueue>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.releases += 1;
         let mut waiting = std::mem::take(&mut state.waiting);
         state.released.append(&mut waiting);
@@ -94,7 +91,7 @@ impl WaitQueue {
 
     /// Returns false if there was no client to release.
     fn send_batch(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.is_releasing = !state.released.is_empty();
         for _ in 0..RELEASE_BATCH {
             let Some((_, client)) = state.released.pop_first() else { break };
@@ -117,7 +114,7 @@ impl QueueSlot {
         let queue = &self.0;
         let (sender, released) = oneshot::channel();
         let entry = {
-            let mut state = queue.lock();
+            let mut state = queue.state.lock();
             let id = state.next_id;
             state.next_id += 1;
             if state.releases == releases {
@@ -136,7 +133,7 @@ impl QueueSlot {
 
 impl Drop for QueueSlot {
     fn drop(&mut self) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         state.slots = state.slots.saturating_sub(1);
     }
 }
@@ -149,7 +146,7 @@ struct QueueEntry<'q> {
 
 impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
-        let mut state = self.queue.lock();
+        let mut state = self.queue.state.lock();
         if state.waiting.remove(&self.id).or_else(|| state.released.remove(&self.id)).is_some() {
             self.queue.update_len(&state);
         }

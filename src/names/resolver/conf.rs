@@ -5,13 +5,13 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use hickory_proto::rr::Name;
 use tokio::time::Instant;
 
 use super::error::{InvalidName, QueryError};
+use crate::mutex::Mutex;
 use crate::world::Family;
 
 /// glibc uses three. More cost nothing while the first ones answer.
@@ -55,12 +55,12 @@ impl Server {
     /// Records whether the server has answered a question of this family. Some firewalls drop only questions for IPv6 addresses.
     pub(super) fn record_response(&self, family: Family, has_answered: bool) {
         let until = (!has_answered).then(|| Instant::now() + UNRESPONSIVE_PERIOD);
-        self.unresponsive_until.lock().unwrap_or_else(PoisonError::into_inner)[family as usize] = until;
+        self.unresponsive_until.lock()[family as usize] = until;
     }
 
     /// Whether the server has lately failed to answer a question of this family.
     pub(super) fn is_unresponsive(&self, family: Family) -> bool {
-        let until = self.unresponsive_until.lock().unwrap_or_else(PoisonError::into_inner)[family as usize];
+        let until = self.unresponsive_until.lock()[family as usize];
         until.is_some_and(|until| until > Instant::now())
     }
 

@@ -7,12 +7,13 @@ use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 
 use super::conf::Conf;
+use crate::mutex::Mutex;
 use crate::world::real::open_regular;
 
 /// How long a look-up waits for a file.
@@ -90,12 +91,8 @@ impl<T: Send + 'static> CachedFile<T> {
     }
 
     fn cached<R>(&self, get: impl FnOnce(&T) -> R) -> R {
-        get(&lock(&self.cached))
+        get(&self.cached.lock())
     }
-}
-
-fn lock<T>(cached: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    cached.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// /etc/hosts.
@@ -129,17 +126,17 @@ fn cache_name(name: &str, path: &Path, cached: &Mutex<Addresses>) -> io::Result<
         Ok(opened) => opened,
         Err(error) => {
             if error.kind() == io::ErrorKind::NotFound {
-                *lock(cached) = Addresses::default();
+                *cached.lock() = Addresses::default();
             }
             return Err(error);
         }
     };
     let is_cached = |cached: &Addresses| cached.version == Some(version) && cached.by_name.contains_key(name);
-    if is_cached(&lock(cached)) {
+    if is_cached(&cached.lock()) {
         return Ok(());
     }
     let addresses = find_addresses(name.as_bytes(), BufReader::new(file))?;
-    let mut cached = lock(cached);
+    let mut cached = cached.lock();
     if cached.version != Some(version) || cached.by_name.len() >= MAX_CACHED_NAMES {
         *cached = Addresses { version: Some(version), by_name: BTreeMap::new() };
     }
@@ -195,15 +192,15 @@ fn read_conf(path: &Path, port: u16, cached: &Mutex<Option<(FileVersion, Arc<Con
     let opened = open_regular(path).and_then(|file| Ok((FileVersion::from(&file.metadata()?), file)));
     let (version, file) = opened.inspect_err(|error| {
         if error.kind() == io::ErrorKind::NotFound {
-            *lock(cached) = None;
+            *cached.lock() = None;
         }
     })?;
-    if lock(cached).as_ref().is_some_and(|(last, _)| *last == version) {
+    if cached.lock().as_ref().is_some_and(|(last, _)| *last == version) {
         return Ok(());
     }
     let mut text = Vec::new();
     file.take(MAX_RESOLV_CONF_BYTES).read_to_end(&mut text)?;
-    *lock(cached) = Some((version, Arc::new(Conf::parse(&text, own_domain().as_deref(), port))));
+    *cached.lock() = Some((version, Arc::new(Conf::parse(&text, own_domain().as_deref(), port))));
     Ok(())
 }
 
@@ -243,7 +240,7 @@ mod tests {
         let started = tokio::time::Instant::now();
         file.refresh(move |_, cached| {
             let _ = hangs.recv();
-            *lock(cached) = 2;
+            *cached.lock() = 2;
             Ok(())
         })
         .await;
@@ -252,7 +249,7 @@ mod tests {
         assert!(started.elapsed() < 3 * READ_TIMEOUT);
         drop(release);
         file.refresh(|_, cached| {
-            *lock(cached) += 10;
+            *cached.lock() += 10;
             Ok(())
         })
         .await;

@@ -1,7 +1,7 @@
 //! The statistics of one established connection, and the requests to whatever forwards it.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use crate::engine::Moment;
 use crate::engine::event::ResetReason;
 use crate::engine::liveness::AckHistory;
+use crate::mutex::Mutex;
 use crate::world::{Clock, Stream};
 
 /// Shared between [`forward`](super::forward), which updates the counts and handles the requests, and the proxy, which
@@ -106,7 +107,7 @@ impl ConnectionStats {
 
     /// The upstream's acks as of the last check; [`None`] before the first.
     pub fn acks(&self) -> Option<AckHistory> {
-        *self.acks.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.acks.lock()
     }
 
     /// Requests a reset of both ends. [`None`] means that the upstream is not the reason. Only the first
@@ -138,7 +139,7 @@ impl ConnectionStats {
         if self.is_ack_check_requested.swap(false, Ordering::Relaxed)
             && let Some(state) = upstream.ack_state()
         {
-            let mut acks = self.acks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut acks = self.acks.lock();
             *acks = Some(AckHistory::observe(*acks, self.clock.now(), state));
         }
     }

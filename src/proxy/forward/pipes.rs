@@ -4,13 +4,14 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
+
+use crate::mutex::Mutex;
 
 /// The size that the kernel is asked for. It grants 64 MiB to each user by default (`fs.pipe-user-pages-soft`).
 const PIPE_SIZE: usize = 256 * 1024;
@@ -65,14 +66,14 @@ impl PipePool {
 
     /// Sets the maximum number of pipes. Each takes two file descriptors.
     pub fn set_limit(&self, pipes: u64) {
-        let mut pool = self.lock();
+        let mut pool = self.0.lock();
         pool.stats.limit = pipes;
         pool.idle.clear();
     }
 
     /// The counts up to now.
     pub fn stats(&self) -> PipeStats {
-        self.lock().stats
+        self.0.lock().stats
     }
 
     /// Waits for bytes from `source`, and returns them in a pipe. [`None`] if there is no pipe, or `splice` moved nothing: a read
@@ -84,7 +85,7 @@ impl PipePool {
             match source.try_io(Interest::READABLE, || move_bytes(source, &pipe.descriptors()?.writer, MAX_PIPE_BYTES)) {
                 Ok(count) => {
                     pipe.len = count;
-                    self.lock().stats.spliced_bytes += count as u64;
+                    self.0.lock().stats.spliced_bytes += count as u64;
                     return Poll::Ready(Ok((count > 0).then_some(pipe)));
                 }
                 Err(error) => match Errno::from_io_error(&error) {
@@ -101,7 +102,7 @@ impl PipePool {
     }
 
     fn take(&'static self) -> Option<Pipe> {
-        let mut pool = self.lock();
+        let mut pool = self.0.lock();
         if pool.stats.in_use >= pool.stats.limit {
             return None;
         }
@@ -113,10 +114,6 @@ impl PipePool {
         })?;
         pool.stats.in_use += 1;
         Some(Pipe { pool: self, descriptors: Some(descriptors), len: 0 })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Pool> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -147,7 +144,7 @@ impl Pipe {
 
 impl Drop for Pipe {
     fn drop(&mut self) {
-        let mut pool = self.pool.lock();
+        let mut pool = self.pool.0.lock();
         pool.stats.in_use -= 1;
         // Bytes that are left must never reach another connection.
         if self.is_empty() && pool.idle.len() < MAX_IDLE {

@@ -13,7 +13,6 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::os::fd::AsRawFd as _;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use nix::sys::socket::sockopt::{Ipv4PacketInfo, Ipv6RecvPacketInfo, RxqOvfl};
@@ -23,6 +22,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 use super::net::allow_nonlocal;
+use crate::mutex::Mutex;
 use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
 /// Room for the Reports of 5,000 workers that start at once. The kernel's default of 208 KiB holds about 100 full datagrams.
@@ -222,7 +222,7 @@ impl DatagramSocket for RealDatagramSocket {
     }
 
     fn reserve_buffers(&self, senders: &BTreeSet<SocketAddr>) -> io::Result<()> {
-        let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reserved = self.reserved.lock();
         reserved.retain(|sender, _| senders.contains(sender));
         let mut result = Ok(());
         for sender in senders {
@@ -235,7 +235,7 @@ impl DatagramSocket for RealDatagramSocket {
 
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>> {
         Box::pin(poll_fn(move |cx| {
-            let reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+            let reserved = self.reserved.lock();
             let count = reserved.len() + 1;
             let first = self.turn.fetch_add(1, Ordering::Relaxed) % count;
             let sockets = reserved.values().chain([self]).cycle().skip(first).take(count);

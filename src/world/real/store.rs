@@ -11,7 +11,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::fs::OFlags;
@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::links;
+use crate::mutex::Mutex;
 use crate::world::{Access, BoxFuture, Store};
 
 /// Permission bits, including set-id and sticky bits.
@@ -98,7 +99,7 @@ async fn run_blocking<T: Send + 'static>(path: &Path, work: impl FnOnce() -> io:
 /// The permits of a path. Those of paths without calls are dropped.
 fn permits(path: &Path) -> Arc<Semaphore> {
     static PATHS: Mutex<BTreeMap<PathBuf, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
-    let mut paths = PATHS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut paths = PATHS.lock();
     paths.retain(|_, permits| Arc::strong_count(permits) > 1);
     Arc::clone(paths.entry(path.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(MAX_CALLS_PER_PATH))))
 }
