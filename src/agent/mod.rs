@@ -275,7 +275,7 @@ impl Drop for Agent {
 
 fn addresses(sockets: &Sockets, listeners: &[BoundListener]) -> std::io::Result<Addresses> {
     Ok(Addresses {
-        proxy: listeners.iter().map(BoundListener::addr).collect(),
+        proxy: listeners.iter().map(|listener| listener.addr).collect(),
         admin: sockets.admin.local_addr()?,
         gossip: sockets.gossip.as_ref().map(|(socket, _)| socket.local_addr()).transpose()?,
     })

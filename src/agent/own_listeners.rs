@@ -1,15 +1,16 @@
 //! Which endpoints lead to this agent's own listeners. The proxy must not use them: its connections would come back to itself.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use crate::engine::Endpoint;
+use crate::world::address::dialable;
 use crate::world::{Datagram, Listener};
 
 /// The address at which one of this agent's listeners is bound.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BoundListener {
-    addr: SocketAddr,
+    pub(super) addr: SocketAddr,
     dual_stack: bool,
 }
 
@@ -20,10 +21,6 @@ impl BoundListener {
         Ok(BoundListener { addr, dual_stack: listener.is_dual_stack() })
     }
 
-    pub(super) fn addr(&self) -> SocketAddr {
-        self.addr
-    }
-
     fn is_wildcard(&self) -> bool {
         self.addr.ip().is_unspecified()
     }
@@ -31,16 +28,9 @@ impl BoundListener {
     /// Whether a dial to `to` arrives here. A wildcard listener accepts at every address of this machine. An address belongs to
     /// the machine if the machine would use it as the source address for packets to that very address.
     fn accepts(&self, to: SocketAddr, datagram: &dyn Datagram) -> bool {
-        // The kernel connects a dial to the unspecified address to the loopback interface.
-        let ip = match to.ip().to_canonical() {
-            IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-            IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-            ip => ip,
-        };
-        let of_this_machine = || {
-            let to = SocketAddr::new(ip, to.port());
-            ip.is_loopback() || datagram.source_address_for(to).is_ok_and(|source| source.to_canonical() == ip)
-        };
+        let (to, ip) = (dialable(to), dialable(to).ip());
+        let of_this_machine =
+            || ip.is_loopback() || datagram.source_address_for(to).is_ok_and(|source| source.to_canonical() == ip);
         let family = self.dual_stack || self.addr.is_ipv4() == ip.is_ipv4();
         self.addr.port() == to.port() && (self.addr.ip() == ip || (self.is_wildcard() && family && of_this_machine()))
     }
@@ -87,6 +77,7 @@ impl OwnListeners {
 #[cfg(test)]
 mod tests {
     use std::io;
+    use std::net::IpAddr;
     use std::sync::Mutex;
 
     use super::*;

@@ -96,7 +96,7 @@ pub async fn run(
         wall,
         clock,
     };
-    let (sockets, gossip) = bind(&config, &world, keyring, &mut inherited).await?;
+    let (sockets, gossip) = bind(&config, keyring, &mut inherited)?;
     for socket in inherited.take_rest() {
         warn!(%socket, "closed an inherited socket: no setting names it. Set its FileDescriptorName=, or configure its address");
     }
@@ -362,20 +362,16 @@ impl Process<'_> {
 }
 
 /// Binds all sockets. The socket of gossip is returned separately if gossip has to wait for its keys or for this node's name.
-async fn bind(
+fn bind(
     config: &Config,
-    world: &World,
     keyring: Option<Keyring>,
     inherited: &mut Inherited,
 ) -> Result<(Sockets, Option<Box<dyn DatagramSocket>>), SocketError> {
-    let mut gossip = match &config.gossip {
-        Some(gossip) => Some(sockets::gossip(world, gossip.listen, inherited).await?),
-        None => None,
-    };
+    let mut gossip = config.gossip.as_ref().map(|gossip| sockets::gossip(gossip.listen, inherited)).transpose()?;
     let keyring = keyring.filter(|_| !config.is_unnamed());
     let sockets = Sockets {
-        proxy: sockets::proxy(world, config, inherited).await?,
-        admin: sockets::admin(world, config, inherited).await?,
+        proxy: sockets::proxy(config, inherited)?,
+        admin: sockets::admin(config.admin.addr, inherited)?,
         gossip: gossip.take_if(|_| keyring.is_some()).zip(keyring),
     };
     Ok((sockets, gossip))

@@ -134,10 +134,6 @@ impl Store for RetryingStore {
         })
     }
 
-    fn mode<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        self.store.mode(path)
-    }
-
     fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
         self.store.access(path)
     }
@@ -200,10 +196,6 @@ mod tests {
                 self.files.lock().expect("whole").insert(path.to_owned(), bytes.to_owned());
                 Ok(())
             })
-        }
-
-        fn mode<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-            Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
         }
     }
 

@@ -3,21 +3,22 @@
 //! Inherited sockets are matched by name, else by address. A configured address that this machine does not have yet is bound
 //! all the same, and served once the machine has it. A default address whose family this machine lacks is skipped.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
 use crate::config::{Config, Listen};
 use crate::service::Inherited;
+use crate::world::address::covers;
 use crate::world::real::socket_table::{Protocol, listeners};
 use crate::world::real::{RealDatagramSocket, RealListener};
-use crate::world::{DatagramSocket, Listener, World};
+use crate::world::{DatagramSocket, Listener};
 
 /// A socket cannot be bound.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {addr}: {reason}; {}set another address with {setting}", self.holder())]
 pub struct SocketError {
     addr: SocketAddr,
-    reason: std::io::Error,
+    reason: io::Error,
     setting: &'static str,
 }
 
@@ -43,111 +44,75 @@ const ADMIN: &str = "--admin (PRISMESH_ADMIN, `admin:`)";
 const GOSSIP: &str = "--gossip-listen (PRISMESH_GOSSIP_LISTEN, `gossip-listen:`)";
 
 /// The proxy's listeners. Inherited sockets replace all configured addresses.
-pub(super) async fn proxy(
-    world: &World,
-    config: &Config,
-    inherited: &mut Inherited,
-) -> Result<Vec<Box<dyn Listener>>, SocketError> {
+pub(super) fn proxy(config: &Config, inherited: &mut Inherited) -> Result<Vec<Box<dyn Listener>>, SocketError> {
     let configured: Vec<SocketAddr> = config.listen.iter().map(|listen| listen.addr).collect();
     let sockets = inherited.take_tcp("proxy", &configured);
     if !sockets.is_empty() {
         let bound: Vec<SocketAddr> = sockets.iter().filter_map(|listener| listener.local_addr().ok()).collect();
-        let is_served = |addr: SocketAddr| bound.iter().any(|bound| accepts(*bound, addr));
+        let is_served = |addr: SocketAddr| bound.iter().any(|bound| covers(*bound, addr));
         for listen in config.listen.iter().filter(|listen| listen.is_explicit && !is_served(listen.addr)) {
             tracing::warn!(addr = %listen.addr, "the listen address is not used: inherited sockets replace it");
         }
-        return sockets.into_iter().map(|listener| adopt(listener, configured[0], PROXY)).collect();
+        return sockets.into_iter().map(|socket| listener(RealListener::from_std(socket), configured[0], PROXY)).collect();
     }
     let mut listeners = Vec::new();
-    for listen in &config.listen {
-        listeners.extend(bind(world, *listen, PROXY).await?);
-    }
-    match (listeners.is_empty(), config.listen.first()) {
-        // All were skipped. Binding the first one as if it were configured fails with the reason.
-        (true, Some(listen)) => {
-            bind(world, Listen { is_explicit: true, ..*listen }, PROXY).await.map(|one| one.into_iter().collect())
+    for &Listen { addr, is_explicit } in &config.listen {
+        let bound =
+            if is_explicit { bind_even_if_missing(addr, PROXY, RealListener::bind_with) } else { RealListener::bind(addr) };
+        match bound {
+            Err(reason) if !is_explicit && lacks_family(&reason) => {
+                tracing::info!(%addr, %reason, "default listen address skipped: this machine lacks its family");
+            }
+            bound => listeners.push(listener(bound, addr, PROXY)?),
         }
-        _ => Ok(listeners),
     }
-}
-
-/// Whether a socket that is bound to `bound` accepts connections to `addr`.
-fn accepts(bound: SocketAddr, addr: SocketAddr) -> bool {
-    let (bound_ip, ip) = (bound.ip().to_canonical(), addr.ip().to_canonical());
-    let wildcard = bound_ip.is_unspecified() && (bound_ip.is_ipv6() || ip.is_ipv4());
-    bound.port() == addr.port() && (bound_ip == ip || wildcard)
-}
-
-/// The listener of the admin port.
-pub(super) async fn admin(world: &World, config: &Config, inherited: &mut Inherited) -> Result<Box<dyn Listener>, SocketError> {
-    let addr = config.admin.addr;
-    if let Some(listener) = inherited.take_tcp("admin", &[addr]).into_iter().next() {
-        return adopt(listener, addr, ADMIN);
+    if listeners.is_empty() {
+        // All default addresses were skipped, so the first one is treated as if it were configured.
+        listeners.push(listener(bind_even_if_missing(configured[0], PROXY, RealListener::bind_with), configured[0], PROXY)?);
     }
-    listen(world, addr, ADMIN).await
+    Ok(listeners)
 }
 
-/// Listens, also at an address that this machine does not have yet.
-async fn listen(world: &World, addr: SocketAddr, setting: &'static str) -> Result<Box<dyn Listener>, SocketError> {
-    let listener = match world.net.listen(addr).await {
-        Err(reason) if reason.kind() == ErrorKind::AddrNotAvailable => {
-            warn_of_missing_address(addr, setting);
-            world.net.listen_nonlocal(addr).await
-        }
-        listener => listener,
+pub(super) fn admin(addr: SocketAddr, inherited: &mut Inherited) -> Result<Box<dyn Listener>, SocketError> {
+    let bound = match inherited.take_tcp("admin", &[addr]).into_iter().next() {
+        Some(socket) => RealListener::from_std(socket),
+        None => bind_even_if_missing(addr, ADMIN, RealListener::bind_with),
     };
-    listener.map_err(|reason| SocketError { addr, reason, setting })
+    listener(bound, addr, ADMIN)
 }
 
-fn warn_of_missing_address(addr: SocketAddr, setting: &str) {
-    tracing::warn!(%addr, setting, "this machine does not have this address: it is served once it does");
-}
-
-/// The socket of gossip. The default address falls back to IPv4 on a machine without IPv6.
-pub(super) async fn gossip(
-    world: &World,
-    listen: Listen,
-    inherited: &mut Inherited,
-) -> Result<Box<dyn DatagramSocket>, SocketError> {
-    let error = |addr| move |reason| SocketError { addr, reason, setting: GOSSIP };
-    if let Some(socket) = inherited.take_udp("gossip", &[listen.addr]).into_iter().next() {
-        return Ok(Box::new(RealDatagramSocket::from_std(socket).map_err(error(listen.addr))?));
+/// The default address falls back to IPv4 on a machine without IPv6.
+pub(super) fn gossip(listen: Listen, inherited: &mut Inherited) -> Result<Box<dyn DatagramSocket>, SocketError> {
+    let mut addr = listen.addr;
+    let mut bound = match inherited.take_udp("gossip", &[addr]).into_iter().next() {
+        Some(socket) => RealDatagramSocket::from_std(socket),
+        None if listen.is_explicit => bind_even_if_missing(addr, GOSSIP, RealDatagramSocket::bind_with),
+        None => RealDatagramSocket::bind(addr),
+    };
+    if !listen.is_explicit && bound.as_ref().is_err_and(lacks_family) {
+        addr = SocketAddr::from(([0, 0, 0, 0], addr.port()));
+        tracing::info!(%addr, "this machine has no IPv6: gossip uses IPv4 only");
+        bound = RealDatagramSocket::bind(addr);
     }
-    match world.datagram.bind(listen.addr).await {
-        Err(reason) if !listen.is_explicit && lacks_family(&reason) => {
-            let addr = SocketAddr::from(([0, 0, 0, 0], listen.addr.port()));
-            tracing::info!(%addr, "this machine has no IPv6: gossip uses IPv4 only");
-            world.datagram.bind(addr).await.map_err(error(addr))
-        }
+    Ok(Box::new(bound.map_err(|reason| SocketError { addr, reason, setting: GOSSIP })?))
+}
+
+/// Binds an address, also one that this machine does not have yet. The second argument of `bind` allows such an address.
+fn bind_even_if_missing<S>(addr: SocketAddr, setting: &str, bind: fn(SocketAddr, bool) -> io::Result<S>) -> io::Result<S> {
+    match bind(addr, false) {
         Err(reason) if reason.kind() == ErrorKind::AddrNotAvailable => {
-            warn_of_missing_address(listen.addr, GOSSIP);
-            world.datagram.bind_nonlocal(listen.addr).await.map_err(error(listen.addr))
+            tracing::warn!(%addr, setting, "this machine does not have this address: it is served once it does");
+            bind(addr, true)
         }
-        bound => bound.map_err(error(listen.addr)),
+        bound => bound,
     }
 }
 
-/// Binds a listener; [`None`] for a default address whose family this machine lacks.
-async fn bind(world: &World, listen: Listen, setting: &'static str) -> Result<Option<Box<dyn Listener>>, SocketError> {
-    if listen.is_explicit {
-        return self::listen(world, listen.addr, setting).await.map(Some);
-    }
-    match world.net.listen(listen.addr).await {
-        Ok(listener) => Ok(Some(listener)),
-        Err(reason) if lacks_family(&reason) => {
-            tracing::info!(addr = %listen.addr, %reason, "default listen address skipped: this machine lacks its family");
-            Ok(None)
-        }
-        Err(reason) => Err(SocketError { addr: listen.addr, reason, setting }),
-    }
-}
-
-fn adopt(listener: std::net::TcpListener, addr: SocketAddr, setting: &'static str) -> Result<Box<dyn Listener>, SocketError> {
-    let listener = RealListener::from_std(listener).map_err(|reason| SocketError { addr, reason, setting })?;
-    Ok(Box::new(listener))
+fn listener(bound: io::Result<RealListener>, addr: SocketAddr, setting: &'static str) -> Result<Box<dyn Listener>, SocketError> {
+    Ok(Box::new(bound.map_err(|reason| SocketError { addr, reason, setting })?))
 }
 
 /// Whether the error means that this machine has no address of the family.
-fn lacks_family(error: &std::io::Error) -> bool {
+fn lacks_family(error: &io::Error) -> bool {
     error.kind() == ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
 }

@@ -1,6 +1,6 @@
 //! Client of a running agent's admin port.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Once;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use tokio::net::TcpStream;
 use super::output::{Failure, print_error, printable};
 use crate::admin::Status;
 use crate::config::{Config, Layer, Origin, Setting, Sources};
+use crate::world::address::dialable;
 use crate::world::real;
 
 /// An agent on this machine answers within milliseconds.
@@ -105,9 +106,9 @@ impl AdminClient {
         static WARNING: Once = Once::new();
         let error = match Config::admin_of(&self.0, &real::Files).await {
             Err(error) if self.0.file.as_ref().is_some_and(|file| file.exists()) => error,
-            admin => return send_to(reachable(admin?), request, failed).await,
+            admin => return send_to(dialable(admin?), request, failed).await,
         };
-        let admin = reachable(Config::admin_of(&Sources { file: None, ..self.0.clone() }, &real::Files).await?);
+        let admin = dialable(Config::admin_of(&Sources { file: None, ..self.0.clone() }, &real::Files).await?);
         // Silence at a guessed address does not show that no agent runs.
         let Ok(answer) = send_to(admin, request, failed).await else { return Err(error.into()) };
         WARNING.call_once(|| print_error(&printable(&format!("warning: using the agent at {admin}, in spite of {error}"))));
@@ -126,16 +127,6 @@ async fn send_to(admin: SocketAddr, request: Request<Full<Bytes>>, failed: &str)
         return Err(anyhow!("the agent at {admin} {failed} ({code}): {reason}").into());
     }
     Ok((admin, body))
-}
-
-/// Where a listener is reached from this machine.
-pub(super) fn reachable(listen: SocketAddr) -> SocketAddr {
-    let ip = match listen.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        ip => ip,
-    };
-    SocketAddr::new(ip, listen.port())
 }
 
 async fn exchange(admin: SocketAddr, mut request: Request<Full<Bytes>>) -> anyhow::Result<(StatusCode, Bytes)> {

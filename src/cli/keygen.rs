@@ -46,7 +46,7 @@ fn create(path: &Path, text: &str) -> anyhow::Result<()> {
         std::fs::create_dir_all(directory).with_context(|| format!("cannot create the directory {}", directory.display()))?;
     }
     runtime()?.block_on(async {
-        match real::Files.mode(path).await {
+        match real::Files.access(path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error).with_context(|| format!("cannot access {}", path.display())),
             Ok(_) => {

@@ -64,10 +64,6 @@ impl Store for Snapshot {
         self.store.write(path, bytes)
     }
 
-    fn mode<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        self.store.mode(path)
-    }
-
     fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
         self.store.access(path)
     }

@@ -8,6 +8,7 @@ use super::layer::Layer;
 use super::setting::Setting;
 use super::{Config, ConfiguredEndpoint, GossipConfig, Host, Listen, ProbeCredentials, parse};
 use crate::engine::policy;
+use crate::world::address::covers;
 
 /// Parses the merged settings. `file` is stored as it is.
 pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, ConfigError> {
@@ -208,19 +209,13 @@ fn local_apiserver(given: &Layer, listen: &[Listen], apiservers: &[SocketAddr]) 
 
 /// A proxy that dials itself would forward its own connections in a circle until it runs out of descriptors.
 fn check_not_own_listener(listen: &[Listen], addr: SocketAddr) -> Result<(), InvalidValue> {
-    if !listen.iter().any(|listen| leads_to(addr, listen.addr)) {
+    // Of the addresses that a wildcard listener serves, only loopback is known to belong to this machine.
+    let leads_to = |listen: &Listen| covers(listen.addr, addr) && (listen.addr.ip() == addr.ip() || addr.ip().is_loopback());
+    if !listen.iter().any(leads_to) {
         return Ok(());
     }
     let fix = "write the apiserver's own address and port, not those where prismesh listens";
     Err(InvalidValue::new(format!("{addr} is our own proxy listener"), fix))
-}
-
-/// Whether a connection from this machine to `addr` arrives at a listener that is bound to `listen`, as far as the
-/// addresses alone tell.
-fn leads_to(addr: SocketAddr, listen: SocketAddr) -> bool {
-    let (to, bound) = (addr.ip().to_canonical(), listen.ip().to_canonical());
-    let is_wildcard = bound.is_unspecified() && (bound.is_ipv6() || to.is_ipv4());
-    listen.port() != 0 && listen.port() == addr.port() && (bound == to || (is_wildcard && to.is_loopback()))
 }
 
 fn probe_credentials(given: &Layer) -> Result<Option<ProbeCredentials>, ConfigError> {

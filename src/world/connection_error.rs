@@ -69,26 +69,7 @@ fn of_kind(error: &io::Error) -> ConnectionError {
 
 /// For example `EPERM: Operation not permitted (os error 1)`.
 fn described(errno: Errno, error: &io::Error) -> String {
-    const NAMES: [(Errno, &str); 14] = [
-        (Errno::PERM, "EPERM"),
-        (Errno::ACCESS, "EACCES"),
-        (Errno::NETUNREACH, "ENETUNREACH"),
-        (Errno::HOSTUNREACH, "EHOSTUNREACH"),
-        (Errno::HOSTDOWN, "EHOSTDOWN"),
-        (Errno::NETDOWN, "ENETDOWN"),
-        (Errno::INVAL, "EINVAL"),
-        (Errno::AFNOSUPPORT, "EAFNOSUPPORT"),
-        (Errno::MFILE, "EMFILE"),
-        (Errno::NFILE, "ENFILE"),
-        (Errno::ADDRNOTAVAIL, "EADDRNOTAVAIL"),
-        (Errno::ADDRINUSE, "EADDRINUSE"),
-        (Errno::NOBUFS, "ENOBUFS"),
-        (Errno::NOMEM, "ENOMEM"),
-    ];
-    match NAMES.iter().find(|(named, _)| *named == errno) {
-        Some((_, name)) => format!("{name}: {error}"),
-        None => error.to_string(),
-    }
+    format!("{:?}: {error}", nix::errno::Errno::from_raw(errno.raw_os_error()))
 }
 
 #[cfg(test)]

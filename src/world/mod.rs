@@ -32,6 +32,7 @@ use crate::engine::event::{ProbeRequest, ProbeResult};
 use crate::engine::liveness::AckState;
 use crate::engine::{Endpoint, Moment};
 
+pub(crate) mod address;
 pub mod connection_error;
 pub mod real;
 #[cfg(test)]
@@ -93,11 +94,6 @@ pub trait Datagram: Send + Sync {
     /// as IPv4 addresses.
     fn bind(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>>;
 
-    /// Binds a socket to an address that this machine may not have yet.
-    fn bind_nonlocal(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
-        self.bind(addr)
-    }
-
     /// The source address that this machine would use for datagrams to `to`. Sends nothing.
     ///
     /// # Errors
@@ -158,11 +154,6 @@ impl Received {
 pub trait Net: Send + Sync {
     /// Listens for connections. Port 0 selects a free port.
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
-
-    /// Listens at an address that this machine may not have yet.
-    fn listen_nonlocal(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        self.listen(addr)
-    }
 
     /// Dials. The caller limits the time; the kernel's own limit is about two minutes. The stream has `TCP_NODELAY` and the
     /// keepalive of upstream connections.
@@ -305,12 +296,10 @@ pub trait Store: Send + Sync {
     /// Creates missing parent directories with mode 0700.
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
 
-    /// The permission bits of a file. Symbolic links are followed.
-    fn mode<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<u32>>;
-
-    /// Who may access a file or directory.
+    /// Who may access a file or directory. In a store without users, each file that can be read is private to this process.
     fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
-        Box::pin(async move { Ok(Access { owner: self.user(), mode: self.mode(path).await?, link_owners: BTreeSet::new() }) })
+        let private = Access { owner: self.user(), mode: 0o600, link_owners: BTreeSet::new() };
+        Box::pin(async move { self.read(path, usize::MAX).await.map(|_| private) })
     }
 
     /// The user id of this process. A store without users returns an ordinary one that owns all files.

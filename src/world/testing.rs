@@ -66,10 +66,6 @@ impl Store for Unused {
     fn write<'a>(&'a self, _: &'a Path, _: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         refused()
     }
-
-    fn mode<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        Box::pin(async move { Err(io::ErrorKind::Unsupported.into()) })
-    }
 }
 
 impl WallClock for Unused {
@@ -144,10 +140,6 @@ impl Store for Disk {
             self.files.lock().unwrap().insert(path.to_owned(), bytes.to_vec());
         }
         Box::pin(std::future::ready(if full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }))
-    }
-
-    fn mode<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        Box::pin(async move { Ok(0o600) })
     }
 }
 

@@ -123,8 +123,4 @@ impl Store for Unused {
     fn write<'a>(&'a self, _: &'a Path, _: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async { Ok(()) })
     }
-
-    fn mode<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        Box::pin(async { Err(io::ErrorKind::NotFound.into()) })
-    }
 }

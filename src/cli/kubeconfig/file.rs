@@ -12,11 +12,11 @@ use hyper::StatusCode;
 
 use super::document::{Document, Target};
 use crate::admin::Status;
-use crate::cli::admin::reachable;
 use crate::cli::resolve::resolve;
 use crate::config::{Host, MAX_FILE_BYTES};
 use crate::engine::Source;
 use crate::probe::Trust;
+use crate::world::address::dialable;
 use crate::world::{Store as _, real};
 
 /// kubelet's file in a kubeadm cluster.
@@ -84,7 +84,7 @@ impl KubeconfigFile {
 
     /// Whether its server is one of these listeners of the agent.
     pub(in crate::cli) async fn points_at(&self, listeners: &[SocketAddr]) -> bool {
-        self.servers().await.iter().any(|server| listeners.iter().any(|listener| reachable(*listener) == *server))
+        self.servers().await.iter().any(|server| listeners.iter().any(|listener| dialable(*listener) == *server))
     }
 
     /// Checks that a client with this file's CA and certificate gets an answer from `target`. With the status of an agent, also

@@ -9,12 +9,13 @@ use serde_json::json;
 
 use self::document::{Document, Target};
 use self::file::{KUBE_PROXY_KEY, KUBELET, KubeconfigFile, backup_of};
-use super::admin::{AdminClient, AgentOptions, reachable, runtime};
+use super::admin::{AdminClient, AgentOptions, runtime};
 use super::output::{Failure, print, print_error, printable};
 use super::table::{NONE, optional, table};
 use crate::admin::Status;
 use crate::config::Setting;
 use crate::engine::event::Role;
+use crate::world::address::dialable;
 use crate::world::real;
 
 mod document;
@@ -142,7 +143,7 @@ async fn listeners(agent: &AdminClient) -> Vec<SocketAddr> {
 
 /// The values with which a client uses this agent.
 fn target_of(agent: &Status) -> Result<Target> {
-    let listeners = agent.listen.iter().copied().map(reachable);
+    let listeners = agent.listen.iter().copied().map(dialable);
     let listener =
         listeners.min_by_key(|addr| (!addr.ip().is_loopback(), addr.is_ipv6())).context("the agent does not listen")?;
     ensure!(agent.can_serve(), "the agent reaches no apiserver; see `prismesh status`");

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::reload::needs_restart;
 use super::*;
-use crate::world::BoxFuture;
+use crate::world::{Access, BoxFuture};
 
 /// Files in memory: content and mode; one without content cannot be read.
 #[derive(Default)]
@@ -40,8 +40,9 @@ impl Store for Files {
         unreachable!("loading a configuration writes nothing")
     }
 
-    fn mode<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        Box::pin(async move { self.0.get(path).map(|(_, mode)| *mode).ok_or_else(|| io::ErrorKind::NotFound.into()) })
+    fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
+        let access = self.0.get(path).map(|(_, mode)| Access { owner: self.user(), mode: *mode, link_owners: [].into() });
+        Box::pin(async { access.ok_or_else(|| io::ErrorKind::NotFound.into()) })
     }
 }
 
@@ -418,8 +419,8 @@ impl Store for Growing {
         unreachable!("loading a configuration writes nothing")
     }
 
-    fn mode<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        Box::pin(async { Ok(0o600) })
+    fn access<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
+        Box::pin(async { Ok(Access { owner: self.user(), mode: 0o600, link_owners: [].into() }) })
     }
 }
 

@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::conf::{Conf, Server};
 use super::error::QueryError;
 use crate::world::Family;
+use crate::world::address::wildcard_for;
 
 /// When the question is sent again over UDP, because datagrams may be lost.
 const RETRANSMIT_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
@@ -184,8 +185,7 @@ async fn query_over_any(addr: SocketAddr, conf: &Conf, question: &Question, edns
 
 async fn query_over_udp(addr: SocketAddr, question: &Question, edns: bool) -> Result<DnsAnswer, QueryError> {
     let (id, bytes) = question.message(edns)?;
-    let any: SocketAddr = if addr.is_ipv4() { ([0; 4], 0).into() } else { ([0_u16; 8], 0).into() };
-    let socket = UdpSocket::bind(any).await?;
+    let socket = UdpSocket::bind(wildcard_for(addr)).await?;
     // A connected socket receives datagrams only from this server, and an error if its port is closed.
     socket.connect(addr).await?;
     socket.send(&bytes).await?;

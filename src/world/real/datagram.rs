@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::os::fd::AsRawFd as _;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
@@ -23,6 +23,7 @@ use tokio::net::UdpSocket;
 
 use super::net::allow_nonlocal;
 use crate::mutex::Mutex;
+use crate::world::address::wildcard_for;
 use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
 /// Room for the Reports of 5,000 workers that start at once. The kernel's default of 208 KiB holds about 100 full datagrams.
@@ -37,14 +38,9 @@ impl Datagram for RealDatagram {
         Box::pin(async move { Ok(Box::new(RealDatagramSocket::bind(addr)?) as Box<dyn DatagramSocket>) })
     }
 
-    fn bind_nonlocal(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
-        Box::pin(async move { Ok(Box::new(RealDatagramSocket::bind_with(addr, true)?) as Box<dyn DatagramSocket>) })
-    }
-
     fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr> {
-        let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         // Connecting a UDP socket sends nothing. It only consults the routing table.
-        let socket = std::net::UdpSocket::bind((any, 0))?;
+        let socket = std::net::UdpSocket::bind(wildcard_for(to))?;
         socket.connect(to)?;
         Ok(socket.local_addr()?.ip().to_canonical())
     }
@@ -73,7 +69,7 @@ impl RealDatagramSocket {
     }
 
     /// With `nonlocal`, the machine need not have the address.
-    fn bind_with(addr: SocketAddr, nonlocal: bool) -> io::Result<RealDatagramSocket> {
+    pub(crate) fn bind_with(addr: SocketAddr, nonlocal: bool) -> io::Result<RealDatagramSocket> {
         let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
         if nonlocal {
             allow_nonlocal(&socket, addr)?;
@@ -103,11 +99,10 @@ impl RealDatagramSocket {
                 setsockopt(&socket, Ipv4PacketInfo, &true)
             };
         }
-        let (v6, overflowed) = (bound.is_ipv6(), AtomicU32::new(0));
         Ok(RealDatagramSocket {
             socket: UdpSocket::from_std(socket)?,
-            v6,
-            overflowed,
+            v6: bound.is_ipv6(),
+            overflowed: AtomicU32::new(0),
             reserved: Mutex::default(),
             turn: AtomicUsize::new(0),
         })
@@ -166,7 +161,6 @@ impl RealDatagramSocket {
     }
 
     fn try_send_from(&self, source: IpAddr, to: SocketAddr, bytes: &[u8]) -> io::Result<()> {
-        let any_interface = 0;
         let mapped = |ip: IpAddr| match ip {
             IpAddr::V4(ip) => ip.to_ipv6_mapped(),
             IpAddr::V6(ip) => ip,
@@ -174,14 +168,14 @@ impl RealDatagramSocket {
         let to = SockaddrStorage::from(self.to_own_family(to));
         let (parts, fd) = ([IoSlice::new(bytes)], self.socket.as_raw_fd());
         let send = |from: ControlMessage<'_>| sendmsg(fd, &parts, &[from], MsgFlags::empty(), Some(&to)).map(drop);
+        // The interface index 0 leaves the choice of the interface to the routing table.
         let sent = match source {
             IpAddr::V4(source) if !self.v6 => {
-                let zero = libc::in_addr { s_addr: 0 };
                 let spec_dst = libc::in_addr { s_addr: u32::from_ne_bytes(source.octets()) };
                 send(ControlMessage::Ipv4PacketInfo(&libc::in_pktinfo {
-                    ipi_ifindex: any_interface,
+                    ipi_ifindex: 0,
                     ipi_spec_dst: spec_dst,
-                    ipi_addr: zero,
+                    ipi_addr: libc::in_addr { s_addr: 0 },
                 }))
             }
             source => {
@@ -267,6 +261,7 @@ fn is_about_earlier_datagram(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::net::{Ipv4Addr, Ipv6Addr};
 
     const LOCAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 

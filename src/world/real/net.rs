@@ -35,10 +35,6 @@ const BACKLOG: i32 = 4096;
 pub struct RealNet;
 
 impl Net for RealNet {
-    fn listen_nonlocal(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        Box::pin(async move { Ok(Box::new(RealListener::listen(addr, true)?) as Box<dyn Listener>) })
-    }
-
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move { Ok(Box::new(RealListener::bind(addr)?) as Box<dyn Listener>) })
     }
@@ -81,11 +77,11 @@ impl RealListener {
     /// # Errors
     /// Those of the kernel, such as [`io::ErrorKind::AddrInUse`].
     pub fn bind(addr: SocketAddr) -> io::Result<RealListener> {
-        RealListener::listen(addr, false)
+        RealListener::bind_with(addr, false)
     }
 
     /// With `nonlocal`, the machine need not have the address.
-    fn listen(addr: SocketAddr, nonlocal: bool) -> io::Result<RealListener> {
+    pub(crate) fn bind_with(addr: SocketAddr, nonlocal: bool) -> io::Result<RealListener> {
         let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
         if nonlocal {
             allow_nonlocal(&socket, addr)?;

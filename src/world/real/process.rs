@@ -1,6 +1,6 @@
 //! The resources that this process uses, as the kernel counts them.
 
-use std::{fs, io};
+use std::fs;
 
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, getrlimit};
@@ -26,24 +26,23 @@ impl ProcessStats {
     pub async fn read() -> Option<ProcessStats> {
         #[expect(clippy::disallowed_methods, reason = "the real seam: blocking work belongs on a thread of its own")]
         let stats = tokio::task::spawn_blocking(ProcessStats::read_blocking).await;
-        stats.ok()?.ok()
+        stats.ok()?
     }
 
-    fn read_blocking() -> io::Result<ProcessStats> {
-        let invalid = || io::Error::from(io::ErrorKind::InvalidData);
-        let stat = fs::read_to_string("/proc/self/stat")?;
+    fn read_blocking() -> Option<ProcessStats> {
+        let stat = fs::read_to_string("/proc/self/stat").ok()?;
         // The fields are numbered as in proc_pid_stat(5). The second is the program's name, which may contain anything.
-        let (_, fields) = stat.rsplit_once(')').ok_or_else(invalid)?;
+        let (_, fields) = stat.rsplit_once(')')?;
         let field = |number: usize| fields.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
         let ticks = |number| Some(field(number)? as f64 / clock_ticks_per_second() as f64);
-        let system = fs::read_to_string("/proc/stat")?;
-        let boot = system.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok()).ok_or_else(invalid)?;
-        Ok(ProcessStats {
-            cpu_seconds: ticks(14).zip(ticks(15)).map(|(user, system)| user + system).ok_or_else(invalid)?,
-            resident_bytes: field(24).ok_or_else(invalid)? * page_size() as u64,
-            open_fds: fs::read_dir("/proc/self/fd")?.count() as u64,
+        let system = fs::read_to_string("/proc/stat").ok()?;
+        let boot = system.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok())?;
+        Some(ProcessStats {
+            cpu_seconds: ticks(14)? + ticks(15)?,
+            resident_bytes: field(24)? * page_size() as u64,
+            open_fds: fs::read_dir("/proc/self/fd").ok()?.count() as u64,
             max_fds: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
-            start_time_seconds: boot as f64 + ticks(22).ok_or_else(invalid)?,
+            start_time_seconds: boot as f64 + ticks(22)?,
         })
     }
 }

@@ -5,6 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::{fmt, fs};
 
+use crate::world::address::covers;
+
 /// A transport protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
@@ -33,10 +35,7 @@ impl fmt::Display for Holder {
 
 /// The processes that listen at an address; [`None`] if no socket does. Only root sees the processes of other users.
 pub(crate) fn listeners(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSet<Holder>> {
-    let covers = |one: IpAddr, other: IpAddr| one == other || one.is_unspecified() && (one.is_ipv6() || other.is_ipv4());
-    let found = sockets(protocol, |local, remote| {
-        remote.port() == 0 && local.port() == addr.port() && (covers(local.ip(), addr.ip()) || covers(addr.ip(), local.ip()))
-    });
+    let found = sockets(protocol, |local, remote| remote.port() == 0 && (covers(local, addr) || covers(addr, local)));
     (!found.is_empty()).then(|| holders(&found))
 }
 

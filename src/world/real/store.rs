@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,10 +41,6 @@ impl Store for Files {
         Box::pin(run_blocking(path, move || write(&file, &bytes)))
     }
 
-    fn mode<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        Box::pin(async move { Ok(Files::metadata(path).await?.permissions().mode() & MODE) })
-    }
-
     fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
         let file = path.to_owned();
         Box::pin(run_blocking(path, move || {
@@ -66,12 +62,6 @@ impl Files {
     pub async fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let (file, bytes) = (path.to_owned(), bytes.to_owned());
         run_blocking(path, move || replace_file(&file, &bytes, Some(&fs::metadata(&file)?))).await
-    }
-
-    /// The metadata of a file. Symbolic links are followed.
-    pub(super) async fn metadata(path: &Path) -> io::Result<fs::Metadata> {
-        let file = path.to_owned();
-        run_blocking(path, move || fs::metadata(&file)).await
     }
 }
 
@@ -186,6 +176,7 @@ impl Drop for TempFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::fs::PermissionsExt as _;
 
     fn names_in(directory: &Path) -> Vec<String> {
         fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
@@ -198,8 +189,8 @@ mod tests {
         Files.write(&path, b"first").await.unwrap();
         Files.write(&path, b"second").await.unwrap();
         assert_eq!(Files.read(&path, 6).await.unwrap(), b"second");
-        assert_eq!(Files.mode(&path).await.unwrap(), 0o600);
-        assert_eq!(Files.mode(path.parent().unwrap()).await.unwrap(), 0o700);
+        assert_eq!(Files.access(&path).await.unwrap().mode, 0o600);
+        assert_eq!(Files.access(path.parent().unwrap()).await.unwrap().mode, 0o700);
         assert_eq!(names_in(path.parent().unwrap()), ["file"], "no litter");
     }
 
@@ -241,10 +232,10 @@ mod tests {
         fs::write(&target, b"old").unwrap();
         fs::set_permissions(&target, fs::Permissions::from_mode(0o644)).unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
-        assert_eq!(Files.mode(&link).await.unwrap(), 0o644);
+        assert_eq!(Files.access(&link).await.unwrap().mode, 0o644);
         Files.write(&link, b"new").await.unwrap();
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
         assert_eq!(fs::read(&target).unwrap(), b"new");
-        assert_eq!(Files.mode(&link).await.unwrap(), 0o600);
+        assert_eq!(Files.access(&link).await.unwrap().mode, 0o600);
     }
 }

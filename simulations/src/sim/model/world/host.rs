@@ -327,10 +327,6 @@ impl Store for Host {
             self.disk.write(path, bytes)
         })
     }
-
-    fn mode<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        Box::pin(async move { self.disk.read(path, usize::MAX).map(|_| 0o600) })
-    }
 }
 
 /// Sends no probes.

@@ -45,7 +45,7 @@ async fn a_written_file_is_readable_only_by_its_owner(ground: Fixture) {
     let path = ground.here.directory.join("some/where/file");
     ground.here.store.write(&path, b"text").await.expect("written, its directories made");
     assert_eq!(ground.here.store.read(&path, 100).await.expect("read"), b"text");
-    assert_eq!(ground.here.store.mode(&path).await.expect("there"), 0o600);
+    assert_eq!(ground.here.store.access(&path).await.expect("there").mode, 0o600);
 }
 
 async fn a_second_write_replaces_the_whole_file(ground: Fixture) {
@@ -67,7 +67,7 @@ async fn a_file_longer_than_the_limit_is_an_error(ground: Fixture) {
 async fn a_missing_file_is_not_found(ground: Fixture) {
     let path = ground.here.directory.join("nothing");
     assert_eq!(ground.here.store.read(&path, 5).await.expect_err("missing").kind(), io::ErrorKind::NotFound);
-    assert_eq!(ground.here.store.mode(&path).await.expect_err("missing").kind(), io::ErrorKind::NotFound);
+    assert_eq!(ground.here.store.access(&path).await.expect_err("missing").kind(), io::ErrorKind::NotFound);
 }
 
 async fn a_directory_is_not_a_file(ground: Fixture) {
