@@ -111,7 +111,7 @@ impl AdminBackend {
             &*self.names_task,
             &*self.admin_task,
             self.proxy.watch_task(),
-            self.store.task(),
+            &self.store.task,
             &self.cache.task,
         ])
     }

@@ -125,9 +125,9 @@ impl Driver {
     fn handle(&mut self, command: Command) {
         match command {
             Command::Explain(reply) => {
-                let endpoints = self.engine.explain(self.world.clock.now());
+                let endpoints = self.engine.inner().explain(self.world.clock.now());
                 self.counters.retain(&endpoints);
-                let (cluster_size, notes) = (self.engine.cluster_size(), self.ignored_endpoints());
+                let (cluster_size, notes) = (self.engine.inner().cluster_size(), self.ignored_endpoints());
                 // The caller may have stopped waiting.
                 let _ = reply.send(EngineStatus { endpoints, cluster_size, notes });
             }
@@ -198,12 +198,12 @@ impl Driver {
             Some(name) => format!("{name} is left out: it resolves to this agent's own listener {endpoint}"),
             None => format!("{endpoint} ({}) is left out: it is this agent's own listener", source.as_str()),
         };
-        self.engine.ignored_listeners().into_iter().map(explain).collect()
+        self.engine.inner().ignored_listeners().into_iter().map(explain).collect()
     }
 
     /// Checks again which endpoints lead to this agent: the machine may have gained or lost an address since.
     fn refresh_own_listeners(&mut self) {
-        let known = self.engine.explain(self.world.clock.now());
+        let known = self.engine.inner().explain(self.world.clock.now());
         let known = known.into_iter().map(|known| known.endpoint);
         if let Some(own) = self.own_listeners.update(known, &*self.world.datagram) {
             self.step(Event::OwnListeners(own));

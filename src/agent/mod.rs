@@ -23,7 +23,7 @@ use crate::mutex::Mutex;
 use crate::names::Names;
 use crate::proxy::Proxy;
 use crate::supervise::{Ended, Essential, Supervised};
-use crate::world::{DatagramSocket, Listener, Store, World};
+use crate::world::{DatagramSocket, Listener, World};
 
 mod backend;
 mod ca;
@@ -131,7 +131,8 @@ impl Agent {
         let (probe_results_in, probe_results) = mpsc::channel(policy::MAX_ENDPOINTS);
         let (resolved_hosts, targets) = watch::channel(hosts_to_resolve(&config));
         let names = Names::start(world.resolver.clone(), targets);
-        let inputs = Inputs { probe_results, gossip_events, proxy_events, resolved: names.resolved(), commands: commands_out };
+        let inputs =
+            Inputs { probe_results, gossip_events, proxy_events, resolved: names.resolved.clone(), commands: commands_out };
 
         let proxy = Proxy::start(world, sockets.proxy, routing_updates.clone(), max_connections, proxy_events_in);
         let (gossip, counters) = (Arc::new(OnceLock::new()), Arc::new(Counters::default()));
@@ -169,13 +170,13 @@ impl Agent {
             proxy: proxy.clone(),
             gossip: gossip.clone(),
             routing: routing_updates,
-            unresolved: names.unresolved(),
+            unresolved: names.unresolved.clone(),
             counters,
             conditions: Mutex::new(Conditions::new(&config.load())),
             rejections: Arc::default(),
             store,
             cache,
-            names_task: names.task(),
+            names_task: names.task.clone(),
             admin_task: Arc::new(Supervised::new("admin")),
         });
         let _tasks = [serve_admin(sockets.admin, &backend), driver, retrying];
@@ -217,18 +218,6 @@ impl Agent {
     async fn command(&self, command: Command) {
         // Fails only after the driver has ended, which ends the process.
         let _ = self.commands.send(command).await;
-    }
-
-    /// Records that a reload failed. The configuration before it stays in force.
-    fn reload_failed(&self, reason: String) {
-        let mut conditions = self.backend.conditions.lock();
-        conditions.reload_failures += 1;
-        conditions.reload_error = Some(reason);
-    }
-
-    /// The store for everything that must survive a restart.
-    fn store(&self) -> Arc<dyn Store> {
-        self.backend.store.clone()
     }
 
     /// The configuration in force.

@@ -5,24 +5,20 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{Effect, Endpoint, Engine, EngineSettings, Event, Explanation, Moment, Source};
+use crate::engine::{Effect, Engine, EngineSettings, Event, Moment};
 
 /// An [`Engine`], or a decorator around one.
 pub trait PolicyEngine: Send {
     /// See [`Engine::handle`].
     fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect>;
 
-    /// See [`Engine::next_deadline`].
-    fn next_deadline(&self) -> Option<Moment>;
+    /// A decorator with timers of its own may ask to be woken earlier than the engine.
+    fn next_deadline(&self) -> Option<Moment> {
+        self.inner().next_deadline()
+    }
 
-    /// See [`Engine::explain`].
-    fn explain(&self, now: Moment) -> Vec<Explanation>;
-
-    /// See [`Engine::cluster_size`].
-    fn cluster_size(&self) -> u32;
-
-    /// See [`Engine::ignored_listeners`].
-    fn ignored_listeners(&self) -> Vec<(Endpoint, Source)>;
+    /// The engine inside all decorators, for questions that change nothing.
+    fn inner(&self) -> &Engine;
 }
 
 impl PolicyEngine for Engine {
@@ -30,20 +26,8 @@ impl PolicyEngine for Engine {
         Engine::handle(self, now, event)
     }
 
-    fn next_deadline(&self) -> Option<Moment> {
-        Engine::next_deadline(self)
-    }
-
-    fn explain(&self, now: Moment) -> Vec<Explanation> {
-        Engine::explain(self, now)
-    }
-
-    fn cluster_size(&self) -> u32 {
-        Engine::cluster_size(self)
-    }
-
-    fn ignored_listeners(&self) -> Vec<(Endpoint, Source)> {
-        Engine::ignored_listeners(self)
+    fn inner(&self) -> &Engine {
+        self
     }
 }
 
@@ -86,19 +70,7 @@ impl<W: FnMut(&EventLogEntry) + Send> PolicyEngine for RecordingEngine<W> {
         effects
     }
 
-    fn next_deadline(&self) -> Option<Moment> {
-        self.engine.next_deadline()
-    }
-
-    fn explain(&self, now: Moment) -> Vec<Explanation> {
-        self.engine.explain(now)
-    }
-
-    fn cluster_size(&self) -> u32 {
-        self.engine.cluster_size()
-    }
-
-    fn ignored_listeners(&self) -> Vec<(Endpoint, Source)> {
-        self.engine.ignored_listeners()
+    fn inner(&self) -> &Engine {
+        &self.engine
     }
 }

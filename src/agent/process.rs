@@ -106,9 +106,8 @@ pub async fn run(
     agent.trust_changed(CaStatus::of(&prober.trust()), None).await;
     service::ready();
     let process = Process { agent: &agent, world: &world, prober: &prober, reload_requested: Notify::new() };
-    let mut files =
-        FileState { sources, settings, key_ids, fingerprint, reload_error: None, missing, gossip, waiting: BTreeMap::new() };
-    process.report_missing(&mut files);
+    let files = FileState { sources, settings, key_ids, fingerprint, missing, gossip };
+    process.report_missing(&files);
     process.serve(&mut signals, files).await.inspect_err(|reason| error!(%reason, "prismesh ends and should be restarted"))?;
     stop(agent, signals).await;
     Ok(())
@@ -143,14 +142,10 @@ struct FileState {
     settings: Layer,
     key_ids: String,
     fingerprint: [u8; 32],
-    /// Why the last reload failed.
-    reload_error: Option<String>,
     /// Files that have been missing since the start.
     missing: Vec<MissingFile>,
     /// The socket of gossip, while gossip waits for its keys or for this node's name.
     gossip: Option<Box<dyn DatagramSocket>>,
-    /// What was last reported as missing, each with a sentence for the operator.
-    waiting: BTreeMap<WaitingFor, String>,
 }
 
 impl FileState {
@@ -214,7 +209,8 @@ impl Process<'_> {
     async fn follow_files(&self, mut state: FileState) {
         self.remember_ca().await;
         loop {
-            let pause = if state.waiting.is_empty() { FILE_CHECK_INTERVAL } else { MISSING_FILE_CHECK_INTERVAL };
+            let is_waiting = !self.agent.backend.conditions.lock().waiting.is_empty();
+            let pause = if is_waiting { MISSING_FILE_CHECK_INTERVAL } else { FILE_CHECK_INTERVAL };
             let requested = timeout(pause, self.reload_requested.notified()).await.is_ok();
             state.sources.refresh_hostname();
             let config = self.agent.config();
@@ -222,11 +218,12 @@ impl Process<'_> {
             if requested {
                 service::reloading();
             }
-            let named = config.is_unnamed() && state.sources.has_hostname() && state.reload_error.is_none();
+            let has_failed = self.agent.backend.conditions.lock().reload_error.is_some();
+            let named = config.is_unnamed() && state.sources.has_hostname() && !has_failed;
             let changed = requested || named || config.fingerprint(&*files).await != state.fingerprint;
             // The cause of a failed reload may be gone although no watched file has changed: a mode, an owner, or a file that
             // only the new configuration names.
-            if changed || state.reload_error.is_some() {
+            if changed || has_failed {
                 state.fingerprint = self.reload(&mut state, &files, changed).await;
             }
             if requested {
@@ -236,8 +233,7 @@ impl Process<'_> {
     }
 
     /// Loads everything and applies it if it is valid. If not, the agent keeps what it has and tries again at the next check.
-    /// The error is logged and counted once, and again if it differs or if something has `changed`. Returns the fingerprint of
-    /// the files that were read.
+    /// Returns the fingerprint of the files that were read.
     async fn reload(&self, state: &mut FileState, files: &Arc<Snapshot>, changed: bool) -> [u8; 32] {
         let before = self.agent.config();
         match self.load(state, &before, files).await {
@@ -248,7 +244,6 @@ impl Process<'_> {
                 }
                 let fingerprint = reload.config.fingerprint(&**files).await;
                 files.release().await;
-                state.reload_error = None;
                 let named = !reload.config.is_unnamed();
                 let (ca, reverified) = (CaStatus::of(&trust), self.prober.replace(trust).await);
                 changed.extend(reverified.is_some().then_some("trusted certificates"));
@@ -266,21 +261,25 @@ impl Process<'_> {
                 fingerprint
             }
             Err(error) => {
-                let reason = error.to_string();
-                if changed || state.reload_error.as_ref() != Some(&reason) {
-                    // Counted before it is logged, so that a reader of the log finds it in the metrics.
-                    self.agent.reload_failed(reason.clone());
-                    error!(
-                        reason,
-                        "reload failed: the old configuration stays in force, except for a valid new CA. prismesh tries again"
-                    );
-                    state.reload_error = Some(reason);
-                }
+                self.record_failed_reload(error.to_string(), changed);
                 if changed {
                     self.reload_ca(&before, files).await;
                 }
                 before.fingerprint(&**files).await
             }
+        }
+    }
+
+    /// Counts and logs an error once, and again if the error differs or a file has `changed`.
+    fn record_failed_reload(&self, reason: String, changed: bool) {
+        let mut conditions = self.agent.backend.conditions.lock();
+        if changed || conditions.reload_error.as_ref() != Some(&reason) {
+            conditions.reload_failures += 1;
+            error!(
+                reason,
+                "reload failed: the old configuration stays in force, except for a valid new CA. prismesh tries again"
+            );
+            conditions.reload_error = Some(reason);
         }
     }
 
@@ -305,7 +304,7 @@ impl Process<'_> {
     }
 
     async fn remember_ca(&self) {
-        ca::remember(&*self.agent.store(), &self.agent.config(), &self.prober.trust()).await;
+        ca::remember(&*self.agent.backend.store, &self.agent.config(), &self.prober.trust()).await;
     }
 
     /// Loads configuration, trust and keyring. A file that was there at the last load must still be there.
@@ -331,7 +330,7 @@ impl Process<'_> {
     }
 
     /// Reports what the agent waits for: once in the log, and in `status` and the metrics for as long as it lasts.
-    fn report_missing(&self, state: &mut FileState) {
+    fn report_missing(&self, state: &FileState) {
         let mut waiting = BTreeMap::new();
         for MissingFile { setting, error } in &state.missing {
             match setting {
@@ -345,19 +344,18 @@ impl Process<'_> {
                 format!("gossip waits for this node's name: the hostname is still {name:?}. Set the hostname, or give --node");
             waiting.insert(WaitingFor::NodeName, note);
         }
-        if waiting == state.waiting {
+        let before = std::mem::replace(&mut self.agent.backend.conditions.lock().waiting, waiting.clone());
+        if waiting == before {
             return;
         }
-        for note in waiting.iter().filter(|(what, _)| !state.waiting.contains_key(what)).map(|(_, note)| note) {
+        for note in waiting.iter().filter(|(what, _)| !before.contains_key(what)).map(|(_, note)| note) {
             warn!("{note}");
         }
-        for what in state.waiting.keys().filter(|what| !waiting.contains_key(what)) {
+        for what in before.keys().filter(|what| !waiting.contains_key(what)) {
             info!(what = what.as_str(), "no longer waiting");
         }
         let notes: Vec<&str> = waiting.values().map(String::as_str).collect();
         service::status(&notes.join("; "));
-        state.waiting.clone_from(&waiting);
-        self.agent.backend.conditions.lock().waiting = waiting;
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) struct RetryingStore {
     failure: Notify,
     /// Held during each write, so that a repeated write cannot replace newer content.
     writing: tokio::sync::Mutex<()>,
-    task: Supervised,
+    pub(super) task: Supervised,
 }
 
 struct FailedWrite {
@@ -46,11 +46,6 @@ impl RetryingStore {
             writing: tokio::sync::Mutex::default(),
             task: Supervised::new("state"),
         }
-    }
-
-    /// The task that repeats failed writes.
-    pub(super) fn task(&self) -> &Supervised {
-        &self.task
     }
 
     /// Repeats failed writes. Never completes.
@@ -75,10 +70,7 @@ impl RetryingStore {
             let _writing = self.writing.lock().await;
             // A newer write may have succeeded meanwhile.
             let Some(content) = self.failed.lock().get(&path).map(|failed| failed.content.clone()) else { continue };
-            match self.store.write(&path, &content).await {
-                Ok(()) => self.record_success(&path),
-                Err(error) => self.record_failure(&path, error.to_string(), content),
-            }
+            self.record(&path, &content, &self.store.write(&path, &content).await);
         }
     }
 
@@ -103,18 +95,20 @@ impl RetryingStore {
         self.failed.lock().iter().map(note).collect()
     }
 
-    fn record_failure(&self, path: &Path, reason: String, content: Vec<u8>) {
-        self.failures.fetch_add(1, Ordering::Relaxed);
-        if !self.failed.lock().contains_key(path) {
-            warn!(path = %path.display(), %reason, "cannot write a file; trying again");
-        }
-        self.failed.lock().insert(path.to_owned(), FailedWrite { reason, content });
-        self.failure.notify_one();
-    }
-
-    fn record_success(&self, path: &Path) {
-        if self.failed.lock().remove(path).is_some() {
-            info!(path = %path.display(), "the file is written again");
+    fn record(&self, path: &Path, content: &[u8], result: &io::Result<()>) {
+        let mut failed = self.failed.lock();
+        let was_failing = failed.remove(path).is_some();
+        match result {
+            Ok(()) if was_failing => info!(path = %path.display(), "the file is written again"),
+            Ok(()) => {}
+            Err(reason) => {
+                if !was_failing {
+                    warn!(path = %path.display(), %reason, "cannot write a file; trying again");
+                }
+                failed.insert(path.to_owned(), FailedWrite { reason: reason.to_string(), content: content.to_owned() });
+                self.failures.fetch_add(1, Ordering::Relaxed);
+                self.failure.notify_one();
+            }
         }
     }
 }
@@ -126,10 +120,11 @@ impl Store for RetryingStore {
 
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            let pending = PendingWrite { store: self, path, bytes, ended: false };
+            let mut pending = PendingWrite { store: self, path, bytes, ended: false };
             let _writing = self.writing.lock().await;
             let result = self.store.write(path, bytes).await;
-            pending.end(&result);
+            pending.ended = true;
+            self.record(path, bytes, &result);
             result
         })
     }
@@ -151,20 +146,10 @@ struct PendingWrite<'a> {
     ended: bool,
 }
 
-impl PendingWrite<'_> {
-    fn end(mut self, result: &io::Result<()>) {
-        self.ended = true;
-        match result {
-            Ok(()) => self.store.record_success(self.path),
-            Err(error) => self.store.record_failure(self.path, error.to_string(), self.bytes.to_owned()),
-        }
-    }
-}
-
 impl Drop for PendingWrite<'_> {
     fn drop(&mut self) {
         if !self.ended {
-            self.store.record_failure(self.path, "it took too long".into(), self.bytes.to_owned());
+            self.store.record(self.path, self.bytes, &Err(io::Error::other("it took too long")));
         }
     }
 }

@@ -47,9 +47,9 @@ pub struct Unresolved {
 /// Keeps hosts resolved until it is dropped.
 #[derive(Debug)]
 pub struct Names {
-    resolved: watch::Receiver<Resolved>,
-    unresolved: watch::Receiver<Unresolved>,
-    task: Arc<Supervised>,
+    pub resolved: watch::Receiver<Resolved>,
+    pub unresolved: watch::Receiver<Unresolved>,
+    pub task: Arc<Supervised>,
     _running: AbortOnDropHandle<()>,
 }
 
@@ -62,21 +62,6 @@ impl Names {
         let task = Arc::new(Supervised::new("names"));
         let running = tokio::spawn(keep_running(refresher, Arc::clone(&task)));
         Names { resolved, unresolved, task, _running: AbortOnDropHandle::new(running) }
-    }
-
-    /// The record of the task that resolves.
-    pub fn task(&self) -> Arc<Supervised> {
-        Arc::clone(&self.task)
-    }
-
-    /// All known addresses, updated at each change.
-    pub fn resolved(&self) -> watch::Receiver<Resolved> {
-        self.resolved.clone()
-    }
-
-    /// The names that cannot be resolved, updated at each change.
-    pub fn unresolved(&self) -> watch::Receiver<Unresolved> {
-        self.unresolved.clone()
     }
 }
 

@@ -2,11 +2,11 @@
 //! [`READ_TIMEOUT`] with the content that was read last.
 
 use std::collections::BTreeMap;
-use std::fs::Metadata;
+use std::fs::{File, Metadata};
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,48 +50,45 @@ impl From<&Metadata> for FileVersion {
 struct CachedFile<T> {
     path: PathBuf,
     cached: Arc<Mutex<T>>,
-    /// Locked by the thread that reads the file.
-    reading: Arc<tokio::sync::Mutex<LastProblem>>,
+    /// Locked by the thread that reads the file. Holds the last problem that was logged, so that each problem is logged once.
+    reading: Arc<tokio::sync::Mutex<Option<String>>>,
 }
 
-/// The last problem that was logged, so that each problem is logged once.
-#[derive(Default)]
-struct LastProblem(Option<String>);
-
-impl LastProblem {
-    fn report(&mut self, path: &Path, problem: Option<String>) {
-        if let Some(problem) = problem.as_ref().filter(|problem| self.0.as_ref() != Some(problem)) {
-            tracing::warn!(path = %path.display(), problem, "cannot read the file; the content that was read before stays in use");
-        }
-        self.0 = problem;
-    }
-}
-
-impl<T: Send + 'static> CachedFile<T> {
-    fn new(path: PathBuf, empty: T) -> CachedFile<T> {
-        CachedFile { path, cached: Arc::new(Mutex::new(empty)), reading: Arc::default() }
+impl<T: Default + Send + 'static> CachedFile<T> {
+    fn new(path: PathBuf) -> CachedFile<T> {
+        CachedFile { path, cached: Arc::default(), reading: Arc::default() }
     }
 
-    /// Runs `read` on a thread of its own, and waits for it up to [`READ_TIMEOUT`]. `read` must not hold the lock while it waits
+    /// Opens the file and runs `read` on a thread of its own. Waits for the thread up to [`READ_TIMEOUT`]. `read` must not hold the lock while it waits
     /// for the file.
-    async fn refresh(&self, read: impl FnOnce(&Path, &Mutex<T>) -> io::Result<()> + Send + 'static) {
+    async fn refresh(&self, read: impl FnOnce(File, FileVersion, &Mutex<T>) -> io::Result<()> + Send + 'static) {
         let (path, cached, reading) = (self.path.clone(), self.cached.clone(), self.reading.clone());
         let refreshed = async move {
             let mut last_problem = reading.lock_owned().await;
             #[expect(clippy::disallowed_methods, reason = "the real seam: blocking work belongs on a thread of its own")]
             let thread = tokio::task::spawn_blocking(move || {
-                let problem = read(&path, &cached).err().filter(|error| error.kind() != io::ErrorKind::NotFound);
-                last_problem.report(&path, problem.map(|error| error.to_string()));
+                let read = open_regular(&path).and_then(|file| {
+                    let version = FileVersion::from(&file.metadata()?);
+                    read(file, version, &cached)
+                });
+                let problem = match read {
+                    // A missing file is an empty one. After any other error the cached content stays.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                        *cached.lock() = T::default();
+                        None
+                    }
+                    read => read.err().map(|error| error.to_string()),
+                };
+                if problem.is_some() && problem != *last_problem {
+                    tracing::warn!(path = %path.display(), problem, "cannot read the file; the content that was read before stays in use");
+                }
+                *last_problem = problem;
             });
             thread.await
         };
         if timeout(READ_TIMEOUT, refreshed).await.is_err() {
             tracing::debug!(path = %self.path.display(), "reading the file takes too long");
         }
-    }
-
-    fn cached<R>(&self, get: impl FnOnce(&T) -> R) -> R {
-        get(&self.cached.lock())
     }
 }
 
@@ -107,30 +104,20 @@ struct Addresses {
 
 impl Hosts {
     pub(super) fn new(path: PathBuf) -> Hosts {
-        Hosts(CachedFile::new(path, Addresses::default()))
+        Hosts(CachedFile::new(path))
     }
 
     /// The addresses of a name in both families, in the order of the file.
     pub(super) async fn lookup(&self, name: &str) -> Vec<IpAddr> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let key = name.clone();
-        self.0.refresh(move |path, cached| cache_name(&key, path, cached)).await;
-        self.0.cached(|addresses| addresses.by_name.get(&name).cloned().unwrap_or_default())
+        self.0.refresh(move |file, version, cached| cache_name(&key, file, version, cached)).await;
+        self.0.cached.lock().by_name.get(&name).cloned().unwrap_or_default()
     }
 }
 
 /// Searches the file for a name, unless the result is cached and the file has not changed.
-fn cache_name(name: &str, path: &Path, cached: &Mutex<Addresses>) -> io::Result<()> {
-    let opened = open_regular(path).and_then(|file| Ok((FileVersion::from(&file.metadata()?), file)));
-    let (version, file) = match opened {
-        Ok(opened) => opened,
-        Err(error) => {
-            if error.kind() == io::ErrorKind::NotFound {
-                *cached.lock() = Addresses::default();
-            }
-            return Err(error);
-        }
-    };
+fn cache_name(name: &str, file: File, version: FileVersion, cached: &Mutex<Addresses>) -> io::Result<()> {
     let is_cached = |cached: &Addresses| cached.version == Some(version) && cached.by_name.contains_key(name);
     if is_cached(&cached.lock()) {
         return Ok(());
@@ -176,25 +163,19 @@ pub(super) struct ResolvConf {
 impl ResolvConf {
     /// `port` is the port of the name servers.
     pub(super) fn new(path: PathBuf, port: u16) -> ResolvConf {
-        ResolvConf { file: CachedFile::new(path, None), port }
+        ResolvConf { file: CachedFile::new(path), port }
     }
 
     /// The current configuration. If the file is missing, the defaults apply; if it cannot be read, the previous content.
     pub(super) async fn current(&self) -> Arc<Conf> {
         let port = self.port;
-        self.file.refresh(move |path, cached| read_conf(path, port, cached)).await;
-        let read = self.file.cached(|cached| cached.as_ref().map(|(_, conf)| conf.clone()));
+        self.file.refresh(move |file, version, cached| read_conf(file, version, port, cached)).await;
+        let read = self.file.cached.lock().as_ref().map(|(_, conf)| conf.clone());
         read.unwrap_or_else(|| Arc::new(Conf::parse(b"", own_domain().as_deref(), port)))
     }
 }
 
-fn read_conf(path: &Path, port: u16, cached: &Mutex<Option<(FileVersion, Arc<Conf>)>>) -> io::Result<()> {
-    let opened = open_regular(path).and_then(|file| Ok((FileVersion::from(&file.metadata()?), file)));
-    let (version, file) = opened.inspect_err(|error| {
-        if error.kind() == io::ErrorKind::NotFound {
-            *cached.lock() = None;
-        }
-    })?;
+fn read_conf(file: File, version: FileVersion, port: u16, cached: &Mutex<Option<(FileVersion, Arc<Conf>)>>) -> io::Result<()> {
     if cached.lock().as_ref().is_some_and(|(last, _)| *last == version) {
         return Ok(());
     }

@@ -57,8 +57,8 @@ struct Search {
 struct SearchName {
     started: Instant,
     answers: [Option<Result<DnsAnswer, ServerErrors>>; 2],
-    /// One family has answered that the name does not exist. This is believed from this time on.
-    nxdomain_final_at: Option<Instant>,
+    /// When the search stops waiting for an address. An NXDOMAIN in one family brings this time forward.
+    give_up_at: Instant,
 }
 
 impl SearchName {
@@ -72,13 +72,7 @@ impl SearchName {
 
     /// When the search may skip the candidate; [`None`] if it has an address.
     fn skip_at(&self) -> Option<Instant> {
-        if self.has_address() {
-            return None;
-        }
-        if self.is_settled() {
-            return Some(self.started);
-        }
-        Some(self.nxdomain_final_at.unwrap_or(self.started + CANDIDATE_TIMEOUT).min(self.started + CANDIDATE_TIMEOUT))
+        (!self.has_address()).then(|| if self.is_settled() { self.started } else { self.give_up_at })
     }
 }
 
@@ -132,7 +126,8 @@ impl Search {
 
     fn start_next(&mut self) {
         let index = self.candidates.len();
-        let mut candidate = SearchName { started: Instant::now(), answers: [None, None], nxdomain_final_at: None };
+        let started = Instant::now();
+        let mut candidate = SearchName { started, answers: [None, None], give_up_at: started + CANDIDATE_TIMEOUT };
         for family in Family::ALL {
             if family == Family::V6 && self.conf.no_aaaa {
                 candidate.answers[family as usize] = Some(Ok(DnsAnswer::NoData));
@@ -149,7 +144,7 @@ impl Search {
         if matches!(answer, Ok(DnsAnswer::NoName)) {
             let timeout = if family == Family::V4 { OTHER_FAMILY_TIMEOUT } else { IPV4_TIMEOUT };
             let final_at = Instant::now() + timeout;
-            candidate.nxdomain_final_at = Some(candidate.nxdomain_final_at.map_or(final_at, |at| at.min(final_at)));
+            candidate.give_up_at = candidate.give_up_at.min(final_at);
         }
         candidate.answers[family as usize] = Some(answer);
     }

@@ -76,7 +76,7 @@ fn literal(ip: &str) -> HostPort {
 }
 
 fn addresses(names: &Names, target: &HostPort) -> Option<Vec<String>> {
-    Some(names.resolved().borrow().get(target)?.iter().map(ToString::to_string).collect())
+    Some(names.resolved.borrow().get(target)?.iter().map(ToString::to_string).collect())
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,7 +86,7 @@ async fn an_ip_address_is_available_at_once_and_a_name_once_it_resolves() {
     let names = Names::start(script, watched);
     assert_eq!(addresses(&names, &literal("10.1.1.1")).unwrap(), ["10.1.1.1:6443"]);
     assert_eq!(addresses(&names, &named("api")), None);
-    names.resolved().changed().await.unwrap();
+    names.resolved.clone().changed().await.unwrap();
     assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.1:6443", "10.0.0.2:6443", "[fd00::1]:6443"]);
 }
 
@@ -142,10 +142,10 @@ async fn a_change_of_targets_causes_look_ups_of_new_names_only() {
     targets.send_replace(vec![named("a"), named("b"), literal("10.0.0.3")]);
     sleep(Duration::from_secs(5)).await;
     assert_eq!(script.lookup_times(), [0, 5]);
-    assert_eq!(names.resolved().borrow().len(), 3);
+    assert_eq!(names.resolved.borrow().len(), 3);
     targets.send_replace(vec![named("b")]);
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(names.resolved().borrow().keys().cloned().collect::<Vec<_>>(), [named("b")]);
+    assert_eq!(names.resolved.borrow().keys().cloned().collect::<Vec<_>>(), [named("b")]);
     drop(targets);
     sleep(Duration::from_secs(5)).await;
     assert_eq!(addresses(&names, &named("b")).unwrap(), ["10.0.0.2:6443"]);
@@ -157,7 +157,7 @@ async fn an_answer_without_a_change_is_not_published() {
         Script::of([Answer::Addresses(&["10.0.0.1", "10.0.0.2"], 10), Answer::Addresses(&["10.0.0.2", "10.0.0.1"], 600)]);
     let (_targets, watched) = watch::channel(vec![named("a")]);
     let names = Names::start(script, watched);
-    let mut resolved = names.resolved();
+    let mut resolved = names.resolved.clone();
     resolved.changed().await.unwrap();
     resolved.mark_unchanged();
     advance(Duration::from_secs(11)).await;
@@ -172,11 +172,11 @@ async fn the_addresses_of_a_family_do_not_wait_for_the_other_family() {
     let names = Names::start(script, watched);
     sleep(Duration::from_millis(1)).await;
     assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.1:6443"]);
-    assert!(names.unresolved().borrow().names.is_empty());
+    assert!(names.unresolved.borrow().names.is_empty());
     sleep(Duration::from_secs(15)).await;
-    let problem = names.unresolved().borrow().names["api"].clone();
+    let problem = names.unresolved.borrow().names["api"].clone();
     assert_eq!(problem, "IPv6: scripted (1 times in a row, 0 addresses kept)");
-    assert_eq!(names.unresolved().borrow().failures, 1);
+    assert_eq!(names.unresolved.borrow().failures, 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -222,10 +222,10 @@ async fn a_look_up_that_panics_is_repeated_and_affects_no_other_name() {
     let names = Names::start(script, watched);
     sleep(Duration::from_millis(1)).await;
     assert_eq!(addresses(&names, &named("b")).unwrap(), ["10.0.0.2:6443"]);
-    assert!(names.unresolved().borrow().names["a"].contains("panicked"));
+    assert!(names.unresolved.borrow().names["a"].contains("panicked"));
     sleep(Duration::from_secs(4)).await;
     assert_eq!(addresses(&names, &named("a")).unwrap(), ["10.0.0.1:6443"]);
-    assert!(names.unresolved().borrow().names.is_empty());
+    assert!(names.unresolved.borrow().names.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -236,7 +236,7 @@ async fn rotating_answers_change_nothing_once_all_addresses_are_known() {
         let (_targets, watched) = watch::channel(vec![named("api")]);
         let names = Names::start(script, watched);
         sleep(Duration::from_secs(3 * ttl)).await;
-        let mut resolved = names.resolved();
+        let mut resolved = names.resolved.clone();
         resolved.mark_unchanged();
         assert_eq!(addresses(&names, &named("api")).unwrap().len(), 6, "TTL {ttl}");
         sleep(Duration::from_secs(900)).await;

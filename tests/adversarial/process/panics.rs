@@ -15,7 +15,7 @@ use prismesh::agent::policy_engine::PolicyEngine;
 use prismesh::agent::process::{self, StartError};
 use prismesh::config::{Config, Snapshot, Sources};
 use prismesh::engine::event::{ProbeRequest, ProbeResult};
-use prismesh::engine::{Effect, Endpoint, Engine, Event, Explanation, Moment, Source};
+use prismesh::engine::{Effect, Engine, Event, Moment};
 use prismesh::service::Inherited;
 use prismesh::world::real::{Files, SystemClock};
 use prismesh::world::{
@@ -109,20 +109,8 @@ impl PolicyEngine for Panicking<Engine> {
         self.0.handle(now, event)
     }
 
-    fn next_deadline(&self) -> Option<Moment> {
-        self.0.next_deadline()
-    }
-
-    fn explain(&self, now: Moment) -> Vec<Explanation> {
-        self.0.explain(now)
-    }
-
-    fn cluster_size(&self) -> u32 {
-        self.0.cluster_size()
-    }
-
-    fn ignored_listeners(&self) -> Vec<(Endpoint, Source)> {
-        self.0.ignored_listeners()
+    fn inner(&self) -> &Engine {
+        &self.0
     }
 }
 

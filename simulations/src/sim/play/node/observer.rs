@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use prismesh::agent::policy_engine::PolicyEngine;
 use prismesh::engine::event::{Effect, Event, Notice};
-use prismesh::engine::{Endpoint, Engine, Explanation, Moment, Source};
+use prismesh::engine::{Engine, Moment};
 
 use super::mutation::Mutator;
 use super::recorder::StepWriter;
@@ -106,15 +106,7 @@ impl PolicyEngine for ObservedEngine {
         self.engine.next_deadline().into_iter().chain(mutator).min()
     }
 
-    fn explain(&self, now: Moment) -> Vec<Explanation> {
-        self.engine.explain(now)
-    }
-
-    fn cluster_size(&self) -> u32 {
-        self.engine.cluster_size()
-    }
-
-    fn ignored_listeners(&self) -> Vec<(Endpoint, Source)> {
-        self.engine.ignored_listeners()
+    fn inner(&self) -> &Engine {
+        &self.engine
     }
 }
