@@ -8,6 +8,28 @@ use std::fmt::{self, Write as _};
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, HeaderValue};
 
+/// Declares an enum whose variants are the values of one label. `ALL` lists them, so that each has a series from the start.
+macro_rules! label_values {
+    ($(#[$doc:meta])* $visibility:vis enum $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $label:literal,)+ }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        $visibility enum $name {
+            $($(#[$variant_doc])* $variant,)+
+        }
+
+        impl $name {
+            $visibility const ALL: [$name; [$($label),+].len()] = [$($name::$variant),+];
+
+            $visibility fn as_str(self) -> &'static str {
+                match self {
+                    $($name::$variant => $label,)+
+                }
+            }
+        }
+    };
+}
+pub(crate) use label_values;
+
 /// The metrics of one scrape, in the order in which they were added.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Metrics {

@@ -19,6 +19,7 @@ use crate::engine::event::{AgentState, LocalHealth, Reverification, Role};
 use crate::engine::{Endpoint, Engine, EngineSettings, Routing, policy};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, Gossip, LocalState};
+use crate::metrics::label_values;
 use crate::mutex::Mutex;
 use crate::names::Names;
 use crate::proxy::Proxy;
@@ -81,26 +82,15 @@ pub struct Sockets {
     pub gossip: Option<(Box<dyn DatagramSocket>, Keyring)>,
 }
 
-/// Something that an agent can serve without, and waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum WaitingFor {
-    /// The keyring of gossip.
-    Keyring,
-    /// A name for this node.
-    NodeName,
-    /// The credentials of probes.
-    ProbeCredentials,
-}
-
-impl WaitingFor {
-    const ALL: [WaitingFor; 3] = [WaitingFor::Keyring, WaitingFor::NodeName, WaitingFor::ProbeCredentials];
-
-    fn as_str(self) -> &'static str {
-        match self {
-            WaitingFor::Keyring => "keyring",
-            WaitingFor::NodeName => "node_name",
-            WaitingFor::ProbeCredentials => "probe_credentials",
-        }
+label_values! {
+    /// Something that an agent can serve without, and waits for.
+    enum WaitingFor {
+        /// The keyring of gossip.
+        Keyring = "keyring",
+        /// A name for this node.
+        NodeName = "node_name",
+        /// The credentials of probes.
+        ProbeCredentials = "probe_credentials",
     }
 }
 

@@ -8,9 +8,10 @@
 //! assembled, to search its extensions.
 
 /// What a client's bytes are, as far as they have arrived.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HelloState {
     /// The beginning of a ClientHello, or nothing yet.
+    #[default]
     Partial,
     /// Exactly one complete ClientHello.
     Complete {
@@ -35,7 +36,7 @@ const CLIENT_HELLO: u8 = 1;
 const EARLY_DATA: u16 = 42;
 
 /// An incremental parser.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct HelloParser {
     state: HelloState,
     /// The header of the current record, of which `in_header` bytes are known.
@@ -49,21 +50,6 @@ pub struct HelloParser {
     message_left: usize,
     /// The size of the complete ClientHello with its record headers; 0 before it is complete.
     length: usize,
-}
-
-impl Default for HelloParser {
-    fn default() -> HelloParser {
-        HelloParser {
-            state: HelloState::Partial,
-            header: [0; RECORD_HEADER],
-            in_header: 0,
-            record_left: 0,
-            message_header: [0; MESSAGE_HEADER],
-            in_message_header: 0,
-            message_left: 0,
-            length: 0,
-        }
-    }
 }
 
 impl HelloParser {
@@ -176,45 +162,33 @@ fn message_body(mut records: &[u8]) -> Option<Vec<u8>> {
 fn early_data(body: &[u8]) -> Option<bool> {
     const VERSION_AND_RANDOM: usize = 2 + 32;
     let mut rest = body.get(VERSION_AND_RANDOM..)?;
-    take_u8_block(&mut rest)?; // session id
-    take_u16_block(&mut rest)?; // cipher suites
-    take_u8_block(&mut rest)?; // compression methods
+    take_vector(&mut rest, 1)?; // session id
+    take_vector(&mut rest, 2)?; // cipher suites
+    take_vector(&mut rest, 1)?; // compression methods
     if rest.is_empty() {
         return Some(false); // TLS 1.2 allows a ClientHello without extensions.
     }
-    let mut extensions = take_u16_block(&mut rest)?;
+    let mut extensions = take_vector(&mut rest, 2)?;
     if !rest.is_empty() {
         return None;
     }
     let mut found = false;
     while !extensions.is_empty() {
-        found |= take_u16(&mut extensions)? == EARLY_DATA;
-        take_u16_block(&mut extensions)?;
+        found |= take_number(&mut extensions, 2)? == usize::from(EARLY_DATA);
+        take_vector(&mut extensions, 2)?;
     }
     Some(found)
 }
 
-fn take_u16(rest: &mut &[u8]) -> Option<u16> {
-    let (number, after) = rest.split_first_chunk::<2>()?;
-    *rest = after;
-    Some(u16::from_be_bytes(*number))
+/// Removes a big-endian number of `width` bytes from the front of `rest`.
+fn take_number(rest: &mut &[u8], width: usize) -> Option<usize> {
+    Some(rest.split_off(..width)?.iter().fold(0, |number, byte| number << 8 | usize::from(*byte)))
 }
 
-fn take_u8_block<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
-    let (length, after) = rest.split_first()?;
-    take(rest, after, usize::from(*length))
-}
-
-fn take_u16_block<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
-    let length = take_u16(rest)?;
-    let after = *rest;
-    take(rest, after, usize::from(length))
-}
-
-fn take<'b>(rest: &mut &'b [u8], from: &'b [u8], length: usize) -> Option<&'b [u8]> {
-    let (block, after) = from.split_at_checked(length)?;
-    *rest = after;
-    Some(block)
+/// Removes a TLS vector from the front of `rest`: a length of `width` bytes, and that many bytes of content.
+fn take_vector<'b>(rest: &mut &'b [u8], width: usize) -> Option<&'b [u8]> {
+    let length = take_number(rest, width)?;
+    rest.split_off(..length)
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use crate::mutex::Mutex;
 pub(super) struct Clients {
     max_connections: usize,
     table: Mutex<Table>,
+    /// The number of connected clients. Changes only while `table` is locked.
     open: watch::Sender<usize>,
     /// The number of established connections to each upstream that has some.
     connections: watch::Sender<BTreeMap<Endpoint, u32>>,
@@ -29,7 +30,6 @@ pub(super) struct Clients {
 #[derive(Debug, Default)]
 struct Table {
     next_id: u64,
-    open: usize,
     /// Clients that may be evicted, oldest first: they have neither sent a complete ClientHello nor been answered.
     silent: BTreeMap<u64, CancellationToken>,
     traffic: BTreeMap<Endpoint, EndpointTraffic>,
@@ -60,7 +60,7 @@ pub(super) struct Totals {
 pub(super) struct ConnectionPermit {
     clients: Arc<Clients>,
     id: u64,
-    accepted_at: Instant,
+    pub(super) accepted_at: Instant,
     evicted: CancellationToken,
 }
 
@@ -79,23 +79,22 @@ impl Clients {
     /// Issues a permit. At the limit it evicts the client that has been silent for longest; [`None`] if no client is silent.
     pub(super) fn admit(self: &Arc<Clients>) -> Option<ConnectionPermit> {
         let mut table = self.table.lock();
-        if table.open >= self.max_connections {
+        if self.is_full() {
             let (_, oldest) = table.silent.pop_first()?;
             oldest.cancel();
         } else {
-            table.open += 1;
+            self.open.send_modify(|open| *open += 1);
         }
         let id = table.next_id;
         table.next_id += 1;
         let evicted = CancellationToken::new();
         table.silent.insert(id, evicted.clone());
-        self.open.send_replace(table.open);
         Some(ConnectionPermit { clients: self.clone(), id, accepted_at: Instant::now(), evicted })
     }
 
     /// The number of connected clients, whatever their phase.
     pub(super) fn open(&self) -> usize {
-        self.table.lock().open
+        *self.open.borrow()
     }
 
     /// Whether the limit of connections is reached.
@@ -198,11 +197,6 @@ impl EndpointTraffic {
 }
 
 impl ConnectionPermit {
-    /// When the client was accepted.
-    pub(super) fn accepted_at(&self) -> Instant {
-        self.accepted_at
-    }
-
     /// Protects the client from eviction, because it has sent a complete ClientHello or was answered.
     pub(super) fn protect(&self) {
         self.clients.table.lock().silent.remove(&self.id);
@@ -236,8 +230,7 @@ impl Drop for ConnectionPermit {
         table.silent.remove(&self.id);
         // The client that evicted this one took over its share of the limit.
         if !self.evicted.is_cancelled() {
-            table.open = table.open.saturating_sub(1);
-            self.clients.open.send_replace(table.open);
+            self.clients.open.send_modify(|open| *open -= 1);
         }
     }
 }

@@ -93,8 +93,7 @@ impl<'n> Dials<'n> {
     pub(super) async fn finished(&mut self) -> (Dial<'n>, io::Result<Box<dyn Stream>>) {
         poll_fn(|cx| {
             for index in 0..self.in_flight.len() {
-                let Some(dial) = self.in_flight.get_mut(index) else { break };
-                if let Poll::Ready(connected) = dial.connecting.as_mut().poll(cx) {
+                if let Poll::Ready(connected) = self.in_flight[index].connecting.as_mut().poll(cx) {
                     if index + 1 == self.in_flight.len() {
                         self.next_start = Instant::now();
                     }
@@ -108,8 +107,6 @@ impl<'n> Dials<'n> {
 
     /// Removes and returns the dials for which `keep` is false.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Dial<'n>) -> bool) -> Vec<Dial<'n>> {
-        let (kept, removed) = std::mem::take(&mut self.in_flight).into_iter().partition(|dial| keep(dial));
-        self.in_flight = kept;
-        removed
+        self.in_flight.extract_if(.., |dial| !keep(dial)).collect()
     }
 }

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::dial::DialTarget;
 use crate::engine::Endpoint;
 use crate::mutex::Mutex;
 
@@ -90,22 +91,16 @@ impl LoopEntry {
         }
     }
 
-    /// Within each run of candidates of the same `kind`, moves those behind the others that received this ClientHello from
-    /// another race.
-    pub(super) fn prefer_others<T, K: PartialEq>(
-        &self,
-        candidates: &mut [T],
-        endpoint: impl Fn(&T) -> Endpoint,
-        kind: impl Fn(&T) -> K,
-    ) {
+    /// Among candidates of the same health state, moves those to the end that another race has sent this ClientHello to.
+    pub(super) fn prefer_others(&self, candidates: &mut [DialTarget]) {
         let hellos = self.guard.hellos.lock();
         let Some(races) = hellos.get(&self.key).filter(|races| races.forwarded_to.len() > self.forwarded_to.len()) else {
             return;
         };
         let count = |all: &[Endpoint], endpoint| all.iter().filter(|one| **one == endpoint).count();
         let has_it_already = |endpoint| count(&races.forwarded_to, endpoint) > count(&self.forwarded_to, endpoint);
-        for alike in candidates.chunk_by_mut(|one, next| kind(one) == kind(next)) {
-            alike.sort_by_key(|one| has_it_already(endpoint(one)));
+        for alike in candidates.chunk_by_mut(|one, next| one.state == next.state) {
+            alike.sort_by_key(|one| has_it_already(one.endpoint));
         }
     }
 }

@@ -24,13 +24,13 @@
 //! whatever that one does.
 
 use std::collections::VecDeque;
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 use std::task::Poll;
 
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::ProxyState;
 use super::attempt::{Attempt, AttemptEvent};
@@ -46,7 +46,7 @@ use crate::world::connection_error::ConnectionError;
 
 /// How a race ended.
 pub(super) enum RaceOutcome {
-    Won(Winner),
+    Won(Attempt),
     /// The client has to wait.
     NoUpstreamLeft,
     ClientClosed,
@@ -54,16 +54,6 @@ pub(super) enum RaceOutcome {
     UpstreamClosed,
     /// The only upstream that may have the client's bytes reset its connection.
     UpstreamReset,
-}
-
-/// The upstream that serves the client.
-pub(super) struct Winner {
-    pub(super) endpoint: Endpoint,
-    pub(super) stream: Box<dyn Stream>,
-    /// What the upstream has sent so far.
-    pub(super) first_bytes: Vec<u8>,
-    /// The number of the client's bytes that the upstream was sent.
-    pub(super) forwarded: usize,
 }
 
 /// What a client keeps from one race to the next.
@@ -147,7 +137,7 @@ impl<'a, 'c> Race<'a, 'c> {
         let mut candidates: Vec<DialTarget> = order.into_iter().map(DialTarget::from).collect();
         candidates.retain(|next| !self.has_tried(next.endpoint));
         if let Some(entry) = &self.context.loop_entry {
-            entry.prefer_others(&mut candidates, |next| next.endpoint, |next| next.state);
+            entry.prefer_others(&mut candidates);
         }
         self.candidates = candidates.into();
     }
@@ -187,7 +177,7 @@ impl<'a, 'c> Race<'a, 'c> {
         if self.attempts.is_empty() {
             return Some(RaceOutcome::NoUpstreamLeft);
         }
-        Some(RaceOutcome::Won(self.attempts.remove(0).into()))
+        Some(RaceOutcome::Won(self.attempts.remove(0)))
     }
 
     /// Handles finished dials first and deadlines last: after a pause of the whole process, answers that have arrived meanwhile
@@ -208,8 +198,8 @@ impl<'a, 'c> Race<'a, 'c> {
             biased;
             (dial, connected) = dials.finished() => RaceEvent::Dialled(dial, connected),
             event = streams => event,
-            () = routing_changed(routing) => RaceEvent::RoutingChanged,
-            () = sleep_until(deadline) => RaceEvent::DeadlinePassed,
+            Ok(()) = routing.changed() => RaceEvent::RoutingChanged,
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => RaceEvent::DeadlinePassed,
         }
     }
 
@@ -305,7 +295,7 @@ impl<'a, 'c> Race<'a, 'c> {
             self.shared.report(attempt.candidate.endpoint, UpstreamEvent::NotTls);
         }
         if is_handshake || !buffer.is_replayable() {
-            return Some(RaceOutcome::Won(self.attempts.remove(index).into()));
+            return Some(RaceOutcome::Won(self.attempts.remove(index)));
         }
         if is_not_tls {
             // Useless for a TLS client.
@@ -438,31 +428,5 @@ impl<'a, 'c> Race<'a, 'c> {
         for dial in self.dials.retain(keep) {
             self.shared.dial_finished(dial.candidate.endpoint, DialOutcome::Dropped, None);
         }
-    }
-}
-
-impl From<Attempt> for Winner {
-    fn from(attempt: Attempt) -> Winner {
-        Winner {
-            endpoint: attempt.candidate.endpoint,
-            stream: attempt.stream,
-            first_bytes: attempt.answer.unwrap_or_default(),
-            forwarded: attempt.forwarded,
-        }
-    }
-}
-
-/// Never completes once the sender is gone.
-async fn routing_changed(routing: &mut watch::Receiver<Arc<Routing>>) {
-    if routing.changed().await.is_err() {
-        pending::<()>().await;
-    }
-}
-
-/// Never completes without a deadline.
-async fn sleep_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline).await,
-        None => pending().await,
     }
 }

@@ -58,7 +58,7 @@ impl ReplayBuffer {
     /// Whether all bytes may be sent to one more upstream.
     pub(super) fn is_replayable(&self) -> bool {
         match self.hello.state() {
-            HelloState::Partial => self.discarded == 0 && self.bytes.len() < MAX_REPLAY_BYTES,
+            HelloState::Partial => self.is_partial_hello(),
             HelloState::Complete { early_data } => !early_data,
             HelloState::Followed | HelloState::Other => false,
         }

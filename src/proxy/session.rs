@@ -9,10 +9,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::ProxyState;
+use super::attempt::Attempt;
 use super::clients::{ConnectionPermit, ForwardingGuard};
 use super::forward::{ConnectionStats, ForwardResult, forward};
 use super::loop_guard::LoopEntry;
-use super::race::{ClientContext, Race, RaceOutcome, Winner};
+use super::race::{ClientContext, Race, RaceOutcome};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
 use crate::engine::event::ResetReason;
@@ -22,7 +23,7 @@ use crate::world::{BoxFuture, Stream};
 /// What follows the search for an upstream.
 enum NextStep {
     /// Forward bytes between the client and this upstream. The buffer holds what the upstream was not sent yet.
-    Forward(Winner, ReplayBuffer),
+    Forward(Attempt, ReplayBuffer),
     /// Close the client's connection in order.
     Close,
     /// Reset it.
@@ -69,7 +70,7 @@ async fn establish<'p>(
         reason = &mut *reset_requested => reject(shared, reason, NextStep::Reset),
         next = find_upstream(shared, &mut client, permit) => next,
     };
-    let (Winner { endpoint, mut stream, first_bytes, forwarded }, buffer) = match next {
+    let (Attempt { candidate, mut stream, answer, forwarded, .. }, buffer) = match next {
         NextStep::Forward(winner, buffer) => (winner, buffer),
         NextStep::Close => return None,
         NextStep::Reset => {
@@ -77,6 +78,7 @@ async fn establish<'p>(
             return None;
         }
     };
+    let (endpoint, first_bytes) = (candidate.endpoint, answer.unwrap_or_default());
     permit.protect();
     let stats = Arc::new(ConnectionStats::new(shared.clock));
     let listed = permit.forwarding(endpoint, stats.clone());
@@ -100,7 +102,7 @@ async fn establish<'p>(
 
 /// Reads the ClientHello and races until an upstream answers.
 async fn find_upstream(shared: &Arc<ProxyState>, client: &mut Box<dyn Stream>, permit: &ConnectionPermit) -> NextStep {
-    let hello_deadline = permit.accepted_at() + policy::CLIENT_HELLO_TIMEOUT;
+    let hello_deadline = permit.accepted_at + policy::CLIENT_HELLO_TIMEOUT;
     let mut buffer = ReplayBuffer::default();
     while buffer.is_partial_hello() {
         match timeout_at(hello_deadline, buffer.read_more(client)).await {

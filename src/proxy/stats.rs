@@ -7,93 +7,45 @@ use tokio::time::Instant;
 
 use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, policy};
-use crate::metrics::{Kind, Metrics};
+use crate::metrics::{Kind, Metrics, label_values};
 use crate::mutex::Mutex;
 
-/// How a dial ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum DialOutcome {
-    /// The upstream accepted the connection.
-    Connected,
-    /// The upstream refused or reset the connection.
-    Refused,
-    /// The kernel has no route to the address, or a rule forbids the connection.
-    Unreachable,
-    /// A dial that started later connected first.
-    Overtaken,
-    /// The dial did not connect within its timeout.
-    TimedOut,
-    /// This node lacked the resources for the dial.
-    LocalError,
-    /// The dial was cancelled because it was not needed any more. This says nothing about the upstream.
-    Dropped,
-}
-
-impl DialOutcome {
-    /// All outcomes.
-    pub const ALL: [DialOutcome; 7] = [
-        DialOutcome::Connected,
-        DialOutcome::Refused,
-        DialOutcome::Unreachable,
-        DialOutcome::Overtaken,
-        DialOutcome::TimedOut,
-        DialOutcome::LocalError,
-        DialOutcome::Dropped,
-    ];
-
-    /// The value of the metric's label.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            DialOutcome::Connected => "connected",
-            DialOutcome::Refused => "refused",
-            DialOutcome::Unreachable => "unreachable",
-            DialOutcome::Overtaken => "overtaken",
-            DialOutcome::TimedOut => "timed_out",
-            DialOutcome::LocalError => "local_error",
-            DialOutcome::Dropped => "dropped",
-        }
+label_values! {
+    /// How a dial ended.
+    pub enum DialOutcome {
+        /// The upstream accepted the connection.
+        Connected = "connected",
+        /// The upstream refused or reset the connection.
+        Refused = "refused",
+        /// The kernel has no route to the address, or a rule forbids the connection.
+        Unreachable = "unreachable",
+        /// A dial that started later connected first.
+        Overtaken = "overtaken",
+        /// The dial did not connect within its timeout.
+        TimedOut = "timed_out",
+        /// This node lacked the resources for the dial.
+        LocalError = "local_error",
+        /// The dial was cancelled because it was not needed any more. This says nothing about the upstream.
+        Dropped = "dropped",
     }
 }
 
-/// Why the proxy rejected a client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum RejectReason {
-    /// The client sent no complete ClientHello in time, or something else than TLS that no upstream answered. Its connection was
-    /// closed.
-    Silent,
-    /// The connection limit was reached, and this silent client had to make room for a new one. Its connection was reset.
-    Evicted,
-    /// The connection limit was reached, and no client was silent. The new connection was reset.
-    MaxConnections,
-    /// No endpoint answered, and the wait queue was full. The connection was reset.
-    QueueFull,
-    /// No endpoint answered while the client waited. Its connection was reset.
-    QueueTimeout,
-    /// The agent stopped. The connection was reset.
-    Shutdown,
-}
-
-impl RejectReason {
-    /// All reasons.
-    pub const ALL: [RejectReason; 6] = [
-        RejectReason::Silent,
-        RejectReason::Evicted,
-        RejectReason::MaxConnections,
-        RejectReason::QueueFull,
-        RejectReason::QueueTimeout,
-        RejectReason::Shutdown,
-    ];
-
-    /// The value of the metric's label.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            RejectReason::Silent => "silent",
-            RejectReason::Evicted => "evicted",
-            RejectReason::MaxConnections => "max_connections",
-            RejectReason::QueueFull => "queue_full",
-            RejectReason::QueueTimeout => "queue_timeout",
-            RejectReason::Shutdown => "shutdown",
-        }
+label_values! {
+    /// Why the proxy rejected a client.
+    pub enum RejectReason {
+        /// The client sent no complete ClientHello in time, or something else than TLS that no upstream answered. Its connection was
+        /// closed.
+        Silent = "silent",
+        /// The connection limit was reached, and this silent client had to make room for a new one. Its connection was reset.
+        Evicted = "evicted",
+        /// The connection limit was reached, and no client was silent. The new connection was reset.
+        MaxConnections = "max_connections",
+        /// No endpoint answered, and the wait queue was full. The connection was reset.
+        QueueFull = "queue_full",
+        /// No endpoint answered while the client waited. Its connection was reset.
+        QueueTimeout = "queue_timeout",
+        /// The agent stopped. The connection was reset.
+        Shutdown = "shutdown",
     }
 }
 
