@@ -6,9 +6,10 @@
 use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, Error, SignatureScheme};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
+
+use super::verify::parse;
 
 /// The sizes of RSA keys that can be verified.
 const SUPPORTED_RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
@@ -32,9 +33,13 @@ pub(super) fn unsupported<'c>(
     presented: impl Iterator<Item = &'c CertificateDer<'c>>,
     authorities: &[CertificateDer<'_>],
 ) -> Option<String> {
-    let presented: Vec<&CertificateDer<'_>> = presented.collect();
+    let presented: Vec<_> = presented.filter_map(parse).collect();
+    // Without authorities the chain was verified already, so its issuer is known to be right.
+    let is_verified = authorities.is_empty();
+    let authorities: Vec<_> = authorities.iter().filter_map(parse).collect();
     if let Error::InvalidCertificate(error) = error
-        && let Some(unknown) = unsupported_form(error, &presented, authorities)
+        && (is_verified || is_issued_by_any(&presented, &authorities))
+        && let Some(unknown) = unsupported_form(error, &presented)
     {
         return Some(unknown);
     }
@@ -48,35 +53,30 @@ pub(super) fn unsupported<'c>(
     else {
         return None;
     };
-    let unsupported = presented.iter().copied().chain(authorities).find_map(unsupported_in_certificate);
+    let unsupported = presented.iter().chain(&authorities).find_map(unsupported_in_certificate);
     match kind {
         // No signature of a key with an unsupported size is valid.
         CertificateError::BadSignature => unsupported,
-        _ => unsupported.or_else(|| signature_algorithm(presented.first()?)).or_else(|| Some("an unknown algorithm".to_owned())),
+        _ => {
+            let signed_with = || Some(algorithm_name(&presented.first()?.signature_algorithm.algorithm.to_id_string()));
+            unsupported.or_else(signed_with).or_else(|| Some("an unknown algorithm".to_owned()))
+        }
     }
 }
 
 /// Features of a certificate that the TLS library rejects and other clients accept.
-fn unsupported_form(
-    error: &CertificateError,
-    presented: &[&CertificateDer<'_>],
-    authorities: &[CertificateDer<'_>],
-) -> Option<String> {
-    if !authorities.is_empty() && !is_issued_by_any(presented, authorities) {
-        return None;
-    }
+fn unsupported_form(error: &CertificateError, presented: &[X509Certificate<'_>]) -> Option<String> {
     match error {
         CertificateError::Other(other) => match other.to_string().as_str() {
             "UnsupportedCriticalExtension" => {
-                let oid = presented.iter().find_map(|certificate| unknown_critical_extension(certificate));
+                let oid = presented.iter().find_map(unknown_critical_extension);
                 Some(oid.map_or_else(|| "a critical extension".to_owned(), |oid| format!("the critical extension {oid}")))
             }
             "CaUsedAsEndEntity" => Some("a server's certificate that may sign others (CA:TRUE)".to_owned()),
             _ => None,
         },
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            let (_, own) = X509Certificate::from_der(presented.first()?).ok()?;
-            let any = own.extended_key_usage().is_ok_and(|usage| usage.is_some_and(|usage| usage.value.any));
+            let any = presented.first()?.extended_key_usage().is_ok_and(|usage| usage.is_some_and(|usage| usage.value.any));
             any.then(|| "the purpose \"any\" (anyExtendedKeyUsage)".to_owned())
         }
         _ => None,
@@ -84,45 +84,32 @@ fn unsupported_form(
 }
 
 /// Whether one of the presented certificates was issued by one of the authorities, and is not an authority itself.
-fn is_issued_by_any(presented: &[&CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> bool {
-    let subjects: Vec<Vec<u8>> = authorities.iter().filter_map(|authority| Some(issuer_and_subject(authority)?.1)).collect();
-    let is_issued = |(issuer, subject): (Vec<u8>, Vec<u8>)| issuer != subject && subjects.contains(&issuer);
-    presented.iter().filter_map(|certificate| issuer_and_subject(certificate)).any(is_issued)
-}
-
-fn issuer_and_subject(certificate: &CertificateDer<'_>) -> Option<(Vec<u8>, Vec<u8>)> {
-    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-    Some((certificate.issuer().as_raw().to_vec(), certificate.subject().as_raw().to_vec()))
+fn is_issued_by_any(presented: &[X509Certificate<'_>], authorities: &[X509Certificate<'_>]) -> bool {
+    presented.iter().any(|certificate| {
+        let issuer = certificate.issuer().as_raw();
+        issuer != certificate.subject().as_raw() && authorities.iter().any(|authority| authority.subject().as_raw() == issuer)
+    })
 }
 
 /// The first critical extension of a certificate that the TLS library does not support.
-fn unknown_critical_extension(certificate: &CertificateDer<'_>) -> Option<String> {
+fn unknown_critical_extension(certificate: &X509Certificate<'_>) -> Option<String> {
     // Key usage, subject alternative name, basic constraints, name constraints, CRL distribution points, extended key usage,
     // SCTs.
     const KNOWN: [&str; 7] =
         ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30", "2.5.29.31", "2.5.29.37", "1.3.6.1.4.1.11129.2.4.2"];
-    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let unknown =
         certificate.extensions().iter().filter(|extension| extension.critical).map(|extension| extension.oid.to_id_string());
     unknown.into_iter().find(|oid| !KNOWN.contains(&oid.as_str()))
 }
 
 /// The unsupported key or signature algorithm of a certificate.
-fn unsupported_in_certificate(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
+fn unsupported_in_certificate(certificate: &X509Certificate<'_>) -> Option<String> {
     unsupported_key(certificate.public_key()).or_else(|| unsupported_signature(&certificate.signature_algorithm))
 }
 
 /// The unsupported key algorithm of a certificate.
 pub(super) fn unsupported_key_in_certificate(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-    unsupported_key(certificate.public_key())
-}
-
-/// The algorithm with which a certificate was signed.
-fn signature_algorithm(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-    Some(algorithm_name(&certificate.signature_algorithm.algorithm.to_id_string()))
+    unsupported_key(parse(certificate)?.public_key())
 }
 
 fn unsupported_key(key: &SubjectPublicKeyInfo<'_>) -> Option<String> {
@@ -179,8 +166,5 @@ fn algorithm_name(id: &str) -> String {
         ("2.16.840.1.101.3.4.3.18", "ML-DSA-65"),
         ("2.16.840.1.101.3.4.3.19", "ML-DSA-87"),
     ];
-    NAMES
-        .iter()
-        .find(|(known, _)| *known == id)
-        .map_or_else(|| format!("algorithm {id}"), |(_, algorithm_name)| (*algorithm_name).to_owned())
+    NAMES.iter().find(|(known, _)| *known == id).map_or_else(|| format!("algorithm {id}"), |(_, name)| (*name).to_owned())
 }

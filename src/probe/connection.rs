@@ -2,7 +2,6 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -53,8 +52,8 @@ async fn timed_connect(net: &dyn Net, to: Endpoint) -> io::Result<(Box<dyn Strea
 pub(super) struct Connection {
     http: Http,
     server_name: Option<String>,
-    certificate: Arc<ObservedCertificate>,
-    last_used: Instant,
+    pub(super) certificate: ObservedCertificate,
+    pub(super) last_used: Instant,
     /// New probes need a new connection from then on.
     expires_at: Instant,
 }
@@ -70,42 +69,34 @@ impl Connection {
         let own_name = request.server_name.as_deref();
         let name =
             trust.server_name_for(own_name).ok_or_else(|| ProbeOutcome::LocalError("the server name is invalid".to_owned()))?;
-        let (config, certificate) = trust.connection_config();
-        let stream = handshake(TlsConnector::from(config), name, stream, request.limits.handshake, hello_bytes).await?;
+        let (connector, observed) = trust.connector();
+        let stream = handshake(connector, name, stream, request.limits.handshake, hello_bytes).await?;
+        let certificate = observed.lock().clone();
         // The token is read only now, because it must not be sent before the server is verified.
         let authorization = trust.authorization(&certificate).await;
         let alpn = stream.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
         let http = Http::over(stream, alpn.as_deref(), request.endpoint.to_string(), authorization).await?;
         let now = Instant::now();
         let lifetime = jittered(policy::PROBE_CONNECTION_LIFETIME);
-        let expires_at = now + trust.remaining_validity(&certificate).unwrap_or(Duration::MAX).min(lifetime);
+        let expires_at = now + trust.remaining_validity(&certificate.chain).unwrap_or(Duration::MAX).min(lifetime);
         Ok(Connection { http, server_name: request.server_name.clone(), certificate, last_used: now, expires_at })
     }
 
     /// The outcome of a probe that was answered with this status.
     pub(super) fn outcome(&self, code: u16) -> ProbeOutcome {
-        match self.certificate.unverified_reason() {
+        match self.certificate.unverified_reason.clone() {
             Some(reason) => ProbeOutcome::Unverified { code, reason },
-            None => ProbeOutcome::Status { code, expired: self.certificate.is_expired() },
+            None => ProbeOutcome::Status { code, expired: self.certificate.is_expired },
         }
     }
 
     /// The outcome of a probe whose new connection was not answered in time. If the certificate could not be verified, the
     /// handshake proves nothing, and the outcome is the same as for a server that is not ready.
     pub(super) fn timeout_outcome(&self) -> ProbeOutcome {
-        match self.certificate.unverified_reason() {
+        match self.certificate.unverified_reason.clone() {
             Some(reason) => ProbeOutcome::Unverified { code: 503, reason },
             None => ProbeOutcome::AnswerTimedOut,
         }
-    }
-
-    /// The certificate that the server presented.
-    pub(super) fn certificate(&self) -> &ObservedCertificate {
-        &self.certificate
-    }
-
-    pub(super) fn last_used(&self) -> Instant {
-        self.last_used
     }
 
     /// Whether a probe may use this connection now, if the certificate has to cover this name.

@@ -14,7 +14,7 @@ use hyper::header::{ACCEPT, AUTHORIZATION, HOST, HeaderValue, USER_AGENT};
 use hyper::{Request, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 use super::outcome;
 use crate::engine::event::ProbeOutcome;
@@ -135,7 +135,7 @@ impl Http {
                 Sender::Http2(sender) => poll_fn(|context| sender.poll_ready(context)).await.ok(),
             }
         };
-        let finished = timeout_at(Instant::now() + BODY_TIMEOUT, drive(&mut self.io, rest)).await;
+        let finished = timeout(BODY_TIMEOUT, drive(&mut self.io, rest)).await;
         matches!(finished, Ok((Some(()), _))) && self.io.is_some()
     }
 }

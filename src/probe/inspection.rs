@@ -11,12 +11,11 @@ use hyper::header::{DATE, HOST};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
-use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+use x509_parser::prelude::{GeneralName, X509Certificate};
 
 use super::Trust;
-use super::verify::ChainStatus;
+use super::verify::{ChainStatus, parse};
 use crate::engine::event::ProbeOutcome;
 use crate::world::Net;
 
@@ -46,16 +45,16 @@ impl Trust {
     /// The server did not answer.
     pub(crate) async fn inspect(&self, net: &dyn Net, addr: SocketAddr, name: Option<&str>) -> anyhow::Result<Inspection> {
         let server_name = self.server_name_for(name).context("the server name is invalid")?;
-        let (config, observed) = self.inspection_config();
+        let (connector, observed) = self.inspection_connector();
         let stream = timeout(TIMEOUT, net.connect(addr)).await.ok().context("the connection timed out")??;
-        let handshake = timeout(TIMEOUT, TlsConnector::from(config).connect(server_name, stream)).await.ok();
+        let handshake = timeout(TIMEOUT, connector.connect(server_name, stream)).await.ok();
         let stream = handshake.context("the TLS handshake timed out")?.context("the TLS handshake failed")?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
         let request = Request::get("/version").header(HOST, addr.to_string()).body(Empty::<Bytes>::new())?;
         let response = timeout(TIMEOUT, sender.send_request(request)).await.ok().context("the request timed out")??;
         let date = response.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-        let chain = observed.chain();
+        let chain = observed.lock().chain.clone();
         let (rejection, validity_problem) = match self.verify(&chain, name) {
             Ok(ChainStatus::Trusted { expired }) => (None, self.validity_problem(&chain).filter(|_| expired)),
             Ok(ChainStatus::Unverified(reason)) => (Some(reason.explain()), None),
@@ -66,21 +65,20 @@ impl Trust {
         Ok(Inspection {
             rejection,
             validity_problem,
-            remaining_validity: self.remaining_validity(&observed),
-            names: chain.first().and_then(|certificate| names(certificate)).unwrap_or_default(),
+            remaining_validity: self.remaining_validity(&chain),
+            names: chain.first().and_then(|certificate| names(&parse(certificate)?)).unwrap_or_default(),
             status: response.status(),
             clock_offset: date.map(|date| seconds(date) - seconds(self.wall.now())),
         })
     }
 }
 
-fn names(certificate: &[u8]) -> Option<BTreeSet<String>> {
-    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+fn names(certificate: &X509Certificate<'_>) -> Option<BTreeSet<String>> {
     let text = |name: &GeneralName<'_>| match *name {
         GeneralName::DNSName(name) => Some(name.to_owned()),
         GeneralName::IPAddress(&[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
         GeneralName::IPAddress(bytes) => Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string()),
         _ => None,
     };
-    Some(parsed.subject_alternative_name().ok()??.value.general_names.iter().filter_map(text).collect())
+    Some(certificate.subject_alternative_name().ok()??.value.general_names.iter().filter_map(text).collect())
 }

@@ -94,7 +94,7 @@ impl TlsProber {
             Err(outcome) => outcome,
             Ok((connection, response)) => {
                 let outcome = connection.outcome(response.status.as_u16());
-                let outcome = self.reverify(outcome, &request, &trust, connection.certificate());
+                let outcome = self.reverify(outcome, &request, &trust, &connection.certificate);
                 if request.keep
                     && let Some(connection) = connection.finish(response).await
                 {
@@ -138,7 +138,7 @@ impl TlsProber {
         let begun = Instant::now();
         let mut connection = Connection::open(stream, request, trust, &mut measured.hello_bytes).await?;
         measured.handshake = Some(begun.elapsed());
-        self.record_certificate(request, connection.certificate());
+        self.record_certificate(request, &connection.certificate);
         let response = timeout(limits.answer, connection.get_readyz()).await.map_err(|_| connection.timeout_outcome())??;
         Ok((connection, response))
     }
@@ -146,7 +146,7 @@ impl TlsProber {
     /// The current trust, and the kept connection to the endpoint if the probe may use it.
     fn take_connection(&self, request: &ProbeRequest, now: Instant) -> (Arc<Trust>, Option<Connection>) {
         let mut state = self.state.lock();
-        state.idle.retain(|_, connection| now.saturating_duration_since(connection.last_used()) < MAX_IDLE_TIME);
+        state.idle.retain(|_, connection| now.saturating_duration_since(connection.last_used) < MAX_IDLE_TIME);
         let kept = state.idle.remove(&request.endpoint);
         let usable = kept.filter(|connection| !request.fresh && connection.can_serve(request.server_name.as_deref(), now));
         (state.trust.clone(), usable)
@@ -179,6 +179,10 @@ impl Prober for TlsProber {
 
     fn certificate_expiry(&self) -> BTreeMap<Endpoint, i64> {
         let state = self.state.lock();
-        state.certificates.iter().filter_map(|(endpoint, certificate)| Some((*endpoint, certificate.not_after?))).collect()
+        state
+            .certificates
+            .iter()
+            .filter_map(|(endpoint, certificate)| Some((*endpoint, verify::not_after(&certificate.chain)?)))
+            .collect()
     }
 }

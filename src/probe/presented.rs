@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use tokio_rustls::TlsConnector;
 
 use super::trust::Trust;
 use super::verify::{Chain, ChainStatus, ObservedCertificate};
@@ -21,8 +20,6 @@ pub(super) struct PresentedCertificate {
     pub(super) chain: Chain,
     /// The name that it had to cover, if not the cluster's default.
     server_name: Option<String>,
-    /// In seconds since 1970.
-    pub(super) not_after: Option<i64>,
     presented_at: Instant,
 }
 
@@ -73,7 +70,7 @@ impl TlsProber {
         if Arc::ptr_eq(&trust, trust_of_probe) {
             return outcome;
         }
-        match trust.verify(&observed.chain(), request.server_name.as_deref()) {
+        match trust.verify(&observed.chain, request.server_name.as_deref()) {
             Ok(ChainStatus::Trusted { expired }) => ProbeOutcome::Status { code, expired },
             Ok(ChainStatus::Unverified(reason)) => ProbeOutcome::Unverified { code, reason },
             Err(rejected) => rejected,
@@ -91,20 +88,14 @@ impl TlsProber {
 
 impl PresentedCertificate {
     fn new(observed: &ObservedCertificate, server_name: Option<String>) -> PresentedCertificate {
-        PresentedCertificate {
-            chain: observed.chain(),
-            server_name,
-            not_after: observed.not_after(),
-            presented_at: Instant::now(),
-        }
+        PresentedCertificate { chain: observed.chain.clone(), server_name, presented_at: Instant::now() }
     }
 
     fn reverify(&self, trust: &Trust) -> Reverification {
         match trust.verify(&self.chain, self.server_name.as_deref()) {
             Ok(ChainStatus::Trusted { .. }) => Reverification::Verified,
-            Ok(ChainStatus::Unverified(_)) => Reverification::Unverified,
             Err(ProbeOutcome::Untrusted(reason) | ProbeOutcome::WrongName(reason)) => Reverification::Rejected(reason),
-            Err(_) => Reverification::Unverified,
+            Ok(ChainStatus::Unverified(_)) | Err(_) => Reverification::Unverified,
         }
     }
 }
@@ -119,9 +110,9 @@ async fn fetch_certificate(
     let handshake = async {
         let name = trust.server_name_for(server_name.as_deref())?;
         let stream = net.connect(endpoint.addr()).await.ok()?;
-        let (config, observed) = trust.connection_config();
-        TlsConnector::from(config).connect(name, stream).await.ok()?;
-        Some(PresentedCertificate::new(&observed, server_name.clone()))
+        let (connector, observed) = trust.connector();
+        connector.connect(name, stream).await.ok()?;
+        Some(PresentedCertificate::new(&observed.lock(), server_name.clone()))
     };
     (endpoint, timeout(policy::REJECTED_CERTIFICATE_GRACE, handshake).await.ok().flatten())
 }

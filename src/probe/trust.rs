@@ -13,17 +13,18 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::time_provider::TimeProvider;
 use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
 
 use super::http::ALPN;
 use super::outcome;
-use super::verify::{CaBundle, CaState, Chain, ChainStatus, ObservedCertificate, Verifier, describe_invalidity, verify_chain};
-use crate::config::{Bundle, Config, ProbeCredentials};
+use super::verify::{
+    CaBundle, CaState, Chain, ChainStatus, ObservedCertificate, Verifier, describe_invalidity, not_after, verify_chain,
+};
+use crate::config::{Bundle, Config, MAX_FILE_BYTES, ProbeCredentials};
 use crate::engine::event::ProbeOutcome;
 use crate::mutex::Mutex;
 use crate::world::{Store, WallClock};
 
-/// Maximum size of a CA, certificate or key file. The public CA bundle of a Linux distribution is a quarter of this.
-const MAX_PEM_BYTES: usize = 1 << 20;
 /// Maximum size of a token file. A service account's token has about 1 KiB.
 const MAX_TOKEN_BYTES: usize = 16 << 10;
 /// If the token file cannot be read within this time, as on a network file system that hangs, the previous token is used.
@@ -100,7 +101,7 @@ impl Trust {
     ) -> Result<Trust, TrustError> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let (ca, problem) = load_ca(&*store, config, &provider, previous).await?;
-        let server_name = server_name(&config.server_name).ok_or_else(|| TrustError::ServerName(config.server_name.clone()))?;
+        let server_name = server_name(&config.server_name)?;
         let builder = config_builder(&ca, &provider, &wall)?;
         let mut client_config = match &config.probe_credentials {
             Some(ProbeCredentials::Certificate { cert, key }) => {
@@ -132,7 +133,7 @@ impl Trust {
     ) -> Result<Trust, TrustError> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let ca = CaState::Loaded(Arc::new(parse_ca(path, ca, &provider)?));
-        let server_name = server_name(name).ok_or_else(|| TrustError::ServerName(name.to_owned()))?;
+        let server_name = server_name(name)?;
         let builder = config_builder(&ca, &provider, &wall)?;
         let mut client_config = match identity {
             Some((certificates, key)) => {
@@ -174,20 +175,20 @@ impl Trust {
         status.map_err(|error| outcome::of_tls(&error))
     }
 
-    /// The TLS configuration of one connection. The second value receives what its verification finds out.
-    pub(super) fn connection_config(&self) -> (Arc<ClientConfig>, Arc<ObservedCertificate>) {
-        let observed = Arc::new(ObservedCertificate::default());
+    /// The TLS connector for one connection. The second value receives what the handshake finds out.
+    pub(super) fn connector(&self) -> (TlsConnector, Arc<Mutex<ObservedCertificate>>) {
+        let observed = Arc::new(Mutex::default());
         let verifier = Verifier { ca: self.ca.clone(), provider: self.provider.clone(), observed: observed.clone() };
         let mut config = self.client_config.clone();
         config.dangerous().set_certificate_verifier(Arc::new(verifier));
-        (Arc::new(config), observed)
+        (Arc::new(config).into(), observed)
     }
 
-    /// As [`Trust::connection_config`], but for HTTP/1.1, and the handshake succeeds with any certificate.
-    pub(super) fn inspection_config(&self) -> (Arc<ClientConfig>, Arc<ObservedCertificate>) {
+    /// As [`Trust::connector`], but for HTTP/1.1, and the handshake succeeds with any certificate.
+    pub(super) fn inspection_connector(&self) -> (TlsConnector, Arc<Mutex<ObservedCertificate>>) {
         let mut lenient = Trust { ca: CaState::NeverConfigured, ..self.clone() };
         lenient.client_config.alpn_protocols.clear();
-        lenient.connection_config()
+        lenient.connector()
     }
 
     /// Describes the first certificate that is outside its validity period: of this chain, or else of the CA if that matters.
@@ -202,8 +203,8 @@ impl Trust {
     }
 
     /// How long the certificate remains valid; [`None`] if it has expired, or its validity is unknown.
-    pub(super) fn remaining_validity(&self, observed: &ObservedCertificate) -> Option<Duration> {
-        let end = u64::try_from(observed.not_after()?).ok()?;
+    pub(super) fn remaining_validity(&self, chain: &Chain) -> Option<Duration> {
+        let end = u64::try_from(not_after(chain)?).ok()?;
         end.checked_sub(time_of_day(&*self.wall).as_secs()).filter(|left| *left > 0).map(Duration::from_secs)
     }
 
@@ -219,13 +220,13 @@ impl Trust {
 
     /// The name that the certificate must cover: `override_name`, or the configured one. [`None`] if it is invalid.
     pub(super) fn server_name_for(&self, override_name: Option<&str>) -> Option<ServerName<'static>> {
-        override_name.map_or_else(|| Some(self.server_name.clone()), server_name)
+        override_name.map_or_else(|| Some(self.server_name.clone()), |name| server_name(name).ok())
     }
 
     /// The `Authorization` header for one connection. The token is sent only to servers with a valid certificate of a known CA.
     pub(super) async fn authorization(&self, observed: &ObservedCertificate) -> Option<HeaderValue> {
         match &self.token {
-            Some(token) if self.has_ca() && observed.unverified_reason().is_none() && !observed.is_expired() => {
+            Some(token) if self.has_ca() && observed.unverified_reason.is_none() && !observed.is_expired => {
                 Some(token.header().await)
             }
             _ => None,
@@ -254,8 +255,8 @@ fn config_builder(
     Ok(builder.with_safe_default_protocol_versions()?.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
-fn server_name(text: &str) -> Option<ServerName<'static>> {
-    ServerName::try_from(text.to_owned()).ok()
+fn server_name(text: &str) -> Result<ServerName<'static>, TrustError> {
+    ServerName::try_from(text.to_owned()).map_err(|_| TrustError::ServerName(text.to_owned()))
 }
 
 async fn read(store: &dyn Store, what: &'static str, path: &Path, max_bytes: usize) -> Result<Vec<u8>, TrustError> {
@@ -274,14 +275,13 @@ async fn load_ca(
     previous: PreviousCa<'_>,
 ) -> Result<(CaState, Option<String>), TrustError> {
     let problem = match &config.ca {
-        Some(path) => match store.read(path, MAX_PEM_BYTES).await {
+        Some(path) => match store.read(path, MAX_FILE_BYTES).await {
             Ok(pem) => return Ok((CaState::Loaded(Arc::new(parse_ca(path, &pem, provider)?)), None)),
             Err(error) if error.kind() == io::ErrorKind::FileTooLarge => return Err(malformed(CA, path, &error)),
             Err(error) => format!("the CA file {} cannot be read: {error}", path.display()),
         },
         None => match previous {
-            PreviousCa::Never => return Ok((CaState::NeverConfigured, None)),
-            PreviousCa::Loaded(trust) if matches!(trust.ca, CaState::NeverConfigured) => {
+            PreviousCa::Never | PreviousCa::Loaded(Trust { ca: CaState::NeverConfigured, .. }) => {
                 return Ok((CaState::NeverConfigured, None));
             }
             _ => "a CA was in force here before, and none is configured or found any more".to_owned(),
@@ -305,31 +305,18 @@ fn parse_ca(path: &Path, pem: &[u8], provider: &Arc<CryptoProvider>) -> Result<C
     Ok(CaBundle { verifier, certificates, provider: provider.clone() })
 }
 
-async fn read_identity(
-    store: &dyn Store,
-    cert: &Path,
-    key: &Path,
-) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TrustError> {
-    let certificates = read_certificates(store, CERTIFICATE, cert).await?;
-    let pem = read(store, KEY, key, MAX_PEM_BYTES).await?;
+async fn read_identity(store: &dyn Store, cert: &Path, key: &Path) -> Result<(Chain, PrivateKeyDer<'static>), TrustError> {
+    let pem = read(store, CERTIFICATE, cert, MAX_FILE_BYTES).await?;
+    let chain: Chain = CertificateDer::pem_slice_iter(&pem)
+        .collect::<Result<_, _>>()
+        .map_err(|error| malformed(CERTIFICATE, cert, &format!("{error}; PEM certificates are expected")))?;
+    if chain.is_empty() {
+        return Err(malformed(CERTIFICATE, cert, "there is no certificate in it; at least one in PEM is expected"));
+    }
+    let pem = read(store, KEY, key, MAX_FILE_BYTES).await?;
     let private = PrivateKeyDer::from_pem_slice(&pem)
         .map_err(|error| malformed(KEY, key, &format!("{error}; a PEM private key is expected")))?;
-    Ok((certificates, private))
-}
-
-async fn read_certificates(
-    store: &dyn Store,
-    what: &'static str,
-    path: &Path,
-) -> Result<Vec<CertificateDer<'static>>, TrustError> {
-    let pem = read(store, what, path, MAX_PEM_BYTES).await?;
-    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem)
-        .collect::<Result<_, _>>()
-        .map_err(|error| malformed(what, path, &format!("{error}; PEM certificates are expected")))?;
-    if certificates.is_empty() {
-        return Err(malformed(what, path, "there is no certificate in it; at least one in PEM is expected"));
-    }
-    Ok(certificates)
+    Ok((chain, private))
 }
 
 /// A bearer token in a file, which its issuer replaces from time to time.

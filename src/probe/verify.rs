@@ -42,14 +42,8 @@ pub(super) struct CaBundle {
 }
 
 impl CaBundle {
-    /// The certificates that are valid now, which the TLS library does not check; [`None`] if all are.
-    fn currently_valid(&self, now: UnixTime) -> Option<Vec<&CertificateDer<'static>>> {
-        let is_valid = |certificate: &&CertificateDer<'static>| validity(certificate).is_none_or(|validity| validity.covers(now));
-        let valid: Vec<_> = self.certificates.iter().filter(is_valid).collect();
-        (valid.len() < self.certificates.len()).then_some(valid)
-    }
-
-    /// Whether the chain can be verified now with those CA certificates that are valid now.
+    /// Whether the chain can be verified now with those CA certificates that are valid now. The TLS library does not check the
+    /// validity period of a trust anchor.
     fn verifies_with_valid_certificates(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -57,8 +51,8 @@ impl CaBundle {
         server_name: &ServerName<'_>,
         now: UnixTime,
     ) -> bool {
-        let Some(valid) = self.currently_valid(now) else { return true };
-        if valid.contains(&end_entity) {
+        let valid: Vec<_> = self.certificates.iter().filter(|certificate| !is_outside_validity(certificate, now)).collect();
+        if valid.len() == self.certificates.len() || valid.contains(&end_entity) {
             return true;
         }
         let mut roots = RootCertStore::empty();
@@ -72,36 +66,18 @@ impl CaBundle {
 pub(super) type Chain = Vec<CertificateDer<'static>>;
 
 /// What the verification of one connection found out.
-#[derive(Debug, Default)]
-pub(super) struct ObservedCertificate(Mutex<Observation>);
-
 #[derive(Clone, Debug, Default)]
-struct Observation {
-    chain: Chain,
-    is_expired: bool,
-    not_after: Option<i64>,
-    unverified_reason: Option<UnverifiedReason>,
+pub(super) struct ObservedCertificate {
+    pub(super) chain: Chain,
+    /// The chain is outside its validity period.
+    pub(super) is_expired: bool,
+    /// [`None`] if the chain was verified.
+    pub(super) unverified_reason: Option<UnverifiedReason>,
 }
 
-impl ObservedCertificate {
-    /// Whether the chain is trusted but outside its validity.
-    pub(super) fn is_expired(&self) -> bool {
-        self.0.lock().is_expired
-    }
-
-    /// The end of the certificate's validity, in seconds since 1970.
-    pub(super) fn not_after(&self) -> Option<i64> {
-        self.0.lock().not_after
-    }
-
-    /// Why the certificate could not be verified; [`None`] if it was verified.
-    pub(super) fn unverified_reason(&self) -> Option<UnverifiedReason> {
-        self.0.lock().unverified_reason.clone()
-    }
-
-    pub(super) fn chain(&self) -> Chain {
-        self.0.lock().chain.clone()
-    }
+/// When the server's own certificate expires, in seconds since 1970.
+pub(super) fn not_after(chain: &Chain) -> Option<i64> {
+    Some(validity(chain.first()?)?.not_after)
 }
 
 /// The verifier of one connection.
@@ -109,7 +85,8 @@ impl ObservedCertificate {
 pub(super) struct Verifier {
     pub(super) ca: CaState,
     pub(super) provider: Arc<CryptoProvider>,
-    pub(super) observed: Arc<ObservedCertificate>,
+    /// Filled during the handshake.
+    pub(super) observed: Arc<Mutex<ObservedCertificate>>,
 }
 
 impl Verifier {
@@ -128,7 +105,7 @@ impl Verifier {
             Err(error) => algorithms::unsupported(error, std::iter::once(cert), &[]),
         };
         let Some(name) = unsupported else { return verified };
-        self.observed.0.lock().unverified_reason.get_or_insert(UnverifiedReason::Algorithm(name));
+        self.observed.lock().unverified_reason.get_or_insert(UnverifiedReason::Algorithm(name));
         Ok(HandshakeSignatureValid::assertion())
     }
 }
@@ -143,14 +120,12 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let status = verify_chain(&self.ca, end_entity, intermediates, server_name, now)?;
-        let validity = validity(end_entity);
-        let not_after = validity.as_ref().map(|validity| validity.not_after);
         let (is_expired, unverified_reason) = match status {
             ChainStatus::Trusted { expired } => (expired, None),
-            ChainStatus::Unverified(reason) => (validity.is_some_and(|validity| !validity.covers(now)), Some(reason)),
+            ChainStatus::Unverified(reason) => (is_outside_validity(end_entity, now), Some(reason)),
         };
         let chain = std::iter::once(end_entity).chain(intermediates).map(|presented| presented.clone().into_owned()).collect();
-        *self.observed.0.lock() = Observation { chain, is_expired, not_after, unverified_reason };
+        *self.observed.lock() = ObservedCertificate { chain, is_expired, unverified_reason };
         Ok(ServerCertVerified::assertion())
     }
 
@@ -202,11 +177,8 @@ pub(super) fn verify_chain(
     server_name: &ServerName<'_>,
     now: UnixTime,
 ) -> Result<ChainStatus, Error> {
-    let own_validity = validity(end_entity);
     let bundle = match ca {
-        CaState::NeverConfigured => {
-            return Ok(ChainStatus::Trusted { expired: own_validity.is_some_and(|validity| !validity.covers(now)) });
-        }
+        CaState::NeverConfigured => return Ok(ChainStatus::Trusted { expired: is_outside_validity(end_entity, now) }),
         CaState::Unavailable(reason) => return Ok(ChainStatus::Unverified(UnverifiedReason::Ca(reason.clone()))),
         CaState::Loaded(bundle) => bundle,
     };
@@ -217,7 +189,7 @@ pub(super) fn verify_chain(
     let trusted = |expired| ChainStatus::Trusted {
         expired: expired || !bundle.verifies_with_valid_certificates(end_entity, intermediates, server_name, now),
     };
-    verify_ignoring_validity(verify_at, now, own_validity.as_ref(), intermediates).map(trusted).or_else(|error| {
+    verify_ignoring_validity(verify_at, now, end_entity, intermediates).map(trusted).or_else(|error| {
         let presented = std::iter::once(end_entity).chain(intermediates);
         algorithms::unsupported(&error, presented, &bundle.certificates)
             .map(|name| ChainStatus::Unverified(UnverifiedReason::Algorithm(name)))
@@ -244,16 +216,16 @@ fn verify_bundled(certificate: &CertificateDer<'_>, server_name: &ServerName<'_>
 fn verify_ignoring_validity(
     verify_at: impl Fn(UnixTime) -> Result<(), Error>,
     now: UnixTime,
-    own_validity: Option<&Validity>,
+    end_entity: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
 ) -> Result<bool, Error> {
     let mut wrong = match verify_at(now) {
         Err(error) if is_about_validity(&error) => error,
         verified => return verified.map(|()| false),
     };
-    let others = intermediates.iter().take(MAX_INTERMEDIATES).filter_map(validity);
-    for end in own_validity.into_iter().map(|own| own.not_after).chain(others.map(|other| other.not_after)) {
-        let Ok(end) = u64::try_from(end) else { continue };
+    let intermediates = intermediates.iter().take(MAX_INTERMEDIATES).filter_map(validity);
+    for Validity { not_after, .. } in validity(end_entity).into_iter().chain(intermediates) {
+        let Ok(end) = u64::try_from(not_after) else { continue };
         match verify_at(UnixTime::since_unix_epoch(Duration::from_secs(end))) {
             Ok(()) => return Ok(true),
             Err(error) if is_about_validity(&wrong) => wrong = error,
@@ -300,9 +272,16 @@ impl Validity {
     }
 }
 
+fn is_outside_validity(certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
+    validity(certificate).is_some_and(|validity| !validity.covers(now))
+}
+
 /// The validity of a certificate; [`None`] if it cannot be parsed.
 fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
-    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
-    let validity = parsed.validity();
+    let validity = parse(certificate)?.tbs_certificate.validity;
     Some(Validity { not_before: validity.not_before.timestamp(), not_after: validity.not_after.timestamp() })
+}
+
+pub(super) fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Option<X509Certificate<'c>> {
+    Some(X509Certificate::from_der(certificate).ok()?.1)
 }
