@@ -9,7 +9,7 @@
 use std::io::{self, Write};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -171,13 +171,8 @@ impl Writer {
     fn run(mut self, messages: &Receiver<Message>) {
         while let Ok(message) = messages.recv() {
             self.handle(message);
-            loop {
-                match messages.try_recv() {
-                    Ok(message) => self.handle(message),
-                    Err(TryRecvError::Empty) => break self.report_dropped_lines(),
-                    Err(TryRecvError::Disconnected) => return,
-                }
-            }
+            messages.try_iter().for_each(|message| self.handle(message));
+            self.report_dropped_lines();
         }
     }
 

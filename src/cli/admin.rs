@@ -143,7 +143,8 @@ async fn exchange(admin: SocketAddr, mut request: Request<Full<Bytes>>) -> anyho
     Ok((code, body.map_err(|error| anyhow!(error))?.to_bytes()))
 }
 
-/// A runtime for a command that does little.
+/// A runtime with one thread, also for the agent: one thread forwards more than a node needs, and waking a second thread costs CPU
+/// (docs/decisions/0010-data-path.md).
 pub(super) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
 }

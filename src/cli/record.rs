@@ -9,11 +9,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, TrySendError, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use rustix::fs::OFlags;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -106,24 +105,15 @@ impl Drop for Recording {
 
 /// Opens the file. NONBLOCK avoids waiting for the reader of a FIFO.
 fn open(path: &Path) -> io::Result<File> {
-    let flags = i32::try_from(OFlags::NONBLOCK.bits()).map_err(io::Error::other)?;
-    File::options().write(true).create(true).truncate(true).mode(0o600).custom_flags(flags).open(path)
+    File::options().write(true).create(true).truncate(true).mode(0o600).custom_flags(libc::O_NONBLOCK).open(path)
 }
 
 /// Writes until the queue is closed, and flushes whenever it is empty.
 fn write_all(mut file: impl Write, queue: &Receiver<Vec<u8>>, written: &AtomicU64) -> io::Result<()> {
-    let write = |file: &mut dyn Write, line: &[u8]| {
-        written.fetch_add(1, Ordering::Relaxed);
-        file.write_all(line)
-    };
-    while let Ok(line) = queue.recv() {
-        write(&mut file, &line)?;
-        loop {
-            match queue.try_recv() {
-                Ok(line) => write(&mut file, &line)?,
-                Err(TryRecvError::Empty) => break,
-                Err(TryRecvError::Disconnected) => return file.flush(),
-            }
+    while let Ok(first) = queue.recv() {
+        for line in [first].into_iter().chain(queue.try_iter()) {
+            written.fetch_add(1, Ordering::Relaxed);
+            file.write_all(&line)?;
         }
         file.flush()?;
     }

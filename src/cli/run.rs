@@ -9,6 +9,7 @@ use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
+use super::admin::runtime;
 use super::logging;
 use super::output::Failure;
 use super::record::Recording;
@@ -44,7 +45,7 @@ pub(super) fn run(run: Run) -> Result<(), Failure> {
     let sources = run.settings.sources();
     let log = log::start();
     supervise::hook_panics();
-    let ended = runtime().and_then(|runtime| {
+    let ended = runtime().map_err(Failure::from).and_then(|runtime| {
         let agent = serve(sources, inherited, run.record.as_deref(), log);
         let ended = runtime.block_on(catch_panic(agent)).unwrap_or_else(|panic| Err(StartError::Ended(panic.to_string()).into()));
         // Does not wait for blocking calls, which never return on a file system that hangs.
@@ -57,11 +58,6 @@ pub(super) fn run(run: Run) -> Result<(), Failure> {
     });
     log.finish();
     ended
-}
-
-/// One thread forwards more than a node needs, and waking a second one costs CPU: docs/decisions/0010-data-path.md.
-fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    Ok(tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")?)
 }
 
 async fn serve(mut sources: Sources, inherited: Inherited, record: Option<&Path>, log: &'static Log) -> Result<(), Failure> {

@@ -12,6 +12,7 @@ use super::table::{milliseconds, optional, table};
 use crate::admin;
 use crate::engine::Source;
 use crate::engine::event::HealthState;
+use crate::log::list;
 
 #[derive(Debug, Args)]
 pub(super) struct Status {
@@ -53,12 +54,11 @@ impl Status {
 
 fn text(status: &admin::Status) -> String {
     let nodes = if status.cluster_size == 1 { "node" } else { "nodes" };
-    let listen: Vec<String> = status.listen.iter().map(ToString::to_string).collect();
     let gossip = status.gossip.map_or_else(|| "off".to_owned(), |gossip| gossip.to_string());
     let mut head = vec![
         ("node", format!("{} ({}), prismesh {}", status.node, status.role.as_str(), status.version)),
         ("cluster", format!("{}, {} {nodes}", status.cluster, status.cluster_size)),
-        ("listen", listen.join(", ")),
+        ("listen", list(&status.listen)),
         ("admin", status.admin.to_string()),
         ("gossip", gossip),
     ];

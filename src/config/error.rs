@@ -6,7 +6,8 @@ use std::io;
 /// A configuration that cannot be used.
 ///
 /// It is shown as one line: the place, the problem, and how to fix it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{place}: {problem}; {fix}")]
 pub struct ConfigError {
     /// The file and line, environment variable, or flag.
     pub place: String,
@@ -36,14 +37,6 @@ impl ConfigError {
         ConfigError { is_missing_file: !is_permanent, ..self }
     }
 }
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}; {}", self.place, self.problem, self.fix)
-    }
-}
-
-impl std::error::Error for ConfigError {}
 
 /// A value that cannot be parsed. The caller knows its place and makes it a [`ConfigError`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

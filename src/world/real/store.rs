@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::fs::OFlags;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -96,9 +95,8 @@ fn permits(path: &Path) -> Arc<Semaphore> {
 
 /// Opens a regular file for reading. Blocks.
 pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
-    // Without this, opening a FIFO would wait for a writer.
-    let flags = i32::try_from(OFlags::NONBLOCK.bits()).map_err(io::Error::other)?;
-    let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+    // Without O_NONBLOCK, opening a FIFO would wait for a writer.
+    let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
     if file.metadata()?.is_file() { Ok(file) } else { Err(not_regular()) }
 }
 
@@ -114,7 +112,7 @@ fn read(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
 }
 
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let user = rustix::process::geteuid().as_raw();
+    let user = Files.user();
     if let Some(owner) = links::owners(path)?.iter().find(|owner| **owner != 0 && **owner != user) {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("a link that belongs to user {owner} leads there")));
     }
