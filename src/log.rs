@@ -1,10 +1,10 @@
-//! The log of the process: one thread writes lines to standard error, and no other thread ever waits for it.
+//! The log of the process: one thread writes lines to standard error, and no other thread ever waits for that thread.
 //!
 //! A stalled reader, a full disk or a closed pipe costs log lines and nothing else. Lines that cannot be queued or written are
 //! dropped and counted ([`dropped`]), and [`problem`] says why.
 //!
-//! `tracing-appender` has the same kind of queue. It is not used because at exit it prints to the stream that may be stalled,
-//! and because it does not count lines that could not be written.
+//! `tracing-appender` has the same kind of queue. That crate is not used because at exit it prints to the stream that may be
+//! stalled, and because it does not count lines that could not be written.
 
 use std::io::{self, Write};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -42,12 +42,12 @@ pub fn dropped() -> u64 {
     LOG.get().map_or(0, |log| log.state.dropped())
 }
 
-/// Why the log of the process cannot be written now, as a sentence; [`None`] while it can.
+/// Why the log of the process cannot be written now, as a sentence; [`None`] while the log works.
 pub fn problem() -> Option<String> {
     LOG.get().and_then(|log| log.state.problem())
 }
 
-/// Several values as one, for a field of the log or for a message.
+/// Joins values with commas, for a field of the log or for a message.
 pub(crate) fn list(values: impl IntoIterator<Item = impl ToString>) -> String {
     values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(", ")
 }
@@ -58,7 +58,6 @@ enum Message {
     Flush(#[expect(dead_code, reason = "dropping it is the answer")] SyncSender<()>),
 }
 
-/// A handle on a log.
 #[derive(Clone)]
 pub struct Log {
     queue: SyncSender<Message>,
@@ -74,10 +73,10 @@ struct State {
 /// What the writing thread does now.
 #[derive(Default)]
 enum WriteState {
-    /// It waits for lines. The last write succeeded, or there was none.
+    /// The thread waits for lines. The last write succeeded, or there was none.
     #[default]
     Idle,
-    /// It has been writing a line since then.
+    /// The thread has been writing one line since this time.
     Writing(Instant),
     /// The last write failed.
     Failed(String),
@@ -205,7 +204,7 @@ impl Writer {
                     self.line_incomplete = !rest.is_empty();
                 }
                 Err(Errno::INTR) => {}
-                // Another process that shares the stream has made it non-blocking. This thread may wait.
+                // Another process that shares the stream has made the stream non-blocking. This thread may wait.
                 Err(Errno::AGAIN) => drop(poll(&mut [PollFd::new(&self.stream, PollFlags::OUT)], None)?),
                 Err(error) => return Err(error.into()),
             }

@@ -42,7 +42,6 @@ pub struct Metrics {
 pub struct Family {
     /// The full name. The name of a counter ends with `_total`.
     pub name: &'static str,
-    /// What the values mean.
     pub kind: Kind,
     /// The metric's meaning, in one line.
     pub help: &'static str,
@@ -52,12 +51,10 @@ pub struct Family {
     pub series: Vec<(Vec<String>, Value)>,
 }
 
-/// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Grows until the agent restarts.
     Counter,
-    /// Goes up and down.
     Gauge,
     /// Counts observations by size.
     Histogram,
@@ -74,12 +71,10 @@ impl Kind {
     }
 }
 
-/// The value of one series.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// The value of a counter or a gauge.
     Number(f64),
-    /// The value of a histogram.
     Histogram(Histogram),
 }
 
@@ -122,14 +117,12 @@ impl Histogram {
         Histogram { bounds, counts: vec![0; bounds.len() + 1], sum: 0.0 }
     }
 
-    /// Counts one observation.
     pub fn observe(&mut self, value: f64) {
         self.counts[self.bounds.partition_point(|bound| *bound < value)] += 1;
         self.sum += value;
     }
 }
 
-/// A text format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// OpenMetrics 1.0.0.
@@ -178,7 +171,6 @@ impl Metrics {
         self.families.push(Family { name, kind, help, labels: labels.into(), series });
     }
 
-    /// The metrics as text.
     pub fn encode(&self, format: Format) -> String {
         let mut text = String::new();
         for family in &self.families {

@@ -26,8 +26,8 @@ static UNSENT: Mutex<[Option<String>; 2]> = Mutex::new([None, None]);
 const STATE: usize = 0;
 const STATUS: usize = 1;
 
-/// Reports that the service is ready: its listeners are bound. Services that depend on it may start. It does not wait for an
-/// apiserver.
+/// Reports that the service is ready: its listeners are bound. Services that depend on prismesh may start. Readiness does not
+/// wait for an apiserver.
 pub fn ready() {
     notify(STATE, &[NotifyState::Ready]);
 }
@@ -37,7 +37,7 @@ pub fn stopping() {
     notify(STATE, &[NotifyState::Stopping]);
 }
 
-/// Reports that the service reloads its configuration. Call [`ready`] after it.
+/// Reports that the service reloads its configuration. Call [`ready`] after the reload.
 pub fn reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => notify(STATE, &[NotifyState::Reloading, now]),
@@ -61,9 +61,9 @@ pub async fn retry_notifications() {
     }
 }
 
-/// Tells the watchdog that the service works. Call it only after all main loops have responded.
+/// Tells the watchdog that the service works. Call this only after all main loops have responded.
 pub fn notify_watchdog() {
-    // The next notification follows soon, so this one is not repeated.
+    // The next notification follows soon, so a lost notification is not repeated.
     let _ = send(&message(&[NotifyState::Watchdog]));
 }
 
@@ -100,12 +100,11 @@ fn send(message: &str) -> io::Result<()> {
 
 /// Sockets that the service manager has bound, each with its name from `LISTEN_FDNAMES` if it has one.
 ///
-/// They outlive this process, so that no connection is refused during a restart. So they are closed, never shut down.
+/// The sockets outlive this process, so that no connection is refused during a restart. They are therefore closed, never shut
+/// down.
 #[derive(Debug, Default)]
 pub struct Inherited {
-    /// Listening stream sockets.
     pub tcp: Vec<(Option<String>, TcpListener)>,
-    /// Datagram sockets.
     pub udp: Vec<(Option<String>, UdpSocket)>,
     /// Descriptors that cannot be used, a sentence each. To be logged once there is a log.
     pub warnings: Vec<String>,
@@ -113,11 +112,11 @@ pub struct Inherited {
 
 /// Takes the sockets that were passed to this process (`LISTEN_PID`). All are non-blocking and closed on exec.
 ///
-/// Call this once, at the start of `main`, before other threads exist: it removes variables from the environment.
+/// Call this once, at the start of `main`, before other threads exist: the function removes variables from the environment.
 pub fn inherited() -> Inherited {
     let mut inherited = Inherited::default();
     let count = env::var("LISTEN_FDS").ok().and_then(|count| count.parse::<usize>().ok()).unwrap_or(0);
-    // Without LISTEN_PID they were meant for a parent process that passed its environment on.
+    // Without LISTEN_PID the sockets were meant for a parent process that passed its environment on.
     if count == 0 || count > MAX_INHERITED_SOCKETS || env::var("LISTEN_PID").map_or(true, |pid| pid.is_empty()) {
         return inherited;
     }
@@ -153,7 +152,7 @@ impl Inherited {
         take(&mut self.tcp, name, addrs, TcpListener::local_addr)
     }
 
-    /// The same for datagram sockets.
+    /// As [`Inherited::take_tcp`], for datagram sockets.
     pub fn take_udp(&mut self, name: &str, addrs: &[SocketAddr]) -> Vec<UdpSocket> {
         take(&mut self.udp, name, addrs, UdpSocket::local_addr)
     }

@@ -22,9 +22,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::mutex::Mutex;
 
-/// Pause before a task restarts after its first failure. It doubles with each further failure in a row.
+/// Backoff before the first restart. The backoff doubles with each further failure in a row.
 const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
-/// Maximum of that pause. A task that ran for this long before its failure starts again with the minimum.
+/// Maximum backoff. A task that ran for this long before its failure starts again with the minimum backoff.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 /// How long `status` shows a failure.
 const NOTE_LIFETIME: Duration = Duration::from_secs(600);
@@ -35,12 +35,12 @@ static PANICS: AtomicU64 = AtomicU64::new(0);
 thread_local! {
     /// Whether this thread polls a future in [`catch_panic`].
     static CATCHING: Cell<bool> = const { Cell::new(false) };
-    /// The panic that the hook saw meanwhile.
+    /// The panic that the hook saw during that poll, with its location.
     static CAUGHT: RefCell<Option<Panic>> = const { RefCell::new(None) };
 }
 
 /// Counts all panics of this process from now on, and writes them to the log instead of standard error, where a stalled reader
-/// would block the thread. A panic in [`catch_panic`] is not logged here: its caller reports it.
+/// would block the thread. A panic in [`catch_panic`] is not logged here: the caller of that function logs the panic.
 pub fn hook_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -85,6 +85,7 @@ impl Panic {
 pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, Panic> {
     let mut work = pin!(work);
     poll_fn(|cx| {
+        // Calls may nest, so the flag is restored and not cleared.
         let outer = CATCHING.replace(true);
         let polled = catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(cx)));
         CATCHING.set(outer);
@@ -165,12 +166,10 @@ impl Supervised {
         self.panics.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The task's name.
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// How often the task has restarted.
     pub fn restarts(&self) -> u64 {
         self.restarts.load(Ordering::Relaxed)
     }
@@ -189,7 +188,7 @@ impl Supervised {
     }
 }
 
-/// Runs tasks without which the agent is of no use. [`Ended`] reports the first one that ends, for whatever reason.
+/// Runs tasks without which the agent is of no use. [`Ended`] reports the first task that ends, for whatever reason.
 #[derive(Debug)]
 pub struct Essential {
     ended: watch::Sender<Option<String>>,
@@ -200,7 +199,7 @@ pub struct Essential {
 pub struct Ended(watch::Receiver<Option<String>>);
 
 impl Essential {
-    /// Returns the runner, still without a task, and the report of its tasks' end.
+    /// Returns a runner without tasks, and the handle that learns when a task ends.
     pub fn new() -> (Essential, Ended) {
         let (sender, receiver) = watch::channel(None);
         (Essential { ended: sender }, Ended(receiver))

@@ -1,8 +1,8 @@
 //! The state of the cluster's CA, and a marker on disk that a CA was in force.
 //!
-//! Without a CA an agent trusts every server that speaks TLS. So it must not take a CA file that is unreadable for one that was
-//! never configured, not even after a restart. The marker in the state directory tells the two apart. To run without a CA
-//! again, delete it.
+//! Without a CA an agent trusts every server that speaks TLS. So the agent must not mistake an unreadable CA file for a CA that
+//! was never configured, not even after a restart. The marker in the state directory tells the two apart. To run without a CA
+//! again, delete the marker.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -61,7 +61,7 @@ impl CaStatus {
     }
 }
 
-/// Whether a CA was in force in an earlier run. If that is unknown, the answer is yes, which is the safe one.
+/// Whether a CA was in force in an earlier run. If that is unknown, the safe answer is yes.
 pub(super) async fn previous(store: &dyn Store, config: &Config) -> PreviousCa<'static> {
     let path = marker(config);
     match store.read(&path, MAX_MARKER).await {

@@ -76,7 +76,7 @@ impl Counters {
         self.upstreams.lock().entry(endpoint).or_default().dial_durations.observe(duration.as_secs_f64());
     }
 
-    /// Drops the counts of all endpoints but these.
+    /// Drops the counts of all endpoints except the `known` ones.
     pub(super) fn retain(&self, known: &[Explanation]) {
         self.upstreams.lock().retain(|endpoint, _| known.iter().any(|known| known.endpoint == *endpoint));
     }

@@ -1,4 +1,5 @@
-//! Which endpoints lead to this agent's own listeners. The proxy must not use them: its connections would come back to itself.
+//! Which endpoints lead to this agent's own listeners. The proxy must not use these endpoints, because its connections would come
+//! back to the proxy.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -36,8 +37,8 @@ impl BoundListener {
     }
 }
 
-/// The endpoints that lead to this agent: the addresses of its specific listeners, and those of its wildcard listeners that were
-/// asked about.
+/// The endpoints that lead to this agent. A listener at a specific address is always listed. For a wildcard listener, only the
+/// endpoints that were passed to [`OwnListeners::update`] are listed.
 #[derive(Debug)]
 pub(super) struct OwnListeners {
     bound: Vec<BoundListener>,

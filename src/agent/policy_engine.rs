@@ -1,7 +1,7 @@
-//! The policy engine as its driver sees it, and what can stand between the two.
+//! The policy engine as its driver sees it, and decorators that stand between the engine and the driver.
 //!
-//! Everything that an agent decides passes through [`PolicyEngine::handle`] as data. A decorator can record it
-//! ([`RecordingEngine`]), watch it, or inject faults in a simulation. Neither the engine nor the driver notices.
+//! Everything that an agent decides passes through [`PolicyEngine::handle`] as data. A decorator can record that data
+//! ([`RecordingEngine`]), observe it, or inject faults in a simulation. Neither the engine nor the driver notices.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,6 @@ use crate::engine::{Effect, Engine, EngineSettings, Event, Moment};
 
 /// An [`Engine`], or a decorator around one.
 pub trait PolicyEngine: Send {
-    /// See [`Engine::handle`].
     fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect>;
 
     /// A decorator with timers of its own may ask to be woken earlier than the engine.
@@ -37,13 +36,9 @@ impl PolicyEngine for Engine {
 pub enum EventLogEntry {
     /// An engine started with these settings.
     Settings(EngineSettings),
-    /// The engine handled an event.
     Step {
-        /// The time of the event.
         at: Moment,
-        /// The event.
         event: Event,
-        /// The effects that the engine returned.
         effects: Vec<Effect>,
     },
 }

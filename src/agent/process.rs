@@ -29,14 +29,14 @@ use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 
 /// How often files are checked for changes. SIGHUP checks at once.
 const FILE_CHECK_INTERVAL: Duration = ca::RETRY_INTERVAL;
-/// The same while a file is missing.
+/// The shorter interval that applies while a file is missing.
 const MISSING_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// File descriptors that connections may not use: 64 for probes, gossip, cache and admin port, the others for connection
 /// attempts.
 const RESERVED_DESCRIPTORS: u64 = 256;
-/// Maximum number of pipes for large transfers. Each needs two file descriptors.
+/// Maximum number of pipes for large transfers. Each pipe needs two file descriptors.
 const MAX_PIPES: u64 = 128;
-/// Default for the maximum number of connections. Each needs two file descriptors.
+/// Default for the maximum number of connections. Each connection needs two file descriptors.
 const DEFAULT_MAX_CONNECTIONS: usize = 20_000;
 
 /// Why [`run`] ended other than by a signal.
@@ -58,9 +58,9 @@ pub enum StartError {
 
 /// Runs an agent until SIGTERM or SIGINT.
 ///
-/// `loaded` is the configuration, and `files` the snapshot through which it was loaded. `sources` are loaded again on SIGHUP
-/// and when a file has changed. `inherited` are sockets from the service manager. `wrap_engine` is passed to [`Agent::start`].
-/// A signal during the start takes effect after it.
+/// `loaded` is the configuration, and `files` the snapshot through which it was loaded. `sources` are loaded again on SIGHUP and
+/// when a file has changed. `inherited` are sockets from the service manager. `wrap_engine` is passed to [`Agent::start`]. A
+/// signal during the start takes effect when the start is complete.
 ///
 /// # Errors
 /// See [`StartError`].
@@ -149,7 +149,7 @@ struct FileState {
 }
 
 impl FileState {
-    /// Takes over what a reload has read. Logs each change, and returns the names of all.
+    /// Stores the settings and key IDs that a reload has read. Logs each change, and returns the names of the changed settings.
     fn log_changes(&mut self, settings: Layer, keyring: Option<&Keyring>) -> Vec<&'static str> {
         let mut changed = Vec::new();
         for (setting, from, to) in self.settings.changes(&settings) {
@@ -219,6 +219,7 @@ impl Process<'_> {
                 service::reloading();
             }
             let has_failed = self.agent.backend.conditions.lock().reload_error.is_some();
+            // The machine has just got a hostname, for which gossip has been waiting.
             let named = config.is_unnamed() && state.sources.has_hostname() && !has_failed;
             let changed = requested || named || config.fingerprint(&*files).await != state.fingerprint;
             // The cause of a failed reload may be gone although no watched file has changed: a mode, an owner, or a file that
@@ -232,8 +233,8 @@ impl Process<'_> {
         }
     }
 
-    /// Loads everything and applies it if it is valid. If not, the agent keeps what it has and tries again at the next check.
-    /// Returns the fingerprint of the files that were read.
+    /// Loads the configuration and its files, and applies them if all are valid. Otherwise the agent keeps its configuration and
+    /// tries again at the next check. Returns the fingerprint of the files that were read.
     async fn reload(&self, state: &mut FileState, files: &Arc<Snapshot>, changed: bool) -> [u8; 32] {
         let before = self.agent.config();
         match self.load(state, &before, files).await {
@@ -242,6 +243,7 @@ impl Process<'_> {
                 for setting in reload.needs_restart {
                     warn!(setting, "the setting has changed, and takes effect after a restart");
                 }
+                // The fingerprint comes from the snapshot, so that a file that changed during the load causes another reload.
                 let fingerprint = reload.config.fingerprint(&**files).await;
                 files.release().await;
                 let named = !reload.config.is_unnamed();
@@ -283,7 +285,7 @@ impl Process<'_> {
         }
     }
 
-    /// Reloads the CA alone. A new CA must take effect even if another file is wrong, because the old one will soon verify no
+    /// Reloads the CA alone. A new CA must take effect even if another file is wrong, because the old CA will soon verify no
     /// apiserver.
     async fn reload_ca(&self, config: &Config, files: &Arc<Snapshot>) {
         let before = self.prober.trust();
@@ -329,7 +331,7 @@ impl Process<'_> {
         Ok((reload, loaded, secrets))
     }
 
-    /// Reports what the agent waits for: once in the log, and in `status` and the metrics for as long as it lasts.
+    /// Reports what the agent waits for: once in the log, and in `status` and the metrics for as long as the wait lasts.
     fn report_missing(&self, state: &FileState) {
         let mut waiting = BTreeMap::new();
         for MissingFile { setting, error } in &state.missing {
@@ -394,7 +396,6 @@ fn max_connections(configured: Option<usize>, descriptors: u64) -> usize {
     configured.unwrap_or(DEFAULT_MAX_CONNECTIONS).min(allowed)
 }
 
-/// The signals that a service receives.
 #[derive(Debug)]
 pub struct Signals {
     terminate: Signal,
@@ -402,7 +403,6 @@ pub struct Signals {
     hangup: Signal,
 }
 
-/// What a signal asks for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Request {
     Stop,
@@ -410,10 +410,7 @@ enum Request {
 }
 
 impl Signals {
-    /// Installs the handlers.
-    ///
-    /// # Errors
-    /// The operating system refuses one.
+    /// Installs the signal handlers.
     pub fn new() -> std::io::Result<Signals> {
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,

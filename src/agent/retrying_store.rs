@@ -15,10 +15,10 @@ use crate::mutex::Mutex;
 use crate::supervise::Supervised;
 use crate::world::{Access, BoxFuture, Store};
 
-/// Pause between two attempts to repeat failed writes.
+/// The interval between retries of failed writes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Passes all calls on to another store, and remembers failed writes. All files that an agent writes go through it.
+/// Passes all calls on to another store, and remembers failed writes. All files that an agent writes go through this store.
 pub(super) struct RetryingStore {
     store: Arc<dyn Store>,
     /// Files whose last write failed.
@@ -138,7 +138,7 @@ impl Store for RetryingStore {
     }
 }
 
-/// A write under way. If its caller drops it before its end, it counts as failed.
+/// A write under way. If the caller cancels the write, for example after a timeout, the write counts as failed and is retried.
 struct PendingWrite<'a> {
     store: &'a RetryingStore,
     path: &'a Path,

@@ -1,7 +1,7 @@
 //! The sockets of a real agent: inherited from the service manager, else bound.
 //!
-//! Inherited sockets are matched by name, else by address. A configured address that this machine does not have yet is bound
-//! all the same, and served once the machine has it. A default address whose family this machine lacks is skipped.
+//! Inherited sockets are matched by name, else by address. A configured address that this machine does not have yet is bound all
+//! the same, and served once the machine has the address. A default address whose family this machine lacks is skipped.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! `prismesh bundle`: one text file for a bug report. It is plain text so that its sender can read all of it.
+//! `prismesh bundle`: one text file for a bug report. The file is plain text, so that the sender can review all of it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -68,8 +68,8 @@ async fn journal() -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
-/// How secrets begin. No section is made from a secret file, but a secret that was written in place of its file's name appears in
-/// messages.
+/// The prefixes by which secrets are recognised. No section is made from a secret file, but a secret that was written in place of
+/// its file's name appears in messages.
 async fn secrets(sources: &Sources) -> Vec<String> {
     // Gossip keys, PEM, PEM in base64, and JSON web tokens.
     const KNOWN: [&str; 5] = ["prismesh-full-1", "prismesh-reader-1", "-----BEGIN", "LS0tLS1", "eyJ"];

@@ -102,7 +102,7 @@ enum ConfigCommand {
 
 /// Runs the command line `args`, which starts with the program's name, and returns the exit code.
 ///
-/// Writes to standard output and standard error. Starts a runtime, so it must not be called from within one.
+/// Writes to standard output and standard error. Starts a runtime, and therefore must not be called from async code.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let command = match Cli::try_parse_from(args) {
         Ok(cli) => cli.command,

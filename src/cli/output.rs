@@ -15,7 +15,7 @@ pub(super) enum Failure {
     /// The agent could not start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// It failed while running.
+    /// The command failed while running.
     #[error("{0:#}")]
     Runtime(#[from] anyhow::Error),
     /// The reader of the output has closed it, as in `prismesh status | head -1`. This is not an error.
@@ -37,7 +37,6 @@ impl Failure {
     }
 }
 
-/// Prints to standard output.
 pub(super) fn print(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {

@@ -24,12 +24,12 @@ use crate::config::ConfigError;
 const MAX_QUEUED_ENTRIES: usize = 4096;
 /// How long opening the file may take before the disk counts as hung.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// At exit the process waits while the disk accepts at least one entry in each of these intervals.
+/// At exit the process waits for queued entries, for as long as the disk accepts at least one entry in each such interval.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of these intervals.
 const MAX_FLUSH_INTERVALS: usize = 20;
 
-/// The event log. Dropping it writes the queued entries.
+/// The event log. Dropping this value writes the queued entries.
 pub(super) struct Recording {
     lines: Option<SyncSender<Vec<u8>>>,
     /// Disconnected once the writing thread has ended.
@@ -94,7 +94,7 @@ impl Drop for Recording {
         self.lines = None;
         for _ in 0..MAX_FLUSH_INTERVALS {
             let before = self.written.load(Ordering::Relaxed);
-            // This channel carries no messages; it disconnects when the thread has ended.
+            // This channel carries no messages; the channel disconnects when the thread has ended.
             let ended = self.ended.recv_timeout(FLUSH_INTERVAL) != Err(RecvTimeoutError::Timeout);
             if ended || self.written.load(Ordering::Relaxed) == before {
                 return;

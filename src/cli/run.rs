@@ -40,7 +40,7 @@ pub(super) struct Run {
 /// Runs the agent. Only the thread of the log writes to standard error, so that a blocked terminal or pipe cannot block
 /// the agent.
 pub(super) fn run(run: Run) -> Result<(), Failure> {
-    // Changes the environment, so it must run before other threads exist.
+    // This call changes the environment, so it must run before other threads exist.
     let inherited = service::inherited();
     let sources = run.settings.sources();
     let log = log::start();
@@ -61,7 +61,7 @@ pub(super) fn run(run: Run) -> Result<(), Failure> {
 }
 
 async fn serve(mut sources: Sources, inherited: Inherited, record: Option<&Path>, log: &'static Log) -> Result<(), Failure> {
-    // Without a handler this signal ends the process when a file reaches its size limit. With one, the write fails instead.
+    // Without a handler this signal ends the process when a file reaches its size limit. With a handler, the write fails instead.
     let _file_too_large = signal(SignalKind::from_raw(libc::SIGXFSZ)).context("cannot handle signals")?;
     // Before any wait: process 1 of a container receives only the signals that it handles.
     let mut signals = Signals::new().context("cannot handle signals")?;
@@ -103,7 +103,8 @@ async fn wait_for_configuration(sources: &mut Sources, log: &'static Log) -> Res
                 let _ = timeout(MISSING_FILE_INTERVAL, hangup.recv()).await;
                 sources.refresh_hostname();
             }
-            // Root cannot use the state directory of the service. If the service runs, that is the better explanation.
+            // An operator who starts a second agent as root fails at the owner of the service's state directory. If the service
+            // runs, say that instead.
             Err(error) if error.place.ends_with(Setting::StateDir.key()) => {
                 let admin = Config::admin_of(sources, &*files).await?;
                 let mut holders = listeners(Protocol::Tcp, admin).into_iter().flatten();

@@ -23,8 +23,9 @@ pub(super) struct ServiceUser {
 }
 
 impl ServiceUser {
-    /// Becomes the owner of the state directory. Before the first start there is none, and the packages' account is taken for the
-    /// packages' configuration file. [`None`] if the process is not root, or the service is.
+    /// Becomes the owner of the state directory. Before the first start that directory does not exist; with the packages'
+    /// configuration file, the packages' account is then assumed. [`None`] if this process is not root, or if the service runs as
+    /// root.
     pub(super) async fn assume(sources: &Sources) -> Result<Option<ServiceUser>, Failure> {
         if !geteuid().is_root() {
             return Ok(None);

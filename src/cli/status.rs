@@ -34,7 +34,7 @@ impl Status {
         if answer.parsed.can_serve() { printed } else { Err(anyhow!("no endpoint can take connections").into()) }
     }
 
-    /// Goes on while the agent does not answer, so that a restart can be watched.
+    /// Continues while the agent does not answer, so that a restart can be watched.
     fn watch(&self) -> Result<(), Failure> {
         const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
         let can_clear = std::io::stdout().is_terminal() && std::env::var_os("TERM").is_some_and(|name| name != "dumb");

@@ -26,7 +26,6 @@ pub(super) fn optional(value: Option<impl ToString>) -> String {
     value.map_or_else(|| NONE.to_owned(), |value| value.to_string())
 }
 
-/// A round trip.
 pub(super) fn milliseconds(time: Option<f64>) -> String {
     optional(time.map(|time| if time < 10.0 { format!("{time:.2} ms") } else { format!("{time:.0} ms") }))
 }

@@ -32,8 +32,8 @@ impl Violation {
 
 /// Checks a file that holds a secret. `user` runs prismesh.
 ///
-/// The file and the links that lead to it must belong to root or to `user`. Only the owner may write it. Only the owner
-/// may read it, and a group if the owner is root, because root has chosen that group.
+/// The file and the links that lead to it must belong to root or to `user`. Only the owner may write or read the file. If root is
+/// the owner, the file's group may read too, because root has chosen that group.
 pub(crate) fn secret(path: &Path, access: &Access, user: u32) -> Result<(), InvalidValue> {
     let fix = "let it belong to the user that runs prismesh, with mode 0600, or to root and that user's group, with mode 0640";
     check_owners(access, user).map_err(|violation| violation.at(path, fix))?;
@@ -49,7 +49,7 @@ pub(crate) fn secret(path: &Path, access: &Access, user: u32) -> Result<(), Inva
 
 /// Checks the state directory: not every user may create files in it.
 ///
-/// A group may, because links of other users are not followed and the content of the files is sealed or bounded.
+/// A group may write there, because links of other users are not followed and the content of the files is sealed or bounded.
 pub(crate) fn state_directory(path: &Path, access: &Access, user: u32) -> Result<(), InvalidValue> {
     let violation = match check_owners(access, user) {
         Err(violation) => violation,

@@ -59,7 +59,7 @@ pub(super) fn holds_a_certificate(pem: &[u8]) -> bool {
     blocks(pem).into_iter().any(|block| CertificateDer::from_pem_slice(block).is_ok())
 }
 
-/// Splits a file where certificates begin, so that one without an end marker does not swallow the next.
+/// Splits a file where certificates begin, so that a certificate without an end marker does not swallow the next certificate.
 fn blocks(pem: &[u8]) -> Vec<&[u8]> {
     let begins: Vec<usize> = (0..pem.len()).filter(|at| pem[*at..].starts_with(BEGIN)).collect();
     let ends = begins.iter().skip(1).copied().chain([pem.len()]);
@@ -72,7 +72,7 @@ fn usable(block: &[u8], roots: &mut RootCertStore) -> Result<CertificateDer<'sta
     Ok(certificate)
 }
 
-/// The parser's own messages print raw bytes.
+/// Replaces the PEM parser's messages, which print raw bytes.
 fn describe(error: &Error) -> String {
     match error {
         Error::MissingSectionEnd { .. } => "it has no end".to_owned(),

@@ -5,15 +5,13 @@ use std::io;
 
 /// A configuration that cannot be used.
 ///
-/// It is shown as one line: the place, the problem, and how to fix it.
+/// The error is shown as one line: the place, the problem, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {problem}; {fix}")]
 pub struct ConfigError {
     /// The file and line, environment variable, or flag.
     pub place: String,
-    /// What is wrong there.
     pub problem: String,
-    /// How to fix it.
     pub fix: String,
     /// A file is missing or cannot be read at the moment, so loading again later may succeed.
     pub is_missing_file: bool,
@@ -29,7 +27,7 @@ impl ConfigError {
         }
     }
 
-    /// Notes that the error is about a file that could not be read.
+    /// Sets [`ConfigError::is_missing_file`], unless `error` shows that waiting for the file cannot help.
     #[must_use]
     pub(super) fn unreadable(self, error: &io::Error) -> ConfigError {
         use io::ErrorKind::{FileTooLarge, InvalidFilename, InvalidInput, IsADirectory, NotADirectory};
@@ -38,13 +36,11 @@ impl ConfigError {
     }
 }
 
-/// A value that cannot be parsed. The caller knows its place and makes it a [`ConfigError`].
+/// A value that cannot be parsed. The caller knows the value's origin, and turns this error into a [`ConfigError`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{problem}; {fix}")]
 pub struct InvalidValue {
-    /// What is wrong.
     pub problem: String,
-    /// How to fix it.
     pub fix: String,
 }
 

@@ -32,7 +32,7 @@ pub(super) async fn check(config: &Config, given: &Layer, store: &dyn Store) -> 
     if let Some(gossip) = &config.gossip {
         files.check_keyring(&gossip.keyring).await?;
     }
-    // A missing directory is created; one that cannot be examined fails when it is written to.
+    // A missing directory is created; a directory that cannot be examined causes an error at the first write.
     if let Ok(access) = store.access(&config.state_dir).await {
         let checked = access::state_directory(&config.state_dir, &access, store.user());
         checked.map_err(|invalid| given.error(Setting::StateDir, invalid.problem, invalid.fix))?;
@@ -62,7 +62,7 @@ impl Files<'_> {
         self.given.error(setting, format!("{} {problem}", path.display()), fix)
     }
 
-    /// Notes a file that may appear later; any other error is returned.
+    /// Records a file that may appear later; any other error is returned.
     fn note_missing(&mut self, setting: Setting, path: &Path, error: &io::Error) -> Result<(), ConfigError> {
         let (problem, fix) = reason(error);
         let error = self.error(setting, path, &problem, fix).unreadable(error);
@@ -97,7 +97,8 @@ impl Files<'_> {
         Ok(())
     }
 
-    /// A CA that cannot be read is no error: the agent keeps looking for it, and trusts only configured endpoints until then.
+    /// A CA that cannot be read is no error: the agent keeps looking for the file, and trusts only configured endpoints until
+    /// then.
     async fn check_ca(&mut self, path: &Path) -> Result<(), ConfigError> {
         match self.store.read(path, MAX_FILE_BYTES).await {
             Ok(bytes) if !holds_a_certificate(&bytes) => {

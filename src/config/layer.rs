@@ -1,7 +1,7 @@
 //! Values as text, before they are parsed, each with its origin.
 //!
-//! Each source is one [`Layer`]: defaults, file, environment, flags. A higher layer replaces a lower one setting by
-//! setting. Lists are replaced as a whole, so that a list in the file and one on the command line are never mixed.
+//! Each source is one [`Layer`]: defaults, file, environment, flags. A higher layer replaces a lower layer setting by setting.
+//! Lists are replaced as a whole, so that a list in the file and a list on the command line are never mixed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,11 +14,8 @@ use super::setting::Setting;
 /// Where a value comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// The defaults.
     Default,
-    /// The configuration file.
     File {
-        /// Its path.
         path: Arc<Path>,
         /// The line, from 1.
         line: u64,
@@ -51,12 +48,9 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A value as text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
-    /// The text.
     pub text: String,
-    /// Where it comes from.
     pub origin: Origin,
 }
 
@@ -65,11 +59,10 @@ pub struct Value {
 pub struct Entry {
     /// Where the setting was set. For a list in a file this is the line where the list begins.
     pub origin: Origin,
-    /// The values.
     pub values: Vec<Value>,
 }
 
-/// The settings of one source, or of several merged ones.
+/// The settings of one source, or of several merged sources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Layer {
     entries: BTreeMap<Setting, Entry>,
@@ -86,7 +79,6 @@ impl Layer {
         self.insert(setting, Entry { origin: origin.clone(), values });
     }
 
-    /// The entry of a setting, if it is set.
     pub fn get(&self, setting: Setting) -> Option<&Entry> {
         self.entries.get(&setting)
     }

@@ -1,10 +1,10 @@
 //! The configuration of an agent.
 //!
-//! Values come as text from four [`Sources`]: flags, environment, file and defaults. They are merged setting by setting
-//! and then parsed once into a [`Config`]. Its types are valid by construction, so no other module checks them again.
-//! An error is reported before any port is bound, as one line with the place, the problem and how to fix it.
+//! Values come as text from four [`Sources`]: flags, environment, file and defaults. The sources are merged setting by setting
+//! and then parsed once into a [`Config`]. Its types are valid by construction, so no other module checks the values again. An
+//! error is reported before any port is bound, as one line with the place, the problem and how to fix it.
 //!
-//! A running agent loads the same sources again; [`Config::reload`] says which changes it can apply.
+//! A running agent loads the same sources again; [`Config::reload`] says which changes the agent can apply.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -35,16 +35,15 @@ pub use setting::{About, DefaultValue, Setting};
 pub use snapshot::Snapshot;
 pub use sources::Sources;
 
-/// Where kubeadm stores the cluster's CA. It is used if no CA is configured and this file exists.
+/// Where kubeadm stores the cluster's CA. This file is used if it exists and no CA is configured.
 const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
 
 /// Maximum size of the configuration file and of each file that it names, in bytes.
 pub const MAX_FILE_BYTES: usize = 1024 * 1024;
 
-/// A valid configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The cluster's ID, 1 to 64 bytes. It is bound into every datagram of gossip.
+    /// The cluster's ID, 1 to 64 bytes. The ID is authenticated with every datagram of gossip.
     pub cluster: String,
     /// This node's name, 1 to 253 bytes of printable ASCII.
     pub node: String,
@@ -62,7 +61,7 @@ pub struct Config {
     pub load_balancers: Vec<ConfiguredEndpoint>,
     /// Apiservers that are used without having been discovered.
     pub static_endpoints: Vec<ConfiguredEndpoint>,
-    /// The cluster's CA, PEM. Without it no certificate can be verified.
+    /// The cluster's CA, PEM. Without a CA no certificate can be verified.
     pub ca: Option<PathBuf>,
     /// The name that apiserver certificates must cover.
     pub server_name: String,
@@ -74,18 +73,15 @@ pub struct Config {
     pub max_connections: Option<usize>,
     /// Directory of the generation and the peer cache.
     pub state_dir: PathBuf,
-    /// The format of the log.
     pub log_format: LogFormat,
     /// A `tracing` filter.
     pub log_level: String,
-    /// The configuration file, if there is one.
     pub file: Option<PathBuf>,
 }
 
 /// A configuration together with what was found while it was loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loaded {
-    /// The configuration.
     pub config: Config,
     /// All settings as text, defaults included, each with its origin.
     pub effective: Layer,
@@ -98,9 +94,7 @@ pub struct Loaded {
 /// A file that is missing or cannot be read at the moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MissingFile {
-    /// The setting that names it.
     pub setting: Setting,
-    /// Why it cannot be read.
     pub error: ConfigError,
 }
 
@@ -149,17 +143,15 @@ impl Config {
     }
 }
 
-/// An address to listen on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listen {
-    /// The address. Port 0 takes a free port.
+    /// Port 0 takes a free port.
     pub addr: SocketAddr,
     /// The address was configured, so failing to bind it is an error. A default address is skipped if the machine lacks
     /// its family.
     pub is_explicit: bool,
 }
 
-/// The configuration of gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipConfig {
     /// Where datagrams are received.
@@ -181,16 +173,12 @@ pub struct GossipConfig {
 /// A host and a port other than 0.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct HostPort {
-    /// The host.
     pub host: Host,
-    /// The port.
     pub port: u16,
 }
 
-/// A host by address or by name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Host {
-    /// An address.
     Ip(IpAddr),
     /// A DNS name, in lower case.
     Name(String),
@@ -208,9 +196,9 @@ impl fmt::Display for HostPort {
 /// An endpoint that the configuration names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfiguredEndpoint {
-    /// Its address. A name may resolve to several.
+    /// A name may resolve to several endpoints.
     pub address: HostPort,
-    /// The name that its certificate must cover, if that is not [`Config::server_name`].
+    /// The name that the endpoint's certificate must cover, if that is not [`Config::server_name`].
     pub server_name: Option<String>,
 }
 
@@ -227,7 +215,6 @@ impl fmt::Display for ConfiguredEndpoint {
 /// How probes authenticate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeCredentials {
-    /// With a client certificate.
     Certificate {
         /// The certificate chain, PEM.
         cert: PathBuf,
@@ -238,10 +225,8 @@ pub enum ProbeCredentials {
     Token(PathBuf),
 }
 
-/// The format of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// Lines for people.
     Human,
     /// One JSON object a line.
     Json,

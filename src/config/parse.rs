@@ -36,7 +36,7 @@ pub(super) fn node(text: &str) -> Result<String, InvalidValue> {
     Err(InvalidValue::new(format!("{} is not a node name", quoted(text)), fix))
 }
 
-/// Whether a hostname is one that machines have before they are given a name.
+/// Whether a hostname is a placeholder that machines have before they are given a name.
 pub(super) fn is_placeholder(name: &str) -> bool {
     let first = name.split('.').next().unwrap_or_default();
     ["", "(none)", "localhost", "localhost4", "localhost6"].iter().any(|placeholder| first.eq_ignore_ascii_case(placeholder))
@@ -93,6 +93,7 @@ fn host_and_port<'a>(text: &'a str, fix: &str) -> Result<(&'a str, u16), Invalid
         _ if text.is_empty() => return Err(InvalidValue::new("the address is empty", fix)),
         _ if Ipv6Addr::from_str(text).is_ok() => return Err(invalid("has no port, or no brackets around its IPv6 address")),
         None => return Err(invalid("has no port")),
+        // The last colon is inside the brackets, as in `[::1]`.
         Some((_, port)) if port.contains(']') => return Err(invalid("has no port")),
         Some(("", _)) => return Err(invalid("has no host")),
         Some((host, _)) if host.contains(':') && !host.starts_with('[') => {
@@ -108,11 +109,12 @@ fn host_and_port<'a>(text: &'a str, fix: &str) -> Result<(&'a str, u16), Invalid
 /// Rejects several values that were written as one.
 fn check_single(text: &str) -> Result<(), InvalidValue> {
     const FIX: &str = "for a list, repeat the flag, write a YAML list in the file, or use spaces in an environment variable";
+    // Only parts that look like an address count. `server-name=NAME` is an option of the same value.
     let values = text.split([',', ';', ' ']).filter(|value| value.contains([':', '/', '.']) && !value.contains('='));
     if values.count() > 1 { Err(InvalidValue::new(format!("{} has several values", quoted(text)), FIX)) } else { Ok(()) }
 }
 
-/// The text if it consists of digits: the parsers of the standard library accept a sign too.
+/// Returns the text if it consists only of digits. `str::parse` alone would accept `+1`.
 fn digits(text: &str) -> Option<&str> {
     Some(text).filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()))
 }

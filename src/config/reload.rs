@@ -9,10 +9,9 @@ use super::sources::default_ca_exists;
 use super::{Config, DEFAULT_CA, GossipConfig, MAX_FILE_BYTES, ProbeCredentials};
 use crate::world::Store;
 
-/// The result of a reload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reload {
-    /// The configuration that applies now: the new one, except for settings that need a restart.
+    /// The configuration that applies now: the new configuration, except for settings that need a restart.
     pub config: Config,
     /// Settings that changed and need a restart. They keep their old values.
     pub needs_restart: Vec<&'static str>,
@@ -83,7 +82,7 @@ impl Config {
 pub(super) fn needs_restart(old: &Config, new: &Config) -> Vec<&'static str> {
     let gossip_listen = |config: &Config| config.gossip.as_ref().map(|gossip| gossip.listen);
     let advertise = |config: &Config| config.gossip.as_ref().and_then(|gossip| gossip.advertise);
-    // Whether gossip is on shows in `gossip-listen` alone.
+    // If gossip is turned on or off, only `gossip-listen` is named, and not every setting of gossip.
     let both = old.gossip.as_ref().zip(new.gossip.as_ref());
     let changed = [
         (Setting::Cluster, old.cluster != new.cluster),
@@ -92,6 +91,7 @@ pub(super) fn needs_restart(old: &Config, new: &Config) -> Vec<&'static str> {
         (Setting::Admin, old.admin != new.admin),
         (Setting::GossipListen, gossip_listen(old) != gossip_listen(new)),
         (Setting::GossipAdvertise, advertise(old) != advertise(new)),
+        // If a change of `apiservers` is the cause, only that setting is named.
         (Setting::GossipCore, old.is_core() != new.is_core() && old.apiservers.is_empty() == new.apiservers.is_empty()),
         (Setting::GossipAllowCidrs, both.is_some_and(|(old, new)| old.allow_cidrs != new.allow_cidrs)),
         (Setting::GossipNamesPerAddress, both.is_some_and(|(old, new)| old.names_per_address != new.names_per_address)),

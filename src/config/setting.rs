@@ -1,27 +1,26 @@
 //! The table of all settings.
 //!
-//! Flags, environment variables, keys of the configuration file, `config check` and the test that keeps
-//! `docs/CONFIGURATION.md` complete are all derived from it. A new setting needs an entry here and a field in
-//! [`Config`](super::Config).
+//! Flags, environment variables, keys of the configuration file, `config check` and the test that keeps `docs/CONFIGURATION.md`
+//! complete are all derived from this table. A new setting needs an entry here and a field in [`Config`](super::Config).
 
 use std::fmt;
 
 /// What the rest of the program needs to know about a setting.
 #[derive(Clone, Copy, Debug)]
 pub struct About {
-    /// Its key in the configuration file.
+    /// The key in the configuration file.
     pub key: &'static str,
-    /// Its flag, without the dashes. The flag of a list is singular, because it is repeated for each item.
+    /// The flag without its dashes. The flag of a list is singular, because the flag is repeated for each item.
     pub flag: &'static str,
-    /// The placeholder for its value in help texts.
+    /// The placeholder for the value in help texts.
     pub value: &'static str,
-    /// It has any number of values.
+    /// The setting has any number of values.
     pub is_list: bool,
-    /// What it means, in a few sentences.
+    /// The help text, which is the doc comment of the [`Setting`].
     pub help: &'static str,
-    /// The heading of its section in help texts.
+    /// The heading of the section in help texts.
     pub section: &'static str,
-    /// What applies when no source sets it.
+    /// What applies when no source gives a value.
     pub default: DefaultValue,
 }
 
@@ -76,10 +75,8 @@ macro_rules! settings {
         const COUNT: usize = [$($(Setting::$setting,)+)+].len();
 
         impl Setting {
-            /// All settings, in order.
             pub const ALL: [Setting; COUNT] = [$($(Setting::$setting,)+)+];
 
-            /// What there is to know about this setting.
             pub const fn about(self) -> About {
                 match self {
                     $($(Setting::$setting => {
@@ -160,12 +157,12 @@ impl Setting {
         Setting::ALL.into_iter().find(|setting| setting.key() == key)
     }
 
-    /// Its key in the configuration file.
+    /// The key in the configuration file.
     pub const fn key(self) -> &'static str {
         self.about().key
     }
 
-    /// The environment variable that sets it.
+    /// The name of the environment variable, such as `PRISMESH_STATE_DIR`.
     pub fn variable(self) -> String {
         format!("PRISMESH_{}", self.key().replace('-', "_").to_ascii_uppercase())
     }

@@ -26,13 +26,12 @@ pub struct Snapshot {
 type Contents = BTreeMap<PathBuf, Result<Zeroizing<Vec<u8>>, Arc<io::Error>>>;
 
 impl Snapshot {
-    /// An empty snapshot of `store`.
     pub fn new(store: Arc<dyn Store>) -> Snapshot {
         Snapshot { store, contents: Mutex::new(Some(BTreeMap::new())) }
     }
 
-    /// Drops the contents and reads the current files from now on. Needed by whatever was loaded through the snapshot
-    /// and reads its file again later, such as a probe token.
+    /// Drops the contents and reads the current files from now on. The probe token needs this: it keeps the store through which
+    /// it was loaded, and reads its file again for each connection.
     pub async fn release(&self) {
         *self.contents.lock().await = None;
     }

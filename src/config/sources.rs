@@ -16,14 +16,12 @@ use crate::world::Store;
 /// The name of a node whose machine has no name yet.
 const PLACEHOLDER: &str = "localhost";
 
-/// Everything that a configuration is made from. An agent keeps it, because a reload reads all of it again.
+/// Everything that a configuration is made from. An agent keeps the sources, because a reload merges them again.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     /// The configuration file: `--config` or `PRISMESH_CONFIG`.
     pub file: Option<PathBuf>,
-    /// The environment variables.
     pub environment: Vec<(OsString, OsString)>,
-    /// The flags.
     pub flags: Layer,
     /// The hostname, which is the default of `node`.
     pub hostname: Option<String>,
@@ -43,7 +41,7 @@ impl Sources {
         let file = file.or_else(|| named.map(|(_, value)| PathBuf::from(value)));
         let mut sources = Sources { file, environment, flags, hostname: None };
         sources.refresh_hostname();
-        // Flags or variables that name the cluster are a configuration of their own.
+        // Flags or variables that name the cluster are a complete configuration, so the default file is not mixed in.
         let names_cluster = |layer: &Layer| layer.get(Setting::Cluster).is_some();
         let is_complete = names_cluster(&sources.flags) || sources.environment_layer().is_ok_and(|layer| names_cluster(&layer));
         if sources.file.is_none() && !is_complete && rustix::fs::access(Sources::DEFAULT_FILE, Access::READ_OK).is_ok() {
@@ -57,7 +55,7 @@ impl Sources {
         self.hostname.as_deref().is_some_and(|hostname| !is_placeholder(hostname))
     }
 
-    /// Reads the hostname again, because a machine may get one after this process has started.
+    /// Reads the hostname again, because a machine may get its name after this process has started.
     pub fn refresh_hostname(&mut self) {
         self.hostname = hostname::get().ok().and_then(|name| name.into_string().ok());
     }

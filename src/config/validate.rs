@@ -10,7 +10,7 @@ use super::{Config, ConfiguredEndpoint, GossipConfig, Host, Listen, ProbeCredent
 use crate::engine::policy;
 use crate::world::address::covers;
 
-/// Parses the merged settings. `file` is stored as it is.
+/// Parses the merged settings. `file` becomes [`Config::file`].
 pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, ConfigError> {
     let cluster = given.required(Setting::Cluster, parse::cluster)?;
     let listen = listen(given)?;
@@ -73,7 +73,8 @@ impl Layer {
     }
 }
 
-/// An explicit name must be a real one. A hostname may still be a placeholder.
+/// A configured name must not be a placeholder such as `localhost`. The hostname may be a placeholder; gossip then waits for a
+/// name.
 fn node(given: &Layer) -> Result<String, ConfigError> {
     let node = given.required(Setting::Node, parse::node)?;
     if given.is_explicit(Setting::Node) && parse::is_placeholder(&node) {

@@ -114,7 +114,7 @@ impl Reader {
         Ok(Entry { origin: origin.clone(), values: vec![Value { text: value.value, origin }] })
     }
 
-    /// Turns an error of the YAML library into one that says what the setting expects.
+    /// Turns an error of the YAML library into an error that says what the setting expects.
     fn explain(&self, text: &str, error: &serde_saphyr::Error) -> ConfigError {
         use serde_saphyr::Error::{Budget, Eof, ExternalMessage, UnknownAnchor};
         let line = error.location().map_or(1, |location| location.line()).max(1);
@@ -134,6 +134,7 @@ impl Reader {
             }
         };
         let written = usize::try_from(line).ok().and_then(|line| text.lines().nth(line - 1)).unwrap_or_default();
+        // YAML reads an unquoted `[::1]:7445` as the beginning of a list.
         let has_address = written.contains('[') && written.contains("]:");
         let quote = || "put quotes around an address in brackets, such as \"[::1]:7445\"".to_owned();
         let fix = if has_address { quote() } else { fix };
@@ -159,6 +160,7 @@ impl<'de> Visitor<'de> for &mut Reader {
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
         while let Some(key) = map.next_key::<Spanned<String>>()? {
             let Some(setting) = Setting::from_key(&key.value) else {
+                // The value is consumed too, so that the library reports no follow-up error of its own.
                 self.unknown = Some(self.unknown(&key));
                 map.next_value::<IgnoredAny>()?;
                 return Err(M::Error::custom("unknown setting"));

@@ -1,9 +1,9 @@
 //! The state of one name: its addresses in each family, and when to look it up again.
 //!
-//! A DNS answer may be incomplete. Round-robin records, load balancers and large sets are answered with subsets that take
-//! turns. If addresses came and went with each answer, their endpoints would lose their connections and their history. So an
-//! address stays until [`MAX_MISSES`] answers in a row lack it and [`MISSING_ADDRESS_TIMEOUT`] has passed. An answer from a
-//! file such as `/etc/hosts` is complete and replaces all addresses at once.
+//! A DNS answer may be incomplete. Round-robin records, load balancers and large sets are answered with rotating subsets. If
+//! addresses came and went with each answer, their endpoints would lose their connections and their history. So an address stays
+//! until [`MAX_MISSES`] answers in a row lack the address and [`MISSING_ADDRESS_TIMEOUT`] has passed. An answer from a file such
+//! as `/etc/hosts` is complete and replaces all addresses at once.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,24 +15,23 @@ use tokio::time::Instant;
 use crate::log::list;
 use crate::world::{Family, Lookup, ResolveError};
 
-/// Pause after a failed look-up. It doubles with each further failure in a row.
+/// First backoff after a failed look-up. The backoff doubles with each further failure in a row.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum of that pause. If the other family has answered, its TTL is the maximum.
+/// Maximum backoff. If the other family has answered, the TTL of that answer is the maximum.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Maximum of that pause while the name has no address at all: the node may have no other way to an apiserver.
+/// Maximum backoff while the name has no address at all: the node may have no other way to an apiserver.
 const MAX_RETRY_DELAY_WITHOUT_ADDRESS: Duration = Duration::from_secs(2);
 /// Lower bound for the TTL of an answer.
 const MIN_TTL: Duration = Duration::from_secs(1);
-/// How long an address stays at least although answers lack it.
+/// Minimum time for which an address stays after the last answer that contained it.
 const MISSING_ADDRESS_TIMEOUT: Duration = Duration::from_secs(300);
-/// How many answers in a row may lack an address before it can go.
+/// How many answers in a row may lack an address before the address is dropped.
 const MAX_MISSES: u32 = 3;
-/// Maximum number of addresses used from one answer: the lowest ones.
+/// Maximum number of addresses used from one answer. The lowest addresses are chosen, so that the choice is stable.
 const MAX_ADDRESSES_PER_ANSWER: usize = 16;
-/// Maximum number of addresses kept for each family: the last seen ones.
+/// Maximum number of addresses kept for each family. The most recently seen addresses stay.
 const MAX_ADDRESSES_PER_FAMILY: usize = 32;
 
-/// The state of one name.
 pub(super) struct NameState {
     families: [Addresses; 2],
     /// The number of the look-up under way.
@@ -51,10 +50,10 @@ struct Addresses {
     failure: Option<(ResolveError, u32)>,
 }
 
-/// When an answer last held an address.
+/// When an answer last contained an address.
 struct LastSeen {
     at: Instant,
-    /// Answers since then, which lacked it.
+    /// The number of later answers that lacked the address.
     misses: u32,
 }
 
@@ -90,10 +89,11 @@ impl NameState {
         }
     }
 
-    /// Ends the look-up and schedules the next one. Families without an answer have failed for this reason. Returns how many
-    /// have failed.
+    /// Ends the look-up and schedules the next one. Families without an answer have failed with `reason`. Returns the number of
+    /// failed families.
     pub(super) fn end_lookup(&mut self, name: &str, reason: &ResolveError) -> u64 {
         self.lookup = None;
+        // Two empty answers count as a failure, so that the operator is told and the name is retried soon.
         if self.addrs().is_empty() && self.families.iter().all(|family| matches!(family.answer, Some(Ok(_)))) {
             self.families.iter_mut().for_each(|family| family.answer = Some(Err(ResolveError::NoAddress)));
         }
@@ -102,6 +102,7 @@ impl NameState {
         for (family, addresses) in Family::ALL.iter().zip(&mut self.families) {
             match addresses.answer.take().unwrap_or_else(|| Err(reason.clone())) {
                 Ok(answered) => {
+                    // `None` is less than any `Some`, so the first value needs the `or`.
                     ttl = ttl.min(Some(answered)).or(Some(answered));
                     recovered.extend(addresses.failure.take().map(|_| family.as_str()));
                 }

@@ -1,11 +1,11 @@
 //! Keeps the configured names resolved, so that no connection waits for DNS.
 //!
-//! DNS must not be able to take the cluster down. It delays no start: an address is used as soon as it is known. When DNS
-//! fails, the last known addresses stay in use for as long as the failure lasts. Configured IP addresses are available at once.
+//! DNS must not be able to take the cluster down. DNS delays no start: an address is used as soon as it is known. When DNS fails,
+//! the last known addresses stay in use for as long as the failure lasts. Configured IP addresses are available at once.
 //!
-//! One task looks up all names, each again when its TTL ends, and publishes all addresses when one has changed. The two address
-//! families of a name are independent ([`addresses`]): each is published when its answer arrives, and a failed one keeps its
-//! addresses.
+//! One task looks up all names, each name again when its TTL ends, and publishes all addresses after any change. The two address
+//! families of a name are independent ([`addresses`]): each family is published when its answer arrives, and a family whose
+//! look-up fails keeps its addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -44,7 +44,7 @@ pub struct Unresolved {
     pub failures: u64,
 }
 
-/// Keeps hosts resolved until it is dropped.
+/// Keeps hosts resolved until this value is dropped.
 #[derive(Debug)]
 pub struct Names {
     pub resolved: watch::Receiver<Resolved>,
@@ -65,7 +65,7 @@ impl Names {
     }
 }
 
-/// Restarts the refresher after a panic. It keeps what it knows.
+/// Restarts the refresher after a panic. The known addresses survive the restart.
 async fn keep_running(mut refresher: Refresher, task: Arc<Supervised>) {
     while let Err(reason) = catch_panic(refresher.run()).await {
         task.panicked(&reason).await;
@@ -93,7 +93,7 @@ struct Refresher {
     targets: watch::Receiver<Vec<HostPort>>,
     names: BTreeMap<String, NameState>,
     lookups: JoinSet<LookupEnd>,
-    /// The number of the last look-up.
+    /// Look-ups are numbered, so that a late answer of an earlier look-up can be ignored.
     last_lookup: u64,
     answers_in: mpsc::UnboundedSender<FamilyAnswer>,
     answers: mpsc::UnboundedReceiver<FamilyAnswer>,
@@ -103,7 +103,7 @@ struct Refresher {
 
 impl Refresher {
     fn new(resolver: Arc<dyn Resolver>, targets: watch::Receiver<Vec<HostPort>>) -> Refresher {
-        // Each look-up sends at most two messages.
+        // The channel needs no bound: each look-up sends at most two messages.
         let (answers_in, answers) = mpsc::unbounded_channel();
         Refresher {
             resolver,
@@ -167,7 +167,7 @@ impl Refresher {
         }
     }
 
-    /// The state of a name, if this is its current look-up: the name may have been removed and added again since.
+    /// The state of a name, if `lookup` is its current look-up: the name may have been removed and added again since.
     fn current(&mut self, name: &str, lookup: u64) -> Option<&mut NameState> {
         self.names.get_mut(name).filter(|state| state.lookup == Some(lookup))
     }
@@ -205,7 +205,7 @@ impl Refresher {
     }
 }
 
-/// Replaces a value. Returns whether it has changed.
+/// Replaces a value. Returns whether the value has changed.
 fn replace<T: PartialEq>(value: &mut T, new: T) -> bool {
     let changed = *value != new;
     *value = new;

@@ -1,7 +1,7 @@
-//! Recognises certificates that cannot be verified because this build does not support them, and names the reason.
+//! Recognises certificates that cannot be verified because this build does not support their algorithms, and names the reason.
 //!
 //! Such a certificate was not found to be wrong. If the TLS library does not know the kind of key that the cluster's CA has, that
-//! says nothing about the server, and other clients may accept it.
+//! says nothing about the server, and other clients may accept the certificate.
 
 use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, Error, SignatureScheme};
@@ -14,8 +14,8 @@ use super::verify::parse;
 /// The sizes of RSA keys that can be verified.
 const SUPPORTED_RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
 
-/// Signature schemes that are offered although they cannot be verified. A server that supports no other scheme then presents its
-/// certificate, instead of ending the handshake with an alert that does not name the reason.
+/// Signature schemes that are offered although this build cannot verify them. A server that supports no other scheme then
+/// presents its certificate, instead of ending the handshake with an alert that does not name the reason.
 pub(super) const UNSUPPORTED_SCHEMES: [SignatureScheme; 4] = [
     // rsa_pss_pss_sha256, _sha384 and _sha512 (RFC 8446, section 4.2.3).
     SignatureScheme::Unknown(0x0809),
@@ -26,8 +26,8 @@ pub(super) const UNSUPPORTED_SCHEMES: [SignatureScheme; 4] = [
 
 /// What this build does not support, if that is the reason for the error; [`None`] if the chain or handshake is wrong.
 ///
-/// `presented` are the server's certificates involved, its own first. `authorities` are the CA's certificates, or empty if the
-/// chain was already verified.
+/// `presented` are the server's certificates, the leaf first. `authorities` are the CA's certificates, or empty if the chain was
+/// already verified.
 pub(super) fn unsupported<'c>(
     error: &Error,
     presented: impl Iterator<Item = &'c CertificateDer<'c>>,
@@ -55,7 +55,8 @@ pub(super) fn unsupported<'c>(
     };
     let unsupported = presented.iter().chain(&authorities).find_map(unsupported_in_certificate);
     match kind {
-        // No signature of a key with an unsupported size is valid.
+        // The library also reports a key of an unsupported size as a bad signature. Without such a key, the signature is really
+        // wrong.
         CertificateError::BadSignature => unsupported,
         _ => {
             let signed_with = || Some(algorithm_name(&presented.first()?.signature_algorithm.algorithm.to_id_string()));
@@ -114,18 +115,21 @@ pub(super) fn unsupported_key_in_certificate(certificate: &CertificateDer<'_>) -
 
 fn unsupported_key(key: &SubjectPublicKeyInfo<'_>) -> Option<String> {
     match key.algorithm.algorithm.to_id_string().as_str() {
+        // rsaEncryption
         "1.2.840.113549.1.1.1" => match key.parsed() {
             Ok(PublicKey::RSA(rsa)) if !SUPPORTED_RSA_BITS.contains(&rsa.key_size()) => {
                 Some(format!("RSA, {} bits", rsa.key_size()))
             }
             _ => None,
         },
+        // ecPublicKey
         "1.2.840.10045.2.1" => {
             let curve = key.algorithm.parameters.as_ref()?.as_oid().ok()?.to_id_string();
             // P-256, P-384 and P-521.
             let known = ["1.2.840.10045.3.1.7", "1.3.132.0.34", "1.3.132.0.35"];
             (!known.contains(&curve.as_str())).then(|| format!("ECDSA on {}", algorithm_name(&curve)))
         }
+        // Ed25519
         "1.3.101.112" => None,
         other => Some(algorithm_name(other)),
     }

@@ -54,7 +54,7 @@ pub(super) struct Connection {
     server_name: Option<String>,
     pub(super) certificate: ObservedCertificate,
     pub(super) last_used: Instant,
-    /// New probes need a new connection from then on.
+    /// Later probes open a new connection, so that a replaced or expired certificate is noticed.
     expires_at: Instant,
 }
 
@@ -72,7 +72,7 @@ impl Connection {
         let (connector, observed) = trust.connector();
         let stream = handshake(connector, name, stream, request.limits.handshake, hello_bytes).await?;
         let certificate = observed.lock().clone();
-        // The token is read only now, because it must not be sent before the server is verified.
+        // The token is read only now, because the token must not be sent before the server is verified.
         let authorization = trust.authorization(&certificate).await;
         let alpn = stream.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
         let http = Http::over(stream, alpn.as_deref(), request.endpoint.to_string(), authorization).await?;
@@ -99,7 +99,7 @@ impl Connection {
         }
     }
 
-    /// Whether a probe may use this connection now, if the certificate has to cover this name.
+    /// Whether a probe may reuse this connection: it has not expired, and was verified for the same server name.
     pub(super) fn can_serve(&self, server_name: Option<&str>, now: Instant) -> bool {
         now < self.expires_at && self.server_name.as_deref() == server_name
     }
@@ -116,8 +116,8 @@ impl Connection {
     }
 }
 
-/// Completes the TLS handshake. If it times out, the kernel's state tells whether the process hangs, or the path loses packets of
-/// the size of a ClientHello or its answer.
+/// Completes the TLS handshake. After a timeout, `TCP_INFO` tells whether the process hangs, or the path loses packets of the
+/// size of a ClientHello or its answer.
 async fn handshake(
     connector: TlsConnector,
     name: ServerName<'static>,
@@ -139,7 +139,7 @@ async fn handshake(
     }
 }
 
-/// The kernel has acknowledged the ClientHello, and the process has sent nothing.
+/// The server's kernel has acked the ClientHello, and the process has sent nothing.
 fn is_hung(acks: &AckState) -> bool {
     acks.unacknowledged == Unacknowledged::Nothing && !acks.has_sent
 }

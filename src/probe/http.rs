@@ -1,4 +1,4 @@
-//! HTTP over a verified stream, one question at a time: HTTP/2 where ALPN chose it, HTTP/1.1 otherwise.
+//! HTTP over a verified stream, one request at a time: HTTP/2 where ALPN chose it, HTTP/1.1 otherwise.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -27,11 +27,11 @@ const PATH: &str = "/readyz";
 /// Identifies probes in the audit log of an apiserver.
 const AGENT: &str = concat!("prismesh/", env!("CARGO_PKG_VERSION"));
 
-/// Maximum size of a response's head. That of an apiserver has about 300 bytes.
+/// Maximum size of a response's head. The head of an apiserver's response has about 300 bytes.
 const MAX_HEAD_BYTES: u16 = 16 << 10;
 /// Longer bodies are not read to their end. A failing `/readyz` lists its checks in 2 to 4 KiB.
 const MAX_BODY_BYTES: usize = 64 << 10;
-/// Time for the body after the head. If it is exceeded, the connection is closed; the probe still counts. The body usually
+/// Time for the body after the head. After this time the connection is closed, but the probe still counts. The body usually
 /// arrives in the same segment.
 const BODY_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -49,7 +49,7 @@ enum Body {
 /// The HTTP client of one connection. Uses HTTP/2 if ALPN selected it, otherwise HTTP/1.1.
 pub(super) struct Http {
     sender: Sender,
-    /// Reads and writes the connection while it is polled. [`None`] once the connection has ended.
+    /// Reads and writes the connection while this future is polled. [`None`] once the connection has ended.
     io: Option<ConnectionFuture>,
     authority: String,
     authorization: Option<HeaderValue>,
@@ -74,7 +74,7 @@ impl Http {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let (sender, io): (_, ConnectionFuture) = if alpn == Some(HTTP2) {
-            // HTTP/2 begins a connection with several writes, each of which would be a segment.
+            // HTTP/2 begins a connection with several writes, each of which would be a TCP segment without the buffer.
             let stream = BufWriter::new(stream);
             let (sender, connection) = h2::client::Builder::new()
                 .enable_push(false)
@@ -94,8 +94,8 @@ impl Http {
         Ok(Http { sender, io: Some(io), authority, authorization })
     }
 
-    /// Sends the request, and waits for the head of the response. If the connection ends meanwhile, its error is returned,
-    /// because it is more precise than that of the request.
+    /// Sends the request, and waits for the head of the response. If the connection ends meanwhile, the connection's error is
+    /// returned, because that error is more precise than the request's.
     pub(super) async fn get_readyz(&mut self) -> Result<Response, ProbeOutcome> {
         let (response, ended) = match &mut self.sender {
             Sender::Http1(sender) => {
@@ -140,7 +140,7 @@ impl Http {
     }
 }
 
-/// Reads a body to its end. Returns [`None`] if it is too long.
+/// Reads a body to its end. Returns [`None`] if the body is too long.
 async fn read_body(mut body: h2::RecvStream) -> Option<()> {
     let mut bytes = 0;
     while let Some(part) = body.data().await {
@@ -181,6 +181,7 @@ fn request<B>(
 async fn drive<T>(io: &mut Option<ConnectionFuture>, work: impl Future<Output = T>) -> (T, Option<ProbeOutcome>) {
     let mut work = pin!(work);
     let mut ended = None;
+    // `work` is polled before the connection, to queue the request, and again after it, to pick up the response.
     let done = poll_fn(|context| {
         if let Poll::Ready(done) = work.as_mut().poll(context) {
             return Poll::Ready(done);

@@ -1,4 +1,5 @@
-//! A single look at a server for `doctor` and `kubeconfig`. Unlike a probe, it also reports on a certificate that is rejected.
+//! A single look at a server for `doctor` and `kubeconfig`. Unlike a probe, an inspection completes the handshake with any
+//! certificate, so that it can describe a rejected certificate too.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -6,7 +6,7 @@
 //!
 //! What it guarantees:
 //!
-//! - Each phase of a probe (dial, TLS handshake, answer) ends within its limit. The outcome tells which phase exceeded it.
+//! - Each phase of a probe (dial, TLS handshake, answer) ends within its limit. The outcome tells which phase timed out.
 //! - An answer counts only if the certificate was verified ([`Trust`]). Without a CA, a completed TLS handshake suffices.
 //! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`], which says nothing about the
 //!   endpoint.
@@ -44,14 +44,13 @@ pub(crate) use inspection::Inspection;
 use presented::PresentedCertificate;
 pub use trust::{PreviousCa, Trust, TrustError};
 
-/// A connection that was idle for this long is closed: its endpoint is no longer probed. Connections are kept only where the
-/// probe interval is at most half of this.
+/// A connection that was idle for this long is closed: its endpoint is no longer probed. The engine asks to keep a connection
+/// only if the probe interval is at most half of this time.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(2 * policy::MAX_KEPT_PROBE_INTERVAL.as_secs());
 
 /// Certificates older than this are dropped: a probed endpoint presents its certificate more often.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(12 * policy::PROBE_CONNECTION_LIFETIME.as_secs());
 
-/// The prober of the agent.
 pub struct TlsProber {
     net: Arc<dyn Net>,
     clock: Clock,
@@ -74,7 +73,6 @@ struct Measurements {
 }
 
 impl TlsProber {
-    /// A prober that dials through `net`.
     pub fn new(net: Arc<dyn Net>, clock: Clock, trust: Trust) -> TlsProber {
         let state = State { trust: Arc::new(trust), idle: BTreeMap::new(), certificates: BTreeMap::new() };
         TlsProber { net, clock, state: Mutex::new(state) }
@@ -152,7 +150,7 @@ impl TlsProber {
         (state.trust.clone(), usable)
     }
 
-    /// Keeps a connection for the next probe, unless the trust has changed since it was verified.
+    /// Keeps a connection for the next probe, unless the trust has changed since the connection was verified.
     fn keep_connection(&self, endpoint: Endpoint, trust: &Arc<Trust>, connection: Connection) {
         let mut state = self.state.lock();
         if Arc::ptr_eq(&state.trust, trust) {

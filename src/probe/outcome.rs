@@ -1,4 +1,4 @@
-//! Converts errors to probe outcomes. [`ConnectionError`] classifies those of the kernel.
+//! Converts errors to probe outcomes. [`ConnectionError`] classifies the kernel's errors.
 
 use std::error::Error as _;
 use std::io;
@@ -8,7 +8,7 @@ use rustls::{AlertDescription, CertificateError};
 use crate::engine::event::ProbeOutcome;
 use crate::world::connection_error::ConnectionError;
 
-/// The outcome for an error of a dial, or of a connection later.
+/// The outcome for an error of a dial, or for an errno on an established connection.
 pub(super) fn of_dial(error: &io::Error) -> ProbeOutcome {
     match ConnectionError::from(error) {
         ConnectionError::Refused => ProbeOutcome::Refused,
@@ -36,7 +36,7 @@ pub(super) fn of_tls(error: &rustls::Error) -> ProbeOutcome {
         rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol) | rustls::Error::NoApplicationProtocol => {
             ProbeOutcome::NotHttp
         }
-        // The server speaks TLS and rejects the handshake. It may still be an apiserver of this cluster.
+        // The server speaks TLS and rejects the handshake. The server may still be an apiserver of this cluster.
         _ => ProbeOutcome::Refused,
     }
 }

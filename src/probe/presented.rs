@@ -18,7 +18,7 @@ use crate::world::Net;
 #[derive(Clone)]
 pub(super) struct PresentedCertificate {
     pub(super) chain: Chain,
-    /// The name that it had to cover, if not the cluster's default.
+    /// The name that the certificate had to cover, if not the cluster's default.
     server_name: Option<String>,
     presented_at: Instant,
 }
@@ -28,7 +28,7 @@ impl TlsProber {
     /// Then verifies the certificate that each endpoint presented last. Returns [`None`] if the new trust accepts the same
     /// certificates.
     ///
-    /// Certificates are verified without I/O. Only the endpoints of rejected ones are dialled, for at most
+    /// Certificates are verified without I/O. Only endpoints whose certificate is now rejected are dialled, for at most
     /// [`policy::REJECTED_CERTIFICATE_GRACE`]: a server may have loaded a new certificate, which existing connections do not
     /// show.
     pub async fn replace(&self, trust: Trust) -> Option<BTreeMap<Endpoint, Reverification>> {
@@ -100,7 +100,7 @@ impl PresentedCertificate {
     }
 }
 
-/// The certificate that a server presents now; [`None`] if it is rejected too, or does not arrive in time.
+/// The certificate that a server presents now; [`None`] if that certificate is rejected too, or does not arrive in time.
 async fn fetch_certificate(
     net: Arc<dyn Net>,
     endpoint: Endpoint,

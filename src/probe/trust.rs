@@ -50,29 +50,19 @@ pub enum PreviousCa<'t> {
     Never,
     /// A CA was in use in an earlier run of the agent.
     EarlierRun,
-    /// This trust is in use. If its CA can no longer be read, it stays in use.
+    /// This trust is in use. If the CA file can no longer be read, the loaded CA stays in use.
     Loaded(&'t Trust),
 }
 
-/// The trust could not be loaded. The previous one stays in use.
+/// The trust could not be loaded. The previous trust stays in use.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
-    /// A file could not be read.
     #[error("cannot read {what} {}: {source}", path.display())]
-    Unreadable {
-        /// The kind of file.
-        what: &'static str,
-        /// Its path.
-        path: PathBuf,
-        /// The error.
-        source: io::Error,
-    },
+    Unreadable { what: &'static str, path: PathBuf, source: io::Error },
     /// A file has the wrong content.
     #[error("{what} {}: {problem}", path.display())]
     Malformed {
-        /// The kind of file.
         what: &'static str,
-        /// Its path.
         path: PathBuf,
         /// What is wrong, and what is expected.
         problem: String,
@@ -83,7 +73,6 @@ pub enum TrustError {
     /// Without a CA, a token would be sent to any address that gossip names.
     #[error("a probe token needs a CA: without one it would be sent to any address that a member names")]
     TokenWithoutCa,
-    /// The TLS library returned an error.
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
 }
@@ -191,7 +180,8 @@ impl Trust {
         lenient.connector()
     }
 
-    /// Describes the first certificate that is outside its validity period: of this chain, or else of the CA if that matters.
+    /// Describes the first certificate of the chain that is outside its validity period. If there is none, describes such a
+    /// certificate of the CA, provided that the chain depends on it.
     pub(super) fn validity_problem(&self, chain: &Chain) -> Option<String> {
         let now = time_of_day(&*self.wall);
         let first = |certificates: &Chain| certificates.iter().find_map(|certificate| describe_invalidity(certificate, now));
@@ -208,7 +198,7 @@ impl Trust {
         end.checked_sub(time_of_day(&*self.wall).as_secs()).filter(|left| *left > 0).map(Duration::from_secs)
     }
 
-    /// Whether both accept the same certificates: they have the same CA and server name.
+    /// Whether both trusts accept the same certificates: they have the same CA and server name.
     pub fn is_equivalent_to(&self, other: &Trust) -> bool {
         let same = match (&self.ca, &other.ca) {
             (CaState::NeverConfigured, CaState::NeverConfigured) | (CaState::Unavailable(_), CaState::Unavailable(_)) => true,
@@ -218,7 +208,7 @@ impl Trust {
         same && self.server_name == other.server_name
     }
 
-    /// The name that the certificate must cover: `override_name`, or the configured one. [`None`] if it is invalid.
+    /// The name that the certificate must cover: `override_name`, or the configured one. [`None`] if the name is invalid.
     pub(super) fn server_name_for(&self, override_name: Option<&str>) -> Option<ServerName<'static>> {
         override_name.map_or_else(|| Some(self.server_name.clone()), |name| server_name(name).ok())
     }
@@ -267,7 +257,7 @@ fn malformed(what: &'static str, path: &Path, problem: &(impl ToString + ?Sized)
     TrustError::Malformed { what, path: path.to_owned(), problem: problem.to_string() }
 }
 
-/// Loads the CA. The second value says why it could not be read, if it could not.
+/// Loads the CA. The second value says why the file could not be read.
 async fn load_ca(
     store: &dyn Store,
     config: &Config,
@@ -287,6 +277,7 @@ async fn load_ca(
             _ => "a CA was in force here before, and none is configured or found any more".to_owned(),
         },
     };
+    // A CA that was loaded before stays in use. The agent never falls back to trusting every server.
     let ca = match previous {
         PreviousCa::Loaded(Trust { ca: known @ CaState::Loaded(_), .. }) => known.clone(),
         _ => CaState::Unavailable(problem.clone()),
@@ -338,7 +329,8 @@ impl Token {
         Ok(Token { store, path: path.to_owned(), last: Mutex::new(LastToken { header, is_unreadable: false }) })
     }
 
-    /// The header with the current token, or with the previous one if the file cannot be read: that must not make endpoints fail.
+    /// The header with the current token. If the file cannot be read, the previous token is used, so that a local problem does
+    /// not make all endpoints fail.
     async fn header(&self) -> HeaderValue {
         let read = timeout(TOKEN_READ_TIMEOUT, self.store.read(&self.path, MAX_TOKEN_BYTES)).await;
         let now = read.ok().and_then(Result::ok).and_then(|bytes| bearer(&bytes));

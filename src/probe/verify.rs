@@ -1,9 +1,9 @@
 //! Verification of an apiserver's certificate, which distinguishes a wrong clock from a wrong certificate.
 //!
 //! For a node with a wrong clock, every certificate may be outside its validity. Rejecting them all would disconnect the node
-//! from the cluster, and skipping verification would admit any server. If only the validity of a chain is wrong, it is therefore
-//! verified again for a time at which it was valid. Signatures, purposes and names remain mandatory, and the engine learns that
-//! the certificate has expired.
+//! from the cluster, and skipping verification would admit any server. If only the validity of a chain is wrong, the chain is
+//! therefore verified again for a time within its validity period. Signatures, purposes and names remain mandatory, and the
+//! engine learns that the certificate has expired.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +62,7 @@ impl CaBundle {
     }
 }
 
-/// The certificates that a server presented, its own first.
+/// The certificates that a server presented, the leaf first.
 pub(super) type Chain = Vec<CertificateDer<'static>>;
 
 /// What the verification of one connection found out.
@@ -90,8 +90,7 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    /// Accepts a handshake whose signature this build does not support, and records that. The connection then counts as
-    /// unverified.
+    /// Accepts a handshake whose signature this build does not support, and marks the connection as unverified.
     fn accept_unsupported(
         &self,
         cert: &CertificateDer<'_>,
@@ -205,11 +204,11 @@ fn verify_bundled(certificate: &CertificateDer<'_>, server_name: &ServerName<'_>
     if validity.covers(time) { Ok(()) } else { Err(Error::InvalidCertificate(CertificateError::Expired)) }
 }
 
-/// Verifies with `verify_at`, first for now. If only the validity is wrong, it tries other times, and returns true if one of them
-/// succeeds.
+/// Verifies with `verify_at`, first for now. If only the validity period is wrong, tries other times. Returns true if the chain
+/// is valid only at another time.
 ///
-/// If the validities of a chain's certificates overlap, the overlap ends when one of them ends. It is therefore enough to try the
-/// end of each.
+/// If the validities of a chain's certificates overlap, the overlap ends when the first certificate expires. It is therefore
+/// enough to try each certificate's `notAfter`.
 ///
 /// # Errors
 /// What is wrong beside the validity, or the validity if no time succeeds.
@@ -228,6 +227,7 @@ fn verify_ignoring_validity(
         let Ok(end) = u64::try_from(not_after) else { continue };
         match verify_at(UnixTime::since_unix_epoch(Duration::from_secs(end))) {
             Ok(()) => return Ok(true),
+            // An error other than the validity, such as a wrong name, is the better explanation. The first such error is kept.
             Err(error) if is_about_validity(&wrong) => wrong = error,
             Err(_) => {}
         }

@@ -1,4 +1,4 @@
-//! The accept loops. Neither a client nor a lack of resources on this node ends one; only the stop of the proxy does.
+//! The accept loops. Neither a client nor a lack of resources on this node ends a loop; only the stop of the proxy does.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use super::{ProxyState, session};
 use crate::supervise::catch_panic;
 use crate::world::{Listener, Stream};
 
-/// Pause after a failed accept (no file descriptors, no memory): short enough to recover at once, long enough not to burn a core.
+/// Backoff after a failed accept (no file descriptors, no memory): short enough to recover at once, long enough not to burn a
+/// core.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Maximum number of connections taken from the backlog when the listener closes. The kernel queues no more than that.
@@ -22,7 +23,7 @@ const MAX_BACKLOG: usize = 4096;
 /// The loop ends after this many panics without an accepted client between them, so that the process is restarted.
 const MAX_PANICS: u32 = 10;
 
-/// Sent to an accept loop, which answers it to show that it is not stuck.
+/// Sent to an accept loop, which replies to show that the loop is not stuck.
 pub(super) type HealthPing = oneshot::Sender<()>;
 
 /// Accepts clients until `closing` is cancelled. The listener is only closed, never shut down: an inherited socket continues to
@@ -75,7 +76,8 @@ impl AcceptLoop {
             if !self.handle_accepted(accepted.map(|(client, _)| client)) {
                 tokio::time::sleep(RETRY_DELAY).await;
             } else if self.shared.clients.is_full() {
-                // Before the next eviction, accepted clients get their ClientHello read, and evicted ones free their descriptors.
+                // Before the next eviction, accepted clients get their ClientHello read, and evicted clients free their
+                // descriptors.
                 tokio::task::yield_now().await;
             }
         }
@@ -84,8 +86,8 @@ impl AcceptLoop {
 
     /// Accepts the connections that the kernel has completed already: closing the listener would reset them.
     ///
-    /// [`Listener::accept`] cannot tell whether there are any. It is also pending when this task's budget is used up, or when the
-    /// runtime has not yet received the readiness event.
+    /// [`Listener::accept`] cannot tell whether the backlog is empty, because that method is also pending when this task's budget
+    /// is used up, or when the runtime has not yet received the readiness event.
     async fn drain_backlog(&mut self) {
         for _ in 0..MAX_BACKLOG {
             let Some(accepted) = self.listener.try_accept().transpose() else { break };
@@ -97,7 +99,7 @@ impl AcceptLoop {
         }
     }
 
-    /// Returns false if the caller should wait before it accepts again.
+    /// Returns false if the caller should back off before the next accept.
     fn handle_accepted(&mut self, accepted: io::Result<Box<dyn Stream>>) -> bool {
         match accepted {
             Ok(client) => {
@@ -135,7 +137,7 @@ async fn serve(shared: Arc<ProxyState>, client: Box<dyn Stream>, permit: Connect
     session::serve(&shared, client, &permit).await;
 }
 
-/// Counts a panic that unwinds through it.
+/// Counts a panic of the task that holds this guard.
 struct CountPanic<'s>(&'s ProxyState);
 
 impl Drop for CountPanic<'_> {

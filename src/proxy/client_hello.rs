@@ -1,8 +1,8 @@
 //! Recognises a TLS ClientHello in the first bytes of a client.
 //!
-//! Only a ClientHello may be sent to more than one upstream, because it has no effect until it is answered. Anything doubtful is
-//! therefore [`HelloState::Other`], which is forwarded but never replayed. The same holds for a ClientHello that announces early
-//! data: that is application data, which follows without waiting for an answer.
+//! Only a ClientHello may be sent to more than one upstream, because a ClientHello has no effect until it is answered. Anything
+//! doubtful is therefore [`HelloState::Other`], which is forwarded but never replayed. The same holds for a ClientHello that
+//! announces early data: that is application data, which follows without waiting for an answer.
 //!
 //! The parser examines each byte once, however the bytes are split into segments and records. Only a complete ClientHello is
 //! assembled, to search its extensions.
@@ -15,12 +15,10 @@ pub enum HelloState {
     Partial,
     /// Exactly one complete ClientHello.
     Complete {
-        /// The ClientHello announces early data.
         early_data: bool,
     },
     /// A complete ClientHello, and more after it.
     Followed,
-    /// Something else.
     Other,
 }
 
@@ -35,7 +33,6 @@ const MESSAGE_HEADER: usize = 4;
 const CLIENT_HELLO: u8 = 1;
 const EARLY_DATA: u16 = 42;
 
-/// An incremental parser.
 #[derive(Clone, Debug, Default)]
 pub struct HelloParser {
     state: HelloState,
@@ -53,7 +50,6 @@ pub struct HelloParser {
 }
 
 impl HelloParser {
-    /// What the bytes so far are.
     pub fn state(&self) -> HelloState {
         self.state
     }
@@ -78,6 +74,7 @@ impl HelloParser {
                 HelloState::Followed | HelloState::Other => return,
             }
             if matches!(self.state, HelloState::Complete { .. }) {
+                // `advance` has checked only the framing. The extensions can be parsed now that all records have arrived.
                 let body = message_body(all.get(..all.len() - rest.len()).unwrap_or_default());
                 self.state = body
                     .and_then(|body| early_data(&body))
@@ -86,7 +83,8 @@ impl HelloParser {
         }
     }
 
-    /// Reads some bytes and returns the others. Reads at least one byte, unless the state is decided.
+    /// Consumes bytes up to the end of a header, a record or the message, and returns the rest. Consumes at least one byte,
+    /// unless the state is decided.
     fn advance<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         if self.in_header < RECORD_HEADER {
             let rest = fill(&mut self.header, &mut self.in_header, bytes);
@@ -107,8 +105,10 @@ impl HelloParser {
         self.record_left -= content.len() - left.len();
         let finished = self.in_message_header == MESSAGE_HEADER && self.message_left == 0;
         if finished && self.state == HelloState::Partial {
+            // Bytes that are left in the record belong to a second handshake message.
             self.state = if self.record_left > 0 { HelloState::Followed } else { HelloState::Complete { early_data: false } };
         }
+        // A ClientHello may continue in the next record.
         if self.record_left == 0 {
             self.in_header = 0;
         }

@@ -12,16 +12,15 @@ use super::stats::RejectReason;
 use crate::engine::{Endpoint, Moment, policy};
 use crate::mutex::Mutex;
 
-/// The table of clients.
 #[derive(Debug)]
 pub(super) struct Clients {
     max_connections: usize,
     table: Mutex<Table>,
     /// The number of connected clients. Changes only while `table` is locked.
     open: watch::Sender<usize>,
-    /// The number of established connections to each upstream that has some.
+    /// The number of established connections to each upstream. Upstreams without connections are left out.
     connections: watch::Sender<BTreeMap<Endpoint, u32>>,
-    /// The drain is over. Connections are reset once they are [`policy::DRAIN_MIN_CONNECTION_AGE`] old.
+    /// The drain is over. Each connection is reset at the age of [`policy::DRAIN_MIN_CONNECTION_AGE`].
     pub(super) closing: CancellationToken,
     /// After `closing`: resets all connections, whatever their age.
     pub(super) reset_all: CancellationToken,
@@ -55,7 +54,7 @@ pub(super) struct Totals {
     pub(super) to_client: u64,
 }
 
-/// The right of one client to be connected. Dropping it makes room for another client.
+/// One client's share of the connection limit. Dropping the permit makes room for another client.
 #[derive(Debug)]
 pub(super) struct ConnectionPermit {
     clients: Arc<Clients>,
@@ -76,7 +75,7 @@ impl Clients {
         })
     }
 
-    /// Issues a permit. At the limit it evicts the client that has been silent for longest; [`None`] if no client is silent.
+    /// Issues a permit. At the limit, the oldest silent client is evicted to make room; [`None`] if no client is silent.
     pub(super) fn admit(self: &Arc<Clients>) -> Option<ConnectionPermit> {
         let mut table = self.table.lock();
         if self.is_full() {
@@ -112,12 +111,12 @@ impl Clients {
         let _ = self.open.subscribe().wait_for(|open| *open == 0).await;
     }
 
-    /// The number of established connections to each upstream that has some.
+    /// Follows [`Clients::connections`].
     pub(super) fn watch_connections(&self) -> watch::Receiver<BTreeMap<Endpoint, u32>> {
         self.connections.subscribe()
     }
 
-    /// To be called while the table is locked.
+    /// Publishes the number of an endpoint's connections. The caller holds the table's lock, so that updates stay in order.
     fn update_connections(&self, endpoint: Endpoint, traffic: &EndpointTraffic) {
         let open = u32::try_from(traffic.open.len()).unwrap_or(u32::MAX);
         self.connections.send_modify(|all| {
@@ -149,7 +148,8 @@ impl Clients {
         self.table.lock().traffic.get(&endpoint).is_some_and(|traffic| traffic.last_received().is_some_and(|last| last > since))
     }
 
-    /// Calls `visit` with the established connections of each upstream that has some. The table is locked meanwhile.
+    /// Calls `visit` with the established connections of each upstream. The table is locked meanwhile, so `visit` must not call
+    /// other methods of this type.
     pub(super) fn for_each_upstream(&self, mut visit: impl FnMut(Endpoint, &mut dyn Iterator<Item = &Arc<ConnectionStats>>)) {
         let table = self.table.lock();
         for (endpoint, traffic) in table.traffic.iter().filter(|(_, traffic)| !traffic.open.is_empty()) {
@@ -157,8 +157,8 @@ impl Clients {
         }
     }
 
-    /// Records that trust in an endpoint was withdrawn. If there are too many such endpoints, those without connections are
-    /// dropped.
+    /// Records that trust in an endpoint was withdrawn. If there are too many such endpoints, the endpoints without connections
+    /// are forgotten.
     pub(super) fn distrust(&self, endpoint: Endpoint) {
         let Table { distrusted, traffic, .. } = &mut *self.table.lock();
         if distrusted.len() > policy::MAX_ENDPOINTS {
@@ -228,7 +228,7 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut table = self.clients.table.lock();
         table.silent.remove(&self.id);
-        // The client that evicted this one took over its share of the limit.
+        // An evicted client has already passed its share of the limit to the new client.
         if !self.evicted.is_cancelled() {
             self.clients.open.send_modify(|open| *open -= 1);
         }

@@ -15,12 +15,12 @@ use crate::world::{BoxFuture, Net, Stream};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DialTarget {
     pub(super) endpoint: Endpoint,
-    /// Its health state when the race ranked it.
+    /// The health state at the time when the race ranked the upstreams.
     pub(super) state: HealthState,
     pub(super) attempt_delay: Duration,
     pub(super) dial_timeout: Duration,
     pub(super) first_byte_timeout: Duration,
-    /// How often one race may dial it again after it refused or closed.
+    /// How often one race may dial this upstream again after a refusal or an early close.
     pub(super) max_redials: u32,
 }
 
@@ -37,7 +37,6 @@ impl From<&Upstream> for DialTarget {
     }
 }
 
-/// A dial in flight.
 pub(super) struct Dial<'n> {
     pub(super) candidate: DialTarget,
     pub(super) started: Instant,
@@ -45,7 +44,6 @@ pub(super) struct Dial<'n> {
 }
 
 impl Dial<'_> {
-    /// When the dial timeout passes.
     pub(super) fn deadline(&self) -> Instant {
         self.started + self.candidate.dial_timeout
     }
@@ -77,8 +75,8 @@ impl<'n> Dials<'n> {
         self.in_flight.iter().any(|dial| dial.candidate.endpoint == endpoint)
     }
 
-    /// When the next dial may start: after the attempt delay of the newest one, or at once if that one has failed or none is in
-    /// flight.
+    /// When the next dial may start: after the attempt delay of the newest dial, or at once if the newest dial has failed or no
+    /// dial is in flight.
     pub(super) fn next_start(&self) -> Instant {
         if self.is_empty() { Instant::now() } else { self.next_start }
     }
@@ -88,12 +86,13 @@ impl<'n> Dials<'n> {
         self.in_flight.iter().map(Dial::deadline).min()
     }
 
-    /// Waits for the next dial that connects or fails; the one that started first if several have. Never completes while none is
+    /// Waits until a dial connects or fails. If several have finished, the oldest is returned. Never completes while no dial is
     /// in flight. Cancel-safe.
     pub(super) async fn finished(&mut self) -> (Dial<'n>, io::Result<Box<dyn Stream>>) {
         poll_fn(|cx| {
             for index in 0..self.in_flight.len() {
                 if let Poll::Ready(connected) = self.in_flight[index].connecting.as_mut().poll(cx) {
+                    // The attempt delay waits only for the newest dial (RFC 8305, section 5).
                     if index + 1 == self.in_flight.len() {
                         self.next_start = Instant::now();
                     }

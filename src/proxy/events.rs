@@ -18,10 +18,10 @@ use super::ProxyState;
 use crate::engine::event::UpstreamEvent;
 use crate::engine::{Endpoint, Event};
 
-/// Changes of the number of waiting clients within this time are one event. It is short, because an answer releases only clients
-/// that the engine knows of.
+/// Debounce for the number of waiting clients. The delay is short, because the engine releases clients only if it knows that some
+/// wait.
 const WAITING_DELAY: Duration = Duration::from_millis(1);
-/// The same for the numbers of connections. Connections that end within this time cause no event.
+/// Debounce for the numbers of connections. A connection that opens and closes within this time causes no event.
 const CONNECTIONS_DELAY: Duration = Duration::from_secs(1);
 
 impl ProxyState {
@@ -40,7 +40,7 @@ impl ProxyState {
     }
 }
 
-/// Reports the newest numbers when the delay after a change has passed, unless they are then the same as before.
+/// Debounces changes: sends the newest numbers `delay` after a change, unless they equal the numbers that were sent last.
 async fn report_changes<T: Clone + Default + PartialEq>(
     mut numbers: watch::Receiver<T>,
     delay: Duration,
@@ -50,6 +50,7 @@ async fn report_changes<T: Clone + Default + PartialEq>(
     let mut reported = T::default();
     while numbers.wait_for(|newest| *newest != reported).await.is_ok() {
         sleep(delay).await;
+        // Reserve first, so that the numbers cannot go stale while the channel is full.
         let Ok(room) = events.reserve().await else { return };
         let newest = numbers.borrow().clone();
         if newest != reported {

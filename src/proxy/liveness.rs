@@ -4,11 +4,11 @@
 //! a system call:
 //!
 //! - each connection whose client waits for an answer, at every tick until its bytes are acknowledged;
-//! - of the others, one of each endpoint now and then: the one that has received nothing for longest;
-//! - all connections of an endpoint while one of them is suspect. Meanwhile the address is dialled, to learn whether it
-//!   answers at all. No data is sent.
+//! - of the other connections, one *sample* for each endpoint every second: the connection that has received nothing for longest;
+//! - all connections of an endpoint while any of them is suspect. Meanwhile the watcher dials the endpoint, to learn whether its
+//!   address answers at all. No data is sent.
 //!
-//! While only samples are due, the ticks between them are left out, so that idle connections wake the agent once a second.
+//! While only samples are due, the ticks between the samples are skipped, so that idle connections wake the agent once a second.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ pub(super) async fn run(shared: Arc<ProxyState>, closing: CancellationToken) {
             watcher.shared.clients.any_open().await;
             let now = clock.now();
             watcher.tick(now);
-            // The tasks of the sampled connections run their checks.
+            // Let the tasks of the sampled connections run their checks, so that `is_quiet` sees the results.
             tokio::task::yield_now().await;
             let is_quiet = watcher.endpoints.values().all(|liveness| liveness.is_quiet(now));
             sleep_until(clock.instant(now + if is_quiet { LIVENESS_SAMPLE_INTERVAL } else { LIVENESS_CHECK_INTERVAL })).await;
@@ -126,7 +126,7 @@ impl Watcher {
                     Ok(Err(error)) => shows_answer(&error),
                     Err(_) => Some(false),
                 };
-                // If the channel is full, one result less does no harm.
+                // If the channel is full, the result is dropped, and the next dial replaces it.
                 let _ = results.try_send(DialResult { endpoint, started: now, answered });
             });
         }
@@ -149,6 +149,7 @@ impl EndpointLiveness {
         self.is_busy = checks_all;
         for connection in connections {
             any_silent |= self.reset_if_silent(now, connection, &mut report);
+            // The client has sent something, and an answer is overdue.
             let is_waiting = connection.unanswered_since().is_some_and(|since| now.since(since) >= LIVENESS_CHECK_AFTER);
             if is_waiting && connection.newly_unanswered(UNANSWERED_TIMEOUT) {
                 report(UpstreamEvent::Unanswered);
@@ -184,6 +185,7 @@ impl EndpointLiveness {
             self.last_suspect = Some(now);
         }
         let is_silent = acks.is_silent(&self.dials) && connection.reset_reason().is_none();
+        // Before the reset, the address gets one more dial and time to answer. The path may just have recovered.
         if is_silent && self.silent_since.is_some_and(|since| self.dials.was_redialled(since, now, acks.round_trip())) {
             connection.request_reset(Some(ResetReason::Silent));
             report(UpstreamEvent::FellSilent);

@@ -2,13 +2,13 @@
 //!
 //! An endpoint may be the listener of another agent, which in turn may have an endpoint that leads back here. A client's
 //! connection then returns as a new client, and would be forwarded again, until a node has no file descriptors left. Such a
-//! connection can be recognised: it begins with the ClientHello of a client that is still racing. TLS clients never send the same
-//! ClientHello twice, because it contains 32 random bytes.
+//! connection can be recognised: the connection begins with the ClientHello of a client that is still racing. TLS clients never
+//! send the same ClientHello twice, because it contains 32 random bytes.
 //!
-//! The race of a returned connection prefers upstreams of the same health state that do not have its ClientHello yet. It
-//! therefore passes each agent at most once for each of its endpoints. Where no other upstream exists, at most
-//! [`MAX_RACES_PER_HELLO`] races run with one ClientHello; further clients wait. They are not rejected, because a test tool may
-//! send the same ClientHello repeatedly.
+//! The race of a returned connection prefers upstreams of the same health state that have not received the ClientHello yet. The
+//! connection therefore passes each agent at most once for each endpoint of that agent. Where no other upstream exists, at most
+//! [`MAX_RACES_PER_HELLO`] races run with one ClientHello; further clients wait. These clients are not rejected, because a test
+//! tool may send the same ClientHello repeatedly.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -63,7 +63,8 @@ impl LoopGuard {
         }
     }
 
-    /// Enters a race with this ClientHello. The second value is true if an endpoint has it already.
+    /// Registers a race with this ClientHello. The second value is true for a loop: another race has already sent the ClientHello
+    /// to an endpoint.
     pub(super) fn enter(self: &Arc<LoopGuard>, hello: &[u8]) -> (LoopEntry, bool) {
         let key = self.hasher.hash_one(hello);
         let mut hellos = self.hellos.lock();
@@ -98,6 +99,7 @@ impl LoopEntry {
             return;
         };
         let count = |all: &[Endpoint], endpoint| all.iter().filter(|one| **one == endpoint).count();
+        // `races` also counts what this race has sent. Only a surplus shows that another race used the endpoint.
         let has_it_already = |endpoint| count(&races.forwarded_to, endpoint) > count(&self.forwarded_to, endpoint);
         for alike in candidates.chunk_by_mut(|one, next| one.state == next.state) {
             alike.sort_by_key(|one| has_it_already(one.endpoint));

@@ -1,15 +1,15 @@
 //! The data path: accepts clients, finds an upstream for each of them, and forwards bytes.
 //!
 //! A client should not notice that an apiserver died a moment ago. A TLS ClientHello has no effect until it is answered, so the
-//! proxy may send the same one to several upstreams until one of them answers. This hides failures that no health check has
-//! noticed yet. Once an upstream has answered, the proxy only forwards bytes.
+//! proxy may send the same ClientHello to several upstreams until an upstream answers. This hides failures that no health check
+//! has noticed yet. Once an upstream has answered, the proxy only forwards bytes.
 //!
 //! The steps of one client, and their modules:
 //!
 //! 1. `accept` accepts the connection, and `clients` issues its permit.
 //! 2. `session` reads the ClientHello. `client_hello` parses it, and `replay_buffer` keeps it.
-//! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the one that connects (`attempt`). The first upstream that
-//!    answers wins. `replay_budget` limits replays, and `loop_guard` detects connections that come back to this agent.
+//! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the upstream that connects (`attempt`). The first upstream
+//!    that answers wins. `replay_budget` limits replays, and `loop_guard` detects connections that come back to this agent.
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then races again.
 //! 5. `forward` copies bytes in both directions. `liveness` resets connections whose upstream no longer acknowledges.
 //!
@@ -58,12 +58,12 @@ mod wait_queue;
 
 /// An accept loop that does not answer a [`HealthPing`] within this time counts as stuck.
 const HEALTH_PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// During resets for a hang: minimum interval between scans of all connections to the endpoint for received data.
+/// While connections to a hung endpoint are being reset, all of them are scanned for received data at most this often.
 const RECEIVED_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for connections to close after a reset was requested.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The running proxy. Clones share it.
+/// The running proxy. Clones refer to the same proxy.
 #[derive(Clone)]
 pub struct Proxy {
     shared: Arc<ProxyState>,
@@ -75,7 +75,7 @@ pub struct Proxy {
     watch_task: Arc<Supervised>,
 }
 
-/// What all connections share.
+/// What the tasks of all connections share.
 struct ProxyState {
     net: Arc<dyn Net>,
     clock: Clock,
@@ -145,7 +145,7 @@ impl Proxy {
     /// Resets the established connections to an endpoint, spread evenly over `over`.
     ///
     /// With `silent_since`, resetting stops as soon as any connection to the endpoint has received something after that moment:
-    /// the endpoint then still serves established connections, even if it does not answer new ones.
+    /// the endpoint then still serves established connections, even if new connections get no answer.
     pub fn reset(&self, endpoint: Endpoint, reason: ResetReason, silent_since: Option<Moment>, over: Duration) {
         if reason == ResetReason::TrustWithdrawn {
             self.shared.clients.distrust(endpoint);
@@ -157,7 +157,7 @@ impl Proxy {
             let (begun, mut last_scan) = (Instant::now(), None);
             for (turn, connection) in (0_u32..).zip(connections) {
                 sleep_until(begun + over.mul_f64(f64::from(turn) / f64::from(count))).await;
-                // With very many connections, a scan at each turn would take longer than the turns.
+                // With very many connections, a scan before each reset would take longer than the interval between resets.
                 let scan = last_scan.is_none_or(|last: Instant| last.elapsed() >= RECEIVED_SCAN_INTERVAL);
                 last_scan = if scan { Some(Instant::now()) } else { last_scan };
                 let has_received = |since| {
@@ -174,9 +174,9 @@ impl Proxy {
 
     /// Stops the proxy in three steps:
     ///
-    /// 1. It continues to accept and serve clients for `drain`, or until no client is connected.
-    /// 2. It closes the listeners. Each connection is reset once it is [`policy::DRAIN_MIN_CONNECTION_AGE`] old.
-    /// 3. It resets what is left.
+    /// 1. The proxy continues to accept and serve clients for `drain`, or until no client is connected.
+    /// 2. The proxy closes the listeners. Each connection is reset once it is [`policy::DRAIN_MIN_CONNECTION_AGE`] old.
+    /// 3. The proxy resets the remaining connections.
     ///
     /// Cancelling `force` ends the first two steps at once.
     pub async fn stop(&self, drain: Duration, force: CancellationToken) {
@@ -229,7 +229,6 @@ impl Proxy {
         self.shared.stats.count(|counts| drop(counts.upstreams.remove(&endpoint)));
     }
 
-    /// All counts up to now.
     pub fn stats(&self) -> ProxyStats {
         let mut counts = self.shared.stats.snapshot();
         counts.clients = self.shared.clients.open();
@@ -245,14 +244,14 @@ impl Proxy {
 }
 
 impl ProxyState {
-    /// Whether trust in an endpoint was withdrawn and the routing has not named it again since. An upstream may answer a client
-    /// after its trust was withdrawn.
+    /// Whether trust in an endpoint was withdrawn and the routing has not named the endpoint since. A race that began before the
+    /// withdrawal may still be won by that endpoint.
     fn is_distrusted(&self, endpoint: Endpoint) -> bool {
         let is_routed = self.routing.borrow().state(endpoint).is_some();
         self.clients.is_distrusted(endpoint, is_routed)
     }
 
-    /// Counts a finished dial, and reports what it showed.
+    /// Counts a finished dial, and passes `event` to the engine.
     fn dial_finished(&self, endpoint: Endpoint, outcome: DialOutcome, event: Option<UpstreamEvent>) {
         self.count_upstream(endpoint, |counts| *counts.dials.entry(outcome).or_default() += 1);
         if let Some(event) = event {
@@ -260,7 +259,8 @@ impl ProxyState {
         }
     }
 
-    /// Changes the counts of one upstream. If there are counts of too many upstreams, those without connections are dropped.
+    /// Changes the counts of one upstream. If there are counts of too many upstreams, the counts of upstreams without connections
+    /// are dropped.
     fn count_upstream(&self, endpoint: Endpoint, change: impl FnOnce(&mut UpstreamCounts)) {
         if self.stats.count_upstream(endpoint, change) {
             self.clients.drop_idle_totals(|_| true);

@@ -1,8 +1,9 @@
 //! The race of one client's connection attempts, in the manner of Happy Eyeballs (RFC 8305).
 //!
 //! Each upstream passes two stages. A *dial* is in flight until it connects, fails or times out. The first dial to connect ends
-//! the others. The connected upstream becomes an [`Attempt`]: it is sent the client's bytes, and wins when it answers with a TLS
-//! handshake record. A connection alone proves nothing, because the kernel of a hung apiserver still accepts.
+//! the others. The connected upstream becomes an [`Attempt`]: the proxy sends it the client's bytes, and the attempt wins when
+//! the upstream answers with a TLS handshake record. A connection alone proves nothing, because the kernel of a hung apiserver
+//! still accepts.
 //!
 //! When does the race move on to one more upstream?
 //!
@@ -10,7 +11,7 @@
 //! |---|---|
 //! | refuses, closes, resets, or answers with something else than a TLS handshake | at once: it no longer works on the ClientHello |
 //! | becomes `down` | at once, if there is an untried upstream that is not `down` |
-//! | was `down` already when it was dialled | as above, but the attempt continues beside the new one: the upstream may be recovering |
+//! | was `down` already when it was dialled | as above, but the attempt continues beside the new attempt: the upstream may be recovering |
 //! | is silent for the first-byte timeout | if the replay budget allows: one more TLS handshake is load for the control plane |
 //!
 //! A load balancer that refused or closed is dialled again after all others ([`DialTarget::max_redials`]), because its next
@@ -21,7 +22,7 @@
 //! alert is an answer, and reaches the client if no upstream answers better.
 //!
 //! Only a ClientHello is ever replayed. Once the client has sent anything else, one upstream remains, and the client receives
-//! whatever that one does.
+//! that upstream's answer, close or reset.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -44,10 +45,9 @@ use crate::engine::{Endpoint, Routing, policy};
 use crate::world::Stream;
 use crate::world::connection_error::ConnectionError;
 
-/// How a race ended.
 pub(super) enum RaceOutcome {
     Won(Attempt),
-    /// The client has to wait.
+    /// The client has to wait in the queue.
     NoUpstreamLeft,
     ClientClosed,
     /// The only upstream that may have the client's bytes closed its connection.
@@ -60,7 +60,6 @@ pub(super) enum RaceOutcome {
 pub(super) struct ClientContext<'a> {
     pub(super) client: &'a mut Box<dyn Stream>,
     pub(super) buffer: ReplayBuffer,
-    /// Replays so far.
     pub(super) replays: u32,
     /// The client does not wait in the queue any longer than this.
     pub(super) wait_deadline: Instant,
@@ -68,12 +67,11 @@ pub(super) struct ClientContext<'a> {
     pub(super) loop_entry: Option<LoopEntry>,
 }
 
-/// A race.
 pub(super) struct Race<'a, 'c> {
     shared: &'a ProxyState,
     routing: watch::Receiver<Arc<Routing>>,
     context: &'a mut ClientContext<'c>,
-    /// Upstreams to dial, the next one first.
+    /// Upstreams that are still to be dialled, in order.
     candidates: VecDeque<DialTarget>,
     /// Upstreams that this race does not dial again unless they recover, with their worst health state since they were dialled.
     tried: Vec<(Endpoint, HealthState)>,
@@ -81,7 +79,7 @@ pub(super) struct Race<'a, 'c> {
     dials: Dials<'a>,
     /// In the order in which they connected.
     attempts: Vec<Attempt>,
-    /// The race needs one more connection.
+    /// The race dials further candidates until a dial connects.
     wants_connection: bool,
     /// The replay budget was empty; the race asks again at this time.
     next_budget_check: Option<Instant>,
@@ -89,7 +87,7 @@ pub(super) struct Race<'a, 'c> {
 
 enum RaceEvent<'n> {
     Dialled(Dial<'n>, io::Result<Box<dyn Stream>>),
-    /// Of the attempt with this index.
+    /// The number is the index in [`Race::attempts`].
     Attempt(usize, AttemptEvent),
     /// The client sent something, or closed its side (`false`).
     Client(io::Result<bool>),
@@ -148,7 +146,7 @@ impl<'a, 'c> Race<'a, 'c> {
         self.candidates.push_back(candidate);
     }
 
-    /// An upstream refused, closed, or gave a useless answer.
+    /// Queues a redial after a refusal, an early close or an answer that is not TLS, if the upstream allows redials.
     fn attempt_failed(&mut self, candidate: DialTarget) {
         if self.redials < candidate.max_redials {
             self.redials += 1;
@@ -225,12 +223,13 @@ impl<'a, 'c> Race<'a, 'c> {
         None
     }
 
-    /// Ends the other dials. Their upstreams are dialled again if this one fails.
+    /// Ends the other dials. Their upstreams are dialled again if this attempt fails.
     fn handle_connected(&mut self, dial: &Dial<'_>, stream: Box<dyn Stream>) {
         let now = Instant::now();
         let connected = UpstreamEvent::Connected(now - dial.started);
         self.shared.dial_finished(dial.candidate.endpoint, DialOutcome::Connected, Some(connected));
         for loser in self.dials.retain(|_| false) {
+            // Only a dial that started before the winner is evidence against its upstream. A later dial merely had less time.
             let was_overtaken = loser.started < dial.started;
             let deadline = self.shared.clock.moment(now);
             let (outcome, event) = if was_overtaken {
@@ -269,6 +268,7 @@ impl<'a, 'c> Race<'a, 'c> {
         let buffer = &mut self.context.buffer;
         match event {
             AttemptEvent::Forwarded => {
+                // Bytes that cannot be replayed need not be kept. Discarding them makes room to read more from the client.
                 if let Some(attempt) = self.attempts.get(index).filter(|_| !buffer.is_replayable()) {
                     buffer.discard_before(attempt.forwarded);
                 }
@@ -288,7 +288,8 @@ impl<'a, 'c> Race<'a, 'c> {
         let attempt = self.attempts.get_mut(index)?;
         attempt.answer = Some(first_bytes);
         if is_handshake {
-            // A late answer must not refute the suspicion that its lateness caused. It reports a ClientHello of 0 bytes.
+            // A late answer must not refute the suspicion that its own lateness caused. The engine believes an answer only for a
+            // ClientHello as large as the one that failed, so a size of 0 refutes nothing.
             let hello_bytes = if attempt.is_late { 0 } else { buffer.hello_bytes() };
             self.shared.report(attempt.candidate.endpoint, UpstreamEvent::Answered { hello_bytes });
         } else if is_not_tls {
@@ -298,10 +299,11 @@ impl<'a, 'c> Race<'a, 'c> {
             return Some(RaceOutcome::Won(self.attempts.remove(index)));
         }
         if is_not_tls {
-            // Useless for a TLS client.
+            // A TLS client cannot use this answer, so the attempt is dropped.
             let attempt = self.attempts.remove(index);
             self.attempt_failed(attempt.candidate);
         }
+        // An attempt with an alert stays in the race, and wins only if no other upstream answers with a handshake.
         self.wants_connection |= !self.attempts.iter().any(Attempt::is_pending);
         None
     }
@@ -321,6 +323,7 @@ impl<'a, 'c> Race<'a, 'c> {
         if is_hopeless || !buffer.is_replayable() {
             return Some(outcome);
         }
+        // Older attempts that are still pending are late or `down`, so the race does not wait for them alone.
         self.wants_connection |= is_newest || !self.attempts.iter().any(Attempt::is_pending);
         self.attempt_failed(attempt.candidate);
         None
@@ -374,7 +377,7 @@ impl<'a, 'c> Race<'a, 'c> {
         all_are_late && may_replay && !self.wants_connection
     }
 
-    /// Returns false if the budget is empty. The race asks again later, but counts as limited only once.
+    /// Returns false if the budget is empty. The race then asks again later, but the metric counts only the first refusal.
     fn take_from_budget(&mut self) -> bool {
         let is_granted = self.shared.replay_budget.try_take();
         self.context.replays += u32::from(is_granted);
@@ -396,7 +399,8 @@ impl<'a, 'c> Race<'a, 'c> {
         self.replay_if_late();
     }
 
-    /// Lets the race dial upstreams again that failed in it, were suspect or `down`, and have recovered.
+    /// Lets the race dial an upstream again that it has tried, if the upstream was worse than `draining` meanwhile and has
+    /// recovered.
     fn allow_recovered(&mut self, routing: &Routing) {
         let Race { tried, attempts, dials, .. } = self;
         tried.retain_mut(|(endpoint, worst)| {
@@ -408,8 +412,9 @@ impl<'a, 'c> Race<'a, 'c> {
         });
     }
 
-    /// Moves on from upstreams that are `down`, if there is an untried upstream that is not. Attempts whose upstream became
-    /// `down` since it was dialled are abandoned; those whose upstream was `down` before continue.
+    /// Moves on from upstreams that are `down`, if a better upstream is still untried. An attempt is abandoned if its upstream
+    /// became `down` after the dial. The attempt continues if the upstream was `down` already, because the upstream may be
+    /// recovering.
     fn abandon_down_upstreams(&mut self, routing: &Routing) {
         let mut others = routing.upstreams.iter().filter(|upstream| upstream.state != HealthState::Down);
         if !self.context.buffer.is_replayable() || !others.any(|upstream| !self.has_tried(upstream.endpoint)) {
@@ -421,6 +426,7 @@ impl<'a, 'c> Race<'a, 'c> {
         let before = self.attempts.len();
         self.attempts.retain(|attempt| !attempt.is_pending() || !is_down(attempt) || was_down(attempt));
         let all_are_down = self.attempts.iter().all(|attempt| !attempt.is_pending() || is_down(attempt));
+        // Without an attempt, the race is still dialling and needs no push.
         self.wants_connection |= all_are_down && before > 0;
     }
 

@@ -20,7 +20,7 @@ impl Default for ReplayBudget {
 }
 
 impl ReplayBudget {
-    /// To be called for each new connection.
+    /// Adds the fraction of a token that one new connection earns.
     pub(super) fn refill(&self) {
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |parts| (parts < FULL).then(|| parts + 1));
     }

@@ -50,7 +50,7 @@ impl ReplayBuffer {
         Poll::Ready(Ok(count > 0))
     }
 
-    /// Whether the bytes begin as a ClientHello does.
+    /// Whether the bytes are, or may become, a ClientHello.
     pub(super) fn is_tls(&self) -> bool {
         self.hello.state() != HelloState::Other
     }
@@ -79,7 +79,7 @@ impl ReplayBuffer {
         matches!(self.hello.state(), HelloState::Complete { .. } | HelloState::Followed)
     }
 
-    /// The complete ClientHello; empty if there is none.
+    /// The complete ClientHello; empty until the ClientHello is complete.
     pub(super) fn complete_hello(&self) -> &[u8] {
         self.bytes.get(..self.hello.length()).unwrap_or_default()
     }
@@ -89,7 +89,6 @@ impl ReplayBuffer {
         u32::try_from(self.discarded + self.bytes.len()).unwrap_or(u32::MAX)
     }
 
-    /// Whether the client has closed its side.
     pub(super) fn is_eof(&self) -> bool {
         self.is_eof
     }

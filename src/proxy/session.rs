@@ -26,7 +26,7 @@ enum NextStep {
     Forward(Attempt, ReplayBuffer),
     /// Close the client's connection in order.
     Close,
-    /// Reset it.
+    /// Reset the client's connection.
     Reset,
 }
 
@@ -38,7 +38,6 @@ struct Established<'p> {
     _listed: ForwardingGuard<'p>,
 }
 
-/// Serves one client.
 pub(super) async fn serve(shared: &Arc<ProxyState>, client: Box<dyn Stream>, permit: &ConnectionPermit) {
     let mut reset_requested = pin!(permit.reset_requested().fuse());
     // Boxed, so that the memory of the search is freed before forwarding, which can last for days.
@@ -53,12 +52,14 @@ pub(super) async fn serve(shared: &Arc<ProxyState>, client: Box<dyn Stream>, per
         reason = reset_requested => {
             shared.stats.count_rejection(reason);
             connection.stats.request_reset(None);
+            // `forward` owns the sockets, and must run once more to reset them.
             connection.forwarding.await;
         }
     }
 }
 
-/// Finds an upstream, and passes on what was buffered until then. [`None`] if the client's connection has ended without one.
+/// Finds an upstream, and passes on what was buffered until then. [`None`] if the client's connection has ended before an
+/// upstream answered.
 async fn establish<'p>(
     shared: &Arc<ProxyState>,
     mut client: Box<dyn Stream>,
@@ -85,7 +86,7 @@ async fn establish<'p>(
     if shared.is_distrusted(endpoint) {
         stats.request_reset(Some(ResetReason::TrustWithdrawn));
     }
-    // Forwarding starts in any case, and carries out a reset that was requested.
+    // Each branch falls through to `forward`, which carries out a requested reset.
     tokio::select! {
         biased;
         () = stats.reset_requested() => {}
@@ -119,7 +120,8 @@ async fn find_upstream(shared: &Arc<ProxyState>, client: &mut Box<dyn Stream>, p
         permit.protect();
         return race.await;
     }
-    // Any byte can begin another protocol than TLS. Until it is answered, such a client therefore counts as silent.
+    // A single stray byte looks like a protocol other than TLS. Such a client therefore counts as silent, and can be evicted,
+    // until an upstream answers.
     match timeout_at(hello_deadline, race).await {
         Ok(next) => next,
         Err(_) => reject(shared, RejectReason::Silent, NextStep::Close),
@@ -130,6 +132,7 @@ async fn find_upstream(shared: &Arc<ProxyState>, client: &mut Box<dyn Stream>, p
 async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>) -> NextStep {
     let mut slot = None;
     loop {
+        // Read before the race, so that a release during the race is not missed.
         let releases = shared.wait_queue.releases();
         context.loop_entry = match enter_loop_guard(shared, &mut context).await {
             Ok(entry) => entry,
@@ -142,6 +145,7 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
             RaceOutcome::NoUpstreamLeft => {}
         }
         context.loop_entry = None;
+        // The client keeps its slot over all races, so that a full queue never rejects a client that has already waited.
         if slot.is_none() {
             slot = shared.wait_queue.reserve();
         }
@@ -157,7 +161,8 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
     }
 }
 
-/// Enters the client's ClientHello, if it sent one, and waits until a race with it may start.
+/// Registers the client's ClientHello with the loop guard, and waits until the race may start. [`None`] for a client without a
+/// ClientHello.
 async fn enter_loop_guard(shared: &Arc<ProxyState>, context: &mut ClientContext<'_>) -> Result<Option<LoopEntry>, NextStep> {
     if !context.buffer.has_complete_hello() {
         return Ok(None);
@@ -200,6 +205,7 @@ async fn send_buffered(
     let rest = buffer.bytes_from(forwarded);
     stats.count_to_client(first_bytes.len());
     stats.count_to_upstream(forwarded + rest.len());
-    // A failed write to the upstream is ignored: it may have sent more before, and forwarding will find out that it is gone.
+    // A failed write to the upstream is ignored: the upstream may have sent more data before it closed, and `forward` will notice
+    // the close.
     tokio::join!(client.write_all(first_bytes), upstream.write_all(rest)).0
 }

@@ -11,7 +11,6 @@ use crate::metrics::{Kind, Metrics, label_values};
 use crate::mutex::Mutex;
 
 label_values! {
-    /// How a dial ended.
     pub enum DialOutcome {
         /// The upstream accepted the connection.
         Connected = "connected",
@@ -36,7 +35,7 @@ label_values! {
         /// The client sent no complete ClientHello in time, or something else than TLS that no upstream answered. Its connection was
         /// closed.
         Silent = "silent",
-        /// The connection limit was reached, and this silent client had to make room for a new one. Its connection was reset.
+        /// The connection limit was reached, and this silent client had to make room for a new client. Its connection was reset.
         Evicted = "evicted",
         /// The connection limit was reached, and no client was silent. The new connection was reset.
         MaxConnections = "max_connections",
@@ -49,10 +48,9 @@ label_values! {
     }
 }
 
-/// The counts at one moment. All of them only grow, except for those that say "now".
+/// The counts at one moment. Fields whose comment says "now" are gauges, and the others are counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProxyStats {
-    /// Counts by upstream.
     pub upstreams: BTreeMap<Endpoint, UpstreamCounts>,
     /// Client connections now, whatever their phase.
     pub clients: usize,
@@ -66,9 +64,7 @@ pub struct ProxyStats {
     pub replays_limited: u64,
     /// Connections that came back to this agent.
     pub looped_connections: u64,
-    /// Rejected clients by reason.
     pub rejections: BTreeMap<RejectReason, u64>,
-    /// Failures to accept a connection.
     pub accept_errors: u64,
     /// Panics of tasks that accept or serve clients.
     pub panics: u64,
@@ -100,7 +96,6 @@ impl ProxyStats {
 /// The counts of one upstream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UpstreamCounts {
-    /// Finished dials by outcome.
     pub dials: BTreeMap<DialOutcome, u64>,
     /// Established connections now.
     pub open: u32,
@@ -130,7 +125,7 @@ pub(super) struct Stats {
 }
 
 impl Stats {
-    /// The counts without those of open connections and those that say "now".
+    /// The counters, without the gauges and without forwarded bytes. [`Proxy::stats`](super::Proxy::stats) adds those.
     pub(super) fn snapshot(&self) -> ProxyStats {
         self.counts.lock().clone()
     }

@@ -1,11 +1,11 @@
 //! The queue of clients that wait because no endpoint answers.
 //!
 //! A waiting client does not dial. A thousand clients that retry by themselves can prevent an apiserver from recovering.
-//! [`WaitQueue::release`] releases them in the order of their arrival, in batches.
+//! [`WaitQueue::release`] releases the clients in the order of their arrival, in batches.
 //!
 //! Releases are numbered. If a release happened while a client was still racing, and its race then fails, the client has not yet
-//! tried what that release was about. It joins the clients that are being released instead of waiting for the next release. It
-//! does not release the others again: they have had their turn.
+//! tried the endpoint that caused the release. The client therefore joins the next batch, and does not wait for another release.
+//! Other waiting clients stay in the queue, because they have tried that endpoint.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,6 @@ use tokio::sync::{oneshot, watch};
 use crate::engine::policy::{MAX_WAITING_CLIENTS, RELEASE_BATCH, RELEASE_BATCH_INTERVAL};
 use crate::mutex::Mutex;
 
-/// The queue.
 #[derive(Debug)]
 pub(super) struct WaitQueue {
     state: Mutex<State>,
@@ -33,11 +32,11 @@ struct State {
     released: BTreeMap<u64, oneshot::Sender<()>>,
     /// The number of releases so far.
     releases: u64,
-    /// A task is sending out batches, or pauses after one.
+    /// A task is sending out batches, or sleeps between two batches.
     is_releasing: bool,
 }
 
-/// A client's slot, from its first wait until it is served or gone.
+/// A client's slot, from its first wait until the client is served or gone.
 #[derive(Debug)]
 pub(super) struct QueueSlot(Arc<WaitQueue>);
 
@@ -84,7 +83,7 @@ impl WaitQueue {
 
     async fn send_batches(self: Arc<WaitQueue>) {
         while self.send_batch() {
-            // This also follows the last batch, so that a client that joins next does not leave earlier than with another batch.
+            // The task also sleeps after the last batch, so that a client that joins now still respects the interval.
             tokio::time::sleep(RELEASE_BATCH_INTERVAL).await;
         }
     }
@@ -138,7 +137,7 @@ impl Drop for QueueSlot {
     }
 }
 
-/// Removes a client from the queue that goes away while it waits.
+/// Removes a client from the queue if its wait is cancelled.
 struct QueueEntry<'q> {
     queue: &'q WaitQueue,
     id: u64,

@@ -3,14 +3,13 @@
 //!
 //! A wrong answer is expensive. If a lack of file descriptors on this node counted against an apiserver, the node would consider
 //! all apiservers `down`. If a firewall rule against a single apiserver counted as a fault of this node, that apiserver would
-//! never become `down`. Some errors do not tell the two apart: one destination may be unreachable, or all of them. These are
-//! [`ConnectionError::Unreachable`], and the engine decides by comparison with other endpoints.
+//! never become `down`. Some errors do not tell the two apart: a single destination may be unreachable, or all destinations. Such
+//! errors are [`ConnectionError::Unreachable`], and the engine decides by comparison with other endpoints.
 
 use std::io;
 
 use rustix::io::Errno;
 
-/// What an error says about a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConnectionError {
     /// The other side refused, reset or closed the connection.

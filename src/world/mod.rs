@@ -6,13 +6,14 @@
 //!
 //! All implementations guarantee:
 //!
-//! - *Cancellation*: a future may be dropped at any time. What it was waiting for is abandoned. Only where the documentation says
-//!   "cancel-safe" is nothing lost, so that the same method can be called again.
+//! - *Cancellation*: a future may be dropped at any time. The operation is then abandoned. A method that is documented as
+//!   "cancel-safe" loses no data, and can be called again.
 //! - *Errors* are returned, never panics. Connection errors keep their errno or kind, because [`connection_error`] classifies
 //!   them.
 //! - *Time limits*: [`Prober`], [`Resolver`] and [`Store`] end by themselves. [`Datagram`] and [`Net`] may wait without limit.
 //!
-//! [`real`] has the implementations that the agent uses.
+//! [`real`] implements the seams for sockets, files and the time of day. The real prober is in `probe`, and the real resolver in
+//! `names`.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,25 +39,17 @@ pub mod real;
 #[cfg(test)]
 pub(crate) mod testing;
 
-/// The boxed future that the traits' methods return.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The seams of one agent.
 #[derive(Clone)]
 pub struct World {
-    /// UDP.
     pub datagram: Arc<dyn Datagram>,
-    /// TCP.
     pub net: Arc<dyn Net>,
-    /// Health checks.
     pub prober: Arc<dyn Prober>,
-    /// Name resolution.
     pub resolver: Arc<dyn Resolver>,
-    /// Files.
     pub store: Arc<dyn Store>,
-    /// The time of day.
     pub wall: Arc<dyn WallClock>,
-    /// The clock of the engine.
     pub clock: Clock,
 }
 
@@ -72,7 +65,6 @@ impl Clock {
         Clock { start: Instant::now() }
     }
 
-    /// The current moment.
     pub fn now(&self) -> Moment {
         self.moment(Instant::now())
     }
@@ -82,7 +74,6 @@ impl Clock {
         Moment::START + at.saturating_duration_since(self.start)
     }
 
-    /// Converts the engine's time to tokio's.
     pub fn instant(&self, at: Moment) -> Instant {
         self.start + at.since(Moment::START)
     }
@@ -101,16 +92,14 @@ pub trait Datagram: Send + Sync {
     fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr>;
 }
 
-/// A bound UDP socket.
 pub trait DatagramSocket: Send + Sync {
-    /// The address to which the socket is bound.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
     /// Sends one datagram. Success does not mean that it arrives.
     fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Sends one datagram from this address of the machine, if the socket is bound to the wildcard address. If the machine no
-    /// longer has the address, it sends from another one.
+    /// Sends one datagram with the given source address, if the socket is bound to the wildcard address. If the machine no longer
+    /// has that address, the kernel chooses the source.
     fn send_from<'a>(&'a self, _: IpAddr, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         self.send(to, bytes)
     }
@@ -130,21 +119,19 @@ pub trait DatagramSocket: Send + Sync {
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>>;
 }
 
-/// A datagram that was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received {
     /// Bytes written to the buffer.
     pub length: usize,
-    /// The sender.
     pub from: SocketAddr,
     /// The address of this machine to which the datagram was sent, if known.
     pub at: Option<IpAddr>,
-    /// Datagrams that the kernel has dropped since the previous one, because the socket's buffer was full.
+    /// Datagrams that the kernel has dropped since the previous receive, because the socket's buffer was full.
     pub overflowed: u32,
 }
 
 impl Received {
-    /// A datagram of which only length and sender are known.
+    /// For sockets that know neither the destination address nor the number of drops.
     pub fn new(length: usize, from: SocketAddr) -> Received {
         Received { length, from, at: None, overflowed: 0 }
     }
@@ -160,9 +147,8 @@ pub trait Net: Send + Sync {
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
 }
 
-/// A listening TCP socket. Dropping it resets the connections that were not accepted.
+/// A listening TCP socket. Dropping the listener resets the connections that were not accepted.
 pub trait Listener: Send + Sync {
-    /// The address at which the socket listens.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
     /// Whether the socket is bound to the IPv6 wildcard address and accepts IPv4 connections as well.
@@ -182,12 +168,12 @@ pub trait Listener: Send + Sync {
     fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>>;
 }
 
-/// A TCP connection. Dropping it closes it in order.
+/// A TCP connection. Dropping the stream closes the connection in order (FIN).
 pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
-    /// Makes a later drop reset the connection instead.
+    /// Makes the drop of this stream send an RST in place of a FIN.
     fn reset_on_drop(&mut self);
 
-    /// What the remote end has acknowledged, from `TCP_INFO`; [`None`] if there is no kernel to ask, or it does not answer.
+    /// What the remote end has acknowledged, from `TCP_INFO`; [`None`] if the stream is no socket, or the system call fails.
     fn ack_state(&self) -> Option<AckState> {
         None
     }
@@ -199,10 +185,11 @@ pub trait Prober: Send + Sync {
     /// are outcomes of the result, not errors.
     fn probe(&self, request: ProbeRequest) -> BoxFuture<'_, ProbeResult>;
 
-    /// Drops what is kept for an endpoint that will not be probed again.
+    /// Drops the kept connection and the certificate of an endpoint that will not be probed again.
     fn forget(&self, _endpoint: Endpoint) {}
 
-    /// Says whether the certificate that the endpoint showed last has expired or is not valid yet, with its time and this node's.
+    /// A sentence for the operator if the endpoint's last certificate has expired or is not valid yet. The sentence gives the
+    /// certificate's date and this node's time.
     fn validity_problem(&self, _endpoint: Endpoint) -> Option<String> {
         None
     }
@@ -229,20 +216,15 @@ pub trait Resolver: Send + Sync {
 /// Receives the answer of one address family.
 pub type LookupCallback<'a> = &'a (dyn Fn(Family, Result<Lookup, ResolveError>) + Send + Sync);
 
-/// An address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
-    /// IPv4.
     V4,
-    /// IPv6.
     V6,
 }
 
 impl Family {
-    /// Both families.
     pub const ALL: [Family; 2] = [Family::V4, Family::V6];
 
-    /// The family of an address.
     pub fn of(ip: IpAddr) -> Family {
         if ip.is_ipv4() { Family::V4 } else { Family::V6 }
     }
@@ -261,10 +243,9 @@ impl Family {
 pub struct Lookup {
     /// Empty if the name exists without an address of this family.
     pub addrs: Vec<IpAddr>,
-    /// When to resolve the name again.
+    /// How long the answer may be used before the name is resolved again.
     pub ttl: Duration,
-    /// Whether these are all addresses, as in a hosts file. An answer from DNS may be a subset that changes from answer to
-    /// answer.
+    /// The answer lists all addresses, as a hosts file does. A DNS answer may be a subset that changes from answer to answer.
     pub complete: bool,
 }
 
@@ -302,7 +283,7 @@ pub trait Store: Send + Sync {
         Box::pin(async move { self.read(path, usize::MAX).await.map(|_| private) })
     }
 
-    /// The user id of this process. A store without users returns an ordinary one that owns all files.
+    /// The user id of this process. A store without users returns an id other than root's, which owns all files.
     fn user(&self) -> u32 {
         1
     }
@@ -319,9 +300,8 @@ pub struct Access {
     pub link_owners: BTreeSet<u32>,
 }
 
-/// Seam: the time of day. It may jump in both directions.
+/// Seam: the time of day. The time may jump in both directions.
 pub trait WallClock: Send + Sync {
-    /// The current time.
     fn now(&self) -> SystemTime;
 
     /// The current time in milliseconds since 1970; 0 before that.

@@ -1,4 +1,4 @@
-//! Checks of each apiserver and load balancer, over connections of this command's own.
+//! Checks of each apiserver and load balancer, over connections that this command opens itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -55,13 +55,14 @@ async fn kube_proxy(facts: &Facts) -> Finding {
     if !file.points_at(&status.listen).await {
         return Err(warning(format!("it names {url}: it was not patched yet, or `kubeadm upgrade` has reverted it")));
     }
-    // kube-proxy's CA exists only in its pod. kubelet has the same one.
+    // kube-proxy's CA exists only in its pod. kubelet has the same CA, so its file is used for the test.
     let kubelet = KubeconfigFile::read(KUBELET.as_ref()).await.map_err(|reason| skipped(format!("{reason:#}")))?;
     kubelet.check(&file.target(), Some(status)).await.map_err(|reason| error(format!("it does not work: {reason:#}")))?;
     Ok(url)
 }
 
-/// The addresses of this node's own apiserver. The agent may announce another one than kubeadm has given to kubelet.
+/// The addresses of this node's own apiserver. The agent may announce an address other than the address that kubeadm has given to
+/// kubelet.
 fn own_apiserver(facts: &Facts) -> Vec<SocketAddr> {
     let manifest = fs::read_to_string(APISERVER_MANIFEST).unwrap_or_default();
     let of_kubeadm =
@@ -70,8 +71,8 @@ fn own_apiserver(facts: &Facts) -> Vec<SocketAddr> {
     configured.chain(of_kubeadm).collect()
 }
 
-/// A load balancer is one that the configuration names, or a server of kubelet or kube-proxy, now or earlier, that is neither the
-/// agent nor an apiserver.
+/// Looks for other programs with a connection to a load balancer. An address counts as a load balancer if the configuration says
+/// so. The current or earlier server of kubelet or kube-proxy counts too, unless that server is the agent or an apiserver.
 async fn load_balancer(facts: &Facts) -> Finding {
     let status = facts.status()?;
     let mut addrs = Vec::new();

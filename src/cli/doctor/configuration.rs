@@ -60,7 +60,7 @@ fn addresses(facts: &Facts) -> Finding {
     let config = facts.config()?;
     let foreign = |(setting, mut addr): (&str, SocketAddr)| {
         addr.set_port(9);
-        // Binding would prove nothing on machines that allow any address, as those with keepalived do.
+        // Binding would prove nothing on machines with `ip_nonlocal_bind`, which is usual with keepalived.
         let source = real::RealDatagram.source_address_for(addr);
         let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
         let mut own = interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
@@ -72,7 +72,7 @@ fn addresses(facts: &Facts) -> Finding {
     let listeners = listeners.filter(|(_, listen)| listen.is_explicit).map(|(setting, listen)| (setting, listen.addr));
     let local = config.local_apiserver.filter(|addr| config.apiservers.contains(addr)).map(|addr| ("apiservers", addr));
     none_of(Level::Error, listeners.chain(local).filter_map(foreign))?;
-    // Behind a NAT, these are foreign on purpose.
+    // Only a warning: behind a NAT, a node announces addresses that the machine does not have.
     let advertised = config.gossip.iter().filter_map(|gossip| Some(("gossip-advertise", gossip.advertise?)));
     none_of(Level::Warning, config.apiservers.iter().map(|addr| ("apiservers", *addr)).chain(advertised).filter_map(foreign))
 }

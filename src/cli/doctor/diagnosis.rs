@@ -12,7 +12,7 @@ const PAGE: &str = "docs/DOCTOR.md";
 /// Where the packages install the pages.
 const INSTALLED: &str = "/usr/share/doc/prismesh/";
 
-/// The result of one check, the best first.
+/// The result of one check, in ascending order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Level {
@@ -44,7 +44,7 @@ pub(super) fn error(problem: impl fmt::Display) -> Problem {
     Problem { level: Level::Error, detail: problem.to_string() }
 }
 
-/// Succeeds without details if there is no problem. Otherwise lists the first ones, a line each.
+/// Succeeds without details if there is no problem. Otherwise lists the first ten problems, one on each line.
 pub(super) fn none_of(level: Level, problems: impl IntoIterator<Item = String>) -> Finding {
     const MAX_LINES: usize = 10;
     let mut lines: Vec<String> = problems.into_iter().collect();

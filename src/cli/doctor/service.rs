@@ -77,6 +77,7 @@ fn unit(facts: &Facts) -> Finding {
     drop_ins.sort_by_key(|path| path.file_name().map(ToOwned::to_owned));
     let text = [&unit].into_iter().chain(&drop_ins).flat_map(fs::read_to_string).collect::<Vec<_>>().join("\n");
     let directives = || text.lines().filter_map(|line| line.split_once('='));
+    // As in systemd, the last assignment wins.
     let value = |name: &str| directives().rfind(|(key, _)| key.trim() == name).map(|(_, value)| value.trim());
     let is_enabled = in_directories("multi-user.target.wants/prismesh.service").any(|link| link.exists());
     let problems = [

@@ -1,7 +1,7 @@
 //! Reads the text of a kubeconfig, and changes where its current context connects to.
 //!
-//! A change replaces bytes in the text, so comments, order and quoting stay. The result is parsed again, and is used only if it
-//! differs in the intended values and in nothing else. Errors never quote the text, which may contain keys.
+//! A change replaces bytes in the text, so comments, order and quoting stay. The result is parsed again, and is used only if the
+//! parsed content differs in the intended values and in nothing else. Errors never quote the text, which may contain keys.
 
 use std::ops::Range;
 
@@ -110,6 +110,7 @@ impl Document {
             None => cluster.remove(key),
         };
         let texts = edits.into_iter().map(|(range, new)| [&self.text[..range.start], &new, &self.text[range.end..]].concat());
+        // The unchanged text comes first, because it may already have the value.
         let mut documents = [self.text.clone()].into_iter().chain(texts).filter_map(|text| Document::parse(text).ok());
         let found = documents.find(|document| document.content == expected);
         found.with_context(|| format!("`{key}` is written in a form that cannot be changed safely; edit the file by hand"))
@@ -140,7 +141,7 @@ impl Document {
         }
     }
 
-    /// The bytes of a value, without its quotes; [`None`] if it has escapes or several lines.
+    /// The bytes of a value, without its quotes; [`None`] if the value has escapes or several lines.
     fn range(&self, value: &Spanned<String>) -> Option<Range<usize>> {
         let (start, first) = self.text.char_indices().nth(value.defined.span().offset().try_into().ok()?)?;
         let start = start + usize::from(matches!(first, '"' | '\''));

@@ -39,7 +39,7 @@ pub(super) fn of_this_node() -> Vec<PathBuf> {
     files
 }
 
-/// The backup of a file. Its modification time is that which `point` gave the file.
+/// The path of a file's backup. The backup's mtime is the mtime that the file had after `point`.
 pub(in crate::cli) fn backup_of(path: &Path) -> PathBuf {
     path.with_added_extension("before-prismesh")
 }
@@ -50,7 +50,8 @@ pub(in crate::cli) fn was_rewritten(path: &Path) -> Option<bool> {
     Some(modified(path)? > modified(&backup_of(path))?)
 }
 
-/// Whether the agent is a pod that kubelet has from the API. A static pod cannot have a projected volume.
+/// Whether the agent runs in a pod that kubelet gets from the API server. The sign is a projected volume, which a static pod
+/// cannot have.
 fn is_agent_a_daemon_set() -> bool {
     pods().any(|pod| pod.join("containers/prismesh").exists() && pod.join("volumes/kubernetes.io~projected/config").exists())
 }
@@ -76,13 +77,13 @@ impl KubeconfigFile {
         self.document.target()
     }
 
-    /// The addresses of its server.
+    /// The resolved addresses of the file's server.
     pub(in crate::cli) async fn servers(&self) -> Vec<SocketAddr> {
         let Some(address) = self.target().address() else { return Vec::new() };
         resolve(&address).await
     }
 
-    /// Whether its server is one of these listeners of the agent.
+    /// Whether the file's server is one of these listeners of the agent.
     pub(in crate::cli) async fn points_at(&self, listeners: &[SocketAddr]) -> bool {
         self.servers().await.iter().any(|server| listeners.iter().any(|listener| dialable(*listener) == *server))
     }
@@ -104,6 +105,7 @@ impl KubeconfigFile {
         let others = others.filter(|upstream| upstream.can_serve() && upstream.sources != [Source::LoadBalancer]);
         for addr in [server].into_iter().chain(others.map(|upstream| upstream.endpoint.addr())) {
             let inspection = match trust.inspect(&real::RealNet, addr, None).await {
+                // The agent routes around an apiserver that does not answer, so only `server` itself has to answer.
                 Err(_) if addr != server => continue,
                 inspection => inspection.with_context(|| format!("no answer from {addr}"))?,
             };
@@ -116,7 +118,8 @@ impl KubeconfigFile {
         Ok(())
     }
 
-    /// Checks that the file's client can start the agent without the agent.
+    /// Fails if this is kubelet's file and kubelet needs the API server to start the agent. After a reboot, each would wait for
+    /// the other.
     pub(in crate::cli) fn check_start_order(&self) -> Result<()> {
         let is_circular = self.path.ends_with("kubelet.conf") && is_agent_a_daemon_set();
         ensure!(!is_circular, "the agent runs as a DaemonSet, which kubelet cannot start after a reboot without the API");
@@ -142,7 +145,7 @@ impl KubeconfigFile {
         Ok(backup.set_permissions(original.permissions())?)
     }
 
-    /// Records that the file is as `point` wants it now.
+    /// Copies the kubeconfig's mtime to its backup, so that [`was_rewritten`] can detect a later edit by another program.
     pub(super) fn mark_as_pointed(&self) -> Result<()> {
         Ok(self.open_backup()?.set_modified(fs::metadata(&self.path)?.modified()?)?)
     }
@@ -152,7 +155,7 @@ impl KubeconfigFile {
         Ok(open(backup_of(&self.path), OFlags::NOFOLLOW | OFlags::NONBLOCK, Mode::empty())?.into())
     }
 
-    /// Replaces the file atomically, unless another program has changed it since it was read.
+    /// Replaces the file atomically, unless another program has changed the file since it was read.
     pub(super) async fn replace(&self, text: &str) -> Result<()> {
         ensure!(fs::read_to_string(&self.path)? == self.document.text, "another program has just changed it; try again");
         Ok(real::Files.replace(&self.path, text.as_bytes()).await?)

@@ -175,6 +175,7 @@ impl Selection {
 
     async fn point_file(&self, file: &KubeconfigFile, text: String, agent: &Status) -> Result<String> {
         let backup = backup_of(&file.path);
+        // A second `point` must not overwrite the backup, which has the original server.
         let is_backed_up = was_pointed(file).await || backup.exists() && file.points_at(&agent.listen).await;
         if !self.dry_run && text != file.document.text && !is_backed_up {
             file.back_up().await.with_context(|| format!("cannot write {}", backup.display()))?;
@@ -211,7 +212,7 @@ impl Selection {
         Ok(done)
     }
 
-    /// Gives a file this text, unless this is a dry run. Returns what to tell the operator.
+    /// Replaces the file's content, unless this is a dry run. Returns what to tell the operator.
     async fn apply(&self, file: &KubeconfigFile, text: String) -> Result<String> {
         let (path, new) = (file.path.display(), Document::parse(text)?);
         if new.text == file.document.text {
@@ -271,13 +272,14 @@ impl Selection {
     }
 }
 
-/// kube-proxy's CA and token exist only in its pod. kubelet has the same CA, so its file can try a server for kube-proxy.
+/// kubelet's kubeconfig, with which a server can be tested for kube-proxy. kube-proxy's own CA and token exist only in its pod,
+/// and kubelet has the same CA.
 async fn in_place_of_kube_proxy() -> Option<KubeconfigFile> {
     let kubelet = KubeconfigFile::read(KUBELET.as_ref()).await;
     kubelet.inspect_err(|error| print_error(&format!("warning: the new values were not tried: {error:#}"))).ok()
 }
 
-/// Fails if a client would lose the API by going back to its earlier server. Only warns if it has lost the API already.
+/// Fails if a client would lose the API by going back to its earlier server. Only warns if the client has lost the API already.
 async fn check_way_back(client: &KubeconfigFile, current: &Target, earlier: &Target, force: bool) -> Result<()> {
     let Err(error) = client.check(earlier, None).await else { return Ok(()) };
     let problem = format!("the server {} does not work: {error:#}", earlier.url());
@@ -287,7 +289,8 @@ async fn check_way_back(client: &KubeconfigFile, current: &Target, earlier: &Tar
     Ok(())
 }
 
-/// A file has one backup, so only one of its clusters can be pointed at a time. Fails if that is not the current one.
+/// A file has one backup, so only one of its clusters can be pointed at a time. Fails if the pointed cluster is not the cluster
+/// of the current context.
 async fn check_context(file: &KubeconfigFile) -> Result<()> {
     let Ok(backup) = KubeconfigFile::read(&backup_of(&file.path)).await else { return Ok(()) };
     let cluster = backup.document.cluster_name();
@@ -299,7 +302,7 @@ async fn check_context(file: &KubeconfigFile) -> Result<()> {
     Ok(())
 }
 
-/// Whether the server in this file is still the one that `point` wrote. The agent may listen elsewhere by now.
+/// Whether the server in this file is still the server that `point` wrote. The agent may listen elsewhere by now.
 async fn was_pointed(file: &KubeconfigFile) -> bool {
     has_backup_and_local_server(file).await || file::was_rewritten(&file.path) == Some(false)
 }
@@ -308,7 +311,7 @@ async fn has_backup_and_local_server(file: &KubeconfigFile) -> bool {
     backup_of(&file.path).exists() && file.servers().await.iter().any(|server| server.ip().is_loopback())
 }
 
-/// What happened to each file. If one has failed, prints all of that and fails.
+/// Joins the messages of all files. If any file has failed, prints the messages and the errors, and fails.
 fn summary(results: Vec<Result<String>>) -> Result<String, Failure> {
     let done: String = results.iter().flatten().map(String::as_str).collect();
     if results.iter().all(Result::is_ok) {
@@ -346,7 +349,7 @@ async fn original_target(file: &KubeconfigFile) -> Result<Target> {
     Ok(backup.target())
 }
 
-/// Made from the values, because the lines of the file may contain keys.
+/// One side of the diff of a dry run. The lines are made from the values, because the real lines of the file may contain keys.
 fn diff_lines(sign: char, target: &Target) -> String {
     let name = target.server_name.as_ref().map(|name| format!("{sign}    tls-server-name: {name}\n"));
     format!("{sign}    server: {}\n{}", target.url(), name.unwrap_or_default())

@@ -1,7 +1,7 @@
 //! The parser for resolv.conf(5). It follows glibc.
 //!
-//! The `resolv-conf` crate cannot replace it: it rejects a whole line for one byte that is not UTF-8, even in a comment, and a
-//! name server whose interface is called `br-lan`.
+//! The `resolv-conf` crate cannot replace this parser: the crate rejects a whole line for one byte that is not UTF-8, even in a
+//! comment, and a name server whose interface is called `br-lan`.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -14,16 +14,15 @@ use super::error::{InvalidName, QueryError};
 use crate::mutex::Mutex;
 use crate::world::Family;
 
-/// glibc uses three. More cost nothing while the first ones answer.
+/// glibc uses only three servers. More servers cost nothing while the first servers answer.
 const MAX_SERVERS: usize = 8;
 /// glibc has no limit.
 const MAX_SEARCH_DOMAINS: usize = 32;
-/// After a name server has failed to answer, look-ups still ask it, but do not wait for its answers for this long.
+/// After a name server has failed to answer, look-ups still ask that server, but for this long they do not wait for its answers.
 const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(60);
 /// The limit of glibc.
 const MAX_NDOTS: usize = 15;
 
-/// The configuration.
 #[derive(Debug)]
 pub(super) struct Conf {
     pub(super) servers: Vec<Server>,
@@ -36,11 +35,11 @@ pub(super) struct Conf {
     pub(super) no_aaaa: bool,
 }
 
-/// A name server.
 #[derive(Debug)]
 pub(super) struct Server {
     ip: IpAddr,
-    /// The interface of a link-local address, by name or number. It is looked up for each use, because interfaces come and go.
+    /// The interface of a link-local address, by name or number. The interface is looked up for each question, because interfaces
+    /// come and go.
     scope: Option<String>,
     port: u16,
     /// By address family: the answers of this server are not awaited before this time.
@@ -145,13 +144,14 @@ impl Conf {
         let searched = self.domains.iter().filter_map(|domain| absolute(&format!("{name}.{domain}")).ok());
         candidates.extend(searched.filter(|searched| *searched != as_it_is));
         let dots = name.bytes().filter(|byte| *byte == b'.').count();
+        // As in glibc, a name with at least `ndots` dots is tried before the search domains, and any other name after them.
         let place = if dots >= self.ndots { 0 } else { candidates.len() };
         candidates.insert(place, as_it_is);
         Ok(candidates)
     }
 }
 
-/// Parses a name as a fully qualified one.
+/// Parses a name as fully qualified.
 fn absolute(name: &str) -> Result<Name, InvalidName> {
     let mut parsed = Name::from_str_relaxed(name)?;
     parsed.set_fqdn(true);

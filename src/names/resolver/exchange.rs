@@ -16,17 +16,17 @@ use super::error::QueryError;
 use crate::world::Family;
 use crate::world::address::wildcard_for;
 
-/// When the question is sent again over UDP, because datagrams may be lost.
+/// The delays before each retransmission over UDP.
 const RETRANSMIT_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 /// A name server that has not answered over UDP after this time is also asked over TCP.
 const TCP_FALLBACK_DELAY: Duration = Duration::from_secs(3);
-/// Time for the complete answer over TCP after a truncated one over UDP. After that, the truncated answer counts.
+/// Time for the complete answer over TCP after a truncated answer over UDP. After that, the truncated answer counts.
 const TRUNCATED_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The answer size that is offered with `edns0`: it avoids fragments (DNS flag day 2020).
 const EDNS_PAYLOAD_BYTES: u16 = 1232;
-/// Longer datagrams are truncated, and therefore no valid answer.
+/// The size of the receive buffer. The kernel cuts longer datagrams off.
 const MAX_DATAGRAM_BYTES: usize = 4096;
-/// Maximum length of a chain of aliases.
+/// Maximum length of a CNAME chain.
 const MAX_ALIASES: usize = 16;
 
 /// An answer that needs no further question.
@@ -68,7 +68,7 @@ struct Reply {
 }
 
 impl Reply {
-    /// Parses as much as possible. Like glibc, it needs only the header, the question and the answers.
+    /// Parses as much as possible. Like glibc, the parser needs only the header, the question and the answers.
     fn parse(bytes: &[u8]) -> Option<Reply> {
         if let Ok(Message { metadata, queries, answers, .. }) = Message::from_vec(bytes) {
             return Some(Reply { metadata, queries, answers, is_incomplete: false });
@@ -105,7 +105,7 @@ impl Question {
         Ok((message.metadata.id, message.to_vec()?))
     }
 
-    /// Parses a message; [`None`] if it does not belong to this question.
+    /// Parses a message; [`None`] if the message does not belong to this question.
     fn parse_reply(&self, id: u16, bytes: &[u8]) -> Option<Reply> {
         let message = Reply::parse(bytes)?;
         let is_response = message.metadata.id == id && message.metadata.message_type == MessageType::Response;
@@ -129,16 +129,18 @@ impl Question {
             return Err(QueryError::Unreadable);
         }
         let metadata = &message.metadata;
+        // An empty answer of a server that neither recurses nor is authoritative is a referral. It says nothing about the name.
         if message.answers.is_empty() && !metadata.authoritative && !metadata.recursion_available {
             return Err(QueryError::NoRecursion);
         }
         Ok(DnsAnswer::NoData)
     }
 
-    /// The addresses of the name, or of the name for which it is an alias, and the lowest TTL of all records involved.
+    /// The addresses of the name, or of the end of its CNAME chain, and the lowest TTL of all records involved.
     fn addresses(&self, message: &Reply) -> (Vec<IpAddr>, Duration) {
         let mut names = BTreeSet::from([self.query.name().to_lowercase()]);
         let mut ttl = u32::MAX;
+        // CNAME records may come in any order, so each pass follows at least one more link.
         for _ in 0..MAX_ALIASES {
             let before = names.len();
             for record in &message.answers {
@@ -212,7 +214,7 @@ async fn query_over_udp(addr: SocketAddr, question: &Question, edns: bool) -> Re
     }
     match timeout(TRUNCATED_RETRY_TIMEOUT, query_over_tcp(addr, question, edns)).await {
         Ok(Ok(answer)) => Ok(answer),
-        // Some addresses are better than none.
+        // TCP failed too. The addresses in the truncated answer are usable, but their absence proves nothing.
         _ => match question.answer(&message)? {
             answer @ DnsAnswer::Addresses(..) => Ok(answer),
             _ => Err(QueryError::Truncated),

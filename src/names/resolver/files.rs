@@ -1,5 +1,5 @@
-//! The two files. One thread at a time reads a file. If it hangs, as on a mount whose server is gone, look-ups continue after
-//! [`READ_TIMEOUT`] with the content that was read last.
+//! Caches of /etc/hosts and /etc/resolv.conf. One thread at a time reads a file. If the read hangs, as on a mount whose server is
+//! gone, look-ups continue after [`READ_TIMEOUT`] with the content that was read last.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
@@ -18,7 +18,8 @@ use crate::world::real::open_regular;
 
 /// How long a look-up waits for a file.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// /etc/hosts may be a block list of many megabytes. It is read line by line, and only the names that were asked for are cached.
+/// /etc/hosts may be a block list of many megabytes. The file is read line by line, and only the names that were asked for are
+/// cached.
 const MAX_HOSTS_BYTES: u64 = 256 << 20;
 const MAX_LINE_BYTES: u64 = 64 << 10;
 const MAX_CACHED_NAMES: usize = 1024;
@@ -59,8 +60,8 @@ impl<T: Default + Send + 'static> CachedFile<T> {
         CachedFile { path, cached: Arc::default(), reading: Arc::default() }
     }
 
-    /// Opens the file and runs `read` on a thread of its own. Waits for the thread up to [`READ_TIMEOUT`]. `read` must not hold the lock while it waits
-    /// for the file.
+    /// Opens the file and runs `read` on a thread of its own. Waits for the thread up to [`READ_TIMEOUT`]. `read` must not hold
+    /// the cache's lock while it reads.
     async fn refresh(&self, read: impl FnOnce(File, FileVersion, &Mutex<T>) -> io::Result<()> + Send + 'static) {
         let (path, cached, reading) = (self.path.clone(), self.cached.clone(), self.reading.clone());
         let refreshed = async move {
@@ -166,7 +167,8 @@ impl ResolvConf {
         ResolvConf { file: CachedFile::new(path), port }
     }
 
-    /// The current configuration. If the file is missing, the defaults apply; if it cannot be read, the previous content.
+    /// The current configuration. If the file is missing, the defaults apply; if the file cannot be read, the previous content
+    /// applies.
     pub(super) async fn current(&self) -> Arc<Conf> {
         let port = self.port;
         self.file.refresh(move |file, version, cached| read_conf(file, version, port, cached)).await;

@@ -4,10 +4,10 @@
 //! wait for both address families. The price is that nsswitch.conf is ignored, so that neither mDNS nor LDAP works. With these
 //! two files, this resolver finds the same addresses as glibc, and is faster when something fails:
 //!
-//! - It asks for both families at once, and reports each answer as soon as it arrives ([`search`]).
-//! - It asks the next name server when the previous one fails, or has not answered for 300 ms ([`servers`]).
-//! - It sends the messages itself ([`exchange`]) and uses hickory-proto only to encode and decode them, because the address of a
-//!   name server may have a scope (`fe80::1%eth0`), and so that a closed port is noticed at once.
+//! - The resolver asks for both families at once, and reports each answer as soon as it arrives ([`search`]).
+//! - The resolver asks the next name server when the previous server fails, or has not answered for 300 ms ([`servers`]).
+//! - The resolver sends the messages itself ([`exchange`]) and uses hickory-proto only to encode and decode them, because the
+//!   address of a name server may have a scope (`fe80::1%eth0`), and so that a closed port is noticed at once.
 //!
 //! Both files are checked for changes at each look-up ([`files`]): a DHCP client may rewrite resolv.conf at any time, and an
 //! administrator may move a load balancer by editing /etc/hosts.
@@ -51,7 +51,6 @@ impl Default for SystemResolver {
 }
 
 impl SystemResolver {
-    /// A resolver that uses these files.
     pub fn with_files(hosts: PathBuf, resolv_conf: PathBuf) -> SystemResolver {
         SystemResolver { hosts: Hosts::new(hosts), resolv_conf: ResolvConf::new(resolv_conf, DNS_PORT) }
     }

@@ -1,8 +1,8 @@
 //! The search for one name in all search domains and in both address families.
 //!
 //! Like glibc, the search ends with the first candidate that has an address in either family. Only the answers of that candidate
-//! are reported, for both families. Candidates are tried in order, but a new one starts every [`NEXT_CANDIDATE_DELAY`], so that
-//! the delays of silent ones do not add up. The search skips a candidate
+//! are reported, for both families. Candidates are tried in order, but a new candidate starts every [`NEXT_CANDIDATE_DELAY`], so
+//! that the delays of unanswered candidates do not add up. The search skips a candidate
 //!
 //! - that has no address;
 //! - that does not exist in one family, unless the other family answers within [`OTHER_FAMILY_TIMEOUT`] or [`IPV4_TIMEOUT`];
@@ -23,7 +23,7 @@ use super::servers::query_servers;
 use super::{MAX_TTL, MIN_TTL};
 use crate::world::{Family, Lookup, LookupCallback, ResolveError};
 
-/// The next candidate starts after this time, even if the previous one has not been answered.
+/// The next candidate starts after this time, even if the previous candidate has not been answered.
 const NEXT_CANDIDATE_DELAY: Duration = Duration::from_secs(1);
 /// A name that does not exist in one family does not exist at all (RFC 8020). The answer for IPv6 is awaited for this time
 /// nevertheless.
@@ -70,7 +70,7 @@ impl SearchName {
         self.answers.iter().flatten().any(|answer| matches!(answer, Ok(DnsAnswer::Addresses(..))))
     }
 
-    /// When the search may skip the candidate; [`None`] if it has an address.
+    /// When the search may skip the candidate; [`None`] if the candidate has an address.
     fn skip_at(&self) -> Option<Instant> {
         (!self.has_address()).then(|| if self.is_settled() { self.started } else { self.give_up_at })
     }
@@ -83,6 +83,7 @@ impl Search {
             while self.next_due().is_some_and(|due| due <= now) {
                 self.start_next();
             }
+            // The choice is final, so that both families come from the same candidate.
             self.chosen = self.chosen.or_else(|| self.choose(now));
             if let Some(chosen) = self.chosen.map(|chosen| &self.candidates[chosen]) {
                 report_new(chosen, &mut self.reported, found);
@@ -115,7 +116,7 @@ impl Search {
         self.candidates[first].has_address().then_some(first)
     }
 
-    /// When the next candidate starts; [`None`] if none is needed.
+    /// When the next candidate starts; [`None`] if no further candidate is needed.
     fn next_due(&self) -> Option<Instant> {
         if self.candidates.len() >= self.names.len() {
             return None;

@@ -1,10 +1,11 @@
 //! One question to all name servers, in the order of the configuration.
 //!
-//! Name servers may know different things. The first may be the company's, and know the name. The second may be the provider's,
-//! and deny the name or have another, public address for it. The first answer to arrive is therefore not always the right one:
+//! Name servers may know different things. With split-horizon DNS, the first server may be the company's and know the name, while
+//! the second server denies the name or returns a public address. The first answer to arrive is therefore not always the right
+//! answer:
 //!
-//! - The next server is asked when the previous one fails, or has not answered for [`NEXT_SERVER_DELAY`].
-//! - Its answer counts when all previous servers have failed, or have not answered for [`PREFERENCE_TIMEOUT`]
+//! - The next server is asked when the previous server fails, or has not answered for [`NEXT_SERVER_DELAY`].
+//! - A server's answer counts when all previous servers have failed, or have not answered for [`PREFERENCE_TIMEOUT`]
 //!   ([`PREFERENCE_TIMEOUT_WITH_ADDRESS`] if the answer has an address).
 //! - For a minute after that, answers of the silent servers are not awaited.
 
@@ -24,7 +25,7 @@ use crate::world::Family;
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(300);
 /// How long the answer of a preferred server is awaited.
 const PREFERENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long it is awaited if another server has returned an address: the preferred server is then probably down.
+/// The shorter wait that applies once another server has returned an address: the preferred server is then probably down.
 const PREFERENCE_TIMEOUT_WITH_ADDRESS: Duration = Duration::from_millis(600);
 /// Time limit for the whole question.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -67,6 +68,7 @@ impl ServerRace {
                 Some(done) = self.in_flight.join_next() => match done {
                     Ok((server, answer)) => {
                         let failed = answer.is_err();
+                        // An error is a response too: waiting for a server that fails fast costs nothing.
                         self.conf.servers[server].record_response(self.family, true);
                         self.queries[server] = QueryState::Done(answer.map_err(Arc::new));
                         if failed {
@@ -85,7 +87,7 @@ impl ServerRace {
         }
     }
 
-    /// Asks the next server, if there is one. Does not wait for a server that was silent lately.
+    /// Asks the next server, if there is one. If that server was silent lately, the server after it is asked at once too.
     fn ask_next(&mut self) {
         let index = self.queries.len();
         if index >= self.conf.servers.len() {
@@ -132,7 +134,7 @@ impl ServerRace {
         self.next_due().into_iter().chain(timeouts.filter(|at| *at > Instant::now())).min()
     }
 
-    /// The answer, as soon as it is certain which one counts.
+    /// The answer, as soon as it is certain which server's answer counts.
     fn answer(&self) -> Option<Result<DnsAnswer, ServerErrors>> {
         for (server, query) in self.queries.iter().enumerate() {
             match query {

@@ -1,4 +1,4 @@
-//! The statistics of one established connection, and the requests to whatever forwards it.
+//! The statistics of one established connection, and the proxy's requests to the task that forwards the connection.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,7 +21,7 @@ pub struct ConnectionStats {
     to_client: AtomicU64,
     last_from_upstream: AtomicU64,
     last_to_upstream: AtomicU64,
-    /// When the client sent the first bytes after the upstream's last ones; 0 if it sent none.
+    /// When the oldest unanswered bytes of the client were forwarded; 0 if the upstream has sent something since.
     unanswered_since: AtomicU64,
     /// [`ConnectionStats::newly_unanswered`] has returned true since the upstream last sent something.
     is_unanswered_reported: AtomicBool,
@@ -65,12 +65,10 @@ impl ConnectionStats {
         self.is_unanswered_reported.store(false, Ordering::Relaxed);
     }
 
-    /// Bytes forwarded to the upstream.
     pub fn to_upstream(&self) -> u64 {
         self.to_upstream.load(Ordering::Relaxed)
     }
 
-    /// Bytes forwarded to the client.
     pub fn to_client(&self) -> u64 {
         self.to_client.load(Ordering::Relaxed)
     }
@@ -80,12 +78,12 @@ impl ConnectionStats {
         Moment::from_nanos(self.last_from_upstream.load(Ordering::Relaxed))
     }
 
-    /// Since when the client has been waiting for an answer: when it sent the first bytes after the upstream's last ones.
+    /// Since when the client has been waiting for an answer; [`None`] if the upstream was the last to send.
     pub fn unanswered_since(&self) -> Option<Moment> {
         Some(self.unanswered_since.load(Ordering::Relaxed)).filter(|since| *since != 0).map(Moment::from_nanos)
     }
 
-    /// Whether a check after the client's last bytes has shown that the upstream's machine has acknowledged them.
+    /// Whether the upstream's kernel has acked all bytes of the client, according to a check that was made after the last write.
     pub fn is_acknowledged(&self) -> bool {
         let last_sent = Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed));
         self.acks().is_some_and(|acks| acks.observed_at() > last_sent && acks.has_acknowledged_all())
@@ -122,7 +120,6 @@ impl ConnectionStats {
         self.reset.get().copied()
     }
 
-    /// Completes when a reset is requested.
     pub async fn reset_requested(&self) {
         while self.reset_reason().is_none() {
             self.requests.notified().await;

@@ -14,12 +14,11 @@ use crate::world::real::socket_of;
 
 /// Maximum number of bytes that are copied at once, and kept.
 pub(super) const CHUNK: usize = 16 * 1024;
-/// A direction uses `splice` while its [`Direction::bulk_bytes`] are at least this many.
+/// A direction uses `splice` while its [`Direction::bulk_bytes`] reach this value.
 const SPLICE_THRESHOLD: usize = 256 * 1024;
-/// Fewer bytes than these are cheaper to copy.
+/// A read of fewer bytes is cheaper to copy than to splice.
 const SMALL_READ: usize = 4 * 1024;
 
-/// How a direction ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DirectionEnd {
     /// The source's end of stream was forwarded.
@@ -28,7 +27,7 @@ pub(super) enum DirectionEnd {
     WriteFailed(io::ErrorKind),
 }
 
-/// What a direction works with.
+/// The two streams of a direction, and the callbacks that count its bytes.
 pub(super) struct Ends<'a> {
     pub(super) source: &'a mut dyn Stream,
     pub(super) sink: &'a mut dyn Stream,
@@ -42,12 +41,13 @@ pub(super) struct Ends<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Direction {
     pub(super) state: State,
-    /// Grows with each large read, up to twice the threshold, and shrinks by a [`CHUNK`] with each small one. A watch that follows
-    /// a large list therefore returns to copying after 17 events at most.
+    /// Grows with each large read, up to twice the threshold, and shrinks by a [`CHUNK`] with each small read. A watch that
+    /// follows a large list therefore returns to copying after 17 events at most.
     bulk_bytes: usize,
 }
 
-/// Nothing is read while bytes wait for the sink. That keeps them in order when the path changes, and passes back-pressure on.
+/// Nothing is read while bytes wait for the sink. That keeps the bytes in order when the path changes, and passes back-pressure
+/// on.
 #[derive(Debug, Default)]
 pub(super) enum State {
     #[default]
@@ -60,7 +60,7 @@ pub(super) enum State {
 }
 
 impl Direction {
-    /// Forwards until the direction has ended or has to wait. `reverse` is the end of the other direction.
+    /// Forwards until the direction has ended or has to wait. `reverse` says how the other direction has ended, if it has.
     pub(super) fn advance(&mut self, cx: &mut Context<'_>, ends: &mut Ends<'_>, reverse: Option<DirectionEnd>) {
         while let Poll::Ready(next) = self.poll_next_state(cx, ends, reverse) {
             self.state = next.unwrap_or_else(State::Ended);
@@ -97,7 +97,7 @@ impl Direction {
             State::Splicing(pipe) => {
                 while let Some(sink) = socket_of(ends.sink).filter(|_| !pipe.is_empty()) {
                     let count = ends.count_written(ready!(pipe.poll_drain(cx, sink)))?;
-                    // tokio's budget counts calls. Charging it for bytes lets other connections run after about 2 MiB.
+                    // tokio's budget counts calls. Charging the budget for bytes lets other connections run after about 2 MiB.
                     for _ in 0..count / CHUNK {
                         ready!(poll_proceed(cx)).made_progress();
                     }
@@ -105,10 +105,10 @@ impl Direction {
                 State::Reading
             }
             State::Closing => State::Ended(match reverse {
-                // The kernel reports an error only once. If a write received it, reads see an end of stream that was never sent.
-                // After a real end of stream, the error is a broken pipe.
+                // The kernel reports an error only once. If a write received the error, reads see an end of stream that was never
+                // sent. After a real end of stream, the error is a broken pipe.
                 Some(DirectionEnd::WriteFailed(error)) if error != io::ErrorKind::BrokenPipe => DirectionEnd::ReadFailed,
-                // Both streams are closed next.
+                // No shutdown is needed, because the caller closes both streams next.
                 Some(DirectionEnd::Complete) => DirectionEnd::Complete,
                 _ => {
                     // An error means that the sink is gone. For this direction that is as good as closed.
@@ -137,7 +137,7 @@ impl Direction {
         ready!(Pin::new(&mut *ends.source).poll_read(cx, &mut chunk)).map_err(|_| DirectionEnd::ReadFailed)?;
         let bytes = chunk.filled();
         if bytes.is_empty() {
-            // A client that has closed its side waits for the upstream too.
+            // Counts the FIN as a write: after a half-close, the client waits for the upstream as it does after a request.
             (ends.written)(0);
             return Poll::Ready(Ok(State::Closing));
         }

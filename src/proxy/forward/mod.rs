@@ -1,6 +1,6 @@
 //! Forwards bytes between two streams.
 //!
-//! Each direction chooses between two paths, and changes between them while it runs:
+//! Each direction chooses between two paths, and can switch between the paths at any time:
 //!
 //! | path | used for | while the receiver does not read, it keeps |
 //! |---|---|---|
@@ -11,8 +11,8 @@
 //! unlike with `tokio::io::copy_bidirectional`. docs/decisions/0010-data-path.md has the alternatives.
 //!
 //! An end of stream is forwarded as a half-close, a reset as a reset. If *writing* fails, the other direction continues for as
-//! long as it makes progress: a server may answer and close without reading the whole request, and its answer is then still on
-//! its way.
+//! long as that direction makes progress: a server may answer and close without reading the whole request, and its answer is then
+//! still on its way.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -65,6 +65,7 @@ async fn forward_with(
     let mut to_client = Direction::default();
     let mut request = pin!(stats.next_request());
     let forwarding = std::future::poll_fn(|cx| {
+        // Poll the new future too, so that it registers the waker for the next request.
         while request.as_mut().poll(cx).is_ready() {
             stats.check_acks_if_requested(&*upstream);
             request.set(stats.next_request());
@@ -83,6 +84,7 @@ async fn forward_with(
             (Some(Complete), Some(Complete)) => ForwardResult::Closed,
             (Some(ReadFailed), _) => ForwardResult::ClientFailed,
             (_, Some(ReadFailed)) => ForwardResult::UpstreamFailed,
+            // After a failed write, the other direction first delivers what the failed end has sent.
             (_, Some(WriteFailed(_))) if has_stopped(&to_upstream) => ForwardResult::ClientFailed,
             (Some(WriteFailed(_)), _) if has_stopped(&to_client) => ForwardResult::UpstreamFailed,
             _ => return Poll::Pending,

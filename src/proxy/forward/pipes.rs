@@ -1,6 +1,6 @@
 //! The pipes through which `splice` moves bytes from one socket to another.
 //!
-//! A connection holds a pipe only while bytes are in it. Nothing depends on getting one: without a pipe, the bytes are copied.
+//! A connection holds a pipe only while bytes are in it. Forwarding never waits for a pipe: without a pipe, the bytes are copied.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,14 +13,16 @@ use tokio::net::TcpStream;
 
 use crate::mutex::Mutex;
 
-/// The size that the kernel is asked for. It grants 64 MiB to each user by default (`fs.pipe-user-pages-soft`).
+/// The capacity that is requested for each pipe. The kernel grants 64 MiB to each user by default (`fs.pipe-user-pages-soft`).
 const PIPE_SIZE: usize = 256 * 1024;
-/// Maximum number of bytes in a pipe. It can exceed the size, which only counts buffers of any length as one page each.
+/// Maximum number of bytes for one `splice` into a pipe. A pipe can hold more than [`PIPE_SIZE`], because the kernel counts each
+/// buffer as one page, whatever its length.
 const MAX_PIPE_BYTES: usize = 1024 * 1024;
 /// Empty pipes that stay open for the next transfer.
 const MAX_IDLE: usize = 4;
 
-/// The pool of this process, whose descriptors it uses. It lends nothing before [`PipePool::set_limit`].
+/// One pool for the process, because the limit of descriptors applies to the process. The pool lends nothing before
+/// [`PipePool::set_limit`].
 pub static PIPES: PipePool = PipePool::new();
 
 /// A bounded number of pipes, which are created when they are needed.
@@ -36,7 +38,7 @@ struct Pool {
 /// The counts of a [`PipePool`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PipeStats {
-    /// Maximum number of pipes. It drops to 0 if the kernel refuses `splice`.
+    /// Maximum number of pipes. The limit drops to 0 if the kernel refuses `splice`.
     pub limit: u64,
     /// Pipes that connections hold now.
     pub in_use: u64,
@@ -50,7 +52,7 @@ struct Descriptors {
     writer: OwnedFd,
 }
 
-/// A pipe that a connection holds. Dropping it discards its bytes.
+/// A pipe that a connection holds. Dropping the pipe discards its bytes.
 #[derive(Debug)]
 pub(super) struct Pipe {
     pool: &'static PipePool,
@@ -64,14 +66,13 @@ impl PipePool {
         PipePool(Mutex::new(Pool { idle: Vec::new(), stats: PipeStats { limit: 0, in_use: 0, spliced_bytes: 0 } }))
     }
 
-    /// Sets the maximum number of pipes. Each takes two file descriptors.
+    /// Sets the maximum number of pipes. Each pipe takes two file descriptors.
     pub fn set_limit(&self, pipes: u64) {
         let mut pool = self.0.lock();
         pool.stats.limit = pipes;
         pool.idle.clear();
     }
 
-    /// The counts up to now.
     pub fn stats(&self) -> PipeStats {
         self.0.lock().stats
     }
@@ -90,7 +91,8 @@ impl PipePool {
                 }
                 Err(error) => match Errno::from_io_error(&error) {
                     _ if error.kind() == io::ErrorKind::WouldBlock => {}
-                    // A sandbox or a filter of system calls.
+                    // A sandbox or a seccomp filter forbids `splice`. With a limit of 0, the next turn of the loop falls back to
+                    // copying.
                     Some(Errno::INVAL | Errno::NOSYS | Errno::PERM) => {
                         tracing::warn!(%error, "the kernel refuses splice: large transfers are copied, which takes more CPU");
                         self.set_limit(0);

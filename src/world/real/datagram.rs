@@ -1,11 +1,11 @@
 //! UDP sockets of the kernel.
 //!
-//! A socket bound to `[::]` is dual stack. It converts addresses, so that callers never see IPv4-mapped ones. What happened to an
-//! earlier datagram (a closed port, an absent host) is an error of the next receive in the kernel. It is skipped, because it says
-//! nothing about this socket.
+//! A socket bound to `[::]` is dual stack. The socket converts addresses, so that callers never see IPv4-mapped addresses. The
+//! kernel reports an ICMP error for an earlier datagram (a closed port, an absent host) at the next receive. Such errors are
+//! skipped, because they say nothing about this socket.
 //!
-//! A socket bound to a wildcard address learns the destination address of each datagram (`IP_PKTINFO`), so that the answer can be
-//! sent from there. Firewalls accept only such answers.
+//! A socket bound to a wildcard address learns the destination address of each datagram (`IP_PKTINFO`), so that the reply can use
+//! that address as its source. A stateful firewall drops a reply from any other address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -29,7 +29,6 @@ use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 /// Room for the Reports of 5,000 workers that start at once. The kernel's default of 208 KiB holds about 100 full datagrams.
 const RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
 
-/// UDP.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDatagram;
 
@@ -46,7 +45,6 @@ impl Datagram for RealDatagram {
     }
 }
 
-/// A bound UDP socket.
 #[derive(Debug)]
 pub struct RealDatagramSocket {
     socket: UdpSocket,
@@ -55,15 +53,12 @@ pub struct RealDatagramSocket {
     overflowed: AtomicU32,
     /// More sockets on the same port, each connected to one sender. The kernel delivers that sender's datagrams there.
     reserved: Mutex<BTreeMap<SocketAddr, RealDatagramSocket>>,
-    /// Counts polls, so that the sockets take turns.
+    /// Counts polls, to read the sockets round-robin.
     turn: AtomicUsize,
 }
 
 impl RealDatagramSocket {
-    /// Binds a socket. At the IPv6 wildcard address it serves both families.
-    ///
-    /// # Errors
-    /// Those of the kernel, such as [`io::ErrorKind::AddrInUse`].
+    /// A socket at the IPv6 wildcard address serves both families.
     pub fn bind(addr: SocketAddr) -> io::Result<RealDatagramSocket> {
         RealDatagramSocket::bind_with(addr, false)
     }
@@ -81,16 +76,13 @@ impl RealDatagramSocket {
         RealDatagramSocket::from_std(socket.into())
     }
 
-    /// Takes over a bound socket, for example an inherited one.
-    ///
-    /// # Errors
-    /// The socket cannot be made non-blocking or registered with the runtime.
+    /// Takes over a bound socket, for example from the service manager.
     pub fn from_std(socket: std::net::UdpSocket) -> io::Result<RealDatagramSocket> {
         socket.set_nonblocking(true)?;
-        // The kernel's limit may be lower.
+        // The kernel caps the size at `net.core.rmem_max`.
         let _ = SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER);
         let bound = socket.local_addr()?;
-        // A kernel without these options does not provide the information, which is optional.
+        // Errors are ignored: the agent also works without the drop count and the destination address.
         let _ = setsockopt(&socket, RxqOvfl, &1);
         if bound.ip().is_unspecified() {
             let _ = if bound.is_ipv6() {
@@ -108,8 +100,8 @@ impl RealDatagramSocket {
         })
     }
 
-    /// `SO_REUSEPORT` admits only sockets of the same user that ask for it before they bind. A second agent does not, so it still
-    /// finds the port in use.
+    /// Opens one more socket on this port, which receives only from `sender`. `SO_REUSEPORT` admits only sockets of the same user
+    /// that set the option before they bind. A second agent does not set it, and so still finds the port in use.
     fn connected_to(&self, sender: SocketAddr) -> io::Result<RealDatagramSocket> {
         let (common, addr) = (SockRef::from(&self.socket), self.socket.local_addr()?);
         common.set_reuse_port(true)?;
@@ -209,7 +201,7 @@ impl DatagramSocket for RealDatagramSocket {
             let sent = self.socket.async_io(Interest::WRITABLE, || self.try_send_from(source, to, bytes)).await;
             match sent {
                 Ok(()) => Ok(()),
-                // The machine may have lost the address. Another one is better than none.
+                // The machine may have lost the address. Let the kernel choose a source.
                 Err(_) => self.send(to, bytes).await,
             }
         })
@@ -231,6 +223,7 @@ impl DatagramSocket for RealDatagramSocket {
         Box::pin(poll_fn(move |cx| {
             let reserved = self.reserved.lock();
             let count = reserved.len() + 1;
+            // Each poll begins with another socket, so that a flood on one socket cannot starve the others.
             let first = self.turn.fetch_add(1, Ordering::Relaxed) % count;
             let sockets = reserved.values().chain([self]).cycle().skip(first).take(count);
             sockets.map(|socket| socket.poll_receive(cx, buffer)).find(Poll::is_ready).unwrap_or(Poll::Pending)
@@ -252,7 +245,7 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
     }
 }
 
-/// The kernel removes such an error from the socket by reporting it, so that a loop over them ends.
+/// The kernel clears such an error when it reports the error, so a loop that skips these errors ends.
 fn is_about_earlier_datagram(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, HostUnreachable, Interrupted, NetworkUnreachable};
     matches!(error.kind(), ConnectionRefused | ConnectionReset | HostUnreachable | NetworkUnreachable | Interrupted)

@@ -14,7 +14,7 @@ const MAX_LINKS: usize = 40;
 pub(super) fn owners(path: &Path) -> io::Result<BTreeSet<u32>> {
     let mut owners = BTreeSet::new();
     let (mut here, mut links) = (PathBuf::new(), 0);
-    // The components that are left, the next one last.
+    // A stack of the components that are left to visit.
     let mut rest: Vec<OsString> = steps(path);
     while let Some(step) = rest.pop() {
         let there = here.join(&step);
@@ -37,8 +37,8 @@ pub(super) fn owners(path: &Path) -> io::Result<BTreeSet<u32>> {
     Ok(owners)
 }
 
-/// The components of a path, the last one first. An absolute path begins with the root, so that joining it replaces the path
-/// before.
+/// The components of a path in reverse order. An absolute path begins with the root, so that [`Path::join`] starts over at an
+/// absolute link.
 fn steps(path: &Path) -> Vec<OsString> {
     let steps = path.components().filter(|step| !matches!(step, Component::CurDir));
     steps.map(|step| step.as_os_str().to_owned()).rev().collect()

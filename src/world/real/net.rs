@@ -1,12 +1,12 @@
 //! TCP sockets of the kernel.
 //!
 //! All socket options of the data path are set here. The keepalive of upstream connections is shorter than that of client
-//! connections, because a dead upstream must be noticed even where no probe watches it. Neither side has `TCP_USER_TIMEOUT`,
-//! which mistakes a closed window for a dead remote end: a client (`kubectl logs | less`) and an apiserver may stop reading for any
+//! connections, because a dead upstream must be noticed even if no probe notices. Neither side has `TCP_USER_TIMEOUT`, which
+//! mistakes a closed window for a dead remote end: a client (`kubectl logs | less`) and an apiserver may stop reading for any
 //! time. [`liveness`](crate::engine::liveness) evaluates unacknowledged data instead.
 //!
-//! Inherited sockets enter through [`RealListener::from_std`]. They are only closed, never shut down, because their owner may
-//! continue to listen.
+//! Inherited sockets enter through [`RealListener::from_std`]. These sockets are only closed, never shut down, because the
+//! service manager may continue to listen.
 
 use std::any::Any;
 use std::io;
@@ -30,7 +30,6 @@ use crate::world::{BoxFuture, Listener, Net, Stream};
 /// 5.4).
 const BACKLOG: i32 = 4096;
 
-/// TCP.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealNet;
 
@@ -67,15 +66,11 @@ pub(super) fn allow_nonlocal(socket: &Socket, addr: SocketAddr) -> io::Result<()
     if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }
 }
 
-/// A listening TCP socket.
 #[derive(Debug)]
 pub struct RealListener(TcpListener);
 
 impl RealListener {
-    /// Binds and listens. At an IPv6 address it accepts only IPv6 connections, so that each family can have its own socket.
-    ///
-    /// # Errors
-    /// Those of the kernel, such as [`io::ErrorKind::AddrInUse`].
+    /// Binds and listens. An IPv6 listener accepts only IPv6 connections, so that each family can have its own socket.
     pub fn bind(addr: SocketAddr) -> io::Result<RealListener> {
         RealListener::bind_with(addr, false)
     }
@@ -95,10 +90,7 @@ impl RealListener {
         RealListener::from_std(socket.into())
     }
 
-    /// Takes over a socket that already listens, for example an inherited one.
-    ///
-    /// # Errors
-    /// The socket's options cannot be set, or it cannot be registered with the runtime.
+    /// Takes over a socket that already listens, for example from the service manager.
     pub fn from_std(listener: std::net::TcpListener) -> io::Result<RealListener> {
         listener.set_nonblocking(true)?;
         set_client_options(&SockRef::from(&listener))?;
@@ -113,7 +105,7 @@ impl Listener for RealListener {
 
     fn is_dual_stack(&self) -> bool {
         let wildcard = self.0.local_addr().is_ok_and(|addr| addr.is_ipv6() && addr.ip().is_unspecified());
-        // Sockets of this module accept only IPv6. Inherited ones may accept both.
+        // Sockets of this module accept only IPv6. Inherited sockets may accept both.
         wildcard && !SockRef::from(&self.0).only_v6().unwrap_or(false)
     }
 
@@ -135,7 +127,8 @@ impl Listener for RealListener {
     }
 }
 
-/// A connection inherits its options from the listener, unless it was queued before the listener had them.
+/// A connection inherits its socket options from the listener. A connection that was queued on an inherited socket before the
+/// agent started lacks the options, and gets them here.
 fn client_stream(stream: TcpStream) -> Box<dyn Stream> {
     let socket = SockRef::from(&stream);
     if !socket.tcp_nodelay().unwrap_or(false) || !socket.keepalive().unwrap_or(false) {
@@ -154,7 +147,7 @@ fn set_client_options(socket: &Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)
 }
 
-/// The socket of a stream; [`None`] if it is not one of this module.
+/// The socket behind a stream, for `splice`; [`None`] for simulated streams.
 pub(crate) fn socket_of(stream: &dyn Stream) -> Option<&TcpStream> {
     (stream as &dyn Any).downcast_ref().map(|RealStream(socket)| socket)
 }

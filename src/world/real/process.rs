@@ -10,9 +10,7 @@ use rustix::process::{Resource, getrlimit};
 pub struct ProcessStats {
     /// CPU time in seconds, of user and system together.
     pub cpu_seconds: f64,
-    /// Memory that is resident, in bytes.
     pub resident_bytes: u64,
-    /// Open file descriptors.
     pub open_fds: u64,
     /// The soft limit of open file descriptors; [`u64::MAX`] if there is none.
     pub max_fds: u64,
@@ -21,8 +19,8 @@ pub struct ProcessStats {
 }
 
 impl ProcessStats {
-    /// Reads the current values, on a thread of its own: to count very many open descriptors takes long. [`None`] if `/proc` cannot
-    /// be read.
+    /// Reads the current values, on a blocking thread, because counting many thousands of descriptors is slow. [`None`] if
+    /// `/proc` cannot be read.
     pub async fn read() -> Option<ProcessStats> {
         #[expect(clippy::disallowed_methods, reason = "the real seam: blocking work belongs on a thread of its own")]
         let stats = tokio::task::spawn_blocking(ProcessStats::read_blocking).await;
@@ -31,7 +29,8 @@ impl ProcessStats {
 
     fn read_blocking() -> Option<ProcessStats> {
         let stat = fs::read_to_string("/proc/self/stat").ok()?;
-        // The fields are numbered as in proc_pid_stat(5). The second is the program's name, which may contain anything.
+        // The fields are numbered as in proc_pid_stat(5). Field 2 is the program's name in parentheses, which may itself contain
+        // spaces and parentheses.
         let (_, fields) = stat.rsplit_once(')')?;
         let field = |number: usize| fields.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
         let ticks = |number| Some(field(number)? as f64 / clock_ticks_per_second() as f64);

@@ -7,7 +7,6 @@ use std::{fmt, fs};
 
 use crate::world::address::covers;
 
-/// A transport protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Tcp,
@@ -44,7 +43,7 @@ pub(crate) fn clients(servers: &[SocketAddr]) -> BTreeSet<Holder> {
     holders(&sockets(Protocol::Tcp, |_, remote| servers.contains(&remote)))
 }
 
-/// The sockets whose local and remote address are wanted, named as the links in `/proc/PID/fd` name them.
+/// The sockets for which `is_wanted(local, remote)` is true, as `socket:[INODE]`. The links in `/proc/PID/fd` have that form.
 fn sockets(protocol: Protocol, is_wanted: impl Fn(SocketAddr, SocketAddr) -> bool) -> BTreeSet<PathBuf> {
     let tables = if protocol == Protocol::Tcp { ["tcp", "tcp6"] } else { ["udp", "udp6"] };
     let text = tables.map(|table| fs::read_to_string(format!("/proc/self/net/{table}")).unwrap_or_default()).concat();

@@ -64,7 +64,7 @@ impl Files {
     }
 }
 
-/// Longer calls fail with [`io::ErrorKind::TimedOut`]. Their thread may continue to wait.
+/// Longer calls fail with [`io::ErrorKind::TimedOut`]. The blocking thread may stay stuck after that.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent calls for one path, so that a file system that hangs blocks few threads.
 const MAX_CALLS_PER_PATH: usize = 4;
@@ -85,7 +85,7 @@ async fn run_blocking<T: Send + 'static>(path: &Path, work: impl FnOnce() -> io:
     timeout(CALL_TIMEOUT, called).await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, timed_out())))
 }
 
-/// The permits of a path. Those of paths without calls are dropped.
+/// The semaphore that enforces [`MAX_CALLS_PER_PATH`]. Also drops the semaphores that no call uses.
 fn permits(path: &Path) -> Arc<Semaphore> {
     static PATHS: Mutex<BTreeMap<PathBuf, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
     let mut paths = PATHS.lock();
@@ -138,14 +138,14 @@ fn replace_file(path: &Path, bytes: &[u8], template: Option<&fs::Metadata>) -> i
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&temp.0, &path)?;
-    // The new file is already in place. This only ensures that it survives a power failure.
+    // The new file is already in place. The fsync of the directory only ensures that the rename survives a power failure.
     if let Err(error) = File::open(directory).and_then(|directory| directory.sync_all()) {
         tracing::debug!(directory = %directory.display(), %error, "cannot flush the directory");
     }
     Ok(())
 }
 
-/// Sets owner, group and mode before anything is written.
+/// Copies owner, group and mode. Must precede the write, so that no other user can read the content in between.
 fn copy_access(file: &File, template: &fs::Metadata) -> io::Result<()> {
     let new = file.metadata()?;
     if (new.uid(), new.gid()) != (template.uid(), template.gid()) {
@@ -161,7 +161,7 @@ fn not_regular() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")
 }
 
-/// Removes the file when dropped, unless it was renamed.
+/// Removes the file when dropped, unless the file was renamed.
 struct TempFile(PathBuf);
 
 impl Drop for TempFile {

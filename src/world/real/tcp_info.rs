@@ -1,7 +1,8 @@
 //! What the kernel knows of a connection's remote end: `TCP_INFO`, see tcp(7).
 //!
-//! No library on crates.io reads it without compiling C headers. This is therefore the only `unsafe` block in the agent: it calls
-//! getsockopt(2) with a structure of plain numbers. Older kernels fill only its first part, and the rest remains zero.
+//! No library on crates.io reads `TCP_INFO` without compiling C headers. This is therefore the only `unsafe` block in the agent:
+//! it calls getsockopt(2) with a structure of plain numbers. Older kernels fill only the first part of the structure, and the
+//! rest remains zero.
 
 use std::io;
 use std::mem::size_of;
@@ -16,6 +17,8 @@ pub(super) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
     // Since Linux 5.4 the kernel reports the window of the remote end.
     let tells_window = filled >= std::mem::offset_of!(libc::tcp_info, tcpi_snd_wnd) + size_of::<u32>();
     let window_closed = !tells_window || info.tcpi_snd_wnd == 0 || (info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0);
+    // `tcpi_unacked` counts segments in flight. `tcpi_probes` counts unanswered zero-window probes and keepalives alike, so the
+    // window tells the two apart.
     let unacknowledged = match (info.tcpi_unacked, info.tcpi_probes) {
         (0, 0) if info.tcpi_notsent_bytes > 0 => Unacknowledged::FreshData,
         (0, 0) => Unacknowledged::Nothing,
@@ -26,7 +29,7 @@ pub(super) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
     };
     Ok(AckState {
         unacknowledged,
-        // Received data acknowledges as well. A connection that only receives gets no other acknowledgements.
+        // Received data counts as an ack too: a connection that only receives never gets a pure ack.
         since_acknowledged: Duration::from_millis(info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv).into()),
         acknowledged_bytes: info.tcpi_bytes_acked,
         has_sent: info.tcpi_data_segs_in > 0,
