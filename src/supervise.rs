@@ -132,13 +132,13 @@ impl Supervised {
     /// Records a panic of the task, and completes when the task may restart.
     pub async fn panicked(&self, panic: impl Display) {
         self.count_panic();
-        sleep(self.failed(panic)).await;
+        sleep(self.failed(&panic)).await;
         self.restarted();
     }
 
     /// Records the end of the task, and returns the backoff before its restart. Only the first of several failures in a row is
     /// logged as an error.
-    pub fn failed(&self, reason: impl Display) -> Duration {
+    pub fn failed(&self, reason: &dyn Display) -> Duration {
         let (now, reason) = (Instant::now(), reason.to_string());
         let mut history = self.history.lock();
         if now >= history.started + MAX_RESTART_DELAY {
@@ -281,9 +281,8 @@ mod tests {
         assert_eq!((task.restarts(), task.panics()), (8, 8));
         assert!(task.note().unwrap().contains("names ended 60 s ago and restarts (8 restarts so far): panicked: why"));
         sleep(MAX_RESTART_DELAY).await;
-        let failed = Instant::now();
-        task.ended("the socket is gone").await;
-        assert_eq!(failed.elapsed(), MIN_RESTART_DELAY, "after a run of a minute the pauses begin with the minimum");
+        let pause = task.failed(&"the socket is gone");
+        assert_eq!(pause, MIN_RESTART_DELAY, "after a run of a minute the pauses begin with the minimum");
         sleep(NOTE_LIFETIME).await;
         assert_eq!(task.note(), None);
     }

@@ -64,7 +64,7 @@ impl Conditions {
 pub(super) struct AdminBackend {
     pub(super) addresses: Addresses,
     pub(super) world: World,
-    pub(super) config: Arc<ArcSwap<Config>>,
+    pub(super) config: ArcSwap<Config>,
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) proxy: Proxy,
     pub(super) gossip: Arc<OnceLock<Gossip>>,

@@ -326,7 +326,7 @@ pub(super) mod tests {
     #[tokio::test]
     async fn the_conditions_of_an_agent_are_in_its_metrics() {
         let agent = agent().await;
-        agent.reload_failed("a test".to_owned());
+        agent.reload_failed("a test".to_owned(), true);
         agent.trust_changed(CaStatus { in_force: false, problem: Some("a test".to_owned()) }, None).await;
         agent.backend.conditions.lock().waiting.insert(WaitingFor::NodeName, "a test".to_owned());
         let text = scrape(&agent).await.encode(Format::Classic);

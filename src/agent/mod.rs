@@ -11,14 +11,14 @@ use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::info;
+use tracing::{error, info};
 
 use crate::admin::{self, Backend as _};
 use crate::config::{Config, HostPort};
 use crate::engine::event::{AgentState, LocalHealth, Reverification, Role};
 use crate::engine::{Endpoint, Engine, EngineSettings, Routing, policy};
 use crate::gossip::crypto::Keyring;
-use crate::gossip::{self, Gossip, LocalState};
+use crate::gossip::{self, LocalState};
 use crate::metrics::label_values;
 use crate::mutex::Mutex;
 use crate::names::Names;
@@ -60,11 +60,7 @@ const QUEUE_CAPACITY: usize = 1024;
 /// Dropping it is like a crash: it resets all connections, tells no other node, and ends the agent's tasks within seconds. Use
 /// [`Agent::stop`] to stop in an orderly way.
 pub struct Agent {
-    proxy: Proxy,
-    gossip: Arc<OnceLock<Gossip>>,
-    commands: mpsc::Sender<Command>,
     resolved_hosts: watch::Sender<Vec<HostPort>>,
-    config: Arc<ArcSwap<Config>>,
     backend: Arc<AdminBackend>,
     driver_ended: Ended,
     cache_task: AbortOnDropHandle<()>,
@@ -151,18 +147,17 @@ impl Agent {
         let (essential, driver_ended) = Essential::new();
         let driver = AbortOnDropHandle::new(tokio::spawn(essential.run("the engine's driver", driver.run())));
         log_start(&config, &addresses);
-        let config = Arc::new(ArcSwap::from(config));
         let backend = Arc::new(AdminBackend {
             addresses,
             world: world.clone(),
-            config: config.clone(),
-            commands: commands.clone(),
-            proxy: proxy.clone(),
-            gossip: gossip.clone(),
+            config: ArcSwap::from(config.clone()),
+            commands,
+            proxy,
+            gossip,
             routing: routing_updates,
             unresolved: names.unresolved.clone(),
             counters,
-            conditions: Mutex::new(Conditions::new(&config.load())),
+            conditions: Mutex::new(Conditions::new(&config)),
             rejections: Arc::default(),
             store,
             cache,
@@ -170,7 +165,7 @@ impl Agent {
             admin_task: Arc::new(Supervised::new("admin")),
         });
         let _tasks = [serve_admin(sockets.admin, &backend), driver, retrying];
-        Ok(Agent { proxy, gossip, commands, resolved_hosts, config, backend, driver_ended, cache_task, _names: names, _tasks })
+        Ok(Agent { resolved_hosts, backend, driver_ended, cache_task, _names: names, _tasks })
     }
 
     /// Applies a new configuration, except for settings that need a restart. Connections stay.
@@ -178,7 +173,7 @@ impl Agent {
         self.backend.conditions.lock().reload_error = None;
         self.resolved_hosts.send_replace(hosts_to_resolve(&config));
         let config = Arc::new(config);
-        self.config.store(config.clone());
+        self.backend.config.store(config.clone());
         self.command(Command::Configure(config, keyring)).await;
     }
 
@@ -207,12 +202,25 @@ impl Agent {
 
     async fn command(&self, command: Command) {
         // Fails only after the driver has ended, which ends the process.
-        let _ = self.commands.send(command).await;
+        let _ = self.backend.commands.send(command).await;
+    }
+
+    /// Counts and logs the error of a reload once, and again if the error differs or a file has `changed`.
+    fn reload_failed(&self, reason: String, changed: bool) {
+        let mut conditions = self.backend.conditions.lock();
+        if changed || conditions.reload_error.as_ref() != Some(&reason) {
+            conditions.reload_failures += 1;
+            error!(
+                reason,
+                "reload failed: the old configuration stays in force, except for a valid new CA. prismesh tries again"
+            );
+            conditions.reload_error = Some(reason);
+        }
     }
 
     /// The configuration in force.
     pub fn config(&self) -> Arc<Config> {
-        self.config.load_full()
+        self.backend.config.load_full()
     }
 
     /// Checks that the engine's driver and the accept loops respond.
@@ -225,7 +233,7 @@ impl Agent {
     pub async fn ended(&self) -> String {
         tokio::select! {
             reason = self.driver_ended.clone().reason() => reason,
-            reason = self.proxy.ended().reason() => reason,
+            reason = self.backend.proxy.ended().reason() => reason,
         }
     }
 
@@ -233,14 +241,14 @@ impl Agent {
     /// drain at once.
     pub async fn stop(mut self, force: CancellationToken) {
         let leave = async {
-            if let Some(gossip) = self.gossip.get() {
+            if let Some(gossip) = self.backend.gossip.get() {
                 tokio::select! {
                     () = gossip.leave() => {}
                     () = force.cancelled() => {}
                 }
             }
         };
-        tokio::join!(self.proxy.stop(policy::DRAIN_TIMEOUT, force.clone()), leave);
+        tokio::join!(self.backend.proxy.stop(policy::DRAIN_TIMEOUT, force.clone()), leave);
         self.backend.cache.close();
         force.run_until_cancelled(tokio::time::timeout(cache::DISK_TIMEOUT, &mut self.cache_task)).await;
     }
@@ -248,7 +256,7 @@ impl Agent {
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        self.proxy.close_now();
+        self.backend.proxy.close_now();
     }
 }
 

@@ -263,25 +263,12 @@ impl Process<'_> {
                 fingerprint
             }
             Err(error) => {
-                self.record_failed_reload(error.to_string(), changed);
+                self.agent.reload_failed(error.to_string(), changed);
                 if changed {
                     self.reload_ca(&before, files).await;
                 }
                 before.fingerprint(&**files).await
             }
-        }
-    }
-
-    /// Counts and logs an error once, and again if the error differs or a file has `changed`.
-    fn record_failed_reload(&self, reason: String, changed: bool) {
-        let mut conditions = self.agent.backend.conditions.lock();
-        if changed || conditions.reload_error.as_ref() != Some(&reason) {
-            conditions.reload_failures += 1;
-            error!(
-                reason,
-                "reload failed: the old configuration stays in force, except for a valid new CA. prismesh tries again"
-            );
-            conditions.reload_error = Some(reason);
         }
     }
 

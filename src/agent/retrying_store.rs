@@ -169,7 +169,7 @@ mod tests {
 
     impl Store for Disk {
         fn read<'a>(&'a self, path: &'a Path, _: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
-            let bytes = self.files.lock().expect("whole").get(path).cloned();
+            let bytes = self.files.lock().get(path).cloned();
             Box::pin(async move { bytes.ok_or(io::ErrorKind::NotFound.into()) })
         }
 
@@ -178,7 +178,7 @@ mod tests {
                 if self.full.load(Ordering::SeqCst) {
                     return Err(io::ErrorKind::StorageFull.into());
                 }
-                self.files.lock().expect("whole").insert(path.to_owned(), bytes.to_owned());
+                self.files.lock().insert(path.to_owned(), bytes.to_owned());
                 Ok(())
             })
         }

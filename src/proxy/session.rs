@@ -20,13 +20,13 @@ use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, policy};
 use crate::world::{BoxFuture, Stream};
 
-/// What follows the search for an upstream.
-enum NextStep {
-    /// Forward bytes between the client and this upstream. The buffer holds what the upstream was not sent yet.
-    Forward(Attempt, ReplayBuffer),
-    /// Close the client's connection in order.
+/// The upstream that has won, and the bytes that the client has sent so far.
+type Found = Result<(Attempt, ReplayBuffer), Hangup>;
+
+/// How the connection of a client without an upstream ends.
+enum Hangup {
+    /// With a FIN.
     Close,
-    /// Reset the client's connection.
     Reset,
 }
 
@@ -66,15 +66,15 @@ async fn establish<'p>(
     permit: &'p ConnectionPermit,
     reset_requested: &mut (impl Future<Output = RejectReason> + Unpin),
 ) -> Option<Established<'p>> {
-    let next = tokio::select! {
+    let found = tokio::select! {
         biased;
-        reason = &mut *reset_requested => reject(shared, reason, NextStep::Reset),
-        next = find_upstream(shared, &mut client, permit) => next,
+        reason = &mut *reset_requested => reject(shared, reason),
+        found = find_upstream(shared, &mut client, permit) => found,
     };
-    let (Attempt { candidate, mut stream, answer, forwarded, .. }, buffer) = match next {
-        NextStep::Forward(winner, buffer) => (winner, buffer),
-        NextStep::Close => return None,
-        NextStep::Reset => {
+    let (Attempt { candidate, mut stream, answer, forwarded, .. }, buffer) = match found {
+        Ok(found) => found,
+        Err(Hangup::Close) => return None,
+        Err(Hangup::Reset) => {
             client.reset_on_drop();
             return None;
         }
@@ -102,14 +102,14 @@ async fn establish<'p>(
 }
 
 /// Reads the ClientHello and races until an upstream answers.
-async fn find_upstream(shared: &Arc<ProxyState>, client: &mut Box<dyn Stream>, permit: &ConnectionPermit) -> NextStep {
+async fn find_upstream(shared: &Arc<ProxyState>, client: &mut Box<dyn Stream>, permit: &ConnectionPermit) -> Found {
     let hello_deadline = permit.accepted_at + policy::CLIENT_HELLO_TIMEOUT;
     let mut buffer = ReplayBuffer::default();
     while buffer.is_partial_hello() {
         match timeout_at(hello_deadline, buffer.read_more(client)).await {
             Ok(Ok(true)) => {}
-            Ok(_) => return NextStep::Close,
-            Err(_) => return reject(shared, RejectReason::Silent, NextStep::Close),
+            Ok(_) => return Err(Hangup::Close),
+            Err(_) => return reject(shared, RejectReason::Silent),
         }
     }
     shared.replay_budget.refill();
@@ -122,26 +122,20 @@ async fn find_upstream(shared: &Arc<ProxyState>, client: &mut Box<dyn Stream>, p
     }
     // A single stray byte looks like a protocol other than TLS. Such a client therefore counts as silent, and can be evicted,
     // until an upstream answers.
-    match timeout_at(hello_deadline, race).await {
-        Ok(next) => next,
-        Err(_) => reject(shared, RejectReason::Silent, NextStep::Close),
-    }
+    timeout_at(hello_deadline, race).await.unwrap_or_else(|_| reject(shared, RejectReason::Silent))
 }
 
 /// Races until an upstream answers. After each failed race the client waits in the queue.
-async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>) -> NextStep {
+async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>) -> Found {
     let mut slot = None;
     loop {
         // Read before the race, so that a release during the race is not missed.
         let releases = shared.wait_queue.releases();
-        context.loop_entry = match enter_loop_guard(shared, &mut context).await {
-            Ok(entry) => entry,
-            Err(next) => return next,
-        };
+        context.loop_entry = enter_loop_guard(shared, &mut context).await?;
         match Race::new(shared, &mut context).run().await {
-            RaceOutcome::Won(winner) => return NextStep::Forward(winner, context.buffer),
-            RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return NextStep::Close,
-            RaceOutcome::UpstreamReset => return NextStep::Reset,
+            RaceOutcome::Won(winner) => return Ok((winner, context.buffer)),
+            RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return Err(Hangup::Close),
+            RaceOutcome::UpstreamReset => return Err(Hangup::Reset),
             RaceOutcome::NoUpstreamLeft => {}
         }
         context.loop_entry = None;
@@ -149,13 +143,13 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
         if slot.is_none() {
             slot = shared.wait_queue.reserve();
         }
-        let Some(slot) = &slot else { return reject(shared, RejectReason::QueueFull, NextStep::Reset) };
+        let Some(slot) = &slot else { return reject(shared, RejectReason::QueueFull) };
         shared.stats.count(|counts| counts.client_waits += 1);
         let deadline = context.wait_deadline;
         tokio::select! {
             biased;
-            () = closed_by_client(&mut context) => return NextStep::Close,
-            () = tokio::time::sleep_until(deadline) => return reject(shared, RejectReason::QueueTimeout, NextStep::Reset),
+            () = closed_by_client(&mut context) => return Err(Hangup::Close),
+            () = tokio::time::sleep_until(deadline) => return reject(shared, RejectReason::QueueTimeout),
             () = slot.wait(releases) => {}
         }
     }
@@ -163,7 +157,7 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
 
 /// Registers the client's ClientHello with the loop guard, and waits until the race may start. [`None`] for a client without a
 /// ClientHello.
-async fn enter_loop_guard(shared: &Arc<ProxyState>, context: &mut ClientContext<'_>) -> Result<Option<LoopEntry>, NextStep> {
+async fn enter_loop_guard(shared: &Arc<ProxyState>, context: &mut ClientContext<'_>) -> Result<Option<LoopEntry>, Hangup> {
     if !context.buffer.has_complete_hello() {
         return Ok(None);
     }
@@ -176,8 +170,8 @@ async fn enter_loop_guard(shared: &Arc<ProxyState>, context: &mut ClientContext<
     tokio::select! {
         biased;
         () = entry.acquire() => Ok(Some(entry)),
-        () = closed_by_client(context) => Err(NextStep::Close),
-        () = tokio::time::sleep_until(deadline) => Err(reject(shared, RejectReason::QueueTimeout, NextStep::Reset)),
+        () = closed_by_client(context) => Err(Hangup::Close),
+        () = tokio::time::sleep_until(deadline) => reject(shared, RejectReason::QueueTimeout),
     }
 }
 
@@ -189,9 +183,9 @@ async fn closed_by_client(context: &mut ClientContext<'_>) {
     while let Ok(true) = context.buffer.read_more(context.client).await {}
 }
 
-fn reject(shared: &ProxyState, reason: RejectReason, next: NextStep) -> NextStep {
+fn reject<T>(shared: &ProxyState, reason: RejectReason) -> Result<T, Hangup> {
     shared.stats.count_rejection(reason);
-    next
+    Err(if reason == RejectReason::Silent { Hangup::Close } else { Hangup::Reset })
 }
 
 /// Sends the upstream's first bytes to the client, and the rest of the client's bytes to the upstream.

@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(address("7").unwrap().to_string(), "[fe80::1%7]:53");
         let lo: u32 = std::fs::read_to_string("/sys/class/net/lo/ifindex").unwrap().trim().parse().unwrap();
         assert_eq!(address("lo").unwrap().to_string(), format!("[fe80::1%{lo}]:53"));
-        assert!(address("no-such-one").unwrap_err().contains("no-such-one"));
+        assert!(address("no-such-one").unwrap_err().to_string().contains("no-such-one"));
     }
 
     #[test]
@@ -213,6 +213,6 @@ mod tests {
         assert_eq!(candidates("search a.example\ndomain b.example c.example\n", "api"), ["api.b.example.", "api."]);
         assert_eq!(candidates("search -- .. c.example .\n", "api"), ["api.c.example.", "api."]);
         assert_eq!(candidates("", "api"), ["api.own.example.", "api."]);
-        assert!(conf(b"").candidates(&"x".repeat(300)).unwrap_err().contains("not a name"));
+        assert!(conf(b"").candidates(&"x".repeat(300)).unwrap_err().to_string().contains("not a name"));
     }
 }

@@ -219,23 +219,25 @@ mod tests {
     #[tokio::test]
     async fn a_file_that_hangs_blocks_one_thread_and_leaves_the_cached_content() {
         let (release, hangs) = std::sync::mpsc::channel::<()>();
-        let file = CachedFile::new(PathBuf::from("/nowhere"), 1);
+        let on_disk = tempfile::NamedTempFile::new().unwrap();
+        let file = CachedFile::new(on_disk.path().to_owned());
+        *file.cached.lock() = 1;
         let started = tokio::time::Instant::now();
-        file.refresh(move |_, cached| {
+        file.refresh(move |_, _, cached| {
             let _ = hangs.recv();
             *cached.lock() = 2;
             Ok(())
         })
         .await;
-        assert_eq!(file.cached(|cached| *cached), 1, "the cached content");
-        file.refresh(|_, _| panic!("a second thread")).await;
+        assert_eq!(*file.cached.lock(), 1, "the cached content");
+        file.refresh(|_, _, _| panic!("a second thread")).await;
         assert!(started.elapsed() < 3 * READ_TIMEOUT);
         drop(release);
-        file.refresh(|_, cached| {
+        file.refresh(|_, _, cached| {
             *cached.lock() += 10;
             Ok(())
         })
         .await;
-        assert_eq!(file.cached(|cached| *cached), 12, "the first read has completed");
+        assert_eq!(*file.cached.lock(), 12, "the first read has completed");
     }
 }
