@@ -28,6 +28,7 @@ use crate::world::{Net, Stream};
 /// lost. Returns the first connection and the round trip of its dial, or the last error. The caller enforces the limit.
 pub(super) async fn dial(net: &dyn Net, to: Endpoint, limit: Duration) -> io::Result<(Box<dyn Stream>, Duration)> {
     let mut dials = FuturesUnordered::from_iter([timed_connect(net, to)]);
+    let mut started = 1;
     let mut again = interval_at(Instant::now() + limit / policy::MAX_DIALS_PER_PROBE, limit / policy::MAX_DIALS_PER_PROBE);
     loop {
         tokio::select! {
@@ -37,7 +38,10 @@ pub(super) async fn dial(net: &dyn Net, to: Endpoint, limit: Duration) -> io::Re
                     return connected;
                 }
             }
-            _ = again.tick() => dials.push(timed_connect(net, to)),
+            _ = again.tick(), if started < policy::MAX_DIALS_PER_PROBE => {
+                started += 1;
+                dials.push(timed_connect(net, to));
+            }
         }
     }
 }

@@ -351,6 +351,18 @@ async fn a_second_dial_makes_up_for_a_lost_syn() {
 }
 
 #[tokio::test]
+async fn a_probe_that_times_out_dials_three_times() {
+    let fixture = Fixture::with_ca(&TestCa::new());
+    fixture.net.script.lock().unwrap().extend((0..10).map(|_| ScriptedDial::Hangs));
+    let prober = fixture.prober().await;
+    tokio::time::pause();
+    let limits = ProbeLimits::of(policy::MAX_DIALS_PER_PROBE * REDIAL_DELAY);
+    let endpoint = std::net::SocketAddr::from(([127, 0, 0, 1], 1)).into();
+    assert_eq!(prober.probe(ProbeRequest { limits, ..request(endpoint) }).await.outcome, ProbeOutcome::DialTimedOut);
+    assert_eq!(10 - fixture.net.script.lock().unwrap().len(), 3);
+}
+
+#[tokio::test]
 async fn the_first_dial_may_still_win() {
     let late = Duration::from_millis(300);
     let (outcome, rtt, _) = dialled([ScriptedDial::ConnectsAfter(late), ScriptedDial::Hangs]).await;

@@ -234,6 +234,7 @@ impl SimProber {
             Ok((stream, begun.elapsed()))
         };
         let mut dials = FuturesUnordered::from_iter([dial()]);
+        let mut started = 1;
         let mut again = interval_at(Instant::now() + limit / policy::MAX_DIALS_PER_PROBE, limit / policy::MAX_DIALS_PER_PROBE);
         loop {
             tokio::select! {
@@ -243,7 +244,10 @@ impl SimProber {
                         return connected;
                     }
                 }
-                _ = again.tick() => dials.push(dial()),
+                _ = again.tick(), if started < policy::MAX_DIALS_PER_PROBE => {
+                    started += 1;
+                    dials.push(dial());
+                }
             }
         }
     }
