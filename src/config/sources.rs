@@ -120,13 +120,19 @@ impl Sources {
         Ok(layer)
     }
 
-    /// Variables with our prefix that are no setting, except those that Kubernetes sets for a service named prismesh.
+    /// Variables with our prefix that are no setting, except those that Kubernetes sets in a pod for a Service named `prismesh*`.
     fn unknown_variables(&self) -> Vec<&str> {
         let is_known =
             |name: &str| name == Sources::FILE_VARIABLE || Setting::ALL.iter().any(|setting| setting.variable() == name);
-        let is_of_kubernetes = |name: &str| name.contains("_SERVICE_") || name.contains("_PORT");
         let names = self.environment.iter().filter_map(|(name, _)| OsStr::to_str(name));
-        names.filter(|name| name.starts_with("PRISMESH_") && !is_known(name) && !is_of_kubernetes(name)).collect()
+        // For each Service X, Kubernetes sets X_SERVICE_HOST, X_SERVICE_PORT[_...] and X_PORT[_...]. The first of these tells
+        // the port of a Service `prismesh-admin` from a mistaken PRISMESH_ADMIN_PORT.
+        let services: Vec<&str> = names.clone().filter_map(|name| name.strip_suffix("_SERVICE_HOST")).collect();
+        let is_of_service = |name: &str| {
+            let mut suffixes = services.iter().filter_map(|service| name.strip_prefix(service));
+            suffixes.any(|suffix| suffix == "_PORT" || suffix.starts_with("_PORT_") || suffix.starts_with("_SERVICE_"))
+        };
+        names.filter(|name| name.starts_with("PRISMESH_") && !is_known(name) && !is_of_service(name)).collect()
     }
 }
 
@@ -179,6 +185,21 @@ mod tests {
         ]);
         assert_eq!(sources.unknown_variables(), ["PRISMESH_CLUSTRE"]);
         assert!(ignored("PRISMESH_CLUSTRE").ends_with("; did you mean PRISMESH_CLUSTER?"));
+    }
+
+    #[test]
+    fn a_variable_with_port_in_its_name_is_reported_unless_a_service_set_it() {
+        let mistaken = ["PRISMESH_LISTEN_PORT", "PRISMESH_PORT", "PRISMESH_SERVICE_NAME", "PRISMESH_METRICS_PORTS"];
+        let of_service = [
+            "PRISMESH_METRICS_SERVICE_HOST",
+            "PRISMESH_METRICS_SERVICE_PORT",
+            "PRISMESH_METRICS_SERVICE_PORT_HTTP",
+            "PRISMESH_METRICS_PORT",
+            "PRISMESH_METRICS_PORT_7446_TCP",
+            "PRISMESH_METRICS_PORT_7446_TCP_ADDR",
+        ];
+        let variables: Vec<_> = mistaken.into_iter().chain(of_service).map(|name| (name, "1")).collect();
+        assert_eq!(environment(&variables).unknown_variables(), mistaken);
     }
 
     #[test]
