@@ -215,10 +215,6 @@ impl Store for Unused {
     fn write<'a>(&'a self, _: &'a Path, _: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(std::future::pending())
     }
-
-    fn mode<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        Box::pin(async move { Err(io::ErrorKind::Unsupported.into()) })
-    }
 }
 
 impl WallClock for Unused {

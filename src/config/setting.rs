@@ -22,6 +22,8 @@ pub struct About {
     pub section: &'static str,
     /// What applies when no source gives a value.
     pub default: DefaultValue,
+    /// A running agent applies a change of this setting. Otherwise a change needs a restart.
+    pub is_reloadable: bool,
 }
 
 /// What applies when no source sets a setting.
@@ -46,7 +48,7 @@ impl fmt::Display for DefaultValue {
 }
 
 const fn one(key: &'static str, value: &'static str) -> About {
-    About { key, flag: key, value, is_list: false, help: "", section: "", default: DefaultValue::None }
+    About { key, flag: key, value, is_list: false, help: "", section: "", default: DefaultValue::None, is_reloadable: false }
 }
 
 const fn list(key: &'static str, flag: &'static str, value: &'static str) -> About {
@@ -60,6 +62,10 @@ impl About {
 
     const fn default_is(self, description: &'static str) -> About {
         About { default: DefaultValue::Described(description), ..self }
+    }
+
+    const fn reloadable(self) -> About {
+        About { is_reloadable: true, ..self }
     }
 }
 
@@ -109,9 +115,9 @@ settings! {
         /// Where other nodes send gossip to this node. For machines with several networks.
         GossipAdvertise = one("gossip-advertise", "IP:PORT").default_is("determined from the routes");
         /// A node to join the cluster through. Name two or three control-plane nodes, the same on every node.
-        Seeds = list("seeds", "seed", "HOST:PORT");
+        Seeds = list("seeds", "seed", "HOST:PORT").reloadable();
         /// The keys that protect gossip, mode 0600, made by `prismesh keygen`. Required unless gossip is off.
-        Keyring = one("keyring", "FILE");
+        Keyring = one("keyring", "FILE").reloadable();
         /// Be a core member of gossip without an apiserver. For clusters whose control-plane nodes cannot run the agent.
         GossipCore = one("gossip-core", "true|false").default_is("true on control-plane nodes, else false");
         /// Networks of the nodes. Reports from elsewhere are answered but do not count. For core members.
@@ -119,7 +125,7 @@ settings! {
         /// Nodes behind one address that count towards the cluster's size. Raise it where many share a NAT. For core members.
         GossipNamesPerAddress = one("gossip-names-per-address", "N").default_is("4");
         /// Networks that endpoints discovered by gossip must be in.
-        AllowCidrs = list("allow-cidrs", "allow-cidr", "CIDR").default_is("any address that a node may announce");
+        AllowCidrs = list("allow-cidrs", "allow-cidr", "CIDR").default_is("any address that a node may announce").reloadable();
     }
     "API servers" {
         /// Where other nodes reach this node's kube-apiserver, at most 8. Makes the node a control-plane node.
@@ -127,21 +133,21 @@ settings! {
         /// Where this node reaches its own kube-apiserver. Not announced to other nodes.
         LocalApiserver = one("local-apiserver", "IP:PORT").default_is("the first --apiserver");
         /// An external load balancer in front of the apiservers. Used while no apiserver is ready directly.
-        LoadBalancers = list("load-balancers", "load-balancer", "HOST:PORT[,server-name=NAME]");
+        LoadBalancers = list("load-balancers", "load-balancer", "HOST:PORT[,server-name=NAME]").reloadable();
         /// A kube-apiserver that is used without having been discovered by gossip.
-        StaticEndpoints = list("static-endpoints", "static-endpoint", "HOST:PORT[,server-name=NAME]");
+        StaticEndpoints = list("static-endpoints", "static-endpoint", "HOST:PORT[,server-name=NAME]").reloadable();
     }
     "TLS and probes" {
         /// The cluster's CA certificates, PEM. An endpoint with a certificate that they did not sign gets no traffic.
-        Ca = one("ca", "FILE").default_is("/etc/kubernetes/pki/ca.crt if that file exists");
+        Ca = one("ca", "FILE").default_is("/etc/kubernetes/pki/ca.crt if that file exists").reloadable();
         /// The name that the certificates of apiservers must cover.
-        ServerName = one("server-name", "NAME").default(&["kubernetes"]);
+        ServerName = one("server-name", "NAME").default(&["kubernetes"]).reloadable();
         /// A client certificate for probes, PEM, where anonymous access to /readyz is off. Needs --probe-key.
-        ProbeCert = one("probe-cert", "FILE");
+        ProbeCert = one("probe-cert", "FILE").reloadable();
         /// The private key of --probe-cert, PEM.
-        ProbeKey = one("probe-key", "FILE");
+        ProbeKey = one("probe-key", "FILE").reloadable();
         /// A file with a bearer token for probes, instead of --probe-cert. Needs a CA.
-        ProbeTokenFile = one("probe-token-file", "FILE");
+        ProbeTokenFile = one("probe-token-file", "FILE").reloadable();
     }
     "Logs" {
         /// The format of the log, which goes to standard error.

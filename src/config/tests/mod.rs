@@ -46,20 +46,6 @@ impl Store for Files {
     }
 }
 
-/// The settings whose change a running agent applies.
-const RELOADABLE: [Setting; 10] = [
-    Setting::Seeds,
-    Setting::Keyring,
-    Setting::AllowCidrs,
-    Setting::LoadBalancers,
-    Setting::StaticEndpoints,
-    Setting::Ca,
-    Setting::ServerName,
-    Setting::ProbeCert,
-    Setting::ProbeKey,
-    Setting::ProbeTokenFile,
-];
-
 fn pem() -> (String, String) {
     let made = rcgen::generate_simple_self_signed(["kubernetes".to_owned()]).unwrap();
     (made.cert.pem(), made.signing_key.serialize_pem())
@@ -394,7 +380,7 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
         let old = if setting == Setting::LocalApiserver { good("--apiserver 10.0.0.9:9") } else { good("") };
         let new = block_on(Config::load(&sources(&format!("{kept} {change}")), &files)).unwrap().config;
         let restart = needs_restart(&old, &new);
-        assert_eq!(restart.contains(&setting.key()), !RELOADABLE.contains(&setting), "{change}: {restart:?}");
+        assert_eq!(restart.contains(&setting.key()), !setting.about().is_reloadable, "{change}: {restart:?}");
     }
 }
 
