@@ -17,7 +17,6 @@ pub struct Status {
     /// Whether the node runs a kube-apiserver.
     pub role: Role,
     /// Whether the node is a core member, which knows all other nodes.
-    #[serde(default)]
     pub core: bool,
     /// The cluster's id.
     pub cluster: String,

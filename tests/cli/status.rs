@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use super::{Directory, admin, error_line, out};
 
-const STATUS: &str = r#"{"node":"w1","role":"worker","cluster":"prod","cluster_size":5,"version":"0.1.0","listen":["127.0.0.1:7445"],
+const STATUS: &str = r#"{"node":"w1","role":"worker","core":false,"cluster":"prod","cluster_size":5,"version":"0.1.0","listen":["127.0.0.1:7445"],
 "admin":"127.0.0.1:7446","gossip":"[::]:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,
 "started_s_ago":3.5,"notes":["no CA"],"upstreams":[
 {"endpoint":"10.0.0.11:6443","state":"ready","reason":"","unreachable":false,"sources":["gossip","load_balancer"],"rtt_ms":0.4123,"cluster_connections":12,"connections":3,"best":true,"eligible":true,"reasons":["near: 0.4 ms"]},
