@@ -1,8 +1,7 @@
 //! All scenarios, grouped by what fails.
 //!
 //! A scenario draws its cluster and its faults from a seed, and states what must hold in the run besides the invariants. Its name
-//! and
-//! the names of its draws are part of the seed: renaming one changes every run of the scenario.
+//! and the names of its draws are part of the seed: renaming one changes every run of the scenario.
 
 use crate::sim::scenario::Scenario;
 
@@ -10,6 +9,7 @@ mod apiserver;
 mod chaos;
 mod control_plane;
 mod gossip;
+mod growth;
 mod load;
 mod load_balancer;
 mod network;
@@ -18,7 +18,11 @@ mod startup;
 mod trust;
 mod zones;
 
-pub(crate) const ALL: &[Scenario] = &[
+pub(crate) fn all() -> impl Iterator<Item = &'static Scenario> {
+    ALL.iter().chain(growth::BY_EVENT.into_iter().flatten())
+}
+
+const ALL: &[Scenario] = &[
     load::NO_FAULTS,
     load::BUSY,
     zones::HOUR_OF_NOISE,
@@ -105,6 +109,7 @@ pub(crate) const ALL: &[Scenario] = &[
     control_plane::REPLACED_WHILE_IDLE,
     zones::NEAREST_CHANGES,
     zones::FROM_10_TO_30_MS,
+    zones::NEW_NODE,
     zones::LATENCY_NOISE,
     zones::FAR,
     zones::FAR_WITHOUT_CONTROL_PLANE,

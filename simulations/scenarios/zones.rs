@@ -245,6 +245,36 @@ pub(super) const FROM_10_TO_30_MS: Scenario = Scenario {
     ..Scenario::QUICK
 };
 
+pub(super) const NEW_NODE: Scenario = Scenario {
+    name: "new-node-among-far-apiservers",
+    description: "A worker joins a cluster in which each node probes rarely. Two apiservers are near it, and three are 20, 40 \
+                  and 80 ms away. It uses only the near ones, from its first connection on. The mutator `without-priors` shows \
+                  what the round trips that other nodes report contribute to that.",
+    plan: |setup| {
+        let control_planes = [0, 0, 1, 2, 3].map(|zone| Node { control_plane: true, zone, ..Node::default() });
+        let workers = (0..35).map(|place| Node { zone: place % 4, ..Node::default() });
+        let cluster = Cluster {
+            zones: vec![vec![2, 20, 40, 80], vec![20, 2, 40, 80], vec![40, 40, 2, 80], vec![80, 80, 80, 2]],
+            nodes: control_planes.into_iter().chain(workers).chain([Node::joining("newcomer")]).collect(),
+            fresh_every: 200,
+            ..Cluster::default()
+        };
+        Plan::new(cluster, 25_000).step(setup.moment("when", 12_000, 15_000), Fault::Join { of: named("newcomer") })
+    },
+    expect: |run| {
+        let (joined, near) = (run.step(0), run.endpoints(&(&run.named("cp-1") | &run.named("cp-2")), 0));
+        run.served(&joined.machines, joined.from + 2_000..).uses_only(&joined.machines, &near, ..);
+        let answered: Vec<_> = run
+            .proxied()
+            .filter(|client| joined.machines.contains(&client.node))
+            .filter_map(|client| run.upstream(client))
+            .collect();
+        let busiest = near.iter().map(|endpoint| answered.iter().filter(|upstream| upstream.to == *endpoint).count()).max();
+        run.figure("busiest_near_share", busiest.unwrap_or(0) as f64 / answered.len().max(1) as f64, None);
+    },
+    ..Scenario::QUICK
+};
+
 pub(super) const LATENCY_NOISE: Scenario = Scenario {
     name: "latency-noise",
     description: "The delay of each packet varies between half and one and a half times its usual value. No endpoint changes its \

@@ -28,7 +28,7 @@ enum Command {
     Observe(observer::Options),
     /// Clusters in virtual time.
     #[command(flatten)]
-    Simulated(sim::cli::Command),
+    Simulated(sim::cli::SimulatorCommand),
 }
 
 fn main() -> ExitCode {

@@ -1,7 +1,9 @@
 //! The simulator as a program: one process per run.
 
-use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Command;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
 
 /// Fifty nodes for some seconds, so that differences between two runs would show.
 const FIFTY: &str = "
@@ -18,35 +20,58 @@ steps:
 lasts: 9s
 ";
 
-fn simulations(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_simulations")).args(arguments).output().expect("it starts")
+/// Runs the simulator in `dir` with these words as arguments, checks its exit code, and returns what it printed.
+#[track_caller]
+fn simulate_in(dir: &TempDir, arguments: &str, code: i32) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_simulations"));
+    let output = command.current_dir(dir).args(arguments.split_whitespace()).output().expect("it starts");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert_eq!(output.status.code(), Some(code), "{arguments}: {printed}");
+    printed
 }
 
-fn printed(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+#[track_caller]
+fn simulate(arguments: &str, code: i32) -> String {
+    simulate_in(&with_plan(""), arguments, code)
 }
 
-fn hash(plan: &Path, seed: &str) -> String {
-    hash_in(&printed(&simulations(&["run", "--cluster", plan.to_str().expect("a path"), "--seed", seed])))
+/// A directory that contains `plan.yaml`.
+fn with_plan(plan: &str) -> TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
+    write(&dir, "plan.yaml", plan);
+    dir
 }
 
-fn hash_in(text: &str) -> String {
+fn write(dir: &TempDir, name: &str, text: &str) {
+    std::fs::write(dir.path().join(name), text).expect("written");
+}
+
+fn read(dir: &TempDir, name: &str) -> String {
+    std::fs::read_to_string(dir.path().join(name)).expect("a file")
+}
+
+#[track_caller]
+fn assert_contains(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "no {part:?} in: {text}");
+    }
+}
+
+fn hash_in(text: &str) -> &str {
     let hash = text.split("hash ").nth(1).and_then(|rest| rest.split_whitespace().next());
-    hash.unwrap_or_else(|| panic!("no hash in: {text}")).to_owned()
+    hash.unwrap_or_else(|| panic!("no hash in: {text}"))
 }
 
 #[test]
 fn a_run_depends_only_on_its_seed() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let plan = dir.path().join("fifty.yaml");
-    std::fs::write(&plan, FIFTY).expect("written");
-    let first = hash(&plan, "1");
-    assert_eq!(first, hash(&plan, "1"), "a run is a function of its seed");
-    assert_ne!(first, hash(&plan, "2"));
+    let dir = with_plan(FIFTY);
+    let [first, again, other] = [1, 1, 2].map(|seed| simulate_in(&dir, &format!("run --cluster plan.yaml --seed {seed}"), 0));
+    assert_eq!(hash_in(&first), hash_in(&again));
+    assert_ne!(hash_in(&first), hash_in(&other));
 }
 
 /// One scenario of each subject. `.ci/run simulations` plays all of them, in an optimised build.
-const SCENARIOS: [&str; 9] = [
+const SCENARIOS: [&str; 10] = [
     "no-faults",
     "apiserver-crashes",
     "apiserver-hangs",
@@ -56,60 +81,98 @@ const SCENARIOS: [&str; 9] = [
     "certificate-expired",
     "node-restarts",
     "hostile-forges-endpoint",
+    "growth-5-core-restarts",
 ];
 
 #[test]
 fn a_scenario_of_each_subject_passes_in_its_smallest_cluster() {
-    let mut args = vec!["sweep", "--seeds", "1", "--smallest", "--timeout", "600", "--only"];
-    args.extend(SCENARIOS);
-    let output = simulations(&args);
-    assert!(output.status.success(), "{}", printed(&output));
+    simulate(&format!("sweep --seeds 1 --smallest --timeout 600 --only {}", SCENARIOS.join(" ")), 0);
 }
 
 #[test]
 fn a_run_that_fails_prints_the_command_that_repeats_it() {
-    let first = simulations(&["run", "no-faults", "--smallest", "--seed", "3", "--mutator", "one-connection"]);
-    let text = printed(&first);
-    assert_eq!(first.status.code(), Some(1), "{text}");
-    assert!(text.contains("invariant 1, no needless error"), "{text}");
-    let again = text.split("repeat:").nth(1).and_then(|rest| rest.split(" -- ").nth(1)).expect("a command");
-    let words: Vec<&str> = again.split_whitespace().collect();
-    let second = simulations(&words);
-    assert_eq!((second.status.code(), hash_in(&printed(&second))), (Some(1), hash_in(&text)));
+    let first = simulate("run no-faults --smallest --seed 3 --mutator one-connection", 1);
+    assert_contains(&first, &["invariant 1, no needless error"]);
+    let again = first.split("repeat:").nth(1).and_then(|rest| rest.split(" -- ").nth(1)).expect("a command");
+    assert_eq!(hash_in(&simulate(again, 1)), hash_in(&first));
 }
 
 #[test]
 fn a_run_that_exceeds_its_timeout_has_failed() {
-    let output = simulations(&["sweep", "--only", "no-faults", "--seeds", "1", "--timeout", "0"]);
-    assert_eq!(output.status.code(), Some(1), "{}", printed(&output));
-    assert!(printed(&output).contains("not finished after 0 s"), "{}", printed(&output));
+    for arguments in ["sweep --only no-faults --seeds 1 --timeout 0", "run no-faults --timeout 0"] {
+        assert_contains(&simulate(arguments, 1), &["not finished after 0 s", "repeat:"]);
+    }
 }
 
 #[test]
 fn a_recorded_event_log_can_be_replayed() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let logs = dir.path().to_str().expect("a path");
-    let output = simulations(&["run", "apiserver-crashes", "--smallest", "--record", logs]);
-    assert!(output.status.success(), "{}", printed(&output));
-    let mut files: Vec<_> = std::fs::read_dir(dir.path()).expect("there").map(|it| it.expect("an entry").path()).collect();
-    files.sort();
-    let file = files.first().expect("a log a node").to_str().expect("a path");
-    let output = simulations(&["replay", file]);
-    assert!(output.status.success(), "{}", printed(&output));
-
-    let text = std::fs::read_to_string(file).expect("text");
-    std::fs::write(file, text.replace("\"state\":\"ready\"", "\"state\":\"draining\"")).expect("written");
-    let output = simulations(&["replay", file]);
-    assert!(!output.status.success(), "the engine does not make the changed decision: {}", printed(&output));
+    let dir = with_plan("");
+    simulate_in(&dir, "run apiserver-crashes --smallest --record .", 0);
+    simulate_in(&dir, "replay cp-1.jsonl", 0);
+    write(&dir, "changed.jsonl", &read(&dir, "cp-1.jsonl").replace("\"state\":\"ready\"", "\"state\":\"draining\""));
+    simulate_in(&dir, "replay changed.jsonl", 1);
 }
 
 #[test]
 fn a_node_can_be_explained_at_any_time() {
-    let output = simulations(&["explain", "no-faults", "--smallest", "--node", "worker-1", "--at", "20s"]);
-    assert!(output.status.success(), "{}", printed(&output));
-    assert!(printed(&output).contains("ready"), "{}", printed(&output));
-    let output = simulations(&["explain", "no-faults", "--smallest", "--node", "nobody", "--at", "20s"]);
-    assert_eq!(output.status.code(), Some(2), "{}", printed(&output));
+    assert_contains(&simulate("explain no-faults --smallest --node worker-1 --at 20s", 0), &["ready"]);
+    simulate("explain no-faults --smallest --node nobody --at 20s", 2);
+}
+
+#[test]
+fn a_sweep_is_checked_against_a_baseline() {
+    let dir = with_plan("");
+    let sweep = |more: &str, code| {
+        simulate_in(&dir, &format!("sweep --seeds 2 --smallest --only no-faults apiserver-crashes {more}"), code)
+    };
+    sweep("--write-baseline baseline.json", 0);
+    assert_contains(&sweep("--baseline baseline.json", 0), &["not worse than the baseline in 2 scenarios"]);
+
+    let mut better: Value = serde_json::from_str(&read(&dir, "baseline.json")).expect("JSON");
+    better["scenarios"]["no-faults"]["figures"]["engine_steps_per_s"] = json!({"p50": 1.0, "max": 1.0});
+    better["scenarios"].as_object_mut().expect("scenarios").remove("apiserver-crashes");
+    write(&dir, "better.json", &better.to_string());
+    let expected = ["no-faults: engine_steps_per_s, p50", "apiserver-crashes is not in the baseline"];
+    assert_contains(&sweep("--baseline better.json", 1), &expected);
+
+    write(&dir, "other.json", r#"{"seeds": [7], "smallest": true, "scenarios": {}}"#);
+    assert_contains(&sweep("--baseline other.json", 2), &["the baseline has seeds"]);
+}
+
+/// One of two apiservers hangs. Its node's name is HTML.
+const HANG: &str = "
+cluster:
+  nodes:
+    - {control-plane: true, name: '<b>&', config: 'node: cp-1'}
+    - {control-plane: true}
+    - {count: 2}
+steps:
+  - {at: 6s, lasts: 3s, apiserver: {of: '<b>&', mode: hung}}
+lasts: 12s
+";
+
+#[test]
+fn a_cluster_file_runs_with_several_seeds_and_without_prismesh() {
+    let dir = with_plan(HANG);
+    assert_contains(&simulate_in(&dir, "sweep --cluster plan.yaml --seeds 2", 0), &["2 runs", "none failed"]);
+    let printed = simulate_in(&dir, "run --cluster plan.yaml --baselines", 0);
+    for forwarder in ["prismesh ", "balancer ", "kubeprism-model "] {
+        assert!(printed.lines().any(|line| line.starts_with(forwarder) && line.contains(" ms")), "{printed}");
+    }
+}
+
+#[test]
+fn the_page_shows_faults_and_failures_and_escapes_names() {
+    let dir = with_plan(HANG);
+    simulate_in(&dir, "run --cluster plan.yaml --expect connections<=0 --html page.html", 1);
+    let page = read(&dir, "page.html");
+    assert_contains(
+        &page,
+        &["apiserver of &lt;b&gt;&amp; hangs", "expected connections&lt;=0", "class=suspect d='M", "-- run --seed 1"],
+    );
+    for forbidden in ["<b>&", "://", "src=", "@import", "url(", "<script"] {
+        assert!(!page.contains(forbidden), "the page has {forbidden}");
+    }
 }
 
 /// The only apiserver is down for a while, so clients wait. Two other faults have no effect on that.
@@ -128,20 +191,15 @@ lasts: 20s
 
 #[test]
 fn shrink_removes_faults_that_are_not_needed_for_the_failure() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (plan, small) = (dir.path().join("plan.yaml"), dir.path().join("small.yaml"));
-    std::fs::write(&plan, TOO_MUCH).expect("written");
-    let (plan, small) = (plan.to_str().expect("a path"), small.to_str().expect("a path"));
-    let output = simulations(&["shrink", "--cluster", plan, "--expect", "first_byte_slowest_ms<=3000", "--out", small]);
-    assert!(output.status.success(), "{}", printed(&output));
-    let text = std::fs::read_to_string(small).expect("written");
+    let dir = with_plan(TOO_MUCH);
+    simulate_in(&dir, "shrink --cluster plan.yaml --expect first_byte_slowest_ms<=3000 --out small.yaml", 0);
+    let text = read(&dir, "small.yaml");
     assert!(text.contains("refusing") && !text.contains("latency") && !text.contains("clock-jump"), "{text}");
 }
 
 #[test]
 fn an_unknown_scenario_or_file_is_a_usage_error() {
-    for arguments in [&["run", "no-such-scenario"][..], &["run", "--cluster", "/no/such/file.yaml"]] {
-        let output = simulations(arguments);
-        assert_eq!(output.status.code(), Some(2), "{}", printed(&output));
+    for arguments in ["run no-such-scenario", "run --cluster no-such.yaml", "sweep --cluster no-such.yaml"] {
+        simulate(arguments, 2);
     }
 }

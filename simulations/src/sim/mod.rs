@@ -7,19 +7,15 @@
 //! | `play` | runs a plan: agents on modelled machines, faults on time, one thread, one seed |
 //! | `judge` | what must hold in every run, what one scenario expects, and the deliberate defects that test both |
 //! | `scenario` | a plan and its expectations under a name |
-//! | `results` | figures of runs, compared with other runs and with the baseline |
-//! | `measure` | measurements beside the scenarios: cluster size, priors, real sockets |
-//! | `report`, `cli` | the HTML page and the command line |
+//! | `results` | the figures of a run, the baseline, and the HTML page |
+//! | `cli` | the command line |
 //!
 //! Each module imports only from those above it. `tests/architecture` checks that.
 
 pub mod cli;
 pub(crate) mod judge;
-pub(crate) mod measure;
 pub(crate) mod model;
 pub(crate) mod plan;
 pub(crate) mod play;
-#[cfg(feature = "report")]
-pub(crate) mod report;
 pub(crate) mod results;
 pub(crate) mod scenario;

@@ -4,7 +4,6 @@ use crate::sim::judge::expectations::Expectations;
 use crate::sim::model::draw::Draw;
 use crate::sim::plan::Plan;
 use crate::sim::plan::setup::Setup;
-use crate::sim::play::run::RunResult;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Scenario {
@@ -34,13 +33,6 @@ impl Scenario {
     pub(crate) fn draw(&self, seed: u64, smallest: bool) -> Plan {
         (self.plan)(&Setup { draw: Draw::of_scenario(seed, self.name), smallest })
     }
-
-    /// The requirements that a run violates.
-    pub(crate) fn failures(&self, result: &RunResult) -> Vec<String> {
-        let run = Expectations::of(result);
-        (self.expect)(&run);
-        run.failures()
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,15 +40,8 @@ pub(crate) enum Class {
     /// At most 90 virtual seconds.
     Quick,
     Long,
-}
-
-impl Class {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Class::Quick => "quick",
-            Class::Long => "long",
-        }
-    }
+    /// A cluster of a fixed size, with up to 5,000 nodes. `sweep` runs it only if `--only` names it.
+    Growth,
 }
 
 #[cfg(test)]
@@ -64,7 +49,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::scenarios::ALL;
+    use crate::scenarios;
     use crate::sim::plan::Step;
     use crate::sim::plan::setup::{MAX_NODES, MIN_NODES};
 
@@ -83,17 +68,19 @@ mod tests {
         "herd-after-recovery",
         "many-nodes-join",
         "failure-in-large-cluster",
+        "new-node-among-far-apiservers",
     ];
     /// A scenario may have one more node that joins later.
     const JOINS: usize = 1;
 
     #[test]
     fn plans_are_valid_and_as_long_and_as_large_as_their_class() {
-        for scenario in ALL {
+        for scenario in scenarios::all().filter(|scenario| scenario.class != Class::Growth) {
             let smallest = scenario.draw(1, true).cluster.nodes.len();
             for seed in 0..SEEDS {
                 let (plan, name) = (scenario.draw(seed, false), format!("{} with seed {seed}", scenario.name));
                 assert_eq!(plan.problem(), None, "{name}");
+                assert_eq!(scenario.draw(seed, true).problem(), None, "{name}, smallest");
                 assert_eq!(plan.lasts <= QUICK, scenario.class == Class::Quick, "{name} lasts {} ms", plan.lasts);
                 let over = plan.steps.iter().map(|step| step.at + step.lasts.unwrap_or(0)).max().unwrap_or(0);
                 assert!(over <= plan.lasts, "{name} ends before its last step, at {over} ms");
@@ -107,7 +94,7 @@ mod tests {
     #[test]
     fn chaos_has_at_least_three_steps_and_covers_all_kinds_of_faults() {
         let kind = |step: &Step| format!("{:?}", step.what).split([' ', '{']).next().map(str::to_owned);
-        let chaos = ALL.iter().find(|scenario| scenario.name == "chaos").expect("a scenario");
+        let chaos = scenarios::all().find(|scenario| scenario.name == "chaos").expect("a scenario");
         let plans: Vec<Plan> = (0..SEEDS).map(|seed| chaos.draw(seed, false)).collect();
         assert!(plans.iter().all(|plan| plan.steps.len() >= 3));
         let kinds: BTreeSet<String> = plans.iter().flat_map(|plan| &plan.steps).filter_map(kind).collect();

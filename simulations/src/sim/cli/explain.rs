@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::support::selection::ScenarioArgs;
+use super::selection::ScenarioArgs;
 use crate::sim::model::state::Ms;
 use crate::sim::play::run::{self, Options};
 use crate::span::{self, Span};
@@ -11,7 +11,7 @@ use crate::span::{self, Span};
 const ANSWER_TIMEOUT: Ms = 6_000;
 
 #[derive(Debug, Args)]
-pub struct Explain {
+pub struct ExplainArgs {
     #[command(flatten)]
     selection: ScenarioArgs,
     /// Name of the node.
@@ -25,10 +25,9 @@ pub struct Explain {
     json: bool,
 }
 
-impl Explain {
+impl ExplainArgs {
     pub(crate) fn execute(&self) -> anyhow::Result<bool> {
-        let selected = self.selection.select()?;
-        let (name, mut plan) = (selected.scenario.name, selected.plan);
+        let (name, (_, mut plan)) = (self.selection.name(), self.selection.select()?);
         anyhow::ensure!(self.at <= plan.lasts, "--at {}: {name} ends at {}", Span(self.at), Span(plan.lasts));
         let names = plan.names();
         anyhow::ensure!(
@@ -40,7 +39,7 @@ impl Explain {
         plan.lasts = plan.lasts.min(self.at + ANSWER_TIMEOUT);
         let query = Some((self.node.clone(), self.at));
         let options = Options { query, mutation: self.selection.mutator, ..Options::default() };
-        let result = run::run(&plan, self.selection.seed, &options).map_err(|error| self.selection.located(error, name))?;
+        let result = run::run(&plan, self.selection.seed, &options).map_err(|error| self.selection.located(error))?;
         match result.status {
             Some(Ok(status)) if self.json => {
                 let status: serde_json::Value = serde_json::from_slice(&status)?;

@@ -1,4 +1,4 @@
-//! The command line of the simulations, one file per subcommand.
+//! The command line of the simulator.
 //!
 //! Exit codes: 0 success, 1 a run failed, 2 wrong usage or an invalid file.
 #![expect(clippy::print_stderr, reason = "a command-line program")]
@@ -15,68 +15,52 @@ macro_rules! say {
     }};
 }
 
-mod compare;
+mod baselines;
 mod explain;
+mod jobs;
 mod list;
-mod measure;
 mod mutators;
 mod replay;
-#[cfg(feature = "report")]
-mod report;
 mod run;
+mod selection;
 mod shrink;
-mod support;
 mod sweep;
+mod table;
 
 /// Subcommands that simulate clusters.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum SimulatorCommand {
     /// List the scenarios.
-    List(list::List),
+    List,
     /// Run one scenario, or your own cluster, in virtual time.
-    Run(Box<run::Run>),
-    /// List the mutators (deliberate defects of agents), or check that the invariants detect them.
-    Mutators(mutators::Mutators),
+    Run(run::RunArgs),
     /// Run many scenarios with many seeds.
-    Sweep(Box<sweep::Sweep>),
+    Sweep(sweep::SweepArgs),
     /// Find the smallest plan that still fails.
-    Shrink(Box<shrink::Shrink>),
+    Shrink(shrink::ShrinkArgs),
     /// Show `prismesh explain` for one node at one time of a run.
-    Explain(Box<explain::Explain>),
-    /// Measure how much priors (round trips that other nodes report) help a new node.
-    Priors(measure::priors::Priors),
-    /// Measure costs and convergence times of clusters of several sizes.
-    Growth(measure::growth::Growth),
-    /// Run the same faults on real sockets and in the model, and compare them.
-    Calibrate(measure::calibrate::Calibrate),
+    Explain(explain::ExplainArgs),
     /// Check that the engine still makes the decisions of a recorded event log.
-    Replay(replay::Replay),
-    /// Create an HTML page of results.
-    #[cfg(feature = "report")]
-    Report(report::Report),
-    /// Compare two results of the same scenarios and seeds.
-    Compare(compare::Compare),
+    Replay(replay::ReplayArgs),
+    /// List the mutators (deliberate defects of agents), or check that the invariants detect them.
+    Mutators(mutators::MutatorsArgs),
 }
 
-impl Command {
-    /// Runs the subcommand.
+impl SimulatorCommand {
     pub fn main(self) -> ExitCode {
-        let done = match self {
-            Command::List(list) => list.execute(),
-            Command::Run(run) => run.execute(),
-            Command::Mutators(mutations) => mutations.execute(),
-            Command::Sweep(sweep) => sweep.execute(),
-            Command::Shrink(shrink) => shrink.execute(),
-            Command::Explain(explain) => explain.execute(),
-            Command::Priors(reports) => reports.execute(),
-            Command::Growth(growth) => growth.execute(),
-            Command::Calibrate(calibrate) => calibrate.execute(),
-            Command::Replay(replay) => replay.execute(),
-            #[cfg(feature = "report")]
-            Command::Report(report) => report.execute(),
-            Command::Compare(compare) => compare.execute(),
+        let passed = match self {
+            Self::List => {
+                list::print();
+                Ok(true)
+            }
+            Self::Run(args) => args.execute(),
+            Self::Sweep(args) => args.execute(),
+            Self::Shrink(args) => args.execute(),
+            Self::Explain(args) => args.execute(),
+            Self::Replay(args) => args.execute(),
+            Self::Mutators(args) => args.execute(),
         };
-        match done {
+        match passed {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::FAILURE,
             Err(error) => {

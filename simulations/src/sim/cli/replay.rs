@@ -15,7 +15,7 @@ use crate::sim::model::state::Ms;
 use crate::span;
 
 #[derive(Debug, Args)]
-pub struct Replay {
+pub struct ReplayArgs {
     /// Event logs of `prismesh run --record FILE` or `simulations run --record DIR`.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
@@ -28,7 +28,7 @@ pub struct Replay {
 }
 
 #[derive(Debug)]
-enum Outcome {
+enum Replayed {
     Same {
         steps: usize,
         /// The last line is incomplete.
@@ -47,7 +47,7 @@ struct Different {
     now: Vec<Effect>,
 }
 
-impl Replay {
+impl ReplayArgs {
     pub(crate) fn execute(&self) -> anyhow::Result<bool> {
         if let Some(events) = &self.events {
             let [log] = self.files.as_slice() else { anyhow::bail!("--events takes one log at a time") };
@@ -56,13 +56,13 @@ impl Replay {
         let mut same = true;
         for path in &self.files {
             match replay(path)? {
-                Outcome::Same { steps, cut } => {
+                Replayed::Same { steps, cut } => {
                     say!("{}: {steps} steps agree", path.display());
                     if cut {
                         say!("  the last line is incomplete and was ignored; the agent was probably killed");
                     }
                 }
-                Outcome::Different(different) => {
+                Replayed::Different(different) => {
                     different.print(path)?;
                     same = false;
                 }
@@ -70,9 +70,7 @@ impl Replay {
         }
         Ok(same)
     }
-}
 
-impl Replay {
     /// Writes the settings and one line per event with its time, until the agent restarted.
     fn extract(&self, log: &Path, events: &Path) -> anyhow::Result<bool> {
         let text = std::fs::read_to_string(log).with_context(|| format!("cannot read {}", log.display()))?;
@@ -101,7 +99,7 @@ fn no_entry(place: &str, error: &serde_json::Error) -> anyhow::Error {
 }
 
 /// Feeds every event to an engine. Each entry with settings starts a new engine, as after a restart of the agent.
-fn replay(path: &Path) -> anyhow::Result<Outcome> {
+fn replay(path: &Path) -> anyhow::Result<Replayed> {
     anyhow::ensure!(!path.is_dir(), "{} is a directory; name its files, one per node", path.display());
     let mut file = BufReader::new(File::open(path).with_context(|| format!("cannot read {}", path.display()))?);
     let mut engine: Option<Engine> = None;
@@ -126,13 +124,13 @@ fn replay(path: &Path) -> anyhow::Result<Outcome> {
                 steps += 1;
                 let now = engine.handle(at, event.clone());
                 if now != then {
-                    return Ok(Outcome::Different(Box::new(Different { line: number, step: steps, at, event, then, now })));
+                    return Ok(Replayed::Different(Box::new(Different { line: number, step: steps, at, event, then, now })));
                 }
             }
         }
     };
     anyhow::ensure!(engine.is_some(), "{} is empty", path.display());
-    Ok(Outcome::Same { steps, cut })
+    Ok(Replayed::Same { steps, cut })
 }
 
 impl Different {

@@ -1,31 +1,30 @@
 //! `shrink`: searches for the smallest plan with the same failure.
 
+use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
 
-use super::support::jobs::{self, FinishedRun, Job};
-use super::support::selection::{ScenarioArgs, UNKNOWN_FIGURE};
+use super::jobs;
+use super::selection::{ScenarioArgs, UNKNOWN_FIGURE, command_line};
 use crate::sim::plan::{Plan, file};
-use crate::sim::results::format;
 use crate::sim::results::outcome::Outcome;
 
 /// Number of characters in which two errors must agree to be the same failure.
 const COMPARED_LENGTH: usize = 60;
 
 #[derive(Debug, Args)]
-pub struct Shrink {
+pub struct ShrinkArgs {
     #[command(flatten)]
     selection: ScenarioArgs,
     /// Number of the invariant that must stay violated [default: the first failure]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(1..))]
     invariant: Option<u8>,
     /// Maximum number of runs.
-    #[arg(long, default_value_t = 200, value_name = "N", value_parser = at_least_one)]
-    tries: usize,
+    #[arg(long, default_value = "200", value_name = "N")]
+    tries: NonZeroUsize,
     /// End a run after this time, as failed.
     #[arg(long, default_value_t = 120, value_name = "SECONDS")]
     timeout: u64,
@@ -34,14 +33,13 @@ pub struct Shrink {
     out: Option<PathBuf>,
 }
 
-impl Shrink {
+impl ShrinkArgs {
     pub(crate) fn execute(&self) -> anyhow::Result<bool> {
-        let selected = self.selection.select()?;
-        let name = selected.scenario.name;
+        let (name, (_, plan)) = (self.selection.name(), self.selection.select()?);
         let dir = tempfile::tempdir().context("cannot create a directory for the plans")?;
         let mut search = Search { shrink: self, dir: dir.path(), tries: 0, target: String::new() };
-        let mut best = selected.plan.with_names();
-        let first = search.play(std::slice::from_ref(&best))?.remove(0).outcome;
+        let mut best = plan.with_names();
+        let first = search.play(std::slice::from_ref(&best))?.remove(0);
         let broken = kinds(&first);
         search.target = match self.invariant {
             Some(number) => format!("invariant {number}"),
@@ -55,23 +53,17 @@ impl Shrink {
             };
             anyhow::bail!("{name} cannot be shrunk: {why}");
         }
-        let out = self.out(name)?;
+        let out = self.out(&name)?;
         eprintln!("failure: {}; {}", search.target, size(&best));
         while search.round(&mut best)? && search.left() > 0 {}
         let yaml = file::to_yaml(&best)?;
         std::fs::write(&out, &yaml).with_context(|| format!("cannot write {}", out.display()))?;
         say!("{}", yaml.trim_end());
-        eprintln!(
-            "{} still fail ({}); written to {} after {}",
-            size(&best),
-            search.target,
-            out.display(),
-            format::count(search.tries, "run")
-        );
+        eprintln!("{} still fail ({}); written to {} after {} runs", size(&best), search.target, out.display(), search.tries);
         if search.left() == 0 {
             eprintln!("more runs may find a smaller plan: --tries");
         }
-        eprintln!("repeat:  {}", self.of(&out).command("run"));
+        eprintln!("repeat:  {}", command_line(&self.of(&out).job().arguments));
         Ok(true)
     }
 
@@ -85,16 +77,12 @@ impl Shrink {
 
     /// The same scenario with its plan in a file.
     fn of(&self, plan: &Path) -> ScenarioArgs {
-        ScenarioArgs { cluster: Some(plan.to_owned()), faults: None, smallest: false, ..self.selection.clone() }
+        ScenarioArgs { cluster: Some(plan.to_owned()), smallest: false, ..self.selection.clone() }
     }
 }
 
-fn at_least_one(text: &str) -> Result<usize, String> {
-    text.parse().ok().filter(|tries| *tries > 0).ok_or_else(|| "at least one run is needed".to_owned())
-}
-
 fn size(plan: &Plan) -> String {
-    format!("{} and {}", format::count(plan.cluster.nodes.len(), "node"), format::count(plan.steps.len(), "step"))
+    format!("{} node(s) and {} step(s)", plan.cluster.nodes.len(), plan.steps.len())
 }
 
 /// The failures, without numbers, so that the same failure of another plan is recognised.
@@ -111,7 +99,7 @@ fn kinds(outcome: &Outcome) -> Vec<String> {
 }
 
 struct Search<'a> {
-    shrink: &'a Shrink,
+    shrink: &'a ShrinkArgs,
     dir: &'a Path,
     tries: usize,
     target: String,
@@ -119,24 +107,19 @@ struct Search<'a> {
 
 impl Search<'_> {
     fn left(&self) -> usize {
-        self.shrink.tries.saturating_sub(self.tries)
+        self.shrink.tries.get().saturating_sub(self.tries)
     }
 
     /// Runs these plans, several at a time.
-    fn play(&mut self, plans: &[Plan]) -> anyhow::Result<Vec<FinishedRun>> {
+    fn play(&mut self, plans: &[Plan]) -> anyhow::Result<Vec<Outcome>> {
         let mut jobs = Vec::new();
         for plan in plans {
             self.tries += 1;
             let path = self.dir.join(format!("{}.yaml", self.tries));
             std::fs::write(&path, file::to_yaml(plan)?).context("cannot write a plan")?;
-            let selection = self.shrink.of(&path);
-            jobs.push(Job { name: "a smaller plan".to_owned(), seed: selection.seed, arguments: selection.arguments() });
+            jobs.push(self.shrink.of(&path).job());
         }
-        let mut played: Vec<(usize, FinishedRun)> = Vec::new();
-        let timeout = Duration::from_secs(self.shrink.timeout);
-        jobs::run_all(&jobs, jobs::cores(), timeout, |place, it| played.push((place, it)))?;
-        played.sort_by_key(|(place, _)| *place);
-        Ok(played.into_iter().map(|(_, it)| it).collect())
+        jobs::run_all(&jobs, jobs::cores(), self.shrink.timeout)
     }
 
     /// The first of these plans that still fails, with its index. Invalid plans are skipped.
@@ -145,7 +128,7 @@ impl Search<'_> {
         let plans: Vec<(usize, Plan)> = plans.take(self.left()).collect();
         for some in plans.chunks(jobs::cores()) {
             let played = self.play(&some.iter().map(|(_, plan)| plan.clone()).collect::<Vec<_>>())?;
-            let still = some.iter().zip(played).find(|(_, it)| kinds(&it.outcome).contains(&self.target));
+            let still = some.iter().zip(played).find(|(_, outcome)| kinds(outcome).contains(&self.target));
             if let Some(((place, plan), _)) = still {
                 eprintln!("after {} runs: {}", self.tries, size(plan));
                 return Ok(Some((*place, plan.clone())));

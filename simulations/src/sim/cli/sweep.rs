@@ -1,34 +1,29 @@
 //! `sweep`: runs many scenarios with many seeds.
 
 use std::collections::BTreeMap;
-use std::io::{IsTerminal as _, Write as _};
 use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::PathBuf;
 
-use anyhow::Context as _;
 use clap::Args;
 use tokio::time::Instant;
 
-use super::support::jobs::{self, FinishedRun, Job};
-use super::support::selection::{matching, name_of};
-use super::support::table::Table;
-use super::support::{baselines, chance};
+use super::jobs::{self, Job};
+use super::run::print_failure;
+use super::selection::{PROGRAM, ScenarioArgs, matching};
+use super::table;
 use crate::scenarios;
-use crate::sim::plan::file;
-use crate::sim::results::baseline::{Baseline, BaselineCheck};
-use crate::sim::results::outcome::{Outcome, PROGRAM};
-use crate::sim::results::{self, Results};
+use crate::sim::results::baseline::Baseline;
+use crate::sim::results::outcome::Outcome;
+use crate::sim::results::read_json;
 use crate::sim::scenario::{Class, Scenario};
 
 /// Number of failed runs that are described.
 const MAX_FAILURES: usize = 30;
 /// Arguments that write the committed baseline.
 const WRITE_BASELINE: &str = "sweep --seeds 2 --write-baseline simulations/baseline.json";
-const BAR_WIDTH: usize = 30;
 
 #[derive(Debug, Args)]
-pub struct Sweep {
+pub struct SweepArgs {
     /// Number of seeds per scenario.
     #[arg(long, default_value_t = 10, value_name = "N")]
     seeds: u64,
@@ -38,7 +33,7 @@ pub struct Sweep {
     /// Run the long scenarios instead of the quick ones.
     #[arg(long)]
     long: bool,
-    /// Run only these scenarios, quick or long. A * at the end of a name matches any rest.
+    /// Run only these scenarios, of any class. A * at the end of a name matches any rest.
     #[arg(long, num_args = 1.., value_name = "NAME")]
     only: Vec<String>,
     /// Run the plan of this YAML file instead of the scenarios.
@@ -47,12 +42,6 @@ pub struct Sweep {
     /// Use the smallest cluster that each scenario permits.
     #[arg(long)]
     smallest: bool,
-    /// Write results.json to this directory.
-    #[arg(long, value_name = "DIR")]
-    out: Option<PathBuf>,
-    /// Repeat all runs with the load balancer alone, and with a model of KubePrism's published rules, in place of prismesh.
-    #[arg(long)]
-    baselines: bool,
     /// Fail if figures are worse than in this baseline, beyond a tolerance.
     #[arg(long, value_name = "FILE")]
     baseline: Option<PathBuf>,
@@ -60,168 +49,114 @@ pub struct Sweep {
     #[arg(long, value_name = "FILE", conflicts_with = "baseline")]
     write_baseline: Option<PathBuf>,
     /// End a run after this time, as failed.
-    #[arg(long, default_value_t = 300, value_name = "SECONDS")]
+    #[arg(long, default_value_t = jobs::DEFAULT_TIMEOUT, value_name = "SECONDS")]
     timeout: u64,
     /// Number of parallel runs [default: the number of cores]
     #[arg(long, value_name = "N")]
     jobs: Option<usize>,
 }
 
-impl Sweep {
-    pub(crate) fn execute(&self) -> anyhow::Result<bool> {
-        let selected = self.selected()?;
-        let baseline = self.baseline.as_deref().map(Baseline::read).transpose()?;
+impl SweepArgs {
+    pub(super) fn execute(&self) -> anyhow::Result<bool> {
+        let jobs = self.jobs()?;
+        anyhow::ensure!(!jobs.is_empty(), "no run is selected");
+        let baseline: Option<Baseline> = self.baseline.as_deref().map(read_json).transpose()?;
         if let Some(baseline) = &baseline {
             baseline.suits(&self.seeds().collect(), self.smallest)?;
         }
-        if let Some(dir) = &self.out {
-            std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        }
         let begun = Instant::now();
-        let results = self.play(&selected)?;
-        if let Some(dir) = &self.out {
-            results::write_json(&dir.join("results.json"), &results)?;
-        }
-        summary(&results, begun.elapsed());
-        list_failures(&results);
-        if self.baselines {
-            baselines::print(&results.outcomes, &results.baselines);
-        }
-        if let Some(dir) = &self.out {
-            say!("written to {}", dir.join("results.json").display());
-        }
-        let passed = results.outcomes.iter().all(Outcome::passed);
+        let outcomes = jobs::run_all(&jobs, self.jobs.unwrap_or_else(jobs::cores), self.timeout)?;
+        print_table(&outcomes);
+        let failed: Vec<&Outcome> = outcomes.iter().filter(|outcome| !outcome.passed()).collect();
+        failed.iter().copied().take(MAX_FAILURES).for_each(print_failure);
+        say!("{} runs in {:.0?}: {}", jobs.len(), begun.elapsed(), failure_rate(failed.len(), jobs.len()));
+
+        let mut current = Baseline::of(&outcomes, self.smallest);
         if let Some(path) = &self.write_baseline {
-            anyhow::ensure!(passed, "some runs failed, so {} was not changed", path.display());
-            self.write(&results, path)?;
+            anyhow::ensure!(failed.is_empty(), "some runs failed, so {} was not changed", path.display());
+            if path.exists() {
+                current.fill_from(read_json(path)?, |name| scenarios::all().any(|scenario| scenario.name == name))?;
+            }
+            current.write(path)?;
+            say!("written to {}", path.display());
         }
-        let kept = baseline.map(|baseline| baseline.check(&results.outcomes, self.smallest)).transpose()?;
-        Ok(passed & kept.is_none_or(|checked| print_baseline_check(&checked)))
+        let is_no_worse = baseline.is_none_or(|baseline| compare(&baseline, &current));
+        Ok(failed.is_empty() && is_no_worse)
     }
 
-    fn write(&self, results: &Results, path: &Path) -> anyhow::Result<()> {
-        let mut baseline = Baseline::of(&results.outcomes, self.smallest);
-        if path.exists() {
-            let exists = |name: &str| scenarios::ALL.iter().any(|scenario| scenario.name == name);
-            baseline.fill_from(Baseline::read(path)?, exists).with_context(|| path.display().to_string())?;
+    fn jobs(&self) -> anyhow::Result<Vec<Job>> {
+        let mut selections = Vec::new();
+        if self.cluster.is_some() {
+            let selection = ScenarioArgs { cluster: self.cluster.clone(), ..ScenarioArgs::default() };
+            // Reports a mistake in the file once, and not in each run.
+            selection.select()?;
+            selections.push(selection);
+        } else {
+            for scenario in self.scenarios()? {
+                let scenario = Some(scenario.name.to_owned());
+                selections.push(ScenarioArgs { scenario, smallest: self.smallest, ..ScenarioArgs::default() });
+            }
         }
-        baseline.write(path)?;
-        say!("written to {}", path.display());
-        Ok(())
-    }
-
-    /// Names of scenarios, with the arguments of `run` that select them.
-    fn selected(&self) -> anyhow::Result<Vec<(String, Vec<String>)>> {
-        if let Some(path) = &self.cluster {
-            file::plan(path)?;
-            return Ok(vec![(name_of(path), vec!["--cluster".to_owned(), path.to_string_lossy().into_owned()])]);
-        }
-        let scenarios = self.scenarios()?;
-        Ok(scenarios.into_iter().map(|scenario| (scenario.name.to_owned(), vec![scenario.name.to_owned()])).collect())
+        let with_seeds = |selection: ScenarioArgs| self.seeds().map(move |seed| ScenarioArgs { seed, ..selection.clone() }.job());
+        Ok(selections.into_iter().flat_map(with_seeds).collect())
     }
 
     fn scenarios(&self) -> anyhow::Result<Vec<&'static Scenario>> {
         let class = if self.long { Class::Long } else { Class::Quick };
         if self.only.is_empty() {
-            return Ok(scenarios::ALL.iter().filter(|scenario| scenario.class == class).collect());
+            return Ok(scenarios::all().filter(|scenario| scenario.class == class).collect());
         }
         let wanted: Vec<_> = self.only.iter().map(|name| matching(name)).collect::<anyhow::Result<_>>()?;
         let wanted: Vec<_> = wanted.iter().flatten().map(|scenario| scenario.name).collect();
-        Ok(scenarios::ALL.iter().filter(|scenario| wanted.contains(&scenario.name)).collect())
+        Ok(scenarios::all().filter(|scenario| wanted.contains(&scenario.name)).collect())
     }
 
     fn seeds(&self) -> Range<u64> {
         self.from..self.from.saturating_add(self.seeds)
     }
-
-    fn job(&self, (name, words): &(String, Vec<String>), seed: u64) -> Job {
-        let mut arguments = words.clone();
-        arguments.extend(["--seed".to_owned(), seed.to_string()]);
-        if self.smallest {
-            arguments.push("--smallest".to_owned());
-        }
-        Job { name: name.clone(), seed, arguments }
-    }
-
-    fn play(&self, selected: &[(String, Vec<String>)]) -> anyhow::Result<Results> {
-        let jobs: Vec<Job> = selected.iter().flat_map(|one| self.seeds().map(|seed| self.job(one, seed))).collect();
-        anyhow::ensure!(!jobs.is_empty(), "no run is selected");
-        let mut played: BTreeMap<usize, FinishedRun> = BTreeMap::new();
-        let mut bar = Bar::new(jobs.len());
-        let at_once = self.jobs.unwrap_or_else(jobs::cores);
-        jobs::run_all(&jobs, at_once, Duration::from_secs(self.timeout), |place, it| {
-            bar.advance(&it.outcome);
-            played.insert(place, it);
-        })?;
-        bar.end();
-        let wall_s = played.values().map(|it| (Results::key(&it.outcome), it.seconds)).collect();
-        let outcomes = played.into_values().map(|it| it.outcome).collect();
-        let mut results = Results::of(outcomes, wall_s);
-        if self.baselines {
-            results.baselines = baselines::play(&jobs, at_once, Duration::from_secs(self.timeout))?;
-        }
-        Ok(results)
-    }
-}
-
-fn list_failures(results: &Results) {
-    let failed: Vec<&Outcome> = results.outcomes.iter().filter(|outcome| !outcome.passed()).collect();
-    for outcome in failed.iter().take(MAX_FAILURES) {
-        say!("FAILED: {}, seed {}", outcome.scenario, outcome.seed);
-        for failure in outcome.failures() {
-            say!("  {failure}");
-        }
-        say!("  repeat: {}", outcome.command());
-    }
-    if failed.len() > MAX_FAILURES {
-        say!("and {} more", failed.len() - MAX_FAILURES);
-    }
 }
 
 /// Prints one row per scenario.
-fn summary(results: &Results, took: Duration) {
-    let mut table = Table::new(&["scenario", "runs", "failed", "failures", "not exercised"]);
-    let mut by_scenario: Vec<(&str, Vec<&Outcome>)> = Vec::new();
-    for outcome in &results.outcomes {
-        match by_scenario.last_mut() {
-            Some((name, runs)) if *name == outcome.scenario => runs.push(outcome),
-            _ => by_scenario.push((&outcome.scenario, vec![outcome])),
-        }
-    }
-    for (name, runs) in &by_scenario {
+fn print_table(outcomes: &[Outcome]) {
+    let row = |runs: &[Outcome]| {
         let failed = runs.iter().filter(|outcome| !outcome.passed()).count();
-        let cells = [(*name).to_owned(), runs.len().to_string(), failed.to_string(), broken(runs), idle(runs)];
-        table.row(cells.into());
+        [runs[0].scenario.clone(), runs.len().to_string(), failed.to_string(), broken(runs), idle(runs)]
+    };
+    let by_scenario = outcomes.chunk_by(|one, other| one.scenario == other.scenario);
+    table::print(["scenario", "runs", "failed", "failures", "not exercised"], by_scenario.map(row));
+}
+
+/// Without a failure, this gives an upper bound by the rule of three.
+fn failure_rate(failed: usize, runs: usize) -> String {
+    match (failed, runs) {
+        (1.., _) => format!("{failed} failed"),
+        (0, ..=3) => "none failed".to_owned(),
+        (0, _) => format!("none failed, so at most {:.1}% of such runs fail, with 95% confidence (3/n)", 300.0 / runs as f64),
     }
-    for line in table.lines() {
-        say!("{line}");
-    }
-    let runs = results.outcomes.len();
-    let failed = results.outcomes.iter().filter(|outcome| !outcome.passed()).count();
-    let virtual_s: u64 = results.outcomes.iter().map(|outcome| outcome.virtual_ms / 1_000).sum();
-    say!("{runs} runs, {virtual_s} virtual s, in {:.0} s: {}", took.as_secs_f64(), chance(failed, runs));
 }
 
 /// Prints what is worse than the baseline. Returns whether nothing is.
-fn print_baseline_check(checked: &BaselineCheck) -> bool {
-    for missing in &checked.missing {
-        say!("{missing}");
+fn compare(baseline: &Baseline, current: &Baseline) -> bool {
+    let (compared, missing): (Vec<_>, Vec<_>) = current.scenarios.keys().partition(|name| baseline.scenarios.contains_key(*name));
+    for name in missing {
+        say!("{name} is not in the baseline");
     }
-    for worse in &checked.worse {
-        say!("WORSE than the baseline: {worse}");
+    let regressions = baseline.regressions(current);
+    for regression in &regressions {
+        say!("WORSE than the baseline: {regression}");
     }
-    if !checked.worse.is_empty() {
+    if regressions.is_empty() {
+        say!("not worse than the baseline in {} scenarios", compared.len());
+    } else {
         say!("if this is intended, write a new baseline: {PROGRAM} {WRITE_BASELINE}");
-    } else if checked.scenarios > 0 {
-        say!("not worse than the baseline in {} scenarios", checked.scenarios);
     }
-    checked.worse.is_empty()
+    regressions.is_empty()
 }
 
 /// Kinds of failures, with the number of runs.
-fn broken(runs: &[&Outcome]) -> String {
+fn broken(runs: &[Outcome]) -> String {
     let mut found: BTreeMap<String, usize> = BTreeMap::new();
-    for kind in runs.iter().flat_map(|outcome| outcome.broken_kinds()) {
+    for kind in runs.iter().flat_map(Outcome::broken_kinds) {
         *found.entry(kind).or_default() += 1;
     }
     let kinds = found.iter().map(|(kind, runs)| format!("{kind} in {runs}"));
@@ -229,7 +164,7 @@ fn broken(runs: &[&Outcome]) -> String {
 }
 
 /// Invariants that no run exercised. If only some checks of an invariant were not exercised, they are named.
-fn idle(runs: &[&Outcome]) -> String {
+fn idle(runs: &[Outcome]) -> String {
     let mut evaluated_by_number: BTreeMap<u8, BTreeMap<&str, u64>> = BTreeMap::new();
     for report in runs.iter().flat_map(|outcome| &outcome.invariants) {
         *evaluated_by_number.entry(report.number).or_default().entry(&report.name).or_default() += report.evaluated;
@@ -243,39 +178,6 @@ fn idle(runs: &[&Outcome]) -> String {
         }
     };
     evaluated_by_number.iter().filter_map(describe).collect::<Vec<_>>().join(" ")
-}
-
-/// A progress bar, if standard error is a terminal.
-struct Bar {
-    all: usize,
-    done: usize,
-    failed: usize,
-    shown: bool,
-}
-
-impl Bar {
-    fn new(all: usize) -> Bar {
-        Bar { all, done: 0, failed: 0, shown: std::io::stderr().is_terminal() }
-    }
-
-    fn advance(&mut self, outcome: &Outcome) {
-        self.done += 1;
-        self.failed += usize::from(!outcome.passed());
-        if self.shown {
-            let full = BAR_WIDTH * self.done / self.all.max(1);
-            let (bar, rest) = ("#".repeat(full), " ".repeat(BAR_WIDTH - full));
-            let (done, all, failed, scenario) = (self.done, self.all, self.failed, &outcome.scenario);
-            // Clears the line, because the last one may be longer.
-            eprint!("\r\x1b[K[{bar}{rest}] {done} of {all}, {failed} failed, last {scenario} {}", outcome.seed);
-            let _ = std::io::stderr().flush();
-        }
-    }
-
-    fn end(&self) {
-        if self.shown {
-            eprint!("\r\x1b[K");
-        }
-    }
 }
 
 #[cfg(test)]
@@ -298,16 +200,16 @@ mod tests {
             report(8, "follows a latency step", 0),
             report(9, "balance of new", 3),
         ];
-        let run = Outcome { invariants, ..Outcome::without_result("no-faults", 1, Vec::new()) };
+        let run = Outcome { invariants, ..Outcome::default() };
         let mut other = run.clone();
         other.invariants.push(report(9, "balance of established", 0));
-        assert_eq!(idle(&[&run, &other]), "4 8 9 (balance of established)");
+        assert_eq!(idle(&[run, other]), "4 8 9 (balance of established)");
     }
 
     #[test]
     fn a_sweep_without_failures_prints_the_rule_of_three() {
-        assert!(chance(0, 300).contains("at most 1.0%"));
-        assert_eq!(chance(0, 3), "none failed");
-        assert_eq!(chance(2, 300), "2 failed");
+        assert!(failure_rate(0, 300).contains("at most 1.0%"));
+        assert_eq!(failure_rate(0, 3), "none failed");
+        assert_eq!(failure_rate(2, 300), "2 failed");
     }
 }

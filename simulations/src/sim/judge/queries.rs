@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use prismesh::engine::Routing;
+use prismesh::engine::event::HealthState;
 
-use crate::sim::model::log::AgentRun;
+use crate::sim::model::log::{AgentRun, ClientConn, UpstreamConn};
 use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId};
 use crate::sim::play::run::RunResult;
 
@@ -56,6 +57,26 @@ impl RunResult {
         until.checked_sub(1).map(|last| &*published[last].1)
     }
 
+    /// When the routing of a node's agent first satisfied `holds`, at `from` or later.
+    pub(crate) fn first_routing(&self, node: MachineId, from: Ms, holds: impl Fn(&Routing) -> bool) -> Option<Ms> {
+        if self.routing(node, from).is_some_and(&holds) {
+            return Some(from);
+        }
+        let runs = self.log.runs.iter().filter(|(_, run)| run.machine == node && run.to.is_none_or(|to| to > from));
+        let published = runs.filter_map(|(run, _)| self.log.routings.get(run)).flatten();
+        published.filter(|(at, routing)| *at >= from && holds(routing)).map(|(at, _)| *at).min()
+    }
+
+    /// The connections of clients that use prismesh, or the forwarder that replaces it.
+    pub(crate) fn proxied(&self) -> impl Iterator<Item = &ClientConn> {
+        self.log.clients.iter().filter(|client| client.kind.is_proxied())
+    }
+
+    /// The agent's connection to the upstream that answered a client.
+    pub(crate) fn upstream(&self, client: &ClientConn) -> Option<&UpstreamConn> {
+        self.log.upstreams.get(&client.upstream?)
+    }
+
     /// The nodes whose agents ran all the time.
     pub(crate) fn in_service(&self, from: Ms, to: Ms) -> Machines {
         let running = |machine: &MachineId| {
@@ -63,6 +84,11 @@ impl RunResult {
         };
         (0..self.names.len()).filter(running).collect()
     }
+}
+
+/// The health state of an endpoint; [`None`] if the routing does not contain it.
+pub(crate) fn state_in(routing: &Routing, endpoint: SocketAddr) -> Option<HealthState> {
+    routing.upstreams.iter().find(|upstream| upstream.endpoint.addr() == endpoint).map(|upstream| upstream.state)
 }
 
 /// The smallest value such that at least this share of all values is not larger.

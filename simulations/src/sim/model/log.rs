@@ -88,6 +88,11 @@ pub(crate) struct ClientConn {
 }
 
 impl ClientConn {
+    /// Time from the ClientHello to the first byte of the answer.
+    pub(crate) fn wait(&self) -> Option<Ms> {
+        Some(self.first_byte? - self.hello?)
+    }
+
     /// The client got no data, and did not close the connection itself.
     pub(crate) fn failed(&self) -> bool {
         self.hello.is_some()

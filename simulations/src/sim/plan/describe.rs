@@ -1,15 +1,19 @@
-//! Describes steps of a plan in words: `apiserver: {of: cp-1, mode: hung}` becomes "apiserver of cp-1 hangs".
+//! Describes faults in words: `apiserver: {of: cp-1, mode: hung}` becomes "apiserver of cp-1 hangs".
 
-use serde::{Deserialize, Serialize};
+use std::fmt;
 
-use super::{Fault, Step};
-use crate::sim::model::state::{Mode, Ms, Traffic};
+use serde::Serialize;
+
+use super::Fault;
+use crate::sim::model::state::{Mode, Traffic};
 
 /// Maximum number of names that are listed.
 const NAMED: usize = 4;
 
-pub(crate) fn describe(step: &Step) -> DescribedStep {
-    DescribedStep { at: step.at, until: step.lasts.map(|lasts| step.at + lasts), what: describe_fault(&step.what) }
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&describe_fault(self))
+    }
 }
 
 fn describe_fault(fault: &Fault) -> String {
@@ -82,6 +86,8 @@ fn of_state(fault: &Fault) -> String {
         Fault::RemoveMember { of, at } => format!("an administrator removes {} from the cluster, at {at}", names(of)),
         Fault::Keyring { of, step } => format!("key rotation at {}: {step}", names(of)),
         Fault::Hostile { node, act } => format!("{node} attacks: {}", as_written(act)),
+        Fault::Expired { of } => format!("certificate of the apiserver of {} has expired", names(of)),
+        Fault::BalancerMoves => "the load balancer moves to another address".to_owned(),
         other => as_written(other),
     }
 }
@@ -98,7 +104,7 @@ fn describe_mode(mode: Mode) -> String {
         Mode::Ready => "serves".to_owned(),
         Mode::Draining => "reports that it is not ready".to_owned(),
         Mode::Hung => "hangs".to_owned(),
-        Mode::Refusing => "refuses".to_owned(),
+        Mode::Refusing => "refuses connections".to_owned(),
         Mode::Dropping => "drops all packets".to_owned(),
         Mode::Unrouted => "can be reached only from its own machine".to_owned(),
         Mode::Slow(ms) => format!("answers {ms} ms later"),
@@ -123,26 +129,14 @@ fn names(named: &[String]) -> String {
     }
 }
 
-/// A step of a plan in words.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct DescribedStep {
-    /// In virtual ms.
-    pub(crate) at: Ms,
-    /// [`None`]: over at once, or permanent.
-    pub(crate) until: Option<Ms>,
-    pub(crate) what: String,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::sim::plan::named;
 
     #[test]
-    fn a_step_is_described_with_its_nodes_and_its_end() {
-        let step = Step { at: 16_000, lasts: Some(9_000), what: Fault::Apiserver { of: named("cp-1"), mode: Mode::Hung } };
-        let expected = DescribedStep { at: 16_000, until: Some(25_000), what: "apiserver of cp-1 hangs".to_owned() };
-        assert_eq!(describe(&step), expected);
+    fn a_fault_is_described_with_its_nodes() {
+        assert_eq!(Fault::Apiserver { of: named("cp-1"), mode: Mode::Hung }.to_string(), "apiserver of cp-1 hangs");
         assert_eq!(describe_mode(Mode::Gone), "is gone");
         let many: Vec<String> = (1..=6).map(|number| format!("worker-{number}")).collect();
         assert_eq!(names(&many), "worker-1, worker-2, worker-3, worker-4 and 2 more");

@@ -1,4 +1,4 @@
-//! Reads plans and lists of steps from YAML or JSON files. Errors name the file and the line.
+//! Reads plans from YAML or JSON files. Errors name the file and the line.
 
 use std::fmt;
 use std::path::Path;
@@ -8,22 +8,19 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_saphyr::Spanned;
 
+use super::Plan;
 use super::validate::Place;
-use super::{Plan, Step};
 
 /// Reads a plan and checks it.
 pub(crate) fn plan(path: &Path) -> anyhow::Result<Plan> {
-    let text = read(path)?;
-    let plan: Plan = parse(path, &text)?;
-    checked(path, &plan, &parse(path, &text).unwrap_or_default())?;
-    Ok(plan)
+    from_text(path, &read(path)?)
 }
 
-/// Replaces a plan's steps by those in a file, and checks them.
-pub(crate) fn faults(path: &Path, plan: &mut Plan) -> anyhow::Result<()> {
-    let text = read(path)?;
-    plan.steps = parse::<Vec<Step>>(path, &text)?;
-    checked(path, plan, &Lines { steps: parse(path, &text).unwrap_or_default(), ..Lines::default() })
+fn from_text(path: &Path, text: &str) -> anyhow::Result<Plan> {
+    let plan: Plan = parse(path, text)?;
+    let Some((place, what)) = plan.problem() else { return Ok(plan) };
+    let lines: Lines = parse(path, text).unwrap_or_default();
+    Err(error_at(path, lines.of(place), &what))
 }
 
 /// A plan in its file format.
@@ -61,14 +58,13 @@ impl ConfigRejected {
     }
 }
 
-/// Adds the place in these files to an error that only an agent could find.
-pub(crate) fn placed(error: anyhow::Error, paths: &[&Path]) -> anyhow::Error {
-    let Some(wrong) = error.downcast_ref::<ConfigRejected>() else { return error };
-    let found = paths.iter().find_map(|path| Some((path, wrong.line(&read(path).ok()?)?)));
-    match found {
-        Some((path, line)) => anyhow!("{}:{line}: {wrong}", path.display()),
-        None => error,
-    }
+/// Adds the line of the plan's file to an error that only an agent could find.
+pub(crate) fn placed(error: anyhow::Error, path: Option<&Path>) -> anyhow::Error {
+    let placed = path.zip(error.downcast_ref::<ConfigRejected>()).and_then(|(path, rejected)| {
+        let line = rejected.line(&read(path).ok()?)?;
+        Some(anyhow!("{}:{line}: {rejected}", path.display()))
+    });
+    placed.unwrap_or(error)
 }
 
 /// Line numbers of the parts of a plan file.
@@ -123,19 +119,15 @@ fn parse<T: DeserializeOwned>(path: &Path, text: &str) -> anyhow::Result<T> {
     serde_saphyr::from_str_with_options(text, options).map_err(|error| {
         let message = error.without_snippet().render_with_formatter(&serde_saphyr::UserMessageFormatter);
         let message = message.split(" at line ").next().unwrap_or_default();
-        match error.location().map(|location| location.line()).filter(|line| *line > 0) {
-            Some(line) => anyhow!("{}:{line}: {message}", path.display()),
-            None => anyhow!("{}: {message}", path.display()),
-        }
+        error_at(path, error.location().map(|location| location.line()).filter(|line| *line > 0), message)
     })
 }
 
-fn checked(path: &Path, plan: &Plan, lines: &Lines) -> anyhow::Result<()> {
-    let Some((place, what)) = plan.problem() else { return Ok(()) };
-    Err(match lines.of(place) {
-        Some(line) => anyhow!("{}:{line}: {what}", path.display()),
-        None => anyhow!("{}: {what}", path.display()),
-    })
+fn error_at(path: &Path, line: Option<u64>, message: &str) -> anyhow::Error {
+    match line {
+        Some(line) => anyhow!("{}:{line}: {message}", path.display()),
+        None => anyhow!("{}: {message}", path.display()),
+    }
 }
 
 #[cfg(test)]
@@ -143,11 +135,7 @@ mod tests {
     use super::*;
 
     fn plan_of(text: &str) -> Result<Plan, String> {
-        let path = Path::new("some.yaml");
-        let plan: Plan = parse(path, text).map_err(|error| format!("{error:#}"))?;
-        let lines = parse(path, text).unwrap_or_default();
-        checked(path, &plan, &lines).map_err(|error| format!("{error:#}"))?;
-        Ok(plan)
+        from_text(Path::new("some.yaml"), text).map_err(|error| format!("{error:#}"))
     }
 
     const GOOD: &str = "\

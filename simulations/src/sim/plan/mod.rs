@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::sim::model::state::{Mode, Ms, Traffic};
 use crate::span;
 
-pub(crate) mod describe;
+mod describe;
 pub(crate) mod file;
 mod plan_serde;
 pub(crate) mod setup;

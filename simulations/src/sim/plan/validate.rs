@@ -74,15 +74,6 @@ impl Cluster {
 }
 
 impl Fault {
-    pub(crate) fn label(&self) -> String {
-        let value = serde_json::to_value(self).unwrap_or_default();
-        let kind = value.as_str().or_else(|| value.as_object()?.keys().next().map(String::as_str)).unwrap_or_default();
-        match self.named().as_slice() {
-            [] => format!("`{kind}`"),
-            names => format!("`{kind}` of {}", names.join(", ")),
-        }
-    }
-
     /// The nodes that it names, without an attacker's.
     pub(crate) fn named(&self) -> NodeNames {
         if let Fault::StateRestored { of, .. } = self {
@@ -202,21 +193,4 @@ fn flap_problem(period: Ms, lasts: Option<Ms>) -> Option<String> {
 /// Whether a name in a step, possibly with a `*` at its end, matches this node.
 fn matches_name(name: &str, known: &str) -> bool {
     name.strip_suffix('*').map_or(known == name, |prefix| known.starts_with(prefix))
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::scenarios;
-    use crate::sim::model::draw::Draw;
-    use crate::sim::plan::setup::Setup;
-
-    #[test]
-    fn scenarios_draw_valid_plans() {
-        for scenario in scenarios::ALL {
-            for (seed, smallest) in (1..=50).flat_map(|seed| [(seed, false), (seed, true)]) {
-                let plan = (scenario.plan)(&Setup { draw: Draw::of(seed), smallest });
-                assert_eq!(plan.problem(), None, "{}, seed {seed}", scenario.name);
-            }
-        }
-    }
 }

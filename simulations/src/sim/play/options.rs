@@ -2,8 +2,6 @@
 
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
-
 use super::node::mutation::Mutation;
 use crate::sim::model::state::Ms;
 
@@ -21,8 +19,7 @@ pub(crate) struct Options {
 }
 
 /// What forwards the traffic of a node's clients.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Forwarder {
     /// prismesh
     #[default]

@@ -21,16 +21,12 @@ pub(crate) struct RunResult {
     pub(crate) plan: Plan,
     /// Names of the nodes; a node's index is its machine's.
     pub(crate) names: Vec<String>,
-    pub(crate) seed: u64,
-    pub(crate) by: Forwarder,
     /// Hash of everything that happened.
     pub(crate) hash: String,
     pub(crate) ended: Ms,
     pub(crate) history: History,
     pub(crate) log: Log,
     pub(crate) steps: u64,
-    /// The longest event queue of the world, the most open connections, and the most datagrams that waited in one socket.
-    pub(crate) peaks: [usize; 3],
     /// What was still open after all programs had stopped.
     pub(crate) leftovers: Vec<String>,
     /// Logged errors, and panics.
@@ -89,7 +85,7 @@ async fn simulate(plan: Plan, seed: u64, options: Options, single_thread: Single
     let gossip_drops = live.gossip_drops().await;
     let leftovers = live.shut_down(pump).await?;
     single_thread.check("at its end");
-    let LiveCluster { sim, plan, names, by, .. } = live;
+    let LiveCluster { sim, plan, names, .. } = live;
     let mut core = sim.core();
     let now = core.now;
     let core = &mut *core;
@@ -100,14 +96,11 @@ async fn simulate(plan: Plan, seed: u64, options: Options, single_thread: Single
     Ok(RunResult {
         plan,
         names,
-        seed,
-        by,
         hash: core.trace.digest(),
         ended,
         history: std::mem::take(&mut core.history),
         log: std::mem::take(&mut core.log),
         steps: core.trace.steps,
-        peaks: [core.queue_peak, core.tcp.peak, core.udp.peak],
         leftovers,
         errors: error_capture::captured(),
         gossip_drops,

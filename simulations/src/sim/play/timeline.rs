@@ -52,7 +52,7 @@ pub(crate) async fn play(live: &mut LiveCluster) -> anyhow::Result<()> {
             live.take_snapshots(at);
             continue;
         };
-        let context = || format!("the step at {}, {}", Span(step.at), step.what.label());
+        let context = || format!("the step at {}, {}", Span(step.at), step.what);
         match turn {
             TimelineEntry::Begin => live.begin_step(step, place as u64).with_context(context)?,
             TimelineEntry::End => live.end_step(step, place as u64).with_context(context)?,

@@ -12,11 +12,8 @@ use std::path::Path;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-use super::compare::{exercised, words};
-use super::format::number;
 use super::outcome::Outcome;
-use super::read_json;
-use super::spread::{self, grain, more_is_worse};
+use crate::sim::judge::queries::quantile;
 
 /// How much a figure may increase.
 struct Tolerance {
@@ -43,6 +40,7 @@ pub(crate) struct Baseline {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ScenarioBaseline {
+    /// Invariants that every run exercised.
     pub(crate) exercised: BTreeSet<u8>,
     /// Invariants that at least one run exercised.
     #[serde(skip)]
@@ -56,28 +54,12 @@ pub(crate) struct FigureBaseline {
     pub(crate) max: f64,
 }
 
-/// Result of a comparison with a baseline.
-#[derive(Debug, Default)]
-pub(crate) struct BaselineCheck {
-    pub(crate) scenarios: usize,
-    /// Figures that are worse beyond the tolerance.
-    pub(crate) worse: Vec<String>,
-    pub(crate) missing: Vec<String>,
-}
-
 impl Baseline {
-    /// To be made of runs that all passed.
+    /// The runs of one scenario must be adjacent.
     pub(crate) fn of(outcomes: &[Outcome], smallest: bool) -> Baseline {
-        let mut by_scenario: BTreeMap<&str, Vec<&Outcome>> = BTreeMap::new();
-        for outcome in outcomes {
-            by_scenario.entry(&outcome.scenario).or_default().push(outcome);
-        }
-        let scenarios = by_scenario.into_iter().map(|(name, runs)| (name.to_owned(), ScenarioBaseline::of(&runs)));
+        let by_scenario = outcomes.chunk_by(|one, other| one.scenario == other.scenario);
+        let scenarios = by_scenario.map(|runs| (runs[0].scenario.clone(), ScenarioBaseline::of(runs)));
         Baseline { seeds: outcomes.iter().map(|outcome| outcome.seed).collect(), smallest, scenarios: scenarios.collect() }
-    }
-
-    pub(crate) fn read(path: &Path) -> anyhow::Result<Baseline> {
-        read_json(path)
     }
 
     /// Writes one line per scenario, so that a diff shows which ones changed.
@@ -124,35 +106,30 @@ impl Baseline {
         Ok(())
     }
 
-    pub(crate) fn check(&self, outcomes: &[Outcome], smallest: bool) -> anyhow::Result<BaselineCheck> {
-        let now = Baseline::of(outcomes, smallest);
-        self.suits(&now.seeds, smallest)?;
-        let mut checked = BaselineCheck::default();
-        for (name, is) in &now.scenarios {
-            match self.scenarios.get(name) {
-                Some(was) => {
-                    checked.scenarios += 1;
-                    checked.worse.extend(was.worse(is).into_iter().map(|what| format!("{name}: {what}")));
-                }
-                None => checked.missing.push(format!("{name} is not in the baseline")),
-            }
-        }
-        Ok(checked)
+    /// What is worse in `current` beyond the tolerance, in the scenarios that both have.
+    pub(crate) fn regressions(&self, current: &Baseline) -> Vec<String> {
+        let both = self.scenarios.iter().filter_map(|(name, was)| Some((name, was.worse(current.scenarios.get(name)?))));
+        both.flat_map(|(name, worse)| worse.into_iter().map(move |what| format!("{name}: {what}"))).collect()
     }
 }
 
 impl ScenarioBaseline {
-    fn of(runs: &[&Outcome]) -> ScenarioBaseline {
-        let looked = exercised(runs);
-        let always = looked.iter().filter(|(_, in_runs)| **in_runs == runs.len());
-        let figures = spread::figures(runs.iter().copied()).into_iter().filter(|(name, _)| more_is_worse(name));
-        let key = |(name, spread): (&str, spread::Spread)| {
-            (name.to_owned(), FigureBaseline { p50: rounded(spread.p50), max: rounded(spread.max) })
+    fn of(runs: &[Outcome]) -> ScenarioBaseline {
+        let exercised = |run: &Outcome| -> BTreeSet<u8> {
+            run.invariants.iter().filter(|report| report.evaluated > 0).map(|report| report.number).collect()
+        };
+        let mut values: BTreeMap<String, Vec<f64>> = BTreeMap::new();
+        for (name, value) in runs.iter().flat_map(|run| &run.figures).filter(|(name, _)| more_is_worse(name)) {
+            values.entry(name.clone()).or_default().push(*value);
+        }
+        let figure = |(name, mut values): (String, Vec<f64>)| {
+            values.sort_by(f64::total_cmp);
+            Some((name, FigureBaseline { p50: rounded(quantile(&values, 0.5)?), max: rounded(*values.last()?) }))
         };
         ScenarioBaseline {
-            exercised: always.map(|(number, _)| *number).collect(),
-            in_some: looked.keys().copied().collect(),
-            figures: figures.map(key).collect(),
+            exercised: runs.iter().map(exercised).reduce(|all, one| &all & &one).unwrap_or_default(),
+            in_some: runs.iter().flat_map(exercised).collect(),
+            figures: values.into_iter().filter_map(figure).collect(),
         }
     }
 
@@ -168,16 +145,27 @@ impl ScenarioBaseline {
                 let bound = was * (1.0 + share) + tolerance.grains * grain(name);
                 if is > bound {
                     worse.push(format!(
-                        "{}, {which} over seeds: was {}, is {}, and more than {} is too much",
-                        words(name),
-                        number(was),
-                        number(is),
-                        number(bound)
+                        "{name}, {which} over seeds: was {was}, is {is}, and at most {} is allowed",
+                        rounded(bound)
                     ));
                 }
             }
         }
         worse
+    }
+}
+
+/// Whether a figure is a time, a cost or a count of failures. Others, such as `connections`, only count activity.
+fn more_is_worse(figure: &str) -> bool {
+    ["_failed", "_ms", "_s"].iter().any(|unit| figure.ends_with(unit))
+}
+
+/// The resolution of a figure: for times a few ms of scheduling, for rates the rounding.
+fn grain(figure: &str) -> f64 {
+    match figure {
+        _ if figure.ends_with("_ms") => 5.0,
+        _ if figure.contains("_kB_") => 0.1,
+        _ => 1.0,
     }
 }
 
@@ -196,56 +184,49 @@ mod tests {
     use super::*;
 
     fn run(scenario: &str, seed: u64, ms: f64) -> Outcome {
-        let mut outcome = Outcome::without_result(scenario, seed, Vec::new());
-        outcome.figures.insert("first_byte_slowest_ms".to_owned(), ms);
-        outcome.figures.insert("connections".to_owned(), 7.0);
-        outcome
+        let figures = [("first_byte_slowest_ms".to_owned(), ms), ("connections".to_owned(), ms)].into();
+        Outcome { scenario: scenario.to_owned(), seed, figures, ..Outcome::default() }
     }
 
     fn runs(ms: f64) -> Vec<Outcome> {
         (1..=3).map(|seed| run("a-scenario", seed, ms)).collect()
     }
 
+    fn baseline(ms: f64) -> Baseline {
+        Baseline::of(&runs(ms), false)
+    }
+
     #[test]
     fn equal_or_slightly_worse_figures_pass() {
-        let baseline = Baseline::of(&runs(1_000.0), false);
         for ms in [10.0, 1_000.0, 1_100.0] {
-            let checked = baseline.check(&runs(ms), false).unwrap();
-            assert!(checked.worse.is_empty(), "{:?}", checked.worse);
-            assert_eq!(checked.scenarios, 1);
+            assert!(baseline(1_000.0).regressions(&baseline(ms)).is_empty(), "{ms}");
         }
     }
 
     #[test]
     fn a_figure_beyond_the_tolerance_is_reported_with_its_bound() {
-        let checked = Baseline::of(&runs(1_000.0), false).check(&runs(5_000.0), false).unwrap();
-        assert_eq!(checked.worse.len(), 2);
-        let message = "a-scenario: first byte slowest (ms), p50 over seeds: was 1,000, is 5,000, and more than 1,550 is too much";
-        assert_eq!(checked.worse[0], message);
+        let regressions = baseline(1_000.0).regressions(&baseline(5_000.0));
+        assert_eq!(regressions.len(), 2, "the median and the maximum; more connections are not worse");
+        let message = "a-scenario: first_byte_slowest_ms, p50 over seeds: was 1000, is 5000, and at most 1550 is allowed";
+        assert_eq!(regressions[0], message);
     }
 
     #[test]
-    fn a_scenario_that_the_baseline_lacks_is_listed_and_not_worse() {
-        let mut all = runs(1_000.0);
-        all.extend((1..=3).map(|seed| run("a-new-scenario", seed, 9_000.0)));
-        let checked = Baseline::of(&runs(1_000.0), false).check(&all, false).unwrap();
-        assert_eq!(checked.missing, ["a-new-scenario is not in the baseline"]);
-        assert!(checked.worse.is_empty());
+    fn a_scenario_that_the_baseline_lacks_is_not_worse() {
+        assert!(baseline(1.0).regressions(&Baseline::of(&[run("a-new-scenario", 1, 9_000.0)], false)).is_empty());
     }
 
     #[test]
     fn an_invariant_that_is_no_longer_exercised_is_worse() {
-        let mut baseline = Baseline::of(&runs(1.0), false);
-        baseline.scenarios.get_mut("a-scenario").unwrap().exercised.insert(4);
-        let checked = baseline.check(&runs(1.0), false).unwrap();
-        assert_eq!(checked.worse, ["a-scenario: invariant 4 was exercised, and it no longer is"]);
+        let mut before = baseline(1.0);
+        before.scenarios.get_mut("a-scenario").unwrap().exercised.insert(4);
+        assert_eq!(before.regressions(&baseline(1.0)), ["a-scenario: invariant 4 was exercised, and it no longer is"]);
     }
 
     #[test]
     fn other_seeds_or_sizes_cannot_be_checked() {
-        let baseline = Baseline::of(&runs(1.0), false);
-        assert!(baseline.check(&runs(1.0)[..2], false).is_err());
-        assert!(baseline.check(&runs(1.0), true).is_err());
+        assert!(baseline(1.0).suits(&[1, 2].into(), false).is_err());
+        assert!(baseline(1.0).suits(&[1, 2, 3].into(), true).is_err());
     }
 
     #[test]
@@ -256,7 +237,7 @@ mod tests {
         all.push(run("gone", 1, 2.0));
         let old = Baseline::of(&all, false);
         old.write(&path).unwrap();
-        assert_eq!(Baseline::read(&path).unwrap(), old);
+        assert_eq!(crate::sim::results::read_json::<Baseline>(&path).unwrap(), old);
         let played: Vec<Outcome> = (1..=3).map(|seed| run("another", seed, 3.0)).collect();
         let mut new = Baseline::of(&played, false);
         new.fill_from(old.clone(), |name| name != "gone").unwrap();

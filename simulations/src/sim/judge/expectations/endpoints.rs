@@ -8,6 +8,7 @@ use prismesh::engine::event::HealthState;
 use prismesh::gossip::DropReason;
 
 use super::{Endpoints, Expectations, Machines, Period, PlayedStep};
+use crate::sim::judge::queries::state_in;
 use crate::sim::model::log::ClientConn;
 use crate::sim::model::state::Ms;
 
@@ -130,9 +131,7 @@ impl Expectations<'_> {
     fn states(&self, nodes: &Machines, endpoints: &Endpoints, at: Ms, right: impl Fn(Option<HealthState>) -> bool) -> &Self {
         for (run, agent) in self.running(at).filter(|(_, agent)| nodes.contains(&agent.machine)) {
             for endpoint in endpoints {
-                let routing = self.routing_of(run, at);
-                let found = routing.and_then(|it| it.upstreams.iter().find(|upstream| upstream.endpoint.addr() == *endpoint));
-                let state = found.map(|upstream| upstream.state);
+                let state = self.routing_of(run, at).and_then(|routing| state_in(routing, *endpoint));
                 if !right(state) {
                     self.fail(format!("{} at {at} ms: the state of {endpoint} is {state:?}", self.name(agent.machine)));
                 }

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::ops::{Deref, Range, RangeFrom, RangeFull, RangeInclusive};
 
 pub(crate) use super::queries::{Endpoints, Machines};
-use crate::sim::model::log::{ClientConn, UpstreamConn};
+use crate::sim::model::log::ClientConn;
 use crate::sim::model::state::{MachineId, Ms};
 use crate::sim::plan::Fault;
 use crate::sim::play::run::RunResult;
@@ -25,7 +25,9 @@ const MAX_FAILURES: usize = 20;
 /// A run, and what was not as expected in it.
 pub(crate) struct Expectations<'a> {
     result: &'a RunResult,
-    failures: RefCell<Vec<String>>,
+    pub(crate) failures: RefCell<Vec<String>>,
+    /// Figures that only this scenario has. A name ends in the figure's unit.
+    pub(crate) figures: RefCell<Vec<(&'static str, f64)>>,
 }
 
 impl Deref for Expectations<'_> {
@@ -86,11 +88,15 @@ impl From<RangeFull> for Period {
 
 impl<'a> Expectations<'a> {
     pub(crate) fn of(result: &'a RunResult) -> Expectations<'a> {
-        Expectations { result, failures: RefCell::default() }
+        Expectations { result, failures: RefCell::default(), figures: RefCell::default() }
     }
 
-    pub(crate) fn failures(self) -> Vec<String> {
-        self.failures.into_inner()
+    /// Adds a figure to the output of the run, and checks its upper limit if it has one.
+    pub(crate) fn figure(&self, name: &'static str, value: f64, max: impl Into<Option<f64>>) {
+        self.figures.borrow_mut().push((name, value));
+        if let Some(max) = max.into().filter(|max| value > *max) {
+            self.fail(format!("{name} is {value:.1}, more than {max:.1}"));
+        }
     }
 
     pub(crate) fn fail(&self, failure: String) {
@@ -142,12 +148,8 @@ impl<'a> Expectations<'a> {
 
     /// Connections through prismesh, with the time of their ClientHello.
     fn connections(&self, of: &Machines, period: Period) -> impl Iterator<Item = (Ms, &'a ClientConn)> {
-        let proxied = self.result.log.clients.iter().filter(move |client| client.kind.is_proxied() && of.contains(&client.node));
+        let proxied = self.result.proxied().filter(move |client| of.contains(&client.node));
         proxied.filter_map(|client| Some((client.hello?, client))).filter(move |(hello, _)| period.contains(*hello))
-    }
-
-    fn upstream(&self, client: &ClientConn) -> Option<&'a UpstreamConn> {
-        self.result.log.upstreams.get(&client.upstream?)
     }
 }
 

@@ -275,20 +275,11 @@ pub(crate) const ALL: &[Mutation] = &[
     }),
 ];
 
-/// Not a defect, but a comparison: it shows what priors are worth.
-pub(crate) const WITHOUT_PRIORS: Mutation = engine_mutation(
-    "without-priors",
-    0,
-    ("no-faults", 1),
-    "round trips and failures that other nodes measured are discarded",
-    || {
-        Box::new(Events(|event| match event {
-            Event::FailingElsewhere { failing } => failing.clear(),
-            Event::Priors(priors) => priors.clear(),
-            _ => {}
-        }))
-    },
-);
+/// Not in [`ALL`], because it is no defect that a check must detect. Compare the figures of its scenario with and without it.
+const WITHOUT_PRIORS: Mutation =
+    engine_mutation("without-priors", 0, ("new-node-among-far-apiservers", 1), "reported round trips are discarded", || {
+        Box::new(Drops(|event| matches!(event, Event::Priors(_))))
+    });
 
 fn each(routing: &mut Routing, change: impl FnMut(&mut Upstream)) {
     routing.upstreams.iter_mut().for_each(change);

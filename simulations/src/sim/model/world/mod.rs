@@ -66,8 +66,6 @@ pub(crate) struct Core {
     pub(crate) log: Log,
     due: BinaryHeap<Reverse<(Ms, u64, WorldEvent)>>,
     queued: u64,
-    /// Maximum length of the queue so far.
-    pub(crate) queue_peak: usize,
     next_run: RunId,
     /// A mutator: agents see a closed TCP window as unacknowledged data.
     pub(crate) closed_windows_are_silent: bool,
@@ -152,7 +150,6 @@ impl Sim {
             log: Log::default(),
             due: BinaryHeap::new(),
             queued: 0,
-            queue_peak: 0,
             next_run: 1,
             closed_windows_are_silent: false,
         };
@@ -217,7 +214,6 @@ impl Core {
     pub(crate) fn at(&mut self, at: Ms, due: WorldEvent) {
         self.queued += 1;
         self.due.push(Reverse((at.max(self.now), self.queued, due)));
-        self.queue_peak = self.queue_peak.max(self.due.len());
     }
 
     /// Number of queued events, without periodic ones and those of connections that no longer exist.

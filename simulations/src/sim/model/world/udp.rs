@@ -31,7 +31,6 @@ pub(crate) struct Packet {
 #[derive(Debug, Default)]
 pub(crate) struct Udp {
     sockets: BTreeMap<(MachineId, u16), Socket>,
-    pub(crate) peak: usize,
     /// Last datagram from a machine behind a NAT to an address.
     sent_to: BTreeMap<(MachineId, SocketAddr), Ms>,
 }
@@ -155,7 +154,6 @@ impl Core {
             return;
         }
         socket.got.push_back((packet.from, packet.bytes));
-        self.udp.peak = self.udp.peak.max(socket.got.len());
         if let Some(waker) = socket.reader.take() {
             waker.wake();
         }

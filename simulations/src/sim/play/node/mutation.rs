@@ -27,7 +27,7 @@ pub(crate) trait Mutator: Send {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mutation {
     pub(crate) name: &'static str,
-    /// The invariant that must detect it; 0: the checks on the simulation itself.
+    /// The invariant that must detect it; 0: any other check, such as an expectation of the scenario.
     pub(crate) invariant: u8,
     /// A scenario and a seed that reveal it.
     pub(crate) revealed_by: (&'static str, u64),

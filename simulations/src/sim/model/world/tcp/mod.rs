@@ -55,7 +55,6 @@ pub(crate) struct Tcp {
     pub(crate) conns: BTreeMap<ConnId, Conn>,
     listeners: BTreeMap<(MachineId, u16), ListenSocket>,
     next: ConnId,
-    pub(crate) peak: usize,
 }
 
 #[derive(Debug)]
@@ -292,7 +291,6 @@ impl Core {
         if let Owner::Agent(run) = owner {
             self.log.dialled(id, Dial { at: self.now, run, to });
         }
-        self.tcp.peak = self.tcp.peak.max(self.tcp.conns.len());
         self.at(self.now, WorldEvent::Syn { conn: id, attempt: 0 });
         Ok(id)
     }
