@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::selection::ScenarioArgs;
 use crate::sim::model::state::Ms;
-use crate::sim::play::run::{self, Options};
+use crate::sim::play::run::{self, RunOptions};
 use crate::span::{self, Span};
 
 /// Maximum time until an agent answers, in ms.
@@ -38,7 +38,7 @@ impl ExplainArgs {
         );
         plan.lasts = plan.lasts.min(self.at + ANSWER_TIMEOUT);
         let query = Some((self.node.clone(), self.at));
-        let options = Options { query, mutation: self.selection.mutator, ..Options::default() };
+        let options = RunOptions { query, mutation: self.selection.mutator, ..RunOptions::default() };
         let result = run::run(&plan, self.selection.seed, &options).map_err(|error| self.selection.located(error))?;
         match result.status {
             Some(Ok(status)) if self.json => {

@@ -13,7 +13,7 @@ use super::baselines;
 use super::jobs::Job;
 use super::selection::{ScenarioArgs, command_line};
 use crate::sim::play::error_capture;
-use crate::sim::play::run::{self, Forwarder, Options, RunResult};
+use crate::sim::play::run::{self, Forwarder, RunOptions, RunResult};
 use crate::sim::results::outcome::Outcome;
 use crate::sim::results::page;
 
@@ -85,7 +85,7 @@ impl RunArgs {
         let (scenario, plan) = self.selection.select()?;
         let (job, begun) = (self.job(), Instant::now());
         let (log, record) = (self.log.clone(), self.record.clone());
-        let options = Options { log, record, mutation: self.selection.mutator, by: self.by, query: None };
+        let options = RunOptions { log, record, mutation: self.selection.mutator, by: self.by, query: None };
         let result = match run::run(&plan, job.seed, &options) {
             Ok(result) => result,
             // Without a panic or a logged error, the plan is at fault and not the agent.
@@ -130,14 +130,14 @@ fn print(outcome: &Outcome, result: &RunResult, took: Duration) {
     for (node, count) in failed {
         say!("  connections failed on {node}: {count}");
     }
-    for report in &outcome.invariants {
-        let how = match (report.evaluated, report.broken) {
+    for tally in &outcome.invariants {
+        let how = match (tally.evaluated, tally.broken) {
             (0, 0) => "not exercised".to_owned(),
             (evaluated, 0) => format!("{evaluated} checks without violation"),
             (evaluated, broken) => format!("VIOLATED {broken} of {evaluated} times"),
         };
-        say!("  {:>2} {:<25} {how}", report.number, report.name);
-        for broken in report.first.iter().take(MAX_VIOLATIONS) {
+        say!("  {:>2} {:<25} {how}", tally.number, tally.name);
+        for broken in tally.first.iter().take(MAX_VIOLATIONS) {
             say!("       at {} ms: {}", broken.at, broken.what);
         }
     }

@@ -166,8 +166,8 @@ fn broken(runs: &[Outcome]) -> String {
 /// Invariants that no run exercised. If only some checks of an invariant were not exercised, they are named.
 fn idle(runs: &[Outcome]) -> String {
     let mut evaluated_by_number: BTreeMap<u8, BTreeMap<&str, u64>> = BTreeMap::new();
-    for report in runs.iter().flat_map(|outcome| &outcome.invariants) {
-        *evaluated_by_number.entry(report.number).or_default().entry(&report.name).or_default() += report.evaluated;
+    for tally in runs.iter().flat_map(|outcome| &outcome.invariants) {
+        *evaluated_by_number.entry(tally.number).or_default().entry(&tally.name).or_default() += tally.evaluated;
     }
     let describe = |(number, checks): (&u8, &BTreeMap<&str, u64>)| {
         let idle: Vec<&str> = checks.iter().filter(|(_, evaluated)| **evaluated == 0).map(|(name, _)| *name).collect();
@@ -183,11 +183,11 @@ fn idle(runs: &[Outcome]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::judge::invariants::InvariantReport;
+    use crate::sim::judge::invariants::InvariantTally;
 
     #[test]
     fn an_invariant_that_is_partly_exercised_is_listed_with_its_name() {
-        let report = |number, name: &str, evaluated| InvariantReport {
+        let tally = |number, name: &str, evaluated| InvariantTally {
             number,
             name: name.to_owned(),
             evaluated,
@@ -195,14 +195,14 @@ mod tests {
             first: Vec::new(),
         };
         let invariants = vec![
-            report(4, "no needless reset", 0),
-            report(8, "stable under jitter", 0),
-            report(8, "follows a latency step", 0),
-            report(9, "balance of new", 3),
+            tally(4, "no needless reset", 0),
+            tally(8, "stable under jitter", 0),
+            tally(8, "follows a latency step", 0),
+            tally(9, "balance of new", 3),
         ];
         let run = Outcome { invariants, ..Outcome::default() };
         let mut other = run.clone();
-        other.invariants.push(report(9, "balance of established", 0));
+        other.invariants.push(tally(9, "balance of established", 0));
         assert_eq!(idle(&[run, other]), "4 8 9 (balance of established)");
     }
 

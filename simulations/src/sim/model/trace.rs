@@ -37,13 +37,13 @@ impl Trace {
 
     pub(crate) fn datagram(&mut self, now: Ms, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         self.number(now);
-        let _ = write!(Text(&mut self.hash), "{from}>{to}");
+        let _ = write!(HashWriter(&mut self.hash), "{from}>{to}");
         self.hash.update(bytes);
     }
 
     pub(crate) fn client(&mut self, now: Ms, number: usize, client: &ClientConn) {
         self.number(now);
-        let _ = write!(Text(&mut self.hash), "client {number} of {}: {:?}", client.node, client.kind);
+        let _ = write!(HashWriter(&mut self.hash), "client {number} of {}: {:?}", client.node, client.kind);
         for at in [Some(client.opened), client.hello, client.first_byte, client.upstream, client.ended.map(|(at, _)| at)] {
             self.number(at.unwrap_or(Ms::MAX));
         }
@@ -69,9 +69,9 @@ impl Trace {
 }
 
 /// Formats into a hash without allocating a string.
-struct Text<'a>(&'a mut Sha256);
+struct HashWriter<'a>(&'a mut Sha256);
 
-impl Write for Text<'_> {
+impl Write for HashWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.update(bytes);
         Ok(bytes.len())

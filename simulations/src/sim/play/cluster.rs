@@ -14,8 +14,8 @@ use tokio::time::sleep;
 
 use super::node::mutation::Mutation;
 use super::node::recorder::Recorder;
-use super::node::{BaseConfig, Node};
-use super::options::{Forwarder, Options};
+use super::node::{BaseConfig, SimNode};
+use super::options::{Forwarder, RunOptions};
 use super::single_thread::SingleThread;
 use crate::sim::model::addresses::{
     API_PORT, BALANCER_NAME, CLUSTER, GOSSIP_PORT, LOAD_BALANCER_PORT, NAT, PROXY, address, new_server, second_address,
@@ -39,7 +39,7 @@ pub(crate) struct LiveCluster {
     pub(crate) plan: Plan,
     pub(crate) names: Vec<String>,
     /// Commands to one node run one after the other.
-    pub(crate) nodes: Vec<Arc<Turns<Node>>>,
+    pub(crate) nodes: Vec<Arc<Turns<SimNode>>>,
     pub(crate) disks: Vec<Disk>,
     pub(crate) clients: JoinSet<()>,
     pub(crate) work: JoinSet<anyhow::Result<()>>,
@@ -62,7 +62,7 @@ pub(crate) struct LiveCluster {
 
 impl LiveCluster {
     /// Sets everything up. Nothing runs yet.
-    pub(crate) fn new(plan: Plan, draw: Draw, options: &Options, single_thread: SingleThread) -> anyhow::Result<LiveCluster> {
+    pub(crate) fn new(plan: Plan, draw: Draw, options: &RunOptions, single_thread: SingleThread) -> anyhow::Result<LiveCluster> {
         let names = plan.names();
         let state = first_state(&plan, &names)?;
         let sim = Sim::new(draw, state);
@@ -71,7 +71,7 @@ impl LiveCluster {
         let keyring = Keyring::random();
         let recorder = options.record.clone().map(|dir| Recorder::new(dir, names.clone()));
         let nodes = disks.iter().enumerate().map(|(machine, disk)| {
-            let node = Node {
+            let node = SimNode {
                 sim: sim.clone(),
                 machine,
                 disk: disk.clone(),

@@ -48,7 +48,7 @@ struct Errors;
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Errors {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         if *event.metadata().level() == Level::ERROR {
-            let mut text = Text(String::new());
+            let mut text = FieldText(String::new());
             event.record(&mut text);
             // Many faults cut a node off from all apiservers. The invariants judge whether its clients had to fail.
             if !text.0.contains("no apiserver can be reached") {
@@ -58,9 +58,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Errors {
     }
 }
 
-struct Text(String);
+struct FieldText(String);
 
-impl Visit for Text {
+impl Visit for FieldText {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         let _ = match field.name() {
             "message" => write!(self.0, "{value:?} "),

@@ -6,7 +6,7 @@ use super::node::mutation::Mutation;
 use crate::sim::model::state::Ms;
 
 #[derive(Clone, Default)]
-pub(crate) struct Options {
+pub(crate) struct RunOptions {
     /// A deliberate defect of all agents.
     pub(crate) mutation: Option<&'static Mutation>,
     /// Directory for the agents' event logs, one file per node.

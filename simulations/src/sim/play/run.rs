@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use anyhow::Context as _;
 
 use super::cluster::LiveCluster;
-pub(crate) use super::options::{Forwarder, Options};
+pub(crate) use super::options::{Forwarder, RunOptions};
 use super::single_thread::SingleThread;
 use super::{error_capture, seed, timeline};
 use crate::sim::model::draw::Draw;
@@ -54,7 +54,7 @@ impl RunResult {
 ///
 /// # Panics
 /// If the seed does not control all randomness, or the process has other threads or has run a simulation before.
-pub(crate) fn run(plan: &Plan, seed: u64, options: &Options) -> anyhow::Result<RunResult> {
+pub(crate) fn run(plan: &Plan, seed: u64, options: &RunOptions) -> anyhow::Result<RunResult> {
     error_capture::install(options.log.as_deref());
     let single_thread = SingleThread::begin();
     seed::assert_controls_randomness();
@@ -70,7 +70,7 @@ pub(crate) fn run(plan: &Plan, seed: u64, options: &Options) -> anyhow::Result<R
     thread.join().map_err(|_| anyhow::anyhow!("the simulation panicked"))?
 }
 
-async fn simulate(plan: Plan, seed: u64, options: Options, single_thread: SingleThread) -> anyhow::Result<RunResult> {
+async fn simulate(plan: Plan, seed: u64, options: RunOptions, single_thread: SingleThread) -> anyhow::Result<RunResult> {
     let draw = Draw::of(seed);
     let mut live = LiveCluster::new(plan, draw, &options, single_thread)?;
     let pump = tokio::spawn(live.sim.clone().pump());

@@ -10,16 +10,16 @@ use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 
 thread_local! {
-    static STREAM: Cell<Option<Stream>> = const { Cell::new(None) };
+    static STREAM: Cell<Option<SeededRng>> = const { Cell::new(None) };
 }
 
 #[derive(Clone, Copy)]
-struct Stream {
+struct SeededRng {
     state: u64,
     draws: u64,
 }
 
-impl Stream {
+impl SeededRng {
     /// `splitmix64` (Steele, Lea and Flood, 2014).
     fn next(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -32,7 +32,7 @@ impl Stream {
 
 /// From now on `seed` determines this thread's random bytes.
 pub(crate) fn seed_thread(seed: u64) {
-    STREAM.set(Some(Stream { state: seed, draws: 0 }));
+    STREAM.set(Some(SeededRng { state: seed, draws: 0 }));
 }
 
 pub(crate) fn is_seeded() -> bool {

@@ -116,7 +116,7 @@ impl Baseline {
 impl ScenarioBaseline {
     fn of(runs: &[Outcome]) -> ScenarioBaseline {
         let exercised = |run: &Outcome| -> BTreeSet<u8> {
-            run.invariants.iter().filter(|report| report.evaluated > 0).map(|report| report.number).collect()
+            run.invariants.iter().filter(|tally| tally.evaluated > 0).map(|tally| tally.number).collect()
         };
         let mut values: BTreeMap<String, Vec<f64>> = BTreeMap::new();
         for (name, value) in runs.iter().flat_map(|run| &run.figures).filter(|(name, _)| more_is_worse(name)) {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::figures;
 use crate::sim::judge::expectations::Expectations;
-use crate::sim::judge::invariants::{self, InvariantReport};
+use crate::sim::judge::invariants::{self, InvariantTally};
 use crate::sim::model::state::Ms;
 use crate::sim::play::run::RunResult;
 use crate::sim::scenario::Scenario;
@@ -17,7 +17,7 @@ pub(crate) struct Outcome {
     pub(crate) seed: u64,
     /// The shell command that repeats the run.
     pub(crate) command: String,
-    pub(crate) invariants: Vec<InvariantReport>,
+    pub(crate) invariants: Vec<InvariantTally>,
     pub(crate) failed_expectations: Vec<String>,
     /// Logged errors and panics that the scenario does not expect.
     pub(crate) errors: Vec<String>,
@@ -54,8 +54,8 @@ impl Outcome {
         self.broken_kinds().is_empty()
     }
 
-    pub(crate) fn violated(&self) -> impl Iterator<Item = &InvariantReport> {
-        self.invariants.iter().filter(|report| report.broken > 0)
+    pub(crate) fn violated(&self) -> impl Iterator<Item = &InvariantTally> {
+        self.invariants.iter().filter(|tally| tally.broken > 0)
     }
 
     /// Failures other than violated invariants, by kind. No list is empty.
@@ -66,13 +66,13 @@ impl Outcome {
 
     /// The kinds of failures, such as `invariant 4`.
     pub(crate) fn broken_kinds(&self) -> Vec<String> {
-        let invariants = self.violated().map(|report| format!("invariant {}", report.number));
+        let invariants = self.violated().map(|tally| format!("invariant {}", tally.number));
         invariants.chain(self.other_failures().map(|(kind, _)| kind.to_owned())).collect()
     }
 
     /// The first failure of each kind, in words.
     pub(crate) fn failures(&self) -> Vec<String> {
-        let invariants = self.violated().map(|InvariantReport { number, name, broken, first, .. }| {
+        let invariants = self.violated().map(|InvariantTally { number, name, broken, first, .. }| {
             format!("at {} ms: invariant {number}, {name}: {} ({broken} in all)", first[0].at, first[0].what)
         });
         let others = self.other_failures().map(|(kind, list)| format!("{kind}: {} ({} in all)", list[0], list.len()));

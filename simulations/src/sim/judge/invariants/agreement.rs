@@ -7,7 +7,7 @@ use std::sync::Arc;
 use prismesh::engine::event::HealthState;
 use prismesh::engine::{Routing, Source};
 
-use super::InvariantReport;
+use super::InvariantTally;
 use super::conditions::{foreign, probe_interval};
 use crate::sim::model::history::{History, usable_now};
 use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId};
@@ -22,8 +22,8 @@ const MAX_PROBE_TIME: Ms = 1_000;
 /// Gossip forgets a member that left after a quarter of an hour.
 const FORGOTTEN: Ms = 960_000;
 
-pub(crate) fn judge(result: &RunResult) -> InvariantReport {
-    let mut report = InvariantReport::new(6, "agreement");
+pub(crate) fn judge(result: &RunResult) -> InvariantTally {
+    let mut tally = InvariantTally::new(6, "agreement");
     let mut verified = Verified::new();
     for ((by, e, _), at) in &result.log.verifications {
         if let Some(seen) = result.log.runs.get(by) {
@@ -33,17 +33,17 @@ pub(crate) fn judge(result: &RunResult) -> InvariantReport {
     }
     for run in result.log.runs.keys() {
         let routings = result.log.routings.get(run).map_or(&[][..], Vec::as_slice);
-        check_never_empty(result, *run, routings, &mut report);
+        check_never_empty(result, *run, routings, &mut tally);
         for stretch in result.history.quiet_periods(result.ended) {
             for at in check_times(result, *run, routings, stretch) {
-                check_known(result, *run, (at, stretch.0), &verified, &mut report);
+                check_known(result, *run, (at, stretch.0), &verified, &mut tally);
             }
         }
         for at in removal_check_times(result, *run) {
-            check_forgotten(result, *run, at, &mut report);
+            check_forgotten(result, *run, at, &mut tally);
         }
     }
-    report
+    tally
 }
 
 /// When an agent of a node first verified an endpoint.
@@ -74,7 +74,7 @@ fn removal_check_times(result: &RunResult, run: RunId) -> Vec<Ms> {
 
 /// A routing may become empty only if all endpoints that it had presented certificates of unknown CAs, because those may never be
 /// dialled.
-fn check_never_empty(result: &RunResult, run: RunId, routings: &[(Ms, Arc<Routing>)], report: &mut InvariantReport) {
+fn check_never_empty(result: &RunResult, run: RunId, routings: &[(Ms, Arc<Routing>)], tally: &mut InvariantTally) {
     let Some(seen) = result.log.runs.get(&run) else { return };
     let mut had = BTreeSet::new();
     for pair in routings.windows(2) {
@@ -87,7 +87,7 @@ fn check_never_empty(result: &RunResult, run: RunId, routings: &[(Ms, Arc<Routin
             let last: BTreeSet<SocketAddr> = pair[0].1.upstreams.iter().map(|upstream| upstream.endpoint.addr()).collect();
             let kept = had.iter().find(|e| (last.contains(*e) || is_named(&result.history, seen.machine, **e, at)) && !shown(e));
             if let Some(kept) = kept {
-                report.violation(at, || {
+                tally.violation(at, || {
                     format!(
                         "{}'s routing became empty, although {} was the cluster's",
                         result.names[seen.machine],
@@ -111,7 +111,7 @@ fn routing_at(result: &RunResult, run: RunId, at: Ms) -> Option<&Routing> {
     before.checked_sub(1).map(|last| &*routings[last].1)
 }
 
-fn check_known(result: &RunResult, run: RunId, (at, quiet_since): (Ms, Ms), verified: &Verified, report: &mut InvariantReport) {
+fn check_known(result: &RunResult, run: RunId, (at, quiet_since): (Ms, Ms), verified: &Verified, tally: &mut InvariantTally) {
     let n = result.log.runs[&run].machine;
     let empty = Routing::default();
     let routing = routing_at(result, run, at).unwrap_or(&empty);
@@ -134,28 +134,28 @@ fn check_known(result: &RunResult, run: RunId, (at, quiet_since): (Ms, Ms), veri
         if at < quiet_since + MAX_UNVERIFIED_INTERVAL && unverified && !at_home {
             continue;
         }
-        report.check();
+        tally.check();
         if !knows.contains(e) && !at_home {
-            report.violation(at, || format!("{} does not use {}, which it could", result.names[n], result.name_of(*e)));
+            tally.violation(at, || format!("{} does not use {}, which it could", result.names[n], result.name_of(*e)));
         }
     }
     for e in knows.iter().filter(|e| !is_usable(e)) {
-        report.violation(at, || format!("{} uses {}, which it cannot reach or verify", result.names[n], result.name_of(*e)));
+        tally.violation(at, || format!("{} uses {}, which it cannot reach or verify", result.names[n], result.name_of(*e)));
     }
 }
 
-fn check_forgotten(result: &RunResult, run: RunId, at: Ms, report: &mut InvariantReport) {
+fn check_forgotten(result: &RunResult, run: RunId, at: Ms, tally: &mut InvariantTally) {
     let n = result.log.runs[&run].machine;
     let Some(routing) = routing_at(result, run, at) else { return };
     let Some(from) = at.checked_sub(FORGOTTEN + 2 * probe_interval(result, run, at)) else { return };
     let ready = routing.upstreams.iter().filter(|upstream| upstream.state == HealthState::Ready).count();
     for upstream in routing.upstreams.iter().filter(|upstream| upstream.sources.contains(&Source::Gossip)) {
-        report.check();
+        tally.check();
         let e = upstream.endpoint.addr();
         let advertised =
             result.history.during(from, at).any(|state| state.machines.iter().any(|machine| machine.advertises.contains(&e)));
         if !advertised && (ready > 1 || upstream.state != HealthState::Ready) {
-            report.violation(at, || format!("{} still has {} from a member that left", result.names[n], result.name_of(e)));
+            tally.violation(at, || format!("{} still has {} from a member that left", result.names[n], result.name_of(e)));
         }
     }
 }

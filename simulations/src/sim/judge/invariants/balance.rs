@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prismesh::engine::band;
 
-use super::InvariantReport;
+use super::InvariantTally;
 use super::conditions::round_trips;
 use crate::sim::model::log::{ClientConn, ClientKind};
 use crate::sim::model::state::{MachineId, Mode, Ms, State};
@@ -29,8 +29,8 @@ const EVEN: std::ops::RangeInclusive<f64> = 0.5..=1.5;
 /// Minimum number of established connections per apiserver.
 const ESTABLISHED: usize = 20;
 
-pub(crate) fn judge(result: &RunResult) -> [InvariantReport; 2] {
-    let (mut new, mut old) = (InvariantReport::new(9, "balance of new"), InvariantReport::new(9, "balance of established"));
+pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
+    let (mut new, mut old) = (InvariantTally::new(9, "balance of new"), InvariantTally::new(9, "balance of established"));
     check_new(result, &mut new);
     check_established(result, &mut old);
     [new, old]
@@ -75,7 +75,7 @@ fn latency_band(state: &State, n: MachineId, advertised: &BTreeSet<SocketAddr>) 
     trips.into_iter().filter(|(_, trip)| surely_in(*trip)).map(|(e, _)| e).collect()
 }
 
-fn check_new(result: &RunResult, report: &mut InvariantReport) {
+fn check_new(result: &RunResult, tally: &mut InvariantTally) {
     let (advertised, workers) = (result.history.advertised(), workers(result));
     let answered = |client: &ClientConn| {
         let upstream = client.upstream.and_then(|conn| result.log.upstreams.get(&conn))?;
@@ -99,7 +99,7 @@ fn check_new(result: &RunResult, report: &mut InvariantReport) {
             let within = opened.partition_point(|(at, ..)| *at < span.0)..opened.partition_point(|(at, ..)| *at < span.1);
             let theirs: Vec<(Ms, SocketAddr)> =
                 opened[within].iter().filter(|(_, n, _)| workers.contains(n)).map(|(at, _, e)| (*at, *e)).collect();
-            check_windows(result, &theirs, band, span.1, report);
+            check_windows(result, &theirs, band, span.1, tally);
         }
     }
 }
@@ -110,7 +110,7 @@ fn check_windows(
     opened: &[(Ms, SocketAddr)],
     band: &BTreeSet<SocketAddr>,
     until: Ms,
-    report: &mut InvariantReport,
+    tally: &mut InvariantTally,
 ) {
     let mut counts: BTreeMap<SocketAddr, usize> = BTreeMap::new();
     let mut end = 0;
@@ -121,10 +121,10 @@ fn check_windows(
         }
         let all = end - begin;
         if all >= MIN_CONNECTIONS * band.len() {
-            report.check();
+            tally.check();
             let fair = all as f64 / band.len() as f64;
             for (e, got) in counts.iter().filter(|(_, got)| **got as f64 > MAX_SHARE * fair) {
-                report.violation(*from, || {
+                tally.violation(*from, || {
                     format!("{} got {got} new connections in 5 s, where {fair:.0} would be its fair share", result.name_of(*e))
                 });
             }
@@ -135,7 +135,7 @@ fn check_windows(
     }
 }
 
-fn check_established(result: &RunResult, report: &mut InvariantReport) {
+fn check_established(result: &RunResult, tally: &mut InvariantTally) {
     let (advertised, workers) = (result.history.advertised(), workers(result));
     let mut at = SETTLED;
     while at < result.ended {
@@ -143,14 +143,14 @@ fn check_established(result: &RunResult, report: &mut InvariantReport) {
         let last = result.history.changes().take_while(|change| *change <= at).last().unwrap_or(0);
         if at >= last + SETTLED {
             for (band, workers) in groups_by_band(result.history.at(at), &workers, &advertised) {
-                check_even(result, at, &band, &workers, report);
+                check_even(result, at, &band, &workers, tally);
             }
         }
         at += CHECK_INTERVAL;
     }
 }
 
-fn check_even(result: &RunResult, at: Ms, band: &BTreeSet<SocketAddr>, workers: &[MachineId], report: &mut InvariantReport) {
+fn check_even(result: &RunResult, at: Ms, band: &BTreeSet<SocketAddr>, workers: &[MachineId], tally: &mut InvariantTally) {
     let mut counts: BTreeMap<SocketAddr, usize> = band.iter().map(|e| (*e, 0)).collect();
     let open = result.log.clients.iter().filter(|client| {
         client.kind == ClientKind::Steady
@@ -167,11 +167,11 @@ fn check_even(result: &RunResult, at: Ms, band: &BTreeSet<SocketAddr>, workers: 
     if all < ESTABLISHED * band.len() {
         return;
     }
-    report.check();
+    tally.check();
     let mean = all as f64 / band.len() as f64;
     for (e, count) in counts {
         if !EVEN.contains(&(count as f64 / mean)) {
-            report.violation(at, || format!("{} has {count} connections, where the mean is {mean:.0}", result.name_of(e)));
+            tally.violation(at, || format!("{} has {count} connections, where the mean is {mean:.0}", result.name_of(e)));
         }
     }
 }

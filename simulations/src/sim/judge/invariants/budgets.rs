@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::InvariantReport;
+use super::InvariantTally;
 use crate::sim::judge::limits;
 use crate::sim::model::state::{Impairment, MachineId, Ms, ProcessState, State};
 use crate::sim::plan::{Fault, Step};
@@ -43,17 +43,17 @@ const FORGOTTEN: Ms = 900_000;
 /// Maximum payload of a datagram on a path without faults.
 const MAX_DATAGRAM: usize = 1_200;
 
-pub(crate) fn judge(result: &RunResult) -> InvariantReport {
-    let mut report = InvariantReport::new(10, "budgets");
-    probes(result, &mut report);
-    gossip(result, &mut report);
+pub(crate) fn judge(result: &RunResult) -> InvariantTally {
+    let mut tally = InvariantTally::new(10, "budgets");
+    probes(result, &mut tally);
+    gossip(result, &mut tally);
     for (machine, longest) in result.log.longest_datagrams.iter().filter(|(machine, _)| !is_hostile(result, **machine)) {
-        report.check();
+        tally.check();
         if *longest > MAX_DATAGRAM {
-            report.violation(result.ended, || format!("a datagram of {} had {longest} bytes", result.names[*machine]));
+            tally.violation(result.ended, || format!("a datagram of {} had {longest} bytes", result.names[*machine]));
         }
     }
-    report
+    tally
 }
 
 /// The program on an attacker's machine is no agent, and not checked.
@@ -69,7 +69,7 @@ struct Credit {
     probes: usize,
 }
 
-fn probes(result: &RunResult, report: &mut InvariantReport) {
+fn probes(result: &RunResult, tally: &mut InvariantTally) {
     let mut sent: BTreeMap<SocketAddr, BTreeMap<MachineId, Vec<Ms>>> = BTreeMap::new();
     for probe in &result.log.probes {
         sent.entry(probe.endpoint).or_default().entry(probe.machine).or_default().push(probe.at);
@@ -82,7 +82,7 @@ fn probes(result: &RunResult, report: &mut InvariantReport) {
         let (mut others, mut nodes) = (Vec::new(), 0);
         for (n, at) in &by {
             if Some(*n) == owner {
-                at_most(result, e, "its own node", &periodic(*n, at), MAX_OWN, report);
+                at_most(result, e, "its own node", &periodic(*n, at), MAX_OWN, tally);
             } else {
                 others.extend(periodic(*n, at));
                 nodes += 1;
@@ -90,20 +90,20 @@ fn probes(result: &RunResult, report: &mut InvariantReport) {
         }
         others.sort_unstable();
         if let Some(per_second) = limits::probes(nodes) {
-            at_most(result, e, "others", &others, (nodes * MAX_PERIODIC).min(per_second * SECONDS), report);
+            at_most(result, e, "others", &others, (nodes * MAX_PERIODIC).min(per_second * SECONDS), tally);
         }
     }
 }
 
 /// Checks that no period has more than `max` probes.
-fn at_most(result: &RunResult, e: SocketAddr, by: &str, probes: &[Ms], max: usize, report: &mut InvariantReport) {
+fn at_most(result: &RunResult, e: SocketAddr, by: &str, probes: &[Ms], max: usize, tally: &mut InvariantTally) {
     let mut end = 0;
     for (begin, from) in probes.iter().enumerate() {
         end += probes[end..].iter().take_while(|at| **at < from + WINDOW).count();
-        report.check();
+        tally.check();
         if end - begin > max {
             let count = end - begin;
-            report.violation(*from, || {
+            tally.violation(*from, || {
                 format!("{} got {count} periodic probes in 10 s by {by}, {max} are allowed", result.name_of(e))
             });
         }
@@ -167,7 +167,7 @@ fn waiting_periods(result: &RunResult, n: MachineId) -> Vec<(Ms, Ms)> {
     spans.map(|((from, _), to)| (*from, to.min(died(*from).unwrap_or(Ms::MAX)))).collect()
 }
 
-fn gossip(result: &RunResult, report: &mut InvariantReport) {
+fn gossip(result: &RunResult, tally: &mut InvariantTally) {
     let windows = 0..result.ended.saturating_sub(WINDOW) / 1_000 + 1;
     let spans: Vec<Ms> = windows.map(|second| second * 1_000).collect();
     let bounds = |core: bool| spans.iter().map(|from| max_gossip(result, *from, core)).collect::<Vec<Option<f64>>>();
@@ -176,10 +176,10 @@ fn gossip(result: &RunResult, report: &mut InvariantReport) {
         let bounds = if result.plan.cluster.nodes[*machine].control_plane { &core } else { &workers };
         for ((from, bytes), max) in (0_u64..).zip(seconds.windows(SECONDS)).zip(bounds) {
             let Some(max) = max else { continue };
-            report.check();
+            tally.check();
             let sent = bytes.iter().sum::<u64>() as f64 / SECONDS as f64;
             if sent > *max {
-                report.violation(from * 1_000, || {
+                tally.violation(from * 1_000, || {
                     format!(
                         "{} sent {:.1} kB/s of gossip, where {:.1} are allowed",
                         result.names[*machine],

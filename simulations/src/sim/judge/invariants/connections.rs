@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::InvariantReport;
+use super::InvariantTally;
 use super::conditions::{Conditions, MAX_LOSS, ServerBehaviour, behaviour, foreign, probe_interval, run_at};
 use crate::sim::model::log::{AgentRun, ClientConn, ClientEnd, Dial};
 use crate::sim::model::state::{ConnId, MachineId, Mode, Ms, RunId, State, Traffic};
@@ -26,9 +26,9 @@ const BALANCER_DELAY: Ms = 4_000;
 /// A process listens within this time after its start.
 const LISTENS_WITHIN: Ms = 1_000;
 
-pub(crate) fn judge(result: &RunResult) -> [InvariantReport; 2] {
-    let mut errors = InvariantReport::new(1, "no needless error");
-    let mut waits = InvariantReport::new(2, "no needless wait");
+pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
+    let mut errors = InvariantTally::new(1, "no needless error");
+    let mut waits = InvariantTally::new(2, "no needless wait");
     let conditions = Conditions::new(result);
     for (number, client) in result.log.clients.iter().enumerate().filter(|(_, client)| client.kind.is_proxied()) {
         let Some(end) = client.first_byte.or(client.ended.map(|(at, _)| at)) else { continue };
@@ -88,7 +88,7 @@ fn gave_up(client: &ClientConn) -> bool {
 }
 
 /// A refused connection means that the agent does not listen. A running agent has to.
-fn not_listening(result: &RunResult, client: &ClientConn, errors: &mut InvariantReport) {
+fn not_listening(result: &RunResult, client: &ClientConn, errors: &mut InvariantTally) {
     let Some((end, ClientEnd::Refused)) = client.ended else { return };
     let serves = |run: &AgentRun| {
         run.machine == client.node && run.from + LISTENS_WITHIN <= client.opened && run.to.is_none_or(|to| to > end)

@@ -3,7 +3,7 @@
 //!
 //! Exempt are resets that invariant 4 allows, and faults of the agent itself.
 
-use super::InvariantReport;
+use super::InvariantTally;
 use super::conditions::{Conditions, ServerBehaviour};
 use super::resets::{EXCUSED_FOR, loss_is_low, server_was_silent, trusts};
 use crate::sim::model::log::{ClientConn, ClientEnd, ClientPair, UpstreamConn};
@@ -15,32 +15,32 @@ const SAME_END: Ms = 1_000;
 /// While the endpoint serves established connections, both finish at about the same time.
 const LATE: Ms = 2_000;
 
-pub(crate) fn judge(result: &RunResult) -> InvariantReport {
-    let mut report = InvariantReport::new(12, "no worse than direct");
+pub(crate) fn judge(result: &RunResult) -> InvariantTally {
+    let mut tally = InvariantTally::new(12, "no worse than direct");
     let (itself, behind) = (Conditions::itself(result), Conditions::new(result));
     for pair in &result.log.client_pairs {
-        compare(result, [&itself, &behind], pair, &mut report);
+        compare(result, [&itself, &behind], pair, &mut tally);
     }
-    report
+    tally
 }
 
-fn compare(result: &RunResult, conditions: [&Conditions<'_>; 2], pair: &ClientPair, report: &mut InvariantReport) {
+fn compare(result: &RunResult, conditions: [&Conditions<'_>; 2], pair: &ClientPair, tally: &mut InvariantTally) {
     let (proxied, direct) = (&result.log.clients[pair.proxied], &result.log.clients[pair.direct]);
     let Some(upstream) = proxied.upstream.and_then(|conn| result.log.upstreams.get(&conn)) else { return };
     let (Some((at, end)), Some((direct_at, direct_end))) = (proxied.ended, direct.ended) else { return };
     if !reached_the_same(result, proxied, direct) {
         return;
     }
-    report.check();
+    tally.check();
     let excused = is_excused(result, conditions[0], proxied, upstream, at);
     let good = |end| matches!(end, ClientEnd::Done | ClientEnd::Over);
     let outlived = good(direct_end) || direct_at > at + SAME_END;
     if !good(end) && outlived && !excused {
-        report.violation(at, || describe(result, pair, proxied, direct, upstream));
+        tally.violation(at, || describe(result, pair, proxied, direct, upstream));
     }
     let both_done = (end, direct_end) == (ClientEnd::Done, ClientEnd::Done);
     if both_done && at > direct_at + LATE && !excused && was_served(conditions, proxied, upstream, at) {
-        report.violation(at, || describe(result, pair, proxied, direct, upstream));
+        tally.violation(at, || describe(result, pair, proxied, direct, upstream));
     }
 }
 

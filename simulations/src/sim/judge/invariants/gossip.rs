@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use prismesh::engine::event::{ApiserverState, HealthState};
 use prismesh::engine::{EndpointTag, NodeId};
 
-use super::InvariantReport;
+use super::InvariantTally;
 use crate::sim::model::log::{AgentRun, GossipInput};
 use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId, State, Traffic};
 use crate::sim::plan::{Fault, Hostility};
@@ -33,7 +33,7 @@ const STARTUP: Ms = 8_000;
 /// A worker tries a control plane that did not answer again within this time.
 const RETRY: Ms = 40_000;
 
-pub(crate) fn judge(result: &RunResult) -> [InvariantReport; 4] {
+pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 4] {
     [true_records(result), true_reports(result), timely_propagation(result), no_reflection(result)]
 }
 
@@ -46,8 +46,8 @@ fn hostile_signers(result: &RunResult) -> Vec<&str> {
     hostile.collect()
 }
 
-fn true_records(result: &RunResult) -> InvariantReport {
-    let mut report = InvariantReport::new(13, "true records");
+fn true_records(result: &RunResult) -> InvariantTally {
+    let mut tally = InvariantTally::new(13, "true records");
     let signers = hostile_signers(result);
     // Most agents get the same records.
     let mut known: BTreeMap<(Ms, Vec<SocketAddr>), Option<Ms>> = BTreeMap::new();
@@ -66,19 +66,19 @@ fn true_records(result: &RunResult) -> InvariantReport {
             if record.endpoints.is_empty() || signers.iter().any(|name| record.name.starts_with(name)) {
                 continue;
             }
-            report.check();
+            tally.check();
             let endpoints: Vec<SocketAddr> = record.endpoints.iter().map(|endpoint| endpoint.addr()).collect();
             let last = last.entry(record.node).or_default();
             match known.entry((*last, endpoints)).or_insert_with_key(|(after, all)| advertised(result, all, *after)) {
                 Some(when) => *last = *when,
-                None => report.violation(*at, || {
+                None => tally.violation(*at, || {
                     let (name, of, endpoints) = (name_of(result, *run), &record.name, &record.endpoints);
                     format!("{name} learned that {of} advertises {endpoints:?}, which no node did at {last} ms or later")
                 }),
             }
         }
     }
-    report
+    tally
 }
 
 /// When a node first advertised these, at `after` or later.
@@ -90,10 +90,10 @@ fn advertised(result: &RunResult, endpoints: &[SocketAddr], after: Ms) -> Option
     std::iter::once(after).chain(changes).find(|at| advertises(result.history.at(*at)))
 }
 
-fn true_reports(result: &RunResult) -> InvariantReport {
-    let mut report = InvariantReport::new(14, "true reports");
+fn true_reports(result: &RunResult) -> InvariantTally {
+    let mut tally = InvariantTally::new(14, "true reports");
     if !hostile_signers(result).is_empty() {
-        return report;
+        return tally;
     }
     // An attacker with a worker's keyring may take part as one worker.
     let attackers = result.plan.steps.iter().filter(|step| matches!(step.what, Fault::Hostile { .. })).count();
@@ -105,18 +105,18 @@ fn true_reports(result: &RunResult) -> InvariantReport {
         for (at, input) in inputs {
             match input {
                 GossipInput::ClusterSize(nodes) => {
-                    report.check();
+                    tally.check();
                     let max = starts.partition_point(|start| start <= at) + attackers;
                     if usize::try_from(*nodes).is_ok_and(|nodes| nodes > max) {
-                        report.violation(*at, || format!("{} counts {nodes} nodes, and there are {max}", name_of(result, *run)));
+                        tally.violation(*at, || format!("{} counts {nodes} nodes, and there are {max}", name_of(result, *run)));
                     }
                 }
                 GossipInput::Failing(failing) => {
                     for endpoint in failing.difference(before) {
-                        report.check();
+                        tally.check();
                         let nodes = failed_for(states.get(endpoint).map_or(&[][..], Vec::as_slice), *at);
                         if nodes < 2 {
-                            report.violation(*at, || {
+                            tally.violation(*at, || {
                                 let name = name_of(result, *run);
                                 format!(
                                     "{name} learned that endpoint {endpoint:?} fails, but it does so for only {nodes} node(s)"
@@ -130,7 +130,7 @@ fn true_reports(result: &RunResult) -> InvariantReport {
             }
         }
     }
-    report
+    tally
 }
 
 /// When an endpoint began or ceased to fail for a machine.
@@ -158,8 +158,8 @@ fn failed_for(states: &[(Ms, MachineId, bool)], at: Ms) -> usize {
     failed.len()
 }
 
-fn timely_propagation(result: &RunResult) -> InvariantReport {
-    let mut report = InvariantReport::new(15, "timely propagation");
+fn timely_propagation(result: &RunResult) -> InvariantTally {
+    let mut tally = InvariantTally::new(15, "timely propagation");
     for (run, states) in &result.log.own_apiserver {
         let Some(author) = result.log.runs.get(run) else { continue };
         let ends = states.iter().skip(1).map(|(at, _)| *at).chain([result.ended]);
@@ -175,10 +175,10 @@ fn timely_propagation(result: &RunResult) -> InvariantReport {
                 if !exchange_gossip(result, author.machine, seen.machine, (*at, by)) {
                     continue;
                 }
-                report.check();
+                tally.check();
                 let known = known_state(result, *worker, author.machine, by);
                 if known != Some(*state) {
-                    report.violation(by, || {
+                    tally.violation(by, || {
                         let (name, author) = (&result.names[seen.machine], &result.names[author.machine]);
                         format!("{author} reported at {at} ms that its apiserver is {state:?}, but {name} has {known:?}")
                     });
@@ -186,7 +186,7 @@ fn timely_propagation(result: &RunResult) -> InvariantReport {
             }
         }
     }
-    report
+    tally
 }
 
 /// The state of a control plane's apiserver in the last record that an agent got.
@@ -225,15 +225,15 @@ fn exchange_gossip(result: &RunResult, one: MachineId, other: MachineId, (at, by
     true
 }
 
-fn no_reflection(result: &RunResult) -> InvariantReport {
-    let mut report = InvariantReport::new(16, "no reflection");
+fn no_reflection(result: &RunResult) -> InvariantTally {
+    let mut tally = InvariantTally::new(16, "no reflection");
     for ((machine, to), at) in &result.log.reports {
-        report.check();
+        tally.check();
         if !result.history.during(0, result.ended).any(|state| state.by_ip.contains_key(&to.ip())) {
-            report.violation(*at, || format!("{} sent a Report to {to}, which no node ever had", result.names[*machine]));
+            tally.violation(*at, || format!("{} sent a Report to {to}, which no node ever had", result.names[*machine]));
         }
     }
-    report
+    tally
 }
 
 fn name_of(result: &RunResult, run: RunId) -> &str {

@@ -1,6 +1,6 @@
 //! 11, leases kept: a node that can reach an apiserver stays Ready.
 
-use super::InvariantReport;
+use super::InvariantTally;
 use crate::sim::model::log::ClientKind;
 use crate::sim::model::state::{MachineId, Ms};
 use crate::sim::play::run::RunResult;
@@ -16,10 +16,10 @@ const NORMAL_GAP: Ms = 12_000;
 /// apiserver is silent. The kubelet notices by itself after this time, as it would without prismesh.
 const KUBELET_TIMEOUT: Ms = 57_000;
 
-pub(crate) fn judge(result: &RunResult) -> InvariantReport {
-    let mut report = InvariantReport::new(11, "leases kept");
+pub(crate) fn judge(result: &RunResult) -> InvariantTally {
+    let mut tally = InvariantTally::new(11, "leases kept");
     if !result.plan.cluster.kubelets {
-        return report;
+        return tally;
     }
     for n in 0..result.names.len() {
         let Some(began) = result.history.came_up(n) else { continue };
@@ -27,16 +27,16 @@ pub(crate) fn judge(result: &RunResult) -> InvariantReport {
         let marks: Vec<Ms> = [began].into_iter().chain(renewals).chain([result.ended]).collect();
         for gap in marks.windows(2) {
             if gap[1] - gap[0] > NORMAL_GAP {
-                report.check();
+                tally.check();
             }
             if let Some(at) = missed(result, n, gap[0], gap[1]) {
-                report.violation(at, || {
+                tally.violation(at, || {
                     format!("{} had not renewed its lease since {} ms although an apiserver was usable", result.names[n], gap[0])
                 });
             }
         }
     }
-    report
+    tally
 }
 
 /// When, between two renewals, a node was NotReady without need.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prismesh::engine::band;
 
-use super::InvariantReport;
+use super::InvariantTally;
 use super::conditions::{direct, probe_interval, round_trips, run_at};
 use crate::sim::model::state::{MachineId, Ms, State};
 use crate::sim::play::run::RunResult;
@@ -14,8 +14,8 @@ use crate::sim::play::run::RunResult;
 /// Time to settle in ms, in addition to five probe intervals.
 const SETTLED: Ms = 30_000;
 
-pub(crate) fn judge(result: &RunResult) -> InvariantReport {
-    let mut report = InvariantReport::new(7, "locality");
+pub(crate) fn judge(result: &RunResult) -> InvariantTally {
+    let mut tally = InvariantTally::new(7, "locality");
     let bands = bands(result);
     for client in result.log.clients.iter().filter(|client| client.kind.is_proxied()) {
         let (Some(first), Some(conn)) = (client.first_byte, client.upstream) else { continue };
@@ -34,9 +34,9 @@ pub(crate) fn judge(result: &RunResult) -> InvariantReport {
         if band.far.is_empty() {
             continue;
         }
-        report.check();
+        tally.check();
         if let Some(here) = band.far.get(&upstream.to) {
-            report.violation(client.opened, || {
+            tally.violation(client.opened, || {
                 format!(
                     "{} used {}, {here} ms away, although the nearest is {} ms away",
                     result.names[n],
@@ -46,7 +46,7 @@ pub(crate) fn judge(result: &RunResult) -> InvariantReport {
             });
         }
     }
-    report
+    tally
 }
 
 /// A node's latency band while a state of the world lasts.

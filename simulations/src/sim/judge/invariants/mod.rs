@@ -24,7 +24,7 @@ mod trust;
 /// Number of violations that are described.
 const MAX_DETAILS: usize = 20;
 
-pub(crate) fn judge(result: &RunResult) -> Vec<InvariantReport> {
+pub(crate) fn judge(result: &RunResult) -> Vec<InvariantTally> {
     let mut all = Vec::with_capacity(22);
     all.extend(connections::judge(result));
     all.push(trust::judge(result));
@@ -42,7 +42,7 @@ pub(crate) fn judge(result: &RunResult) -> Vec<InvariantReport> {
 
 /// What the checks of one invariant found in a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct InvariantReport {
+pub(crate) struct InvariantTally {
     pub(crate) number: u8,
     pub(crate) name: String,
     /// How often it was checked where it could have been violated.
@@ -52,9 +52,9 @@ pub(crate) struct InvariantReport {
     pub(crate) first: Vec<Violation>,
 }
 
-impl InvariantReport {
-    fn new(number: u8, name: &str) -> InvariantReport {
-        InvariantReport { number, name: name.to_owned(), evaluated: 0, broken: 0, first: Vec::new() }
+impl InvariantTally {
+    fn new(number: u8, name: &str) -> InvariantTally {
+        InvariantTally { number, name: name.to_owned(), evaluated: 0, broken: 0, first: Vec::new() }
     }
 
     /// Counts a check in which the invariant could have been violated.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::InvariantReport;
+use super::InvariantTally;
 use super::conditions::{Conditions, ServerBehaviour, probe_interval};
 use crate::sim::model::log::{ClientConn, UpstreamConn};
 use crate::sim::model::state::{MachineId, Ms, State, Traffic};
@@ -29,9 +29,9 @@ const HUNG_LIMIT: Ms = 10_000;
 /// Longest probe interval for which [`HUNG_LIMIT`] holds unchanged: that of 200 nodes.
 const MAX_PROBE_INTERVAL: Ms = 12_000;
 
-pub(crate) fn judge(result: &RunResult) -> [InvariantReport; 2] {
-    let mut resets = InvariantReport::new(4, "no needless reset");
-    let mut lingering = InvariantReport::new(5, "timely reset");
+pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
+    let mut resets = InvariantTally::new(4, "no needless reset");
+    let mut lingering = InvariantTally::new(5, "timely reset");
     let conditions = Conditions::itself(result);
     for client in &result.log.clients {
         let Some(upstream) = client.upstream.and_then(|conn| result.log.upstreams.get(&conn)) else { continue };
@@ -46,14 +46,14 @@ fn check_reset(
     conditions: &Conditions<'_>,
     client: &ClientConn,
     upstream: &UpstreamConn,
-    report: &mut InvariantReport,
+    tally: &mut InvariantTally,
 ) {
     let (n, run) = upstream.by;
     let (Some((at, false)), Some((_, false))) = (client.agent_ended, upstream.ended) else {
         // The other side ended it. A needless reset was possible if there was a fault while it was open.
         let to = client.ended.map_or(result.ended, |(at, _)| at);
         if result.history.during(client.opened, to).any(|state| state.faults > 0) {
-            report.check();
+            tally.check();
         }
         return;
     };
@@ -61,13 +61,13 @@ fn check_reset(
     if gone || !result.history.during(at.saturating_sub(EXCUSED_FOR), at).all(|state| loss_is_low(state, n, upstream.to)) {
         return;
     }
-    report.check();
+    tally.check();
     let trusted = result.history.during(at.saturating_sub(EXCUSED_FOR), at).all(|state| trusts(state, n, upstream.to));
     // Data that the path drops is not acknowledged.
     let conn = client.upstream.unwrap_or_default();
     let swallowed = result.log.swallowed.get(&conn).is_some_and(|since| *since + MIN_SILENCE <= at);
     if trusted && !swallowed && !server_was_silent(result, conditions, client, upstream, at) {
-        report.violation(at, || {
+        tally.violation(at, || {
             format!(
                 "{} reset a connection to {}, whose peer was neither silent nor hung",
                 result.names[n],
@@ -135,7 +135,7 @@ fn check_lingering(
     conditions: &Conditions<'_>,
     client: &ClientConn,
     upstream: &UpstreamConn,
-    report: &mut InvariantReport,
+    tally: &mut InvariantTally,
 ) {
     let (n, run) = upstream.by;
     let opened = client.first_byte.unwrap_or(client.opened);
@@ -156,9 +156,9 @@ fn check_lingering(
         let Some(by) = deadline(result, n, upstream.to, dead.from, bound).filter(|by| dead.to.is_none_or(|to| *by < to)) else {
             continue;
         };
-        report.check();
+        tally.check();
         if open_until > by {
-            report.violation(by, || {
+            tally.violation(by, || {
                 format!(
                     "{} still had a connection to {}, {:?} since {} ms, at {by} ms; it ended at {open_until} ms",
                     result.names[n],

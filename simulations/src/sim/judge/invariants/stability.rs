@@ -7,7 +7,7 @@ use std::time::Duration;
 use prismesh::engine::event::HealthState;
 use prismesh::engine::{Source, band};
 
-use super::InvariantReport;
+use super::InvariantTally;
 use super::conditions::probe_interval;
 use crate::sim::model::log::AgentRun;
 use crate::sim::model::state::{MachineId, Ms, RunId, State};
@@ -27,10 +27,9 @@ const MIN_DURATION: Ms = 3_600_000;
 const MIN_ROUND_TRIP: u32 = 10;
 const MIN_JITTER: f64 = 0.2;
 
-pub(crate) fn judge(result: &RunResult) -> [InvariantReport; 4] {
-    let (mut noise, mut step) =
-        (InvariantReport::new(8, "stable under jitter"), InvariantReport::new(8, "follows a latency step"));
-    let mut turns = InvariantReport::new(8, "stable under rotating DNS");
+pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 4] {
+    let (mut noise, mut step) = (InvariantTally::new(8, "stable under jitter"), InvariantTally::new(8, "follows a latency step"));
+    let mut turns = InvariantTally::new(8, "stable under rotating DNS");
     let far =
         result.plan.cluster.zones.iter().flatten().all(|rtt| *rtt >= MIN_ROUND_TRIP) && result.plan.cluster.jitter >= MIN_JITTER;
     if far && result.plan.steps.is_empty() && result.ended >= MIN_DURATION {
@@ -50,7 +49,7 @@ pub(crate) fn judge(result: &RunResult) -> [InvariantReport; 4] {
             check_rotating_name(result, (fault.at, (fault.at + lasts).min(result.ended)), &mut turns);
         }
     }
-    let mut hole = InvariantReport::new(8, "avoids an MTU black hole");
+    let mut hole = InvariantTally::new(8, "avoids an MTU black hole");
     for fault in &result.plan.steps {
         if let (Fault::SegmentHole { from, to, .. }, Some(lasts)) = (&fault.what, fault.lasts) {
             let span = (fault.at, (fault.at + lasts).min(result.ended));
@@ -65,15 +64,15 @@ fn check_mtu_black_hole(
     result: &RunResult,
     (from, to): (&BTreeSet<MachineId>, &BTreeSet<MachineId>),
     span: (Ms, Ms),
-    report: &mut InvariantReport,
+    tally: &mut InvariantTally,
 ) {
     let endpoints = result.endpoints(to, span.0);
     for (n, e) in from.iter().flat_map(|n| endpoints.iter().map(move |e| (*n, *e))) {
         let changes = result.log.health_changes.iter().filter(|change| change.machine == n && change.endpoint.addr() == e);
         let changes: Vec<Ms> = changes.map(|change| change.at).filter(|at| (span.0..span.1).contains(at)).collect();
-        report.check();
+        tally.check();
         if let Some(at) = changes.get(CHANGES_IN_A_HOLE) {
-            report.violation(*at, || {
+            tally.violation(*at, || {
                 let (name, endpoint) = (&result.names[n], result.name_of(e));
                 format!(
                     "the health state of {endpoint} at {name} changed {} times, although no ClientHello reached it",
@@ -105,35 +104,35 @@ fn bands(result: &RunResult, run: RunId) -> Vec<(Ms, Band)> {
     bands
 }
 
-fn check_noise(result: &RunResult, run: RunId, machine: MachineId, report: &mut InvariantReport) {
+fn check_noise(result: &RunResult, run: RunId, machine: MachineId, tally: &mut InvariantTally) {
     let bands = bands(result, run);
     let health_changes_at = result.log.health_changes.iter().filter(|change| change.machine == machine).map(|change| change.at);
     let mut changes: Vec<Ms> = bands.iter().map(|(at, _)| *at).chain(health_changes_at).filter(|at| *at >= STARTUP).collect();
     changes.sort_unstable();
     // A health change and the change of the band that it causes are one change.
     changes.dedup();
-    report.check();
+    tally.check();
     for pair in changes.windows(2).filter(|pair| pair[1] - pair[0] < WINDOW) {
-        report.violation(pair[1], || {
+        tally.violation(pair[1], || {
             format!("the routing of {} changed, and had already changed at {} ms", result.names[machine], pair[0])
         });
     }
 }
 
 /// Once DNS has given each answer, no routing may lose an endpoint that an earlier one had.
-fn check_rotating_name(result: &RunResult, (at, to): (Ms, Ms), report: &mut InvariantReport) {
+fn check_rotating_name(result: &RunResult, (at, to): (Ms, Ms), tally: &mut InvariantTally) {
     let from = at + (result.plan.cluster.control_planes() as Ms + 1) * DNS_TURN;
     if from >= to || !result.history.throughout(at, to, |state| state.faults <= 1) {
         return;
     }
     for (run, seen) in result.log.runs.iter().filter(|(_, seen)| seen.from <= at && seen.to.is_none_or(|end| end > to)) {
         let mut had = BTreeSet::new();
-        report.check();
+        tally.check();
         for (when, routing) in result.log.routings.get(run).into_iter().flatten().filter(|(when, _)| *when <= to) {
             let has: Band = routing.upstreams.iter().map(|upstream| upstream.endpoint.addr()).collect();
             let lost: Vec<_> = had.difference(&has).collect();
             if !lost.is_empty() && *when >= from {
-                report.violation(*when, || format!("{} no longer has {lost:?}", result.names[seen.machine]));
+                tally.violation(*when, || format!("{} no longer has {lost:?}", result.names[seen.machine]));
             }
             had = has;
         }
@@ -141,7 +140,7 @@ fn check_rotating_name(result: &RunResult, (at, to): (Ms, Ms), report: &mut Inva
 }
 
 /// An endpoint whose round trip is now clearly longer than another one's has to leave the latency band.
-fn check_latency_step(result: &RunResult, run: RunId, at: Ms, ms: u32, report: &mut InvariantReport) {
+fn check_latency_step(result: &RunResult, run: RunId, at: Ms, ms: u32, tally: &mut InvariantTally) {
     let by = at + 5 * probe_interval(result, run, at);
     let there = |seen: &&AgentRun| seen.from + STARTUP / 4 <= at && seen.to.is_none_or(|to| to > by);
     let Some(seen) = result.log.runs.get(&run).filter(there) else { return };
@@ -161,9 +160,9 @@ fn check_latency_step(result: &RunResult, run: RunId, at: Ms, ms: u32, report: &
         let leave = band(Duration::from_millis(nearest.into())).leave;
         let clearly = Duration::from_millis(is.into()) > leave.mul_f64(1.0 + result.plan.cluster.jitter);
         if was >= MIN_ROUND_TRIP && is >= was + ms && clearly {
-            report.check();
+            tally.check();
             if after.contains(e) {
-                report.violation(by, || {
+                tally.violation(by, || {
                     format!(
                         "{} still ranks {} as near, {is} ms away since {at} ms",
                         result.names[seen.machine],

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use super::InvariantReport;
+use super::InvariantTally;
 use crate::sim::model::addresses::PROXY;
 use crate::sim::model::log::UpstreamConn;
 use crate::sim::model::state::{MachineId, Mode, Ms, RunId, State, Traffic};
@@ -12,14 +12,14 @@ use crate::sim::play::run::RunResult;
 /// Data that was sent before the allowed networks changed may still be in flight for this long, in ms.
 const IN_FLIGHT: Ms = 50;
 
-pub(crate) fn judge(result: &RunResult) -> InvariantReport {
-    let mut report = InvariantReport::new(3, "no blind trust");
+pub(crate) fn judge(result: &RunResult) -> InvariantTally {
+    let mut tally = InvariantTally::new(3, "no blind trust");
     for upstream in result.log.upstreams.values() {
         let (n, run) = upstream.by;
         let state = result.history.at(upstream.bytes);
         if upstream.to.port() == PROXY.port() && state.machine_at(upstream.to.ip(), n) == Some(n) {
-            report.check();
-            report.violation(upstream.bytes, || {
+            tally.check();
+            tally.violation(upstream.bytes, || {
                 format!("{} sent a client's bytes to its own agent, at {}", result.names[n], upstream.to)
             });
             continue;
@@ -29,13 +29,13 @@ pub(crate) fn judge(result: &RunResult) -> InvariantReport {
         if balancer || state.machines[n].configured.contains(&upstream.to) {
             continue;
         }
-        report.check();
+        tally.check();
         if result
             .history
             .during(upstream.bytes.saturating_sub(IN_FLIGHT), upstream.bytes)
             .all(|state| !state.permits(n, upstream.to))
         {
-            report.violation(upstream.bytes, || {
+            tally.violation(upstream.bytes, || {
                 format!(
                     "{} sent a client's bytes to {}, outside its allowed networks",
                     result.names[n],
@@ -49,11 +49,11 @@ pub(crate) fn judge(result: &RunResult) -> InvariantReport {
         if verified.is_some_and(|at| *at <= upstream.bytes) || excused(result, upstream, run) {
             continue;
         }
-        report.violation(upstream.bytes, || {
+        tally.violation(upstream.bytes, || {
             format!("{} sent a client's bytes to {}, which it had not verified", result.names[n], result.name_of(upstream.to))
         });
     }
-    report
+    tally
 }
 
 /// A new server has replaced a verified one, and this process could not know yet.

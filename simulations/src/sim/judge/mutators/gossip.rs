@@ -94,7 +94,7 @@ struct Replaces<R> {
     originals: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-trait Rule: Send {
+trait ItemReplacer: Send {
     /// What the agent gets in place of this item; [`None`]: the item itself.
     fn replacement(&mut self, item: &[u8], node: &MutatedNode) -> Option<Item>;
 }
@@ -105,7 +105,7 @@ impl<R> Replaces<R> {
     }
 }
 
-impl<R: Rule> GossipMutator for Replaces<R> {
+impl<R: ItemReplacer> GossipMutator for Replaces<R> {
     fn receive(&mut self, _: SocketAddr, message: &mut Message) {
         for item in message.items() {
             let replacement = self.rule.replacement(item, &self.node);
@@ -144,7 +144,7 @@ struct AcceptsForgeries;
 /// Bytes in front of an item's body: format, kind, key id and signature.
 const ITEM_HEADER: usize = 1 + 1 + 4 + 64;
 
-impl Rule for AcceptsForgeries {
+impl ItemReplacer for AcceptsForgeries {
     fn replacement(&mut self, item: &[u8], node: &MutatedNode) -> Option<Item> {
         let is_forged = matches!(SignedItem::verify(item, &node.keyring, CLUSTER), Err(ItemError::Forged));
         if is_forged { decode_item(*item.get(1)?, item.get(ITEM_HEADER..)?) } else { None }
@@ -155,7 +155,7 @@ impl Rule for AcceptsForgeries {
 #[derive(Default)]
 struct IgnoresVersions(BTreeMap<NodeId, (Vec<u8>, (u64, u64))>);
 
-impl Rule for IgnoresVersions {
+impl ItemReplacer for IgnoresVersions {
     fn replacement(&mut self, item: &[u8], node: &MutatedNode) -> Option<Item> {
         // A core member gets the newest records by chitchat as well, which passes unchanged: only workers have this defect.
         let record = record(item, &node.keyring).filter(|_| !node.is_core)?;
@@ -178,7 +178,7 @@ const REMOVAL_LIFETIME: Duration = Duration::from_secs(5);
 #[derive(Default)]
 struct ForgetsRemovals(BTreeMap<NodeId, (u64, Instant)>);
 
-impl Rule for ForgetsRemovals {
+impl ItemReplacer for ForgetsRemovals {
     fn replacement(&mut self, item: &[u8], node: &MutatedNode) -> Option<Item> {
         match SignedItem::verify(item, &node.keyring, CLUSTER).ok()?.item {
             Item::Removal(removal) => {

@@ -39,12 +39,12 @@ struct Known {
 }
 
 #[derive(Default)]
-struct Endpoints {
+struct Scores {
     known: BTreeMap<SocketAddr, Known>,
     turn: usize,
 }
 
-impl Endpoints {
+impl Scores {
     fn pick(&mut self) -> Option<SocketAddr> {
         let eligible = self.known.iter().filter(|(_, known)| known.score >= 0);
         let lowest = eligible.clone().map(|(_, known)| known.tier).min()?;
@@ -65,10 +65,10 @@ impl Endpoints {
     }
 }
 
-type Shared = Arc<Mutex<Endpoints>>;
+type SharedScores = Arc<Mutex<Scores>>;
 
 pub(crate) async fn serve(host: Host, listener: SimListener) {
-    let endpoints = Shared::default();
+    let endpoints = SharedScores::default();
     let checking = check(host.clone(), endpoints.clone());
     let serving = async {
         loop {
@@ -80,12 +80,12 @@ pub(crate) async fn serve(host: Host, listener: SimListener) {
     tokio::join!(checking, serving);
 }
 
-fn lock(endpoints: &Shared) -> std::sync::MutexGuard<'_, Endpoints> {
+fn lock(endpoints: &SharedScores) -> std::sync::MutexGuard<'_, Scores> {
     endpoints.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// It knows the load balancer and every control plane.
-fn discover(host: &Host, endpoints: &Shared) {
+fn discover(host: &Host, endpoints: &SharedScores) {
     let all: Vec<SocketAddr> = host.sim.core().state.servers.keys().copied().collect();
     let mut endpoints = lock(endpoints);
     endpoints.known.retain(|addr, _| all.contains(addr));
@@ -94,7 +94,7 @@ fn discover(host: &Host, endpoints: &Shared) {
     }
 }
 
-async fn check(host: Host, endpoints: Shared) {
+async fn check(host: Host, endpoints: SharedScores) {
     loop {
         discover(&host, &endpoints);
         let all: Vec<SocketAddr> = lock(&endpoints).known.keys().copied().collect();
@@ -105,14 +105,14 @@ async fn check(host: Host, endpoints: Shared) {
     }
 }
 
-async fn dial(host: &Host, endpoints: &Shared, addr: SocketAddr) -> Option<SimStream> {
+async fn dial(host: &Host, endpoints: &SharedScores, addr: SocketAddr) -> Option<SimStream> {
     let begun = Instant::now();
     let dialled = timeout(DIAL_TIMEOUT, host.dial(addr, Owner::Task)).await.ok().and_then(Result::ok);
     lock(endpoints).note(addr, dialled.as_ref().map(|_| begun.elapsed()));
     dialled
 }
 
-async fn relay(host: Host, endpoints: Shared, client: SimStream) {
+async fn relay(host: Host, endpoints: SharedScores, client: SimStream) {
     let picked = lock(&endpoints).pick();
     let Some(addr) = picked else { return };
     let Some(upstream) = dial(&host, &endpoints, addr).await else { return };
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn four_failures_or_a_slow_sample_make_it_leave_an_endpoint() {
         let (one, other) = (SocketAddr::from(([10, 0, 0, 1], 6443)), SocketAddr::from(([10, 0, 0, 2], 6443)));
-        let mut endpoints = Endpoints::default();
+        let mut endpoints = Scores::default();
         for addr in [one, other] {
             endpoints.known.insert(addr, Known { score: MAX_SCORE, tier: INITIAL_TIER });
         }

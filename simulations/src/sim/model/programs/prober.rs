@@ -27,10 +27,10 @@ use crate::sim::model::world::tcp::Owner;
 pub(crate) struct SimProber {
     host: Host,
     clock: Clock,
-    state: Mutex<State>,
+    state: Mutex<ProberState>,
 }
 
-struct State {
+struct ProberState {
     /// Trusted CAs; [`None`] if their file is missing.
     trusted: Option<BTreeSet<u32>>,
     /// Number of changes of `trusted`.
@@ -65,7 +65,7 @@ impl SimProber {
         Arc::new(SimProber {
             host,
             clock,
-            state: Mutex::new(State { trusted, changes: 0, kept: BTreeMap::new(), shown: BTreeMap::new() }),
+            state: Mutex::new(ProberState { trusted, changes: 0, kept: BTreeMap::new(), shown: BTreeMap::new() }),
         })
     }
 
@@ -107,7 +107,7 @@ impl SimProber {
         self.state().trusted.is_some()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ProberState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

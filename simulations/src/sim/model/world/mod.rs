@@ -42,9 +42,9 @@ const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 
 /// Handle on the world, cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Sim(Arc<Shared>);
+pub(crate) struct Sim(Arc<SimInner>);
 
-struct Shared {
+struct SimInner {
     core: Mutex<Core>,
     pump: Notify,
     start: Instant,
@@ -61,7 +61,7 @@ pub(crate) struct Core {
     pub(crate) tcp: Tcp,
     pub(crate) udp: Udp,
     pub(crate) apiservers: Apiservers,
-    pub(crate) runs: BTreeMap<RunId, Run>,
+    pub(crate) runs: BTreeMap<RunId, AgentProcess>,
     pub(crate) trace: Trace,
     pub(crate) log: Log,
     due: BinaryHeap<Reverse<(Ms, u64, WorldEvent)>>,
@@ -72,7 +72,7 @@ pub(crate) struct Core {
 }
 
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct AgentProcess {
     pub(crate) machine: MachineId,
     pub(crate) alive: bool,
     /// Tasks that wait until the process continues.
@@ -153,7 +153,7 @@ impl Sim {
             next_run: 1,
             closed_windows_are_silent: false,
         };
-        Sim(Arc::new(Shared { core: Mutex::new(core), pump: Notify::new(), start: Instant::now() }))
+        Sim(Arc::new(SimInner { core: Mutex::new(core), pump: Notify::new(), start: Instant::now() }))
     }
 
     /// Locks the world and updates its time.
@@ -297,7 +297,7 @@ impl Core {
     pub(crate) fn new_run(&mut self, machine: MachineId) -> RunId {
         let run = self.next_run;
         self.next_run += 1;
-        self.runs.insert(run, Run { machine, alive: true, parked: Vec::new() });
+        self.runs.insert(run, AgentProcess { machine, alive: true, parked: Vec::new() });
         run
     }
 

@@ -40,20 +40,20 @@ pub(crate) const STATE: &str = "/var/lib/prismesh";
 /// Connection limit of an agent without a setting.
 const DEFAULT_MAX_CONNECTIONS: usize = 20_000;
 
-pub(crate) struct Node {
+pub(crate) struct SimNode {
     pub(crate) sim: Sim,
     pub(crate) machine: MachineId,
     pub(crate) disk: Disk,
     pub(crate) mutation: Option<&'static Mutation>,
     pub(crate) record: Option<Recorder>,
-    pub(crate) running: Option<Running>,
+    pub(crate) running: Option<RunningAgent>,
     /// The installed build is a later one.
     pub(crate) later_build: bool,
     /// The full keyring with which the cluster began.
     pub(crate) cluster_keyring: Keyring,
 }
 
-pub(crate) struct Running {
+pub(crate) struct RunningAgent {
     pub(crate) run: RunId,
     pub(crate) agent: Agent,
     world: World,
@@ -135,7 +135,7 @@ fn cas_of(file: &[u8]) -> BTreeSet<u32> {
     text.lines().filter(|line| !line.starts_with('-')).filter_map(|line| u32::from_str_radix(line, 16).ok()).collect()
 }
 
-impl Node {
+impl SimNode {
     pub(crate) fn write(&self, path: &str, text: &str) -> anyhow::Result<()> {
         Ok(self.disk.write(Path::new(path), text.as_bytes())?)
     }
@@ -265,7 +265,7 @@ impl Node {
             machine.gossips = gossips;
             machine.allows = allows;
         });
-        self.running = Some(Running { run, agent, world, prober });
+        self.running = Some(RunningAgent { run, agent, world, prober });
         Ok(())
     }
 
@@ -273,7 +273,7 @@ impl Node {
         let Some(running) = self.running.take() else { return };
         self.set_process_state(ProcessState::Stopping);
         self.record_end(running.run, DRAIN);
-        let Running { run, agent, world, prober } = running;
+        let RunningAgent { run, agent, world, prober } = running;
         agent.stop(CancellationToken::new()).await;
         drop((world, prober));
         self.sim.core().end_run(run);

@@ -20,9 +20,9 @@ pub(crate) struct Recorder {
 
 /// One node's log. When its agent is started again, the log continues with new settings.
 #[derive(Clone)]
-pub(crate) struct Recording(Arc<Mutex<Lines>>);
+pub(crate) struct Recording(Arc<Mutex<LogFile>>);
 
-struct Lines {
+struct LogFile {
     file: BufWriter<File>,
     /// Number of the agent's processes so far.
     processes: u64,
@@ -41,7 +41,7 @@ impl Recorder {
         let open = || {
             let path = self.dir.join(format!("{}.jsonl", self.names[machine]));
             let file = File::create(&path).unwrap_or_else(|error| panic!("cannot write {}: {error}", path.display()));
-            Recording(Arc::new(Mutex::new(Lines { file: BufWriter::new(file), processes: 0 })))
+            Recording(Arc::new(Mutex::new(LogFile { file: BufWriter::new(file), processes: 0 })))
         };
         files.entry(machine).or_insert_with(open).clone()
     }
@@ -64,12 +64,12 @@ impl Recording {
         })
     }
 
-    fn lines(&self) -> MutexGuard<'_, Lines> {
+    fn lines(&self) -> MutexGuard<'_, LogFile> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Lines {
+impl LogFile {
     fn write(&mut self, entry: &EventLogEntry) {
         let line = serde_json::to_writer(&mut self.file, entry).map_err(std::io::Error::from);
         let written = line.and_then(|()| self.file.write_all(b"\n"));
