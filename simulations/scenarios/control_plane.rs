@@ -54,7 +54,7 @@ pub(super) const ROLLING_UPGRADE: Scenario = Scenario {
                   machine, and returns shortly before the next one. No client notices, and a control plane that returns is not \
                   overloaded.",
     plan: |setup| {
-        let planes = if setup.smallest { 2 } else { setup.draw.choose("control planes", &[2, 3, 5]) };
+        let planes = setup.control_planes(&[2, 3, 5]);
         // Equal distances and many connections, so that the share of each apiserver can be measured.
         let cluster = Cluster { fresh_every: 50, jitter: 0.0, ..setup.cluster_in_zones(planes, setup.count("workers", 4, 7), 1) };
         let first = setup.moment("when", 12_000, 14_000);

@@ -27,7 +27,7 @@ pub(super) const CORE_PARTITIONED: Scenario = Scenario {
         let (cut, newcomer) = (run.step(0), run.named("newcomer"));
         let first = &run.all_nodes() - &newcomer;
         let joined = cut.from + 8_000 + run.plan.cluster.stagger;
-        run.no_failures_while_running(&first, 5_000..).never_down(&first, &run.endpoints(&first, 0), 5_000..);
+        run.undisturbed(&first);
         run.all_know(&(&first - &cut.machines), &run.endpoints(&newcomer, joined), joined + 4_000);
         run.all_know(&first, &run.endpoints(&run.all_nodes(), run.ended), cut.to + 8_000);
     },
@@ -184,7 +184,7 @@ pub(super) const KEYS_ROTATED: Scenario = Scenario {
     },
     expect: |run| {
         let (joined, first) = (run.last_step(), &run.all_nodes() - &run.named("newcomer"));
-        run.no_failures_while_running(&first, 5_000..).never_down(&first, &run.endpoints(&first, 0), 5_000..);
+        run.undisturbed(&first);
         for at in [joined - 500, joined + 15_000] {
             run.all_know(&first, &run.endpoints(&run.all_nodes(), at), at);
         }

@@ -82,7 +82,7 @@ pub(super) const MANY_SEE_ONE_FAIL: Scenario = Scenario {
     description: "In a larger cluster one apiserver fails. All nodes notice at the same time and tell each other, without \
                   overloading any apiserver with probes.",
     plan: |setup| {
-        let planes = if setup.smallest { 3 } else { setup.draw.choose("control planes", &[3, 5]) };
+        let planes = setup.control_planes(&[3, 5]);
         let cluster = setup.cluster_in_zones(planes, setup.count("workers", 26, 34), 1);
         let cluster = Cluster { fresh_every: 2_000, ..cluster };
         let of = named(setup.control_plane(&cluster, "who"));
@@ -106,7 +106,7 @@ pub(super) const HERD: Scenario = Scenario {
     description: "All apiservers are down at once, and many clients wait. Then all apiservers return together. Waiting clients \
                   are served at once, and no apiserver gets more than twice its share of them.",
     plan: |setup| {
-        let planes = if setup.smallest { 3 } else { setup.draw.choose("control planes", &[3, 5]) };
+        let planes = setup.control_planes(&[3, 5]);
         let cluster = setup.cluster_in_zones(planes, setup.count("workers", 6, 9), 1);
         let at = setup.moment("when", 15_000, 17_000);
         let down = Fault::Apiserver { of: named("cp-*"), mode: Mode::Refusing };

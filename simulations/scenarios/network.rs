@@ -7,8 +7,7 @@ use crate::sim::plan::{Fault, Node, NodeNames, Plan, named};
 use crate::sim::scenario::Scenario;
 
 fn no_failures_and_none_down(run: &Expectations<'_>) {
-    let all = run.all_nodes();
-    run.no_failures_while_running(&all, 5_000..).never_down(&all, &run.endpoints(&all, 0), 5_000..);
+    run.undisturbed(&run.all_nodes());
 }
 
 /// A connection to an apiserver ends this long after its packets stopped, in ms.
@@ -152,7 +151,7 @@ pub(super) const ONE_WAY: Scenario = Scenario {
     expect: |run| {
         let Some(Fault::Partition { from, to, .. }) = run.fault(0) else { return };
         let others = run.machines(if from.len() == 1 { to } else { from });
-        run.no_failures_while_running(&others, 5_000..).never_down(&others, &run.endpoints(&others, 0), 5_000..);
+        run.undisturbed(&others);
         run.served(&run.all_nodes(), run.last_step() + 2_000..);
     },
     ..Scenario::QUICK

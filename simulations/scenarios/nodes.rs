@@ -83,7 +83,7 @@ pub(super) const AGENTS_RESTART: Scenario = Scenario {
     },
     expect: |run| {
         let all = run.all_nodes();
-        run.no_failures_while_running(&all, 5_000..).never_down(&all, &run.endpoints(&all, 0), 5_000..);
+        run.undisturbed(&all);
         run.served(&all, run.last_step() + 8_000..);
     },
     ..Scenario::QUICK
@@ -215,8 +215,7 @@ pub(super) const CLOCKS_JUMP: Scenario = Scenario {
         })
     },
     expect: |run| {
-        let all = run.all_nodes();
-        run.no_failures_while_running(&all, 5_000..).never_down(&all, &run.endpoints(&all, 0), 5_000..);
+        run.undisturbed(&run.all_nodes());
     },
     ..Scenario::QUICK
 };

@@ -13,7 +13,7 @@ pub(super) fn cut_off(from: NodeNames) -> Fault {
 
 /// A cluster of two or three zones, and the nodes of the last one, which has one control plane or none.
 fn zones(setup: &Setup, with_control_plane: bool) -> (Cluster, NodeNames) {
-    let planes = if setup.smallest { 2 } else { setup.draw.choose("control planes", &[2, 3, 5]) };
+    let planes = setup.control_planes(&[2, 3, 5]);
     let zones = setup.count("zones", 2, 3);
     let mut cluster = setup.cluster_in_zones(planes, setup.count("workers", 4, 7), zones);
     let last = zones - 1;
@@ -145,7 +145,7 @@ pub(super) const FAR: Scenario = Scenario {
     name: "zone-80-ms-away",
     description: "The last zone is 80 ms from the others. Each zone has apiservers near it, so no client uses a distant one.",
     plan: |setup| {
-        let planes = if setup.smallest { 2 } else { setup.draw.choose("control planes", &[2, 3, 5]) };
+        let planes = setup.control_planes(&[2, 3, 5]);
         let zones = setup.count("zones", 2, 3).min(planes);
         let mut cluster = setup.cluster_in_zones(planes, setup.count("workers", 4, 7), zones);
         move_last_zone(&mut cluster, 80);

@@ -8,7 +8,7 @@ use clap::Args;
 use super::jobs::Job;
 use crate::scenarios;
 use crate::sim::judge::mutators;
-use crate::sim::plan::{Plan, file};
+use crate::sim::plan::{Plan, file, matches_name};
 use crate::sim::play::node::mutation::Mutation;
 use crate::sim::results::outcome::Outcome;
 use crate::sim::scenario::Scenario;
@@ -102,9 +102,8 @@ fn find(name: &str) -> anyhow::Result<&'static Scenario> {
 
 /// The scenarios with this name. A `*` at its end matches any rest.
 pub(super) fn matching(pattern: &str) -> anyhow::Result<Vec<&'static Scenario>> {
-    let Some(start) = pattern.strip_suffix('*') else { return Ok(vec![find(pattern)?]) };
-    let found: Vec<_> = scenarios::all().filter(|scenario| scenario.name.starts_with(start)).collect();
-    anyhow::ensure!(!found.is_empty(), "no scenario begins with {start:?}; `list` shows them all");
+    let found: Vec<_> = scenarios::all().filter(|scenario| matches_name(pattern, scenario.name)).collect();
+    anyhow::ensure!(!found.is_empty(), "no scenario matches {pattern:?}; `list` shows them all");
     Ok(found)
 }
 

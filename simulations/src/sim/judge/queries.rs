@@ -8,6 +8,7 @@ use prismesh::engine::event::HealthState;
 
 use crate::sim::model::log::{AgentRun, ClientConn, UpstreamConn};
 use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId};
+use crate::sim::plan::matches_name;
 use crate::sim::play::run::RunResult;
 
 pub(crate) type Machines = BTreeSet<MachineId>;
@@ -24,8 +25,7 @@ impl RunResult {
     }
 
     pub(crate) fn named(&self, name: &str) -> Machines {
-        let is_meant = |known: &str| name.strip_suffix('*').map_or(known == name, |prefix| known.starts_with(prefix));
-        (0..self.names.len()).filter(|machine| is_meant(&self.names[*machine])).collect()
+        (0..self.names.len()).filter(|machine| matches_name(name, &self.names[*machine])).collect()
     }
 
     /// The endpoints on these machines.

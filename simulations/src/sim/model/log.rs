@@ -8,7 +8,6 @@ use std::time::Duration;
 use prismesh::engine::event::{ApiserverState, HealthState, MemberRecord};
 use prismesh::engine::{Endpoint, EndpointTag, NodeId, Routing};
 use prismesh::gossip::crypto::DatagramKind;
-use serde::{Deserialize, Serialize};
 
 use super::state::{ConnId, MachineId, Ms, RunId};
 
@@ -116,8 +115,7 @@ impl ClientConn {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ClientKind {
     /// Opens a connection, sends one request, closes.
     Fresh,
@@ -129,14 +127,12 @@ pub(crate) enum ClientKind {
     Exchange,
     /// Does the same as an `Exchange`, directly at the endpoint that prismesh chose for it.
     Twin,
-    /// Connects to the load balancer without prismesh.
-    Bypass,
 }
 
 impl ClientKind {
     /// Its connections go through prismesh, or through what replaces it.
     pub(crate) fn is_proxied(self) -> bool {
-        !matches!(self, ClientKind::Twin | ClientKind::Bypass)
+        self != ClientKind::Twin
     }
 }
 
@@ -149,8 +145,7 @@ pub(crate) struct ClientPair {
 }
 
 /// How a client's connection ended. Hashes depend on the order of variants.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClientEnd {
     Done,
     GaveUp,

@@ -159,6 +159,11 @@ pub(crate) fn named(name: impl Into<String>) -> NodeNames {
     NodeNames(vec![name.into()])
 }
 
+/// Whether `pattern`, in which a `*` at the end matches any rest, matches `name`.
+pub(crate) fn matches_name(pattern: &str, name: &str) -> bool {
+    pattern.strip_suffix('*').map_or(name == pattern, |prefix| name.starts_with(prefix))
+}
+
 /// What can happen to a cluster. Names and fields are the keys of plan files. Unless a variant says otherwise it concerns the
 /// nodes in `of`, and is reverted when the step ends.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

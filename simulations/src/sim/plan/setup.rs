@@ -31,10 +31,14 @@ impl Setup {
         self.draw.number(name, from, to)
     }
 
+    /// One of these numbers of control planes; the first in the smallest cluster.
+    pub(crate) fn control_planes(&self, counts: &[usize]) -> usize {
+        if self.smallest { counts[0] } else { self.draw.choose("control planes", counts) }
+    }
+
     /// A cluster with one of these numbers of control planes, and [`MIN_NODES`] to [`MAX_NODES`] nodes in all.
     pub(crate) fn cluster(&self, planes: &[usize]) -> Cluster {
-        let min = planes.first().copied().unwrap_or(1);
-        let control_planes = if self.smallest { min } else { self.draw.choose("control planes", planes) };
+        let control_planes = self.control_planes(planes);
         let min = control_planes + 3;
         let all = self.count("nodes", if self.smallest { min } else { min.max(MIN_NODES) }, MAX_NODES);
         self.cluster_of_size(control_planes, all - control_planes)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Cluster, Fault, NodeNames, Plan, Step};
+use super::{Cluster, Fault, NodeNames, Plan, Step, matches_name};
 use crate::sim::model::state::Ms;
 use crate::span::Span;
 
@@ -188,9 +188,4 @@ fn flap_problem(period: Ms, lasts: Option<Ms>) -> Option<String> {
         None => Some("`lasts` is missing, for example `lasts: 30s`".to_owned()),
         Some(_) => None,
     }
-}
-
-/// Whether a name in a step, possibly with a `*` at its end, matches this node.
-fn matches_name(name: &str, known: &str) -> bool {
-    name.strip_suffix('*').map_or(known == name, |prefix| known.starts_with(prefix))
 }

@@ -21,7 +21,6 @@ use crate::sim::model::addresses::{
     API_PORT, BALANCER_NAME, CLUSTER, GOSSIP_PORT, LOAD_BALANCER_PORT, NAT, PROXY, address, new_server, second_address,
 };
 use crate::sim::model::draw::Draw;
-use crate::sim::model::log::ClientKind;
 use crate::sim::model::programs::{client, exchange, kubelet, kubeprism, load_balancer};
 use crate::sim::model::state::{DnsAnswer, Machine, MachineId, Mode, Ms, ProcessState, Server, State, Zones};
 use crate::sim::model::world::Sim;
@@ -64,7 +63,7 @@ impl LiveCluster {
     /// Sets everything up. Nothing runs yet.
     pub(crate) fn new(plan: Plan, draw: Draw, options: &RunOptions, single_thread: SingleThread) -> anyhow::Result<LiveCluster> {
         let names = plan.names();
-        let state = first_state(&plan, &names)?;
+        let state = first_state(&plan, &names);
         let sim = Sim::new(draw, state);
         sim.core().closed_windows_are_silent = options.mutation.is_some_and(Mutation::closed_windows_are_silent);
         let disks: Vec<Disk> = names.iter().map(|_| Disk::default()).collect();
@@ -203,7 +202,7 @@ impl LiveCluster {
         };
         if cluster.fresh_every > 0 {
             let rng = draw.stream(&format!("fresh clients of {name}"));
-            self.clients.spawn(client::fresh(host.clone(), to, ClientKind::Fresh, cluster.fresh_every, rng));
+            self.clients.spawn(client::fresh(host.clone(), to, cluster.fresh_every, rng));
         }
         if cluster.kubelets {
             let rng = draw.stream(&format!("kubelet of {name}"));
@@ -272,11 +271,8 @@ impl LiveCluster {
     }
 }
 
-fn first_state(plan: &Plan, names: &[String]) -> anyhow::Result<State> {
+fn first_state(plan: &Plan, names: &[String]) -> State {
     let cluster = &plan.cluster;
-    let zones = cluster.zones.len();
-    anyhow::ensure!(zones > 0 && cluster.zones.iter().all(|row| row.len() == zones), "zones: not a square matrix of round trips");
-    anyhow::ensure!(cluster.nodes.iter().all(|node| node.zone < zones), "a node is in an unknown zone");
     let one_way = cluster.zones.iter().map(|row| row.iter().map(|rtt| (rtt / 2).max(1)).collect()).collect();
     let machine = |id: MachineId, name: &str, zone: usize, dual: bool, up: bool| Machine {
         name: name.into(),
@@ -321,7 +317,7 @@ fn first_state(plan: &Plan, names: &[String]) -> anyhow::Result<State> {
         );
         dns.insert(BALANCER_NAME.to_owned(), DnsAnswer::Is(vec![address(id, 0)]));
     }
-    Ok(State {
+    State {
         zones: Arc::new(Zones { one_way, jitter: cluster.jitter }),
         machines: machines.into_iter().collect(),
         servers,
@@ -329,7 +325,7 @@ fn first_state(plan: &Plan, names: &[String]) -> anyhow::Result<State> {
         names: dns,
         faults: 0,
         by_ip: Arc::default(),
-    })
+    }
 }
 
 /// Addresses of static and load balancer endpoints in additional configuration.

@@ -40,7 +40,7 @@ impl LiveCluster {
         }
     }
 
-    pub(crate) fn power_on(&mut self, machines: &BTreeSet<MachineId>, delta: isize) -> anyhow::Result<()> {
+    pub(crate) fn power_on(&mut self, machines: &BTreeSet<MachineId>, delta: isize) {
         self.faults(
             |state| {
                 for machine in machines {
@@ -59,7 +59,6 @@ impl LiveCluster {
                 self.start_after(*machine, RESTART_DELAY);
             }
         }
-        Ok(())
     }
 
     /// Starts nodes that were planned for later.
@@ -140,7 +139,8 @@ impl LiveCluster {
             });
             self.write_config(*machine)?;
         }
-        self.power_on(&machines, 0)
+        self.power_on(&machines, 0);
+        Ok(())
     }
 
     /// Moves the load balancer to another address. Its name resolves to it.
@@ -170,7 +170,7 @@ impl LiveCluster {
         self.disks[of_id].restore(&self.disks[from_id]);
         self.extra_config.insert(of_id, format!("node: {from}"));
         self.write_config(of_id)?;
-        self.faults(|_| {}, 0);
+        self.count_fault(0);
         self.command_agents(&[of.to_owned()], &AgentCommand::Kill)?;
         self.start_after(of_id, RESTART_DELAY);
         Ok(())
@@ -197,7 +197,7 @@ impl LiveCluster {
             let text = String::from_utf8(edited)?;
             self.command_agents(&[self.names[machine].clone()], &AgentCommand::Keys(text))?;
         }
-        self.faults(|_| {}, 0);
+        self.count_fault(0);
         Ok(())
     }
 
@@ -213,7 +213,7 @@ impl LiveCluster {
             let signed = Item::Removal(removal).sign(&keyring, CLUSTER).context("only a full keyring can sign")?;
             self.command_agents(&[at.to_owned()], &AgentCommand::RemoveMember(signed.bytes))?;
         }
-        self.faults(|_| {}, 0);
+        self.count_fault(0);
         Ok(())
     }
 

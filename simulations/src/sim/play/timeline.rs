@@ -13,7 +13,7 @@ use super::node::{AgentCommand, CA, STATE};
 use crate::sim::model::addresses::BALANCER_NAME;
 use crate::sim::model::draw::Draw;
 use crate::sim::model::state::{DnsAnswer, MachineId, Mode, Ms, ProcessState, Server, State};
-use crate::sim::plan::{Fault, Step};
+use crate::sim::plan::{Fault, Step, matches_name};
 use crate::span::Span;
 
 /// How long a stopping apiserver reports that it is not ready, in ms.
@@ -84,13 +84,11 @@ impl LiveCluster {
         let mut found = BTreeSet::new();
         for name in named {
             let before = found.len();
-            let begin_step = name.strip_suffix('*');
-            let means = |known: &str| begin_step.map_or(known == name, |begin_step| known.starts_with(begin_step));
-            found.extend((0..self.names.len()).filter(|machine| means(&self.names[*machine])));
+            found.extend((0..self.names.len()).filter(|machine| matches_name(name, &self.names[*machine])));
             if name == "balancer" && self.plan.cluster.balancer.is_some() {
                 found.insert(self.names.len());
             }
-            if found.len() == before && begin_step.is_none() {
+            if found.len() == before && !name.ends_with('*') {
                 bail!("there is no node {name:?}");
             }
         }
@@ -109,11 +107,17 @@ impl LiveCluster {
         Ok(self.servers(named)?.into_iter().filter(|server| server.is_ipv6() == ipv6).collect())
     }
 
+    /// Changes the world, and adds `delta` to the number of faults in force.
     pub(crate) fn faults(&self, change: impl FnOnce(&mut State), delta: isize) {
         self.sim.change(|state| {
             change(state);
             state.faults = state.faults.saturating_add_signed(delta);
         });
+    }
+
+    /// Records a step that changes nothing else in the world. Even with a `delta` of 0 it ends a quiet period of the invariants.
+    pub(crate) fn count_fault(&self, delta: isize) {
+        self.faults(|_| {}, delta);
     }
 
     fn mode(&self, servers: &BTreeSet<SocketAddr>, mode: Mode, delta: isize) {
@@ -139,14 +143,14 @@ impl LiveCluster {
                 self.exit_after(servers, Mode::Closed, *serves_on);
             }
             Fault::Flap { of, period } => {
-                self.faults(|_| {}, delta);
+                self.count_fault(delta);
                 self.flap(self.servers(of)?, *period, step.lasts.unwrap_or(0));
             }
             Fault::Family { of, ipv6 } => self.mode(&self.family(of, *ipv6)?, Mode::Unrouted, delta),
             Fault::Balancer { mode } => self.mode(&self.load_balancer_server(), *mode, delta),
             Fault::BalancerChecksPass => {
                 self.checks_always_pass.send_replace(true);
-                self.faults(|_| {}, delta);
+                self.count_fault(delta);
             }
             Fault::Dns { silent } => {
                 let name = if *silent { DnsAnswer::Silent } else { DnsAnswer::Fails };
@@ -158,11 +162,11 @@ impl LiveCluster {
                 self.faults(|state| stall(state, &machines, true), delta);
             }
             Fault::AgentKilled { of } => {
-                self.faults(|_| {}, delta);
+                self.count_fault(delta);
                 self.command_agents(of, &AgentCommand::Kill)?;
             }
             Fault::AgentRestart { of } | Fault::Leave { of } => {
-                self.faults(|_| {}, delta);
+                self.count_fault(delta);
                 self.command_agents(of, &AgentCommand::Stop)?;
                 if matches!(step.what, Fault::Leave { .. }) {
                     self.leave(of)?;
@@ -174,7 +178,7 @@ impl LiveCluster {
                 for machine in self.machines(of)? {
                     self.disks[machine].wipe(Path::new(STATE));
                 }
-                self.faults(|_| {}, 0);
+                self.count_fault(0);
             }
             Fault::StateRestored { of, from } => {
                 for machine in self.machines(of)? {
@@ -182,7 +186,7 @@ impl LiveCluster {
                         self.disks[machine].restore(disk);
                     }
                 }
-                self.faults(|_| {}, 0);
+                self.count_fault(0);
             }
             Fault::Cloned { of, from } => self.clone_machine(of, from)?,
             Fault::ClockJump { of, by } => {
@@ -194,7 +198,7 @@ impl LiveCluster {
                     self.extra_config.insert(machine, config.clone());
                     self.write_config(machine)?;
                 }
-                self.faults(|_| {}, delta);
+                self.count_fault(delta);
                 self.command_agents(of, &AgentCommand::Reload)?;
             }
             Fault::NewCa => {
@@ -204,7 +208,7 @@ impl LiveCluster {
             }
             Fault::NextCa => {
                 self.ca += 1;
-                self.faults(|_| {}, 0);
+                self.count_fault(0);
             }
             Fault::Reissue { of } => {
                 let (servers, ca) = (self.servers(of)?, self.ca);
@@ -234,7 +238,7 @@ impl LiveCluster {
                 );
             }
             Fault::LaterBuild { of } => {
-                self.faults(|_| {}, delta);
+                self.count_fault(delta);
                 self.install(of, true)?;
             }
             Fault::Partition { .. }
@@ -318,7 +322,7 @@ impl LiveCluster {
             Fault::Balancer { .. } => self.mode(&self.load_balancer_server(), Mode::Ready, -1),
             Fault::BalancerChecksPass => {
                 self.checks_always_pass.send_replace(false);
-                self.faults(|_| {}, -1);
+                self.count_fault(-1);
             }
             Fault::Dns { .. } | Fault::RotatingName { .. } => {
                 let balancer = self.names.len();
@@ -330,13 +334,13 @@ impl LiveCluster {
                     -1,
                 );
             }
-            Fault::Machine { of } => self.power_on(&self.machines(of)?, -1)?,
+            Fault::Machine { of } => self.power_on(&self.machines(of)?, -1),
             Fault::Stall { of } => {
                 let machines = self.machines(of)?;
                 self.faults(|state| stall(state, &machines, false), -1);
             }
             Fault::AgentKilled { of } | Fault::AgentRestart { of } => {
-                self.faults(|_| {}, -1);
+                self.count_fault(-1);
                 self.command_agents(of, &AgentCommand::Start)?;
             }
             Fault::ClockJump { of, by } => {
@@ -348,13 +352,13 @@ impl LiveCluster {
                     self.extra_config.remove(&machine);
                     self.write_config(machine)?;
                 }
-                self.faults(|_| {}, -1);
+                self.count_fault(-1);
                 self.command_agents(of, &AgentCommand::Reload)?;
             }
             Fault::Hostile { node, .. } => super::hostile::end(self, node)?,
             Fault::Expired { of } => self.expire(&self.servers(of)?, false, -1),
             Fault::LaterBuild { of } => {
-                self.faults(|_| {}, -1);
+                self.count_fault(-1);
                 self.install(of, false)?;
             }
             _ => self.faults(|state| state.rules.retain(|rule| rule.id != id), -1),

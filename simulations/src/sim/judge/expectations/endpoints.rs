@@ -170,6 +170,11 @@ impl Expectations<'_> {
         self
     }
 
+    /// Once the cluster has started, no client of these nodes fails, and none of them considers an apiserver among them down.
+    pub(crate) fn undisturbed(&self, nodes: &Machines) -> &Self {
+        self.no_failures_while_running(nodes, 5_000..).never_down(nodes, &self.endpoints(nodes, 0), 5_000..)
+    }
+
     pub(crate) fn no_health_changes(&self, period: impl Into<Period>) -> &Self {
         let period = self.in_run(period);
         for it in self.log.health_changes.iter().filter(|it| period.contains(it.at)) {

@@ -8,7 +8,7 @@ use prismesh::engine::event::HealthState;
 use prismesh::engine::{Routing, Source};
 
 use super::InvariantTally;
-use super::conditions::{foreign, probe_interval};
+use super::conditions::{MAX_LOSS, foreign, probe_interval};
 use crate::sim::model::history::{History, usable_now};
 use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId};
 use crate::sim::play::run::RunResult;
@@ -105,16 +105,10 @@ fn is_named(history: &History, n: MachineId, e: SocketAddr, at: Ms) -> bool {
     state.machines[n].configured.contains(&e) || state.machines.iter().any(|machine| machine.advertises.contains(&e))
 }
 
-fn routing_at(result: &RunResult, run: RunId, at: Ms) -> Option<&Routing> {
-    let routings = result.log.routings.get(&run)?;
-    let before = routings.partition_point(|(from, _)| *from <= at);
-    before.checked_sub(1).map(|last| &*routings[last].1)
-}
-
 fn check_known(result: &RunResult, run: RunId, (at, quiet_since): (Ms, Ms), verified: &Verified, tally: &mut InvariantTally) {
     let n = result.log.runs[&run].machine;
     let empty = Routing::default();
-    let routing = routing_at(result, run, at).unwrap_or(&empty);
+    let routing = result.routing_of(run, at).unwrap_or(&empty);
     let state = result.history.at(at);
     if !state.machines[n].gossips {
         // Without gossip a node knows only its configuration.
@@ -126,7 +120,7 @@ fn check_known(result: &RunResult, run: RunId, (at, quiet_since): (Ms, Ms), veri
             && upstream.sources.iter().any(|source| matches!(source, Source::Gossip | Source::Local))
     });
     let knows: BTreeSet<SocketAddr> = answering.map(|upstream| upstream.endpoint.addr()).collect();
-    let is_usable = |e: &SocketAddr| usable_now(state, n, *e, 0.05);
+    let is_usable = |e: &SocketAddr| usable_now(state, n, *e, MAX_LOSS);
     let advertised = state.machines.iter().flat_map(|machine| &machine.advertises);
     for e in advertised.filter(|e| is_usable(e) && result.history.known(n, **e, at)) {
         let at_home = own.contains(e) && own.iter().any(|own| knows.contains(own));
@@ -146,7 +140,7 @@ fn check_known(result: &RunResult, run: RunId, (at, quiet_since): (Ms, Ms), veri
 
 fn check_forgotten(result: &RunResult, run: RunId, at: Ms, tally: &mut InvariantTally) {
     let n = result.log.runs[&run].machine;
-    let Some(routing) = routing_at(result, run, at) else { return };
+    let Some(routing) = result.routing_of(run, at) else { return };
     let Some(from) = at.checked_sub(FORGOTTEN + 2 * probe_interval(result, run, at)) else { return };
     let ready = routing.upstreams.iter().filter(|upstream| upstream.state == HealthState::Ready).count();
     for upstream in routing.upstreams.iter().filter(|upstream| upstream.sources.contains(&Source::Gossip)) {

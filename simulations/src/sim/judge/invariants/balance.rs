@@ -78,7 +78,7 @@ fn latency_band(state: &State, n: MachineId, advertised: &BTreeSet<SocketAddr>) 
 fn check_new(result: &RunResult, tally: &mut InvariantTally) {
     let (advertised, workers) = (result.history.advertised(), workers(result));
     let answered = |client: &ClientConn| {
-        let upstream = client.upstream.and_then(|conn| result.log.upstreams.get(&conn))?;
+        let upstream = result.upstream(client)?;
         Some((client.first_byte?, client.node, upstream.to)).filter(|_| client.kind.is_proxied())
     };
     let mut opened: Vec<(Ms, MachineId, SocketAddr)> = result.log.clients.iter().filter_map(answered).collect();
@@ -158,7 +158,7 @@ fn check_even(result: &RunResult, at: Ms, band: &BTreeSet<SocketAddr>, workers: 
             && client.first_byte.is_some_and(|first| first <= at)
             && client.ended.is_none_or(|(ended, _)| ended > at)
     });
-    for upstream in open.filter_map(|client| client.upstream.and_then(|conn| result.log.upstreams.get(&conn))) {
+    for upstream in open.filter_map(|client| result.upstream(client)) {
         if let Some(count) = counts.get_mut(&upstream.to) {
             *count += 1;
         }

@@ -26,7 +26,7 @@ pub(crate) fn judge(result: &RunResult) -> InvariantTally {
 
 fn compare(result: &RunResult, conditions: [&Conditions<'_>; 2], pair: &ClientPair, tally: &mut InvariantTally) {
     let (proxied, direct) = (&result.log.clients[pair.proxied], &result.log.clients[pair.direct]);
-    let Some(upstream) = proxied.upstream.and_then(|conn| result.log.upstreams.get(&conn)) else { return };
+    let Some(upstream) = result.upstream(proxied) else { return };
     let (Some((at, end)), Some((direct_at, direct_end))) = (proxied.ended, direct.ended) else { return };
     if !reached_the_same(result, proxied, direct) {
         return;

@@ -1,6 +1,7 @@
 //! 11, leases kept: a node that can reach an apiserver stays Ready.
 
 use super::InvariantTally;
+use super::conditions::MAX_LOSS;
 use crate::sim::model::log::ClientKind;
 use crate::sim::model::state::{MachineId, Ms};
 use crate::sim::play::run::RunResult;
@@ -45,13 +46,13 @@ fn missed(result: &RunResult, n: MachineId, from: Ms, to: Ms) -> Option<Ms> {
     // Endpoints become usable when the world changes, or when nodes have learned of them.
     let since = result.history.usability_changes().map(|at| at + USABLE_FOR);
     let mut moments = [first].into_iter().chain(since).chain(to.checked_sub(1)).filter(|at| (first..to).contains(at));
-    moments.find(|at| !result.history.all_usable(n, (at.saturating_sub(USABLE_FOR), *at), 0.05).is_empty())
+    moments.find(|at| !result.history.all_usable(n, (at.saturating_sub(USABLE_FOR), *at), MAX_LOSS).is_empty())
 }
 
 /// Whether the node's kubelet was connected through a load balancer after its last renewal.
 fn through_a_balancer(result: &RunResult, n: MachineId, from: Ms) -> bool {
     let kubelets = result.log.clients.iter().filter(|client| client.node == n && client.kind == ClientKind::Kubelet);
     let open = kubelets.filter(|client| client.opened <= from && client.ended.is_none_or(|(at, _)| at > from));
-    open.filter_map(|client| result.log.upstreams.get(&client.upstream?))
+    open.filter_map(|client| result.upstream(client))
         .any(|upstream| result.history.at(from).servers.get(&upstream.to).is_some_and(|server| server.backends.is_some()))
 }

@@ -17,9 +17,8 @@ const SETTLED: Ms = 30_000;
 pub(crate) fn judge(result: &RunResult) -> InvariantTally {
     let mut tally = InvariantTally::new(7, "locality");
     let bands = bands(result);
-    for client in result.log.clients.iter().filter(|client| client.kind.is_proxied()) {
-        let (Some(first), Some(conn)) = (client.first_byte, client.upstream) else { continue };
-        let Some(upstream) = result.log.upstreams.get(&conn) else { continue };
+    for client in result.proxied() {
+        let (Some(first), Some(upstream)) = (client.first_byte, result.upstream(client)) else { continue };
         let n = client.node;
         let Some(run) = run_at(result, n, client.opened) else { continue };
         let settled = result.history.quiet_since(first).is_some_and(|since| {

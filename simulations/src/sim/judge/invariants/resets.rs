@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::InvariantTally;
-use super::conditions::{Conditions, ServerBehaviour, probe_interval};
+use super::conditions::{Conditions, MAX_LOSS, ServerBehaviour, probe_interval};
 use crate::sim::model::log::{ClientConn, UpstreamConn};
 use crate::sim::model::state::{MachineId, Ms, State, Traffic};
 use crate::sim::play::run::RunResult;
@@ -15,8 +15,6 @@ const MIN_SILENCE: Ms = 3_000;
 const RESET_WITHIN: Ms = 1_500;
 /// Packet loss, or a certificate that is no longer trusted, excuses a reset for this long.
 pub(crate) const EXCUSED_FOR: Ms = 20_000;
-/// Packet loss above which a peer may seem silent.
-const MAX_LOSS: f64 = 0.05;
 /// A connection to a killed process is gone after this time.
 const KILLED_LIMIT: Ms = 500;
 /// A connection to a silent peer is gone after this time.
@@ -34,7 +32,7 @@ pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
     let mut lingering = InvariantTally::new(5, "timely reset");
     let conditions = Conditions::itself(result);
     for client in &result.log.clients {
-        let Some(upstream) = client.upstream.and_then(|conn| result.log.upstreams.get(&conn)) else { continue };
+        let Some(upstream) = result.upstream(client) else { continue };
         check_reset(result, &conditions, client, upstream, &mut resets);
         check_lingering(result, &conditions, client, upstream, &mut lingering);
     }
@@ -174,7 +172,7 @@ fn check_lingering(
 /// The kernel of a dead process sends RST once, and a poor path may lose it.
 fn reset_arrives(result: &RunResult, n: MachineId, e: SocketAddr, at: Ms) -> bool {
     let state = result.history.at(at);
-    state.machine_at(e.ip(), n).is_some_and(|there| state.both_directions(n, there, Traffic::Api, 0.05))
+    state.machine_at(e.ip(), n).is_some_and(|there| state.both_directions(n, there, Traffic::Api, MAX_LOSS))
 }
 
 /// A period in which an endpoint was dead, in one way or several.
@@ -218,7 +216,7 @@ fn deadline(result: &RunResult, n: MachineId, dead: SocketAddr, t0: Ms, bound: M
         if by > result.ended {
             return None;
         }
-        if others.iter().any(|e| result.history.usable(n, *e, (from, by), 0.05)) {
+        if others.iter().any(|e| result.history.usable(n, *e, (from, by), MAX_LOSS)) {
             return Some(by);
         }
     }

@@ -110,17 +110,17 @@ impl Session {
 }
 
 /// Opens a connection for each request, about every `every` ms, forever.
-pub(crate) async fn fresh(host: Host, to: SocketAddr, kind: ClientKind, every: Ms, mut rng: StdRng) {
+pub(crate) async fn fresh(host: Host, to: SocketAddr, every: Ms, mut rng: StdRng) {
     loop {
         sleep(Duration::from_millis(rng.random_range(every / 2..=every + every / 2))).await;
         if host.sim.core().state.machines[host.machine].up {
-            tokio::spawn(one_request(host.clone(), to, kind));
+            tokio::spawn(one_request(host.clone(), to));
         }
     }
 }
 
-async fn one_request(host: Host, to: SocketAddr, kind: ClientKind) {
-    let Some(mut session) = open(&host, to, kind).await else { return };
+async fn one_request(host: Host, to: SocketAddr) {
+    let Some(mut session) = open(&host, to, ClientKind::Fresh).await else { return };
     let end = match timeout(REQUEST_TIMEOUT, session.ask(Verb::Get, 1)).await {
         Ok(Ok(())) => ClientEnd::Done,
         Ok(Err(error)) => of_error(&error),

@@ -13,7 +13,6 @@ pub(crate) struct Disk(Arc<Mutex<Files>>);
 #[derive(Clone, Debug, Default)]
 struct Files {
     files: BTreeMap<PathBuf, Vec<u8>>,
-    full: bool,
 }
 
 impl Files {
@@ -40,9 +39,6 @@ impl Disk {
 
     pub(crate) fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let mut files = self.files();
-        if files.full {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
         if files.is_directory(path) {
             return Err(io::ErrorKind::IsADirectory.into());
         }
