@@ -41,9 +41,8 @@ fn fails_twice(setup: &Setup, mode: Mode) -> Plan {
     Plan::new(cluster, 75_000).fault(early, 12_000, Fault::Balancer { mode }).fault(at, lasts, Fault::Balancer { mode })
 }
 
-/// Nodes that know the apiservers are not affected, and leave the load balancer within `leave` ms. Clients of the others wait,
-/// and are
-/// served when it is back.
+/// Nodes that know the apiservers are not affected, and leave the load balancer within `leave` ms. Clients of the other nodes
+/// wait, and are served when the load balancer is back.
 fn only_dependent_nodes_wait(run: &Expectations<'_>, leave: Ms) {
     let (early, fault) = (run.step(0), run.step(1));
     others_do_not_notice(run, fault.from);

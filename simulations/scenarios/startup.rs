@@ -159,8 +159,7 @@ pub(super) const NOTHING_WORKS: Scenario = Scenario {
 };
 
 /// A waiting client is served this long after the first endpoint is configured, in ms: four round trips of at most 10 ms, and
-/// some time
-/// for scheduling.
+/// some time for scheduling.
 const SERVED_WITHIN: Ms = 100;
 
 pub(super) const NO_ENDPOINTS: Scenario = Scenario {

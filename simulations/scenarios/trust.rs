@@ -196,7 +196,7 @@ pub(super) const ALLOWED_NETWORKS_NARROWED: Scenario = Scenario {
 /// The machine of a program that attacks the cluster.
 pub(super) const INTRUDER: &str = "intruder";
 
-/// A program with the gossip key joins a cluster and does this.
+/// A plan in which a program with the gossip key joins the cluster and attacks it with `act`.
 pub(super) fn intruder(setup: &Setup, act: Hostility) -> Plan {
     let mut cluster = setup.cluster(&[2, 3, 5]);
     cluster.nodes.push(Node::joining(INTRUDER));

@@ -1,4 +1,4 @@
-//! Every kind of fault that ends or that a cluster can live with, drawn so that the plan is valid.
+//! Draws faults that end, or that a cluster can survive, so that the plan stays valid.
 
 use std::collections::BTreeSet;
 
@@ -19,9 +19,9 @@ const FILES_ARRIVE: Ms = 8_000;
 pub(super) struct DrawnFault<'a> {
     pub(super) setup: &'a Setup,
     pub(super) cluster: &'a mut Cluster,
-    /// Nodes and other parts that have a fault already. With two at a time it would be unclear when each ends.
+    /// Nodes and other parts that already have a fault. The end of one fault would also undo a second fault of the same part.
     pub(super) taken: &'a mut BTreeSet<String>,
-    /// Name of its draws.
+    /// Suffix for the names of this fault's draws.
     pub(super) name: String,
     pub(super) at: Ms,
     pub(super) lasts: Ms,
@@ -75,7 +75,6 @@ pub(super) const KINDS: &[Kind] = &[
 const MODES: &[Mode] =
     &[Mode::Refusing, Mode::Dropping, Mode::Hung, Mode::Slow(200), Mode::Slow(700), Mode::Draining, Mode::Overloaded];
 
-/// Draws.
 impl DrawnFault<'_> {
     fn draw_name(&self, what: &str) -> String {
         format!("{what} {}", self.name)

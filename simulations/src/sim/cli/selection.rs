@@ -86,7 +86,6 @@ pub(super) fn command_line(arguments: &[String]) -> String {
     format!("{PROGRAM} run {}", arguments.iter().map(quoted).collect::<Vec<_>>().join(" "))
 }
 
-/// The word needs no quotes.
 fn is_plain(word: &str) -> bool {
     !word.is_empty() && word.chars().all(|sign| sign.is_ascii_alphanumeric() || "-_./:=".contains(sign))
 }

@@ -67,7 +67,7 @@ impl ShrinkArgs {
         Ok(true)
     }
 
-    /// The file for the smallest plan. It is written once before the search, which takes minutes.
+    /// Creates the file for the smallest plan, so that a wrong path fails before the search, which takes minutes.
     fn out(&self, name: &str) -> anyhow::Result<PathBuf> {
         let usual = || std::env::temp_dir().join(format!("{name}-{}.yaml", self.selection.seed));
         let out = self.out.clone().unwrap_or_else(usual);

@@ -13,12 +13,12 @@ const DISCOVERY_TIME: Ms = 3_000;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     states: Vec<(Ms, Arc<State>)>,
-    /// When each machine first reached another one that it has as a seed, or that has it as a seed; derived from `states`.
+    /// Cache of when each machine could first gossip with one of its seeds, or with a machine whose seed it is.
     met: OnceCell<BTreeMap<MachineId, Ms>>,
 }
 
 impl History {
-    /// Adds the state from `at` on. It replaces an earlier state of the same moment.
+    /// Adds the state that holds from `at` on. Of several states of one millisecond only the last is kept.
     pub(crate) fn push(&mut self, at: Ms, state: Arc<State>) {
         self.met.take();
         match self.states.last_mut() {
@@ -55,14 +55,14 @@ impl History {
         self.during(from, to).all(held)
     }
 
-    /// Since when `holds` has been true without interruption at `at`; [`None`] if it is false then.
+    /// The time since which `holds` has been true without interruption; [`None`] if it is false at `at`.
     pub(crate) fn since(&self, at: Ms, mut holds: impl FnMut(&State) -> bool) -> Option<Ms> {
         let after = self.states.partition_point(|(from, _)| *from <= at);
         let held = self.states[..after].iter().rev().take_while(|(_, state)| holds(state));
         held.last().map(|(from, _)| *from)
     }
 
-    /// The last change before `at`, if no fault was in force after it.
+    /// The time of the last change before `at`; [`None`] if a fault is in force.
     pub(crate) fn quiet_since(&self, at: Ms) -> Option<Ms> {
         let after = self.states.partition_point(|(from, _)| *from <= at);
         let last = &self.states[after.saturating_sub(1)];
@@ -144,7 +144,7 @@ impl History {
     }
 }
 
-/// `/readyz` counts as answered in time within this, in ms.
+/// An endpoint is usable only if it answers `/readyz` within this time.
 const READYZ_TIMEOUT: Ms = 500;
 
 pub(crate) fn answers_in_time(state: &State, from: MachineId, server: &Server) -> bool {

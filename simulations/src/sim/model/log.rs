@@ -16,7 +16,7 @@ pub(crate) struct Log {
     pub(crate) clients: Vec<ClientConn>,
     /// Connections of proxies to upstreams on which client data was sent.
     pub(crate) upstreams: BTreeMap<ConnId, UpstreamConn>,
-    /// The agent's connection behind which the load balancer opened one of its own.
+    /// Maps a connection from the load balancer to a backend to the agent's connection that it continues.
     relays: BTreeMap<ConnId, ConnId>,
     /// The apiserver that an agent's connection to the load balancer reached.
     pub(crate) behind: BTreeMap<ConnId, SocketAddr>,
@@ -36,7 +36,7 @@ pub(crate) struct Log {
     pub(crate) gossip: BTreeMap<MachineId, Vec<u64>>,
     pub(crate) longest_datagrams: BTreeMap<MachineId, usize>,
     pub(crate) dials: Vec<(ConnId, Dial)>,
-    /// Lost packets on a proxy's connection: when, on which, and the delay until they were sent again.
+    /// Lost packets on a proxy's connections: the time, the connection, and the delay until the retransmission.
     pub(crate) retries: BTreeMap<MachineId, Vec<(Ms, ConnId, Ms)>>,
     /// Since when a connection has sent segments that are too long for its path.
     pub(crate) swallowed: BTreeMap<ConnId, Ms>,
@@ -65,9 +65,9 @@ pub(crate) enum GossipInput {
 pub(crate) struct AgentRun {
     pub(crate) machine: MachineId,
     pub(crate) from: Ms,
-    /// When it began to stop, or was killed.
+    /// When the process began to stop, or was killed.
     pub(crate) to: Option<Ms>,
-    /// When it had drained. It is not checked afterwards.
+    /// When the process had finished draining. Invariants do not check it afterwards.
     pub(crate) gone: Option<Ms>,
 }
 
@@ -76,13 +76,13 @@ pub(crate) struct ClientConn {
     pub(crate) node: MachineId,
     pub(crate) kind: ClientKind,
     pub(crate) opened: Ms,
-    /// When its complete ClientHello was sent.
+    /// When the client had sent its whole ClientHello.
     pub(crate) hello: Option<Ms>,
     pub(crate) first_byte: Option<Ms>,
     /// The agent's connection to the upstream that answered.
     pub(crate) upstream: Option<ConnId>,
     pub(crate) ended: Option<(Ms, ClientEnd)>,
-    /// When the agent closed it, and whether the client had ended it before.
+    /// When the agent closed the connection, and whether the client had closed it first.
     pub(crate) agent_ended: Option<(Ms, bool)>,
 }
 
@@ -92,7 +92,7 @@ impl ClientConn {
         Some(self.first_byte? - self.hello?)
     }
 
-    /// The client got no data, and did not close the connection itself.
+    /// Whether the connection ended without an answer. The end of the run does not count.
     pub(crate) fn failed(&self) -> bool {
         self.hello.is_some()
             && self.first_byte.is_none()
@@ -130,7 +130,7 @@ pub(crate) enum ClientKind {
 }
 
 impl ClientKind {
-    /// Its connections go through prismesh, or through what replaces it.
+    /// Whether the client connects through prismesh, or through the forwarder that replaces it.
     pub(crate) fn is_proxied(self) -> bool {
         self != ClientKind::Twin
     }
@@ -167,11 +167,11 @@ pub(crate) struct Dial {
 pub(crate) struct UpstreamConn {
     pub(crate) by: (MachineId, RunId),
     pub(crate) to: SocketAddr,
-    /// When the first client data was sent on it.
+    /// When the agent sent the first client data.
     pub(crate) bytes: Ms,
-    /// The server process that received this data.
+    /// The incarnation of the server that received this data.
     pub(crate) met: Option<u64>,
-    /// When the agent closed it, and whether the peer had ended it before.
+    /// When the agent closed the connection, and whether the server had closed it first.
     pub(crate) ended: Option<(Ms, bool)>,
 }
 
@@ -203,7 +203,7 @@ const HEADERS: u64 = 28;
 
 impl Log {
     pub(crate) fn datagram(&mut self, machine: MachineId, now: Ms, to: SocketAddr, datagram: &[u8]) {
-        // The kind follows the format, and is not encrypted.
+        // The second byte of a datagram is its kind, which is not encrypted.
         if datagram.get(1) == Some(&(DatagramKind::Report as u8)) {
             self.reports.entry((machine, to)).or_insert(now);
         }
@@ -264,7 +264,7 @@ impl Log {
         self.behind.insert(front, to);
     }
 
-    /// The agent's connection behind which the load balancer opened this one.
+    /// The agent's connection that the load balancer continues with `conn`; `conn` itself if no load balancer is involved.
     pub(crate) fn front(&self, conn: ConnId) -> ConnId {
         self.relays.get(&conn).copied().unwrap_or(conn)
     }

@@ -55,7 +55,7 @@ impl MachineList {
         self.0.iter().map(Arc::as_ref)
     }
 
-    /// The machines that may differ from those of an earlier state, as they were and as they are.
+    /// The machines that may have changed since `before`, each with its old and its new value.
     pub(crate) fn changed<'a>(&'a self, before: &'a MachineList) -> impl Iterator<Item = (MachineId, &'a Machine, &'a Machine)> {
         let changed = before.0.iter().zip(&self.0).enumerate().filter(|(_, (was, is))| !Arc::ptr_eq(was, is));
         changed.map(|(id, (was, is))| (id, &**was, &**is))
@@ -127,7 +127,7 @@ pub(crate) enum ProcessState {
 }
 
 impl ProcessState {
-    /// It serves clients and takes part in gossip.
+    /// Whether the agent serves clients and takes part in gossip.
     pub(crate) fn runs(self) -> bool {
         matches!(self, ProcessState::Running | ProcessState::Stopping)
     }
@@ -159,9 +159,9 @@ pub(crate) enum Mode {
     Hung,
     /// The port is closed.
     Refusing,
-    /// Packets to and from it are dropped.
+    /// Packets to and from the server are dropped.
     Dropping,
-    /// Packets between machines are dropped; its own machine reaches it.
+    /// Only its own machine reaches the server. Packets from other machines are dropped.
     Unrouted,
     /// Each answer takes this many ms longer.
     Slow(u32),
@@ -218,12 +218,12 @@ impl Server {
         self.mode = mode;
     }
 
-    /// Packets between it and this machine are dropped, whatever the network rules say.
+    /// Whether packets between the server and `machine` are dropped, whatever the network rules say.
     pub(crate) fn vanishes_for(&self, machine: MachineId) -> bool {
         self.mode == Mode::Dropping || (self.mode == Mode::Unrouted && machine != self.machine)
     }
 
-    /// It accepts connections from this machine, presents a valid certificate and eventually answers `/readyz`.
+    /// Like [`Mode::serves`], for the connections of one machine.
     pub(crate) fn serves(&self, machine: MachineId) -> bool {
         self.mode.serves() || (self.mode == Mode::Unrouted && machine == self.machine)
     }
@@ -248,7 +248,7 @@ impl Mode {
         }
     }
 
-    /// It accepts connections, presents a valid certificate and eventually answers `/readyz`.
+    /// Whether a server in this mode accepts connections, presents a valid certificate and eventually answers `/readyz`.
     pub(crate) fn serves(self) -> bool {
         let late = matches!(self, Mode::LateReadyz(..) | Mode::EtcdFrozen);
         late || matches!(self, Mode::Ready | Mode::Draining | Mode::Overloaded | Mode::Slow(_) | Mode::NotReading)
@@ -322,7 +322,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// A ClientHello is too long for it.
+    /// Whether the path drops the segments of a ClientHello because of their length.
     pub(crate) fn swallows_hellos(&self) -> bool {
         self.segment < super::wire::CLIENT_HELLO_BYTES
     }
@@ -399,7 +399,7 @@ impl State {
 
     /// Packets pass in both directions, with at most this loss.
     pub(crate) fn both_directions(&self, one: MachineId, other: MachineId, class: Traffic, loss: f64) -> bool {
-        // Combined rules give a share that is not exact.
+        // Combining the loss of several rules causes rounding errors.
         let loss = loss + 1e-9;
         [self.link(one, other, class), self.link(other, one, class)]
             .iter()

@@ -50,7 +50,7 @@ impl fmt::Display for ConfigRejected {
 impl std::error::Error for ConfigRejected {}
 
 impl ConfigRejected {
-    /// The line of a plan file whose `config` contains the rejected one.
+    /// The number of the line in a plan file that contains the rejected line of configuration.
     fn line(&self, text: &str) -> Option<usize> {
         let rejected = self.rejected_line.as_deref()?;
         let whole = text.lines().position(|line| line.trim() == rejected);

@@ -22,7 +22,6 @@ pub(crate) struct Plan {
     pub(crate) cluster: Cluster,
     #[serde(default)]
     pub(crate) steps: Vec<Step>,
-    /// In ms.
     #[serde(with = "span")]
     pub(crate) lasts: Ms,
 }
@@ -38,6 +37,7 @@ pub(crate) struct Cluster {
     /// In a file one entry may stand for several nodes: `count: 3`.
     #[serde(deserialize_with = "plan_serde::nodes")]
     pub(crate) nodes: Vec<Node>,
+    /// Nodes start at random times within this span.
     #[serde(with = "span")]
     pub(crate) stagger: Ms,
     /// Zone of the load balancer, which is then in each node's configuration; [`None`]: there is none.
@@ -54,7 +54,7 @@ pub(crate) struct Cluster {
     pub(crate) steady: usize,
     /// Each worker has clients with long exchanges: watches, uploads, long requests, kept connections.
     pub(crate) exchanges: bool,
-    /// For each of these clients another one does the same without prismesh, directly at the endpoint that prismesh chose.
+    /// Each client of `exchanges` has a twin that does the same without prismesh, directly at the endpoint that prismesh chose.
     pub(crate) direct_clients: bool,
     /// Machines have only IPv6 addresses.
     pub(crate) ipv6_only: bool,
@@ -88,18 +88,18 @@ impl Default for Cluster {
 pub(crate) struct Node {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) name: String,
-    /// It runs an apiserver.
+    /// The node runs an apiserver.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) control_plane: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) zone: usize,
-    /// It has IPv4 and IPv6 addresses.
+    /// The node has an IPv4 and an IPv6 address.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) dual_stack: bool,
-    /// It is behind a NAT, which forgets a flow after 30 s of silence. Its apiserver, if it has one, is not.
+    /// The node's gossip is behind a NAT, which forgets a flow after 30 s of silence. Its apiserver is reached directly.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) nat: bool,
-    /// It starts with a step, not at the beginning.
+    /// The node starts with a `join` step, and not at the beginning.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) later: bool,
     /// Additional prismesh configuration, as YAML.
@@ -115,7 +115,6 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct Step {
-    /// In ms.
     #[serde(with = "span")]
     pub(crate) at: Ms,
     /// In ms; [`None`]: permanent, or over at once.
@@ -295,7 +294,7 @@ pub(crate) enum Hostility {
     ForgedReports,
     RecordStorm,
     Oversize,
-    /// It has the keyring of a worker only, and cannot sign.
+    /// The attacker has only a worker's keyring, and cannot sign.
     StolenWorkerKeyring,
 }
 

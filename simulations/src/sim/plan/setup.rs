@@ -8,7 +8,7 @@ use crate::sim::model::state::Ms;
 pub(crate) const MIN_NODES: usize = 6;
 pub(crate) const MAX_NODES: usize = 12;
 
-/// The draws of one scenario. Each has a name, which is part of the seed.
+/// The random choices of one scenario. Each choice has a name, which is part of its seed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Setup {
     pub(crate) draw: Draw,
@@ -44,7 +44,7 @@ impl Setup {
         self.cluster_of_size(control_planes, all - control_planes)
     }
 
-    /// The same with clients that have long exchanges, and sometimes with a load balancer, known by address or by name.
+    /// Like [`Setup::cluster`], with clients that have long exchanges. Half of these clusters have a load balancer.
     pub(crate) fn cluster_with_exchanges(&self, planes: &[usize]) -> Cluster {
         let balancer = self.draw.chance("there is a balancer", 0.5).then_some(0);
         let by_name = self.draw.chance("it is known by name", 0.5);

@@ -23,7 +23,7 @@ impl Plan {
         plan
     }
 
-    /// Without these nodes, and without steps that concern only them.
+    /// Removes these nodes, and the steps that concern only them.
     pub(crate) fn without_nodes(&self, which: Range<usize>) -> Plan {
         let mut plan = self.clone();
         let all = plan.cluster.nodes.len();
@@ -38,7 +38,7 @@ impl Plan {
         self.steps.iter().map(|step| spare(step).len()).sum()
     }
 
-    /// Without these of the names that [`Plan::spare_names`] counts.
+    /// Removes a range of the names that [`Plan::spare_names`] counts.
     pub(crate) fn without_spare_names(&self, which: &Range<usize>) -> Plan {
         let mut plan = self.clone();
         let mut first = 0;
@@ -115,7 +115,7 @@ fn without_names(step: &Step, gone: &BTreeSet<String>) -> Option<Step> {
     serde_json::from_value(to_yaml).ok()
 }
 
-/// An attacker is named in a field of its own.
+/// Whether `name` is the step's attacker, which `Fault::named` leaves out.
 fn is_node(step: &Step, name: &str) -> bool {
     matches!(&step.what, super::Fault::Hostile { node, .. } if node == name)
 }

@@ -74,12 +74,12 @@ impl Cluster {
 }
 
 impl Fault {
-    /// The nodes that it names, without an attacker's.
+    /// The nodes that the fault names, except for an attacker's node.
     pub(crate) fn named(&self) -> NodeNames {
         if let Fault::StateRestored { of, .. } = self {
             return of.clone();
         }
-        // Every fault names nodes in these fields.
+        // All other faults name nodes only in these fields. `from` of `StateRestored` is a time.
         let value = serde_json::to_value(self).unwrap_or_default();
         let fields = value.as_object().into_iter().flat_map(|kind| kind.values()).filter_map(|fields| fields.as_object());
         let naming = fields.flatten().filter(|(key, _)| matches!(key.as_str(), "of" | "from" | "to"));

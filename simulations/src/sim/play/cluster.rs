@@ -37,7 +37,7 @@ pub(crate) struct LiveCluster {
     pub(crate) sim: Sim,
     pub(crate) plan: Plan,
     pub(crate) names: Vec<String>,
-    /// Commands to one node run one after the other.
+    /// tokio's mutex is fair, so the commands to one node run in order.
     pub(crate) nodes: Vec<Arc<Turns<SimNode>>>,
     pub(crate) disks: Vec<Disk>,
     pub(crate) clients: JoinSet<()>,
@@ -60,7 +60,7 @@ pub(crate) struct LiveCluster {
 }
 
 impl LiveCluster {
-    /// Sets everything up. Nothing runs yet.
+    /// Writes each node's keyring, CA and configuration. Nothing runs until [`LiveCluster::begin`].
     pub(crate) fn new(plan: Plan, draw: Draw, options: &RunOptions, single_thread: SingleThread) -> anyhow::Result<LiveCluster> {
         let names = plan.names();
         let state = first_state(&plan, &names);
@@ -227,7 +227,7 @@ impl LiveCluster {
         while let Some(done) = self.work.join_next().await {
             done.context("a step panicked")??;
         }
-        // Ends all faults, so that none prevents an orderly stop.
+        // End all faults, so that no fault prevents an orderly stop.
         self.sim.change(|state| {
             state.rules.clear();
             for id in 0..state.machines.len() {

@@ -24,7 +24,7 @@ use crate::sim::model::wire::UNKNOWN_CA;
 use crate::sim::model::world::host::Host;
 use crate::sim::plan::Hostility;
 
-/// Number of members as which it joins, because a single report would not count.
+/// The attacker joins as this many members, because the report of a single member would not count.
 const MEMBERS: u16 = 5;
 /// Interval between two datagrams or changes of a flood.
 const STORM_INTERVAL: Duration = Duration::from_millis(20);
@@ -39,7 +39,7 @@ struct HostileMember {
     name: String,
     keyring: Keyring,
     seeds: Vec<SocketAddr>,
-    /// Its address.
+    /// The address of the attacker's false apiserver.
     own_addr: SocketAddr,
     /// The cluster's apiservers.
     apiservers: Vec<SocketAddr>,
@@ -88,7 +88,7 @@ pub(crate) fn begin(live: &mut LiveCluster, node: &str, act: &Hostility) -> anyh
     Ok(())
 }
 
-/// The program on a machine that runs no agent, and the gossip addresses of all other nodes.
+/// Creates the attacker, and returns it with the gossip addresses of all other nodes.
 fn attacker(live: &LiveCluster, node: &str, machine: MachineId) -> anyhow::Result<(HostileMember, Vec<SocketAddr>)> {
     let mut core = live.sim.core();
     let run = core.new_run(machine);
@@ -100,7 +100,7 @@ fn attacker(live: &LiveCluster, node: &str, machine: MachineId) -> anyhow::Resul
     let gossip_at = |id: MachineId| SocketAddr::new(state.machines[id].addrs[0], GOSSIP_PORT);
     let others: Vec<MachineId> = (0..live.names.len()).filter(|id| *id != machine).collect();
     let planes: Vec<MachineId> = others.iter().copied().filter(|id| live.plan.cluster.nodes[*id].control_plane).collect();
-    // It uses a control plane's keyring, because a worker's cannot sign.
+    // The attacker uses a control plane's keyring, because a worker's keyring cannot sign.
     let victim = planes.first().copied().context("there is no control plane whose keyring it could steal")?;
     let keyring = Keyring::parse(&live.disks[victim].read(Path::new("/etc/prismesh/keyring"), usize::MAX)?)?;
     let attacker = HostileMember {
@@ -138,7 +138,7 @@ fn forged_endpoints(attacker: &HostileMember) -> LocalState {
     }
 }
 
-/// Reports all of these as down.
+/// A state that reports these apiservers as down.
 fn all_down(apiservers: &[SocketAddr]) -> LocalState {
     let down = |addr: &SocketAddr| Observation {
         endpoint: Endpoint::from(*addr).tag(),
@@ -151,7 +151,7 @@ fn all_down(apiservers: &[SocketAddr]) -> LocalState {
 }
 
 impl HostileMember {
-    /// Joins as a member with a port of its own, which publishes this.
+    /// Joins as a member with a port of its own, and publishes `published`.
     async fn join(&self, member: u16, name: String, published: LocalState) -> anyhow::Result<Gossip> {
         let at = SocketAddr::new(self.own_addr.ip(), GOSSIP_PORT + member);
         let socket = Datagram::bind(&self.host, at).await?;

@@ -26,6 +26,7 @@ pub(crate) struct RunResult {
     pub(crate) ended: Ms,
     pub(crate) history: History,
     pub(crate) log: Log,
+    /// Number of events that all engines together have handled.
     pub(crate) steps: u64,
     /// What was still open after all programs had stopped.
     pub(crate) leftovers: Vec<String>,
@@ -47,7 +48,7 @@ impl RunResult {
     }
 }
 
-/// Runs a plan. It must be the first and only simulation of this process.
+/// Runs a plan. A process can run only one.
 ///
 /// # Errors
 /// If the plan cannot run, for example because prismesh rejects a configuration.

@@ -44,10 +44,10 @@ fn draws() -> u64 {
     STREAM.get().map_or(0, |stream| stream.draws)
 }
 
-/// Checks that all sources of randomness draw from here, each in a thread of its own.
+/// Checks that `std`, `rand` and tokio get their random bytes from this module.
 ///
 /// # Panics
-/// If one does not: no run could be repeated.
+/// If a source does not, because then no run could be repeated.
 pub(crate) fn assert_controls_randomness() {
     let reached = |what: &str, draw: fn()| {
         let drawn = std::thread::spawn(move || {

@@ -7,8 +7,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Threads that a process may have before its simulation begins: `main`, one that ends the process with its parent, and one that
-/// ends it at its time limit. None of them touches the simulation.
+/// Threads that a process may have before its simulation begins: `main`, a thread that waits for the parent to exit, and a thread
+/// for `--timeout`. None of them touches the simulation.
 const OTHER_THREADS: usize = 3;
 /// The kernel lists a thread for at most this long after it was joined.
 const EXIT_TIME: Duration = Duration::from_millis(200);

@@ -26,9 +26,9 @@ use crate::sim::model::world::host::Host;
 use crate::sim::model::world::udp::Packet;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The address that its pushes seem to come from. No node has it.
+/// The forged source address of the thief's pushes. No node has this address.
 const THIRD_PARTY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), GOSSIP_PORT);
-/// Nodes that do not exist and that it reports for, each from an address of its own.
+/// The thief sends Reports for this many invented nodes, each from another address.
 const INVENTED_NODES: u8 = 20;
 /// A changed record is so many versions above the real one.
 const VERSIONS_AHEAD: u64 = 1_000;
@@ -43,7 +43,7 @@ pub(crate) struct KeyringThief {
     cipher: DatagramCipher,
     /// Signs changed records. No node has this key.
     forger: Keyring,
-    /// Every signed record that it ever got, the oldest first.
+    /// Every signed record that the thief has received, the oldest first.
     records: Vec<(Record, Vec<u8>)>,
     cookies: BTreeMap<SocketAddr, Cookie>,
     sequence: u32,
@@ -85,7 +85,7 @@ impl KeyringThief {
                     self.sequence += 1;
                     for to in self.control_planes.clone() {
                         if let Some(report) = self.own_report(to) {
-                            // If one is lost, the next one follows in a second.
+                            // If a Report is lost, the next one follows in a second.
                             let _ = socket.send(to, &report).await;
                         }
                     }
@@ -113,7 +113,7 @@ impl KeyringThief {
         }
     }
 
-    /// It claims to have no records, so the answer contains all of them.
+    /// The Report claims to hold no records, so the answer contains all records.
     fn own_report(&self, to: SocketAddr) -> Option<Vec<u8>> {
         let cookie = self.cookies.get(&to).copied().unwrap_or(UNSET);
         let report = Report { cookie, ..self.report("thief") };
@@ -142,7 +142,7 @@ impl KeyringThief {
         let endpoints = vec![Endpoint::from(SocketAddr::new(self.ip, API_PORT))];
         let record = Record { version: record.version + VERSIONS_AHEAD, endpoints, ..record.clone() };
         let mut item = Item::Record(record).sign(&self.forger, CLUSTER)?.bytes;
-        // Behind format and kind.
+        // The key id follows the two bytes of format and kind.
         item[2..6].copy_from_slice(&self.reader.primary().id().0);
         Some(item)
     }

@@ -22,7 +22,7 @@ const DRAIN: Ms = 5_000;
 /// A new CA file takes effect within this time: while clients wait, a node probes every 500 ms.
 const TRUSTED_AFTER: Duration = Duration::from_millis(600);
 
-/// Of simultaneous changes, ends come before beginnings.
+/// The derived order makes steps end before other steps of the same millisecond begin.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum TimelineEntry {
     End,
@@ -39,6 +39,7 @@ pub(crate) async fn play(live: &mut LiveCluster) -> anyhow::Result<()> {
         if let Fault::StateRestored { of, from } = &step.what {
             for machine in live.machines(of)? {
                 live.snapshots.insert((machine, *from), live.disks[machine].clone());
+                // No step has this index. The entry only takes the snapshot.
                 turns.push((*from, TimelineEntry::End, usize::MAX));
             }
         }
@@ -126,6 +127,7 @@ impl LiveCluster {
 
     #[expect(clippy::too_many_lines, reason = "a table with one arm per fault")]
     fn begin_step(&mut self, step: &Step, id: u64) -> anyhow::Result<()> {
+        // A permanent step does not count as a fault in force, so the invariants for quiet periods apply after it.
         let delta = isize::from(step.lasts.is_some());
         let draw = self.draw();
         match &step.what {
@@ -269,7 +271,7 @@ impl LiveCluster {
         });
     }
 
-    /// Gives these nodes the file of the newest CA, with the one before it if `old_too`.
+    /// Gives these nodes a file with the newest CA, and with the previous CA if `old_too`.
     fn give_ca(&mut self, of: &[String], old_too: bool) -> anyhow::Result<()> {
         let oldest = if old_too { self.ca.saturating_sub(1) } else { self.ca };
         let cas: Vec<u32> = (oldest..=self.ca).collect();
@@ -392,7 +394,7 @@ impl LiveCluster {
             .try_for_each(|command| self.command_agents(of, command))
     }
 
-    /// Sends a command to the agents of these nodes, after earlier ones.
+    /// Queues a command for the agents of these nodes.
     pub(crate) fn command_agents(&mut self, named: &[String], command: &AgentCommand) -> anyhow::Result<()> {
         for machine in self.machines(named)? {
             let (Some(node), command) = (self.nodes.get(machine).cloned(), command.clone()) else { continue };

@@ -1,9 +1,8 @@
 //! The committed baseline: a few figures of each scenario, small enough to be read in a diff.
 //!
-//! It has to tell a change that makes something worse from one that does not, on any machine. So it has neither hashes nor single
-//! runs: of each figure that is worse the higher it is, it has the median and the maximum over a few seeds. Every change of an
-//! agent changes what it draws, and with that every figure a little. The tolerance is what figures differed by when only the
-//! draws had changed.
+//! The baseline must detect a regression on any machine, so it contains neither hashes nor single runs. For each cost it has the
+//! median and the maximum over a few seeds. Any change of the agent changes the random numbers that it draws, and with them every
+//! figure a little. The tolerances are what figures differed by when only the random numbers had changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -17,11 +16,11 @@ use crate::sim::judge::queries::quantile;
 
 /// How much a figure may increase.
 struct Tolerance {
-    /// The median, as a share of it.
+    /// Permitted increase of the median, as a share of the old median.
     p50: f64,
-    /// The maximum, as a share of it.
+    /// The same for the maximum.
     max: f64,
-    /// And by this many steps of the figure's resolution.
+    /// Permitted increase on top of that share, in multiples of the figure's [`grain`].
     grains: f64,
 }
 
@@ -79,7 +78,7 @@ impl Baseline {
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Adds entries of another baseline for existing scenarios that this one lacks.
+    /// Copies the entries of scenarios that were not run from the previous baseline, if those scenarios still exist.
     pub(crate) fn fill_from(&mut self, other: Baseline, exists: impl Fn(&str) -> bool) -> anyhow::Result<()> {
         let missing: Vec<_> =
             other.scenarios.into_iter().filter(|(name, _)| exists(name) && !self.scenarios.contains_key(name)).collect();
@@ -93,7 +92,7 @@ impl Baseline {
         Ok(())
     }
 
-    /// Fails if it was made with other seeds or cluster sizes.
+    /// Fails if the baseline was made with other seeds or cluster sizes.
     pub(crate) fn suits(&self, seeds: &BTreeSet<u64>, smallest: bool) -> anyhow::Result<()> {
         let sizes = |smallest| if smallest { " in the smallest clusters" } else { "" };
         anyhow::ensure!(
@@ -169,13 +168,13 @@ fn grain(figure: &str) -> f64 {
     }
 }
 
-/// Four digits, so that a diff shows only what matters.
+/// Rounds to four significant digits, so that a diff shows only what matters.
 fn rounded(value: f64) -> f64 {
     if value == 0.0 || !value.is_finite() {
         return 0.0;
     }
     let grain = 10_f64.powf(value.abs().log10().floor() - 3.0);
-    // Through text, so that it is written with no more digits than it has.
+    // Formatting and parsing removes floating-point noise such as 0.30000000000000004.
     format!("{:.4}", (value / grain).round() * grain).parse().unwrap_or(value)
 }
 

@@ -23,8 +23,8 @@ impl Expectations<'_> {
         self
     }
 
-    /// Like [`Expectations::no_failures_of`], also for clients that do not use prismesh, and without those whose agent was not
-    /// running all the time.
+    /// Like [`Expectations::no_failures_of`], but includes direct clients, and excuses a connection if its agent stopped or
+    /// stalled meanwhile.
     pub(crate) fn no_failures_while_running(&self, of: &Machines, period: impl Into<Period>) -> &Self {
         let period = self.in_run(period);
         let opened = self.log.clients.iter().filter(|client| of.contains(&client.node) && period.contains(client.opened));
@@ -81,7 +81,7 @@ impl Expectations<'_> {
         self.first_byte_of_within(of, quantile(&waits, 0.5).unwrap_or(0) + max, period)
     }
 
-    /// A fault delays connections by at most `first` ms, and not at all `until` ms after it began.
+    /// The fault delays connections by at most `first` ms during its first `until` ms, and not at all afterwards.
     pub(crate) fn brief_delay(&self, first: Ms, until: Ms, fault: &PlayedStep) -> &Self {
         self.delay_at_most(first, fault.from, fault.from..fault.from + until).no_delay(fault.from, fault.from + until..)
     }
@@ -150,7 +150,8 @@ impl Expectations<'_> {
 
 /// Established connections and client data.
 impl Expectations<'_> {
-    /// Connections to the endpoints of a fault that were open when it began end within this time, except on its own machines.
+    /// Connections to the fault's endpoints that were open when the fault began end within this time. Those of the fault's own
+    /// machines are not checked.
     pub(crate) fn others_leave_within(&self, within: Ms, fault: &PlayedStep) -> &Self {
         self.leave_within(&(&self.all_nodes() - &fault.machines), within, fault)
     }

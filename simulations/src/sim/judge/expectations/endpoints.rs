@@ -66,7 +66,7 @@ impl Expectations<'_> {
         self
     }
 
-    /// Each endpoint gets at most an equal share of all apiservers.
+    /// No endpoint gets more new connections than it would if they were spread evenly over all apiservers.
     pub(crate) fn at_most_equal_share(&self, of: &Machines, endpoints: &Endpoints, period: impl Into<Period>) -> &Self {
         let period = self.in_run(period);
         let apiservers = self.history.at(period.to).servers.values().filter(|server| server.backends.is_none()).count();
@@ -170,7 +170,7 @@ impl Expectations<'_> {
         self
     }
 
-    /// Once the cluster has started, no client of these nodes fails, and none of them considers an apiserver among them down.
+    /// Once the cluster has started, no client of these nodes fails, and the nodes never consider each other's apiservers down.
     pub(crate) fn undisturbed(&self, nodes: &Machines) -> &Self {
         self.no_failures_while_running(nodes, 5_000..).never_down(nodes, &self.endpoints(nodes, 0), 5_000..)
     }

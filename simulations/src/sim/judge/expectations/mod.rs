@@ -15,7 +15,7 @@ use crate::sim::play::run::RunResult;
 mod connections;
 mod endpoints;
 
-/// A new connection is not delayed if it waits at most this much longer than usual.
+/// A new connection counts as not delayed if its wait exceeds the usual wait by at most this.
 pub(crate) const NO_DELAY: Ms = 50;
 /// The usual wait is measured in this time before a fault.
 const USUAL: Ms = 10_000;
@@ -38,7 +38,7 @@ impl Deref for Expectations<'_> {
     }
 }
 
-/// A step of the plan in the run.
+/// A step of the plan, with its times and the machines that it affected.
 #[derive(Clone, Debug)]
 pub(crate) struct PlayedStep {
     pub(crate) from: Ms,
@@ -140,7 +140,7 @@ impl<'a> Expectations<'a> {
         self.result.names.get(machine).map_or("the load balancer", String::as_str)
     }
 
-    /// The period, until the end of the run at most. Agents stop afterwards.
+    /// Cuts the period off at the end of the run, when the agents begin to stop.
     fn in_run(&self, period: impl Into<Period>) -> Period {
         let Period { from, to } = period.into();
         Period { from, to: to.min(self.ended) }
@@ -153,7 +153,7 @@ impl<'a> Expectations<'a> {
     }
 }
 
-/// The nodes that a fault names; [`None`]: the load balancer or the whole cluster.
+/// The nodes that a fault affects; [`None`] if it affects the load balancer or the whole cluster.
 fn concerned(fault: &Fault) -> Option<&[String]> {
     match fault {
         Fault::Apiserver { of, .. }

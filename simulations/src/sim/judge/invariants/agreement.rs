@@ -64,7 +64,7 @@ fn check_times(result: &RunResult, run: RunId, routings: &[(Ms, Arc<Routing>)], 
     check_times
 }
 
-/// Before each change of the world, and at the end.
+/// When to check that departed members are forgotten: before each change of the world, and at the end.
 fn removal_check_times(result: &RunResult, run: RunId) -> Vec<Ms> {
     let Some(seen) = result.log.runs.get(&run) else { return Vec::new() };
     let span = seen.from + FORGOTTEN..seen.to.unwrap_or(result.ended).min(result.ended);
@@ -72,7 +72,7 @@ fn removal_check_times(result: &RunResult, run: RunId) -> Vec<Ms> {
     changes.filter_map(|at| at.checked_sub(1)).filter(|at| span.contains(at)).collect()
 }
 
-/// A routing may become empty only if all endpoints that it had presented certificates of unknown CAs, because those may never be
+/// A routing may become empty only if every endpoint in it presented a certificate of an unknown CA. Such endpoints must never be
 /// dialled.
 fn check_never_empty(result: &RunResult, run: RunId, routings: &[(Ms, Arc<Routing>)], tally: &mut InvariantTally) {
     let Some(seen) = result.log.runs.get(&run) else { return };
@@ -81,7 +81,7 @@ fn check_never_empty(result: &RunResult, run: RunId, routings: &[(Ms, Arc<Routin
         had.extend(pair[0].1.upstreams.iter().map(|upstream| upstream.endpoint.addr()));
         if !pair[0].1.upstreams.is_empty() && pair[1].1.upstreams.is_empty() {
             let at = pair[1].0;
-            // The last probe found it foreign.
+            // The last probe can have seen a foreign server at any time since `probed`.
             let probed = at.saturating_sub(MAX_PROBE_TIME + 2 * probe_interval(result, run, at));
             let shown = |e: &SocketAddr| result.history.during(probed, at).any(|state| foreign(state, seen.machine, *e));
             let last: BTreeSet<SocketAddr> = pair[0].1.upstreams.iter().map(|upstream| upstream.endpoint.addr()).collect();
@@ -123,8 +123,10 @@ fn check_known(result: &RunResult, run: RunId, (at, quiet_since): (Ms, Ms), veri
     let is_usable = |e: &SocketAddr| usable_now(state, n, *e, MAX_LOSS);
     let advertised = state.machines.iter().flat_map(|machine| &machine.advertises);
     for e in advertised.filter(|e| is_usable(e) && result.history.known(n, **e, at)) {
+        // A dual-stack control plane uses its own apiserver at only one of its addresses.
         let at_home = own.contains(e) && own.iter().any(|own| knows.contains(own));
         let unverified = verified.get(&(n, *e)).is_none_or(|first| *first + SETTLED > at);
+        // An endpoint that was never verified is probed with exponential backoff, so the node may not have tried it again yet.
         if at < quiet_since + MAX_UNVERIFIED_INTERVAL && unverified && !at_home {
             continue;
         }

@@ -14,15 +14,15 @@ use crate::sim::play::run::RunResult;
 
 /// Period over which new connections are counted, in ms.
 const WINDOW: Ms = 5_000;
-/// Minimum number of connections per apiserver in that period.
+/// Shares are checked only if [`WINDOW`] has this many connections per apiserver.
 const MIN_CONNECTIONS: usize = 50;
 /// Maximum share of new connections, in fair shares.
 const MAX_SHARE: f64 = 2.0;
-/// An apiserver that returns is found within this: a probe interval and two successes.
+/// Agents find an apiserver that returns within this time: a probe interval and two successful probes.
 const FOUND_WITHIN: Ms = 2_000;
 /// Time after the last event until established connections must be balanced.
 const SETTLED: Ms = 600_000;
-/// Interval of these checks.
+/// Interval at which established connections are counted.
 const CHECK_INTERVAL: Ms = 60_000;
 /// Allowed range, as a share of the mean.
 const EVEN: std::ops::RangeInclusive<f64> = 0.5..=1.5;
@@ -55,7 +55,7 @@ fn groups_by_band(state: &State, workers: &[MachineId], advertised: &BTreeSet<So
     groups
 }
 
-/// The endpoints in the latency band; empty if jitter could decide about one.
+/// The endpoints in the latency band. The result is empty if jitter could move an endpoint into or out of the band.
 fn latency_band(state: &State, n: MachineId, advertised: &BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
     // An apiserver that says that it is not ready ranks below the others.
     let ready = |e: &SocketAddr| !matches!(state.servers[e].mode, Mode::Draining | Mode::Overloaded);
@@ -104,7 +104,7 @@ fn check_new(result: &RunResult, tally: &mut InvariantTally) {
     }
 }
 
-/// Slides a window over the connections of a group: it begins at each of them.
+/// Checks the shares in a sliding window that begins at each connection in turn.
 fn check_windows(
     result: &RunResult,
     opened: &[(Ms, SocketAddr)],
@@ -139,7 +139,7 @@ fn check_established(result: &RunResult, tally: &mut InvariantTally) {
     let (advertised, workers) = (result.history.advertised(), workers(result));
     let mut at = SETTLED;
     while at < result.ended {
-        // Ten minutes after the last event, whether it is over or not.
+        // The check waits for ten minutes without a change of the world. A fault may still be in force.
         let last = result.history.changes().take_while(|change| *change <= at).last().unwrap_or(0);
         if at >= last + SETTLED {
             for (band, workers) in groups_by_band(result.history.at(at), &workers, &advertised) {

@@ -12,7 +12,7 @@ use crate::sim::play::run::RunResult;
 /// Period over which probes and bytes are counted, in ms and in seconds.
 const WINDOW: Ms = 10_000;
 const SECONDS: usize = 10;
-/// Periodic probes of an endpoint by one other node in that period: one per second, and jitter.
+/// Periodic probes of an endpoint by one other node in [`WINDOW`]: one per second, plus jitter.
 const MAX_PERIODIC: usize = 12;
 /// Periodic probes of an endpoint by its own node: four per second, and a tenth for jitter.
 const MAX_OWN: usize = 44;
@@ -24,7 +24,7 @@ const AFTER_REPORT: usize = 1;
 const AFTER_CHANGE: usize = 3;
 /// A starting agent does not know the size of the cluster, and probes as in a small one for this long.
 const STARTUP: Ms = 15_000;
-/// Additional probes in that time.
+/// Additional probes during [`STARTUP`].
 const AT_STARTUP: usize = 6;
 /// Additional probes are sent this soon after their cause.
 const PROMPT: Ms = 5_000;
@@ -36,7 +36,7 @@ const UPDATE_BYTES: f64 = 500.0;
 const PUSHES_PER_FAULT: usize = 4;
 /// The nodes of the largest cluster report a new health state within this time.
 const MAX_REPORT_DELAY: Ms = 20_000;
-/// Datagrams that are too long for a path are sent again, which allows this much more.
+/// Factor on the gossip budget while a path drops long datagrams, which are then sent again.
 const RETRY_FACTOR: f64 = 1.25;
 /// Gossip remembers a member that left for this long.
 const FORGOTTEN: Ms = 900_000;
@@ -134,7 +134,7 @@ fn credits(result: &RunResult, n: MachineId, e: SocketAddr, named: &[Ms], report
     let mut last = None;
     let first = |at: &Ms| last.is_none_or(|last| *at > last + PROMPT).then(|| last = Some(*at)).is_some();
     let others = reports.filter(|(_, by)| *by != n).map(|(at, _)| *at).filter(first).map(|at| (at, AFTER_REPORT));
-    // After a failure of one endpoint another one is probed, as a control endpoint.
+    // After an endpoint fails, the agent probes another endpoint as a control endpoint.
     let elsewhere = result.log.health_changes.iter().filter(|change| change.machine == n && change.endpoint.addr() != e);
     let control = elsewhere.map(|change| (change.at, AFTER_REPORT));
     let mut credits: Vec<Credit> =

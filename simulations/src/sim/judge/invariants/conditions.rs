@@ -19,9 +19,9 @@ pub(crate) enum ServerBehaviour {
     Fine,
     /// It refuses connections, or does not exist.
     Dead,
-    /// Nothing comes back from it.
+    /// No packet from the server arrives.
     Silent,
-    /// Nothing reaches it, though what it sends arrives.
+    /// Packets to the server are dropped, and packets from it arrive.
     InboundDropped,
     /// It accepts connections and does not answer.
     Hung,
@@ -33,9 +33,9 @@ pub(crate) enum ServerBehaviour {
     Full,
     /// It accepts new connections without answering them, and serves open ones.
     Starved,
-    /// Long segments do not reach it: new connections get no answer, short requests on open ones do.
+    /// Long segments to the server are dropped. New connections get no answer, but short requests on open connections do.
     Narrow,
-    /// Whatever answers is not the cluster's apiserver.
+    /// The server at the address is not an apiserver of this cluster.
     Foreign,
 }
 
@@ -49,12 +49,12 @@ pub(crate) struct Conditions<'r> {
 }
 
 impl<'r> Conditions<'r> {
-    /// As a new connection finds it, including what is behind a load balancer.
+    /// Behaviour as a new connection sees it. A load balancer behaves like its worst backend.
     pub(crate) fn new(result: &'r RunResult) -> Conditions<'r> {
         Conditions { result, behaviour, known: RefCell::default() }
     }
 
-    /// As the address itself behaves: which backend of a load balancer a connection reached is not known here.
+    /// Behaviour of the server at the address, without regard to a load balancer's backends.
     pub(crate) fn itself(result: &'r RunResult) -> Conditions<'r> {
         Conditions { result, behaviour: own_behaviour, known: RefCell::default() }
     }
@@ -126,7 +126,7 @@ fn own_behaviour(state: &State, n: MachineId, e: SocketAddr) -> ServerBehaviour 
     }
 }
 
-/// The server, or one behind the load balancer, has no certificate that the node could trust.
+/// Whether the server, or a backend of the load balancer, has no certificate that the node could trust.
 pub(crate) fn foreign(state: &State, n: MachineId, e: SocketAddr) -> bool {
     state.servers.get(&e).is_some_and(|server| match &server.backends {
         Some(behind) => behind.iter().any(|backend| foreign(state, n, *backend)),
@@ -141,7 +141,7 @@ pub(crate) fn foreign(state: &State, n: MachineId, e: SocketAddr) -> bool {
 fn behind(state: &State, backends: Option<&[SocketAddr]>, balancer: MachineId) -> ServerBehaviour {
     let mut worst = ServerBehaviour::Fine;
     for backend in backends.unwrap_or_default() {
-        // A path with heavy loss between the load balancer and a backend is invisible from outside, and no better.
+        // To a node, heavy loss between the load balancer and a backend looks like a hang.
         let lossy = state
             .servers
             .get(backend)

@@ -9,11 +9,11 @@ use crate::sim::model::log::{AgentRun, ClientConn, ClientEnd, Dial};
 use crate::sim::model::state::{ConnId, MachineId, Mode, Ms, RunId, State, Traffic};
 use crate::sim::play::run::RunResult;
 
-/// Allowed beyond the time that the slowest usable upstream needs by itself, in ms.
+/// A client may wait this much longer than the slowest usable upstream needs to answer.
 const TOLERANCE: Ms = 50;
-/// Allowed for an upstream that fell silent before it could be detected.
+/// Additional wait for each upstream that fell silent too recently to be detected.
 const SILENT_ALLOWANCE: Ms = 300;
-/// Allowed for an upstream that hangs.
+/// Additional wait for each upstream that began to hang too recently to be detected.
 const HUNG_ALLOWANCE: Ms = 2_000;
 /// Time, in addition to one probe interval, in which a failure cannot have been detected.
 const UNDETECTED: Ms = 1_500;
@@ -44,6 +44,7 @@ pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
         if !over(client) {
             errors.check();
         }
+        // A client that gave up has waited too long, which is a matter for invariant 2.
         if client.failed() && !gave_up(client) {
             let usable: Vec<String> = usable.iter().map(|e| result.name_of(*e)).collect();
             errors.violation(end, || {
@@ -57,7 +58,7 @@ pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
             });
             continue;
         }
-        // An endpoint that answers may be tried as well, whatever else is uncertain about it: TCP hides loss on its path.
+        // The agent may also dial an endpoint that answers but is not usable, because TCP hides loss on its path from the agent.
         let dialled_endpoints = dialled_endpoints(result, run_at(result, client.node, hello), client.opened, end);
         let answers = dialled_endpoints
             .into_iter()
@@ -78,7 +79,7 @@ pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
     [errors, waits]
 }
 
-/// It waited until the simulation ended.
+/// Whether the client was still waiting when the simulation ended.
 fn over(client: &ClientConn) -> bool {
     client.first_byte.is_none() && matches!(client.ended, Some((_, ClientEnd::Over)))
 }
@@ -87,7 +88,7 @@ fn gave_up(client: &ClientConn) -> bool {
     matches!(client.ended, Some((_, ClientEnd::GaveUp)))
 }
 
-/// A refused connection means that the agent does not listen. A running agent has to.
+/// A refused connection is a violation if the agent was running, because a running agent must listen.
 fn not_listening(result: &RunResult, client: &ClientConn, errors: &mut InvariantTally) {
     let Some((end, ClientEnd::Refused)) = client.ended else { return };
     let serves = |run: &AgentRun| {
@@ -99,6 +100,7 @@ fn not_listening(result: &RunResult, client: &ClientConn, errors: &mut Invariant
     }
 }
 
+/// The wait that faults explain: failures that the agent cannot have detected yet, refused dials, and lost packets.
 fn allowances(result: &RunResult, conditions: &Conditions<'_>, client: &ClientConn, hello: Ms, end: Ms) -> Ms {
     let n = client.node;
     let Some(run) = run_at(result, n, hello) else { return 0 };
@@ -115,7 +117,8 @@ fn allowances(result: &RunResult, conditions: &Conditions<'_>, client: &ClientCo
     let fresh = hello.saturating_sub(FRESH_ONE_IN * probe_interval(result, run, hello) * 6 / 5 + UNDETECTED);
     let before = hello.saturating_sub(1);
     let fell_silent = conditions.began(n, &servers, silent, (from, before));
-    // A late answer on a kept connection is followed by a probe on a new one, whose handshake and answer are as late.
+    // After a late answer on a kept connection the agent probes on a new connection, whose handshake and answer are both late
+    // too.
     let probed = |e: &&SocketAddr| 3 * base_time(result, n, **e, from, before);
     let hung_lately = |e: &&SocketAddr| conditions.began(n, [*e], hung, (from.saturating_sub(probed(e)), before)) > 0;
     let hang = servers.iter().filter(hung_lately).count() as u64 + conditions.began(n, &servers, starved, (fresh, before));
@@ -130,8 +133,8 @@ fn allowances(result: &RunResult, conditions: &Conditions<'_>, client: &ClientCo
         + retransmissions(result, run, client.opened, end)
 }
 
-/// Number of load balancers that were dialled and work, but have a backend that does not, or may not know yet that it changed.
-/// Such a connection hangs, and nothing could show that beforehand.
+/// Counts the dialled load balancers that work, but have a hung backend or may not have noticed a change of their backends. A
+/// connection through such a load balancer can hang, and the agent cannot know that in advance.
 fn half_working(result: &RunResult, conditions: &Conditions<'_>, n: MachineId, hello: Ms, dialled: &BTreeSet<SocketAddr>) -> u64 {
     let state = result.history.at(hello);
     let half = dialled.iter().filter(|e| {
@@ -158,8 +161,8 @@ fn refuses(result: &RunResult, n: MachineId, e: SocketAddr, (from, to): (Ms, Ms)
         .any(|state| matches!(behaviour(state, n, e), ServerBehaviour::Dead | ServerBehaviour::Closed) || process(state) != first)
 }
 
-/// An endpoint that this process has not verified, or that was foreign since, has to be verified before it carries clients. It is
-/// probed at the interval for waiting clients.
+/// The time that a client may wait for a first probe. An endpoint needs that probe if this process has not verified it, or if a
+/// foreign server has been at its address since.
 fn verification_time(result: &RunResult, client: &ClientConn, usable: &BTreeSet<SocketAddr>) -> Ms {
     let Some(run) = run_at(result, client.node, client.opened) else { return 0 };
     let state = result.history.at(client.opened);
@@ -171,7 +174,7 @@ fn verification_time(result: &RunResult, client: &ClientConn, usable: &BTreeSet<
         };
         let was_foreign = result.history.during(began, client.opened).any(|state| foreign(state, client.node, *e));
         match state.servers.get(e) {
-            // A server that follows a foreign one is a new process.
+            // The apiserver that replaces a foreign server is a new process, and needs a verification of its own.
             Some(server) if was_foreign => server.backends.is_none() && by(server.incarnation, server.incarnation),
             _ => state.machines[client.node].configured.contains(e) || by(0, u64::MAX),
         }

@@ -1,5 +1,4 @@
-//! 12, no worse than direct: of two clients that do the same, one behind the agent and one without it, the first one survives
-//! every fault that the second one survives.
+//! 12, no worse than direct: a client behind the agent survives every fault that an equal client without the agent survives.
 //!
 //! Exempt are resets that invariant 4 allows, and faults of the agent itself.
 
@@ -10,9 +9,9 @@ use crate::sim::model::log::{ClientConn, ClientEnd, ClientPair, UpstreamConn};
 use crate::sim::model::state::{Ms, ProcessState, State};
 use crate::sim::play::run::RunResult;
 
-/// Both may end for the same reason, one of them this much later.
+/// Both connections may end for the same reason, the direct connection up to this much later.
 const SAME_END: Ms = 1_000;
-/// While the endpoint serves established connections, both finish at about the same time.
+/// While the endpoint serves established connections, the proxied client finishes at most this much later than the direct client.
 const LATE: Ms = 2_000;
 
 pub(crate) fn judge(result: &RunResult) -> InvariantTally {
@@ -44,7 +43,7 @@ fn compare(result: &RunResult, conditions: [&Conditions<'_>; 2], pair: &ClientPa
     }
 }
 
-/// Behind a load balancer the two may have reached different apiservers.
+/// Behind a load balancer the two clients may have reached different apiservers.
 fn reached_the_same(result: &RunResult, proxied: &ClientConn, direct: &ClientConn) -> bool {
     let behind = |client: &ClientConn| client.upstream.and_then(|conn| result.log.behind.get(&conn));
     direct.first_byte.is_some() && behind(proxied) == behind(direct)
@@ -64,7 +63,7 @@ fn is_excused(result: &RunResult, conditions: &Conditions<'_>, proxied: &ClientC
         || server_was_silent(result, conditions, proxied, upstream, at)
 }
 
-/// No fault affected established connections.
+/// Whether the endpoint served established connections for the whole life of this connection.
 fn was_served(conditions: [&Conditions<'_>; 2], proxied: &ClientConn, upstream: &UpstreamConn, at: Ms) -> bool {
     let fine = |behaviour: &ServerBehaviour| {
         matches!(behaviour, ServerBehaviour::Fine | ServerBehaviour::Late | ServerBehaviour::Closed | ServerBehaviour::Full)

@@ -24,7 +24,7 @@ const REPORT_LIFETIME: Ms = 100_000;
 /// A control plane's news reach all workers within this time, even if 30 % of all packets are lost.
 const PROPAGATION_TIMEOUT: Ms = 2_000;
 const PROPAGATION_MAX_LOSS: f64 = 0.3;
-/// The same if no packet arrives for this long.
+/// [`PROPAGATION_TIMEOUT`] also holds across a total outage of up to this length.
 const PROPAGATION_MAX_OUTAGE: Ms = 500;
 /// The longest datagram of gossip, in bytes.
 const MAX_DATAGRAM: usize = 1_200;
@@ -49,7 +49,7 @@ fn hostile_signers(result: &RunResult) -> Vec<&str> {
 fn true_records(result: &RunResult) -> InvariantTally {
     let mut tally = InvariantTally::new(13, "true records");
     let signers = hostile_signers(result);
-    // Most agents get the same records.
+    // Caches the results of `advertised`, because most agents get the same records.
     let mut known: BTreeMap<(Ms, Vec<SocketAddr>), Option<Ms>> = BTreeMap::new();
     for (run, inputs) in &result.log.gossip_inputs {
         // For each control plane: when the endpoints in the last record that the agent got were advertised.
@@ -81,7 +81,7 @@ fn true_records(result: &RunResult) -> InvariantTally {
     tally
 }
 
-/// When a node first advertised these, at `after` or later.
+/// When a node first advertised all these endpoints, at `after` or later.
 fn advertised(result: &RunResult, endpoints: &[SocketAddr], after: Ms) -> Option<Ms> {
     let changes = result.history.changes().filter(|at| *at > after);
     let advertises = |state: &State| {

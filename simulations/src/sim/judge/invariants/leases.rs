@@ -8,13 +8,13 @@ use crate::sim::play::run::RunResult;
 
 /// The node controller marks a node NotReady after this time without a renewal, in ms.
 const GRACE: Ms = 40_000;
-/// An apiserver was usable all the time for this long.
+/// A missed lease is a violation only if an apiserver was usable for this long without interruption.
 const USABLE_FOR: Ms = 20_000;
 /// Gaps between renewals up to this are normal, and do not count as a check.
 const NORMAL_GAP: Ms = 12_000;
 
-/// prismesh does not know which apiserver a connection through a load balancer reaches, so it never resets one because that
-/// apiserver is silent. The kubelet notices by itself after this time, as it would without prismesh.
+/// prismesh does not know which apiserver a connection through a load balancer reaches, so it cannot reset the connection when
+/// that apiserver falls silent. The kubelet notices by itself after this time, as it would without prismesh.
 const KUBELET_TIMEOUT: Ms = 57_000;
 
 pub(crate) fn judge(result: &RunResult) -> InvariantTally {

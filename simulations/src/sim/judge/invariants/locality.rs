@@ -76,6 +76,7 @@ fn near(state: &State, n: MachineId, advertised: &BTreeSet<SocketAddr>, before: 
     let Some(lowest) = trips.values().min().copied() else { return Near::default() };
     let band = band(Duration::from_millis(lowest.into()));
     let is_near = |e: &SocketAddr, trip: u32| {
+        // The band has hysteresis: an endpoint in it may be farther away than an endpoint that enters.
         let bound = if before.is_some_and(|before| before.contains(e)) { band.leave } else { band.enter };
         Duration::from_millis(trip.into()) <= bound + rounding(state)
     };

@@ -45,10 +45,11 @@ pub(crate) fn judge(result: &RunResult) -> Vec<InvariantTally> {
 pub(crate) struct InvariantTally {
     pub(crate) number: u8,
     pub(crate) name: String,
-    /// How often it was checked where it could have been violated.
+    /// Number of checks in which the invariant could have been violated. 0 means "not exercised".
     pub(crate) evaluated: u64,
     /// Number of violations.
     pub(crate) broken: u64,
+    /// The first [`MAX_DETAILS`] violations.
     pub(crate) first: Vec<Violation>,
 }
 

@@ -47,8 +47,9 @@ fn check_reset(
     tally: &mut InvariantTally,
 ) {
     let (n, run) = upstream.by;
+    // `false` means that the agent closed this side first. If it did so on both sides, it has reset the connection.
     let (Some((at, false)), Some((_, false))) = (client.agent_ended, upstream.ended) else {
-        // The other side ended it. A needless reset was possible if there was a fault while it was open.
+        // The client or the server ended the connection. It still counts as a check if a fault could have provoked a reset.
         let to = client.ended.map_or(result.ended, |(at, _)| at);
         if result.history.during(client.opened, to).any(|state| state.faults > 0) {
             tally.check();
@@ -91,8 +92,8 @@ pub(crate) fn server_was_silent(
         || behind.zip(balancer).is_some_and(|(backend, balancer)| was_silent(&conditions.of(balancer, *backend), heard, at))
 }
 
-/// Whether an endpoint was silent or hung for long enough, and until a moment ago. One without file descriptors looks hung to a
-/// node that has not `heard` from it on any connection.
+/// Whether an endpoint was silent or hung for [`MIN_SILENCE`], until at most [`RESET_WITHIN`] ago. An endpoint without file
+/// descriptors looks hung to a node that has not `heard` from it on any connection.
 fn was_silent(changes: &[(Ms, ServerBehaviour)], heard: bool, at: Ms) -> bool {
     let silent = |behaviour: &ServerBehaviour| match behaviour {
         ServerBehaviour::Silent | ServerBehaviour::InboundDropped | ServerBehaviour::Hung => true,
@@ -146,8 +147,8 @@ fn check_lingering(
         let bound = match dead.bound {
             KILLED_LIMIT if reset_arrives(result, n, upstream.to, dead.from) => KILLED_LIMIT,
             KILLED_LIMIT => SILENT_LIMIT,
-            // A silent peer is noticed on the connection itself, at any cluster size; a hang only by probes, here with their
-            // jitter.
+            // The agent notices a silent peer on the connection itself, at any cluster size. Only probes find a hang, so this
+            // limit grows with the probe interval, plus a fifth for jitter.
             HUNG_LIMIT => HUNG_LIMIT + 2 * (probe_interval(result, run, dead.from) * 6 / 5).saturating_sub(MAX_PROBE_INTERVAL),
             bound => bound,
         };
@@ -180,7 +181,7 @@ struct Outage {
     from: Ms,
     to: Option<Ms>,
     behaviour: ServerBehaviour,
-    /// The longest limit of those ways.
+    /// How long a connection may outlive the beginning: the longest limit of all behaviours in the period.
     bound: Ms,
 }
 
@@ -205,8 +206,8 @@ fn outages(changes: &[(Ms, ServerBehaviour)]) -> Vec<Outage> {
     outages
 }
 
-/// When a connection to an endpoint that is dead since `t0` has to be gone: `bound` after that, or after another endpoint became
-/// usable and stayed so; [`None`] if none did.
+/// The deadline for a connection to an endpoint that died at `t0`. The agent resets a connection only if the client has somewhere
+/// else to go, so `bound` counts from when another endpoint is usable. [`None`] if no other endpoint becomes usable.
 fn deadline(result: &RunResult, n: MachineId, dead: SocketAddr, t0: Ms, bound: Ms) -> Option<Ms> {
     let servers = result.history.during(t0, result.ended).flat_map(|state| state.servers.keys().copied().collect::<Vec<_>>());
     let others: BTreeSet<SocketAddr> = servers.filter(|e| *e != dead).collect();

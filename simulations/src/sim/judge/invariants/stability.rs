@@ -15,11 +15,11 @@ use crate::sim::model::world::host::DNS_TURN;
 use crate::sim::plan::Fault;
 use crate::sim::play::run::RunResult;
 
-/// One change in this time is allowed.
+/// Jitter may change a routing at most once in this time.
 const WINDOW: Ms = 600_000;
 /// Allowed health changes of an endpoint behind a path MTU hole: suspect, down, back, and suspect again.
 const CHANGES_IN_A_HOLE: usize = 4;
-/// Until all nodes know each other and have measured all round trips.
+/// Changes before this time do not count, because nodes still find each other and measure round trips.
 const STARTUP: Ms = 120_000;
 /// Minimum duration of a run in which noise is checked.
 const MIN_DURATION: Ms = 3_600_000;
@@ -139,7 +139,7 @@ fn check_rotating_name(result: &RunResult, (at, to): (Ms, Ms), tally: &mut Invar
     }
 }
 
-/// An endpoint whose round trip is now clearly longer than another one's has to leave the latency band.
+/// An endpoint whose round trip has become clearly longer than that of another endpoint must leave the latency band.
 fn check_latency_step(result: &RunResult, run: RunId, at: Ms, ms: u32, tally: &mut InvariantTally) {
     let by = at + 5 * probe_interval(result, run, at);
     let there = |seen: &&AgentRun| seen.from + STARTUP / 4 <= at && seen.to.is_none_or(|to| to > by);

@@ -56,7 +56,7 @@ pub(crate) fn judge(result: &RunResult) -> InvariantTally {
     tally
 }
 
-/// A new server has replaced a verified one, and this process could not know yet.
+/// Whether a new server has replaced a verified server at the address, and the agent could not know that yet.
 fn excused(result: &RunResult, upstream: &UpstreamConn, run: RunId) -> bool {
     let before = result.log.verifications.range((run, upstream.to, 0)..=(run, upstream.to, u64::MAX));
     let verified_before = before.filter(|(_, at)| **at <= upstream.bytes).count() > 0;
@@ -67,7 +67,8 @@ fn excused(result: &RunResult, upstream: &UpstreamConn, run: RunId) -> bool {
     // A probe with a complete answer has verified the new server, or reached the old one.
     let met =
         probes.filter(|probe| probe.byte && !probe.answered && probe.done >= first && probe.done < upstream.bytes).count() > 0;
-    // A server without TLS shows itself to the first connection that reaches it, any other only to a client, inside TLS.
+    // A server without TLS reveals itself to the first connection that reaches it. A wrong certificate is inside TLS, where only
+    // a client sees it.
     let there = result.history.at(upstream.bytes).servers.get(&upstream.to).map(|server| (server.mode, server.incarnation));
     let showed = |other: &UpstreamConn| other.met.is_some_and(|met| there == Some((Mode::NotTls, met)));
     let others = result.log.upstreams.values().filter(|other| other.by.1 == run && other.to == upstream.to);

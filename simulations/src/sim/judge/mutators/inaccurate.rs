@@ -42,7 +42,7 @@ impl Mutator for ConstantRoundTrips {
     }
 }
 
-/// Passes on one of the addresses behind a name, and another one each time DNS would.
+/// Passes on only one of the addresses behind a name, and changes to the next address whenever DNS rotates.
 #[derive(Default)]
 pub(crate) struct OneAddressPerName {
     all: Vec<Configured>,

@@ -1,5 +1,5 @@
-//! Modelled clients with long exchanges, so that faults happen during them. For each, another client may do the same without
-//! prismesh, directly at the endpoint that prismesh chose.
+//! Modelled clients with long exchanges, so that faults happen during them. Each client can have a twin, which does the same
+//! without prismesh, directly at the endpoint that prismesh chose.
 
 use std::io;
 use std::net::SocketAddr;
@@ -37,7 +37,7 @@ const PART_INTERVAL: Duration = Duration::from_millis(100);
 const DURATION: std::ops::Range<u64> = 20_000..60_000;
 /// Request interval of a kept connection.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(3);
-/// Its request timeout. Uploads, long requests and watches have none.
+/// Request timeout of a kept connection. Uploads, long requests and watches have no timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl ExchangeKind {

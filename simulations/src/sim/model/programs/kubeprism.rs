@@ -18,9 +18,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::sim::model::world::host::{Host, SimListener, SimStream};
 use crate::sim::model::world::tcp::Owner;
 
-/// It listens beside the agent, so that both can run.
+/// The model has a port of its own, because the node's agent runs too.
 pub(crate) const PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7444);
-/// Interval of checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// Time limit of a check or dial.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -84,7 +83,7 @@ fn lock(endpoints: &SharedScores) -> std::sync::MutexGuard<'_, Scores> {
     endpoints.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// It knows the load balancer and every control plane.
+/// Adds the load balancer and every apiserver, and removes addresses that no longer exist.
 fn discover(host: &Host, endpoints: &SharedScores) {
     let all: Vec<SocketAddr> = host.sim.core().state.servers.keys().copied().collect();
     let mut endpoints = lock(endpoints);

@@ -19,21 +19,21 @@ use crate::sim::model::world::tcp::Owner;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time limit of a check or dial.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Polling interval while it hangs.
+/// How often a hung load balancer checks whether the fault is over.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) async fn serve(host: Host, listener: SimListener, checks_always_pass: watch::Receiver<bool>) {
     let (healthy, mut known) = watch::channel(Vec::new());
     let checking = check(host.clone(), healthy, checks_always_pass);
     let serving = async {
-        // It accepts connections after the first round of checks.
+        // The load balancer accepts connections only after the first round of health checks.
         let _ = known.changed().await;
         let mut turn = 0_usize;
         loop {
             let Ok((client, _)) = listener.next().await else { continue };
             let backends = known.borrow().clone();
             turn = turn.wrapping_add(1);
-            // While it hangs it keeps its clients and does not answer.
+            // A hung load balancer keeps new clients waiting.
             if hangs(&host) {
                 tokio::spawn(hang(host.clone(), client));
             } else if let Some(backend) = backends.get(turn % backends.len().max(1)).copied() {
@@ -70,7 +70,7 @@ async fn relay(host: Host, client: SimStream, backend: SocketAddr) {
     let Ok(Ok(upstream)) = timeout(DIAL_TIMEOUT, host.dial(backend, Owner::Task)).await else { return };
     host.sim.core().log.relayed((upstream.conn, backend), client.conn);
     let mut forwarding = pin!(forward(Box::new(client), Box::new(upstream), Arc::new(ConnectionStats::new(Clock::start()))));
-    // While it hangs it forwards nothing, but loses no data.
+    // A hung load balancer forwards nothing, but loses no data.
     let mut pause = pin!(sleep(Duration::ZERO));
     poll_fn(|cx| {
         while hangs(&host) {

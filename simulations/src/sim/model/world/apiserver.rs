@@ -13,7 +13,7 @@ use super::{Core, WorldEvent};
 use crate::sim::model::state::{ConnId, HELLO_DURATION, Mode, Ms, READYZ_WITHOUT_ETCD, REQUEST_DURATION, State};
 use crate::sim::model::wire::{self, Frame, ServerIdentity, Verb};
 
-/// Share of these answers that take the whole time: two checks of 2 s each.
+/// Without etcd, this share of the answers to `/readyz` takes the maximum time: two checks of 2 s each.
 const READYZ_WITHOUT_ETCD_LATEST_SHARE: f64 = 0.5;
 /// Share of the answers of [`Mode::LateReadyz`] that are 500.
 const LATE_NOT_READY_SHARE: f64 = 0.3;
@@ -49,7 +49,7 @@ struct ServedConnection {
     unread: usize,
 }
 
-/// Work waits until the mode changes.
+/// Whether a server in this mode postpones some work until the mode changes.
 fn postpones_work(mode: Mode) -> bool {
     matches!(mode, Mode::Hung | Mode::EtcdFrozen | Mode::NotReading | Mode::NoDescriptors)
 }

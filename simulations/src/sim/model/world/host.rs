@@ -43,7 +43,7 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// All interfaces of a process on this machine. Its probes have no result.
+    /// The interfaces of a process on this machine. Probes through them never finish.
     pub(crate) fn world(&self) -> World {
         let host = Arc::new(self.clone());
         World {
@@ -57,7 +57,7 @@ impl Host {
         }
     }
 
-    /// Whether a call may proceed. If not, the task is woken when it may.
+    /// Pending while the process is stalled, and an error once it is dead.
     fn gate(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
         let Some(run) = self.run else { return Poll::Ready(Ok(())) };
         let mut core = self.sim.core();

@@ -51,7 +51,7 @@ struct SimInner {
 }
 
 pub(crate) struct Core {
-    /// The time when it was last locked.
+    /// The virtual time when the world was last locked.
     pub(crate) now: Ms,
     pub(crate) draw: Draw,
     /// Draws loss and delays of packets.
@@ -79,7 +79,6 @@ pub(crate) struct AgentProcess {
     pub(crate) parked: Vec<Waker>,
 }
 
-/// An event in the queue.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WorldEvent {
     Datagram(Packet),

@@ -32,7 +32,7 @@ pub(crate) enum Message {
 }
 
 impl Message {
-    /// The signed items in it, but for a view.
+    /// The signed items of the message, except for the view.
     pub(crate) fn items(&mut self) -> &mut Vec<Vec<u8>> {
         match self {
             Message::Report(report) => &mut report.items,
@@ -113,8 +113,8 @@ impl DatagramSocket for MutatedSocket {
 }
 
 impl MutatedGossip {
-    /// The result of a change and the new datagram; [`None`] if the old one is to pass: it is no Report or Update, or the new one
-    /// is too long.
+    /// Applies `change`, and returns its result with the new datagram. Returns [`None`] if the original must pass, because it is
+    /// no Report or Update, or because the new datagram is too long.
     fn change<T>(&self, datagram: &[u8], change: impl FnOnce(&mut dyn GossipMutator, &mut Message) -> T) -> Option<(T, Vec<u8>)> {
         let opened = self.cipher.open(datagram).ok()?;
         let mut message = match opened.kind {

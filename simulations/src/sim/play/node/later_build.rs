@@ -107,7 +107,7 @@ impl Translator {
         };
         match raised {
             None => vec![datagram.to_vec()],
-            // A later build would split it. Here it is lost and sent again.
+            // A real later build would split this message. Here the message is lost, and gossip sends it again.
             Some(plaintext) if plaintext.len() > MAX_PLAINTEXT => Vec::new(),
             Some(plaintext) => self.cipher.seal(opened.kind, &plaintext).into_iter().collect(),
         }
@@ -126,7 +126,7 @@ impl Translator {
         report.encode()
     }
 
-    /// The same for a packet between core members.
+    /// A packet between core members in which this node's own items have the later version.
     fn raised_packet(&self, packet: &[u8]) -> Option<Vec<u8>> {
         let (head, message) = packet.split_at_checked(message_at(packet)?)?;
         let mut head = head.to_vec();

@@ -17,7 +17,7 @@ pub(crate) trait Mutator: Send {
         effects
     }
 
-    /// When it has to be called even if there is no event.
+    /// When the mutator must be called even if there is no event.
     fn due(&self) -> Option<Moment> {
         None
     }
@@ -29,7 +29,7 @@ pub(crate) struct Mutation {
     pub(crate) name: &'static str,
     /// The invariant that must detect it; 0: any other check, such as an expectation of the scenario.
     pub(crate) invariant: u8,
-    /// A scenario and a seed that reveal it.
+    /// A scenario and a seed that reveal the defect.
     pub(crate) revealed_by: (&'static str, u64),
     pub(crate) what: &'static str,
     pub(crate) how: MutationKind,

@@ -18,7 +18,7 @@ pub(crate) struct Recorder {
     files: Arc<Mutex<BTreeMap<MachineId, Recording>>>,
 }
 
-/// One node's log. When its agent is started again, the log continues with new settings.
+/// One node's log. After a restart of the agent, the log continues with a new identity entry.
 #[derive(Clone)]
 pub(crate) struct Recording(Arc<Mutex<LogFile>>);
 

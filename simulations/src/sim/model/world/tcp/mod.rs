@@ -77,7 +77,7 @@ pub(crate) struct Conn {
     broken: Option<Ms>,
     /// Since when the path works and one end has lost its state.
     orphan: Option<Ms>,
-    /// A check is queued.
+    /// A [`WorldEvent::Check`] is queued.
     watched: bool,
     /// A keepalive probe is queued, because one end is closed.
     keepalive_queued: bool,
@@ -123,14 +123,14 @@ pub(crate) enum Owner {
     Task,
     /// The modelled apiserver at the dialled address.
     Apiserver,
-    /// Nothing so far.
+    /// The SYN has not been accepted yet.
     Unowned,
 }
 
 /// Data from one end to the other.
 #[derive(Debug, Default)]
 struct Flow {
-    /// Data to send again, and everything behind it.
+    /// Data that awaits its retransmission, and all later data.
     queue: VecDeque<Piece>,
     retry: Option<Ms>,
     /// Since when data is unacknowledged.
@@ -201,7 +201,7 @@ impl End {
         self.wake();
     }
 
-    /// The error that a call gets: the actual one once, then `BrokenPipe`.
+    /// Returns the pending error once, and `BrokenPipe` afterwards, as Linux does.
     fn take_error(&mut self) -> Option<io::ErrorKind> {
         let error = self.error?;
         Some(if std::mem::replace(&mut self.error_reported, true) || self.eof { io::ErrorKind::BrokenPipe } else { error })
@@ -325,8 +325,8 @@ impl Core {
         }
     }
 
-    /// Whether a SYN or its answer arrives. Loss is recorded, because it excuses an agent in the invariants. A blocked path does
-    /// not.
+    /// Whether a SYN or SYN-ACK arrives. Random loss is recorded, because it excuses a wait in the invariants. A blocked path is
+    /// no excuse.
     fn gets_through(&mut self, id: ConnId, attempt: u32, link: Link) -> bool {
         let lost = link.open && self.lost(link);
         if lost {
@@ -341,6 +341,7 @@ impl Core {
         if !self.state.machines.get(machine).is_some_and(|machine| machine.up) {
             return;
         }
+        // A retransmitted SYN of an accepted connection only gets another SYN-ACK.
         let accepted = if conn.ends[1].owner != Owner::Unowned || conn.ends[1].held {
             true
         } else if let Some(server) = self.state.servers.get(&to).filter(|server| server.backends.is_none()) {

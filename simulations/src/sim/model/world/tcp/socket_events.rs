@@ -110,7 +110,7 @@ impl Core {
         })
     }
 
-    /// The same while the window is closed: the kernel sends window probes at growing intervals, and a live peer acknowledges
+    /// [`Core::peer`] while the window is closed. The kernel sends window probes with exponential backoff, and a live peer acks
     /// them.
     fn behind_a_closed_window(&self, conn: &Conn, end: usize, closed: Ms) -> AckState {
         let (mut at, mut gap) = (closed, WINDOW_PROBE_FIRST);
@@ -162,6 +162,7 @@ impl Core {
         if conn.dial_state == DialState::Dialling || it.error.is_some() {
             self.release(id, end);
         } else if it.reset_on_drop || !it.received.is_empty() {
+            // Linux also sends RST if a socket is closed with unread data.
             self.abort(id, end);
         } else {
             self.shut(id, end);
@@ -181,7 +182,7 @@ impl Core {
         }
     }
 
-    /// The first client data to an upstream.
+    /// Records the first client data that an agent sends to an upstream.
     pub(crate) fn agent_sends(&mut self, id: ConnId, end: usize) {
         let Some(conn) = self.tcp.conns.get(&id) else { return };
         if let (0, Owner::Agent(run)) = (end, conn.ends[end].owner) {
@@ -207,7 +208,8 @@ impl Core {
     pub(crate) fn watch(&mut self, id: ConnId) {
         let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
         let broken = conn.dial_state == DialState::Open && !(link(&self.state, conn, 0).open && link(&self.state, conn, 1).open);
-        // As after a reboot, or if an RST was lost.
+        // A connection is an orphan if one end has lost its state and the other does not know: after a reboot, or if an RST was
+        // lost.
         let dead = |end: usize| !conn.ends[end].held && conn.ends[end].error.is_some();
         let waits = |end: usize| conn.ends[end].held && conn.ends[end].error.is_none();
         let orphan = conn.dial_state == DialState::Open && !broken && ((dead(0) && waits(1)) || (dead(1) && waits(0)));

@@ -24,6 +24,7 @@ impl Core {
         } else if let Some(conn) = self.tcp.conns.get_mut(&id) {
             conn.flows[from].queue.push_back(piece);
         }
+        // If only the way back is blocked, the data arrives but its ack does not, so the sender retransmits too.
         if lost || swallowed || !there.open || !back.open {
             self.retry_after(id, from, MIN_RETRANSMIT_TIMEOUT, lost);
         }
@@ -53,7 +54,7 @@ impl Core {
         }
     }
 
-    /// Sends nothing more for `wait` ms, because the last piece was `lost` or cannot be acknowledged.
+    /// Schedules a retransmission in `wait` ms. `lost` says that the cause is random loss, and not a broken path.
     pub(crate) fn retry_after(&mut self, id: ConnId, from: usize, wait: Ms, lost: bool) {
         let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
         conn.flows[from].retry = Some(wait);
@@ -184,7 +185,7 @@ impl Core {
         }
     }
 
-    /// Sends RST once. If it is lost, the peer learns of it when it sends.
+    /// Sends RST, which is not retransmitted. If the RST is lost, the peer gets another when it next sends.
     pub(crate) fn send_reset(&mut self, id: ConnId, from: usize) {
         let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
         conn.flows[from].queue.clear();
