@@ -25,7 +25,7 @@ pub struct RunArgs {
     #[command(flatten)]
     selection: ScenarioArgs,
     /// Write a page to this file, with a timeline of the faults, the states of the endpoints, and what clients noticed.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "by")]
     html: Option<PathBuf>,
     /// Write the figures and failures to this file as JSON.
     #[arg(long, value_name = "FILE")]

@@ -47,9 +47,9 @@ fn of_networks(fault: &Fault) -> String {
         Fault::Family { of, ipv6 } => format!("{} does not work for {}", if *ipv6 { "IPv6" } else { "IPv4" }, names(of)),
         Fault::Partition { from, to, both, class } => {
             let what = class.map_or("nothing", |class| if class == Traffic::Api { "no API traffic" } else { "no gossip" });
-            let ways = if *both { " or back" } else { "" };
             let to = if to.is_empty() { "all others".to_owned() } else { names(to) };
-            format!("{what} passes from {} to {to}{ways}", names(from))
+            let (start, link) = if *both { ("between", "and") } else { ("from", "to") };
+            format!("{what} passes {start} {} {link} {to}", names(from))
         }
         Fault::Forbid { of, to } => format!("the kernel of {} forbids new connections to {}", names(of), names(to)),
         Fault::Loss { of, share } => format!("{} loses {:.0}% of its packets", names(of), share * 100.0),
@@ -75,14 +75,14 @@ fn of_state(fault: &Fault) -> String {
         Fault::StateRestored { of, from } => format!("state directory of {} is restored as it was at {from} ms", names(of)),
         Fault::Cloned { of, from } => format!("{of} becomes a copy of {from}"),
         Fault::ClockJump { of, by } => format!("clock of {} jumps by {by} ms", names(of)),
-        Fault::Configure { of, .. } => format!("{} reload another configuration", names(of)),
+        Fault::Configure { of, .. } => format!("another configuration is loaded on {}", names(of)),
         Fault::RotatingName { of } => format!("the load balancer's name resolves to {}, one at a time", names(of)),
         Fault::NewCa => "the cluster gets another CA".to_owned(),
         Fault::NextCa => "there is a new CA".to_owned(),
         Fault::Reissue { of } => format!("apiserver of {} presents a certificate of the newest CA", names(of)),
-        Fault::GiveCa { of, old_too: true } => format!("{} get the newest CA and the one before it", names(of)),
-        Fault::GiveCa { of, .. } => format!("{} get the newest CA", names(of)),
-        Fault::LoseCa { of } => format!("{} lose their CA file", names(of)),
+        Fault::GiveCa { of, old_too: true } => format!("the newest CA and the previous CA are installed on {}", names(of)),
+        Fault::GiveCa { of, .. } => format!("the newest CA is installed on {}", names(of)),
+        Fault::LoseCa { of } => format!("the CA file is deleted on {}", names(of)),
         Fault::RemoveMember { of, at } => format!("an administrator removes {} from the cluster, at {at}", names(of)),
         Fault::Keyring { of, step } => format!("key rotation at {}: {step}", names(of)),
         Fault::Hostile { node, act } => format!("{node} attacks: {}", as_written(act)),

@@ -3,14 +3,14 @@
 //! Every row of the timeline is an SVG of [`COLUMNS`] columns, which the browser stretches to the width of the page. Rows sum over
 //! all nodes, so the page does not grow with the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use prismesh::engine::event::HealthState;
 
 use super::outcome::Outcome;
 use crate::sim::judge::queries::state_in;
-use crate::sim::model::log::ClientEnd;
+use crate::sim::model::log::{ClientConn, ClientEnd};
 use crate::sim::model::state::Ms;
 use crate::sim::play::run::RunResult;
 
@@ -33,7 +33,7 @@ pub(crate) fn render(description: &str, result: &RunResult, outcome: &Outcome) -
     let title = escape(&format!("{}, seed {}", outcome.scenario, outcome.seed));
     let failures: String = outcome.failures().iter().map(|failure| format!("<li>{}</li>", escape(failure))).collect();
     let verdict = if outcome.passed() {
-        "<b class=passed>Passed.</b> No invariant and no expectation was violated."
+        "<b class=passed>Passed.</b> prismesh kept all its guarantees in this run. A connection may still fail if its node can reach no apiserver."
     } else {
         "<b class=failed>Failed.</b> The first violation of each kind:"
     };
@@ -109,7 +109,7 @@ impl Timeline<'_> {
             let from = first.at as f64 / 1e3;
             let when = match (same.len(), first.lasts) {
                 (1, Some(lasts)) => format!("from {from:.1} s to {:.1} s", from + lasts as f64 / 1e3),
-                (1, None) => format!("at {from:.1} s, and not undone"),
+                (1, None) => format!("at {from:.1} s"),
                 (times, _) => format!("{times} times from {from:.1} s on"),
             };
             rows += &row(&first.what.to_string(), &when, &format!("<path class=fault d='{}'/>", bars.collect::<String>()));
@@ -141,39 +141,46 @@ impl Timeline<'_> {
     }
 
     fn clients(&self) -> String {
-        let failed = self.result.proxied().filter(|client| client.failed()).filter_map(|client| Some(client.ended?.0));
-        let answered = self.result.proxied().filter(|client| client.first_byte.is_some());
-        let ends = answered.filter_map(|client| client.ended);
-        let broken = ends.filter(|(_, end)| !matches!(end, ClientEnd::Done | ClientEnd::Over)).map(|(at, _)| at);
         let waits = self.series(self.result.proxied().filter_map(|client| client.hello.zip(client.wait())), u64::max);
-        let counted = |label, class, series: Series| {
-            let note = format!("{} in all", series.iter().sum::<u64>());
-            row(label, &note, &bars(class, highest(&series), series))
-        };
         // A scale of at least a second keeps ordinary round trips from looking like trouble.
         let (longest, scale) = (highest(&waits), highest(&waits).max(1_000));
-        counted("new connections that failed", "down", self.count(failed))
-            + &counted("established connections that broke", "suspect", self.count(broken))
-            + &row(
-                "longest wait for an answer",
-                &format!("at most {longest} ms; full height is {scale} ms"),
-                &bars("wait", scale, waits),
-            )
+        [
+            self.bad_ends("new connections that failed", ClientConn::failed),
+            self.bad_ends("refused, because no agent ran", |client| client.hello.is_none()),
+            self.bad_ends("open connections that broke", |client| client.first_byte.is_some()),
+            row("wait for an answer", &format!("the longest was {longest} ms"), &bars("wait", scale, waits)),
+        ]
+        .concat()
+    }
+
+    /// A row of the selected connections that ended against the will of their clients.
+    fn bad_ends(&self, label: &str, is_selected: fn(&ClientConn) -> bool) -> String {
+        let is_bad = |&(at, end): &(Ms, ClientEnd)| at < self.result.ended && !matches!(end, ClientEnd::Done | ClientEnd::Over);
+        let selected = self.result.proxied().filter(|client| is_selected(client));
+        let ends: Vec<_> = selected.filter_map(|client| Some((client.ended.filter(is_bad)?.0, client.node))).collect();
+        let nodes: BTreeSet<&str> = ends.iter().map(|(_, node)| self.result.names[*node].as_str()).collect();
+        let note = match nodes.len() {
+            0 => "none".to_owned(),
+            1..=3 => format!("{}, on {}", ends.len(), Vec::from_iter(nodes).join(", ")),
+            many => format!("{}, on {many} nodes", ends.len()),
+        };
+        let series = self.count(ends.into_iter().map(|(at, _)| at));
+        row(label, &note, &bars("failed", highest(&series), series))
     }
 
     /// One row for each endpoint: the new connections that it answered. All rows have one scale.
     fn answers(&self) -> String {
-        let answered_by = |endpoint: SocketAddr| {
+        let endpoints = self.endpoints();
+        let answered_by = |endpoint: &SocketAddr| {
             let clients =
-                self.result.proxied().filter(move |client| self.result.upstream(client).is_some_and(|up| up.to == endpoint));
+                self.result.proxied().filter(|client| self.result.upstream(client).is_some_and(|up| up.to == *endpoint));
             self.count(clients.filter_map(|client| client.first_byte))
         };
-        let all: Vec<(String, Series)> =
-            self.endpoints().into_iter().map(|(endpoint, name)| (name, answered_by(endpoint))).collect();
-        let scale = all.iter().map(|(_, series)| highest(series)).max().unwrap_or(0);
-        let rows = all.into_iter().map(|(name, series)| {
-            let note = format!("{} in all", series.iter().sum::<u64>());
-            row(&name, &note, &bars("answers", scale, series))
+        let all: Vec<Series> = endpoints.keys().map(answered_by).collect();
+        let scale = all.iter().map(highest).max().unwrap_or(0);
+        let rows = endpoints.iter().zip(all).map(|((endpoint, name), series)| {
+            let note = format!("{endpoint} answered {}", series.iter().sum::<u64>());
+            row(name, &note, &bars("answers", scale, series))
         });
         rows.collect()
     }
