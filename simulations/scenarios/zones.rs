@@ -247,12 +247,12 @@ pub(super) const FROM_10_TO_30_MS: Scenario = Scenario {
 
 pub(super) const NEW_NODE: Scenario = Scenario {
     name: "new-node-among-far-apiservers",
-    description: "A worker joins a cluster in which each node probes rarely. Two apiservers are near it, and three are 20, 40 \
+    description: "A worker joins a running cluster of 16 to 40 nodes. Two apiservers are near it, and three are 20, 40 \
                   and 80 ms away. It uses only the near ones, from its first connection on. The mutator `without-priors` shows \
                   what the round trips that other nodes report contribute to that.",
     plan: |setup| {
         let control_planes = [0, 0, 1, 2, 3].map(|zone| Node { control_plane: true, zone, ..Node::default() });
-        let workers = (0..35).map(|place| Node { zone: place % 4, ..Node::default() });
+        let workers = (0..setup.count("workers", 11, 35)).map(|place| Node { zone: place % 4, ..Node::default() });
         let cluster = Cluster {
             zones: vec![vec![2, 20, 40, 80], vec![20, 2, 40, 80], vec![40, 40, 2, 80], vec![80, 80, 80, 2]],
             nodes: control_planes.into_iter().chain(workers).chain([Node::joining("newcomer")]).collect(),
