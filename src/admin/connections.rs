@@ -1,7 +1,7 @@
 //! The connections of the admin port: a bounded number, with eviction of the oldest.
 //!
-//! When the port is full, a new connection evicts the oldest one, unless that one is a liveness check that is being answered. So
-//! neither idle clients nor clients that send requests without end can block others, and accepting never waits.
+//! When the port is full, a new connection evicts the oldest connection that is not in the middle of a liveness check. So neither
+//! idle clients nor clients that send requests without end can block others, and accepting never waits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::mutex::Mutex;
 
-/// The table of open connections.
 #[derive(Debug)]
 pub(super) struct Connections {
     max: usize,
@@ -25,7 +24,7 @@ struct Table {
     evictable: BTreeMap<u64, CancellationToken>,
 }
 
-/// The permit of one open connection. Dropping it makes room for another connection.
+/// The permit of one open connection. Dropping the permit makes room for another connection.
 #[derive(Debug)]
 pub(super) struct Permit {
     connections: Arc<Connections>,
@@ -34,10 +33,8 @@ pub(super) struct Permit {
     evicted: CancellationToken,
 }
 
-/// Whether a new connection is accepted.
 #[derive(Debug)]
 pub(super) enum Admission {
-    /// There was room.
     Free(Permit),
     /// Another connection was evicted to make room.
     Evicting(Permit),
@@ -68,10 +65,10 @@ impl Connections {
 }
 
 impl Permit {
-    /// Allows new connections to evict this one.
+    /// Allows new connections to evict this connection.
     pub(super) fn allow_eviction(&self) {
         let mut table = self.connections.table.lock();
-        // Tokens are cancelled under this lock only.
+        // `admit` cancels tokens only under this lock, so an evicted connection cannot be listed again.
         if !self.evicted.is_cancelled() {
             table.evictable.insert(self.id, self.evicted.clone());
         }
@@ -82,7 +79,6 @@ impl Permit {
         self.connections.table.lock().evictable.remove(&self.id);
     }
 
-    /// Completes when this connection was evicted.
     pub(super) async fn evicted(&self) {
         self.evicted.cancelled().await;
     }
@@ -91,7 +87,7 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         self.forbid_eviction();
-        // The connection that evicted this one is counted in its stead.
+        // An evicted connection has already passed its share of the limit to the new connection.
         if !self.evicted.is_cancelled() {
             let mut table = self.connections.table.lock();
             table.open = table.open.saturating_sub(1);

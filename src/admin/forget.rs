@@ -1,7 +1,7 @@
 //! `POST /forget`: takes the removal of a node, signed with the cluster's signing key.
 //!
-//! The signature authorises the request, and gossip verifies it. Sending a removal again changes nothing. The content type is
-//! required because a web page in a browser cannot send it to another site without that site's consent.
+//! The signature authorises the request, and gossip verifies the signature. Sending a removal again changes nothing. The content
+//! type is required because a web page in a browser cannot send this content type to another site without that site's consent.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub enum RemovalError {
     /// The removal is invalid, for example because its signature does not verify.
     Rejected(String),
-    /// Gossip cannot take it now. The client may try again.
+    /// Gossip cannot take the removal now. The client may try again.
     Unavailable(String),
 }
 

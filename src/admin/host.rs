@@ -12,9 +12,9 @@ use hyper::http::uri::Authority;
 
 use super::Backend;
 
-/// Whether each name in the request's line and in its `Host` headers is one of this agent's: an address of this machine,
-/// `localhost` or the node's name. `listener` is where the admin port listens. Ports are ignored, because they may have been
-/// forwarded. A request without any name passes: HTTP/1.0 allows it, and no browser sends one.
+/// Whether each name in the request's line and in its `Host` headers names this agent: an address of this machine, `localhost` or
+/// the node's name. `listener` is where the admin port listens. Ports are ignored, because they may have been forwarded. A
+/// request without any name passes: HTTP/1.0 allows such a request, and no browser sends it.
 pub(super) fn names_this_agent<B>(request: &Request<B>, listener: SocketAddr, backend: &dyn Backend) -> bool {
     let is_own = |host: &str| is_own_host(host, listener, backend);
     let in_line = request.uri().authority().map(|authority| is_own(authority.host()));

@@ -46,11 +46,11 @@ use connections::{Admission, Connections, Permit};
 pub use forget::RemovalError;
 pub use status::{PeerStatus, Status};
 
-/// Maximum number of connections. One more evicts another one.
+/// Maximum number of connections. A further connection evicts the oldest connection.
 const MAX_CONNECTIONS: usize = 64;
-/// Maximum number of expensive answers that are made at the same time, so that a liveness check waits for few of them.
+/// Maximum number of expensive answers that are made at the same time, so that they cannot crowd out a liveness check.
 const MAX_EXPENSIVE_REQUESTS: usize = 2;
-/// Time limit for a request's head. It also ends idle connections.
+/// Time limit for a request's head. This limit also ends idle connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a request's head in bytes.
 const MAX_HEAD: usize = 16 << 10;
@@ -58,7 +58,7 @@ const MAX_HEAD: usize = 16 << 10;
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 /// Time limit for a health check. An agent that needs longer counts as hung.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause after a failed accept, so that a lack of file descriptors does not cause a busy loop.
+/// Backoff after a failed accept, so that a lack of file descriptors does not cause a busy loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Why a request is answered with 503. The message is the body.
@@ -76,7 +76,7 @@ pub enum Unavailable {
     NoUpstream,
 }
 
-/// What the admin port serves. The agent implements it.
+/// What the admin port serves. The agent implements this trait.
 pub trait Backend: Send + Sync {
     /// Checks that the agent's main loops respond.
     fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>>;
@@ -93,7 +93,6 @@ pub trait Backend: Send + Sync {
     /// Takes a signed removal. Returns what was done, as a sentence.
     fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, RemovalError>>;
 
-    /// This node's current name.
     fn node_name(&self) -> String;
 
     /// Whether this machine has the address now.
@@ -110,7 +109,6 @@ pub struct Rejections {
 }
 
 impl Rejections {
-    /// The counts by reason.
     pub fn counts(&self) -> [(&'static str, u64); 4] {
         [("evicted", &self.evicted), ("full", &self.full), ("wrong_host", &self.wrong_host), ("removal", &self.removal)]
             .map(|(reason, count)| (reason, count.load(Ordering::Relaxed)))
@@ -120,14 +118,13 @@ impl Rejections {
 /// What all connections share.
 struct Server {
     backend: Arc<dyn Backend>,
-    /// Where the admin port listens.
     address: SocketAddr,
     rejections: Arc<Rejections>,
     expensive_requests: Arc<Semaphore>,
 }
 
-/// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted. Its connections end with
-/// it. The server restarts after a panic.
+/// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted. Open connections end with the
+/// task. The server restarts after a panic.
 pub fn serve(
     listener: Box<dyn Listener>,
     address: SocketAddr,
@@ -166,7 +163,7 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
             }
         };
         tasks.spawn(serve_connection(stream, permit, server.clone()));
-        // A request that arrived with its connection is read before the next connection can evict this one.
+        // Let the new task read a request that has already arrived, before the next accept can evict its connection.
         yield_now().await;
     }
 }
@@ -200,7 +197,7 @@ async fn serve_requests(stream: Box<dyn Stream>, permit: &Permit, server: &Serve
 type Answer = Response<Full<Bytes>>;
 
 impl Server {
-    /// The answer to a request whose `Host` does not name this agent; [`None`] if it does.
+    /// The answer to a request whose `Host` does not name this agent; [`None`] for an acceptable `Host`.
     fn check_host(&self, request: &Request<Incoming>) -> Option<Answer> {
         if host::names_this_agent(request, self.address, &*self.backend) {
             return None;
@@ -245,7 +242,8 @@ async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
             } else {
                 backend.status().await.map(|status| json(&status))
             };
-            // The next answer waits as long as this one took. So a client that asks without end leaves time for liveness checks.
+            // The permit is held for as long again as this answer took. A client that scrapes in a loop therefore leaves half of
+            // the time for liveness checks and traffic.
             let pause = begin.elapsed();
             tokio::spawn(async move {
                 sleep(pause).await;

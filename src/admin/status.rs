@@ -12,29 +12,23 @@ use crate::engine::{Endpoint, Source};
 /// A node, the endpoints that it knows and the other nodes that it knows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// The node's name.
     pub node: String,
-    /// Whether the node runs a kube-apiserver.
     pub role: Role,
     /// Whether the node is a core member, which knows all other nodes.
     pub core: bool,
-    /// The cluster's id.
     pub cluster: String,
     /// The number of nodes in the cluster, this one included, as far as this node knows.
     pub cluster_size: u32,
-    /// The agent's version.
     pub version: String,
     /// The addresses at which the proxy listens, with the ports that were really bound.
     pub listen: Vec<SocketAddr>,
     /// The name that the certificates of apiservers must cover.
     pub server_name: String,
-    /// The address of the admin port.
     pub admin: SocketAddr,
     /// The address at which other nodes reach this node's gossip; [`None`] when gossip is off.
     pub gossip: Option<SocketAddr>,
-    /// The configured seeds.
     pub seeds: Vec<String>,
-    /// The ids of the node's gossip keys, the one in use first.
+    /// The ids of the node's gossip keys, the key in use first.
     pub keys: Vec<String>,
     /// Whether no core member answers this node.
     pub isolated: bool,
@@ -65,9 +59,7 @@ impl Status {
 /// An endpoint, its rank and the reasons for it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct UpstreamStatus {
-    /// The endpoint's address.
     pub endpoint: Endpoint,
-    /// The endpoint's health state.
     pub state: HealthState,
     /// The main evidence for that state.
     pub reason: String,
@@ -100,11 +92,8 @@ impl UpstreamStatus {
 pub struct PeerStatus {
     /// The node's short id, a hash of its name.
     pub node: String,
-    /// The node's name.
     pub name: String,
-    /// Whether the node runs a kube-apiserver.
     pub role: Role,
-    /// Whether the node is a core member.
     pub core: bool,
     /// Whether the node's agent runs or is about to stop.
     pub agent: AgentState,
@@ -112,11 +101,10 @@ pub struct PeerStatus {
     pub apiserver: Option<ApiserverState>,
     /// The address of the node's gossip.
     pub address: SocketAddr,
-    /// Whether the node is live.
     pub alive: bool,
     /// The round trip to the node in milliseconds.
     pub rtt_ms: Option<f64>,
-    /// Seconds since this node last received something from it.
+    /// Seconds since this node last received something from the peer.
     pub last_heard_s: Option<f64>,
     /// The start counter of the node's gossip.
     pub generation: u64,
@@ -124,7 +112,7 @@ pub struct PeerStatus {
     pub endpoints: Vec<Endpoint>,
     /// The agent's version, if known.
     pub version: Option<String>,
-    /// The ids of the node's keys, if known. The first one seals.
+    /// The ids of the node's keys, if known. The first key is the key in use.
     pub keys: Vec<String>,
     /// Whether a worker holds the full keyring, which it does not need.
     pub full_keyring: Option<bool>,

@@ -30,7 +30,7 @@ use crate::supervise::{self, Supervised};
 use crate::world::real::ProcessStats;
 use crate::world::{BoxFuture, Prober, World};
 
-/// Time limit for the driver's answer. A driver that needs longer counts as hung.
+/// Time limit for the driver's answer. A driver that needs longer counts as stuck.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The addresses at which this agent listens, with the ports that were really bound.
@@ -41,7 +41,7 @@ pub(super) struct Addresses {
     pub(super) gossip: Option<SocketAddr>,
 }
 
-/// What the process around the agent last reported.
+/// Problems that [`process`](super::process) has found in the agent's files.
 #[derive(Debug)]
 pub(super) struct Conditions {
     pub(super) ca: CaStatus,
@@ -98,7 +98,7 @@ impl AdminBackend {
     fn missing_addresses(&self) -> impl Iterator<Item = String> {
         let Addresses { proxy, admin, gossip } = &self.addresses;
         let all = proxy.iter().chain([admin]).chain(gossip);
-        // The loopback interface answers at all of 127.0.0.0/8, though it sends from 127.0.0.1.
+        // The loopback interface answers at all of 127.0.0.0/8, although the source address is always 127.0.0.1.
         let has = |ip: IpAddr| ip.is_unspecified() || (ip.is_ipv4() && ip.is_loopback()) || admin::Backend::has_address(self, ip);
         let missing = all.filter(move |addr| !has(addr.ip()));
         missing.map(|addr| format!("this machine does not have the listen address {addr}: it is served once it does"))
@@ -186,7 +186,8 @@ impl admin::Backend for AdminBackend {
 
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>> {
         Box::pin(async {
-            // Panics are counted for the process only where the agent has it for itself. In a simulation many agents share one.
+            // The panic hook is installed only if the agent has the process to itself. In a simulation many agents share a
+            // process, and its statistics would mislead.
             let process = if supervise::panics().is_some() { ProcessStats::read().await } else { None };
             Ok(self.collect(&self.engine_status().await?, process))
         })
@@ -211,6 +212,7 @@ impl admin::Backend for AdminBackend {
     }
 
     fn has_address(&self, ip: IpAddr) -> bool {
+        // The kernel uses an address as the source for that same destination only if the address is local. Any port will do.
         self.world.datagram.source_address_for(SocketAddr::new(ip, 9)).is_ok_and(|source| source == ip)
     }
 }

@@ -1,8 +1,8 @@
 //! The peer cache: a sealed file with what a node needs in order to find its cluster again when no seed answers.
 //!
 //! The engine contributes the verified endpoints and the size of the cluster, and gossip its [`SavedState`]. A task of its own
-//! reads and writes the file, so a slow disk delays nothing else. A cache that cannot be read is reported and treated as empty.
-//! The keyring may be the wrong one, so such a file stays until there is something to store, and each new keyring is tried on it.
+//! reads and writes the file, so a slow disk delays nothing else. A cache that cannot be read is logged and treated as empty. The
+//! cause may be a wrong keyring, so such a file stays until there is something to store, and is read again with each new keyring.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,6 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long gossip waits for the file at the start, and the agent for the last write.
 pub(super) const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Content {
     endpoints: Vec<StoredEndpoint>,
@@ -40,9 +39,9 @@ struct Content {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredEndpoint {
     endpoint: Endpoint,
-    /// The node that named it.
+    /// The node that announced the endpoint.
     node: Option<NodeId>,
-    /// When it was last verified, in milliseconds since 1970.
+    /// When the endpoint was last verified, in milliseconds since 1970.
     verified: u64,
 }
 
@@ -54,7 +53,6 @@ struct Inputs {
     cluster_size: Option<u32>,
 }
 
-/// See the module.
 pub(super) struct PeerCache {
     store: Arc<dyn Store>,
     wall: Arc<dyn WallClock>,
@@ -81,12 +79,12 @@ impl PeerCache {
         }
     }
 
-    /// The file is read with the first keyring, and sealed again at once with each other one.
+    /// The file is read with the first keyring, and sealed again at once with each later keyring.
     pub(super) fn set_keyring(&self, keyring: Keyring) {
         self.inputs.send_modify(|inputs| inputs.keyring = Some(keyring));
     }
 
-    /// The next start may need what the last one knew, so an empty list replaces nothing.
+    /// An empty list does not replace the stored endpoints, because the next start may need them.
     pub(super) fn save_endpoints(&self, endpoints: &[CachedEndpoint], cluster_size: u32) {
         let now = self.wall.unix_millis();
         let stored = |&CachedEndpoint { endpoint, node, age }: &CachedEndpoint| {
@@ -101,7 +99,7 @@ impl PeerCache {
         });
     }
 
-    /// Removes an endpoint that the engine has removed, even if it is the last one.
+    /// Removes an endpoint that the engine has removed, even if the cache is then empty.
     pub(super) fn forget(&self, endpoint: Endpoint) {
         self.inputs.send_modify(|inputs| {
             if let Some(endpoints) = &mut inputs.endpoints {
@@ -126,7 +124,8 @@ impl PeerCache {
         self.task.run(work).await;
     }
 
-    /// Hands the content of the file over. Returns it and the keyring, when the file may be replaced.
+    /// Passes the content of the file to the engine and to gossip. Returns that content and its keyring as soon as the file may
+    /// be overwritten.
     async fn load(&self, events: &mpsc::Sender<Event>) -> Option<(Content, Keyring)> {
         let (mut inputs, mut gossip) = (self.inputs.subscribe(), self.gossip.subscribe());
         let is_first_run = gossip.borrow().is_none();
@@ -140,6 +139,7 @@ impl PeerCache {
                 self.release_gossip(content.gossip.clone());
             }
             let has_other_keys = |inputs: &Inputs| inputs.keyring.as_ref().is_some_and(|new| new.key_ids() != keyring.key_ids());
+            // An unreadable file is kept until there are endpoints or signed items to store. A new keyring repeats the loop.
             let may_replace = is_readable
                 || tokio::select! {
                     biased;
@@ -152,7 +152,7 @@ impl PeerCache {
         }
     }
 
-    /// Lets gossip start with this state, unless it has started already.
+    /// Lets gossip start with this state, unless gossip has started already.
     fn release_gossip(&self, state: SavedState) {
         if self.gossip.borrow().is_none() {
             self.gossip.send_replace(Some(state));

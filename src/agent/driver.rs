@@ -27,16 +27,16 @@ use crate::proxy::Proxy;
 use crate::supervise::catch_panic;
 use crate::world::{DatagramSocket, Prober, World};
 
-/// How often the driver checks which addresses this machine has, if a listener accepts connections to all of them.
+/// How often the driver checks which addresses this machine has, if the proxy has a wildcard listener.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What other tasks ask of the driver.
 pub(super) enum Command {
     /// Send the engine's current knowledge.
     Explain(oneshot::Sender<EngineStatus>),
-    /// Apply a new configuration, and the keys of gossip that belong to it.
+    /// Apply a new configuration, and the keys of gossip from the same reload.
     Configure(Arc<Config>, Option<Keyring>),
-    /// Probes use another CA. For each endpoint: whether the certificate that it showed last is valid under that CA.
+    /// Probes use another CA. For each endpoint: whether the endpoint's last certificate is valid under that CA.
     TrustChanged(BTreeMap<Endpoint, Reverification>),
     /// Start gossip, which could not start with the agent.
     StartGossip(Arc<dyn DatagramSocket>, Keyring),
@@ -211,7 +211,7 @@ impl Driver {
         }
     }
 
-    /// Passes an event to the engine, after telling it which of the event's endpoints are this agent's own listeners.
+    /// Passes an event to the engine, after telling the engine which of the event's endpoints are this agent's own listeners.
     fn dispatch(&mut self, event: Event) {
         let endpoints = endpoints::named_by(&event);
         if !endpoints.is_empty()
@@ -249,8 +249,8 @@ impl Driver {
         }
     }
 
-    /// Starts a probe. The engine gets a result in any case, because it sends no further probe to the endpoint before that. A
-    /// panic counts as an error of this node.
+    /// Starts a probe. The engine gets a result in any case, because the engine sends no further probe to the endpoint while this
+    /// probe is pending. A panic counts as an error of this node.
     fn probe(&self, request: ProbeRequest) {
         let (prober, counters, results) = (self.world.prober.clone(), self.counters.clone(), self.probe_results.clone());
         let (id, endpoint, sent) = (request.id, request.endpoint, self.world.clock.now());

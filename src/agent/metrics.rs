@@ -1,7 +1,7 @@
-//! Collects the metrics of a scrape. The proxy and gossip add their own. This file adds those of the agent, and those of endpoints,
-//! whose labels only the engine knows.
+//! Collects the metrics of a scrape. The proxy and gossip add their own metrics. This file adds the metrics of the agent, and the
+//! metrics of endpoints, whose labels only the engine knows.
 //!
-//! Nothing on the data path waits for a scrape, and the series of an endpoint end when the engine no longer knows it.
+//! Nothing on the data path waits for a scrape, and the series of an endpoint end when the engine no longer knows the endpoint.
 //! `docs/METRICS.md` lists the metrics; a test compares the page with a scrape.
 
 use std::collections::BTreeMap;

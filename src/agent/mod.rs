@@ -1,8 +1,8 @@
 //! The agent: connects the policy engine to the proxy, gossip, probes, name resolution and the admin port.
 //!
 //! [`Agent`] runs over any [`World`], a real or a simulated one. [`process`] adds what belongs to a real process: sockets,
-//! signals, systemd and files that change. One task, the `driver`, owns the engine. It feeds the engine events and carries out
-//! its effects. Nothing here makes policy decisions: those belong in `src/engine`.
+//! signals, systemd and files that change. One task, the `driver`, owns the engine. The driver feeds the engine events and
+//! carries out its effects. Nothing here makes policy decisions: those belong in `src/engine`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -52,13 +52,13 @@ use own_listeners::{BoundListener, OwnListeners};
 use policy_engine::PolicyEngine;
 use retrying_store::RetryingStore;
 
-/// Capacity of each queue to the driver. While one is full, gossip waits, and the proxy drops observations.
+/// Capacity of each queue to the driver. While a queue is full, gossip waits, and the proxy drops observations.
 const QUEUE_CAPACITY: usize = 1024;
 
 /// A running agent.
 ///
-/// Dropping it is like a crash: it resets all connections, tells no other node, and ends the agent's tasks within seconds. Use
-/// [`Agent::stop`] to stop in an orderly way.
+/// Dropping the agent is like a crash: the drop resets all connections, tells no other node, and ends the agent's tasks within
+/// seconds. Use [`Agent::stop`] to stop in an orderly way.
 pub struct Agent {
     resolved_hosts: watch::Sender<Vec<HostPort>>,
     backend: Arc<AdminBackend>,
@@ -68,30 +68,25 @@ pub struct Agent {
     _tasks: [AbortOnDropHandle<()>; 3],
 }
 
-/// The sockets that an agent serves. They are already bound, so that no address can fail after the start.
+/// The sockets that an agent serves. The sockets are already bound, so that no address can fail after the start.
 pub struct Sockets {
-    /// The proxy's listeners.
     pub proxy: Vec<Box<dyn Listener>>,
-    /// The listener of the admin port.
     pub admin: Box<dyn Listener>,
-    /// The socket and the keys of gossip; [`None`] when gossip is off, or when it cannot start yet.
+    /// The socket and the keys of gossip; [`None`] when gossip is off, or cannot start yet.
     pub gossip: Option<(Box<dyn DatagramSocket>, Keyring)>,
 }
 
 label_values! {
     /// Something that an agent can serve without, and waits for.
     enum WaitingFor {
-        /// The keyring of gossip.
         Keyring = "keyring",
-        /// A name for this node.
         NodeName = "node_name",
-        /// The credentials of probes.
         ProbeCredentials = "probe_credentials",
     }
 }
 
 impl Agent {
-    /// Starts an agent. It serves at once, with the endpoints that it knows.
+    /// Starts an agent. The agent serves at once, with the endpoints that are already known.
     ///
     /// The proxy accepts at most `max_connections` clients. `wrap_engine` may decorate the policy engine, for example to record
     /// its events or to inject faults; use `|engine| Box::new(engine)` for none.
@@ -168,7 +163,7 @@ impl Agent {
         Ok(Agent { resolved_hosts, backend, driver_ended, cache_task, _names: names, _tasks })
     }
 
-    /// Applies a new configuration, except for settings that need a restart. Connections stay.
+    /// Applies a new configuration, except for settings that need a restart. Established connections are not affected.
     pub async fn reload(&self, config: Config, keyring: Option<Keyring>) {
         self.backend.conditions.lock().reload_error = None;
         self.resolved_hosts.send_replace(hosts_to_resolve(&config));
@@ -178,7 +173,7 @@ impl Agent {
     }
 
     /// Tells the agent which CA the prober uses, at the start and after each reload. If the CA has changed, `reverified` holds
-    /// for each endpoint whether the certificate that it showed last is valid under the new CA.
+    /// for each endpoint whether the endpoint's last certificate is valid under the new CA.
     pub async fn trust_changed(&self, ca: CaStatus, reverified: Option<BTreeMap<Endpoint, Reverification>>) {
         let before = std::mem::replace(&mut self.backend.conditions.lock().ca, ca.clone());
         ca.log_change(&before);
@@ -228,8 +223,8 @@ impl Agent {
         self.backend.check_health().await
     }
 
-    /// Completes when the engine's driver or an accept loop has ended, and says which one and why. The process should then end,
-    /// so that it is restarted: the agent is of no use without them.
+    /// Completes when the engine's driver or an accept loop has ended, and returns the task's name and the reason. The agent is
+    /// of no use without these tasks, so the process should exit and be restarted.
     pub async fn ended(&self) -> String {
         tokio::select! {
             reason = self.driver_ended.clone().reason() => reason,

@@ -116,7 +116,8 @@ impl AdminClient {
     }
 }
 
-/// Returns the address of the agent and the body of its answer. `failed` says what it means that the answer is not 200.
+/// Returns the address of the agent and the body of its answer. `failed` completes the sentence "the agent at ADDRESS ..." for a
+/// status other than 200.
 async fn send_to(admin: SocketAddr, request: Request<Full<Bytes>>, failed: &str) -> Result<(SocketAddr, Bytes), Failure> {
     let (code, body) = match tokio::time::timeout(ANSWER_TIMEOUT, exchange(admin, request)).await {
         Ok(answer) => answer.with_context(|| format!("cannot connect to the agent at {admin}"))?,

@@ -1,6 +1,6 @@
 //! `prismesh forget`: removes a control-plane node that is gone for good.
 //!
-//! The removal is signed here with the full keyring and handed to the local agent, which distributes it.
+//! The removal is signed here with the full keyring and handed to the local agent, which distributes the removal.
 
 use std::path::{Path, PathBuf};
 
@@ -76,7 +76,7 @@ async fn read_full_keyring(path: &Path) -> anyhow::Result<Keyring> {
     Ok(keyring)
 }
 
-/// The removal of a control-plane node that the agent knows; an error if it must not be removed, or only with `force`.
+/// The removal of a control-plane node that the agent knows; fails if the node must not be removed, or needs `force`.
 fn removal(status: &Status, node: &str, cluster: Option<&str>, force: bool) -> anyhow::Result<Removal> {
     if let Some(cluster) = cluster.filter(|cluster| *cluster != status.cluster) {
         bail!("the agent belongs to the cluster {}, but {cluster} is configured", printable(&status.cluster));

@@ -1,7 +1,7 @@
 //! `prismesh key`: prints the reader keyring and key IDs, and rotates the keys of a running cluster.
 //!
-//! A rotation has three steps: add, promote, remove. Each is completed on all nodes before the next. So every node has
-//! the new key before any node uses it, and the old key is removed after the last node has stopped using it.
+//! A rotation has three steps: add, promote, remove. Each step is completed on all nodes before the next. So every node has the
+//! new key before any node uses that key, and the old key is removed after its last use.
 
 use std::path::{Path, PathBuf};
 
@@ -77,7 +77,7 @@ impl Key {
             Key::Promote(RotationStep { id, file, readiness }) => {
                 readiness.check(&format!("do not have the key {id} yet"), |keys| keys.contains(&id.to_string()))?;
                 let Edited { key, left, .. } = rewrite(&file, |old| Keyring::promote(old, Some(id)))?;
-                // The previous first key is second now, unless the promoted key was the first one already.
+                // The previous first key is second now, unless the promoted key was first already.
                 let then = left.get(1).map_or_else(String::new, |old| {
                     format!("When all nodes have it: prismesh key remove {old} {}", file.display())
                 });
@@ -129,7 +129,7 @@ fn not_ready(status: &Status, problem: &str, ready: impl Fn(&[String]) -> bool) 
         return Some("this node is isolated, so it does not know the keys of other nodes".to_owned());
     }
     let own = (!status.keys.is_empty() && !ready(&status.keys)).then_some(status.node.as_str());
-    // A rotation removes the endpoints of a control-plane node that takes no part in it.
+    // A rotation removes the endpoints of a control-plane node that misses a step.
     let is_behind = |peer: &&PeerStatus| (peer.alive || status.answering_endpoint(peer).is_some()) && !ready(&peer.keys);
     let behind: Vec<&str> = status.peers.iter().filter(is_behind).map(|peer| peer.name.as_str()).chain(own).collect();
     let (named, more) = behind.split_at(behind.len().min(MAX_NAMED_NODES));
@@ -163,7 +163,7 @@ fn read(path: &Path) -> anyhow::Result<Keyring> {
 
 /// Replaces the content of a file. After an error the old content is still there.
 fn rewrite(path: &Path, change: impl FnOnce(&[u8]) -> Result<Edited, EditError>) -> anyhow::Result<Edited> {
-    // Writing replaces the file, which must not replace a link to it.
+    // A write renames a new file into place. Resolve symbolic links first, so that the link itself is not replaced.
     let target = std::fs::canonicalize(path).with_context(|| format!("cannot read {}", path.display()))?;
     let store = real::Files;
     runtime()?.block_on(async {
