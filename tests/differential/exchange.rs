@@ -1,7 +1,7 @@
 //! What a client does on its connection. An exchange succeeds if it ends as it would have without a fault.
 
 use std::convert::Infallible;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -12,18 +12,16 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::client::conn::http1;
 use hyper::header::{CONNECTION, UPGRADE};
-use hyper::{Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use lab::apiserver::WATCH_INTERVAL;
+use lab::client::{Connection, drive, request_head};
+use lab::kubernetes::{CHANGING_WIDGET, WIDGETS};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use super::kubernetes::CHANGING_WIDGET;
 use super::trial::{ApiserverKind, ClientKind};
-use lab::apiserver::WATCH_INTERVAL;
-use lab::client::Connection;
-use lab::kubernetes::WIDGETS;
 
-const HOST: (&str, &str) = ("host", "kubernetes");
 /// Receive buffer of a client that reads slowly, in bytes.
 pub(crate) const SMALL_RECEIVE_BUFFER: u32 = 16 * 1024;
 const LIST_BYTES: u64 = 6_000_000;
@@ -50,21 +48,13 @@ pub(crate) async fn run(
         builder.max_buf_size(SMALL_RECEIVE_BUFFER as usize);
     }
     let (mut sender, connection) = builder.handshake(TokioIo::new(connection)).await?;
-    let mut connection = pin!(connection.with_upgrades());
-    let mut exchange = pin!(async {
+    let exchange = async {
         match apiservers {
             ApiserverKind::Lab => with_lab(kind, &mut sender, duration).await,
             ApiserverKind::Kubernetes => with_kubernetes(kind, &mut sender, duration).await,
         }
-    });
-    let mut open = true;
-    loop {
-        tokio::select! {
-            result = &mut exchange => return result,
-            // The exchange reports why the connection failed.
-            _ = &mut connection, if open => open = false,
-        }
-    }
+    };
+    drive(connection.with_upgrades(), exchange).await
 }
 
 async fn with_lab(kind: ClientKind, sender: &mut Sender, duration: Duration) -> Result<String> {
@@ -105,12 +95,12 @@ async fn with_kubernetes(kind: ClientKind, sender: &mut Sender, duration: Durati
 }
 
 async fn get(sender: &mut Sender, path: &str) -> Result<Response<Incoming>> {
-    send(sender, Request::get(path).header(HOST.0, HOST.1).body(Full::default().boxed())?).await
+    send(sender, request_head(Method::GET, path).body(Full::default().boxed())?).await
 }
 
 /// Sends a large body at an even pace.
 async fn post(sender: &mut Sender, path: &str, bytes: u64, duration: Duration) -> Result<Response<Incoming>> {
-    let request = Request::post(path).header(HOST.0, HOST.1).header("content-type", "application/json");
+    let request = request_head(Method::POST, path).header("content-type", "application/json");
     send(sender, request.body(PacedBody::new(bytes, duration).boxed())?).await
 }
 
@@ -158,7 +148,7 @@ async fn read_slowly(response: Response<Incoming>, duration: Duration) -> Result
 
 /// Sends lines of different lengths to a server that returns each of them.
 async fn exec(sender: &mut Sender, duration: Duration) -> Result<String> {
-    let request = Request::post("/exec").header(HOST.0, HOST.1).header(CONNECTION, "Upgrade").header(UPGRADE, "echo");
+    let request = request_head(Method::POST, "/exec").header(CONNECTION, "Upgrade").header(UPGRADE, "echo");
     let response = send(sender, request.body(Full::default().boxed())?).await?;
     ensure!(response.status() == StatusCode::SWITCHING_PROTOCOLS, "answered {}", response.status());
     let mut stream = TokioIo::new(hyper::upgrade::on(response).await?);

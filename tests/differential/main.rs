@@ -9,35 +9,37 @@
 //! The test assumes nothing about the agent's policy except the limits that prismesh promises.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::Parser;
+use futures_util::future::try_join_all;
+use lab::cluster::{Cluster, ClusterConfig};
+use lab::fault::Target;
+use lab::kubernetes::{self, create_widget, keep_changing_widget};
+use lab::{netns, print, span};
 use tokio::time::Instant;
 
-use kubernetes::KubernetesServers;
-use lab::kubernetes::Build;
-use lab::netns;
-use lab::span;
-use report::{Report, print};
-use servers::{AgentProgram, Servers};
+use report::Results;
 use trial::{ApiserverKind, Capabilities, Trial};
 
 mod comparison;
 mod exchange;
 mod exemption;
 mod faults;
-mod kubernetes;
 mod pair;
 mod report;
 mod runner;
-mod servers;
 mod trial;
 
 /// The longest duration of a trial. No trial starts later than this before the end of the run.
 const MAX_TRIAL_DURATION: Duration = Duration::from_secs(45);
+/// Number and size of the widgets that make a list large.
+const LARGE_WIDGETS: usize = 60;
+const LARGE_WIDGET_BYTES: usize = 100_000;
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The options in the environment variable `PRISMESH_DIFFERENTIAL`.
 #[derive(Parser)]
@@ -74,24 +76,19 @@ fn clients_survive_with_prismesh_what_they_survive_without() -> Result<()> {
     let line = std::env::var("PRISMESH_DIFFERENTIAL").unwrap_or_default();
     let options = Options::try_parse_from(line.split_whitespace())?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let build =
-        if options.lab_only { Build::Unavailable("--lab-only".into()) } else { runtime.block_on(lab::kubernetes::build())? };
-    let packet_loss = match netns::unavailable()? {
-        None if !netns::run_long_test_inside(clients_survive_with_prismesh_what_they_survive_without)? => return Ok(()),
-        None => true,
-        Some(reason) => {
-            print(&format!("SKIPPED: faults that drop packets. {reason}"));
-            false
-        }
+    let kubernetes = if options.lab_only { Err(anyhow!("--lab-only")) } else { runtime.block_on(kubernetes::build()) };
+    let run = |packet_loss| {
+        let kubernetes = kubernetes.inspect_err(|reason| print(&format!("SKIPPED: trials with real API servers. {reason:#}")));
+        runtime.block_on(run(&options, packet_loss, kubernetes.ok()))
     };
-    let kubernetes = match build {
-        Build::Program(program) => Some(program),
-        Build::Unavailable(reason) => {
-            print(&format!("SKIPPED: trials with real API servers. {reason}"));
-            None
+    match netns::check_available() {
+        Ok(()) => netns::run_long_test_inside(|| run(true)),
+        Err(reason) if netns::is_demanded() => Err(reason),
+        Err(reason) => {
+            print(&format!("SKIPPED: faults that drop packets. {reason:#}"));
+            run(false)
         }
-    };
-    runtime.block_on(run(&options, packet_loss, kubernetes.as_deref()))
+    }
 }
 
 /// Hands out the trials of the run.
@@ -121,12 +118,9 @@ impl Queue {
 }
 
 /// `kubernetes` is the program that runs real API servers.
-async fn run(options: &Options, packet_loss: bool, kubernetes: Option<&Path>) -> Result<()> {
+async fn run(options: &Options, packet_loss: bool, kubernetes: Option<PathBuf>) -> Result<()> {
     let seed = options.seed.unwrap_or_else(|| rand::random_range(1..1_000_000));
     let capabilities = Capabilities { packet_loss, kubernetes: kubernetes.is_some() };
-    let this_program = lab::programs::this_program();
-    let agent =
-        AgentProgram { program: options.agent.clone().map_or_else(lab::programs::prismesh, Ok)?, args: vec!["run".into()] };
     let queue = Queue {
         seed,
         capabilities,
@@ -134,16 +128,19 @@ async fn run(options: &Options, packet_loss: bool, kubernetes: Option<&Path>) ->
         end: Instant::now() + Duration::from_millis(options.duration_ms),
         next: Mutex::default(),
     };
-    let report = Mutex::new(Report::new(seed));
+    let report = Mutex::new(Results::new(seed));
     print(&format!("seed {seed}: --seed {seed} repeats the trials, --seed {seed} --trial N one of them"));
-    let lab = (0..options.lanes).map(|_| run_lab_trials(&queue, &this_program, &agent, &report));
-    let kubernetes = async {
-        match kubernetes {
-            Some(servers) => run_kubernetes_trials(&queue, servers, &agent, &report).await,
-            None => Ok(()),
-        }
+    let config = |kubernetes| ClusterConfig {
+        workers: 0,
+        load_balancer: false,
+        // Without a delay the port closes immediately, and pending requests go on.
+        shutdown_delay: Duration::ZERO,
+        kubernetes,
+        prismesh: options.agent.clone(),
+        ..ClusterConfig::default()
     };
-    futures_util::future::try_join(futures_util::future::try_join_all(lab), kubernetes).await?;
+    let lanes = (0..options.lanes).map(|_| None).chain(kubernetes.map(Some));
+    try_join_all(lanes.map(|kubernetes| run_lane(&queue, config(kubernetes), &report))).await?;
     let report = report.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     print(&report.summary());
     if let Some(file) = &options.json {
@@ -153,33 +150,25 @@ async fn run(options: &Options, packet_loss: bool, kubernetes: Option<&Path>) ->
     Ok(())
 }
 
-/// Runs one trial after another, each with new apiservers.
-async fn run_lab_trials(queue: &Queue, program: &Path, agent: &AgentProgram, report: &Mutex<Report>) -> Result<()> {
-    while let Some(trial) = queue.next(ApiserverKind::Lab) {
-        let mut servers = Servers::start_lab(program).await?;
-        add_to_report(report, &runner::run(trial, &mut servers, agent).await?);
+/// Runs one trial after another. The lab's own apiservers are new for each trial. Real ones are restored in between, because each
+/// takes seconds to start.
+async fn run_lane(queue: &Queue, config: ClusterConfig, results: &Mutex<Results>) -> Result<()> {
+    let kind = if config.kubernetes.is_some() { ApiserverKind::Kubernetes } else { ApiserverKind::Lab };
+    let (mut cluster, mut writer) = (Cluster::prepare(config.clone())?, None);
+    while let Some(trial) = queue.next(kind) {
+        if kind == ApiserverKind::Lab {
+            cluster = Cluster::prepare(config.clone())?;
+        }
+        cluster.start_servers().await.with_context(|| format!("before trial {}", trial.number))?;
+        if kind == ApiserverKind::Kubernetes && writer.is_none() {
+            writer = Some(keep_changing_widget(&cluster, &cluster.apiserver_addrs(), UPDATE_TIMEOUT).await?);
+            let client = cluster.client(Target::Apiserver(0), "/")?;
+            for number in 0..LARGE_WIDGETS {
+                create_widget(&client, &format!("large-{number}"), LARGE_WIDGET_BYTES).await?;
+            }
+        }
+        let result = runner::run(trial, &mut cluster).await?;
+        print(&results.lock().expect("no lane has panicked").add(&result));
     }
     Ok(())
-}
-
-/// Runs one trial after another with the same apiservers, which are restored in between.
-async fn run_kubernetes_trials(queue: &Queue, program: &Path, agent: &AgentProgram, report: &Mutex<Report>) -> Result<()> {
-    let mut next = queue.next(ApiserverKind::Kubernetes);
-    if next.is_none() {
-        return Ok(());
-    }
-    let mut kubernetes = KubernetesServers::start(program).await.context("the real API servers do not start")?;
-    while let Some(trial) = next {
-        let result = runner::run(trial, &mut kubernetes.servers, agent).await?;
-        add_to_report(report, &result);
-        kubernetes.servers.restore().await.with_context(|| format!("after trial {}", result.trial.number))?;
-        next = queue.next(ApiserverKind::Kubernetes);
-    }
-    Ok(())
-}
-
-fn add_to_report(report: &Mutex<Report>, result: &runner::TrialResult) {
-    if let Ok(mut report) = report.lock() {
-        print(&report.add(result));
-    }
 }

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use lab::client::{Client, Connection};
+use lab::status::admin_page;
 use tokio::process::Command;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -14,8 +16,6 @@ use super::exchange::{self, SMALL_RECEIVE_BUFFER};
 use super::exemption::exemption;
 use super::faults::OutageLog;
 use super::trial::{ApiserverKind, ClientKind, Pair};
-use lab::client::{Client, Connection};
-use lab::status::admin_page;
 
 /// client-go gives up a connection or a TLS handshake after this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -17,11 +17,6 @@ const MAX_STALL: Duration = Duration::from_secs(1);
 /// Lines of the agent's log that are shown with a difference.
 const LOG_LINES: usize = 60;
 
-pub(crate) fn print(text: &str) {
-    use std::io::Write as _;
-    let _ = writeln!(std::io::stdout(), "{text}");
-}
-
 /// Number of pairs by result.
 #[derive(Clone, Debug, Default, Serialize)]
 struct Counts {
@@ -34,8 +29,8 @@ struct Counts {
 }
 
 /// The results of all trials.
-#[derive(Debug, Serialize)]
-pub(crate) struct Report {
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Results {
     seed: u64,
     /// Number of trials that were evaluated.
     trials: BTreeMap<ApiserverKind, u64>,
@@ -50,17 +45,9 @@ pub(crate) struct Report {
     differences: Vec<String>,
 }
 
-impl Report {
-    pub(crate) fn new(seed: u64) -> Report {
-        Report {
-            seed,
-            trials: BTreeMap::new(),
-            not_evaluated: 0,
-            trials_with_exemptions: 0,
-            kinds: BTreeMap::new(),
-            pairs: Vec::new(),
-            differences: Vec::new(),
-        }
+impl Results {
+    pub(crate) fn new(seed: u64) -> Results {
+        Results { seed, ..Results::default() }
     }
 
     pub(crate) fn passed(&self) -> bool {
@@ -111,7 +98,7 @@ impl Report {
 
     fn describe_difference(&self, result: &TrialResult, pair: &PairResult, comparison: &Comparison) -> String {
         let TrialResult { trial, outages, agent_log, longest_stall, .. } = result;
-        let mut text = format!("trial {} of seed {}, {}: {comparison}\n", trial.number, self.seed, pair.pair.kind);
+        let mut text = format!("trial {} of seed {}, {:?}: {comparison}\n", trial.number, self.seed, pair.pair.kind);
         let _ = writeln!(text, "  connected at {:.2} s, for {:?}", pair.connected.as_secs_f64(), pair.pair.duration);
         let _ = writeln!(text, "  with prismesh: {}", describe_client(&pair.proxied));
         for (apiserver, client) in &pair.direct {
@@ -137,7 +124,7 @@ impl Report {
 
     /// The table that is printed at the end.
     pub(crate) fn summary(&self) -> String {
-        let trials: Vec<String> = self.trials.iter().map(|(apiservers, count)| format!("{count} {apiservers}")).collect();
+        let trials: Vec<String> = self.trials.iter().map(|(apiservers, count)| format!("{count} {apiservers:?}")).collect();
         let mut text = format!(
             "\nseed {}: {} trials ({}), {} of them with exemptions; {} more were not evaluated, because this machine was \
              stalled\n\n",
@@ -147,30 +134,23 @@ impl Report {
             self.trials_with_exemptions,
             self.not_evaluated
         );
-        let _ = writeln!(
-            text,
-            "{:<14} {:>5} {:>8} {:>6} {:>6} {:>8} {:>7} {:>5} {:>5}",
-            "", "pairs", "both", "both", "direct", "prismesh", "exempt:", "", ""
-        );
-        let _ = writeln!(
-            text,
-            "{:<14} {:>5} {:>8} {:>6} {:>6} {:>8} {:>7} {:>5} {:>5}",
-            "", "", "survived", "failed", "failed", "failed", "silent", "hung", "dead"
-        );
+        text += "               pairs     both   both direct prismesh exempt:\n";
+        text += "                     survived failed failed   failed  silent  hung  dead\n";
         for (kind, counts) in &self.kinds {
-            let exempt = |exemption| counts.exempt.get(&exemption).copied().unwrap_or_default();
+            let Counts {
+                pairs,
+                both_survived,
+                both_failed,
+                direct_failed_alone: direct,
+                prismesh_failed_alone: prismesh,
+                exempt,
+            } = counts;
+            let [silent, hung, dead] =
+                [Exemption::Silent, Exemption::Hung, Exemption::Dead].map(|kind| exempt.get(&kind).unwrap_or(&0));
             let _ = writeln!(
                 text,
-                "{:<14} {:>5} {:>8} {:>6} {:>6} {:>8} {:>7} {:>5} {:>5}",
-                kind.to_string(),
-                counts.pairs,
-                counts.both_survived,
-                counts.both_failed,
-                counts.direct_failed_alone,
-                counts.prismesh_failed_alone,
-                exempt(Exemption::Silent),
-                exempt(Exemption::Hung),
-                exempt(Exemption::Dead)
+                "{:<14} {pairs:>5} {both_survived:>8} {both_failed:>6} {direct:>6} {prismesh:>8} {silent:>7} {hung:>5} {dead:>5}",
+                format!("{kind:?}")
             );
         }
         let _ = write!(text, "\n{} differences", self.differences.len());
@@ -189,7 +169,7 @@ fn pair_line(result: &TrialResult, pair: &PairResult, comparison: &Comparison) -
         .collect();
     let (Trial { number, apiservers, .. }, kind) = (&result.trial, pair.pair.kind);
     let proxied = describe_client(&pair.proxied);
-    format!("{number} {apiservers}, {kind}: {comparison} | with prismesh: {proxied} | {}", direct.join(" | "))
+    format!("{number} {apiservers:?}, {kind:?}: {comparison} | with prismesh: {proxied} | {}", direct.join(" | "))
 }
 
 fn describe_client(client: &ClientResult) -> String {
@@ -218,7 +198,7 @@ fn summarise(result: &TrialResult) -> String {
         })
         .collect();
     format!(
-        "trial {number:>3} {apiservers}: {} | pairs at each apiserver: {} | {}",
+        "trial {number:>3} {apiservers:?}: {} | pairs at each apiserver: {} | {}",
         counts.join(", "),
         pairs_per_apiserver.join(" "),
         faults.join("; ")

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use lab::cluster::{Cluster, FIRST_APISERVER_HOST, FIRST_NODE_HOST};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -12,8 +13,7 @@ use super::comparison::{Comparison, compare};
 use super::exemption::Outage;
 use super::faults::{self, OutageLog};
 use super::pair::{self, PairResult, TrialContext};
-use super::servers::{AgentProgram, Servers};
-use super::trial::Trial;
+use super::trial::{APISERVERS, Trial};
 
 /// Time for retransmissions after the last fault, beyond the duration of the longest exchange.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,8 +31,10 @@ pub(crate) struct TrialResult {
     pub(crate) longest_stall: Duration,
 }
 
-pub(crate) async fn run(trial: Trial, servers: &mut Servers, program: &AgentProgram) -> Result<TrialResult> {
-    let mut agent = servers.start_agent(program, trial.number).await?;
+pub(crate) async fn run(trial: Trial, cluster: &mut Cluster) -> Result<TrialResult> {
+    let hosts: Vec<u8> = (FIRST_APISERVER_HOST..).take(APISERVERS).collect();
+    let agent = cluster.lab.agent().node(&format!("agent-{}", trial.number), FIRST_NODE_HOST).flag("--log-level", "debug");
+    let mut agent = agent.endpoints(&hosts).start_ready(&hosts).await?;
     let outages = OutageLog::default();
     let began = Instant::now();
     let longest = trial.pairs.iter().map(|pair| pair.duration).max().unwrap_or_default();
@@ -41,9 +43,13 @@ pub(crate) async fn run(trial: Trial, servers: &mut Servers, program: &AgentProg
         apiservers: trial.apiservers,
         began,
         deadline: trial.faults_end().max(last_start) + longest + FINAL_TIMEOUT,
-        proxied: servers.client(agent.proxy)?,
-        direct: servers.all.iter().map(|server| servers.client(server.addr)).collect::<Result<_>>()?,
-        certificates: servers.all.iter().map(|server| server.certificate.clone()).collect(),
+        proxied: cluster.lab.client(&agent, "/")?,
+        direct: cluster.apiservers.iter().map(|server| cluster.lab.client_of(server.listen, "/")).collect::<Result<_>>()?,
+        certificates: cluster
+            .apiservers
+            .iter()
+            .map(|server| Ok(server.certificate.load()?.0.remove(0)))
+            .collect::<Result<_>>()?,
         admin: agent.admin,
         outages: outages.clone(),
     };
@@ -53,7 +59,7 @@ pub(crate) async fn run(trial: Trial, servers: &mut Servers, program: &AgentProg
     }
     let done = CancellationToken::new();
     let trial_end = async {
-        let faults = faults::inject(&trial.faults, servers, began, &outages, &done);
+        let faults = faults::inject(&trial.faults, cluster, began, &outages, &done);
         let pairs = async {
             let mut pairs = Vec::new();
             while let Some(result) = clients.join_next().await {
@@ -74,7 +80,9 @@ pub(crate) async fn run(trial: Trial, servers: &mut Servers, program: &AgentProg
     let mut pairs: Vec<(PairResult, Comparison)> =
         pairs.into_iter().map(|pair| (pair.clone(), compare(&pair, &outages))).collect();
     pairs.sort_by_key(|(result, _)| (result.pair.kind, result.pair.start));
-    Ok(TrialResult { pairs, outages, agent_error: agent.error(), agent_log: agent.log(), longest_stall, trial })
+    let agent_error =
+        agent.process.check_running().and(agent.check_logged(0, &["panicked"])).err().map(|error| error.to_string());
+    Ok(TrialResult { pairs, outages, agent_error, agent_log: agent.log(), longest_stall, trial })
 }
 
 /// Records the longest time for which this process was not scheduled.

@@ -9,7 +9,8 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};
 use serde::Serialize;
 
-use lab::netns::Direction;
+use lab::fault::{Fault, Target};
+use lab::network::Direction;
 
 /// Number of apiservers.
 pub(crate) const APISERVERS: usize = 3;
@@ -31,15 +32,6 @@ pub(crate) enum ApiserverKind {
     Lab,
     /// Real Kubernetes API servers.
     Kubernetes,
-}
-
-impl fmt::Display for ApiserverKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            ApiserverKind::Lab => "lab",
-            ApiserverKind::Kubernetes => "kubernetes",
-        })
-    }
 }
 
 /// What both clients of a pair do.
@@ -79,24 +71,9 @@ impl ClientKind {
     }
 }
 
-impl fmt::Display for ClientKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            ClientKind::QuietWatch => "quiet watch",
-            ClientKind::EventWatch => "event watch",
-            ClientKind::LongRequest => "long request",
-            ClientKind::Upload => "upload",
-            ClientKind::SlowList => "slow list",
-            ClientKind::Exec => "exec",
-            ClientKind::ShortRequests => "short requests",
-        })
-    }
-}
-
 /// Two clients that do the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pair {
-    /// What they do.
     pub(crate) kind: ClientKind,
     /// When they connect, after the start of the trial.
     pub(crate) start: Duration,
@@ -104,88 +81,36 @@ pub(crate) struct Pair {
     pub(crate) duration: Duration,
 }
 
-/// What fails.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum FaultKind {
-    /// The process is suspended (SIGSTOP).
-    Suspended,
-    /// The process is killed, and started again at the end of the fault.
-    Killed,
-    /// The process gets SIGTERM and closes its port. It is started again once it has exited and the fault is over.
-    Terminated,
-    /// Packets are lost in one direction.
-    PacketLoss(Direction),
-    /// Packets are lost in both directions.
-    Unreachable,
-    /// `/readyz` answers after this delay.
-    SlowReadyz(Duration),
-    /// All other requests are answered after this delay.
-    SlowResponses(Duration),
-    /// The port is closed. Open connections are served.
-    PortClosed,
-    /// The server does not read request bodies and streams.
-    NotReading,
-    /// etcd, which all apiservers use, is suspended.
-    EtcdSuspended,
-}
-
-impl fmt::Display for FaultKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            FaultKind::Suspended => f.write_str("suspended"),
-            FaultKind::Killed => f.write_str("killed"),
-            FaultKind::Terminated => f.write_str("terminated"),
-            FaultKind::PacketLoss(Direction::To) => f.write_str("loses packets to it"),
-            FaultKind::PacketLoss(Direction::From) => f.write_str("loses packets from it"),
-            FaultKind::Unreachable => f.write_str("unreachable"),
-            FaultKind::SlowReadyz(delay) => write!(f, "readyz after {delay:?}"),
-            FaultKind::SlowResponses(delay) => write!(f, "responses after {delay:?}"),
-            FaultKind::PortClosed => f.write_str("port closed, connections served"),
-            FaultKind::NotReading => f.write_str("not reading"),
-            FaultKind::EtcdSuspended => f.write_str("etcd suspended"),
-        }
-    }
-}
-
-impl FaultKind {
-    /// Two faults of the same group cannot overlap on one apiserver.
-    fn group(self) -> u8 {
-        match self {
-            FaultKind::Suspended | FaultKind::Killed | FaultKind::Terminated => 0,
-            FaultKind::PacketLoss(Direction::To) => 1,
-            FaultKind::PacketLoss(Direction::From) => 2,
-            FaultKind::Unreachable => 3,
-            FaultKind::SlowReadyz(_) => 4,
-            FaultKind::SlowResponses(_) => 5,
-            FaultKind::PortClosed => 6,
-            FaultKind::NotReading => 7,
-            FaultKind::EtcdSuspended => 8,
-        }
-    }
-
-    fn drops_packets(self) -> bool {
-        matches!(self, FaultKind::PacketLoss(_) | FaultKind::Unreachable)
-    }
-}
-
-/// A fault of one or more apiservers.
+/// A fault of one or more apiservers, or of etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Fault {
-    /// What fails.
-    pub(crate) kind: FaultKind,
-    /// Indices of the apiservers.
-    pub(crate) apiservers: Vec<usize>,
-    /// When it starts, after the start of the trial.
+pub(crate) struct PlannedFault {
+    pub(crate) kind: Fault,
+    pub(crate) targets: Vec<Target>,
+    /// Time after the start of the trial.
     pub(crate) start: Duration,
-    /// How long it lasts.
     pub(crate) duration: Duration,
 }
 
-impl fmt::Display for Fault {
+impl PlannedFault {
+    /// Two faults of the same group cannot overlap on one target.
+    fn group(&self) -> Fault {
+        match self.kind {
+            Fault::Killed | Fault::Terminated => Fault::Suspended,
+            Fault::SlowReadyz(_) => Fault::SlowReadyz(Duration::ZERO),
+            Fault::SlowResponses(_) => Fault::SlowResponses(Duration::ZERO),
+            other => other,
+        }
+    }
+
+    fn drops_packets(&self) -> bool {
+        matches!(self.kind, Fault::PacketLoss(_) | Fault::Unreachable)
+    }
+}
+
+impl fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<String> = self.apiservers.iter().map(|index| format!("api-{}", index + 1)).collect();
-        let (from, to) = (self.start.as_secs_f64(), (self.start + self.duration).as_secs_f64());
-        write!(f, "{} {} {from:.2} to {to:.2} s", names.join(" "), self.kind)
+        self.targets.iter().try_for_each(|target| write!(f, "{target} "))?;
+        write!(f, "{:?} {:.2?} to {:.2?}", self.kind, self.start, self.start + self.duration)
     }
 }
 
@@ -194,12 +119,10 @@ impl fmt::Display for Fault {
 pub(crate) struct Trial {
     /// Its number, from 0.
     pub(crate) number: u64,
-    /// Its apiservers.
     pub(crate) apiservers: ApiserverKind,
-    /// Its clients.
     pub(crate) pairs: Vec<Pair>,
     /// Its faults, in the order of their start.
-    pub(crate) faults: Vec<Fault>,
+    pub(crate) faults: Vec<PlannedFault>,
 }
 
 /// What this machine supports.
@@ -229,12 +152,12 @@ impl Trial {
         trial
     }
 
-    fn allows(&self, new: &Fault, capabilities: Capabilities) -> bool {
-        let conflicts = |old: &Fault| {
-            let same = old.kind.group() == new.kind.group() && old.apiservers.iter().any(|index| new.apiservers.contains(index));
+    fn allows(&self, new: &PlannedFault, capabilities: Capabilities) -> bool {
+        let conflicts = |old: &PlannedFault| {
+            let same = old.group() == new.group() && old.targets.iter().any(|target| new.targets.contains(target));
             same && old.start <= new.start + new.duration && new.start <= old.start + old.duration
         };
-        (capabilities.packet_loss || !new.kind.drops_packets()) && !self.faults.iter().any(conflicts)
+        (capabilities.packet_loss || !new.drops_packets()) && !self.faults.iter().any(conflicts)
     }
 
     /// The end of the last fault.
@@ -261,54 +184,37 @@ fn draw_pairs(random: &mut StdRng, apiservers: ApiserverKind) -> Vec<Pair> {
     pairs
 }
 
-fn draw_fault(random: &mut StdRng, servers: ApiserverKind) -> Fault {
-    let kind = match servers {
-        ApiserverKind::Lab => draw_lab_fault(random),
-        ApiserverKind::Kubernetes => draw_kubernetes_fault(random),
+fn draw_fault(random: &mut StdRng, servers: ApiserverKind) -> PlannedFault {
+    let is_lab = servers == ApiserverKind::Lab;
+    let number = random.random_range(0..if is_lab { 10 } else { 9 });
+    let hits_etcd = !is_lab && number > 6;
+    let kind = match number {
+        _ if hits_etcd => Fault::Suspended,
+        0 | 1 => Fault::Suspended,
+        2 => Fault::Killed,
+        3 => Fault::PacketLoss(Direction::To),
+        4 => Fault::PacketLoss(Direction::From),
+        5 => Fault::Unreachable,
+        6 if !is_lab => Fault::Terminated,
+        6 => Fault::SlowReadyz(millis(random, 500..=60_000)),
+        7 => Fault::SlowResponses(millis(random, 100..=5_000)),
+        8 => Fault::PortClosed,
+        _ => Fault::NotReading,
     };
     let duration = match kind {
-        FaultKind::Suspended => mostly_short(random, 200..=2_900, 3_100..=12_000),
-        FaultKind::PacketLoss(_) | FaultKind::Unreachable => mostly_short(random, 200..=3_000, 3_000..=12_000),
-        FaultKind::Killed => millis(random, 100..=6_000),
-        FaultKind::NotReading | FaultKind::EtcdSuspended => millis(random, 1_000..=20_000),
-        FaultKind::SlowReadyz(_) | FaultKind::SlowResponses(_) | FaultKind::PortClosed | FaultKind::Terminated => {
-            millis(random, 2_000..=15_000)
-        }
+        Fault::Suspended if !hits_etcd => mostly_short(random, 200..=2_900, 3_100..=12_000),
+        Fault::PacketLoss(_) | Fault::Unreachable => mostly_short(random, 200..=3_000, 3_000..=12_000),
+        Fault::Killed => millis(random, 100..=6_000),
+        Fault::NotReading | Fault::Suspended => millis(random, 1_000..=20_000),
+        Fault::SlowReadyz(_) | Fault::SlowResponses(_) | Fault::PortClosed | Fault::Terminated => millis(random, 2_000..=15_000),
     };
-    let all = kind == FaultKind::EtcdSuspended || (matches!(kind, FaultKind::SlowReadyz(_)) && random.random_ratio(1, 3));
-    let several = random.random_ratio(1, 4);
-    let mut apiservers: Vec<usize> = (0..APISERVERS).collect();
-    if !all {
-        apiservers = apiservers.sample(random, if several { 2 } else { 1 }).copied().collect();
-        apiservers.sort_unstable();
+    let hits_all = matches!(kind, Fault::SlowReadyz(_)) && random.random_ratio(1, 3);
+    let count = if random.random_ratio(1, 4) { 2 } else { 1 };
+    let mut targets: Vec<Target> = if hits_etcd { vec![Target::Etcd] } else { (0..APISERVERS).map(Target::Apiserver).collect() };
+    if !hits_all && !hits_etcd {
+        targets = targets.sample(random, count).copied().collect();
     }
-    Fault { kind, apiservers, start: millis(random, FAULT_START_MS), duration }
-}
-
-fn draw_lab_fault(random: &mut StdRng) -> FaultKind {
-    match random.random_range(0..10) {
-        0 | 1 => FaultKind::Suspended,
-        2 => FaultKind::Killed,
-        3 => FaultKind::PacketLoss(Direction::To),
-        4 => FaultKind::PacketLoss(Direction::From),
-        5 => FaultKind::Unreachable,
-        6 => FaultKind::SlowReadyz(millis(random, 500..=60_000)),
-        7 => FaultKind::SlowResponses(millis(random, 100..=5_000)),
-        8 => FaultKind::PortClosed,
-        _ => FaultKind::NotReading,
-    }
-}
-
-fn draw_kubernetes_fault(random: &mut StdRng) -> FaultKind {
-    match random.random_range(0..9) {
-        0 | 1 => FaultKind::Suspended,
-        2 => FaultKind::Killed,
-        3 => FaultKind::PacketLoss(Direction::To),
-        4 => FaultKind::PacketLoss(Direction::From),
-        5 => FaultKind::Unreachable,
-        6 => FaultKind::Terminated,
-        _ => FaultKind::EtcdSuspended,
-    }
+    PlannedFault { kind, targets, start: millis(random, FAULT_START_MS), duration }
 }
 
 /// Short faults are more interesting: after a long one prismesh is expected to reset connections.
@@ -335,10 +241,10 @@ mod tests {
     fn every_kind_of_client_and_fault_is_drawn() {
         let trials: Vec<Trial> = (0..200).map(|number| Trial::draw(1, number, ALL)).collect();
         for kind in ClientKind::ALL {
-            assert!(trials.iter().any(|trial| trial.pairs.iter().any(|pair| pair.kind == kind)), "{kind}");
+            assert!(trials.iter().any(|trial| trial.pairs.iter().any(|pair| pair.kind == kind)), "{kind:?}");
         }
-        let groups: std::collections::BTreeSet<u8> =
-            trials.iter().flat_map(|trial| &trial.faults).map(|fault| fault.kind.group()).collect();
+        let groups: std::collections::HashSet<_> =
+            trials.iter().flat_map(|trial| &trial.faults).map(|fault| (fault.group(), fault.targets == [Target::Etcd])).collect();
         assert_eq!(groups.len(), 9, "{groups:?}");
         assert!(trials.iter().any(|trial| trial.apiservers == ApiserverKind::Kubernetes));
     }
@@ -348,7 +254,7 @@ mod tests {
         let none = Capabilities { packet_loss: false, kubernetes: false };
         for trial in (0..200).map(|number| Trial::draw(1, number, none)) {
             assert_eq!(trial.apiservers, ApiserverKind::Lab);
-            assert!(!trial.faults.iter().any(|fault| fault.kind.drops_packets()), "{trial:?}");
+            assert!(!trial.faults.iter().any(|fault| fault.drops_packets()), "{trial:?}");
         }
     }
 }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::Result;
+use lab::netns;
 use tokio::sync::{Mutex, MutexGuard};
 
 /// Whether the guaranteed times are checked.
@@ -55,16 +56,28 @@ impl fmt::Display for Checks {
 
 /// Waits for this test's turn, whatever `--test-threads` says. Each test loads a whole cluster and measures delays, so on two cores
 /// tests that run side by side would measure each other.
-pub(crate) fn lock_machine() -> MutexGuard<'static, ()> {
+fn lock_machine() -> MutexGuard<'static, ()> {
     static MACHINE: Mutex<()> = Mutex::const_new(());
     MACHINE.blocking_lock()
+}
+
+/// As [`check_guarantee`], in a network namespace.
+pub(crate) fn check_guarantee_in_namespace(attempt: impl AsyncFnMut(&mut Checks) -> Result<()>) {
+    // The process in the namespace takes its own lock.
+    let _machine = (!netns::is_inside()).then(lock_machine);
+    let check = || {
+        check_guarantee(attempt);
+        Ok(())
+    };
+    netns::run_test_inside(check).unwrap_or_else(|error| panic!("{error:#}"));
 }
 
 /// Runs a test of a guarantee, and prints all measurements.
 ///
 /// An ordinary run makes one attempt. A strict run makes up to three, of which two must succeed: even on an idle machine a
 /// single attempt may be disturbed.
-pub(crate) fn check_guarantee(title: &str, mut attempt: impl AsyncFnMut(&mut Checks) -> Result<()>) {
+pub(crate) fn check_guarantee(mut attempt: impl AsyncFnMut(&mut Checks) -> Result<()>) {
+    let title = std::thread::current().name().unwrap_or_default().to_owned();
     assert!(!(is_strict() && cfg!(debug_assertions)), "strict bounds need a release build: cargo test --release");
     let _machine = lock_machine();
     let (attempts, needed) = if is_strict() { (3, 2) } else { (1, 1) };

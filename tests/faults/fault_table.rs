@@ -4,76 +4,52 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use lab::cluster::{Cluster, ClusterConfig};
-use lab::netns::{self, Blackhole};
+use lab::fault::{Fault, Target};
 use lab::request_log::Request;
-use lab::testing::{millis, secs};
+use lab::time::{millis, secs};
 use prismesh::engine::policy::SLOW_START;
 
-use crate::checks::{Checks, allowed, check_guarantee, lock_machine, strict_or_ordinary};
+use crate::checks::{Checks, allowed, check_guarantee, check_guarantee_in_namespace, strict_or_ordinary};
 use crate::loaded_cluster::{LoadedCluster, NOT_LATE};
+
+const FIRST: Target = Target::Apiserver(0);
 
 /// Limit for reactions that need only the kernel: it reports a closed connection.
 const IMMEDIATELY: Duration = millis(500);
 /// How late a request may be if it first tries an unreachable apiserver.
 const LATE_IF_UNREACHABLE: Duration = millis(300);
 
-/// As [`netns::run_test_inside`], when it is this test's turn.
-fn run_test_inside<T: Copy>(test: T) -> bool {
-    let _machine = lock_machine();
-    netns::run_test_inside(test).unwrap_or_else(|error| panic!("{error:#}"))
-}
-
 #[test]
 fn a_load_balancer_that_refuses_connections_disturbs_no_client() {
-    check_guarantee("the load balancer refuses connections", async |checks| {
-        let mut cluster = LoadedCluster::start().await?;
-        cluster.mark_fault();
-        cluster.cluster.load_balancer = None;
-        cluster.restart_clock();
-        cluster.sleep_until(secs(4)).await;
-        check_undisturbed(&mut cluster, checks).await;
-        Ok(())
-    });
+    check_guarantee(async |checks| check_load_balancer(Fault::Killed, checks).await);
 }
 
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_unreachable_load_balancer_disturbs_no_client() {
-    if !run_test_inside(an_unreachable_load_balancer_disturbs_no_client) {
-        return;
-    }
-    check_guarantee("the load balancer is unreachable", async |checks| {
-        let mut cluster = LoadedCluster::start().await?;
-        cluster.mark_fault();
-        let _blackhole = Blackhole::start(cluster.cluster.load_balancer_addr().ip())?;
-        cluster.sleep_until(secs(4)).await;
-        check_undisturbed(&mut cluster, checks).await;
-        Ok(())
-    });
+    check_guarantee_in_namespace(async |checks| check_load_balancer(Fault::Unreachable, checks).await);
 }
 
-async fn check_undisturbed(cluster: &mut LoadedCluster, checks: &mut Checks) {
-    cluster.stop_clients().await;
-    cluster.check_no_request_failed(checks);
+async fn check_load_balancer(fault: Fault, checks: &mut Checks) -> anyhow::Result<()> {
+    let mut cluster = LoadedCluster::start().await?;
+    cluster.begin(&[Target::LoadBalancer], fault)?;
+    cluster.sleep_until(secs(4)).await;
+    cluster.finish(checks).await;
     cluster.check_latency(NOT_LATE, millis(0), checks);
     cluster.check_other_watches(None, checks);
-    cluster.check_all_watch(checks);
+    Ok(())
 }
 
 #[test]
 fn a_killed_apiserver_fails_no_request() {
-    check_guarantee("an apiserver is killed", async |checks| {
+    check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
-        cluster.mark_fault();
-        cluster.apiserver(0)?.kill();
-        cluster.restart_clock();
+        cluster.begin(&[FIRST], Fault::Killed)?;
         cluster.sleep_until(secs(4)).await;
-        cluster.stop_clients().await;
-        cluster.check_no_request_failed(checks);
+        cluster.finish(checks).await;
         cluster.check_latency(NOT_LATE, millis(0), checks);
         cluster.check_watches_ended("api-1", millis(0), IMMEDIATELY, checks);
         cluster.check_other_watches(Some("api-1"), checks);
-        cluster.check_all_watch(checks);
         Ok(())
     });
 }
@@ -81,13 +57,9 @@ fn a_killed_apiserver_fails_no_request() {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_unreachable_apiserver_fails_no_request() {
-    if !run_test_inside(an_unreachable_apiserver_fails_no_request) {
-        return;
-    }
-    check_guarantee("an apiserver is unreachable", async |checks| {
+    check_guarantee_in_namespace(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
-        cluster.mark_fault();
-        let _blackhole = Blackhole::start(cluster.cluster.apiservers[0].addr.ip())?;
+        cluster.begin(&[FIRST], Fault::Unreachable)?;
         check_unreachable(&mut cluster, "api-1", true, checks).await;
         Ok(())
     });
@@ -95,60 +67,51 @@ fn an_unreachable_apiserver_fails_no_request() {
 
 /// Checks the reaction to an apiserver whose packets are lost.
 async fn check_unreachable(cluster: &mut LoadedCluster, server: &str, had_watches: bool, checks: &mut Checks) {
-    // Setting up the loss takes milliseconds, in which the apiserver may still accept a request.
-    cluster.restart_clock();
     cluster.wait_until(allowed(secs(6)), async |cluster| cluster.have_watches_ended(server)).await;
     cluster.sleep_until(strict_or_ordinary(secs(8), secs(5))).await;
-    cluster.stop_clients().await;
-    cluster.check_no_request_failed(checks);
+    cluster.finish(checks).await;
     cluster.check_latency(LATE_IF_UNREACHABLE, millis(0), checks);
     cluster.check_latency(NOT_LATE, secs(2), checks);
     if had_watches {
         cluster.check_watches_ended(server, millis(0), secs(6), checks);
     }
     cluster.check_other_watches(Some(server), checks);
-    cluster.check_all_watch(checks);
 }
 
 #[test]
 fn a_hung_apiserver_fails_no_request() {
-    check_guarantee("an apiserver hangs", async |checks| {
+    check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
-        cluster.mark_fault();
-        cluster.apiserver(0)?.suspend()?;
-        cluster.restart_clock();
+        cluster.begin(&[FIRST], Fault::Suspended)?;
         cluster.wait_until(allowed(secs(10)), async |cluster| cluster.have_watches_ended("api-1")).await;
         cluster.sleep_until(strict_or_ordinary(secs(11), secs(6))).await;
-        cluster.stop_clients().await;
-        cluster.check_no_request_failed(checks);
+        cluster.finish(checks).await;
         cluster.check_latency(secs(2), millis(0), checks);
         cluster.check_latency(NOT_LATE, secs(5), checks);
         cluster.check_watches_ended("api-1", millis(0), secs(10), checks);
         cluster.check_other_watches(Some("api-1"), checks);
-        cluster.check_all_watch(checks);
         Ok(())
     });
 }
 
 #[test]
 fn a_draining_apiserver_gets_no_new_requests_before_it_exits() {
-    check_guarantee("an apiserver drains", async |checks| {
+    check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.mark_fault();
-        cluster.apiserver(0)?.terminate()?;
+        // The times count from before the signal, because the watches must last until 5 s after it.
+        cluster.cluster.begin(FIRST, Fault::Terminated)?;
         let left = cluster.wait_until(allowed(millis(1500)), async |cluster| cluster.is_ready_nowhere(0).await).await;
         checks.add(left.is_some(), "no node considers it ready after 1.5 s", format!("{left:.2?}"));
         cluster.wait_until(secs(7), async |cluster| cluster.have_watches_ended("api-1")).await;
         cluster.sleep_until(secs(7)).await;
-        cluster.stop_clients().await;
+        cluster.finish(checks).await;
         let later = cluster.requests(left.unwrap_or_default().max(millis(1500)));
         let late = later.iter().filter(|request| request.server() == Some("api-1")).count();
         checks.add(late == 0 && !later.is_empty(), "it gets no request after that", format!("{late} of {}", later.len()));
-        cluster.check_no_request_failed(checks);
         // The apiserver closes them when it exits, 5 s after SIGTERM.
         cluster.check_watches_ended("api-1", millis(4900), secs(6), checks);
         cluster.check_other_watches(Some("api-1"), checks);
-        cluster.check_all_watch(checks);
         Ok(())
     });
 }
@@ -156,21 +119,17 @@ fn a_draining_apiserver_gets_no_new_requests_before_it_exits() {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_unreachable_control_plane_node_fails_no_request() {
-    if !run_test_inside(an_unreachable_control_plane_node_fails_no_request) {
-        return;
-    }
-    check_guarantee("a whole control-plane node is unreachable", async |checks| {
+    check_guarantee_in_namespace(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         // The node whose apiserver serves the first worker's watch, so that there is a watch to be reset.
         let worker = cluster.cluster.apiservers.len();
         let watched = cluster.watched_server(worker);
         let node = cluster.cluster.apiservers.iter().position(|apiserver| Some(&apiserver.name) == watched.as_ref());
         let (had_watches, node) = (node.is_some(), node.unwrap_or_default());
-        let (server, addr) = (cluster.cluster.apiservers[node].name.clone(), cluster.cluster.apiservers[node].addr);
+        let server = Target::Apiserver(node).to_string();
         let agent = cluster.cluster.nodes[node].agent.take();
         cluster.remove_clients(node);
-        cluster.mark_fault();
-        let _blackholes = [Blackhole::start(addr.ip())?, Blackhole::start(cluster.cluster.nodes[node].ip)?];
+        cluster.begin(&[Target::Apiserver(node), Target::Node(node)], Fault::Unreachable)?;
         // The agent is killed only now, so that no other node hears of its end.
         drop(agent);
         check_unreachable(&mut cluster, &server, had_watches, checks).await;
@@ -180,61 +139,51 @@ fn an_unreachable_control_plane_node_fails_no_request() {
 
 #[test]
 fn clients_wait_while_all_apiservers_are_down_and_none_fails() {
-    check_guarantee("all apiservers are down for 5 s", async |checks| {
+    check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
-        cluster.mark_fault();
-        for index in 0..3 {
-            cluster.apiserver(index)?.kill();
-        }
-        cluster.restart_clock();
+        cluster.begin(&[0, 1, 2].map(Target::Apiserver), Fault::Killed)?;
         cluster.sleep_until(secs(5)).await;
         for index in 0..3 {
-            cluster.cluster.start_apiserver(index)?;
+            cluster.cluster.spawn(Target::Apiserver(index))?;
         }
         cluster.wait_until(secs(20), async |cluster| cluster.all_watch()).await;
         cluster.sleep_until(secs(9)).await;
-        cluster.stop_clients().await;
+        cluster.finish(checks).await;
         let waited = cluster.requests(millis(0)).into_iter().filter(|request| request.took() > secs(1)).count();
         checks.add(waited > 0, "clients have waited", waited);
-        cluster.check_no_request_failed(checks);
-        cluster.check_all_watch(checks);
         Ok(())
     });
 }
 
 #[test]
 fn an_apiserver_that_pauses_for_600_ms_keeps_its_watches() {
-    check_guarantee("an apiserver pauses for 600 ms", async |checks| {
+    check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
-        cluster.mark_fault();
-        cluster.apiserver(0)?.suspend()?;
+        cluster.begin(&[FIRST], Fault::Suspended)?;
         cluster.sleep_until(millis(600)).await;
-        cluster.apiserver(0)?.resume()?;
+        cluster.cluster.end(FIRST, Fault::Suspended)?;
         cluster.sleep_until(secs(6)).await;
-        cluster.stop_clients().await;
-        cluster.check_no_request_failed(checks);
+        cluster.finish(checks).await;
         cluster.check_other_watches(None, checks);
-        cluster.check_all_watch(checks);
         Ok(())
     });
 }
 
 #[test]
 fn a_recovered_apiserver_is_used_again_and_not_overloaded() {
-    check_guarantee("an apiserver recovers", async |checks| {
+    check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         // The slow start of the other two apiservers must be over.
         tokio::time::sleep(SLOW_START).await;
-        cluster.apiserver(0)?.kill();
-        cluster.mark_fault();
+        cluster.begin(&[FIRST], Fault::Killed)?;
         cluster.wait_until(allowed(secs(5)), async |cluster| cluster.is_ready_nowhere(0).await).await;
         tokio::time::sleep(secs(2)).await;
-        cluster.cluster.start_apiserver(0)?;
+        cluster.cluster.spawn(Target::Apiserver(0))?;
         cluster.mark_fault();
         let ready = cluster.wait_until(allowed(secs(5)), async |cluster| cluster.has_state_everywhere(0, "ready").await).await;
         checks.add(ready.is_some(), "ready on all nodes within 5 s", format!("{ready:.2?}"));
         cluster.sleep_until(secs(10)).await;
-        cluster.stop_clients().await;
+        cluster.finish(checks).await;
         let count = |requests: &[Request]| requests.iter().filter(|request| request.server() == Some("api-1")).count();
         let workers: Vec<_> = (3..5).flat_map(|worker| cluster.requests_of(worker, millis(0))).collect();
         let (share, fair_share) = (count(&workers), workers.len().div_ceil(3));
@@ -244,38 +193,32 @@ fn a_recovered_apiserver_is_used_again_and_not_overloaded() {
         let local = count(&own_node);
         let measured = format!("{local} of {}", own_node.len());
         checks.add(local == own_node.len() && local > 0, "all new connections of its own node", measured);
-        cluster.check_no_request_failed(checks);
         cluster.check_other_watches(None, checks);
-        cluster.check_all_watch(checks);
         Ok(())
     });
 }
 
 #[test]
 fn an_agent_restart_with_an_inherited_socket_fails_no_request() {
-    check_guarantee("a worker's agent restarts with an inherited socket", async |checks| {
+    check_guarantee(async |checks| {
         let worker = 4;
         let mut cluster = Cluster::prepare(ClusterConfig::default())?;
-        let socket = TcpListener::bind(cluster.nodes[worker].proxy())?;
+        let socket = TcpListener::bind(cluster.addr(Target::Node(worker)))?;
         cluster.start_servers().await?;
-        for node in 0..cluster.nodes.len() {
-            let inherited = if node == worker { Some(socket.try_clone()?.into()) } else { None };
-            cluster.start_agent_with_socket(node, inherited)?;
-        }
-        cluster.wait_until_converged(secs(20)).await?;
+        let start = |cluster: &Cluster| cluster.nodes[worker].settings.spawn_with_sockets(&[("proxy", &socket)]).map(Some);
+        cluster.nodes[worker].agent = start(&cluster)?;
+        cluster.start_agents(0..worker).await?;
         let mut cluster = LoadedCluster::load(cluster).await?;
         cluster.mark_fault();
-        let agent = cluster.cluster.nodes[worker].agent()?;
+        let agent = cluster.cluster.process(Target::Node(worker))?;
         agent.terminate()?;
         let status = agent.wait_for_exit(secs(15)).await?;
         checks.add(status.success(), "the agent exits with 0", status);
-        cluster.cluster.start_agent_with_socket(worker, Some(socket.try_clone()?.into()))?;
+        cluster.cluster.nodes[worker].agent = start(&cluster.cluster)?;
         cluster.sleep_until(secs(9)).await;
         cluster.wait_until(secs(20), async |cluster| cluster.all_watch()).await;
-        cluster.stop_clients().await;
-        cluster.check_no_request_failed(checks);
+        cluster.finish(checks).await;
         cluster.check_watch_of_node_ended(worker, millis(4500), secs(7), checks);
-        cluster.check_all_watch(checks);
         Ok(())
     });
 }

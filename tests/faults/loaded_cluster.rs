@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use lab::cluster::{Cluster, ClusterConfig};
+use lab::fault::{Fault, Target};
 use lab::load::{LoadGenerator, LoadOptions};
-use lab::process::Process;
-use lab::request_log::{Request, RequestLog, median_duration};
+use lab::request_log::{Request, RequestLog, duration_quantile};
 use lab::status::admin_page;
-use lab::testing::{millis, secs, wait_until};
+use lab::time::{TIMEOUT, millis, secs, time_until};
 use lab::watcher::{End, Stream, Watcher};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -25,13 +25,12 @@ const RECONNECT_TIMEOUT: Duration = secs(1);
 pub(crate) const NOT_LATE: Duration = millis(50);
 /// The state of an apiserver on a node whose agent does not answer.
 const NO_ANSWER: &str = "no answer";
-const POLL_INTERVAL: Duration = millis(20);
 
 /// Half of the clients of a node.
 struct NodeClients {
     node: usize,
     log: RequestLog,
-    generator: LoadGenerator,
+    generator: Option<LoadGenerator>,
     watcher: Watcher,
     /// The watch at the time of the fault.
     before: Option<Stream>,
@@ -47,7 +46,6 @@ impl NodeClients {
 pub(crate) struct LoadedCluster {
     pub(crate) cluster: Cluster,
     clients: Vec<NodeClients>,
-    began: Instant,
     /// The time of the fault. All times in the methods count from it.
     fault: Instant,
     /// The median duration of requests before the fault.
@@ -62,32 +60,31 @@ impl LoadedCluster {
 
     /// Loads a cluster that runs already.
     pub(crate) async fn load(cluster: Cluster) -> Result<LoadedCluster> {
-        let began = Instant::now();
         let options = LoadOptions { interval: REQUEST_INTERVAL, timeout: REQUEST_TIMEOUT, retries: false };
         let mut clients = Vec::new();
         for (node, watch) in (0..cluster.nodes.len()).flat_map(|node| [(node, "/watch"), (node, "/large-watch")]) {
             let log = RequestLog::default();
-            let watcher = Watcher::start(cluster.agent_client(node, watch)?);
-            let generator = LoadGenerator::start(cluster.agent_client(node, "/api/v1/nodes")?, options, log.clone());
-            clients.push(NodeClients { node, log, generator, watcher, before: None });
+            let watcher = Watcher::start(cluster.client(Target::Node(node), watch)?);
+            let generator = LoadGenerator::start(cluster.client(Target::Node(node), "/api/v1/nodes")?, options, log.clone());
+            clients.push(NodeClients { node, log, generator: Some(generator), watcher, before: None });
         }
         sleep(strict_or_ordinary(secs(10), secs(3))).await;
-        for node in cluster.nodes.iter().filter(|node| node.agent.is_some()) {
+        for agent in cluster.nodes.iter().flat_map(|node| &node.agent) {
             let splices = async || {
-                admin_page(node.admin(), "/metrics").await.is_ok_and(|page| {
+                admin_page(agent.admin, "/metrics").await.is_ok_and(|page| {
                     page.contains("prismesh_max_pipes 0\n") || !page.contains("prismesh_spliced_bytes_total 0\n")
                 })
             };
-            wait_until(secs(10), splices).await.with_context(|| format!("{} splices nothing", node.name))?;
+            agent.wait_until("the agent splices", TIMEOUT, splices).await?;
         }
-        Ok(LoadedCluster { cluster, clients, began, fault: Instant::now(), usual: Duration::ZERO })
+        Ok(LoadedCluster { cluster, clients, fault: Instant::now(), usual: Duration::ZERO })
     }
 
     /// To be called at the time of a fault. Records the usual duration of a request, and the watch of each node.
     pub(crate) fn mark_fault(&mut self) {
         self.fault = Instant::now();
-        let before: Vec<Request> = self.clients.iter().flat_map(|clients| clients.log.between(self.began, self.fault)).collect();
-        self.usual = median_duration(&before);
+        let before: Vec<Request> = self.clients.iter().flat_map(|clients| clients.log.all()).collect();
+        self.usual = duration_quantile(&before, 0.5);
         for clients in &mut self.clients {
             clients.before = clients.watcher.current();
         }
@@ -97,6 +94,14 @@ impl LoadedCluster {
     /// dies with it.
     pub(crate) fn restart_clock(&mut self) {
         self.fault = Instant::now();
+    }
+
+    /// Begins a fault of these targets. All times count from when it has taken effect.
+    pub(crate) fn begin(&mut self, targets: &[Target], fault: Fault) -> Result<()> {
+        self.mark_fault();
+        targets.iter().try_for_each(|target| self.cluster.begin(*target, fault))?;
+        self.restart_clock();
+        Ok(())
     }
 
     /// Removes the clients of a node that fails as a whole.
@@ -115,30 +120,18 @@ impl LoadedCluster {
         timeout: Duration,
         condition: impl AsyncFn(&LoadedCluster) -> bool,
     ) -> Option<Duration> {
-        loop {
-            if condition(self).await {
-                return Some(self.fault.elapsed());
-            }
-            if self.fault.elapsed() > timeout {
-                return None;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        time_until(timeout.saturating_sub(self.fault.elapsed()), async || condition(self).await)
+            .await
+            .map(|_| self.fault.elapsed())
     }
 
-    /// Starts no more requests. Waits for the pending ones, and until every node has a watch again.
-    pub(crate) async fn stop_clients(&mut self) {
-        self.clients.iter_mut().for_each(|clients| clients.generator.stop());
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        // One more request may have started at the same time.
-        sleep(POLL_INTERVAL).await;
-        while Instant::now() < deadline && self.clients.iter().any(|clients| clients.log.pending() > 0) {
-            sleep(POLL_INTERVAL).await;
-        }
-        let deadline = Instant::now() + allowed(RECONNECT_TIMEOUT);
-        while Instant::now() < deadline && !self.all_watch() {
-            sleep(POLL_INTERVAL).await;
-        }
+    /// Starts no more requests. Waits for the pending ones, and until every node has a watch again. Then checks what holds after
+    /// every fault: no request has failed, and all watches work.
+    pub(crate) async fn finish(&mut self, checks: &mut Checks) {
+        LoadGenerator::finish(self.clients.iter_mut().filter_map(|clients| clients.generator.take()).collect()).await;
+        time_until(allowed(RECONNECT_TIMEOUT), async || self.all_watch()).await;
+        self.check_no_request_failed(checks);
+        self.check_all_watch(checks);
     }
 
     /// The requests that began at this time after the fault, or later.
@@ -154,8 +147,8 @@ impl LoadedCluster {
 
     /// A request has failed if it ended with an error before the upstream's first byte, or if it began after the fault and
     /// ended with any error.
-    pub(crate) fn check_no_request_failed(&self, checks: &mut Checks) {
-        let all: Vec<Request> = self.clients.iter().flat_map(|clients| clients.log.since(self.began)).collect();
+    fn check_no_request_failed(&self, checks: &mut Checks) {
+        let all: Vec<Request> = self.clients.iter().flat_map(|clients| clients.log.all()).collect();
         let failed: Vec<String> = all.iter().filter_map(|request| self.describe_failure(request)).collect();
         let first = failed.iter().take(5).cloned().collect::<Vec<_>>().join("; ");
         checks.add(failed.is_empty(), "no request failed", format!("{} of {} {first}", failed.len(), all.len()));
@@ -241,7 +234,7 @@ impl LoadedCluster {
     }
 
     /// Every node has a watch, and no watch has lost a line.
-    pub(crate) fn check_all_watch(&self, checks: &mut Checks) {
+    fn check_all_watch(&self, checks: &mut Checks) {
         let without = self.clients.iter().filter(|clients| clients.watcher.current().is_none());
         let without: Vec<&str> = without.map(|clients| self.node_name(clients)).collect();
         checks.add(without.is_empty(), "every node has a watch", format!("{} have none {}", without.len(), without.join(", ")));
@@ -273,17 +266,12 @@ impl LoadedCluster {
     /// The state of an apiserver on each node with an agent.
     pub(crate) async fn states(&self, apiserver: usize) -> Vec<String> {
         let mut states = Vec::new();
-        let Some(addr) = self.cluster.apiservers.get(apiserver).map(|apiserver| apiserver.addr) else { return states };
+        let addr = self.cluster.addr(Target::Apiserver(apiserver));
         for node in self.cluster.nodes.iter().filter(|node| node.agent.is_some()) {
             let state = node.status().await.map(|status| status.state(addr).unwrap_or("unknown").to_owned());
             states.push(state.unwrap_or_else(|_| NO_ANSWER.to_owned()));
         }
         states
-    }
-
-    /// The process of an apiserver.
-    pub(crate) fn apiserver(&mut self, index: usize) -> Result<&mut Process> {
-        self.cluster.apiservers.get_mut(index).context("no such apiserver")?.process()
     }
 
     fn node_name(&self, clients: &NodeClients) -> &str {

@@ -3,8 +3,8 @@
 use anyhow::Result;
 use lab::apiserver::{ConnectionMode, Options};
 use lab::ca::{Ca, CertificateFiles};
-use lab::cluster::Apiserver;
-use lab::testing::secs;
+use lab::fault::{Fault, Target};
+use lab::time::secs;
 
 use crate::checks::{Checks, allowed, check_guarantee};
 use crate::loaded_cluster::LoadedCluster;
@@ -37,24 +37,21 @@ const MISBEHAVIOURS: [Misbehaviour; 12] = [
 
 #[test]
 fn a_misbehaving_apiserver_gets_its_state_and_fails_no_client() {
-    check_guarantee("an apiserver misbehaves", async |checks| {
+    check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.mark_fault();
-        let name = cluster.cluster.apiservers[MISBEHAVING].name.clone();
-        let healthy = cluster.cluster.apiserver_options(&name, 13)?;
+        let healthy = cluster.cluster.apiservers[MISBEHAVING].clone();
         let addrs = [healthy.listen.ip()];
         let certificates = Certificates {
-            expired: cluster.cluster.ca.expired_server_certificate("expired", &addrs)?,
-            of_another_ca: Ca::create(cluster.cluster.dir(), "other-ca")?.server_certificate("other", &addrs)?,
+            expired: cluster.cluster.lab.ca.expired_server_certificate("expired", &addrs)?,
+            of_another_ca: Ca::create(cluster.cluster.lab.dir(), "other-ca")?.server_certificate("other", &addrs)?,
         };
         for (description, change, state) in MISBEHAVIOURS {
             let mut options = healthy.clone();
             change(&mut options, &certificates);
             check_state(&mut cluster, &options, description, state, checks).await?;
         }
-        cluster.stop_clients().await;
-        cluster.check_no_request_failed(checks);
-        cluster.check_all_watch(checks);
+        cluster.finish(checks).await;
         Ok(())
     });
 }
@@ -67,12 +64,13 @@ async fn check_state(
     state: &str,
     checks: &mut Checks,
 ) -> Result<()> {
-    cluster.apiserver(MISBEHAVING)?.kill();
+    let target = Target::Apiserver(MISBEHAVING);
+    cluster.cluster.begin(target, Fault::Killed)?;
     cluster.restart_clock();
     cluster.wait_until(allowed(secs(5)), async |cluster| cluster.is_ready_nowhere(MISBEHAVING).await).await;
-    cluster.cluster.apiservers[MISBEHAVING] = Apiserver::new(options);
-    cluster.cluster.start_apiserver(MISBEHAVING)?;
-    cluster.apiserver(MISBEHAVING)?.wait_until_ready(secs(10)).await?;
+    cluster.cluster.apiservers[MISBEHAVING] = options.clone();
+    cluster.cluster.end(target, Fault::Killed)?;
+    cluster.cluster.process(target)?.wait_until_listening().await?;
     cluster.restart_clock();
     // The state of the previous apiserver may be the expected one by chance, so the state must last.
     tokio::time::sleep(secs(2)).await;

@@ -1,13 +1,18 @@
 //! Measures prismesh in a cluster of the lab, whose first nodes are the core members.
 
-use std::io::Write as _;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lab::agent::Agent;
+use lab::cluster::{Cluster, ClusterConfig, FIRST_APISERVER_HOST, FIRST_NODE_HOST, MAX_NODES};
+use lab::fault::{Fault, Target};
+use lab::procfs::{Memory, cpu, memory};
+use lab::stats::mean;
+use lab::status::{Status, admin_page};
+use lab::time::{POLL_INTERVAL, wait_until};
 use prismesh::gossip::Keyring;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -15,14 +20,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use super::figures::{Figure, Measurements, Plausibility};
 use super::light_workers::LightWorkers;
 use super::{
-    NEW_NODES, NODES_PER_BATCH, NODES_PER_SAMPLE, Options, POLL_INTERVAL, PRECISE_POLL_INTERVAL, WAIT_TIMEOUT, idle, mean,
-    median_and_slowest, millis, sample,
+    NEW_NODES, NODES_PER_BATCH, NODES_PER_SAMPLE, Options, PRECISE_POLL_INTERVAL, WAIT_TIMEOUT, idle, median_and_slowest, millis,
+    sample,
 };
-use lab::cluster::{ADMIN_PORT, Cluster, ClusterConfig, FIRST_NODE_HOST, MAX_NODES, Node, PROXY_PORT};
-use lab::process::{Process, run_to_exit};
-use lab::procfs::{Memory, cpu, memory};
-use lab::status::{Status, admin_page};
-use lab::testing::wait_until;
 
 /// Number of agents without gossip. An idle agent uses little CPU, so the mean of several is taken.
 const AGENTS_WITHOUT_GOSSIP: u8 = 4;
@@ -51,10 +51,7 @@ pub(crate) async fn measure(options: &Options, measurements: &mut Measurements, 
     benchmark.leaving(measurements).await.context("a core member leaves")?;
     benchmark.crash(measurements).await.context("the agent of a core member is killed")?;
     benchmark.draining(measurements).await.context("an apiserver drains")?;
-    match benchmark.cluster.unexpected_exit() {
-        Some(exit) => anyhow::bail!("{exit}"),
-        None => Ok(()),
-    }
+    benchmark.cluster.check_running()
 }
 
 struct Benchmark {
@@ -62,38 +59,39 @@ struct Benchmark {
     /// Number of core members. They are the first nodes.
     core: usize,
     reader_keyring: PathBuf,
-    without_gossip: Vec<Process>,
+    without_gossip: Vec<Agent>,
     new_workers: u8,
 }
 
 impl Benchmark {
     /// Starts all agents, and waits until they know the core members.
     async fn start(options: &Options) -> Result<Benchmark> {
-        let program = lab::programs::prismesh()?;
-        let workers = options.nodes - options.core;
-        let config =
-            ClusterConfig { prismesh: None, control_planes: options.core, workers, load_balancer: false, kubernetes: None };
-        let mut cluster = Cluster::prepare(config)?;
-        let core = usize::from(options.core);
-        let reader_keyring = create_reader_keyring(&cluster, &program)?;
-        let seed = cluster.nodes.first().context("there are nodes")?.gossip();
+        let (core, workers) = (usize::from(options.core), options.nodes - options.core);
+        let mut cluster = Cluster::prepare(ClusterConfig {
+            control_planes: options.core,
+            workers,
+            load_balancer: false,
+            ..ClusterConfig::default()
+        })?;
+        let reader_keyring = cluster
+            .lab
+            .write("keyring.reader", Keyring::parse(&std::fs::read(cluster.lab.keyring())?)?.reader_text().as_bytes())?;
+        std::fs::set_permissions(&reader_keyring, PermissionsExt::from_mode(0o600))?;
         for (index, node) in cluster.nodes.iter_mut().enumerate() {
-            node.seeds = if index == 0 { Vec::new() } else { vec![seed] };
+            node.configure(|agent| agent.without_flag("--seed"));
+            if index > 0 {
+                node.configure(|agent| agent.seed(FIRST_NODE_HOST));
+            }
             if index >= core {
-                node.keyring.clone_from(&reader_keyring);
+                node.configure(|agent| agent.gossip(&reader_keyring));
             }
         }
-        for index in 0..core {
-            cluster.start_apiserver(index)?;
-        }
-        for index in 0..core {
-            cluster.wait_for_apiserver(index).await?;
-        }
-        let mut benchmark = Benchmark { cluster, core, reader_keyring, without_gossip: Vec::new(), new_workers: 0 };
-        for number in 0..AGENTS_WITHOUT_GOSSIP {
-            let agent = benchmark.start_without_gossip(number)?;
-            benchmark.without_gossip.push(agent);
-        }
+        cluster.start_servers().await?;
+        let hosts: Vec<u8> = (FIRST_APISERVER_HOST..).take(core).collect();
+        let start =
+            |number| cluster.lab.agent().node(&format!("off-{number}"), FIRST_FREE_HOST + number).endpoints(&hosts).spawn();
+        let without_gossip = (0..AGENTS_WITHOUT_GOSSIP).map(start).collect::<Result<_>>()?;
+        let mut benchmark = Benchmark { cluster, core, reader_keyring, without_gossip, new_workers: 0 };
         let nodes: Vec<usize> = (0..benchmark.cluster.nodes.len()).collect();
         let (core, workers) = nodes.split_at(core);
         benchmark.start_agents(core).await?;
@@ -106,55 +104,35 @@ impl Benchmark {
     /// Starts the agents of these nodes, and waits until they consider all core members live.
     async fn start_agents(&mut self, nodes: &[usize]) -> Result<()> {
         for index in nodes {
-            self.cluster.start_agent(*index)?;
+            self.cluster.spawn(Target::Node(*index))?;
         }
         let core = self.core;
         let settled = wait_for_all(self.admin_addrs(nodes), move |status| status.live_core_members() >= core).await;
-        if let Some(exit) = self.cluster.unexpected_exit() {
-            anyhow::bail!("{exit}");
-        }
+        self.cluster.check_running()?;
         settled.map(drop)
     }
 
     /// Returns how long the core members took to answer all of them, and the CPU of the busiest one, in percent of a core.
     async fn start_light_workers(&mut self, workers: &mut LightWorkers) -> Result<(Duration, f64)> {
         let core = self.core;
-        let mut used = || self.cluster.nodes[..core].iter_mut().map(|node| cpu(node.agent()?.pid())).collect::<Result<Vec<_>>>();
+        let mut used = || (0..core).map(|node| cpu(self.cluster.process(Target::Node(node))?.pid())).collect::<Result<Vec<_>>>();
         let (began, before) = (Instant::now(), used()?);
         workers.start();
-        wait_until(WAIT_TIMEOUT, async || workers.are_answered_by(core)).await.context("a light worker gets no answer")?;
+        wait_until("all light workers are answered", WAIT_TIMEOUT, async || workers.are_answered_by(core)).await?;
         let busiest =
             used()?.into_iter().zip(before).map(|(after, before)| after.saturating_sub(before)).max().unwrap_or_default();
         Ok((began.elapsed(), 100.0 * busiest.div_duration_f64(began.elapsed())))
     }
 
-    /// Starts an agent that is configured with the apiservers.
-    fn start_without_gossip(&self, number: u8) -> Result<Process> {
-        let name = format!("off-{}", number + 1);
-        let addr = |port| self.cluster.subnet().addr(FIRST_FREE_HOST + number, port).to_string();
-        let state = self.cluster.dir().join(format!("{name}-state"));
-        let ca = self.cluster.ca.cert_file();
-        let mut args: Vec<std::ffi::OsString> = ["run", "--cluster", "lab", "--gossip-listen", "off"].map(Into::into).into();
-        let (listen, admin) = (addr(PROXY_PORT), addr(ADMIN_PORT));
-        args.extend(["--node", &name, "--listen", &listen, "--admin", &admin].map(Into::into));
-        args.extend(["--state-dir".into(), state.into(), "--ca".into(), ca.into()]);
-        for apiserver in &self.cluster.apiservers {
-            args.extend(["--static-endpoint".into(), apiserver.addr.to_string().into()]);
-        }
-        self.cluster.start_subcommand(&name, args)
-    }
-
     fn admin_addrs(&self, nodes: &[usize]) -> Vec<SocketAddr> {
-        nodes.iter().filter_map(|index| self.cluster.nodes.get(*index)).map(Node::admin).collect()
+        nodes.iter().map(|index| self.cluster.nodes[*index].settings.admin).collect()
     }
 
     /// Measures traffic, CPU and memory of idle agents.
     async fn idle(&mut self, duration: Duration, measurements: &mut Measurements, plausibility: &mut Plausibility) -> Result<()> {
-        let mut pids: Vec<u32> = self.without_gossip.iter().map(Process::pid).collect();
+        let mut pids: Vec<u32> = self.without_gossip.iter().map(|agent| agent.process.pid()).collect();
         let off = pids.len();
-        for node in &mut self.cluster.nodes {
-            pids.push(node.agent()?.pid());
-        }
+        pids.extend(self.cluster.nodes.iter().flat_map(|node| &node.agent).map(|agent| agent.process.pid()));
         let before = self.read_counters().await?;
         sleep(DELAY_AFTER_METRICS).await;
         let idle = idle::measure(&pids, duration).await?;
@@ -196,7 +174,7 @@ impl Benchmark {
     async fn read_counters(&self) -> Result<Vec<SendCounter>> {
         let mut counters = Vec::new();
         for node in &self.cluster.nodes {
-            let metrics = admin_page(node.admin(), "/metrics").await.with_context(|| node.name.clone())?;
+            let metrics = admin_page(node.settings.admin, "/metrics").await.with_context(|| node.name.clone())?;
             let sent = |name: &str| {
                 let name = format!("prismesh_gossip_{name}_total{{direction=\"out\"}} ");
                 let value = metrics.lines().find_map(|line| line.strip_prefix(name.as_str()));
@@ -214,38 +192,26 @@ impl Benchmark {
         let seeds =
             [(0, Figure::JoinByCore, Figure::JoinByCoreSlowest), (self.core, Figure::JoinByWorker, Figure::JoinByWorkerSlowest)];
         for (seed, median, slowest) in seeds {
-            let seed = self.cluster.nodes.get(seed).context("no such seed")?.gossip();
             let mut times = Vec::new();
             for _ in 0..NEW_NODES {
-                times.push(self.new_worker(seed).await?);
+                times.push(self.new_worker(u8::try_from(seed)?).await?);
             }
-            if let Some(times) = median_and_slowest(times) {
-                measurements.insert(median, times.0);
-                measurements.insert(slowest, times.1);
-            }
+            measurements.extend([median, slowest].into_iter().zip(median_and_slowest(times)));
         }
         Ok(())
     }
 
     /// Measures the time from the start of a new worker until it has the records of all core members. Stops it afterwards.
-    async fn new_worker(&mut self, seed: SocketAddr) -> Result<Duration> {
+    /// `seed` is the index of a node.
+    async fn new_worker(&mut self, seed: u8) -> Result<Duration> {
         let index = self.cluster.nodes.len();
         let host = FIRST_FREE_HOST + AGENTS_WITHOUT_GOSSIP + self.new_workers;
         self.new_workers += 1;
-        self.cluster.nodes.push(Node {
-            name: format!("new-{}", self.new_workers),
-            ip: self.cluster.subnet().ip(host),
-            apiserver: None,
-            seeds: vec![seed],
-            load_balancer: None,
-            flags: Vec::new(),
-            cluster: "lab".to_owned(),
-            keyring: self.reader_keyring.clone(),
-            agent: None,
-        });
-        let admin = self.cluster.nodes[index].admin();
+        let node = self.cluster.add_node(&format!("new-{}", self.new_workers), host);
+        node.configure(|agent| agent.without_flag("--seed").seed(FIRST_NODE_HOST + seed).gossip(&self.reader_keyring));
+        let admin = self.cluster.nodes[index].settings.admin;
         let began = Instant::now();
-        self.cluster.start_agent(index)?;
+        self.cluster.spawn(Target::Node(index))?;
         let core = self.core;
         let knows_all = move |status: &Status| status.core_members() >= core;
         let at = wait_for_one(admin, PRECISE_POLL_INTERVAL, &knows_all).await;
@@ -257,12 +223,11 @@ impl Benchmark {
     async fn leaving(&mut self, measurements: &mut Measurements) -> Result<()> {
         let index = self.core - 1;
         let (name, others) = self.others(index)?;
-        let agent = self.cluster.nodes[index].agent()?;
         let began = Instant::now();
-        agent.terminate()?;
+        self.cluster.begin(Target::Node(index), Fault::Terminated)?;
         let last = wait_for_all(others, move |status| status.is_gone_or(&name, |peer| peer.agent == "leaving")).await?;
         measurements.insert(Figure::Leaving, millis(last - began));
-        self.cluster.nodes[index].agent()?.wait_for_exit(WAIT_TIMEOUT).await?;
+        self.cluster.process(Target::Node(index))?.wait_for_exit(WAIT_TIMEOUT).await?;
         self.restart(index).await
     }
 
@@ -272,9 +237,8 @@ impl Benchmark {
         let index = self.core.saturating_sub(2);
         let (name, others) = self.others(index)?;
         let (core, workers) = others.split_at(self.core - 1);
-        let agent = self.cluster.nodes[index].agent()?;
         let began = Instant::now();
-        agent.kill();
+        self.cluster.begin(Target::Node(index), Fault::Killed)?;
         let gone = move |status: &Status| status.is_gone_or(&name, |_| false);
         let (core, workers) = tokio::join!(wait_for_all(core.to_vec(), gone.clone()), wait_for_all(workers.to_vec(), gone));
         let (core, workers) = (core?, workers?);
@@ -287,7 +251,7 @@ impl Benchmark {
 
     /// Starts the agent of a core member again, and waits until all others consider it live and it considers them live.
     async fn restart(&mut self, index: usize) -> Result<()> {
-        self.cluster.start_agent(index)?;
+        self.cluster.spawn(Target::Node(index))?;
         let (name, others) = self.others(index)?;
         let is_back =
             move |status: &Status| status.peers.iter().any(|peer| peer.name == name && peer.alive && peer.agent == "running");
@@ -299,10 +263,9 @@ impl Benchmark {
     /// Measures the time from when the agent of an apiserver's own node shows that it drains until all others show it.
     async fn draining(&mut self, measurements: &mut Measurements) -> Result<()> {
         let (name, others) = self.others(0)?;
-        let own = self.cluster.nodes[0].admin();
-        let apiserver = self.cluster.apiservers.first_mut().context("there is an apiserver")?;
-        let addr = apiserver.addr;
-        apiserver.process()?.terminate()?;
+        let own = self.cluster.nodes[0].settings.admin;
+        let addr = self.cluster.addr(Target::Apiserver(0));
+        self.cluster.begin(Target::Apiserver(0), Fault::Terminated)?;
         // A node that is asked too late shows that the apiserver is down. That counts as well, with its later time.
         let drains = |state: Option<&str>| matches!(state, Some("draining" | "down"));
         let own_drains = move |status: &Status| drains(status.state(addr));
@@ -375,15 +338,4 @@ async fn wait_for_one(agent: SocketAddr, every: Duration, condition: &(impl Fn(&
         }
         ensure!(Instant::now() < deadline, "{agent} does not show it after {WAIT_TIMEOUT:?}: {status:?}");
     }
-}
-
-/// Writes the reader keyring, which workers have, to a file.
-fn create_reader_keyring(cluster: &Cluster, program: &Path) -> Result<PathBuf> {
-    let full = &cluster.nodes.first().context("there are nodes")?.keyring;
-    let output = run_to_exit(Command::new(program).args(["key", "public"]).arg(full))?;
-    ensure!(output.status.success(), "key public failed: {}", String::from_utf8_lossy(&output.stderr));
-    let reader = cluster.dir().join("keyring.reader");
-    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&reader)?;
-    file.write_all(&output.stdout)?;
-    Ok(reader)
 }

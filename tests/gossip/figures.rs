@@ -1,11 +1,11 @@
 //! The measured figures, their goals, and the report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use serde::Serialize;
 
-/// What is measured.
+/// What is measured, in the order of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Figure {
@@ -48,33 +48,6 @@ pub(crate) enum Figure {
 }
 
 impl Figure {
-    /// All figures, in the order of the table.
-    const ALL: [Figure; 23] = [
-        Figure::WorkerSent,
-        Figure::WorkerPackets,
-        Figure::WorkerPacketSize,
-        Figure::CoreSent,
-        Figure::CorePackets,
-        Figure::OffCpu,
-        Figure::WorkerCpu,
-        Figure::CoreCpu,
-        Figure::OffPss,
-        Figure::WorkerPss,
-        Figure::WorkerRss,
-        Figure::CorePss,
-        Figure::CoreRss,
-        Figure::JoinByCore,
-        Figure::JoinByCoreSlowest,
-        Figure::JoinByWorker,
-        Figure::JoinByWorkerSlowest,
-        Figure::Leaving,
-        Figure::Draining,
-        Figure::CrashCore,
-        Figure::Crash,
-        Figure::Restart,
-        Figure::RestartCpu,
-    ];
-
     /// Description and unit.
     fn describe(self) -> (&'static str, &'static str) {
         match self {
@@ -138,7 +111,7 @@ pub(crate) struct Plausibility {
 }
 
 #[derive(Debug)]
-pub(crate) struct Report {
+pub(crate) struct Results {
     pub(crate) conditions: Conditions,
     pub(crate) prismesh: Measurements,
     pub(crate) plausibility: Plausibility,
@@ -166,7 +139,7 @@ struct Json<'a> {
     figures: Vec<Row>,
 }
 
-impl Report {
+impl Results {
     pub(crate) fn json(&self) -> serde_json::Result<Vec<u8>> {
         serde_json::to_vec_pretty(&Json {
             conditions: &self.conditions,
@@ -205,7 +178,8 @@ impl Report {
             let prismesh = self.prismesh.get(&figure).copied();
             Row { figure, what, unit, goal: self.goal(figure), prismesh, serf }
         };
-        Figure::ALL.into_iter().map(row).filter(|row| row.prismesh.is_some() || row.serf.is_some()).collect()
+        let of_serf = self.serf.iter().flat_map(|(serf, _)| serf.keys());
+        self.prismesh.keys().chain(of_serf).copied().collect::<BTreeSet<_>>().into_iter().map(row).collect()
     }
 
     /// The goal for a cluster of this size; [`None`] if the figure has none.
@@ -294,11 +268,5 @@ mod tests {
         assert_eq!(core_traffic_goal(50, 5), Some(13.0));
         assert_eq!(core_traffic_goal(150, 3), Some(8.0 + 28.0 * 25.0 / 112.5));
         assert_eq!(core_traffic_goal(50, 6), None);
-    }
-
-    #[test]
-    fn every_figure_has_exactly_one_row() {
-        let figures: std::collections::BTreeSet<_> = Figure::ALL.into_iter().collect();
-        assert_eq!(figures.len(), Figure::ALL.len());
     }
 }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use lab::procfs::{Traffic, cpu, machine_cpu, network};
 use tokio::time::{Instant, sleep};
 
 use super::figures::Plausibility;
-use lab::procfs::{Network, cpu, machine_cpu, network};
 
 /// What processes and their network did while nothing happened.
 pub(crate) struct Idle {
@@ -26,7 +26,7 @@ pub(crate) async fn measure(pids: &[u32], duration: Duration) -> Result<Idle> {
     let pairs = before.cpu.iter().zip(&after.cpu);
     let cores: Vec<f64> = pairs.map(|(before, after)| after.saturating_sub(*before).as_secs_f64() / seconds).collect();
     let machine_cores = after.machine_cpu.saturating_sub(before.machine_cpu).as_secs_f64() / seconds;
-    let rate = |of: fn(&Network) -> u64| of(&after.network).saturating_sub(of(&before.network)) as f64 / seconds;
+    let rate = |of: fn(&Traffic) -> u64| of(&after.network).saturating_sub(of(&before.network)) as f64 / seconds;
     let plausibility = Plausibility {
         others_cores: (machine_cores - cores.iter().sum::<f64>()).max(0.0),
         kernel_udp_per_second: rate(|network| network.udp_datagrams),
@@ -41,7 +41,7 @@ struct Counters {
     at: Instant,
     cpu: Vec<Duration>,
     machine_cpu: Duration,
-    network: Network,
+    network: Traffic,
 }
 
 impl Counters {

@@ -17,7 +17,9 @@ use prismesh::world::{BoxFuture, Clock, Prober, Store, World};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, watch};
 
-use lab::cluster::{Cluster, GOSSIP_PORT};
+use lab::agent::CLUSTER;
+use lab::cluster::{Cluster, FIRST_NODE_HOST};
+use lab::subnet::GOSSIP_PORT;
 
 /// Below all subnets of the lab.
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 0);
@@ -36,7 +38,7 @@ impl LightWorkers {
     pub(crate) fn new(count: u16, cluster: &Cluster, keyring: &Keyring) -> Result<LightWorkers> {
         prismesh::service::raise_descriptor_limit();
         let observations = cluster.apiservers.iter().map(|apiserver| Observation {
-            endpoint: Endpoint::from(apiserver.addr).tag(),
+            endpoint: Endpoint::from(apiserver.listen).tag(),
             rtt: Some(Duration::from_millis(1)),
             state: HealthState::Ready,
             connections: 1,
@@ -45,19 +47,19 @@ impl LightWorkers {
         let state = LocalState { role: Role::Worker, agent: AgentState::Running, endpoints: Vec::new(), health };
         let runtime = Some(Builder::new_multi_thread().worker_threads(1).enable_all().build()?);
         let mut workers = LightWorkers { runtime, settings: Vec::new(), state, running: Vec::new() };
-        let seed = &cluster.nodes[0];
+        let seed = cluster.lab.gossip_addr(FIRST_NODE_HOST);
         for number in 0..count {
             let _runtime = workers.runtime.as_ref().map(Runtime::enter);
             let addr = SocketAddr::from((Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + u32::from(number)), GOSSIP_PORT));
             workers.settings.push(Settings {
-                cluster: seed.cluster.clone(),
+                cluster: CLUSTER.to_owned(),
                 name: format!("light-{number}"),
                 core: false,
                 socket: Arc::new(RealDatagramSocket::bind(addr)?),
                 advertise: None,
                 apiservers: Vec::new(),
                 keyring: keyring.clone(),
-                seeds: watch::channel(Seeds { configured: true, addrs: vec![seed.gossip()] }).1,
+                seeds: watch::channel(Seeds { configured: true, addrs: vec![seed] }).1,
                 allow: Vec::new(),
                 allow_reports: Vec::new(),
                 names_per_address: 1,

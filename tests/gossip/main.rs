@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-
-use figures::{Conditions, Measurements, Plausibility, Report};
 use lab::cluster::MAX_NODES;
-use lab::netns;
-use lab::procfs;
-use lab::span;
+use lab::stats::quantile;
+use lab::{netns, print, procfs, span};
+
+use figures::{Conditions, Measurements, Plausibility, Results};
 
 mod agents;
 mod figures;
@@ -35,7 +34,6 @@ const NODES_PER_SAMPLE: usize = 20;
 const NEW_NODES: usize = 5;
 /// Limit for everything that the measurement waits for.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Used where a single node is polled.
 const PRECISE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum of the durations that can be set.
@@ -62,7 +60,7 @@ pub(crate) struct Options {
     pub(crate) settle_ms: u64,
     /// Measure another program in the same way
     #[arg(long, value_enum, value_name = "PROGRAM")]
-    pub(crate) peer: Option<Peer>,
+    pub(crate) peer: Option<OtherProgram>,
     /// Write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,
@@ -70,7 +68,7 @@ pub(crate) struct Options {
 
 /// Another program with a gossip protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Peer {
+pub(crate) enum OtherProgram {
     /// HashiCorp's serf; it must be installed
     Serf,
 }
@@ -81,10 +79,7 @@ lab::server_entry_point!();
 #[ignore = "a measurement that takes minutes; PRISMESH_GOSSIP_COST has its options"]
 fn measure() -> Result<()> {
     let options = Options::from_line(&std::env::var("PRISMESH_GOSSIP_COST").unwrap_or_default())?;
-    if netns::run_long_test_inside(measure)? {
-        run(&options)?;
-    }
-    Ok(())
+    netns::run_long_test_inside(|| run(&options).map(drop))
 }
 
 impl Options {
@@ -100,7 +95,7 @@ impl Options {
         ensure!(measured, "idle agents are measured for 1 ms to {MAX_DURATION:?}");
         ensure!(Duration::from_millis(self.settle_ms) <= MAX_DURATION, "agents settle for at most {MAX_DURATION:?}");
         ensure!(
-            self.peer != Some(Peer::Serf) || serf::is_installed(),
+            self.peer != Some(OtherProgram::Serf) || serf::is_installed(),
             "serf is not installed (Debian and Ubuntu: apt-get install serf)"
         );
         let needed = (u64::from(self.nodes) + OTHER_PROCESSES) * MEMORY_PER_PROCESS;
@@ -123,7 +118,7 @@ impl Options {
 
 /// Measures and prints all figures. With one thread the measurement disturbs the agents least.
 #[tokio::main(flavor = "current_thread")]
-async fn run(options: &Options) -> Result<Report> {
+async fn run(options: &Options) -> Result<Results> {
     let conditions = Conditions {
         nodes: u16::from(options.nodes) + options.light_workers,
         core: options.core,
@@ -132,9 +127,9 @@ async fn run(options: &Options) -> Result<Report> {
         cores: std::thread::available_parallelism()?.get(),
         load_average: procfs::load_average()?,
     };
-    let mut report = Report { conditions, prismesh: Measurements::new(), plausibility: Plausibility::default(), serf: None };
+    let mut report = Results { conditions, prismesh: Measurements::new(), plausibility: Plausibility::default(), serf: None };
     let mut result = agents::measure(options, &mut report.prismesh, &mut report.plausibility).await.context("prismesh");
-    if result.is_ok() && options.peer == Some(Peer::Serf) {
+    if result.is_ok() && options.peer == Some(OtherProgram::Serf) {
         let (serf, plausibility) = report.serf.insert((Measurements::new(), Plausibility::default()));
         result = serf::measure(options, serf, plausibility).await.context("serf");
     }
@@ -150,27 +145,16 @@ async fn run(options: &Options) -> Result<Report> {
     result.map(|()| report)
 }
 
-fn print(text: &str) {
-    use std::io::Write as _;
-    let _ = writeln!(std::io::stdout(), "{text}");
-}
-
 /// At most `max` of these items, evenly spread.
 fn sample<T: Copy>(items: &[T], max: usize) -> Vec<T> {
     let step = items.len().div_ceil(max.max(1)).max(1);
     items.iter().copied().step_by(step).collect()
 }
 
-/// The mean; 0 if there are no values.
-fn mean(values: impl IntoIterator<Item = f64>) -> f64 {
-    let (sum, count) = values.into_iter().fold((0.0, 0.0), |(sum, count), value| (sum + value, count + 1.0));
-    if count > 0.0 { sum / count } else { 0.0 }
-}
-
 /// The median and the maximum, in milliseconds.
-fn median_and_slowest(mut times: Vec<Duration>) -> Option<(f64, f64)> {
+fn median_and_slowest(mut times: Vec<Duration>) -> [f64; 2] {
     times.sort_unstable();
-    Some((millis(*times.get(times.len() / 2)?), millis(*times.last()?)))
+    [0.5, 1.0].map(|share| millis(quantile(&times, share).unwrap_or_default()))
 }
 
 fn millis(time: Duration) -> f64 {
@@ -189,13 +173,5 @@ mod tests {
         assert!(sampled.len() <= NODES_PER_SAMPLE && spread, "{sampled:?}");
         assert_eq!(sample(&all[..3], NODES_PER_SAMPLE), [0, 1, 2]);
         assert_eq!(sample(&all[..0], NODES_PER_SAMPLE), [0_u32; 0]);
-    }
-
-    #[test]
-    fn mean_and_median_accept_empty_lists() {
-        assert_eq!(mean([]).to_bits(), 0.0_f64.to_bits());
-        assert_eq!(median_and_slowest(Vec::new()), None);
-        let times = [3, 1, 2].map(Duration::from_millis).to_vec();
-        assert_eq!(median_and_slowest(times), Some((2.0, 3.0)));
     }
 }

@@ -5,29 +5,29 @@
 //! its whole state over TCP every 30 s or more. When a member has received a change is read from its log.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
+use lab::Lab;
+use lab::cluster::FIRST_NODE_HOST;
+use lab::process::{self, Process};
+use lab::procfs::memory;
+use lab::stats::mean;
+use lab::time::POLL_INTERVAL;
 use rustix::process::Signal;
-use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::figures::{Figure, Measurements, Plausibility};
 use super::{
-    NEW_NODES, NODES_PER_BATCH, NODES_PER_SAMPLE, Options, POLL_INTERVAL, PRECISE_POLL_INTERVAL, WAIT_TIMEOUT, idle, mean,
-    median_and_slowest, millis, sample,
+    NEW_NODES, NODES_PER_BATCH, NODES_PER_SAMPLE, Options, PRECISE_POLL_INTERVAL, WAIT_TIMEOUT, idle, median_and_slowest, millis,
+    sample,
 };
-use lab::cluster::FIRST_NODE_HOST;
-use lab::process::{Process, ProcessSpec};
-use lab::procfs::memory;
-use lab::subnet::Subnet;
 
 const GOSSIP_PORT: u16 = 7946;
 const RPC_PORT: u16 = 7373;
 
 pub(crate) fn is_installed() -> bool {
-    Command::new("serf").arg("version").output().is_ok_and(|output| output.status.success())
+    process::output(process::command("serf").arg("version")).is_ok()
 }
 
 /// Takes all measurements. After an error, `measurements` has those that were complete.
@@ -61,18 +61,14 @@ struct SerfCluster {
     /// Number of members that were ever started.
     started: u8,
     key: String,
-    subnet: Subnet,
     // Dropped last, after the processes that write there.
-    dir: TempDir,
+    lab: Lab,
 }
 
 impl SerfCluster {
     fn new() -> Result<SerfCluster> {
-        let output = Command::new("serf").arg("keygen").output().context("cannot run serf keygen")?;
-        ensure!(output.status.success(), "serf keygen failed: {}", String::from_utf8_lossy(&output.stderr));
-        let key = String::from_utf8(output.stdout)?.trim().to_owned();
-        let dir = tempfile::Builder::new().prefix("prismesh-serf-").tempdir()?;
-        Ok(SerfCluster { members: Vec::new(), started: 0, key, subnet: Subnet::claim()?, dir })
+        let key = process::output(process::command("serf").arg("keygen"))?.trim().to_owned();
+        Ok(SerfCluster { members: Vec::new(), started: 0, key, lab: Lab::new(None)? })
     }
 
     /// Starts another member, which joins the first one.
@@ -80,18 +76,15 @@ impl SerfCluster {
         let host = FIRST_NODE_HOST + self.started;
         self.started += 1;
         let name = format!("serf-{}", self.started);
-        let mut args: Vec<String> = ["agent", "-profile=lan", "-log-level=info"].map(Into::into).into();
-        args.push(format!("-node={name}"));
-        args.push(format!("-bind={}", self.subnet.addr(host, GOSSIP_PORT)));
-        args.push(format!("-rpc-addr={}", self.subnet.addr(host, RPC_PORT)));
-        args.push(format!("-encrypt={}", self.key));
+        let (subnet, mut command) = (&self.lab.subnet, process::command("serf"));
+        command.args(["agent", "-profile=lan", "-log-level=info", "-node", &name, "-encrypt", &self.key]);
+        command
+            .arg(format!("-bind={}", subnet.addr(host, GOSSIP_PORT)))
+            .arg(format!("-rpc-addr={}", subnet.addr(host, RPC_PORT)));
         if host != FIRST_NODE_HOST {
-            args.push(format!("-join={}", self.subnet.addr(FIRST_NODE_HOST, GOSSIP_PORT)));
+            command.arg(format!("-join={}", subnet.addr(FIRST_NODE_HOST, GOSSIP_PORT)));
         }
-        let args = args.into_iter().map(Into::into).collect();
-        let dir = self.dir.path().to_owned();
-        let log = dir.join(format!("{name}.out"));
-        let process = Process::start(ProcessSpec { name: name.clone(), program: "serf".into(), args, dir, socket: None })?;
+        let (process, log) = (Process::start(&name, self.lab.dir(), command)?, self.lab.path(&format!("{name}.out")));
         self.members.push(Member { name, process, log });
         Ok(())
     }
@@ -130,10 +123,9 @@ impl SerfCluster {
             member.process.signal(Signal::INT)?;
             member.process.wait_for_exit(WAIT_TIMEOUT).await?;
         }
-        if let Some((median, slowest)) = median_and_slowest(times) {
-            measurements.extend([(Figure::JoinByCore, median), (Figure::JoinByWorker, median)]);
-            measurements.extend([(Figure::JoinByCoreSlowest, slowest), (Figure::JoinByWorkerSlowest, slowest)]);
-        }
+        let [median, slowest] = median_and_slowest(times);
+        measurements.extend([(Figure::JoinByCore, median), (Figure::JoinByWorker, median)]);
+        measurements.extend([(Figure::JoinByCoreSlowest, slowest), (Figure::JoinByWorkerSlowest, slowest)]);
         Ok(())
     }
 

@@ -1,21 +1,21 @@
 //! The balancers that are compared: where they are installed, how they are configured, and what they use.
 
-use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use lab::client::Client;
 use lab::cluster::{Cluster, Node};
-use lab::kubernetes::{Build, build_go};
-use lab::process::{Process, ProcessSpec};
+use lab::fault::Target;
+use lab::kubernetes::build_go;
+use lab::process::{self, Process};
 use lab::procfs::{self, Memory};
-use lab::testing::{millis, secs};
+use lab::time::{millis, secs};
 
 pub(super) const PRISMESH: &str = "prismesh";
 pub(super) const KUBEPRISM: &str = "KubePrism";
@@ -70,10 +70,7 @@ pub(super) async fn find_all(prismesh: &Path, compared: &[PathBuf]) -> Result<(V
 }
 
 async fn kubeprism() -> Result<Balancer> {
-    let program = match build_go(concat!(env!("CARGO_MANIFEST_DIR"), "/kubeprism"), &["-ldflags=-s -w"]).await? {
-        Build::Program(program) => program,
-        Build::Unavailable(reason) => bail!(reason),
-    };
+    let program = build_go(concat!(env!("CARGO_MANIFEST_DIR"), "/kubeprism"), &["-ldflags=-s -w"]).await?;
     let library =
         include_str!("../../kubeprism/go.mod").lines().find_map(|line| line.strip_prefix("require github.com/siderolabs/"));
     let version = format!("({}, {})", library.unwrap_or_default(), output("go".as_ref(), &["env", "GOVERSION"])?);
@@ -121,39 +118,41 @@ impl Balancer {
         }
     }
 
-    /// Starts it on a node, and waits until it has served a request. It has to admit this many `connections`.
+    /// Starts the balancer on a node, and waits until it has served a request. It has to admit this many `connections`.
     pub(super) async fn start(&self, cluster: &Cluster, node: &Node, connections: usize) -> Result<Instance> {
-        let name = format!("{}-{}", node.name, self.name);
-        let config = cluster.dir().join(format!("{name}.conf"));
-        let apiservers: Vec<SocketAddr> = cluster.apiservers.iter().map(|apiserver| apiserver.addr).collect();
-        let mut listen = node.proxy();
-        let args: Vec<OsString> = match &self.kind {
-            Kind::Prismesh | Kind::Compared => node.agent_args(cluster.dir(), &cluster.ca.cert_file()),
+        let (lab, name, apiservers) = (&cluster.lab, format!("{}-{}", node.name, self.name), cluster.apiserver_addrs());
+        let load_balancer = cluster.has_load_balancer().then(|| cluster.addr(Target::LoadBalancer));
+        let write_config = |text| lab.write(&format!("{name}.conf"), text);
+        let (mut command, mut listen) = (process::command(&self.program), node.settings.proxy);
+        match &self.kind {
+            Kind::Prismesh | Kind::Compared => {}
             Kind::KubePrism => {
                 listen.set_port(7451);
-                [listen].iter().chain(&node.load_balancer).chain(&apiservers).map(|addr| addr.to_string().into()).collect()
+                command.args([listen].iter().chain(&load_balancer).chain(&apiservers).map(ToString::to_string));
             }
             Kind::Haproxy => {
                 listen.set_port(7452);
-                std::fs::write(&config, haproxy_config(listen, &apiservers, connections))?;
-                vec!["-db".into(), "-f".into(), config.into()]
+                command.args(["-db", "-f"]).arg(write_config(haproxy_config(listen, &apiservers, connections))?);
             }
             Kind::Nginx(module) => {
                 listen.set_port(7453);
-                std::fs::write(&config, nginx_config(listen, &apiservers, module.as_deref()))?;
-                vec!["-e".into(), "stderr".into(), "-p".into(), cluster.dir().into(), "-c".into(), config.into()]
+                let config = write_config(nginx_config(listen, &apiservers, module.as_deref()))?;
+                command.args(["-e", "stderr", "-p"]).arg(lab.dir()).arg("-c").arg(config);
             }
             Kind::Direct => {
-                let addrs = node.load_balancer.map_or(apiservers, |addr| vec![addr]);
-                let clients = addrs.into_iter().map(|addr| cluster.client(addr, "/")).collect::<Result<_>>()?;
+                let addrs = load_balancer.map_or(apiservers, |addr| vec![addr]);
+                let clients = addrs.into_iter().map(|addr| lab.client_of(addr, "/")).collect::<Result<_>>()?;
                 return Ok(Instance { clients, process: None, start_time: None });
             }
+        }
+        let (client, began) = (lab.client_of(listen, "/livez")?, Instant::now());
+        let mut process = match self.kind {
+            Kind::Prismesh | Kind::Compared => node.settings.clone().name(name).program(self.program.clone()).spawn()?.process,
+            _ => Process::start(&name, lab.dir(), command)?,
         };
-        let (client, began) = (cluster.client(listen, "/livez")?, Instant::now());
-        let mut process =
-            Process::start(ProcessSpec { name, program: self.program.clone(), args, dir: cluster.dir().into(), socket: None })?;
+        // The lab's own polling would be too coarse for `start_time`.
         while let Err(error) = client.get(START_TIMEOUT).await {
-            let may_start = process.exit_status().is_none() && began.elapsed() < START_TIMEOUT;
+            let may_start = process.keeps_running() && began.elapsed() < START_TIMEOUT;
             ensure!(may_start, "{} does not serve: {error}\n{}", self.name, process.output());
             sleep(millis(1)).await;
         }
@@ -223,9 +222,7 @@ impl Instance {
 
     /// A balancer that has crashed must not be reported as one that fails over badly.
     pub(super) fn check_running(&mut self) -> Result<()> {
-        let Some(process) = &mut self.process else { return Ok(()) };
-        ensure!(process.exit_status().is_none(), "{} has exited:\n{}", process.name(), process.output());
-        Ok(())
+        self.process.as_mut().map_or(Ok(()), Process::check_running)
     }
 
     /// CPU seconds so far.

@@ -7,6 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use lab::apiserver::WATCH_INTERVAL;
+use lab::cluster::{Cluster, ClusterConfig, Node};
+use lab::procfs::Memory;
+use lab::stats::quantile;
+use lab::time::{millis, secs};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
 
@@ -14,11 +19,6 @@ use super::balancer::{Balancer, DIRECT, Instance};
 use super::load::{CONCURRENT_DIALS, Connection, TURN, Work, difference};
 use super::results::Results;
 use super::{Options, Suite};
-use crate::sim::judge::queries::quantile;
-use lab::apiserver::WATCH_INTERVAL;
-use lab::cluster::{Cluster, ClusterConfig, Node};
-use lab::procfs::Memory;
-use lab::testing::{millis, secs};
 
 /// The memory that connections add. Pages of files are left out, because the kernel drops and loads them at any time.
 const ANONYMOUS: fn(Memory) -> u64 = |memory| memory.anonymous;
@@ -50,8 +50,7 @@ pub(super) async fn run(options: &Options, balancers: &[Balancer], descriptors: 
         ..ClusterConfig::default()
     })?;
     cluster.start_servers().await?;
-    (0..cluster.apiservers.len()).try_for_each(|node| cluster.start_agent(node))?;
-    cluster.wait_until_converged(secs(60)).await?;
+    cluster.start_agents(0..cluster.apiservers.len()).await?;
     let mut order: Vec<(&Balancer, &[Node])> =
         balancers.iter().zip(cluster.nodes[cluster.apiservers.len()..].chunks(2)).collect();
     let many = options.full_or_smoke(10_000, 200);

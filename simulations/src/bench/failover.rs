@@ -1,24 +1,22 @@
 //! The suite `failover`. Each fault gets a new cluster of real API servers. All balancers run side by side on each of its nodes,
 //! with equal clients, so the same fault hits them at the same moment.
 
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
+use lab::cluster::{Cluster, ClusterConfig};
+use lab::fault::{Fault, Target};
+use lab::kubernetes::{CHANGING_WIDGET, WIDGETS, keep_changing_widget};
+use lab::load::{LoadGenerator, LoadOptions};
+use lab::request_log::{Request, RequestLog};
+use lab::time::{millis, secs, wait_until};
+use lab::watcher::Watcher;
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::Options;
 use super::balancer::{Balancer, Instance, Kind};
 use super::results::Results;
-use lab::cluster::{Cluster, ClusterConfig};
-use lab::kubernetes::{WIDGETS, create_widget, define_widgets, update_widget, wait_until_served};
-use lab::load::{LoadGenerator, LoadOptions};
-use lab::netns::Blackhole;
-use lab::request_log::{Request, RequestLog};
-use lab::testing::{millis, secs, wait_until};
-use lab::watcher::Watcher;
 
 pub(super) const FAILED: &str = "failed before the first byte";
 pub(super) const FAILED_LATER: &str = "failed after the first byte";
@@ -29,59 +27,62 @@ const LOAD: LoadOptions = LoadOptions { interval: millis(200), timeout: secs(30)
 const WATCHES_PER_NODE: usize = 5;
 /// That of KubePrism.
 const LONGEST_CHECK_INTERVAL: Duration = secs(20);
-const WIDGET: &str = "bench";
 /// A request that takes longer than this counts as hit by the fault.
 pub(super) const SLOW: Duration = millis(400);
 /// A watch gets five events a second. Without one for this long it counts as silent.
 const SILENT: Duration = secs(2);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Fault {
-    Killed,
-    Silent,
-    Hung,
-    HostGone,
-    Stopped,
-    LoadBalancerKilled,
-    LoadBalancerSilent,
-    AllSilent,
-    EtcdFrozen,
-}
+const FIRST: Target = Target::Apiserver(0);
 
-const FAULTS: [(&str, Fault); 9] = [
-    ("an apiserver is killed", Fault::Killed),
-    ("an apiserver is silent", Fault::Silent),
-    ("an apiserver hangs", Fault::Hung),
-    ("a control-plane host is gone", Fault::HostGone),
-    ("an apiserver stops with 5 s notice", Fault::Stopped),
-    ("the load balancer is killed", Fault::LoadBalancerKilled),
-    ("the load balancer is silent", Fault::LoadBalancerSilent),
-    ("all apiservers are silent for 5 s", Fault::AllSilent),
-    ("etcd is frozen for 25 s", Fault::EtcdFrozen),
+/// The name, the fault and what it hits, and its duration if it ends before the measurement does.
+type Case = (&'static str, Fault, &'static [Target], Option<Duration>);
+
+const CASES: [Case; 9] = [
+    ("an apiserver is killed", Fault::Killed, &[FIRST], None),
+    ("an apiserver is silent", Fault::Unreachable, &[FIRST], None),
+    ("an apiserver hangs", Fault::Suspended, &[FIRST], None),
+    ("a control-plane host is gone", Fault::Unreachable, &[Target::Node(0), FIRST], None),
+    ("an apiserver stops with 5 s notice", Fault::Terminated, &[FIRST], None),
+    ("the load balancer is killed", Fault::Killed, &[Target::LoadBalancer], None),
+    ("the load balancer is silent", Fault::Unreachable, &[Target::LoadBalancer], None),
+    (
+        "all apiservers are silent for 5 s",
+        Fault::Unreachable,
+        &[FIRST, Target::Apiserver(1), Target::Apiserver(2)],
+        Some(secs(5)),
+    ),
+    ("etcd is frozen for 25 s", Fault::Suspended, &[Target::Etcd], Some(secs(25))),
 ];
 
 pub(super) async fn run(options: &Options, balancers: &[Balancer], kubernetes: &Path, results: &mut Results) -> Result<()> {
     for round in 0..options.rounds() {
-        let selected = FAULTS.into_iter().filter(|(name, _)| options.begins(round, name));
-        for (name, fault) in selected.take(options.full_or_smoke(FAULTS.len(), 1)) {
-            let (mut cluster, _writer) = start_cluster(&balancers[0].program, kubernetes).await?;
+        let selected = CASES.into_iter().filter(|(name, ..)| options.begins(round, name));
+        for (name, fault, targets, duration) in selected.take(options.full_or_smoke(CASES.len(), 1)) {
+            let (prismesh, kubernetes) = (Some(balancers[0].program.clone()), Some(kubernetes.to_owned()));
+            let mut cluster = Cluster::prepare(ClusterConfig { prismesh, kubernetes, ..ClusterConfig::default() })?;
+            cluster.start_servers().await?;
+            // No fault of a single apiserver hits this one.
+            let _writer = keep_changing_widget(&cluster, &[cluster.addr(Target::Apiserver(2))], secs(1)).await?;
             let mut groups = Vec::new();
             for balancer in balancers.iter().filter(|balancer| balancer.kind != Kind::Compared) {
                 groups.push(Group::start(balancer, &cluster).await?);
             }
-            start_clients(&cluster, &mut groups, fault).await?;
+            start_clients(&cluster, &mut groups, targets).await?;
             // The rounds meet the periodic health checks of the peers at different points of their interval.
             sleep(secs(4) + LONGEST_CHECK_INTERVAL.mul_f64(round as f64 / options.rounds() as f64)).await;
             let began = Instant::now();
-            let _blackholes = fault.inject(&mut cluster).await?;
+            targets.iter().try_for_each(|target| cluster.begin(*target, fault))?;
+            if let Some(duration) = duration {
+                sleep(duration).await;
+                targets.iter().try_for_each(|target| cluster.end(*target, fault))?;
+            }
             sleep_until(began + options.full_or_smoke(secs(40), secs(3))).await;
-            groups.iter_mut().flat_map(|group| &mut group.generators).for_each(LoadGenerator::stop);
             let watches: Vec<_> = groups.iter().map(|group| group.watch_figures(began)).collect();
-            wait_until(2 * LOAD.timeout, async || groups.iter().all(|group| group.log.pending() == 0)).await;
-            cluster.unexpected_exit().map_or(Ok(()), |exit| Err(anyhow::anyhow!(exit)))?;
+            LoadGenerator::finish(groups.iter_mut().flat_map(|group| group.generators.drain(..)).collect()).await;
+            cluster.check_running()?;
             groups.iter_mut().flat_map(|group| &mut group.instances).try_for_each(Instance::check_running)?;
             for (group, watches) in groups.iter().zip(watches) {
-                let figures = request_figures(&group.log.since(group.started), began).into_iter().chain(watches);
+                let figures = request_figures(&group.log.all(), began).into_iter().chain(watches);
                 results.add(name, &group.name, figures.map(|(figure, value)| (figure, Some(value))));
             }
         }
@@ -89,37 +90,15 @@ pub(super) async fn run(options: &Options, balancers: &[Balancer], kubernetes: &
     Ok(())
 }
 
-/// Returns the cluster, and the task that gives its watches events.
-async fn start_cluster(prismesh: &Path, kubernetes: &Path) -> Result<(Cluster, AbortOnDropHandle<()>)> {
-    let config = ClusterConfig {
-        prismesh: Some(prismesh.to_owned()),
-        kubernetes: Some(kubernetes.to_owned()),
-        ..ClusterConfig::default()
-    };
-    let mut cluster = Cluster::prepare(config)?;
-    cluster.start_servers().await?;
-    // Faults of one apiserver hit the first.
-    let writer = cluster.client(cluster.apiservers.last().context("an apiserver")?.addr, WIDGETS)?;
-    define_widgets(&writer).await?;
-    create_widget(&writer, WIDGET, 1).await?;
-    for apiserver in &cluster.apiservers {
-        wait_until_served(&writer.with_addr(apiserver.addr)).await?;
-    }
-    Ok((cluster, AbortOnDropHandle::new(tokio::spawn(update_widget(WIDGET, vec![writer], secs(1))))))
-}
-
 /// Starts the clients once every balancer knows all apiservers, and checks that they work.
-async fn start_clients(cluster: &Cluster, groups: &mut [Group], fault: Fault) -> Result<()> {
-    let apiservers: Vec<_> = cluster.apiservers.iter().map(|apiserver| apiserver.addr).collect();
+async fn start_clients(cluster: &Cluster, groups: &mut [Group], targets: &[Target]) -> Result<()> {
     for node in 0..cluster.nodes.len() {
-        wait_until(secs(60), async || cluster.considers_ready(node, &apiservers).await)
-            .await
-            .context("gossip has not converged")?;
+        wait_until("gossip has converged", secs(60), async || cluster.considers_all_ready(node).await).await?;
     }
     for group in &mut *groups {
         // The clients of a host that is gone are gone too.
-        for instance in group.instances.iter().skip(usize::from(fault == Fault::HostGone)) {
-            let (get, watch) = (format!("{WIDGETS}/{WIDGET}"), format!("{WIDGETS}?watch=true"));
+        for instance in group.instances.iter().skip(usize::from(targets.contains(&Target::Node(0)))) {
+            let (get, watch) = (format!("{WIDGETS}/{CHANGING_WIDGET}"), format!("{WIDGETS}?watch=true"));
             group.generators.push(LoadGenerator::start(instance.client(0).with_path(&get), LOAD, group.log.clone()));
             for _ in 0..WATCHES_PER_NODE {
                 group.watchers.push(Watcher::start(instance.client(0).with_path(&watch)));
@@ -128,42 +107,12 @@ async fn start_clients(cluster: &Cluster, groups: &mut [Group], fault: Fault) ->
         }
     }
     let all_watch = async || groups.iter().flat_map(|group| &group.watchers).all(|watcher| watcher.current().is_some());
-    wait_until(secs(60), all_watch).await.context("not all watches have started")?;
-    Ok(())
-}
-
-impl Fault {
-    /// Returns when a temporary fault is over. Addresses stay silent until the result is dropped.
-    async fn inject(self, cluster: &mut Cluster) -> Result<Vec<Blackhole>> {
-        let silence = |addrs: &[IpAddr]| addrs.iter().copied().map(Blackhole::start).collect::<Result<Vec<_>>>();
-        let apiservers: Vec<IpAddr> = cluster.apiservers.iter().map(|apiserver| apiserver.addr.ip()).collect();
-        match self {
-            Fault::Killed => cluster.apiservers[0].process()?.kill(),
-            Fault::Silent => return silence(&apiservers[..1]),
-            Fault::Hung => cluster.apiservers[0].process()?.suspend()?,
-            Fault::HostGone => return silence(&[cluster.nodes[0].ip, apiservers[0]]),
-            Fault::Stopped => cluster.apiservers[0].process()?.terminate()?,
-            Fault::LoadBalancerKilled => cluster.load_balancer = None,
-            Fault::LoadBalancerSilent => return silence(&[cluster.load_balancer_addr().ip()]),
-            Fault::AllSilent => {
-                let _blackholes = silence(&apiservers)?;
-                sleep(secs(5)).await;
-            }
-            Fault::EtcdFrozen => {
-                let etcd = cluster.etcd.as_mut().context("etcd runs")?;
-                etcd.suspend()?;
-                sleep(secs(25)).await;
-                etcd.resume()?;
-            }
-        }
-        Ok(Vec::new())
-    }
+    wait_until("all watches have started", secs(60), all_watch).await.map(drop)
 }
 
 /// One balancer on all nodes, and its clients.
 struct Group {
     name: String,
-    started: Instant,
     instances: Vec<Instance>,
     log: RequestLog,
     generators: Vec<LoadGenerator>,
@@ -177,7 +126,7 @@ impl Group {
             instances.push(balancer.start(cluster, node, 0).await?);
         }
         let (name, log) = (balancer.name.clone(), RequestLog::default());
-        Ok(Group { name, started: Instant::now(), instances, log, generators: Vec::new(), watchers: Vec::new() })
+        Ok(Group { name, instances, log, generators: Vec::new(), watchers: Vec::new() })
     }
 
     fn watch_figures(&self, fault: Instant) -> [(&'static str, f64); 3] {

@@ -11,12 +11,11 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
+use lab::client::{Client, get_request, request};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::balancer::Instance;
-use lab::client::{Client, get_request};
-use lab::kubernetes::request;
 
 /// Connections that are opened at the same time.
 pub(super) const CONCURRENT_DIALS: usize = 16;

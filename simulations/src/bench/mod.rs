@@ -6,16 +6,15 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use rustix::process::{Signal, set_parent_process_death_signal};
+use lab::kubernetes::{self, target_dir};
+use lab::netns;
+use lab::process::wait_for_signal;
 use serde::{Deserialize, Serialize};
 
 use self::balancer::Balancer;
 use self::results::Results;
-use lab::kubernetes::{self, Build, target_dir};
-use lab::netns::{self, Namespace};
-use lab::process::wait_for_signal;
 
 mod balancer;
 mod cost;
@@ -114,10 +113,8 @@ fn start(options: &Options) -> Result<ExitCode> {
         None => runtime.block_on(build(options))?,
     };
     let flag: [OsString; 2] = ["--programs".into(), serde_json::to_string(&programs)?.into()];
-    match netns::run_inside(std::env::args_os().skip(1).chain(flag).collect())? {
-        Namespace::Inside => set_parent_process_death_signal(Some(Signal::TERM))?,
-        Namespace::Exited(code) => return Ok(code),
-        Namespace::Unavailable(reason) => bail!("{reason}"),
+    if let Some(code) = netns::run_inside(std::env::args_os().skip(1).chain(flag))? {
+        return Ok(code);
     }
     // Dropping the measurement ends all its processes.
     runtime.block_on(async {
@@ -133,10 +130,8 @@ async fn build(options: &Options) -> Result<Programs> {
     let prismesh = options.prismesh.clone().map_or_else(build_prismesh, Ok)?;
     let (balancers, skipped) = balancer::find_all(&prismesh, &options.compare).await?;
     let needs_servers = options.suites().contains(&Suite::Failover);
-    let kubernetes = match if needs_servers { kubernetes::build().await? } else { Build::Unavailable(String::new()) } {
-        Build::Program(program) => Ok(program),
-        Build::Unavailable(reason) => Err(reason),
-    };
+    let kubernetes =
+        if needs_servers { kubernetes::build().await.map_err(|reason| format!("{reason:#}")) } else { Err(String::new()) };
     Ok(Programs { balancers, skipped, kubernetes })
 }
 

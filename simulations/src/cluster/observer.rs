@@ -11,6 +11,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use http_body_util::BodyExt as _;
 use hyper::Method;
+use lab::ca::CertificateFiles;
+use lab::client::{Client, get_request, request, send_request};
+use lab::kubernetes::create;
+use lab::network::host_ip;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
@@ -18,10 +22,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::report::{self, Figures};
-use lab::ca::CertificateFiles;
-use lab::client::{Client, send_request};
-use lab::kubernetes::{create, request};
-use lab::network::host_ip;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// client-go's limit for a TLS handshake, and kubelet's for a heartbeat.
@@ -145,8 +145,7 @@ async fn sample(mut api: Client, halves: [Arc<Half>; 2], label: String) {
 
 async fn list(api: &Client, path: &str) -> Result<Vec<Value>> {
     let exchange = async {
-        let request = request(Method::GET, path, "application/json", "")?;
-        send_request(api.connect().await?, request, |body| async { Ok(body.collect().await?.to_bytes()) }).await
+        send_request(api.connect().await?, get_request(path)?, |body| async { Ok(body.collect().await?.to_bytes()) }).await
     };
     let mut list: Value = serde_json::from_slice(&timeout(SAMPLE_TIMEOUT, exchange).await??)?;
     Ok(serde_json::from_value(list["items"].take())?)

@@ -1,6 +1,7 @@
 //! The additional clients of `demo --kubernetes`: one that changes an object, so that watches have events, and `kubectl`,
 //! where it is installed.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -8,34 +9,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use lab::ca::CertificateFiles;
+use lab::cluster::Cluster;
+use lab::fault::Target;
+use lab::kubernetes::{WIDGETS, keep_changing_widget};
+use lab::{Lab, process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
-use tokio::task::JoinHandle;
 use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::clients::{Paths, REQUEST_TIMEOUT};
 use super::terminal::Terminal;
-use lab::ca::CertificateFiles;
-use lab::cluster::Cluster;
-use lab::kubernetes::{self, Build, WIDGETS, create_widget, update_widget, wait_until_served};
 
-const WIDGET: &str = "demo";
 /// Delay before a `kubectl get --watch` that has ended is started again.
 const WATCH_RESTART_DELAY: Duration = Duration::from_millis(200);
 /// Interval between two runs of `kubectl get`. Each takes a core for a tenth of a second.
 const KUBECTL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Builds the program that runs the API servers. If that is impossible, prints the reason and returns [`None`].
-pub(super) async fn build(terminal: &Terminal) -> Result<Option<PathBuf>> {
-    terminal.print("Building the Kubernetes API servers. This takes minutes the first time, and seconds later.");
-    Ok(match kubernetes::build().await? {
-        Build::Program(program) => Some(program),
-        Build::Unavailable(reason) => {
-            terminal.error(&format!("demo --kubernetes is not possible: {reason}"));
-            None
-        }
-    })
-}
 
 /// The paths that all clients request.
 pub(super) fn paths() -> Paths {
@@ -44,26 +34,20 @@ pub(super) fn paths() -> Paths {
 
 /// Clients that need real API servers. They use the agent of the last node.
 pub(super) struct KubernetesClients {
-    writer: JoinHandle<()>,
+    _writer: AbortOnDropHandle<()>,
     kubectl: Option<Kubectl>,
 }
 
 impl KubernetesClients {
     /// Creates a widget on the API servers, and starts the clients.
     pub(super) async fn start(cluster: &Cluster, terminal: &Terminal) -> Result<KubernetesClients> {
-        let last = cluster.nodes.len() - 1;
-        let client = cluster.agent_client(last, WIDGETS)?;
-        kubernetes::define_widgets(&client).await?;
-        create_widget(&client, WIDGET, 1).await?;
-        for apiserver in &cluster.apiservers {
-            wait_until_served(&client.with_addr(apiserver.addr)).await?;
-        }
-        let writer = tokio::spawn(update_widget(WIDGET, vec![client], REQUEST_TIMEOUT));
-        let kubectl = Kubectl::start(cluster, last).await?;
+        let proxy = cluster.addr(Target::Node(cluster.nodes.len() - 1));
+        let _writer = keep_changing_widget(cluster, &[proxy], REQUEST_TIMEOUT).await?;
+        let kubectl = Kubectl::start(&cluster.lab, proxy)?;
         if kubectl.is_none() {
             terminal.print("kubectl is not installed, so the demo runs without it.");
         }
-        Ok(KubernetesClients { writer, kubectl })
+        Ok(KubernetesClients { _writer, kubectl })
     }
 
     /// Prints the results of kubectl. Returns false if a command failed.
@@ -90,12 +74,6 @@ impl KubernetesClients {
     }
 }
 
-impl Drop for KubernetesClients {
-    fn drop(&mut self) {
-        self.writer.abort();
-    }
-}
-
 #[derive(Default)]
 struct Counters {
     gets: AtomicUsize,
@@ -108,34 +86,25 @@ struct Counters {
 /// Runs `kubectl get` at intervals, and `kubectl get --watch` again whenever it ends.
 struct Kubectl {
     counters: Arc<Counters>,
-    tasks: [JoinHandle<()>; 2],
+    _tasks: [AbortOnDropHandle<()>; 2],
 }
 
 impl Kubectl {
-    async fn start(cluster: &Cluster, node: usize) -> Result<Option<Kubectl>> {
-        let version =
-            Command::new("kubectl").args(["version", "--client"]).stdout(Stdio::null()).stderr(Stdio::null()).status().await;
-        if !version.is_ok_and(|status| status.success()) {
+    /// [`None`] if kubectl is not installed.
+    fn start(lab: &Lab, server: SocketAddr) -> Result<Option<Kubectl>> {
+        if process::output(process::command("kubectl").args(["version", "--client"])).is_err() {
             return Ok(None);
         }
-        let config = cluster.dir().join("kubeconfig");
-        let node = cluster.nodes.get(node).context("no such node")?;
-        let certificate = cluster.client_certificate.as_ref().context("a client certificate")?;
-        std::fs::write(&config, kubeconfig(&node.proxy().to_string(), &cluster.ca.cert_file(), certificate))?;
+        let certificate = lab.client_certificate.as_ref().context("a client certificate")?;
+        let config = lab.write("kubeconfig", kubeconfig(server, &lab.ca.cert_file(), certificate))?;
         let counters = Arc::new(Counters::default());
         let tasks =
             [tokio::spawn(get(config.clone(), Arc::clone(&counters))), tokio::spawn(watch(config, Arc::clone(&counters)))];
-        Ok(Some(Kubectl { counters, tasks }))
+        Ok(Some(Kubectl { counters, _tasks: tasks.map(AbortOnDropHandle::new) }))
     }
 }
 
-impl Drop for Kubectl {
-    fn drop(&mut self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
-    }
-}
-
-fn kubeconfig(server: &str, ca: &Path, client: &CertificateFiles) -> String {
+fn kubeconfig(server: SocketAddr, ca: &Path, client: &CertificateFiles) -> String {
     let (ca, cert, key) = (ca.display(), client.cert.display(), client.key.display());
     format!(
         "apiVersion: v1\nkind: Config\ncurrent-context: demo\n\

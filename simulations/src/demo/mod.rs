@@ -8,21 +8,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use lab::cluster::{Cluster, ClusterConfig, MAX_NODES};
+use lab::process::wait_for_signal;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::cluster::{self, MAX_WORKERS};
 use clients::{Demo, Paths};
 use kubernetes::KubernetesClients;
-use lab::cluster::{Cluster, ClusterConfig, MAX_NODES};
-use lab::process::wait_for_signal;
-use report::{PhaseTimes, Report};
-use script::Phase;
+use report::{PhaseTimes, Summary};
+use script::{Action, Phase};
 use terminal::{Reaction, Terminal};
 
-pub mod clients;
+mod clients;
 mod kubernetes;
-pub mod report;
-pub mod script;
+mod report;
+mod script;
 mod terminal;
 
 const CONTROL_PLANES: u8 = 3;
@@ -104,9 +104,13 @@ pub fn main(options: &Options) -> ExitCode {
 async fn run(options: &Options, terminal: &mut Terminal) -> Result<ExitCode> {
     let mut config = ClusterConfig { workers: options.nodes - CONTROL_PLANES, ..ClusterConfig::default() };
     if options.kubernetes.is_some() {
-        match kubernetes::build(terminal).await? {
-            Some(program) => config.kubernetes = Some(program),
-            None => return Ok(ExitCode::from(2)),
+        terminal.print("Building the Kubernetes API servers. This takes minutes the first time, and seconds later.");
+        match lab::kubernetes::build().await {
+            Ok(program) => config.kubernetes = Some(program),
+            Err(reason) => {
+                terminal.error(&format!("demo --kubernetes is not possible: {reason:#}"));
+                return Ok(ExitCode::from(2));
+            }
         }
     }
     let seed = options.seed.unwrap_or_else(|| rand::random_range(1..1000));
@@ -116,17 +120,14 @@ async fn run(options: &Options, terminal: &mut Terminal) -> Result<ExitCode> {
         if options.kubernetes.is_some() { Some(KubernetesClients::start(&cluster, terminal).await?) } else { None };
     let paths = if options.kubernetes.is_some() { kubernetes::paths() } else { Paths::default() };
     let mut demo = Demo::start(cluster, &paths)?;
-    let apiservers: Vec<String> = demo.cluster.apiservers.iter().map(|apiserver| apiserver.name.clone()).collect();
     terminal.start_clock();
     let mut phases = Vec::new();
-    for phase in script::phases(seed, &apiservers, options.fast) {
+    for phase in script::phases(seed, options.fast) {
         phases.push(play(terminal, &mut demo, &phase).await?);
-        if let Some(exit) = demo.cluster.unexpected_exit() {
-            anyhow::bail!("{exit}");
-        }
+        demo.cluster.check_running()?;
     }
     wait_for_pending_requests(&demo).await;
-    let report = Report::new(&demo, &phases, seed, options.kubernetes.is_some());
+    let report = Summary::new(&demo, &phases, seed, options.kubernetes.is_some());
     finish(terminal, &demo, &report, kubernetes_clients.as_ref(), options)
 }
 
@@ -152,7 +153,7 @@ fn introduce(terminal: &Terminal, cluster: &Cluster, options: &Options, seed: u6
          last second.\n\
          \n\
          To repeat this run: demo --seed {seed} --nodes {nodes}{flags}",
-        subnet = cluster.subnet().cidr(),
+        subnet = cluster.lab.subnet.cidr(),
     ));
 }
 
@@ -160,8 +161,12 @@ fn introduce(terminal: &Terminal, cluster: &Cluster, options: &Options, seed: u6
 async fn play(terminal: &mut Terminal, demo: &mut Demo, phase: &Phase) -> Result<PhaseTimes> {
     terminal.announce(&phase.description);
     let from = Instant::now();
-    demo.act(phase.action)?;
-    let mut expected = Reaction::to(phase.action, &demo.cluster);
+    match phase.action {
+        Action::Nothing => {}
+        Action::Begin(target, fault) => demo.cluster.begin(target, fault)?,
+        Action::End(target, fault) => demo.cluster.end(target, fault)?,
+    }
+    let mut expected = Reaction::to(phase.action);
     let (end, latest_end) = (from + phase.duration, from + RECOVERY_TIMEOUT.max(phase.duration));
     let mut ticks = interval(STATUS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -169,15 +174,13 @@ async fn play(terminal: &mut Terminal, demo: &mut Demo, phase: &Phase) -> Result
     let mut tick = 0;
     loop {
         // The next failure comes only after this recovery. A real API server needs some time to start.
-        let until = if matches!(expected, Some(Reaction::InUse { .. })) { latest_end } else { end };
+        let until = if matches!(expected, Some(Reaction::InUse(_))) { latest_end } else { end };
         tokio::select! {
             _ = ticks.tick() => {}
             () = sleep_until(until) => break,
         }
         let statuses = demo.statuses().await;
-        if let Some(text) =
-            expected.as_ref().and_then(|reaction| reaction.describe_if_complete(&statuses, demo.cluster.nodes.len()))
-        {
+        if let Some(text) = expected.and_then(|reaction| reaction.describe_if_complete(&statuses, &demo.cluster)) {
             terminal.reaction(from.elapsed(), &text);
             expected = None;
         }
@@ -203,12 +206,12 @@ async fn wait_for_pending_requests(demo: &Demo) {
 fn finish(
     terminal: &Terminal,
     demo: &Demo,
-    report: &Report,
+    report: &Summary,
     kubernetes_clients: Option<&KubernetesClients>,
     options: &Options,
 ) -> Result<ExitCode> {
     terminal.print("");
-    terminal::print(&report.table(terminal.columns()));
+    lab::print(&report.table(terminal.columns()));
     if let Some(file) = &options.json {
         let json = serde_json::to_vec_pretty(report)?;
         std::fs::write(file, json).with_context(|| format!("cannot write {}", file.display()))?;
@@ -224,8 +227,7 @@ fn finish(
         return Ok(ExitCode::SUCCESS);
     }
     terminal.error(&summary);
-    let begin = Instant::now() - Duration::from_secs(24 * 3600);
-    for request in demo.prismesh.log.since(begin).iter().filter(|request| !request.succeeded()).take(10) {
+    for request in demo.prismesh.log.all().iter().filter(|request| !request.succeeded()).take(10) {
         let reason = request.error().map_or("no response yet", |error| error.message.as_str());
         terminal.error(&format!("  after {:?}: {reason}", request.took()));
     }

@@ -3,11 +3,12 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use lab::request_log::Request;
+use lab::time::whole_ms;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::clients::{ClientGroup, Demo};
-use lab::request_log::Request;
 
 /// Shorter gaps of a watch are not shown. A line comes every 200 ms.
 const MIN_SHOWN_GAP: Duration = Duration::from_millis(500);
@@ -16,73 +17,73 @@ const TABLE_COLUMNS: usize = 74;
 
 /// A phase that was played.
 #[derive(Clone, Debug)]
-pub struct PhaseTimes {
+pub(super) struct PhaseTimes {
     /// Its name.
-    pub name: String,
+    pub(super) name: String,
     /// When it began.
-    pub from: Instant,
+    pub(super) from: Instant,
     /// When it ended.
-    pub to: Instant,
+    pub(super) to: Instant,
 }
 
 /// The results.
 #[derive(Debug, Serialize)]
-pub struct Report {
+pub(super) struct Summary {
     /// No request through prismesh failed.
-    pub passed: bool,
+    pub(super) passed: bool,
     /// Seed that repeats the run.
-    pub seed: u64,
+    pub(super) seed: u64,
     /// Number of nodes.
-    pub nodes: usize,
+    pub(super) nodes: usize,
     /// Whether the API servers were real ones.
-    pub kubernetes: bool,
+    pub(super) kubernetes: bool,
     /// One row for each phase.
-    pub phases: Vec<Row>,
+    pub(super) phases: Vec<Row>,
     /// All phases together.
-    pub total: Row,
+    pub(super) total: Row,
 }
 
 /// The results of a phase.
 #[derive(Debug, Serialize)]
-pub struct Row {
+pub(super) struct Row {
     /// Name of the phase.
-    pub phase: String,
+    pub(super) phase: String,
     /// Its duration.
-    pub seconds: f64,
+    pub(super) seconds: f64,
     /// Clients that used prismesh.
-    pub prismesh: Cell,
+    pub(super) prismesh: Cell,
     /// Clients that used the load balancer.
-    pub load_balancer: Cell,
+    pub(super) load_balancer: Cell,
 }
 
 /// The results of a group of clients in a phase. A request belongs to the phase in which it began.
 #[derive(Debug, Serialize)]
-pub struct Cell {
+pub(super) struct Cell {
     /// Number of requests. Each used a new TLS connection.
-    pub requests: usize,
+    pub(super) requests: usize,
     /// Those that ended with an error or did not end.
-    pub failed: usize,
+    pub(super) failed: usize,
     /// Those that were sent again, as client-go does after a reset.
-    pub retried: usize,
+    pub(super) retried: usize,
     /// Duration of the slowest request.
-    pub slowest_ms: u64,
+    pub(super) slowest_ms: u64,
     /// Longest time without a line on one of the watches.
-    pub longest_watch_silence_ms: u64,
+    pub(super) longest_watch_silence_ms: u64,
 }
 
-impl Report {
+impl Summary {
     /// Evaluates all phases. Pending requests count as failed.
-    pub fn new(demo: &Demo, phases: &[PhaseTimes], seed: u64, kubernetes: bool) -> Report {
+    pub(super) fn new(demo: &Demo, phases: &[PhaseTimes], seed: u64, kubernetes: bool) -> Summary {
         let rows: Vec<Row> = phases.iter().map(|phase| Row::new(demo, phase)).collect();
         let bounds = phases.first().zip(phases.last()).map(|(first, last)| (first.from, last.to));
         let (from, to) = bounds.unwrap_or((Instant::now(), Instant::now()));
         let total = Row::new(demo, &PhaseTimes { name: "total".to_owned(), from, to });
         let passed = total.prismesh.failed == 0 && total.prismesh.requests > 0;
-        Report { passed, seed, nodes: demo.cluster.nodes.len(), kubernetes, phases: rows, total }
+        Summary { passed, seed, nodes: demo.cluster.nodes.len(), kubernetes, phases: rows, total }
     }
 
     /// A table, or a list for less than 74 columns.
-    pub fn table(&self, columns: usize) -> String {
+    pub(super) fn table(&self, columns: usize) -> String {
         let rows = || self.phases.iter().chain([&self.total]);
         let mut text = String::new();
         if columns < TABLE_COLUMNS {
@@ -122,8 +123,8 @@ impl Cell {
             requests: requests.len(),
             failed: requests.iter().filter(|request| !request.succeeded()).count(),
             retried: requests.iter().filter(|request| request.retried).count(),
-            slowest_ms: millis(requests.iter().map(Request::took).max().unwrap_or_default()),
-            longest_watch_silence_ms: millis(group.longest_watch_gap(phase.from, phase.to)),
+            slowest_ms: whole_ms(requests.iter().map(Request::took).max().unwrap_or_default()),
+            longest_watch_silence_ms: whole_ms(group.longest_watch_gap(phase.from, phase.to)),
         }
     }
 
@@ -151,10 +152,6 @@ impl Cell {
     }
 }
 
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -164,7 +161,7 @@ mod tests {
         let cell = || Cell { requests: 1560, failed: 1560, retried: 9, slowest_ms: 19_987, longest_watch_silence_ms: 10_200 };
         let row = |phase: &str| Row { phase: phase.to_owned(), seconds: 5.0, prismesh: cell(), load_balancer: cell() };
         let phases = vec![row("load balancer killed")];
-        let report = Report { passed: false, seed: 1, nodes: 6, kubernetes: false, phases, total: row("total") };
+        let report = Summary { passed: false, seed: 1, nodes: 6, kubernetes: false, phases, total: row("total") };
         for columns in [80, 60] {
             let table = report.table(columns);
             assert!(table.lines().all(|line| line.len() <= columns), "{table}");

@@ -1,15 +1,17 @@
 //! The demo's output. It fits terminals of 80 columns, and narrower ones with more lines.
 
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use lab::cluster::Cluster;
+use lab::fault::{Fault, Target};
+use lab::print;
+use lab::status::Status;
 use tokio::time::Instant;
 
 use super::clients::{ClientGroup, Demo};
 use super::script::Action;
-use lab::cluster::Cluster;
-use lab::status::Status;
 
 const BOLD: &str = "1";
 const DIM: &str = "2";
@@ -36,41 +38,34 @@ pub(super) struct Terminal {
 }
 
 /// What the agents should do after an action.
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy)]
 pub(super) enum Reaction {
     /// No node uses this endpoint for new connections.
-    Unused { name: String, addr: SocketAddr },
+    Unused(Target),
     /// Every node uses this endpoint again.
-    InUse { name: String, addr: SocketAddr },
+    InUse(Target),
 }
 
 impl Reaction {
     /// The reaction to an action; [`None`] if there is nothing to wait for.
-    pub(super) fn to(action: Action, cluster: &Cluster) -> Option<Reaction> {
-        let apiserver = |index: usize| {
-            let apiserver = cluster.apiservers.get(index)?;
-            Some((apiserver.name.clone(), apiserver.addr))
-        };
-        let load_balancer = ("the load balancer".to_owned(), cluster.load_balancer_addr());
-        let unused = |(name, addr)| Reaction::Unused { name, addr };
-        let in_use = |(name, addr)| Reaction::InUse { name, addr };
+    pub(super) fn to(action: Action) -> Option<Reaction> {
         match action {
-            Action::Nothing | Action::KillLoadBalancer => None,
-            Action::SuspendLoadBalancer => Some(unused(load_balancer)),
-            Action::StartLoadBalancer => Some(in_use(load_balancer)),
-            Action::Kill(index) | Action::Suspend(index) | Action::Terminate(index) => apiserver(index).map(unused),
-            Action::Start(index) | Action::Resume(index) => apiserver(index).map(in_use),
+            // The load balancer hangs before it is killed, so it is unused already.
+            Action::Nothing | Action::Begin(Target::LoadBalancer, Fault::Killed) => None,
+            Action::Begin(target, _) => Some(Reaction::Unused(target)),
+            Action::End(target, _) => Some(Reaction::InUse(target)),
         }
     }
 
-    /// A description, once all `nodes` have reacted.
-    pub(super) fn describe_if_complete(&self, statuses: &[Status], nodes: usize) -> Option<String> {
+    /// A description, once all nodes have reacted.
+    pub(super) fn describe_if_complete(self, statuses: &[Status], cluster: &Cluster) -> Option<String> {
+        let nodes = cluster.nodes.len();
         match self {
-            Reaction::Unused { name, addr } if statuses.len() == nodes && nodes_using(statuses, *addr) == 0 => {
-                Some(format!("no node opens new connections to {name} any more"))
+            Reaction::Unused(target) if statuses.len() == nodes && nodes_using(statuses, cluster.addr(target)) == 0 => {
+                Some(format!("no node opens new connections to {target} any more"))
             }
-            Reaction::InUse { name, addr } if nodes_using(statuses, *addr) == nodes => {
-                Some(format!("all {nodes} nodes use {name} again"))
+            Reaction::InUse(target) if nodes_using(statuses, cluster.addr(target)) == nodes => {
+                Some(format!("all {nodes} nodes use {target} again"))
             }
             _ => None,
         }
@@ -126,8 +121,8 @@ impl Terminal {
     pub(super) fn second(&mut self, demo: &Demo, statuses: &[Status]) {
         let nodes = demo.cluster.nodes.len();
         let mut endpoints: Vec<(&str, SocketAddr)> =
-            demo.cluster.apiservers.iter().map(|apiserver| (apiserver.name.as_str(), apiserver.addr)).collect();
-        endpoints.push(("LB", demo.cluster.load_balancer_addr()));
+            demo.cluster.apiservers.iter().map(|apiserver| (apiserver.name.as_str(), apiserver.listen)).collect();
+        endpoints.push(("LB", demo.cluster.addr(Target::LoadBalancer)));
         let in_use = endpoints.iter().map(|(name, addr)| (*name, nodes_using(statuses, *addr)));
         if self.columns < LINE_COLUMNS {
             let in_use: Vec<String> = in_use.map(|(name, using)| format!("{name} {using}/{nodes}")).collect();
@@ -212,13 +207,6 @@ fn wrap(text: &str, columns: usize) -> String {
         wrapped.push(current);
     }
     wrapped.join("\n")
-}
-
-/// Prints text that has its line breaks already. Errors are ignored: after `demo | head` the demo still has to clean up.
-pub(super) fn print(text: &str) {
-    let mut out = std::io::stdout().lock();
-    let _ = writeln!(out, "{text}");
-    let _ = out.flush();
 }
 
 #[cfg(test)]

@@ -1,14 +1,10 @@
 //! What must not reset an established connection, whatever the health state of its endpoint, and what must.
 
-use std::time::Duration;
+use lab::network::Blackhole;
+use tokio::time::sleep_until;
 
-use anyhow::{Context, Result, ensure};
-use lab::netns::Blackhole;
-use tokio::io::AsyncReadExt;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-
-use crate::support::raw_client::{RawClient, check_connections, check_no_resets, connect_nine};
-use crate::support::{START_TIMEOUT, TestEnv, allowed, millis, run_test_inside, secs, wait_until};
+use crate::support::raw_client::{RawClient, check_all_kept, check_no_resets, connect_nine};
+use crate::support::*;
 
 /// How long connections stay quiet. Every needless reset that was ever found came earlier.
 const QUIET_TIME: Duration = secs(9);
@@ -18,9 +14,7 @@ async fn check_slow_readyz(delays: [u64; 2]) -> Result<()> {
     let env = TestEnv::new().await?;
     let mut apiservers = Vec::new();
     for (host, delay) in [11, 12].into_iter().zip(delays) {
-        let mut options = env.apiserver_options(host)?;
-        options.readyz_delay_ms = delay;
-        apiservers.push(env.start_apiserver_with(&options).await?);
+        apiservers.push(env.start_apiserver_with(host, |options| options.readyz_delay_ms = delay).await?);
     }
     let agent = env.agent().endpoints(&[11, 12]).start().await?;
     for (host, delay) in [11, 12].into_iter().zip(delays) {
@@ -29,8 +23,7 @@ async fn check_slow_readyz(delays: [u64; 2]) -> Result<()> {
     }
     let mut clients = connect_nine(&env, &agent).await?;
     sleep(QUIET_TIME).await;
-    check_connections(&mut clients).await?;
-    check_no_resets(&agent).await
+    check_all_kept(&mut clients, &agent).await
 }
 
 #[tokio::test]
@@ -47,27 +40,24 @@ async fn a_readyz_that_takes_a_minute_everywhere_resets_no_connection() -> Resul
 #[tokio::test]
 async fn a_slow_readyz_and_a_quick_500_elsewhere_reset_no_connection() -> Result<()> {
     let env = TestEnv::new().await?;
-    let (mut slow, mut failing) = (env.apiserver_options(11)?, env.apiserver_options(12)?);
-    (slow.readyz_delay_ms, failing.readyz_status) = (60_000, 500);
-    let _apiservers = [env.start_apiserver_with(&slow).await?, env.start_apiserver_with(&failing).await?];
+    let _slow = env.start_apiserver_with(11, |options| options.readyz_delay_ms = 60_000).await?;
+    let _failing = env.start_apiserver_with(12, |options| options.readyz_status = 500).await?;
     let agent = env.agent().endpoints(&[11, 12]).start().await?;
     agent.wait_for_state(env.endpoint(11), "draining", START_TIMEOUT).await?;
     agent.wait_for_state(env.endpoint(12), "draining", START_TIMEOUT).await?;
     let mut clients = connect_nine(&env, &agent).await?;
     sleep(QUIET_TIME).await;
-    check_connections(&mut clients).await?;
-    check_no_resets(&agent).await
+    check_all_kept(&mut clients, &agent).await
 }
 
 #[tokio::test]
 async fn pending_requests_are_answered_after_an_apiserver_closes_its_port() -> Result<()> {
     let env = TestEnv::new().await?;
-    let mut options = env.apiserver_options(11)?;
-    (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000);
-    let mut apiserver = env.start_apiserver_with(&options).await?;
+    let mut apiserver =
+        env.start_apiserver_with(11, |options| (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000)).await?;
     let _other = env.start_apiserver(12).await?;
     // As the load balancer, the other one is known but not used while this one is ready.
-    let agent = env.agent().endpoint(11).flag("--load-balancer", env.endpoint(12).to_string()).start_ready(&[11, 12]).await?;
+    let agent = env.agent().endpoint(11).load_balancer(12).start_ready(&[11, 12]).await?;
     let mut clients = connect_nine(&env, &agent).await?;
     let mut pending = clients.pop().context("nine clients")?;
     let slow = tokio::spawn(async move { pending.get("/slow?ms=11000").await });
@@ -75,14 +65,12 @@ async fn pending_requests_are_answered_after_an_apiserver_closes_its_port() -> R
     apiserver.terminate()?;
     agent.wait_for_state(env.endpoint(11), "down", allowed(secs(5))).await?;
     ensure!(slow.await?? == "late, and answered");
-    check_connections(&mut clients).await?;
-    check_no_resets(&agent).await
+    check_all_kept(&mut clients, &agent).await
 }
 
 #[tokio::test]
 async fn an_upload_that_is_not_read_for_17_s_arrives_completely() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     let mut client = RawClient::connect(&env, &agent).await?;
     ensure!(client.upload(20_000_000, 17_000).await? == "20000000");
     check_no_resets(&agent).await
@@ -91,101 +79,79 @@ async fn an_upload_that_is_not_read_for_17_s_arrives_completely() -> Result<()> 
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn connections_to_an_unreachable_peer_are_reset_within_6_s() -> Result<()> {
-    if !run_test_inside(connections_to_an_unreachable_peer_are_reset_within_6_s)? {
-        return Ok(());
-    }
-    tokio::runtime::Runtime::new()?.block_on(unreachable_peer())
-}
-
-async fn unreachable_peer() -> Result<()> {
-    let env = TestEnv::new().await?;
-    // It is the only apiserver, so only the connections themselves can show that it is unreachable.
-    let (_apiserver, agent) = env.start_agent_with_apiservers(&[11]).await?;
-    let mut clients = connect_nine(&env, &agent).await?;
-    let blackhole = Blackhole::start(env.endpoint(11).ip())?;
-    let begin = Instant::now();
-    let (idle, with_data) = clients.split_at_mut(5);
-    for client in with_data.iter_mut() {
-        client.send_get("/").await?;
-    }
-    for client in idle.iter_mut().chain(with_data) {
-        let end = timeout(allowed(secs(6)), client.0.read_u8()).await;
-        ensure!(end.context("the connection was not reset")?.is_err());
-    }
-    let took = begin.elapsed();
-    ensure!(took >= millis(2_800) && took <= allowed(secs(6)), "reset after {took:?}");
-    let counted = wait_until("the resets are counted", secs(2), async || {
-        agent.metric("prismesh_upstream_resets_total").await.is_ok_and(|resets| resets == 9.0)
-    });
-    counted.await.with_context(|| agent.process.output())?;
-    drop(blackhole);
-    agent.check_no_panic().await
+    in_namespace(async {
+        let env = TestEnv::new().await?;
+        // It is the only apiserver, so only the connections themselves can show that it is unreachable.
+        let (_apiserver, agent) = env.start_agent_with_apiservers(&[11]).await?;
+        let mut clients = connect_nine(&env, &agent).await?;
+        let blackhole = Blackhole::start(env.endpoint(11).ip())?;
+        let begin = Instant::now();
+        let (idle, with_data) = clients.split_at_mut(5);
+        for client in with_data.iter_mut() {
+            client.send_get("/").await?;
+        }
+        for client in idle.iter_mut().chain(with_data) {
+            client.check_is_reset(allowed(secs(6))).await?;
+        }
+        let took = begin.elapsed();
+        ensure!(took >= millis(2_800) && took <= allowed(secs(6)), "reset after {took:?}");
+        agent.wait_for_metric("prismesh_upstream_resets_total", secs(2), |resets| resets == 9.0).await?;
+        drop(blackhole);
+        agent.check_no_panic().await
+    })
 }
 
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn packet_loss_for_3_s_resets_no_connection() -> Result<()> {
-    if !run_test_inside(packet_loss_for_3_s_resets_no_connection)? {
-        return Ok(());
-    }
-    tokio::runtime::Runtime::new()?.block_on(short_packet_loss())
-}
-
-async fn short_packet_loss() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
-    let mut clients = connect_nine(&env, &agent).await?;
-    let end = Instant::now() + secs(3);
-    let blackhole = Blackhole::start(env.endpoint(11).ip())?;
-    let (with_data, _) = clients.split_at_mut(4);
-    for client in with_data.iter_mut() {
-        client.send_get("/").await?;
-    }
-    sleep_until(end).await;
-    drop(blackhole);
-    for client in with_data {
-        timeout(secs(15), client.read_response()).await.context("no response after the packet loss")??;
-    }
-    sleep(secs(4)).await;
-    check_connections(&mut clients).await?;
-    check_no_resets(&agent).await
+    in_namespace(async {
+        let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
+        let mut clients = connect_nine(&env, &agent).await?;
+        let end = Instant::now() + secs(3);
+        let blackhole = Blackhole::start(env.endpoint(11).ip())?;
+        let (with_data, _) = clients.split_at_mut(4);
+        for client in with_data.iter_mut() {
+            client.send_get("/").await?;
+        }
+        sleep_until(end).await;
+        drop(blackhole);
+        for client in with_data {
+            timeout(secs(15), client.read_response()).await.context("no response after the packet loss")??;
+        }
+        sleep(secs(4)).await;
+        check_all_kept(&mut clients, &agent).await
+    })
 }
 
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn short_packet_loss_resets_no_idle_connection_at_any_keepalive_phase() -> Result<()> {
-    if !run_test_inside(short_packet_loss_resets_no_idle_connection_at_any_keepalive_phase)? {
-        return Ok(());
-    }
-    tokio::runtime::Runtime::new()?.block_on(short_packet_loss_of_idle_connections())
-}
-
-async fn short_packet_loss_of_idle_connections() -> Result<()> {
-    let env = TestEnv::new().await?;
-    // The agent checks the connections of each endpoint separately, so many endpoints give many phases.
-    let hosts: Vec<u8> = (101..=110).collect();
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&hosts).await?;
-    let mut clients = Vec::new();
-    // The kernel sends a keepalive probe 2 s after the last packet of a connection.
-    for _ in 0..40 {
-        clients.push(RawClient::connect(&env, &agent).await?);
-        sleep(millis(50)).await;
-    }
-    for loss_ms in [2_700, 2_750] {
+    in_namespace(async {
+        let env = TestEnv::new().await?;
+        // The agent checks the connections of each endpoint separately, so many endpoints give many phases.
+        let hosts: Vec<u8> = (101..=110).collect();
+        let (_apiservers, agent) = env.start_agent_with_apiservers(&hosts).await?;
+        let mut clients = Vec::new();
+        // The kernel sends a keepalive probe 2 s after the last packet of a connection.
+        for _ in 0..40 {
+            clients.push(RawClient::connect(&env, &agent).await?);
+            sleep(millis(50)).await;
+        }
+        for loss_ms in [2_700, 2_750] {
+            sleep(secs(3)).await;
+            // Each loss has its own end: the time that it takes to start the others must not lengthen it.
+            let mut losses = Vec::new();
+            for host in &hosts {
+                losses.push((Instant::now() + millis(loss_ms), Blackhole::start(env.endpoint(*host).ip())?));
+            }
+            for (end, blackhole) in losses {
+                sleep_until(end).await;
+                drop(blackhole);
+            }
+        }
         sleep(secs(3)).await;
-        // Each loss has its own end: the time that it takes to start the others must not lengthen it.
-        let mut losses = Vec::new();
-        for host in &hosts {
-            losses.push((Instant::now() + millis(loss_ms), Blackhole::start(env.endpoint(*host).ip())?));
-        }
-        for (end, blackhole) in losses {
-            sleep_until(end).await;
-            drop(blackhole);
-        }
-    }
-    sleep(secs(3)).await;
-    check_connections(&mut clients).await?;
-    check_no_resets(&agent).await
+        check_all_kept(&mut clients, &agent).await
+    })
 }
 
 #[tokio::test]
@@ -194,18 +160,15 @@ async fn a_3_s_suspension_resets_no_connection_and_a_hang_does_within_10_s() -> 
     let mut apiserver = env.start_apiserver(11).await?;
     let _other = env.start_apiserver(12).await?;
     // As the load balancer, the other one is known but not used while this one is ready.
-    let agent = env.agent().endpoint(11).flag("--load-balancer", env.endpoint(12).to_string()).start_ready(&[11, 12]).await?;
+    let agent = env.agent().endpoint(11).load_balancer(12).start_ready(&[11, 12]).await?;
     let mut clients = connect_nine(&env, &agent).await?;
     apiserver.suspend()?;
     sleep(secs(3)).await;
     apiserver.resume()?;
     sleep(secs(3)).await;
-    check_connections(&mut clients).await?;
-    check_no_resets(&agent).await?;
+    check_all_kept(&mut clients, &agent).await?;
     apiserver.suspend()?;
-    let reset = async || agent.metric("prismesh_upstream_resets_total{").await.is_ok_and(|resets| resets > 0.0);
-    let waited = wait_until("connections to the hung process are reset", allowed(secs(10)), reset).await;
-    waited.with_context(|| agent.process.output())?;
+    agent.wait_for_metric("prismesh_upstream_resets_total{", allowed(secs(10)), |resets| resets > 0.0).await?;
     agent.check_no_panic().await
 }
 
@@ -215,11 +178,10 @@ async fn an_apiserver_without_descriptors_keeps_its_connections() -> Result<()> 
     let env = TestEnv::new().await?;
     let apiserver = env.start_apiserver(11).await?;
     let _other = env.start_apiserver(12).await?;
-    let agent = env.agent().endpoint(11).flag("--load-balancer", env.endpoint(12).to_string()).start_ready(&[11, 12]).await?;
+    let agent = env.agent().endpoint(11).load_balancer(12).start_ready(&[11, 12]).await?;
     let mut clients = connect_nine(&env, &agent).await?;
     // Fewer than it has open already, so that a closed probe connection makes no room for another one.
-    let limit = std::process::Command::new("prlimit").args([&format!("--pid={}", apiserver.pid()), "--nofile=8"]).status()?;
-    ensure!(limit.success(), "{limit}");
+    lab::netns::run(&format!("prlimit --pid={} --nofile=8", apiserver.pid()))?;
     let mut active = clients.pop().context("nine clients")?;
     let begin = Instant::now();
     let mut down = false;
@@ -229,6 +191,5 @@ async fn an_apiserver_without_descriptors_keeps_its_connections() -> Result<()> 
         sleep(millis(500)).await;
     }
     ensure!(down, "the endpoint still gets new clients:\n{}", agent.log());
-    check_connections(&mut clients).await?;
-    check_no_resets(&agent).await
+    check_all_kept(&mut clients, &agent).await
 }

@@ -2,25 +2,17 @@
 //! not reset them as in [`super::established_connections`], where the agent knows the apiservers by address.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use lab::apiserver::Options;
-use lab::load_balancer;
-use lab::netns::Blackhole;
-use lab::process::Process;
-use socket2::{Domain, Socket, Type};
-use tokio::io::{AsyncReadExt, copy_bidirectional};
-use tokio::net::{TcpListener, TcpStream};
+use lab::network::Blackhole;
+use tokio::io::copy_bidirectional;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::emulated_network::RequestStats;
 use crate::support::name_server::Etc;
-use crate::support::raw_client::{RawClient, check_connections, check_no_resets, connect_nine};
-use crate::support::{
-    Agent, START_TIMEOUT, TIMEOUT, TestEnv, allowed, millis, print_measurement, run_test_inside, secs, this_program, wait_until,
-};
+use crate::support::raw_client::{RawClient, check_all_kept, check_connections, check_no_resets, connect_nine};
+use crate::support::*;
 
 const NAME: &str = "api.cluster.example";
 const LOAD_BALANCER_HOST: u8 = 21;
@@ -50,9 +42,7 @@ impl Setup {
         let env = TestEnv::new().await?;
         let mut apiservers = Vec::new();
         for host in [11, 12] {
-            let mut options = env.apiserver_options(host)?;
-            change(&mut options);
-            apiservers.push(env.start_apiserver_with(&options).await?);
+            apiservers.push(env.start_apiserver_with(host, &change).await?);
         }
         let backends = vec![env.endpoint(11), env.endpoint(12)];
         let (agent, load_balancer, endpoints) = match access {
@@ -63,9 +53,7 @@ impl Setup {
             }
             Access::LoadBalancer => {
                 let listen = env.endpoint(LOAD_BALANCER_HOST);
-                let options = load_balancer::Options { listen, backends };
-                let mut process = env.spawn("load-balancer", this_program(), options.args())?;
-                process.wait_until_ready(START_TIMEOUT).await?;
+                let process = env.start_load_balancer(listen, backends).await?;
                 (env.agent().flag("--load-balancer", listen.to_string()), Some(process), vec![listen])
             }
         };
@@ -89,11 +77,8 @@ impl Setup {
 }
 
 /// Runs a test with a load balancer, and then with a name, in a namespace with an /etc of its own.
-fn with_both<T: Copy>(test: T, body: impl AsyncFn(Access) -> Result<()>) -> Result<()> {
-    if !run_test_inside(test)? {
-        return Ok(());
-    }
-    tokio::runtime::Runtime::new()?.block_on(async {
+fn with_both(body: impl AsyncFn(Access) -> Result<()>) -> Result<()> {
+    in_namespace(async {
         body(Access::LoadBalancer).await.context("through a load balancer")?;
         body(Access::Name).await.context("by name")
     })
@@ -102,20 +87,19 @@ fn with_both<T: Copy>(test: T, body: impl AsyncFn(Access) -> Result<()>) -> Resu
 #[test]
 #[ignore = "slow: half a minute"]
 fn a_slow_readyz_resets_nothing_behind_a_load_balancer_or_name() -> Result<()> {
-    with_both(a_slow_readyz_resets_nothing_behind_a_load_balancer_or_name, async |access| {
+    with_both(async |access| {
         let setup = Setup::start(access, |options| options.readyz_delay_ms = 60_000).await?;
         setup.wait_for_state("draining").await?;
         let mut clients = connect_nine(&setup.env, &setup.agent).await?;
         sleep(QUIET_TIME).await;
-        check_connections(&mut clients).await?;
-        check_no_resets(&setup.agent).await
+        check_all_kept(&mut clients, &setup.agent).await
     })
 }
 
 #[test]
 #[ignore = "slow: half a minute"]
 fn a_closed_port_resets_nothing_behind_a_load_balancer_or_name() -> Result<()> {
-    with_both(a_closed_port_resets_nothing_behind_a_load_balancer_or_name, async |access| {
+    with_both(async |access| {
         let change = |options: &mut Options| (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000);
         let mut setup = Setup::start_ready(access, change).await?;
         let mut clients = connect_nine(&setup.env, &setup.agent).await?;
@@ -128,15 +112,14 @@ fn a_closed_port_resets_nothing_behind_a_load_balancer_or_name() -> Result<()> {
         setup.apiservers[1].terminate()?;
         let (one, other) = slow.await?.context("pending requests")?;
         ensure!(one == other && one == "late, and answered");
-        check_connections(&mut clients).await?;
-        check_no_resets(&setup.agent).await
+        check_all_kept(&mut clients, &setup.agent).await
     })
 }
 
 #[test]
 #[ignore = "slow: forty seconds"]
 fn a_late_read_upload_arrives_behind_a_load_balancer_or_name() -> Result<()> {
-    with_both(a_late_read_upload_arrives_behind_a_load_balancer_or_name, async |access| {
+    with_both(async |access| {
         let setup = Setup::start_ready(access, |_| ()).await?;
         let mut client = RawClient::connect(&setup.env, &setup.agent).await?;
         ensure!(client.upload(20_000_000, 17_000).await? == "20000000");
@@ -147,7 +130,7 @@ fn a_late_read_upload_arrives_behind_a_load_balancer_or_name() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_unreachable_load_balancer_or_name_address_resets_within_6_s() -> Result<()> {
-    with_both(an_unreachable_load_balancer_or_name_address_resets_within_6_s, async |access| {
+    with_both(async |access| {
         let setup = Setup::start_ready(access, |_| ()).await?;
         let mut clients = connect_nine(&setup.env, &setup.agent).await?;
         let blackholes: Vec<Blackhole> =
@@ -157,8 +140,7 @@ fn an_unreachable_load_balancer_or_name_address_resets_within_6_s() -> Result<()
             client.send_get("/").await?;
         }
         for client in &mut clients {
-            let end = timeout(allowed(secs(6)).saturating_sub(begin.elapsed()), client.0.read_u8()).await;
-            ensure!(end.context("the connection was not reset")?.is_err());
+            client.check_is_reset(allowed(secs(6)).saturating_sub(begin.elapsed())).await?;
         }
         print_measurement(&format!("the last of nine connections was reset after {:.1?}", begin.elapsed()));
         drop(blackholes);
@@ -169,10 +151,7 @@ fn an_unreachable_load_balancer_or_name_address_resets_within_6_s() -> Result<()
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn only_connections_to_the_unreachable_address_of_a_name_are_reset() -> Result<()> {
-    if !run_test_inside(only_connections_to_the_unreachable_address_of_a_name_are_reset)? {
-        return Ok(());
-    }
-    tokio::runtime::Runtime::new()?.block_on(async {
+    in_namespace(async {
         let setup = Setup::start_ready(Access::Name, |_| ()).await?;
         let (mut unreachable, mut reachable) = (Vec::new(), Vec::new());
         while unreachable.is_empty() || reachable.len() < 2 {
@@ -186,8 +165,7 @@ fn only_connections_to_the_unreachable_address_of_a_name_are_reset() -> Result<(
         sleep(millis(500)).await;
         let blackhole = Blackhole::start(setup.env.endpoint(11).ip())?;
         for client in &mut unreachable {
-            let end = timeout(allowed(secs(6)), client.0.read_u8()).await;
-            ensure!(end.context("the connection was not reset")?.is_err());
+            client.check_is_reset(allowed(secs(6))).await?;
         }
         ensure!(upload.await?.context("the upload to the reachable address")? == "20000000");
         check_connections(&mut reachable).await?;
@@ -214,12 +192,7 @@ struct FullQueue {
 
 impl FullQueue {
     fn start(addr: SocketAddr, apiserver: SocketAddr) -> Result<FullQueue> {
-        let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
-        socket.set_reuse_address(true)?;
-        socket.bind(&addr.into())?;
-        socket.listen(0)?;
-        socket.set_nonblocking(true)?;
-        let listener = TcpListener::from_std(socket.into())?;
+        let listener = lab::apiserver::listen(addr, 0)?;
         let (accepting, mut receiver) = watch::channel(true);
         tokio::spawn(async move {
             loop {
@@ -254,11 +227,10 @@ impl FullQueue {
 #[tokio::test]
 async fn a_full_accept_queue_resets_nothing_and_delays_no_new_client() -> Result<()> {
     let env = TestEnv::new().await?;
-    let mut options = env.apiserver_options(11)?;
-    options.listen = env.subnet.addr(11, 7443);
-    let _apiservers = [env.start_apiserver_with(&options).await?, env.start_apiserver(12).await?];
-    let mut queue = FullQueue::start(env.endpoint(11), options.listen)?;
-    let agent = env.agent().endpoint(11).flag("--load-balancer", env.endpoint(12).to_string()).start_ready(&[11, 12]).await?;
+    let behind = env.subnet.addr(11, 7443);
+    let _apiservers = [env.start_apiserver_with(11, |options| options.listen = behind).await?, env.start_apiserver(12).await?];
+    let mut queue = FullQueue::start(env.endpoint(11), behind)?;
+    let agent = env.agent().endpoint(11).load_balancer(12).start_ready(&[11, 12]).await?;
     // The queue holds one connection. While that is a probe, a client is sent to the other apiserver.
     let (mut clients, begin) = (Vec::new(), Instant::now());
     while clients.len() < 9 {
@@ -269,10 +241,9 @@ async fn a_full_accept_queue_resets_nothing_and_delays_no_new_client() -> Result
         }
     }
     queue.fill().await?;
-    let requests = RequestStats::measure(&env.client(&agent, "/")?, millis(50), QUIET_TIME).await?;
+    let requests = RequestStats::measure(&env.client(&agent, "/")?, millis(50), QUIET_TIME).await;
     print_measurement(&format!("{} connections fill the queue: {}", queue.queued.len(), requests.summary()));
     requests.check_none_failed(&agent)?;
-    ensure!(requests.percentile(100) <= allowed(millis(1_000)), "{}", requests.summary());
-    check_connections(&mut clients).await?;
-    check_no_resets(&agent).await
+    ensure!(requests.quantile(1.0) <= allowed(millis(1_000)), "{}", requests.summary());
+    check_all_kept(&mut clients, &agent).await
 }

@@ -1,37 +1,33 @@
 //! Endpoints to which the kernel has no route, or that a routing rule forbids, while others are reachable.
 
-use anyhow::{Context, Result, ensure};
 use lab::netns::run;
-use tokio::time::sleep;
 
-use crate::support::{TIMEOUT, TestEnv, run_test_inside, secs};
+use crate::support::*;
 
 /// Runs a test in a namespace whose first routing rules can be changed.
-fn with_routing_rules<T: Copy>(test: T, body: impl Future<Output = Result<()>>) -> Result<()> {
-    if !run_test_inside(test)? {
-        return Ok(());
-    }
-    // The table of the machine's own addresses usually comes first.
-    run("ip rule add pref 1000 lookup local")?;
-    run("ip rule del pref 0")?;
-    tokio::runtime::Runtime::new()?.block_on(body)
+fn with_routing_rules(body: impl Future<Output = Result<()>>) -> Result<()> {
+    in_namespace(async {
+        // The table of the machine's own addresses usually comes first.
+        run("ip rule add pref 1000 lookup local")?;
+        run("ip rule del pref 0")?;
+        body.await
+    })
 }
 
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_endpoint_without_a_route_is_down_and_explain_names_the_errno() -> Result<()> {
-    with_routing_rules(an_endpoint_without_a_route_is_down_and_explain_names_the_errno, one_unreachable())
+    with_routing_rules(one_unreachable())
 }
 
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn without_any_route_no_endpoint_is_down() -> Result<()> {
-    with_routing_rules(without_any_route_no_endpoint_is_down, all_unreachable())
+    with_routing_rules(all_unreachable())
 }
 
 async fn one_unreachable() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     run("ip route add unreachable default table 100")?;
     for (action, errno) in
         [("prohibit", "EACCES"), ("unreachable", "ENETUNREACH"), ("blackhole", "EINVAL"), ("lookup 100", "EHOSTUNREACH")]
@@ -51,7 +47,7 @@ async fn one_unreachable() -> Result<()> {
     // The same for an agent that starts while the endpoint is unreachable.
     let rule = format!("to {}/32 pref 10 prohibit", env.subnet.ip(11));
     run(&format!("ip rule add {rule}"))?;
-    let late = env.agent().name("late").host(32).set_flag("--state-dir", env.dir().join("late"));
+    let late = env.agent().node("late", 32);
     let late = late.endpoints(&[11, 12]).start_ready(&[12]).await?;
     late.wait_for_state(env.endpoint(11), "down", TIMEOUT).await?;
     run(&format!("ip rule del {rule}"))?;
@@ -59,8 +55,7 @@ async fn one_unreachable() -> Result<()> {
 }
 
 async fn all_unreachable() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     let _watcher = env.start_watch(&agent).await?;
     // One rule for both: if one endpoint still connected after the other had lost its route, that one would rightly be down.
     run(&format!("ip rule add to {}/29 pref 10 prohibit", env.subnet.ip(8)))?;

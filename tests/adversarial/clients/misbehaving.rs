@@ -1,18 +1,14 @@
 //! Clients that do what no client should. No apiserver may be blamed for them.
 
-use std::time::Duration;
-
-use anyhow::{Context, Result, ensure};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use lab::apiserver::bulk_byte;
 use lab::client::{Client, get_request, send_request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, interval, sleep, timeout};
+use tokio::time::interval;
 
-use crate::support::{Agent, TIMEOUT, TestEnv, client_hello, millis, secs};
+use crate::support::*;
 
 /// Number of clients that misbehave at the same time.
 const CLIENTS: usize = 40;
@@ -26,24 +22,12 @@ async fn check_unharmed(env: &TestEnv, agent: &Agent) -> Result<()> {
     agent.check_all_stayed_ready().await
 }
 
-/// Opens connections, and sends these bytes on each.
-async fn connect_and_send(agent: &Agent, bytes: &[u8]) -> Result<Vec<TcpStream>> {
-    let mut clients = Vec::new();
-    for _ in 0..CLIENTS {
-        let mut client = TcpStream::connect(agent.proxy).await?;
-        client.write_all(bytes).await?;
-        clients.push(client);
-    }
-    Ok(clients)
-}
-
 #[tokio::test]
 async fn a_silent_client_is_closed_after_10_s_and_reaches_no_apiserver() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     let dials = agent.metric("prismesh_upstream_dials_total").await.unwrap_or(0.0);
     let begin = Instant::now();
-    for mut client in connect_and_send(&agent, b"").await? {
+    for mut client in connect_many(agent.proxy, CLIENTS, b"").await? {
         let end = timeout(CLIENT_HELLO_TIMEOUT + secs(5), client.read(&mut [0; 64])).await.context("it is not closed")?;
         ensure!(matches!(end, Ok(0)), "it is not closed orderly: {end:?}");
     }
@@ -54,11 +38,10 @@ async fn a_silent_client_is_closed_after_10_s_and_reaches_no_apiserver() -> Resu
 
 #[tokio::test]
 async fn an_incomplete_client_hello_blames_no_apiserver() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     let hello = client_hello()?;
-    let waiting = connect_and_send(&agent, &hello[..hello.len() / 2]).await?;
-    let mut closed = connect_and_send(&agent, &hello[..3]).await?;
+    let waiting = connect_many(agent.proxy, CLIENTS, &hello[..hello.len() / 2]).await?;
+    let mut closed = connect_many(agent.proxy, CLIENTS, &hello[..3]).await?;
     for client in &mut closed {
         client.shutdown().await?;
     }
@@ -71,9 +54,8 @@ async fn an_incomplete_client_hello_blames_no_apiserver() -> Result<()> {
 
 #[tokio::test]
 async fn a_half_close_after_the_client_hello_blames_no_apiserver() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
-    let mut clients = connect_and_send(&agent, &client_hello()?).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
+    let mut clients = connect_many(agent.proxy, CLIENTS, &client_hello()?).await?;
     for client in &mut clients {
         client.shutdown().await?;
     }
@@ -84,8 +66,7 @@ async fn a_half_close_after_the_client_hello_blames_no_apiserver() -> Result<()>
 
 #[tokio::test]
 async fn a_client_hello_that_arrives_byte_by_byte_is_answered() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     let hello = client_hello()?;
     let mut clients = JoinSet::new();
     for _ in 0..CLIENTS {
@@ -115,12 +96,11 @@ async fn a_client_hello_that_arrives_byte_by_byte_is_answered() -> Result<()> {
 
 #[tokio::test]
 async fn clients_that_do_not_speak_tls_blame_no_apiserver() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     for junk in
         [&b"GET / HTTP/1.1\r\nhost: kubernetes\r\n\r\n"[..], &[0; 5000], &[22, 3, 1, 255, 255], &[22, 3, 1, 0, 4, 1, 0, 0, 0]]
     {
-        for mut client in connect_and_send(&agent, junk).await? {
+        for mut client in connect_many(agent.proxy, CLIENTS, junk).await? {
             let mut response = Vec::new();
             // The apiserver answers with an alert, a close or a reset.
             let _ = timeout(millis(200), client.read_to_end(&mut response)).await;
@@ -131,8 +111,7 @@ async fn clients_that_do_not_speak_tls_blame_no_apiserver() -> Result<()> {
 
 #[tokio::test]
 async fn a_client_reset_ends_the_upstream_connection_and_blames_nothing() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     let client = env.client(&agent, "/watch")?;
     let mut clients = JoinSet::new();
     for _ in 0..CLIENTS {
@@ -173,29 +152,8 @@ async fn read_all(mut body: Incoming) -> Result<()> {
 
 #[tokio::test]
 async fn a_client_that_stops_reading_for_a_while_loses_no_byte() -> Result<()> {
-    const BYTES: u64 = 10_000_000;
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
-    let client = env.client(&agent, &format!("/bulk?bytes={BYTES}"))?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     let pause = if cfg!(debug_assertions) { secs(7) } else { secs(60) };
-    let received = send_request(client.connect().await?, get_request(&client.path)?, |mut body| async move {
-        let (mut offset, mut paused) = (0, false);
-        while let Some(frame) = body.frame().await {
-            for byte in frame?.into_data().unwrap_or_default() {
-                ensure!(byte == bulk_byte(offset), "byte {offset} is wrong");
-                offset += 1;
-            }
-            if offset > BYTES / 20 && !paused {
-                paused = true;
-                sleep(pause).await;
-            }
-            if offset % 50 == 0 {
-                sleep(millis(1)).await;
-            }
-        }
-        Ok(offset)
-    })
-    .await?;
-    ensure!(received == BYTES, "{received} of {BYTES} bytes");
+    env.client(&agent, "/")?.download_with_pause(10_000_000, pause).await?;
     check_unharmed(&env, &agent).await
 }

@@ -1,23 +1,13 @@
 //! More clients than a machine can serve: the memory of a connection, and what happens when file descriptors run out.
 
-use std::ffi::OsString;
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use lab::process::Process;
-use rustls::server::Acceptor;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
-use tokio_rustls::LazyConfigAcceptor;
 
-use crate::support::{
-    Agent, TIMEOUT, TestEnv, allowed, client_hello, client_hello_for, millis, print_measurement, secs, wait_until,
-};
+use crate::support::scripted_upstream::ScriptedUpstream;
+use crate::support::*;
 
 /// Number of connections with traffic in both directions.
 const BUSY_CONNECTIONS: u32 = 500;
@@ -26,50 +16,30 @@ const MAX_KIB_PER_CONNECTION: f64 = 32.0;
 const FULL_AFTER: Duration = millis(500);
 /// The smallest TCP segments. The kernel's buffers grow with the segments, and are not measured here.
 const SEGMENT_BYTES: u32 = 536;
-/// Server name that tells clients from probes.
-const CLIENT_NAME: &str = "test-client";
 
-fn socket(addr: SocketAddr) -> Result<socket2::Socket> {
+fn socket(addr: SocketAddr) -> Result<TcpSocket> {
     let socket = socket2::Socket::new(socket2::Domain::for_address(addr), socket2::Type::STREAM, None)?;
     socket.set_tcp_mss(SEGMENT_BYTES)?;
     socket.set_nonblocking(true)?;
-    Ok(socket)
+    Ok(TcpSocket::from_std_stream(socket.into()))
 }
 
-/// Starts an upstream that answers probes. To clients it sends without end, and it never reads from them.
+/// Starts an upstream that sends to clients without end, and never reads from them.
 fn start_flooding_upstream(env: &TestEnv, addr: SocketAddr) -> Result<()> {
-    let tls = Arc::new(env.ca.server_certificate("flooding", &[addr.ip()])?.server_config()?);
     let socket = socket(addr)?;
-    socket.bind(&addr.into())?;
-    socket.listen(1024)?;
-    let listener = TcpListener::from_std(socket.into())?;
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve_flooding(stream, tls.clone()));
-        }
-    });
-    Ok(())
-}
-
-async fn serve_flooding(stream: TcpStream, tls: Arc<rustls::ServerConfig>) -> Result<()> {
-    let mut handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-    if handshake.client_hello().server_name() == Some(CLIENT_NAME) {
-        // The first byte is that of a handshake record. The agent looks at no others.
+    socket.bind(addr)?;
+    let flood = |_, mut stream: TcpStream| async move {
         loop {
-            handshake.io.write_all(&[22; 16 * 1024]).await?;
+            // The first byte is that of a handshake record. The agent looks at no others.
+            stream.write_all(&[22; 16 * 1024]).await?;
         }
-    }
-    let mut stream = handshake.into_stream(tls).await?;
-    while stream.read(&mut [0; 4096]).await? > 0 {
-        stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await?;
-        stream.flush().await?;
-    }
-    Ok(())
+    };
+    ScriptedUpstream::start(env, socket.listen(1024)?, flood).map(drop)
 }
 
 /// A client that sends without reading. Returns when all buffers are full.
 async fn fill_connection(proxy: SocketAddr) -> Result<TcpStream> {
-    let mut stream = TcpSocket::from_std_stream(socket(proxy)?.into()).connect(proxy).await?;
+    let mut stream = socket(proxy)?.connect(proxy).await?;
     stream.write_all(&client_hello_for(CLIENT_NAME)?).await?;
     // It may send more only after the upstream has answered.
     stream.peek(&mut [0]).await?;
@@ -117,18 +87,13 @@ const PROXY_VARIABLE: &str = "ADVERSARIAL_PROXY";
 
 /// Starts this test program again, with [`client_process`] as its only test.
 fn start_client_process(env: &TestEnv, name: &str, proxy: SocketAddr) -> Result<Process> {
-    let test = module_path!().split_once("::").context("a module")?.1;
-    let args: [OsString; 7] = [
-        format!("{PROXY_VARIABLE}={proxy}").into(),
-        // Real apiservers have other machines. Here the clients could take their CPU, and they would rightly be blamed as late.
-        "nice".into(),
-        std::env::current_exe()?.into_os_string(),
-        format!("{test}::client_process").into(),
-        "--exact".into(),
-        "--ignored".into(),
-        "--nocapture".into(),
-    ];
-    env.spawn(name, PathBuf::from("env"), args.to_vec())
+    // Real apiservers have other machines. Here the clients could take their CPU, and they would rightly be blamed as late.
+    let mut command = std::process::Command::new("nice");
+    command
+        .arg(std::env::current_exe()?)
+        .args(["::client_process", "--ignored", "--nocapture"])
+        .env(PROXY_VARIABLE, proxy.to_string());
+    Process::start(name, env.dir(), command)
 }
 
 /// Clients that connect, send a ClientHello or nothing, stay until they are closed, and connect again.
@@ -155,9 +120,8 @@ async fn client_process() -> Result<()> {
     Ok(())
 }
 
-async fn connect_and_stay(proxy: SocketAddr, hello: &[u8]) -> std::io::Result<()> {
-    let mut client = TcpStream::connect(proxy).await?;
-    client.write_all(hello).await?;
+async fn connect_and_stay(proxy: SocketAddr, hello: &[u8]) -> Result<()> {
+    let mut client = connect_and_send(proxy, hello).await?;
     let mut buffer = [0; 4096];
     while client.read(&mut buffer).await? > 0 {}
     Ok(())
@@ -181,6 +145,35 @@ async fn max_connections_is_lowered_to_the_descriptor_limit_with_a_warning() -> 
     let agent = agent.start_ready(&[11, 12]).await?;
     agent.wait_for_log(&["WARN", "max-connections"], TIMEOUT).await?;
     overload(&env, agent).await
+}
+
+#[tokio::test]
+async fn the_listener_survives_a_lack_of_descriptors_and_recovers() -> Result<()> {
+    const CLIENTS: usize = 500;
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let agent = env.agent().endpoint(11).after_shell("ulimit -n 1024").start_ready(&[11]).await?;
+    // With the default limit, clients with an incomplete ClientHello are evicted before the descriptors run out.
+    let clients = connect_many(agent.proxy, CLIENTS, &[22, 3, 1]).await?;
+    agent.wait_for_metric("prismesh_client_rejections_total{reason=\"evicted\"", TIMEOUT, |evicted| evicted > 0.0).await?;
+    ensure!(agent.metric("prismesh_accept_errors_total").await? == 0.0);
+    drop(clients);
+    agent.wait_until_idle(TIMEOUT).await?;
+    // The agent does not know of this lower limit, so now the descriptors do run out. The admin port cannot answer meanwhile.
+    let pid = agent.process.pid();
+    lab::netns::run(&format!("prlimit --pid={pid} --nofile=64"))?;
+    let clients = connect_many(agent.proxy, 100, &[22, 3, 1]).await?;
+    let has_none_left = async || std::fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|open| open.count() >= 63);
+    agent.wait_until("the descriptors have run out", TIMEOUT, has_none_left).await?;
+    // Long enough for several failed accepts, and for a probe that finds no descriptor.
+    sleep(secs(3)).await;
+    drop(clients);
+    let client = env.client(&agent, "/")?;
+    // The rule is one second. A shared machine gets five times that.
+    agent.wait_until("the agent serves again", secs(5), async || client.get(secs(5)).await.is_ok()).await?;
+    ensure!(agent.metric("prismesh_accept_errors_total").await? >= 3.0, "the descriptors did not run out");
+    lab::status::admin_page(agent.admin, "/healthz").await.context("the accept loop does not respond")?;
+    agent.check_all_stayed_ready().await
 }
 
 /// Lets five thousand clients connect, and checks that the agent serves again as soon as they are gone.

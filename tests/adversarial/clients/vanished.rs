@@ -2,16 +2,13 @@
 //! they receive nothing.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use lab::client::{Client, Connection};
-use lab::netns::Blackhole;
+use lab::network::Blackhole;
 use prismesh::engine::policy::CLIENT_KEEPALIVE_IDLE;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::{Instant, sleep};
 
-use crate::support::{Agent, TIMEOUT, TestEnv, millis, print_measurement, run_test_inside_alone, secs, wait_until};
+use crate::support::*;
 
 /// Number of clients of each kind.
 const CLIENTS: usize = 30;
@@ -26,61 +23,52 @@ const KEEPALIVE_TIMEOUT: Duration = secs(60);
 #[test]
 #[ignore = "load: needs an optimised build and an idle machine"]
 fn vanished_clients_cost_little_memory_and_are_closed() -> Result<()> {
-    if !run_test_inside_alone(vanished_clients_cost_little_memory_and_are_closed)? {
-        return Ok(());
-    }
-    std::fs::write(FEW_RETRANSMISSIONS.0, FEW_RETRANSMISSIONS.1)?;
-    tokio::runtime::Runtime::new()?.block_on(vanish())
-}
+    in_namespace_alone(async {
+        std::fs::write(FEW_RETRANSMISSIONS.0, FEW_RETRANSMISSIONS.1)?;
+        let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
+        let before = agent.process.resident_kib()?;
+        let vanishing = env.subnet.ip(60);
+        let client = env.client(&agent, "/")?.with_source_ip(vanishing);
+        let idle = connect(&client, None).await?;
+        let watching = connect(&client, Some("/watch")).await?;
+        let not_reading = connect(&client, Some(&format!("/bulk?bytes={BULK_BYTES}"))).await?;
+        let other_client = env.start_watch(&agent).await?;
+        let stream = other_client.current().context("it watches")?.dialled;
 
-async fn vanish() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
-    let before = agent.process.resident_kib()?;
-    let vanishing = env.subnet.ip(60);
-    let client = env.client(&agent, "/")?.with_source_ip(vanishing);
-    let idle = connect(&client, None).await?;
-    let watching = connect(&client, Some("/watch")).await?;
-    let not_reading = connect(&client, Some(&format!("/bulk?bytes={BULK_BYTES}"))).await?;
-    let other_client = env.start_watch(&agent).await?;
-    let stream = other_client.current().context("it watches")?.dialled;
-
-    let blackhole = Blackhole::start(vanishing)?;
-    let begin = Instant::now();
-    // The kernel closes connections with unacknowledged data. The idle clients and the watch of the other client stay.
-    let remaining = CLIENTS as f64 + 1.0;
-    let closed = wait_until("clients with unacknowledged data are closed", secs(15), async || {
-        agent.metric("prismesh_client_connections ").await.is_ok_and(|clients| clients == remaining)
-    });
-    let peak_memory = async {
-        let mut peak = agent.process.resident_kib()?;
-        while begin.elapsed() < secs(2) {
-            env.check_serves(&agent).await?;
-            peak = agent.process.resident_kib()?.max(peak);
-            sleep(millis(50)).await;
+        let blackhole = Blackhole::start(vanishing)?;
+        let begin = Instant::now();
+        // The kernel closes connections with unacknowledged data. The idle clients and the watch of the other client stay.
+        let remaining = CLIENTS as f64 + 1.0;
+        let closed = agent.wait_for_metric("prismesh_client_connections ", secs(15), |clients| clients == remaining);
+        let peak_memory = async {
+            let mut peak = agent.process.resident_kib()?;
+            while begin.elapsed() < secs(2) {
+                env.check_serves(&agent).await?;
+                peak = agent.process.resident_kib()?.max(peak);
+                sleep(millis(50)).await;
+            }
+            anyhow::Ok(peak)
+        };
+        let (closed, peak) = tokio::join!(closed, peak_memory);
+        let (closed, peak) = (closed?, peak?);
+        let each = (peak - before) / (3 * CLIENTS) as f64;
+        print_measurement(&format!(
+            "{} vanished clients: {each:.1} KiB each; those with unacknowledged data were closed after {closed:?}",
+            3 * CLIENTS
+        ));
+        ensure!(each <= MAX_KIB_PER_CONNECTION, "{each:.1} KiB each");
+        let upstream = agent.metric("prismesh_upstream_connections").await?;
+        ensure!(upstream == remaining, "{upstream} upstream connections are left");
+        check_keepalives(&agent, vanishing)?;
+        if !cfg!(debug_assertions) {
+            agent.wait_for_metric("prismesh_client_connections ", KEEPALIVE_TIMEOUT + secs(5), |clients| clients == 1.0).await?;
+            print_measurement(&format!("the idle clients were closed after {:?}", begin.elapsed()));
         }
-        anyhow::Ok(peak)
-    };
-    let (closed, peak) = tokio::join!(closed, peak_memory);
-    let (closed, peak) = (closed.with_context(|| agent.process.output())?, peak?);
-    let each = (peak - before) / (3 * CLIENTS) as f64;
-    print_measurement(&format!(
-        "{} vanished clients: {each:.1} KiB each; those with unacknowledged data were closed after {closed:?}",
-        3 * CLIENTS
-    ));
-    ensure!(each <= MAX_KIB_PER_CONNECTION, "{each:.1} KiB each");
-    let upstream = agent.metric("prismesh_upstream_connections").await?;
-    ensure!(upstream == remaining, "{upstream} upstream connections are left");
-    check_keepalives(&agent, vanishing)?;
-    if !cfg!(debug_assertions) {
-        let idle_closed = async || agent.metric("prismesh_client_connections ").await.is_ok_and(|clients| clients == 1.0);
-        wait_until("idle clients are closed", KEEPALIVE_TIMEOUT + secs(5), idle_closed).await?;
-        print_measurement(&format!("the idle clients were closed after {:?}", begin.elapsed()));
-    }
-    ensure!(other_client.current().is_some_and(|current| current.dialled == stream), "the other client's watch was reset");
-    drop((idle, watching, not_reading, blackhole, other_client));
-    agent.wait_until_idle(TIMEOUT).await?;
-    agent.check_all_stayed_ready().await
+        ensure!(other_client.current().is_some_and(|current| current.dialled == stream), "the other client's watch was reset");
+        drop((idle, watching, not_reading, blackhole, other_client));
+        agent.wait_until_idle(TIMEOUT).await?;
+        agent.check_all_stayed_ready().await
+    })
 }
 
 /// Connects clients. With a path, each sends a request and reads the first byte of the response.

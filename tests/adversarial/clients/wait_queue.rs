@@ -1,12 +1,10 @@
 //! The wait queue for clients while no apiserver answers.
 
-use anyhow::{Context, Result, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{TIMEOUT, TestEnv, client_hello, millis, secs, wait_until};
+use crate::support::*;
 
 /// Capacity of the queue.
 const MAX_WAITING_CLIENTS: u16 = 1024;
@@ -36,8 +34,7 @@ async fn a_waiting_client_is_served_when_an_apiserver_returns() -> Result<()> {
     let agent = env.agent().endpoints(&[11, 12]).start().await?;
     let client = env.client(&agent, "/")?;
     let request = tokio::spawn(async move { (client.get(secs(20)).await, Instant::now()) });
-    let waits = async || agent.metric("prismesh_clients_waiting").await.is_ok_and(|waiting| waiting == 1.0);
-    wait_until("the client waits", TIMEOUT, waits).await?;
+    agent.wait_for_metric("prismesh_clients_waiting", TIMEOUT, |waiting| waiting == 1.0).await?;
     sleep(secs(2)).await;
     let _apiserver = env.start_apiserver(12).await?;
     let returned = Instant::now();
@@ -59,9 +56,8 @@ async fn clients_beyond_the_queues_capacity_are_reset_at_once() -> Result<()> {
     for _ in 0..MAX_WAITING_CLIENTS + EXCESS_CLIENTS {
         let (hello, proxy) = (hello.clone(), agent.proxy);
         clients.spawn(async move {
-            let mut client = TcpStream::connect(proxy).await?;
-            client.write_all(&hello).await?;
-            client.read(&mut [0; 64]).await
+            let mut client = connect_and_send(proxy, &hello).await?;
+            anyhow::Ok(client.read(&mut [0; 64]).await?)
         });
     }
     for _ in 0..EXCESS_CLIENTS {

@@ -4,20 +4,18 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 
-use anyhow::{Context, Result, ensure};
-use lab::ca::Ca;
 use serde_json::Value;
 
-use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, keyring};
-use crate::support::{AgentBuilder, TestEnv, run_prismesh};
+use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent};
+use crate::support::*;
 
 /// Runs a command with the settings of an agent.
-fn run(command: &[&str], agent: &AgentBuilder<'_>) -> Result<(bool, String)> {
-    let settings = agent.args();
-    run_prismesh(&command.iter().copied().chain(settings[1..].iter().filter_map(|arg| arg.to_str())).collect::<Vec<_>>())
+fn run(command: &[&str], agent: &AgentBuilder) -> Result<(bool, String)> {
+    let settings = agent.settings();
+    run_prismesh(&command.iter().copied().chain(settings.iter().filter_map(|arg| arg.to_str())).collect::<Vec<_>>())
 }
 
-fn checks(flags: &[&str], agent: &AgentBuilder<'_>) -> Result<Vec<Value>> {
+fn checks(flags: &[&str], agent: &AgentBuilder) -> Result<Vec<Value>> {
     let (succeeded, text) = run(&[&["doctor", "-o", "json"], flags].concat(), agent)?;
     let report: Value = serde_json::from_str(&text).context(text)?;
     let categories = report["categories"].as_array().context("categories")?.iter();
@@ -57,8 +55,8 @@ async fn mistakes_are_found_before_the_first_start() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let env = &cluster.env;
     let node = || gossip_agent(env, "new", 43);
-    let open_keyring = env.dir().join("open");
-    fs::copy(keyring(env), &open_keyring)?;
+    let open_keyring = env.path("open");
+    fs::copy(env.keyring(), &open_keyring)?;
     fs::set_permissions(&open_keyring, fs::Permissions::from_mode(0o644))?;
     let other_ca = Ca::create(env.dir(), "other")?.cert_file();
     let _other_program = TcpListener::bind(node().proxy)?;
@@ -82,11 +80,10 @@ async fn mistakes_are_found_before_the_first_start() -> Result<()> {
 #[tokio::test]
 async fn an_expired_certificate_is_shown_with_both_times() -> Result<()> {
     let env = TestEnv::new().await?;
-    let mut options = env.apiserver_options(11)?;
-    options.certificate = env.ca.expired_server_certificate(&options.name, &[])?;
-    let _apiserver = env.start_apiserver_with(&options).await?;
+    let expired = env.ca.expired_server_certificate("expired", &[])?;
+    let _apiserver = env.start_apiserver_with(11, |options| options.certificate = expired).await?;
     let agent = env.agent().endpoint(11).start().await?;
-    agent.wait_for_log(&["WARN", "expired at 20", "clock says 20"], crate::support::TIMEOUT).await?;
+    agent.wait_for_log(&["WARN", "expired at 20", "clock says 20"], TIMEOUT).await?;
     ensure!(agent.run_subcommand("status")?.contains("expired at 20"));
     expect(&checks(&[], &env.agent().endpoint(11))?, "expiry", "error", "expired at 20")
 }
@@ -94,7 +91,7 @@ async fn an_expired_certificate_is_shown_with_both_times() -> Result<()> {
 #[tokio::test]
 async fn a_bundle_has_the_agents_state_and_no_key() -> Result<()> {
     let cluster = GossipCluster::start().await?;
-    let file = fs::read_to_string(keyring(&cluster.env))?;
+    let file = fs::read_to_string(cluster.env.keyring())?;
     let line = file.lines().find(|line| line.starts_with("prismesh-")).context("a key")?;
     let key = line.split_once(':').context("its material")?.1;
     let worker = || gossip_agent(&cluster.env, "worker", WORKER);

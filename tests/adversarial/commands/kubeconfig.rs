@@ -4,14 +4,11 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
 
-use anyhow::{Result, ensure};
-use lab::ca::Ca;
-
-use crate::support::{Agent, TIMEOUT, TestEnv, run_prismesh};
+use crate::support::*;
 
 /// Writes a kubeconfig, and returns its path and its text.
 fn kubeconfig(env: &TestEnv, name: &str, ca: &Path) -> Result<(String, String)> {
-    let (path, server) = (env.dir().join(name), env.endpoint(11));
+    let (path, server) = (env.path(name), env.endpoint(11));
     let text = format!(
         "clusters:\n- cluster:\n    server: https://{server} # old\n    certificate-authority: {}\n  name: a\n",
         ca.display()
@@ -28,8 +25,7 @@ fn expect(agent: &Agent, args: &[&str], succeeds: bool, output: &str) -> Result<
 
 #[tokio::test]
 async fn point_and_restore_keep_owner_mode_and_later_changes() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, mut agent) = env.start_agent_with_apiservers(&[11]).await?;
+    let (env, _apiservers, mut agent) = TestEnv::start(&[11]).await?;
     let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     let backup = format!("{path}.before-prismesh");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o640))?;
@@ -54,12 +50,11 @@ async fn point_and_restore_keep_owner_mode_and_later_changes() -> Result<()> {
 
 #[tokio::test]
 async fn pointing_at_a_new_listener_keeps_the_backup() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     expect(&agent, &["point", &path], true, "now uses")?;
     drop(agent);
-    let agent = env.agent().host(32).endpoint(11).start_ready(&[11]).await?;
+    let agent = env.agent().node("agent", 32).endpoint(11).start_ready(&[11]).await?;
     expect(&agent, &["point", &path], true, "now uses")?;
     expect(&agent, &["restore", &path], true, "now uses")?;
     ensure!(fs::read_to_string(&path)? == original);
@@ -68,8 +63,7 @@ async fn pointing_at_a_new_listener_keeps_the_backup() -> Result<()> {
 
 #[tokio::test]
 async fn restore_keeps_a_server_that_was_set_later() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     expect(&agent, &["point", &path], true, "now uses")?;
     expect(&agent, &["show", &path], true, " yes ")?;
@@ -79,9 +73,7 @@ async fn restore_keeps_a_server_that_was_set_later() -> Result<()> {
 
 #[tokio::test]
 async fn restore_refuses_a_server_that_was_retired() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let _apiserver = env.start_apiserver(12).await?;
-    let agent = env.agent().endpoint(12).start_ready(&[12]).await?;
+    let (env, _apiserver, agent) = TestEnv::start(&[12]).await?;
     let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     expect(&agent, &["point", &path], true, "now uses")?;
     expect(&agent, &["restore", &path], false, "give --force")?;
@@ -93,8 +85,7 @@ async fn restore_refuses_a_server_that_was_retired() -> Result<()> {
 
 #[tokio::test]
 async fn a_change_of_the_context_does_not_hide_a_pointed_cluster() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (path, one) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     let contexts = "contexts: [{name: a, context: {cluster: a}}, {name: b, context: {cluster: b}}]\ncurrent-context: a\n";
     let original = [&one, &one.replace("clusters:\n", "").replace("name: a", "name: b"), contexts].concat();
@@ -112,8 +103,7 @@ async fn a_change_of_the_context_does_not_hide_a_pointed_cluster() -> Result<()>
 
 #[tokio::test]
 async fn a_bootstrap_file_has_to_work_without_a_server_name() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiservers, agent) = env.start_agent_with_apiservers(&[11]).await?;
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (path, _) = kubeconfig(&env, "bootstrap-kubelet.conf", &env.ca.cert_file())?;
     expect(&agent, &["point", &path], false, "would be rejected")
 }
@@ -123,8 +113,7 @@ async fn show_finds_clients_although_the_configuration_is_broken() -> Result<()>
     let env = TestEnv::new().await?;
     let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     fs::write(&path, original.replace(&env.endpoint(11).to_string(), "127.0.0.1:7445"))?;
-    let config = env.dir().join("broken.yaml");
-    fs::write(&config, "cluster: [")?;
+    let config = env.write("broken.yaml", "cluster: [")?;
     let (succeeded, text) = run_prismesh(&["kubeconfig", "show", &path, "--config", &config.display().to_string()])?;
     ensure!(succeeded && text.contains(" yes ") && text.contains("default listeners"), "{text}");
     Ok(())
@@ -132,8 +121,7 @@ async fn show_finds_clients_although_the_configuration_is_broken() -> Result<()>
 
 #[tokio::test]
 async fn no_file_is_changed_if_one_would_not_work() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (apiservers, agent) = env.start_agent_with_apiservers(&[11]).await?;
+    let (env, apiservers, agent) = TestEnv::start(&[11]).await?;
     let (good, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     let (foreign, _) = kubeconfig(&env, "b.conf", &Ca::create(env.dir(), "other")?.cert_file())?;
     expect(&agent, &["point", &good, &foreign], false, "not signed")?;
@@ -148,7 +136,7 @@ async fn no_file_is_changed_if_one_would_not_work() -> Result<()> {
 async fn on_a_control_plane_node_point_needs_a_flag() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
-    let agent = env.agent().flag("--apiserver", env.endpoint(11).to_string()).start_ready(&[11]).await?;
+    let agent = env.agent().apiserver(11).start_ready(&[11]).await?;
     let (path, _) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     expect(&agent, &["point", &path], false, "--control-plane")?;
     expect(&agent, &["point", "--kube-proxy", &path], true, "\"kubeconfig.conf\": \"clusters:")?;

@@ -1,14 +1,12 @@
 //! What `status` and the log tell an operator.
 
-use anyhow::{Result, ensure};
 use futures_util::future::join_all;
 
-use crate::support::{START_TIMEOUT, TIMEOUT, TestEnv, run_prismesh};
+use crate::support::*;
 
 #[tokio::test]
 async fn a_total_outage_is_one_error_one_rejection_line_and_one_info() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (apiservers, agent) = env.start_agent_with_apiservers(&[11, 12]).await?;
+    let (env, apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     drop(apiservers);
     let client = env.client(&agent, "/")?;
     join_all((0..5).map(|_| client.get(START_TIMEOUT))).await;
@@ -17,7 +15,7 @@ async fn a_total_outage_is_one_error_one_rejection_line_and_one_info() -> Result
     let _apiserver = env.start_apiserver(11).await?;
     agent.wait_for_log(&["INFO", "can be reached again"], TIMEOUT).await?;
     for words in ["ERROR", "rejected a client", "can be reached again"] {
-        ensure!(agent.log_lines(&[words]).len() == 1, "{words}:\n{}", agent.log());
+        agent.check_logged(1, &[words])?;
     }
     Ok(())
 }
@@ -25,8 +23,7 @@ async fn a_total_outage_is_one_error_one_rejection_line_and_one_info() -> Result
 #[tokio::test]
 async fn a_reload_logs_the_old_and_the_new_value() -> Result<()> {
     let env = TestEnv::new().await?;
-    let file = env.dir().join("config.yaml");
-    std::fs::write(&file, "")?;
+    let file = env.write("config.yaml", "")?;
     let mut agent = env.agent().flag("--config", &file).start().await?;
     std::fs::write(&file, "server-name: other")?;
     agent.reload("configuration reloaded").await?;

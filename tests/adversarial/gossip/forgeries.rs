@@ -2,20 +2,17 @@
 
 use std::net::{SocketAddr, TcpListener};
 
-use anyhow::{Context, Result, ensure};
 use prismesh::engine::{Endpoint, NodeId};
 use prismesh::gossip::Keyring;
 use prismesh::gossip::crypto::DatagramKind;
 use prismesh::gossip::wire::{Item, Record, Report, SignedItem, UNSET, Update, View};
 use serde_json::Value;
 use tokio::net::UdpSocket;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout_at;
 
 use crate::support::attacker::{Attacker, CLUSTER, reader_keyring};
-use crate::support::gossip_cluster::{
-    CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, keyring, live_peers,
-};
-use crate::support::{Agent, START_TIMEOUT, TIMEOUT, run_prismesh, secs, wait_until};
+use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, live_peers};
+use crate::support::*;
 
 /// An item that names the cluster's key, and is signed with another one.
 fn forge(item: Item, reader: &Keyring) -> Result<Vec<u8>> {
@@ -114,7 +111,7 @@ async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> 
     let second = gossip_agent(env, "second", 43)
         .flag("--gossip-core", "true")
         .set_flag("--seed", recorder.socket.local_addr()?.to_string());
-    let second = second.flag("--seed", env.gossip_addr(CONTROL_PLANE).to_string()).start().await?;
+    let second = second.seed(CONTROL_PLANE).start().await?;
     wait_for_live_peers(&cluster.worker, &["first", "second"]).await?;
     let report = recorder.report(&[], Vec::new());
     recorder.send(env.gossip_addr(CONTROL_PLANE), &report).await?;
@@ -123,7 +120,7 @@ async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> 
         ensure!(recorded.iter().any(|datagram| datagram[1] == kind as u8), "no {kind:?} was recorded");
     }
     drop(second);
-    let (admin, file) = (cluster.control_plane.admin.to_string(), keyring(env).display().to_string());
+    let (admin, file) = (cluster.control_plane.admin.to_string(), env.keyring().display().to_string());
     let (succeeded, text) = run_prismesh(&["forget", "second", "--force", "--admin", &admin, "--keyring", &file])?;
     ensure!(succeeded, "{text}");
     cluster.worker.wait_for_log(&["node=second", "was removed"], TIMEOUT).await?;
@@ -172,6 +169,6 @@ async fn a_far_generation_takes_nothing_from_the_worker_with_that_id() -> Result
     let _apiserver = env.start_apiserver(12).await?;
     let _second = control_plane_agent(env, "second", 43, 12).start().await?;
     worker.wait_for_state(env.endpoint(12), "ready", TIMEOUT).await?;
-    ensure!(worker.log_lines(&["gossip started"]).len() == 1, "it began another generation:\n{}", worker.log());
+    worker.check_logged(1, &["gossip started"])?;
     env.check_serves(worker).await
 }

@@ -3,13 +3,12 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
 use prismesh::gossip::Keyring;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::gossip_cluster::{GossipCluster, control_plane_agent, gossip_agent, keyring, live_peers};
-use crate::support::{Agent, START_TIMEOUT, TIMEOUT, create_keyring, run_prismesh, wait_until};
+use crate::support::gossip_cluster::{GossipCluster, control_plane_agent, gossip_agent, live_peers};
+use crate::support::*;
 
 async fn has_peer(agent: &Agent, name: &str) -> bool {
     let status = agent.status().await.unwrap_or_default();
@@ -43,7 +42,7 @@ async fn a_control_plane_lists_all_nodes_and_a_worker_refers_to_it() -> Result<(
     let text = list()?;
     let rows: Vec<&str> = text.lines().collect();
     ensure!(rows.len() == 4 && rows[0].starts_with("NAME") && rows[3].starts_with("worker"), "{text}");
-    let key = Keyring::parse(&std::fs::read(keyring(env))?)?.key_ids()[0].to_string();
+    let key = Keyring::parse(&std::fs::read(env.keyring())?)?.key_ids()[0].to_string();
     let complete = rows[1..].iter().all(|row| row.contains(&key) && row.contains(env!("CARGO_PKG_VERSION")));
     ensure!(complete, "each row has a key and a version: {text}");
     let counted = async || worker.status().await.is_ok_and(|status| status["cluster_size"] == 4);
@@ -53,8 +52,8 @@ async fn a_control_plane_lists_all_nodes_and_a_worker_refers_to_it() -> Result<(
     let json: serde_json::Value = serde_json::from_str(&run_prismesh(&["peers", "--all", "--json", "--admin", &admin])?.1)?;
     ensure!(json.as_array().is_some_and(|peers| peers.len() == 3), "{json}");
     // No node has the key that is added here.
-    let file = env.dir().join("another-keyring");
-    std::fs::copy(keyring(env), &file)?;
+    let file = env.path("another-keyring");
+    std::fs::copy(env.keyring(), &file)?;
     let file = file.display().to_string();
     ensure!(run_prismesh(&["key", "add", &file])?.0, "no key was added");
     let new = Keyring::parse(&std::fs::read(&file)?)?.key_ids()[1].to_string();
@@ -74,9 +73,9 @@ async fn a_control_plane_lists_all_nodes_and_a_worker_refers_to_it() -> Result<(
 async fn a_forgotten_control_plane_disappears_and_can_join_again() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let (env, worker) = (&cluster.env, &cluster.worker);
-    let (full, reader, other) = (keyring(env), env.dir().join("reader"), env.dir().join("other"));
+    let (full, reader, other) = (env.keyring(), env.path("reader"), env.path("other"));
     std::fs::write(&reader, run_prismesh(&["key", "public", &full.display().to_string()])?.1)?;
-    create_keyring(&other)?;
+    env.create_keyring_at(&other)?;
     let mut apiserver = env.start_apiserver(12).await?;
     let mut second = control_plane_agent(env, "second", 43, 12).start_ready(&[11, 12]).await?;
     let third = gossip_agent(env, "third", 44).start_ready(&[11, 12]).await?;
@@ -121,7 +120,7 @@ async fn a_forgotten_control_plane_disappears_and_can_join_again() -> Result<()>
     ensure!(succeeded && text.contains("second is removed"), "{text}");
     for agent in agents {
         let gone = async || !has_peer(agent, "second").await && agent.state(env.endpoint(12)).await.is_empty();
-        wait_until("the node and its endpoint are gone", TIMEOUT, gone).await.with_context(|| agent.log())?;
+        agent.wait_until("the node and its endpoint are gone", TIMEOUT, gone).await?;
         agent.wait_for_log(&["node=second", "was removed"], TIMEOUT).await?;
         agent.check_no_panic().await?;
     }

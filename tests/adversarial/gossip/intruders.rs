@@ -2,22 +2,19 @@
 
 use std::net::{SocketAddr, UdpSocket};
 
-use anyhow::{Context, Result, ensure};
-use lab::ca::Ca;
 use lab::status::admin_page;
-use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::gossip_cluster::{
-    CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, keyring, live_peers, wait_until_cached,
+    CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, live_peers, wait_until_cached,
 };
-use crate::support::{START_TIMEOUT, TIMEOUT, TestEnv, create_keyring, millis, print_measurement, secs, wait_until};
+use crate::support::*;
 
 #[tokio::test]
 async fn agents_with_another_key_or_cluster_learn_and_change_nothing() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let (env, control_plane, worker) = (&cluster.env, &cluster.control_plane, &cluster.worker);
-    let other = env.dir().join("other");
-    create_keyring(&other)?;
+    let other = env.path("other");
+    env.create_keyring_at(&other)?;
     let _apiserver = env.start_apiserver(12).await?;
     let with_other_key = control_plane_agent(env, "other-key", 43, 12).set_flag("--keyring", other).start_ready(&[12]).await?;
     let of_other_cluster =
@@ -25,8 +22,7 @@ async fn agents_with_another_key_or_cluster_learn_and_change_nothing() -> Result
     // Their datagrams cannot be opened, so they get no answer. The reason is in the log of the control plane.
     for intruder in [&with_other_key, &of_other_cluster] {
         intruder.wait_for_log(&["WARN", "no core member answers", "nothing arrives"], secs(18)).await?;
-        let is_noted = async || intruder.notes().await.contains("nothing arrives");
-        wait_until("a note gives the cause", TIMEOUT, is_noted).await?;
+        intruder.wait_for_note("nothing arrives").await?;
         ensure!(intruder.metric("prismesh_gossip_isolated").await? == 1.0);
     }
     let senders = [43, 44].map(|host| format!("datagrams from {}", env.gossip_addr(host)));
@@ -168,16 +164,12 @@ async fn replayed_and_modified_datagrams_change_nothing() -> Result<()> {
 async fn a_forged_endpoint_never_receives_a_byte_of_a_client() -> Result<()> {
     let mut cluster = GossipCluster::start().await?;
     let (env, worker) = (&cluster.env, &cluster.worker);
-    let other_ca = Ca::create(env.dir(), "other")?;
-    let mut options = env.apiserver_options(13)?;
-    options.certificate = other_ca.server_certificate("api-13", &[options.listen.ip()])?;
-    options.log_client_hellos = true;
-    let forged = env.start_apiserver_with(&options).await?;
+    let (other_ca, forged) = env.start_foreign_apiserver(13).await?;
     // This agent has the key of the cluster, and trusts the CA of the forged endpoint.
     let attacker = control_plane_agent(env, "attacker", 43, 13).set_flag("--ca", other_ca.cert_file());
     let _attacker = attacker.start_ready(&[13]).await?;
-    worker.wait_for_state(options.listen, "down", START_TIMEOUT).await?;
-    let upstream = worker.upstream(options.listen).await?.context("it is unknown")?;
+    worker.wait_for_state(env.endpoint(13), "down", START_TIMEOUT).await?;
+    let upstream = worker.upstream(env.endpoint(13)).await?.context("it is unknown")?;
     let rejected = upstream["reasons"].to_string().contains("not signed by the cluster's CA") && upstream["eligible"] == false;
     ensure!(rejected, "{upstream:#}");
     let client = env.client(worker, "/")?.with_server_name("test-client")?;
@@ -186,12 +178,7 @@ async fn a_forged_endpoint_never_receives_a_byte_of_a_client() -> Result<()> {
     }
     // It is not used even if there is no other endpoint.
     cluster.apiserver.kill();
-    let error = client.get(secs(5)).await.err().context("the client was served")?;
-    ensure!(error.before_first_byte, "{error:?}");
-    let output = forged.output();
-    ensure!(output.contains("\"hello\""), "no probe arrived:\n{output}");
-    ensure!(!output.contains("test-client"), "the client's hello arrived:\n{output}");
-    worker.check_no_panic().await
+    env.check_gets_no_client(&forged, worker, secs(5)).await
 }
 
 #[tokio::test]
@@ -202,9 +189,8 @@ async fn two_workers_with_one_name_are_reported_and_both_serve() -> Result<()> {
     let (one, other) = (env.gossip_addr(WORKER).to_string(), env.gossip_addr(43).to_string());
     for agent in [first, &second] {
         agent.wait_for_log(&["ERROR", "name", &one, &other], secs(10)).await?;
-        let reported = async || agent.metric("prismesh_gossip_name_conflict").await.is_ok_and(|value| value == 1.0);
-        wait_until("the metric reports the conflict", TIMEOUT, reported).await?;
-        ensure!(agent.notes().await.contains("two machines have the name"), "{}", agent.notes().await);
+        agent.wait_for_metric("prismesh_gossip_name_conflict", TIMEOUT, |value| value == 1.0).await?;
+        agent.check_note("two machines have the name").await?;
     }
     let peers = live_peers(&cluster.control_plane).await?;
     let ready = second.wait_for_state(env.endpoint(11), "ready", TIMEOUT).await;
@@ -239,9 +225,8 @@ async fn a_worker_with_a_control_planes_name_does_not_replace_it() -> Result<()>
     let (one, other) = (env.gossip_addr(CONTROL_PLANE).to_string(), env.gossip_addr(43).to_string());
     for agent in [control_plane, &imitator] {
         agent.wait_for_log(&["ERROR", "name", &one, &other], secs(10)).await?;
-        let reported = async || agent.metric("prismesh_gossip_name_conflict").await.is_ok_and(|value| value == 1.0);
-        wait_until("the metric reports the conflict", TIMEOUT, reported).await?;
-        ensure!(agent.notes().await.contains("two machines have the name"), "{}", agent.notes().await);
+        agent.wait_for_metric("prismesh_gossip_name_conflict", TIMEOUT, |value| value == 1.0).await?;
+        agent.check_note("two machines have the name").await?;
     }
     cluster.check_serves().await?;
     ensure!(live_peers(&cluster.worker).await? == ["first"], "the control plane is not known any more");
@@ -252,7 +237,7 @@ async fn a_worker_with_a_control_planes_name_does_not_replace_it() -> Result<()>
 async fn a_damaged_peer_cache_is_ignored_with_one_warning() -> Result<()> {
     let mut cluster = GossipCluster::start().await?;
     let env = &cluster.env;
-    let cache = env.dir().join("worker-state").join("peers");
+    let cache = env.path("worker-state").join("peers");
     wait_until_cached(env, 11).await?;
     cluster.worker.process.kill();
     let good = std::fs::read(&cache)?;
@@ -267,8 +252,7 @@ async fn a_damaged_peer_cache_is_ignored_with_one_warning() -> Result<()> {
         let agent = worker(format!("worker-{number}")).start_ready(&[11]).await;
         let agent = agent.with_context(|| format!("with {} bytes of cache", bytes.len()))?;
         agent.wait_for_log(&["WARN", "peer cache"], TIMEOUT).await?;
-        let warnings = agent.log_lines(&["WARN", "peer cache"]);
-        ensure!(warnings.len() == 1, "cache {number}: {warnings:?}\n{}", agent.log());
+        agent.check_logged(1, &["WARN", "peer cache"])?;
         agent.check_all_stayed_ready().await?;
     }
     // The cache of another cluster. The agent gets no answer from the others, so it knows no endpoint.
@@ -281,15 +265,15 @@ async fn a_damaged_peer_cache_is_ignored_with_one_warning() -> Result<()> {
     // With an undamaged cache the agent finds the apiserver without any other node, also after its keyring was corrected.
     std::fs::write(&cache, &good)?;
     cluster.control_plane.process.kill();
-    let wrong = env.dir().join("wrong");
-    create_keyring(&wrong)?;
+    let wrong = env.path("wrong");
+    env.create_keyring_at(&wrong)?;
     let mut agent = worker("wrong-keyring".to_owned()).set_flag("--keyring", &wrong).start().await?;
     agent.wait_for_log(&["WARN", "peer cache"], TIMEOUT).await?;
-    std::fs::copy(keyring(env), &wrong)?;
+    std::fs::copy(env.keyring(), &wrong)?;
     agent.reload("configuration reloaded").await?;
     agent.wait_for_state(env.endpoint(11), "ready", TIMEOUT).await?;
     drop(agent);
     let agent = worker("worker-alone".to_owned()).start_ready(&[11]).await?;
-    ensure!(agent.log_lines(&["WARN", "peer cache"]).is_empty(), "{}", agent.log());
+    agent.check_logged(0, &["WARN", "peer cache"])?;
     Ok(())
 }

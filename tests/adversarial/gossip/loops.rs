@@ -2,11 +2,8 @@
 
 use std::net::SocketAddr;
 
-use anyhow::{Context, Result, ensure};
-use tokio::time::{Instant, sleep};
-
-use crate::support::gossip_cluster::{control_plane_agent, gossip_agent, keyring, live_peers, wait_until_cached};
-use crate::support::{Agent, TIMEOUT, TestEnv, create_keyring, print_measurement, secs, wait_until};
+use crate::support::gossip_cluster::{control_plane_agent, gossip_agent, live_peers, wait_until_cached};
+use crate::support::*;
 
 const REQUESTS: usize = 20;
 
@@ -36,8 +33,7 @@ async fn check_ignored(agent: &Agent, own: SocketAddr, source: &str) -> Result<(
     ensure!(agent.upstream(own).await?.is_none(), "it is an upstream: {:#}", agent.status().await?);
     let notes = agent.notes().await;
     ensure!(notes.contains(&own.to_string()) && notes.contains("own listener"), "{notes}");
-    let warnings = agent.log_lines(&["WARN", "left out", &own.to_string(), source]);
-    ensure!(warnings.len() == 1, "{warnings:?}");
+    agent.check_logged(1, &["WARN", "left out", &own.to_string(), source])?;
     let dials = agent.metric(&format!("prismesh_upstream_dials_total{{endpoint=\"{own}\"")).await;
     ensure!(dials.is_err(), "it was dialled");
     Ok(())
@@ -47,7 +43,7 @@ async fn check_ignored(agent: &Agent, own: SocketAddr, source: &str) -> Result<(
 #[ignore = "load: needs an optimised build and an idle machine"]
 async fn a_gossiped_endpoint_that_is_the_own_listener_is_ignored() -> Result<()> {
     let env = TestEnv::exclusive().await?;
-    create_keyring(&keyring(&env))?;
+    env.create_keyring()?;
     let _apiserver = env.start_apiserver(11).await?;
     let _control_plane = control_plane_agent(&env, "first", 41, 11).start_ready(&[11]).await?;
     let worker = gossip_agent(&env, "worker", 42).start_ready(&[11]).await?;
@@ -64,7 +60,7 @@ async fn a_gossiped_endpoint_that_is_the_own_listener_is_ignored() -> Result<()>
 #[tokio::test]
 async fn a_cached_endpoint_that_is_now_the_own_listener_is_ignored() -> Result<()> {
     let env = TestEnv::new().await?;
-    create_keyring(&keyring(&env))?;
+    env.create_keyring()?;
     let mut former = env.start_apiserver(12).await?;
     let _apiserver = env.start_apiserver(11).await?;
     let mut control_plane = control_plane_agent(&env, "first", 41, 12).start_ready(&[12]).await?;
@@ -87,7 +83,7 @@ async fn a_cached_endpoint_that_is_now_the_own_listener_is_ignored() -> Result<(
 #[ignore = "load: needs an optimised build and an idle machine"]
 async fn agents_that_publish_each_others_listener_forward_at_most_once() -> Result<()> {
     let env = TestEnv::exclusive().await?;
-    create_keyring(&keyring(&env))?;
+    env.create_keyring()?;
     let _apiserver = env.start_apiserver(11).await?;
     let agent = |name, host, other| {
         let listener = env.subnet.addr(other, 7445).to_string();
@@ -115,7 +111,7 @@ async fn agents_that_publish_each_others_listener_forward_at_most_once() -> Resu
 async fn agents_that_know_only_each_other_limit_their_connections() -> Result<()> {
     let env = TestEnv::exclusive().await?;
     let agent = |name: &str, host, other: u8| {
-        let agent = env.agent().name(name).host(host).set_flag("--state-dir", env.dir().join(format!("{name}-state")));
+        let agent = env.agent().node(name, host);
         agent.flag("--static-endpoint", env.subnet.addr(other, 7445).to_string())
     };
     let (one, other) = (agent("one", 41, 42).start().await?, agent("other", 42, 41).start().await?);

@@ -3,24 +3,18 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Result, ensure};
-use lab::apiserver::Options;
-use lab::cluster::{APISERVER_PORT, GOSSIP_PORT};
 use lab::netns::run;
-use lab::process::Process;
+use lab::subnet::{APISERVER_PORT, GOSSIP_PORT};
 use prismesh::engine::NodeId;
 use prismesh::engine::policy::{COUNTED_NODES_PER_ADDRESS, MAX_NODES_PER_ADDRESS};
 use prismesh::gossip::Keyring;
 use prismesh::gossip::wire::{AgentInfo, MAX_SAMPLE, Report};
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
-use tokio::time::Instant;
 
 use crate::support::attacker::{Attacker, reader_keyring};
-use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, gossip_agent, keyring};
-use crate::support::{
-    Agent, AgentBuilder, START_TIMEOUT, TIMEOUT, TestEnv, create_keyring, print_measurement, run_test_inside_alone, wait_until,
-};
+use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, gossip_agent};
+use crate::support::*;
 
 /// Addresses of the program.
 const ADDRESSES: u16 = 300;
@@ -65,7 +59,7 @@ fn attacker(addr: SocketAddr, reader: &Keyring) -> Result<Attacker> {
 }
 
 /// Two control planes, one of which counts only the agents of this test, and a worker.
-struct Cluster {
+struct Setup {
     env: TestEnv,
     first: Agent,
     selective: Agent,
@@ -73,31 +67,30 @@ struct Cluster {
     _apiserver: Process,
 }
 
-async fn start_agent(agent: AgentBuilder<'_>, host: u8) -> Result<Agent> {
+async fn start_agent(agent: AgentBuilder, host: u8) -> Result<Agent> {
     let agent = agent.set_flag("--gossip-listen", gossip_addr(host).to_string());
     let agent = agent.set_flag("--seed", gossip_addr(CONTROL_PLANE).to_string()).start().await?;
     agent.wait_for_state(apiserver_addr(), "ready", START_TIMEOUT).await?;
     Ok(agent)
 }
 
-impl Cluster {
-    async fn start() -> Result<Cluster> {
+impl Setup {
+    async fn start() -> Result<Setup> {
         let env = TestEnv::new().await?;
-        create_keyring(&keyring(&env))?;
-        let options = Options { listen: apiserver_addr(), ..env.apiserver_options(APISERVER)? };
-        let apiserver = env.start_apiserver_with(&options).await?;
+        env.create_keyring()?;
+        let apiserver = env.start_apiserver_with(APISERVER, |options| options.listen = apiserver_addr()).await?;
         let control_plane = |name, host| gossip_agent(&env, name, host).flag("--apiserver", apiserver_addr().to_string());
         let first = start_agent(control_plane("first", CONTROL_PLANE), CONTROL_PLANE).await?;
         let agents = format!("{}/120", addr(LOCAL, 0, 0).ip());
         let selective = control_plane("selective", SELECTIVE).flag("--gossip-allow-cidr", agents);
         let selective = start_agent(selective, SELECTIVE).await?;
         let worker = start_agent(gossip_agent(&env, "worker", WORKER), WORKER).await?;
-        Ok(Cluster { env, first, selective, worker, _apiserver: apiserver })
+        Ok(Setup { env, first, selective, worker, _apiserver: apiserver })
     }
 }
 
 /// Reports with many names from each address. Returns the number of clients that were served meanwhile.
-async fn report_from_all_addresses(cluster: &Cluster, reader: &Keyring) -> Result<u32> {
+async fn report_from_all_addresses(cluster: &Setup, reader: &Keyring) -> Result<u32> {
     let mut served = 0;
     for host in 0..ADDRESSES {
         let mut attacker = attacker(addr(LOCAL, FIRST_HOST + host, GOSSIP_PORT), reader)?;
@@ -131,57 +124,52 @@ async fn sample(reader: &Keyring) -> Result<Vec<SocketAddr>> {
 #[test]
 #[ignore = "load: needs an optimised build and an idle machine"]
 fn hundreds_of_ipv6_addresses_stay_within_the_limits_for_all() -> Result<()> {
-    if !run_test_inside_alone(hundreds_of_ipv6_addresses_stay_within_the_limits_for_all)? {
-        return Ok(());
-    }
-    run("ip -6 route add local fd00::/48 dev lo")?;
-    for host in [APISERVER, CONTROL_PLANE, SELECTIVE, WORKER] {
-        run(&format!("ip -6 addr add {}/128 dev lo nodad", gossip_addr(host).ip()))?;
-    }
-    tokio::runtime::Runtime::new()?.block_on(attack())
-}
-
-async fn attack() -> Result<()> {
-    let cluster = Cluster::start().await?;
-    let (first, selective, worker) = (&cluster.first, &cluster.selective, &cluster.worker);
-    let reader = reader_keyring(&cluster.env)?;
-    for network in 0..DISTANT_WORKERS {
-        let mut worker = attacker(addr(FIRST_DISTANT + network, 1, GOSSIP_PORT), &reader)?;
-        for _ in 0..2 {
-            worker.exchange(gossip_addr(CONTROL_PLANE), Vec::new()).await?;
+    in_namespace_alone(async {
+        run("ip -6 route add local fd00::/48 dev lo")?;
+        for host in [APISERVER, CONTROL_PLANE, SELECTIVE, WORKER] {
+            run(&format!("ip -6 addr add {}/128 dev lo nodad", gossip_addr(host).ip()))?;
         }
-    }
-    let begin = Instant::now();
-    let served = report_from_all_addresses(&cluster, &reader).await?;
-    let dropped = async |agent: &Agent, reason| {
-        agent.metric(&format!("prismesh_gossip_dropped_total{{reason=\"{reason}\"}}")).await.unwrap_or_default()
-    };
-    let is_limited = async || dropped(first, "table_full").await >= EXCESS_NAMES as f64;
-    wait_until("the names beyond the limit of an address are rejected", TIMEOUT, is_limited).await?;
-    let size = async |agent: &Agent| agent.metric("prismesh_cluster_size").await.unwrap_or_default();
-    let others = 3.0 + f64::from(DISTANT_WORKERS);
-    wait_until("the worker hears of the nodes", START_TIMEOUT, async || size(worker).await > others).await?;
-    wait_until("the selective one counts the agents", TIMEOUT, async || size(selective).await >= 3.0).await?;
-    let (members, sizes) = (first.metric("prismesh_gossip_members").await?, [size(first).await, size(worker).await]);
-    let sample = sample(&reader).await?;
-    let local = sample.iter().filter(|sampled| is_local(sampled)).count();
-    print_measurement(&format!(
-        "{ADDRESSES} addresses with {NAMES} names or more, in {:?}: {members} nodes are stored, {} were rejected; the cluster size \
-         is {sizes:?}, and {} with gossip-allow-cidrs; {local} of {} addresses in a sample; {served} clients were served",
-        begin.elapsed(),
-        dropped(first, "table_full").await,
-        size(selective).await,
-        sample.len()
-    ));
-    let max_members = others + (usize::from(ADDRESSES - 1) * NAMES + MAX_NODES_PER_ADDRESS) as f64;
-    ensure!(members <= max_members, "{members} nodes instead of {max_members} are stored");
-    let max_size = others + (usize::from(ADDRESSES) * COUNTED_NODES_PER_ADDRESS) as f64;
-    ensure!(sizes.iter().all(|size| *size <= max_size), "{sizes:?} nodes instead of {max_size} count");
-    ensure!(size(selective).await == 3.0 && dropped(selective, "not_allowed").await >= f64::from(ADDRESSES));
-    // If the newcomer itself was drawn, it is left out.
-    ensure!((MAX_SAMPLE - 1..=MAX_SAMPLE).contains(&sample.len()) && local <= 2, "{sample:?}");
-    for agent in [first, selective, worker] {
-        agent.check_all_stayed_ready().await?;
-    }
-    cluster.env.check_serves(worker).await
+        let cluster = Setup::start().await?;
+        let (first, selective, worker) = (&cluster.first, &cluster.selective, &cluster.worker);
+        let reader = reader_keyring(&cluster.env)?;
+        for network in 0..DISTANT_WORKERS {
+            let mut worker = attacker(addr(FIRST_DISTANT + network, 1, GOSSIP_PORT), &reader)?;
+            for _ in 0..2 {
+                worker.exchange(gossip_addr(CONTROL_PLANE), Vec::new()).await?;
+            }
+        }
+        let begin = Instant::now();
+        let served = report_from_all_addresses(&cluster, &reader).await?;
+        let dropped = async |agent: &Agent, reason| {
+            agent.metric(&format!("prismesh_gossip_dropped_total{{reason=\"{reason}\"}}")).await.unwrap_or_default()
+        };
+        let is_limited = async || dropped(first, "table_full").await >= EXCESS_NAMES as f64;
+        wait_until("the names beyond the limit of an address are rejected", TIMEOUT, is_limited).await?;
+        let size = async |agent: &Agent| agent.metric("prismesh_cluster_size").await.unwrap_or_default();
+        let others = 3.0 + f64::from(DISTANT_WORKERS);
+        wait_until("the worker hears of the nodes", START_TIMEOUT, async || size(worker).await > others).await?;
+        wait_until("the selective one counts the agents", TIMEOUT, async || size(selective).await >= 3.0).await?;
+        let (members, sizes) = (first.metric("prismesh_gossip_members").await?, [size(first).await, size(worker).await]);
+        let sample = sample(&reader).await?;
+        let local = sample.iter().filter(|sampled| is_local(sampled)).count();
+        print_measurement(&format!(
+            "{ADDRESSES} addresses with {NAMES} names or more, in {:?}: {members} nodes are stored, {} were rejected; the cluster size \
+             is {sizes:?}, and {} with gossip-allow-cidrs; {local} of {} addresses in a sample; {served} clients were served",
+            begin.elapsed(),
+            dropped(first, "table_full").await,
+            size(selective).await,
+            sample.len()
+        ));
+        let max_members = others + (usize::from(ADDRESSES - 1) * NAMES + MAX_NODES_PER_ADDRESS) as f64;
+        ensure!(members <= max_members, "{members} nodes instead of {max_members} are stored");
+        let max_size = others + (usize::from(ADDRESSES) * COUNTED_NODES_PER_ADDRESS) as f64;
+        ensure!(sizes.iter().all(|size| *size <= max_size), "{sizes:?} nodes instead of {max_size} count");
+        ensure!(size(selective).await == 3.0 && dropped(selective, "not_allowed").await >= f64::from(ADDRESSES));
+        // If the newcomer itself was drawn, it is left out.
+        ensure!((MAX_SAMPLE - 1..=MAX_SAMPLE).contains(&sample.len()) && local <= 2, "{sample:?}");
+        for agent in [first, selective, worker] {
+            agent.check_all_stayed_ready().await?;
+        }
+        cluster.env.check_serves(worker).await
+    })
 }

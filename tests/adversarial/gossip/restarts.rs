@@ -4,17 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
 use prismesh::gossip::crypto::DatagramCipher;
 use serde_json::Value;
 use tokio::net::UdpSocket;
-use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::attacker::{Attacker, CLUSTER, read_keyring, reader_keyring};
-use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, control_plane_agent, gossip_agent, keyring, live_peers};
-use crate::support::{
-    Agent, AgentBuilder, START_TIMEOUT, TIMEOUT, TestEnv, allowed, millis, print_measurement, secs, wait_until,
-};
+use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, control_plane_agent, gossip_agent, live_peers};
+use crate::support::*;
 
 fn state_dir(env: &TestEnv, name: &str) -> PathBuf {
     env.dir().join(format!("{name}-state"))
@@ -39,7 +35,7 @@ const NODES: f64 = 4.0;
 
 /// Kills an agent again and again, sometimes before others have heard of it. Checks that its last process is live to all `others`
 /// within 2 s of its start, and stays live.
-async fn check_restarts(cluster: &GossipCluster, agent: AgentBuilder<'_>, name: &str, others: &[&Agent]) -> Result<()> {
+async fn check_restarts(cluster: &GossipCluster, agent: AgentBuilder, name: &str, others: &[&Agent]) -> Result<()> {
     let (env, begin) = (&cluster.env, Instant::now());
     for number in 0..RESTARTS {
         let mut agent = agent.clone().start().await?;
@@ -121,7 +117,7 @@ async fn take_snapshot(state: &Path, snapshot: &Path) -> Result<()> {
 async fn a_control_plane_restored_from_a_snapshot_continues_its_generation() -> Result<()> {
     let mut cluster = GossipCluster::start().await?;
     let (env, worker) = (&cluster.env, &cluster.worker);
-    let (state, snapshot) = (state_dir(env, "first"), env.dir().join("snapshot"));
+    let (state, snapshot) = (state_dir(env, "first"), env.path("snapshot"));
     take_snapshot(&state, &snapshot).await?;
     let before = generation(worker, "first").await?;
     cluster.control_plane.process.kill();
@@ -171,7 +167,7 @@ async fn processes_that_start_from_one_snapshot_repeat_no_nonce() -> Result<()> 
     let socket = UdpSocket::bind(env.gossip_addr(61)).await?;
     let second = control_plane_agent(env, "second", 43, 11).flag("--seed", socket.local_addr()?.to_string());
     let mut recorder = Attacker::new(socket, "recorder", &reader_keyring(env)?);
-    let (state, snapshot) = (state_dir(env, "second"), env.dir().join("snapshot"));
+    let (state, snapshot) = (state_dir(env, "second"), env.path("snapshot"));
     let (mut recorded, mut generations) = (Vec::new(), BTreeSet::new());
     for process in 0..3 {
         if process > 0 {
@@ -189,7 +185,7 @@ async fn processes_that_start_from_one_snapshot_repeat_no_nonce() -> Result<()> 
         env.check_serves(&agent).await?;
         agent.check_no_panic().await?;
     }
-    let cipher = DatagramCipher::new(&read_keyring(&keyring(env))?, CLUSTER);
+    let cipher = DatagramCipher::new(&read_keyring(&env.keyring())?, CLUSTER);
     let (mut by_nonce, mut kinds) = (HashMap::new(), BTreeMap::new());
     for datagram in &recorded {
         let kind = cipher.open(datagram).ok().context("a datagram does not open")?.kind;

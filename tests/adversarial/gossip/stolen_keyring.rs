@@ -1,9 +1,7 @@
 //! Attacks by a program that has the reader keyring of a worker. They fail, and all clients are served.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use prismesh::engine::event::{AgentState, ApiserverState, HealthState, Observation, Role};
 use prismesh::engine::{Endpoint, NodeId};
 use prismesh::gossip::Keyring;
@@ -11,15 +9,10 @@ use prismesh::gossip::crypto::{DatagramCipher, DatagramKind};
 use prismesh::gossip::wire::{Item, Record, Report, UNSET, Update};
 use rustix::process::Signal;
 use tokio::net::UdpSocket;
-use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::attacker::{Attacker, CLUSTER, read_keyring, reader_keyring};
-use crate::support::gossip_cluster::{
-    CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, keyring, live_peers,
-};
-use crate::support::{
-    START_TIMEOUT, TIMEOUT, TestEnv, create_keyring, millis, print_measurement, run_prismesh, secs, wait_until,
-};
+use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, live_peers};
+use crate::support::*;
 
 /// A record with the name of the control plane and another endpoint, signed with a new key.
 fn forge_record(endpoint: SocketAddr, gossip: SocketAddr) -> Result<Vec<u8>> {
@@ -242,7 +235,7 @@ async fn with_a_full_worker_table_old_and_new_workers_still_learn() -> Result<()
 #[tokio::test]
 async fn reports_from_outside_gossip_allow_cidr_count_for_nothing() -> Result<()> {
     let env = TestEnv::new().await?;
-    create_keyring(&keyring(&env))?;
+    env.create_keyring()?;
     let _apiserver = env.start_apiserver(11).await?;
     // Hosts 40 to 47.
     let nodes = format!("{}/29", env.subnet.ip(40));
@@ -282,10 +275,10 @@ async fn records_of_a_removed_key_are_forgotten_and_not_accepted_again() -> Resu
     let records = attacker.exchange(env.gossip_addr(CONTROL_PLANE), Vec::new()).await?.items;
     ensure!(records.len() == 2, "{} records", records.len());
     second.process.kill();
-    let file = keyring(env).display().to_string();
+    let file = env.keyring().display().to_string();
     for step in ["add", "promote", "remove"] {
         // The second key is the new one before the promotion, and the old one after it.
-        let second_key = read_keyring(&keyring(env))?.key_ids().get(1).map(ToString::to_string);
+        let second_key = read_keyring(&env.keyring())?.key_ids().get(1).map(ToString::to_string);
         let args = second_key.as_ref().map_or_else(|| vec!["key", step, &file], |id| vec!["key", step, id, &file, "--force"]);
         let (succeeded, text) = run_prismesh(&args)?;
         ensure!(succeeded, "{args:?}: {text}");
@@ -295,12 +288,11 @@ async fn records_of_a_removed_key_are_forgotten_and_not_accepted_again() -> Resu
         }
         sleep(secs(1)).await;
     }
-    let knows_second = async |agent: &crate::support::Agent| {
-        agent.status().await.map(|status| status["peers"].to_string().contains("\"second\""))
-    };
+    let knows_second =
+        async |agent: &Agent| agent.status().await.map(|status| status["peers"].to_string().contains("\"second\""));
     for agent in [&cluster.control_plane, &cluster.worker] {
         let forgotten = async || knows_second(agent).await.is_ok_and(|knows| !knows);
-        wait_until("the record is forgotten", START_TIMEOUT, forgotten).await.with_context(|| agent.log())?;
+        agent.wait_until("the record is forgotten", START_TIMEOUT, forgotten).await?;
     }
     let is_unused =
         async || cluster.worker.upstream(env.endpoint(12)).await.is_ok_and(|one| one.is_none_or(|one| one["eligible"] == false));
@@ -327,7 +319,7 @@ async fn replayed_datagrams_of_the_core_cause_few_answers_and_none_back() -> Res
     let receiver = UdpSocket::bind(env.gossip_addr(61)).await?;
     let seed = receiver.local_addr()?.to_string();
     let second = control_plane_agent(env, "second", 43, 11).flag("--seed", seed).start_ready(&[11]).await?;
-    let core = DatagramCipher::new(&read_keyring(&keyring(env))?, CLUSTER);
+    let core = DatagramCipher::new(&read_keyring(&env.keyring())?, CLUSTER);
     let mut recorded: Vec<Vec<u8>> = Vec::new();
     let mut buffer = [0; 2_048];
     while recorded.len() < 2 {

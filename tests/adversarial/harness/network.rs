@@ -1,15 +1,11 @@
 //! The emulated network has the delays, losses and limits that a test sets, and no others.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use lab::network::{Link, Network, TEST_HOST, host_ip};
-use lab::testing::{millis, wait_until};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::time::Instant;
+use tokio::net::TcpStream;
 
-use crate::support::{TIMEOUT, run_test_inside};
+use crate::support::*;
 
 const FIRST: u8 = 11;
 const SECOND: u8 = 12;
@@ -70,86 +66,79 @@ fn check_round_trip(measured: Duration, expected: Duration) -> Result<()> {
 #[test]
 #[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
 fn each_link_has_the_delay_and_jitter_that_was_set() -> Result<()> {
-    if !run_test_inside(each_link_has_the_delay_and_jitter_that_was_set)? {
-        return Ok(());
-    }
-    let network = start_echo_servers()?;
-    let (first, second) = (Pinger::new(FIRST)?, Pinger::new(SECOND)?);
-    check_round_trip(first.shortest()?, millis(0))?;
-    for round_trip in [1, 30, 200, 20].map(millis) {
-        network.set_round_trip(SECOND, round_trip);
-        check_round_trip(second.shortest()?, round_trip)?;
+    in_namespace(async {
+        let network = start_echo_servers()?;
+        let (first, second) = (Pinger::new(FIRST)?, Pinger::new(SECOND)?);
         check_round_trip(first.shortest()?, millis(0))?;
-    }
-    network.set_link(SECOND, TEST_HOST, Link { delay: millis(50), ..Link::default() });
-    check_round_trip(second.shortest()?, millis(60))?;
-    network.set_links(SECOND, Link { delay: millis(50), jitter: 0.2, ..Link::default() });
-    let round_trips: Vec<Duration> = (0..20).filter_map(|_| second.ping(100)).collect();
-    let min = round_trips.iter().min().copied().unwrap_or_default();
-    let max = round_trips.iter().max().copied().unwrap_or_default();
-    ensure!(min >= millis(80) && min < millis(98) && max - min >= millis(5), "{min:?} to {max:?}");
-    Ok(())
+        for round_trip in [1, 30, 200, 20].map(millis) {
+            network.set_round_trip(SECOND, round_trip);
+            check_round_trip(second.shortest()?, round_trip)?;
+            check_round_trip(first.shortest()?, millis(0))?;
+        }
+        network.set_link(SECOND, TEST_HOST, Link { delay: millis(50), ..Link::default() });
+        check_round_trip(second.shortest()?, millis(60))?;
+        network.set_links(SECOND, Link { delay: millis(50), jitter: 0.2, ..Link::default() });
+        let round_trips: Vec<Duration> = (0..20).filter_map(|_| second.ping(100)).collect();
+        let min = round_trips.iter().min().copied().unwrap_or_default();
+        let max = round_trips.iter().max().copied().unwrap_or_default();
+        ensure!(min >= millis(80) && min < millis(98) && max - min >= millis(5), "{min:?} to {max:?}");
+        Ok(())
+    })
 }
 
 #[test]
 #[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
 fn loss_mtu_and_outage_affect_only_their_link() -> Result<()> {
-    if !run_test_inside(loss_mtu_and_outage_affect_only_their_link)? {
-        return Ok(());
-    }
-    let network = start_echo_servers()?;
-    let second = Pinger::new(SECOND)?;
-    network.set_link(TEST_HOST, SECOND, Link { loss: 0.05, ..Link::default() });
-    second.socket.set_read_timeout(Some(millis(5)))?;
-    for _ in 0..4_000 {
-        second.ping(100);
-    }
-    let are_routed = async || {
+    in_namespace(async {
+        let network = start_echo_servers()?;
+        let second = Pinger::new(SECOND)?;
+        network.set_link(TEST_HOST, SECOND, Link { loss: 0.05, ..Link::default() });
+        second.socket.set_read_timeout(Some(millis(5)))?;
+        for _ in 0..4_000 {
+            second.ping(100);
+        }
+        let are_routed = async || {
+            let counters = network.counters(TEST_HOST, SECOND);
+            counters.lost + counters.delivered >= 4_000
+        };
+        wait_until("all are routed", TIMEOUT, are_routed).await?;
         let counters = network.counters(TEST_HOST, SECOND);
-        counters.lost + counters.delivered >= 4_000
-    };
-    tokio::runtime::Runtime::new()?.block_on(wait_until(TIMEOUT, are_routed));
-    let counters = network.counters(TEST_HOST, SECOND);
-    ensure!(counters.lost + counters.delivered == 4_000, "{counters:?}");
-    ensure!((140..=260).contains(&counters.lost), "5% of 4,000 are 200: {counters:?}");
-    ensure!(network.counters(SECOND, TEST_HOST).lost == 0, "packets were lost on the way back");
+        ensure!(counters.lost + counters.delivered == 4_000, "{counters:?}");
+        ensure!((140..=260).contains(&counters.lost), "5% of 4,000 are 200: {counters:?}");
+        ensure!(network.counters(SECOND, TEST_HOST).lost == 0, "packets were lost on the way back");
 
-    network.set_link(TEST_HOST, SECOND, Link { mtu: Some(1_400), ..Link::default() });
-    // Late echoes may still wait in the first socket.
-    let second = Pinger::new(SECOND)?;
-    let fits = second.ping(1_400 - HEADER_BYTES).is_some() && second.ping(100).is_some();
-    ensure!(fits && second.ping(1_401 - HEADER_BYTES).is_none());
-    ensure!(network.counters(TEST_HOST, SECOND).too_large == 1);
-    network.set_link(TEST_HOST, SECOND, Link::default());
-    ensure!(second.ping(1_401 - HEADER_BYTES).is_some(), "the limit still applies");
+        network.set_link(TEST_HOST, SECOND, Link { mtu: Some(1_400), ..Link::default() });
+        // Late echoes may still wait in the first socket.
+        let second = Pinger::new(SECOND)?;
+        let fits = second.ping(1_400 - HEADER_BYTES).is_some() && second.ping(100).is_some();
+        ensure!(fits && second.ping(1_401 - HEADER_BYTES).is_none());
+        ensure!(network.counters(TEST_HOST, SECOND).too_large == 1);
+        network.set_link(TEST_HOST, SECOND, Link::default());
+        ensure!(second.ping(1_401 - HEADER_BYTES).is_some(), "the limit still applies");
 
-    network.set_link(SECOND, TEST_HOST, Link { down: true, ..Link::default() });
-    ensure!(second.ping(100).is_none());
-    let dropped = |from, to| network.counters(from, to).dropped_while_down;
-    ensure!((dropped(TEST_HOST, SECOND), dropped(SECOND, TEST_HOST)) == (0, 1));
-    ensure!(Pinger::new(FIRST)?.ping(100).is_some(), "the other host is affected");
-    Ok(())
+        network.set_link(SECOND, TEST_HOST, Link { down: true, ..Link::default() });
+        ensure!(second.ping(100).is_none());
+        let dropped = |from, to| network.counters(from, to).dropped_while_down;
+        ensure!((dropped(TEST_HOST, SECOND), dropped(SECOND, TEST_HOST)) == (0, 1));
+        ensure!(Pinger::new(FIRST)?.ping(100).is_some(), "the other host is affected");
+        Ok(())
+    })
 }
 
 #[test]
 #[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
 fn connection_attempts_are_counted_without_retransmitted_syns() -> Result<()> {
-    if !run_test_inside(connection_attempts_are_counted_without_retransmitted_syns)? {
-        return Ok(());
-    }
-    let network = Network::new(&[SECOND])?;
-    network.set_round_trip(SECOND, millis(20));
-    tokio::runtime::Runtime::new()?.block_on(async {
+    in_namespace(async {
+        let network = Network::new(&[SECOND])?;
+        network.set_round_trip(SECOND, millis(20));
         let host = network.host(SECOND)?;
-        let listener = host.run(|| std::net::TcpListener::bind(host.addr(6443)))??;
-        listener.set_nonblocking(true)?;
-        let _listener = TcpListener::from_std(listener)?;
+        let _listener = host.run(|| std::net::TcpListener::bind(host.addr(6443)))??;
         for _ in 0..3 {
             TcpStream::connect(host.addr(6443)).await?;
         }
         network.set_link(TEST_HOST, SECOND, Link { down: true, ..Link::default() });
         let (connected, ()) = tokio::join!(TcpStream::connect(host.addr(6443)), async {
-            wait_until(TIMEOUT, async || network.counters(TEST_HOST, SECOND).connection_attempts >= 4).await;
+            lab::time::time_until(TIMEOUT, async || network.counters(TEST_HOST, SECOND).connection_attempts >= 4).await;
             network.set_link(TEST_HOST, SECOND, Link::default());
         });
         connected?;

@@ -2,13 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Result;
 use lab::cluster::{Cluster, ClusterConfig};
-use lab::testing::{millis, wait_until};
+use lab::fault::Target;
 use lab::watcher::{End, Watcher};
-use tokio::time::Instant;
 
-use crate::support::TIMEOUT;
+use crate::support::*;
 
 /// Starts apiservers and a load balancer, without agents.
 async fn start_servers() -> Result<Cluster> {
@@ -20,13 +18,13 @@ async fn start_servers() -> Result<Cluster> {
 #[tokio::test]
 async fn the_load_balancer_uses_all_apiservers_and_skips_one_that_refuses() -> Result<()> {
     let mut cluster = start_servers().await?;
-    let client = cluster.load_balancer_client("/api")?;
+    let client = cluster.client(Target::LoadBalancer, "/api")?;
     let mut servers = BTreeSet::new();
     for _ in 0..3 {
         servers.extend(client.get(TIMEOUT).await?.server);
     }
     assert_eq!(servers.len(), 3, "round robin reaches all: {servers:?}");
-    cluster.apiservers[1].process()?.kill();
+    cluster.process(Target::Apiserver(1))?.kill();
     for _ in 0..6 {
         let response = client.get(TIMEOUT).await?;
         assert_ne!(response.server.as_deref(), Some("api-2"));
@@ -37,20 +35,20 @@ async fn the_load_balancer_uses_all_apiservers_and_skips_one_that_refuses() -> R
 #[tokio::test]
 async fn a_draining_apiserver_is_not_ready_and_serves_until_its_exit() -> Result<()> {
     let mut cluster = start_servers().await?;
-    let client = cluster.load_balancer_client("/")?.with_addr(cluster.apiservers[0].addr);
+    let client = cluster.client(Target::Apiserver(0), "/")?;
     let watcher = Watcher::start(client.with_path("/watch"));
-    assert!(wait_until(TIMEOUT, async || watcher.current().is_some()).await.is_some(), "the watch does not start");
-    cluster.apiservers[0].process()?.terminate()?;
+    wait_until("the watch starts", TIMEOUT, async || watcher.current().is_some()).await?;
+    cluster.process(Target::Apiserver(0))?.terminate()?;
     let drains = async || client.with_path("/readyz").get(TIMEOUT).await.is_err();
-    assert!(wait_until(TIMEOUT, drains).await.is_some(), "it stays ready");
+    wait_until("it drains", TIMEOUT, drains).await?;
     let readyz = client.with_path("/readyz").get(TIMEOUT).await.expect_err("it is not ready");
     assert!(readyz.message.contains("500"), "{readyz}");
     assert!(client.with_path("/api").get(TIMEOUT).await.is_ok(), "it does not serve");
     assert!(watcher.current().is_some(), "its watch has ended");
-    let status = cluster.apiservers[0].process()?.wait_for_exit(TIMEOUT).await?;
+    let status = cluster.process(Target::Apiserver(0))?.wait_for_exit(TIMEOUT).await?;
     assert!(status.success(), "{status}");
     let has_ended = async || watcher.streams()[0].ended.is_some();
-    assert!(wait_until(TIMEOUT, has_ended).await.is_some(), "the watch has not ended with it");
+    wait_until("the watch ends with it", TIMEOUT, has_ended).await?;
     assert!(!matches!(watcher.streams()[0].ended, Some((_, End::Corrupted(_)))), "the watch has lost a line");
     Ok(())
 }
@@ -58,16 +56,16 @@ async fn a_draining_apiserver_is_not_ready_and_serves_until_its_exit() -> Result
 #[tokio::test]
 async fn a_suspended_apiserver_accepts_connections_and_continues_later() -> Result<()> {
     let mut cluster = start_servers().await?;
-    let client = cluster.load_balancer_client("/")?.with_addr(cluster.apiservers[0].addr);
+    let client = cluster.client(Target::Apiserver(0), "/")?;
     let watcher = Watcher::start(client.with_path("/watch"));
-    assert!(wait_until(TIMEOUT, async || watcher.current().is_some()).await.is_some(), "the watch does not start");
-    cluster.apiservers[0].process()?.suspend()?;
+    wait_until("the watch starts", TIMEOUT, async || watcher.current().is_some()).await?;
+    cluster.process(Target::Apiserver(0))?.suspend()?;
     let begin = Instant::now();
     assert!(tokio::net::TcpStream::connect(client.addr).await.is_ok(), "its kernel does not accept");
     assert!(client.get(millis(700)).await.is_err(), "it answers");
-    cluster.apiservers[0].process()?.resume()?;
+    cluster.process(Target::Apiserver(0))?.resume()?;
     let gap_is_recorded = async || watcher.longest_gap(begin, Instant::now()) > millis(600);
-    assert!(wait_until(TIMEOUT, gap_is_recorded).await.is_some(), "the gap is not recorded");
+    wait_until("the gap is recorded", TIMEOUT, gap_is_recorded).await?;
     assert_eq!(watcher.streams().len(), 1, "the watch was started again");
     Ok(())
 }

@@ -5,18 +5,13 @@
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use lab::ca::Ca;
 use lab::netns::run;
-use lab::process::Process;
-use tokio::time::{Instant, sleep};
 
 use crate::support::name_server::{
     Etc, FORMERR, NOTIMP, NameServer, Protocols, Question, REFUSED, Reply, SERVFAIL, resolve_with_glibc,
 };
-use crate::support::{Agent, TIMEOUT, TestEnv, millis, print_measurement, run_test_inside, secs, wait_until};
+use crate::support::*;
 
 const NAME: &str = "api.cluster.example";
 /// Addresses of the name servers.
@@ -36,16 +31,14 @@ struct Setup {
     _apiserver: Process,
 }
 
-/// Runs a test in a namespace.
-fn with_dns<T: Copy>(test: T, body: impl AsyncFnOnce(Setup) -> Result<()>) -> Result<()> {
-    if !run_test_inside(test)? {
-        return Ok(());
-    }
-    tokio::runtime::Runtime::new()?.block_on(async {
+/// Runs a test in a namespace whose `resolv.conf` names the first name server.
+fn with_dns(body: impl AsyncFnOnce(Setup) -> Result<()>) -> Result<()> {
+    in_namespace(async {
         run("ip -6 addr add fd00::11/128 dev lo nodad")?;
         run("ip -6 addr add fd00::12/128 dev lo nodad")?;
         let env = TestEnv::new().await?;
         let etc = Etc::mount(env.dir())?;
+        etc.write("resolv.conf", one_server(""))?;
         let apiserver = env.start_apiserver(11).await?;
         body(Setup { env, etc, _apiserver: apiserver }).await
     })
@@ -72,16 +65,15 @@ impl Setup {
         let (found, took) = resolve_with_glibc(name, GLIBC_TIMEOUT).await?;
         let glibc = if found.is_empty() { format!("nothing in {took:.1?}") } else { format!("{found:?} in {took:.1?}") };
         let agent = self.start_agent(name).await?;
-        let resolved = self.wait_for_endpoint(&agent, self.env.endpoint(11), timeout).await;
+        let resolved = agent.wait_for_endpoint(self.env.endpoint(11), timeout).await;
         print_measurement(&format!("{case}: glibc {glibc}; prismesh {resolved:.1?}"));
         resolved.with_context(|| format!("{case}; glibc: {glibc}"))?;
         Ok(agent)
     }
+}
 
-    async fn wait_for_endpoint(&self, agent: &Agent, endpoint: SocketAddr, timeout: Duration) -> Result<Duration> {
-        let is_known = async || agent.upstream(endpoint).await.is_ok_and(|upstream| upstream.is_some());
-        wait_until(&format!("{endpoint} is an endpoint"), timeout, is_known).await.with_context(|| agent.log())
-    }
+async fn serve(addr: &str, answer: impl Fn(&Question) -> Reply + Send + Sync + 'static) -> Result<NameServer> {
+    NameServer::start(addr.parse()?, Protocols::Both, answer).await
 }
 
 /// A name server that gives `reply` for the IPv4 address of [`NAME`], and knows no other names.
@@ -106,18 +98,18 @@ fn one_server(more: &str) -> String {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn the_second_name_server_is_asked_if_the_first_refuses() -> Result<()> {
-    with_dns(the_second_name_server_is_asked_if_the_first_refuses, async |setup| {
+    with_dns(async |setup| {
         setup.etc.write("resolv.conf", two_servers(""))?;
         // The refusal arrives before the good answer.
         let good = || healthy(Reply::After(millis(50), Box::new(setup.reply(60))));
         for (error, code) in [("SERVFAIL", SERVFAIL), ("REFUSED", REFUSED), ("NOTIMP", NOTIMP), ("FORMERR", FORMERR)] {
             for (refusing_addr, good_addr) in [(FIRST, SECOND), (SECOND, FIRST)] {
-                let _refusing = NameServer::start(refusing_addr.parse()?, Protocols::Both, move |_| Reply::Code(code)).await?;
-                let _good = NameServer::start(good_addr.parse()?, Protocols::Both, good()).await?;
+                let _refusing = serve(refusing_addr, move |_| Reply::Code(code)).await?;
+                let _good = serve(good_addr, good()).await?;
                 setup.check_resolves(&format!("{error} from {refusing_addr}"), NAME, ONE_ANSWER).await?;
             }
         }
-        let _good = NameServer::start(SECOND.parse()?, Protocols::Both, healthy(setup.reply(60))).await?;
+        let _good = serve(SECOND, healthy(setup.reply(60))).await?;
         setup.check_resolves("the first port is closed", NAME, ONE_ANSWER).await?;
         Ok(())
     })
@@ -126,9 +118,9 @@ fn the_second_name_server_is_asked_if_the_first_refuses() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn the_second_name_server_is_asked_if_the_first_is_silent() -> Result<()> {
-    with_dns(the_second_name_server_is_asked_if_the_first_is_silent, async |setup| {
-        let _silent = NameServer::start(FIRST.parse()?, Protocols::Both, |_| Reply::Silence).await?;
-        let _good = NameServer::start(SECOND.parse()?, Protocols::Both, healthy(setup.reply(60))).await?;
+    with_dns(async |setup| {
+        let _silent = serve(FIRST, |_| Reply::Silence).await?;
+        let _good = serve(SECOND, healthy(setup.reply(60))).await?;
         setup.etc.write("resolv.conf", two_servers(""))?;
         setup.check_resolves("the first is silent", NAME, ONE_ANSWER).await?;
         setup.etc.write("resolv.conf", two_servers("options timeout:30 attempts:5\n"))?;
@@ -142,10 +134,10 @@ fn the_second_name_server_is_asked_if_the_first_is_silent() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn unanswered_aaaa_queries_do_not_delay_ipv4() -> Result<()> {
-    with_dns(unanswered_aaaa_queries_do_not_delay_ipv4, async |setup| {
+    with_dns(async |setup| {
         let ipv4 = healthy(setup.reply(60));
         let answer = move |question: &Question| if question.ipv6 { Reply::Silence } else { ipv4(question) };
-        let _server = NameServer::start(FIRST.parse()?, Protocols::Both, answer).await?;
+        let _server = serve(FIRST, answer).await?;
         let search = "search a.example b.example c.example\n";
         for (options, timeout) in [
             (String::new(), ONE_ANSWER),
@@ -163,13 +155,12 @@ fn unanswered_aaaa_queries_do_not_delay_ipv4() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn unanswered_a_queries_do_not_delay_ipv6() -> Result<()> {
-    with_dns(unanswered_a_queries_do_not_delay_ipv6, async |setup| {
+    with_dns(async |setup| {
         let ipv6: IpAddr = IPV6.parse()?;
         let answer = move |question: &Question| if question.ipv6 { Reply::Addresses(vec![ipv6], 60) } else { Reply::Silence };
-        let _server = NameServer::start(FIRST.parse()?, Protocols::Both, answer).await?;
-        setup.etc.write("resolv.conf", one_server(""))?;
+        let _server = serve(FIRST, answer).await?;
         let agent = setup.start_agent(NAME).await?;
-        setup.wait_for_endpoint(&agent, SocketAddr::new(ipv6, 6443), ONE_ANSWER).await?;
+        agent.wait_for_endpoint(SocketAddr::new(ipv6, 6443), ONE_ANSWER).await?;
         Ok(())
     })
 }
@@ -177,7 +168,7 @@ fn unanswered_a_queries_do_not_delay_ipv6() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_family_that_fails_keeps_its_last_addresses() -> Result<()> {
-    with_dns(a_family_that_fails_keeps_its_last_addresses, async |setup| {
+    with_dns(async |setup| {
         let (ipv4, ipv6): (IpAddr, IpAddr) = (setup.ipv4(), IPV6.parse()?);
         let questions = Arc::new(AtomicUsize::new(0));
         let counter = questions.clone();
@@ -186,11 +177,10 @@ fn a_family_that_fails_keeps_its_last_addresses() -> Result<()> {
             true if counter.fetch_add(1, Ordering::Relaxed) == 0 => Reply::Addresses(vec![ipv6], 1),
             true => Reply::Code(SERVFAIL),
         };
-        let _server = NameServer::start(FIRST.parse()?, Protocols::Both, answer).await?;
-        setup.etc.write("resolv.conf", one_server(""))?;
+        let _server = serve(FIRST, answer).await?;
         let agent = setup.start_agent(NAME).await?;
         let ipv6 = SocketAddr::new(ipv6, 6443);
-        setup.wait_for_endpoint(&agent, ipv6, ONE_ANSWER).await?;
+        agent.wait_for_endpoint(ipv6, ONE_ANSWER).await?;
         wait_until("it has asked again", secs(15), async || questions.load(Ordering::Relaxed) >= 3).await?;
         sleep(millis(500)).await;
         ensure!(agent.upstream(ipv6).await?.is_some(), "SERVFAIL has removed it:\n{}", agent.log());
@@ -202,7 +192,7 @@ fn a_family_that_fails_keeps_its_last_addresses() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn answers_that_rotate_through_subsets_keep_all_endpoints() -> Result<()> {
-    with_dns(answers_that_rotate_through_subsets_keep_all_endpoints, async |setup| {
+    with_dns(async |setup| {
         let all: Vec<IpAddr> = (11..=14).map(|host| setup.env.subnet.ip(host)).collect();
         let (rotation, questions) = (all.clone(), Arc::new(AtomicUsize::new(0)));
         let counter = questions.clone();
@@ -210,16 +200,15 @@ fn answers_that_rotate_through_subsets_keep_all_endpoints() -> Result<()> {
             true => Reply::NoData,
             false => Reply::Addresses(vec![rotation[counter.fetch_add(1, Ordering::Relaxed) % rotation.len()]], 1),
         };
-        let _server = NameServer::start(FIRST.parse()?, Protocols::Both, answer).await?;
-        setup.etc.write("resolv.conf", one_server(""))?;
+        let _server = serve(FIRST, answer).await?;
         let agent = setup.start_agent(NAME).await?;
         wait_until("each address was in an answer", secs(30), async || questions.load(Ordering::Relaxed) > 3).await?;
-        setup.wait_for_endpoint(&agent, setup.env.endpoint(14), TIMEOUT).await?;
+        agent.wait_for_endpoint(setup.env.endpoint(14), TIMEOUT).await?;
         sleep(millis(500)).await;
         for ip in all {
             ensure!(agent.upstream(SocketAddr::new(ip, 6443)).await?.is_some(), "{ip} is missing:\n{}", agent.log());
         }
-        ensure!(agent.log_lines(&["endpoint removed"]).is_empty(), "an endpoint was removed:\n{}", agent.log());
+        agent.check_logged(0, &["endpoint removed"])?;
         agent.check_no_panic().await
     })
 }
@@ -227,7 +216,7 @@ fn answers_that_rotate_through_subsets_keep_all_endpoints() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn invalid_utf_8_in_hosts_and_resolv_conf_is_tolerated() -> Result<()> {
-    with_dns(invalid_utf_8_in_hosts_and_resolv_conf_is_tolerated, async |setup| {
+    with_dns(async |setup| {
         let ipv4 = setup.ipv4().to_string();
         setup.etc.write("resolv.conf", "")?;
         let before = b"127.0.0.1 localhost\n10.0.0.1 m\xfcnchen # B\xfcro\n".to_vec();
@@ -235,7 +224,7 @@ fn invalid_utf_8_in_hosts_and_resolv_conf_is_tolerated() -> Result<()> {
         setup.etc.write("hosts", [before, line, b"\xfcro\r\n".to_vec()].concat())?;
         setup.check_resolves("Latin-1 in the hosts file", NAME, ONE_ANSWER).await?;
         setup.etc.write("hosts", "127.0.0.1 localhost\n")?;
-        let _server = NameServer::start(FIRST.parse()?, Protocols::Both, healthy(setup.reply(60))).await?;
+        let _server = serve(FIRST, healthy(setup.reply(60))).await?;
         setup.etc.write("resolv.conf", b"# B\xfcro\nsearch m\xfcnchen.example\nnameserver 127.0.0.53 # B\xfcro\n")?;
         setup.check_resolves("Latin-1 in resolv.conf", NAME, ONE_ANSWER).await?;
         Ok(())
@@ -245,7 +234,7 @@ fn invalid_utf_8_in_hosts_and_resolv_conf_is_tolerated() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_huge_hosts_file_is_read_completely_with_little_memory() -> Result<()> {
-    with_dns(a_huge_hosts_file_is_read_completely_with_little_memory, async |setup| {
+    with_dns(async |setup| {
         setup.etc.write("resolv.conf", "")?;
         let blocked = (0..700_000).map(|number| format!("0.0.0.0 blocked-{number}.advertising.example\n"));
         let mut hosts: String = blocked.collect();
@@ -262,11 +251,10 @@ fn a_huge_hosts_file_is_read_completely_with_little_memory() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_answer_with_a_missing_additional_record_is_used() -> Result<()> {
-    with_dns(an_answer_with_a_missing_additional_record_is_used, async |setup| {
-        setup.etc.write("resolv.conf", one_server(""))?;
+    with_dns(async |setup| {
         let addresses = vec![setup.ipv4()];
         let answer = move |_: &Question| Reply::MissingRecord(addresses.clone());
-        let _server = NameServer::start(FIRST.parse()?, Protocols::Both, answer).await?;
+        let _server = serve(FIRST, answer).await?;
         setup.check_resolves("a missing record", NAME, ONE_ANSWER).await?;
         Ok(())
     })
@@ -275,8 +263,7 @@ fn an_answer_with_a_missing_additional_record_is_used() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_truncated_answer_is_used_if_tcp_is_refused() -> Result<()> {
-    with_dns(a_truncated_answer_is_used_if_tcp_is_refused, async |setup| {
-        setup.etc.write("resolv.conf", one_server(""))?;
+    with_dns(async |setup| {
         for protocols in [Protocols::Both, Protocols::Udp] {
             let reply = Reply::Truncated(vec![setup.ipv4(), setup.env.subnet.ip(12)]);
             let _server = NameServer::start(FIRST.parse()?, protocols, healthy(reply)).await?;
@@ -296,7 +283,7 @@ fn a_truncated_answer_is_used_if_tcp_is_refused() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_link_local_name_server_is_asked_over_its_interface() -> Result<()> {
-    with_dns(a_link_local_name_server_is_asked_over_its_interface, async |setup| {
+    with_dns(async |setup| {
         run("ip link add br-lan.7 type veth peer name far")?;
         run("ip link set br-lan.7 up")?;
         run("ip link set far up")?;
@@ -314,8 +301,8 @@ fn a_link_local_name_server_is_asked_over_its_interface() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn without_name_servers_in_resolv_conf_localhost_is_asked() -> Result<()> {
-    with_dns(without_name_servers_in_resolv_conf_localhost_is_asked, async |setup| {
-        let _server = NameServer::start("127.0.0.1:53".parse()?, Protocols::Both, healthy(setup.reply(60))).await?;
+    with_dns(async |setup| {
+        let _server = serve("127.0.0.1:53", healthy(setup.reply(60))).await?;
         for (case, text) in [
             ("empty", ""),
             ("only comments", "; none\n# none\n"),
@@ -333,9 +320,9 @@ fn without_name_servers_in_resolv_conf_localhost_is_asked() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn resolv_conf_is_parsed_like_glibc_does() -> Result<()> {
-    with_dns(resolv_conf_is_parsed_like_glibc_does, async |setup| {
-        let _server = NameServer::start(FIRST.parse()?, Protocols::Both, healthy(setup.reply(60))).await?;
-        let _refusing = NameServer::start(SECOND.parse()?, Protocols::Both, |_| Reply::Code(REFUSED)).await?;
+    with_dns(async |setup| {
+        let _server = serve(FIRST, healthy(setup.reply(60))).await?;
+        let _refusing = serve(SECOND, |_| Reply::Code(REFUSED)).await?;
         for (text, name) in [
             ("nameserver\t127.0.0.53\r\noptions edns0 trust-ad\r\n", NAME),
             ("nameserver 127.0.0.53 # the first\n; a comment\n# another\nno-such-keyword x\n", NAME),
@@ -357,7 +344,7 @@ fn resolv_conf_is_parsed_like_glibc_does() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn search_domains_are_tried_like_glibc_does() -> Result<()> {
-    with_dns(search_domains_are_tried_like_glibc_does, async |setup| {
+    with_dns(async |setup| {
         let (ipv4, wrong) = (setup.ipv4(), setup.env.subnet.ip(19));
         let ipv6: IpAddr = IPV6.parse()?;
         // One domain has the name in IPv6 only, one has a different IPv4 address, and one does not answer.
@@ -370,7 +357,7 @@ fn search_domains_are_tried_like_glibc_does() -> Result<()> {
             ("api.four.example" | "api.wrong.example", true) => Reply::NoData,
             _ => Reply::NxDomain,
         };
-        let _server = NameServer::start(FIRST.parse()?, Protocols::Both, answer).await?;
+        let _server = serve(FIRST, answer).await?;
         for (search, expected) in [
             ("six.example wrong.example", ipv6),
             ("nowhere.example four.example wrong.example", ipv4),
@@ -380,7 +367,7 @@ fn search_domains_are_tried_like_glibc_does() -> Result<()> {
             let (found, _) = resolve_with_glibc("api", GLIBC_TIMEOUT).await?;
             ensure!(found == [expected], "glibc: {found:?}");
             let agent = setup.start_agent("api").await?;
-            setup.wait_for_endpoint(&agent, SocketAddr::new(expected, 6443), ONE_ANSWER).await?;
+            agent.wait_for_endpoint(SocketAddr::new(expected, 6443), ONE_ANSWER).await?;
             sleep(millis(700)).await;
             let needless = agent.upstream(SocketAddr::new(wrong, 6443)).await?;
             ensure!(needless.is_none(), "the endpoint of a later domain is used, {search}:\n{}", agent.log());
@@ -392,11 +379,10 @@ fn search_domains_are_tried_like_glibc_does() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_removed_endpoint_is_probed_while_it_has_connections() -> Result<()> {
-    with_dns(a_removed_endpoint_is_probed_while_it_has_connections, async |setup| {
+    with_dns(async |setup| {
         let env = &setup.env;
         let mut removed = env.start_apiserver(12).await?;
-        let config = env.dir().join("prismesh.yaml");
-        std::fs::write(&config, format!("static-endpoints:\n  - {}\n", env.endpoint(12)))?;
+        let config = env.write("prismesh.yaml", format!("static-endpoints:\n  - {}\n", env.endpoint(12)))?;
         let mut agent = env.agent().flag("--config", &config).start_ready(&[12]).await?;
         let watcher = env.start_watch(&agent).await?;
         std::fs::write(&config, format!("static-endpoints:\n  - {}\n", env.endpoint(11)))?;
@@ -412,7 +398,7 @@ fn a_removed_endpoint_is_probed_while_it_has_connections() -> Result<()> {
         reset.with_context(|| agent.log())?;
         print_measurement(&format!("reset after {:.1?}", begin.elapsed()));
         let is_gone = async || agent.state(env.endpoint(12)).await.is_empty();
-        wait_until("the endpoint is removed", TIMEOUT, is_gone).await.with_context(|| agent.log())?;
+        agent.wait_until("the endpoint is removed", TIMEOUT, is_gone).await?;
         agent.check_no_panic().await
     })
 }
@@ -420,17 +406,12 @@ fn a_removed_endpoint_is_probed_while_it_has_connections() -> Result<()> {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_name_that_leads_to_a_foreign_server_gets_no_client_after_a_probe() -> Result<()> {
-    with_dns(a_name_that_leads_to_a_foreign_server_gets_no_client_after_a_probe, async |setup| {
+    with_dns(async |setup| {
         let env = &setup.env;
-        let mut options = env.apiserver_options(12)?;
-        options.certificate = Ca::create(env.dir(), "other")?.server_certificate("api-12", &[options.listen.ip()])?;
-        options.log_client_hellos = true;
-        let foreign = env.start_apiserver_with(&options).await?;
-        setup.etc.write("hosts", format!("{} {NAME}\n", options.listen.ip()))?;
+        let (_, foreign) = env.start_foreign_apiserver(12).await?;
+        setup.etc.write("hosts", format!("{} {NAME}\n", env.subnet.ip(12)))?;
         let agent = setup.start_agent(NAME).await?;
         agent.wait_for_state(env.endpoint(12), "down", TIMEOUT).await?;
-        ensure!(env.client(&agent, "/")?.with_server_name("test-client")?.get(secs(1)).await.is_err());
-        ensure!(foreign.output().contains("\"hello\"") && !foreign.output().contains("test-client"), "{}", foreign.output());
-        Ok(())
+        env.check_gets_no_client(&foreign, &agent, secs(1)).await
     })
 }

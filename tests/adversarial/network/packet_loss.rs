@@ -1,13 +1,10 @@
 //! Paths that lose packets, or only large ones. The path that works is used, and no client fails.
 
-use std::time::Duration;
-
-use anyhow::{Result, ensure};
 use lab::client::Client;
 use lab::network::{Link, TEST_HOST};
 
 use crate::support::emulated_network::{DistantApiservers, RankingChanges, RequestStats, with_distant_apiservers};
-use crate::support::{Agent, START_TIMEOUT, client_hello, millis, print_measurement, secs, wait_until};
+use crate::support::*;
 
 const NEAREST: u8 = 11;
 const FAR: [u8; 2] = [12, 13];
@@ -18,24 +15,24 @@ const PATH_MTU: usize = 1_400;
 #[test]
 #[ignore = "slow: a minute"]
 fn an_mtu_black_hole_fails_no_client_for_a_minute() -> Result<()> {
-    mtu_black_hole(an_mtu_black_hole_fails_no_client_for_a_minute, (TEST_HOST, NEAREST), secs(60))
+    mtu_black_hole((TEST_HOST, NEAREST), secs(60))
 }
 
 #[test]
 #[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
 fn an_mtu_black_hole_towards_an_apiserver_fails_no_client() -> Result<()> {
-    mtu_black_hole(an_mtu_black_hole_towards_an_apiserver_fails_no_client, (TEST_HOST, NEAREST), secs(8))
+    mtu_black_hole((TEST_HOST, NEAREST), secs(8))
 }
 
 #[test]
 #[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
 fn an_mtu_black_hole_from_an_apiserver_fails_no_client() -> Result<()> {
-    mtu_black_hole(an_mtu_black_hole_from_an_apiserver_fails_no_client, (NEAREST, TEST_HOST), secs(8))
+    mtu_black_hole((NEAREST, TEST_HOST), secs(8))
 }
 
 /// Drops packets over 1,400 bytes on one link of the nearest apiserver. Connections succeed, TLS handshakes do not.
-fn mtu_black_hole<T: Copy>(test: T, (from, to): (u8, u8), duration: Duration) -> Result<()> {
-    with_distant_apiservers(test, &ALL, async |setup| {
+fn mtu_black_hole((from, to): (u8, u8), duration: Duration) -> Result<()> {
+    with_distant_apiservers(&ALL, async |setup| {
         // That of Go 1.26 has 1,532 bytes.
         let hello = client_hello()?.len();
         ensure!(hello > PATH_MTU, "a ClientHello of {hello} bytes would not be lost");
@@ -46,7 +43,7 @@ fn mtu_black_hole<T: Copy>(test: T, (from, to): (u8, u8), duration: Duration) ->
         );
         let (before, dials) = (RankingChanges::count(&agent), agent.metric(&series).await?);
         setup.network.set_link(from, to, Link { delay: millis(1), mtu: Some(PATH_MTU), ..Link::default() });
-        let requests = RequestStats::measure(&client, millis(100), duration).await?;
+        let requests = RequestStats::measure(&client, millis(100), duration).await;
         let dials = agent.metric(&series).await? - dials;
         let changes = RankingChanges::count(&agent).since(before);
         print_measurement(&format!(
@@ -68,8 +65,7 @@ async fn start_with_nearest(setup: &DistantApiservers) -> Result<(Agent, Client)
     FAR.into_iter().for_each(|host| setup.network.set_round_trip(host, millis(20)));
     let agent = setup.start_ready_agent().await?;
     let client = setup.env.client(&agent, "/")?;
-    let prefers_nearest =
-        async || RequestStats::measure(&client, millis(50), millis(500)).await.is_ok_and(|it| it.share(NEAREST) == 1.0);
+    let prefers_nearest = async || RequestStats::measure(&client, millis(50), millis(500)).await.share(NEAREST) == 1.0;
     wait_until("the nearest apiserver is preferred", START_TIMEOUT, prefers_nearest).await?;
     Ok((agent, client))
 }
@@ -78,31 +74,31 @@ async fn start_with_nearest(setup: &DistantApiservers) -> Result<(Agent, Client)
 #[ignore = "slow: three minutes"]
 fn a_path_that_loses_1_percent_stays_the_best_for_3_minutes() -> Result<()> {
     let max = RankingChanges { state: 4, best: 12 };
-    random_loss(a_path_that_loses_1_percent_stays_the_best_for_3_minutes, 0.01, secs(180), max)
+    random_loss(0.01, secs(180), max)
 }
 
 #[test]
 #[ignore = "slow: three minutes"]
 fn a_path_that_loses_5_percent_stays_the_best_for_3_minutes() -> Result<()> {
     let max = RankingChanges { state: 20, best: 30 };
-    random_loss(a_path_that_loses_5_percent_stays_the_best_for_3_minutes, 0.05, secs(180), max)
+    random_loss(0.05, secs(180), max)
 }
 
 #[test]
 #[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
 fn a_path_that_loses_5_percent_stays_the_best_for_12_s() -> Result<()> {
     let max = RankingChanges { state: 4, best: 8 };
-    random_loss(a_path_that_loses_5_percent_stays_the_best_for_12_s, 0.05, secs(12), max)
+    random_loss(0.05, secs(12), max)
 }
 
 /// Loses this share of the packets to and from the nearest apiserver. Only a client whose SYN, or the answer to it, is lost may
 /// use another apiserver.
-fn random_loss<T: Copy>(test: T, loss: f64, duration: Duration, max: RankingChanges) -> Result<()> {
-    with_distant_apiservers(test, &ALL, async |setup| {
+fn random_loss(loss: f64, duration: Duration, max: RankingChanges) -> Result<()> {
+    with_distant_apiservers(&ALL, async |setup| {
         let (agent, client) = start_with_nearest(&setup).await?;
         let before = RankingChanges::count(&agent);
         setup.network.set_links(NEAREST, Link { delay: millis(1), loss, ..Link::default() });
-        let requests = RequestStats::measure(&client, millis(50), duration).await?;
+        let requests = RequestStats::measure(&client, millis(50), duration).await;
         let changes = RankingChanges::count(&agent).since(before);
         let (elsewhere, lost) = (1.0 - requests.share(NEAREST), 1.0 - (1.0 - loss).powi(2));
         let percent = elsewhere * 100.0;

@@ -4,12 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context, Result, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval};
 
-use crate::support::{TIMEOUT, TestEnv, millis, print_measurement, secs};
+use crate::support::*;
 
 const IDLE_CONNECTIONS: usize = 600;
 const NEW_CONNECTIONS_PER_SECOND: u32 = 100;
@@ -19,8 +18,7 @@ const LIVENESS_CHECKS: usize = 100;
 
 /// Sends a request over a new connection. Returns the status code and the whole response.
 async fn request(admin: SocketAddr, head: &str) -> Result<(u16, String)> {
-    let mut stream = TcpStream::connect(admin).await?;
-    stream.write_all(format!("{head}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
+    let mut stream = connect_and_send(admin, format!("{head}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
     let code = response.split(' ').nth(1).with_context(|| format!("no status code: {response:?}"))?.parse()?;

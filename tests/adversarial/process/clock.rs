@@ -3,9 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use anyhow::{Context, Result, ensure};
 use lab::client::Client;
 use lab::status::{Status, admin_page};
 use lab::watcher::Watcher;
@@ -15,11 +14,9 @@ use prismesh::engine::{Effect, Endpoint};
 use prismesh::world::WallClock;
 use prismesh::world::real::SystemClock;
 use serde_json::Value;
-use tokio::time::sleep;
 
-use crate::support::gossip_cluster::keyring;
 use crate::support::in_process::{InProcessAgent, write_config};
-use crate::support::{TIMEOUT, TestEnv, create_keyring, secs, wait_until};
+use crate::support::*;
 
 const HOUR: i64 = 3600;
 /// Time for everything that a wrong clock could disturb: probes, gossip, and resets (3 s after a failed probe).
@@ -99,12 +96,12 @@ impl ShiftedAgent {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clock_that_jumps_by_hours_resets_nothing_and_keeps_the_cache() -> Result<()> {
     let env = TestEnv::new().await?;
-    create_keyring(&keyring(&env))?;
+    env.create_keyring()?;
     let _apiserver = env.start_apiserver(11).await?;
     // The certificate of the other apiserver is valid only in this hour.
-    let (mut options, now, hour) = (env.apiserver_options(12)?, SystemClock.now(), secs(3600));
-    options.certificate = env.ca.server_certificate_valid("api-12", &[options.listen.ip()], now - hour, now + hour)?;
-    let _short_lived = env.start_apiserver_with(&options).await?;
+    let (now, hour) = (SystemClock.now(), secs(3600));
+    let certificate = env.ca.server_certificate_valid("short-lived", &[], now - hour, now + hour)?;
+    let _short_lived = env.start_apiserver_with(12, |options| options.certificate = certificate).await?;
     let (one, short_lived) = (env.endpoint(11), env.endpoint(12));
 
     let (right, wrong) = (Arc::new(ShiftedClock::default()), Arc::new(ShiftedClock::default()));
@@ -117,7 +114,7 @@ async fn a_clock_that_jumps_by_hours_resets_nothing_and_keeps_the_cache() -> Res
     }
     let client = worker.client(&env, "/watch")?;
     let watchers: Vec<Watcher> = (0..WATCHES).map(|_| Watcher::start(client.clone())).collect();
-    let undisturbed = || watchers.iter().all(|watcher| watcher.current().is_some() && watcher.streams().len() == 1);
+    let undisturbed = || watchers.iter().all(Watcher::is_undisturbed);
     wait_until("all watches have started", TIMEOUT, async || undisturbed()).await?;
 
     // Only the endpoint whose certificate seems to be invalid may change its state.

@@ -3,19 +3,18 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::bail;
 use prismesh::agent::policy_engine::EventLogEntry;
 use prismesh::engine::Engine;
-use tokio::time::sleep;
 
 use crate::support::gossip_cluster::{GossipCluster, gossip_agent};
-use crate::support::{START_TIMEOUT, TIMEOUT, TestEnv, secs};
+use crate::support::*;
 
 #[tokio::test]
 async fn a_replay_of_the_event_log_gives_the_same_effects() -> Result<()> {
     let mut cluster = GossipCluster::start().await?;
     let env = &cluster.env;
-    let log = env.dir().join("events");
+    let log = env.path("events");
     let mut agent = gossip_agent(env, "newcomer", 43).flag("--record", &log).start_ready(&[11]).await?;
     let endpoint = env.endpoint(11);
     // Causes several kinds of events: the apiserver dies, a client waits, and the apiserver returns.
@@ -62,11 +61,10 @@ fn replay(log: &Path) -> Result<BTreeSet<String>> {
 #[tokio::test]
 async fn a_fifo_is_rejected_as_event_log() -> Result<()> {
     let env = TestEnv::new().await?;
-    let fifo = env.dir().join("fifo");
+    let fifo = env.path("fifo");
     ensure!(std::process::Command::new("mkfifo").arg(&fifo).status()?.success());
-    let mut agent = env.agent().endpoint(11).flag("--record", &fifo).spawn()?;
-    let status = agent.process.wait_for_exit(START_TIMEOUT).await?;
-    ensure!(status.code() == Some(2) && agent.log().contains("flag --record"), "{status} {}", agent.log());
+    let log = env.agent().endpoint(11).flag("--record", &fifo).check_exits_with(2).await?;
+    ensure!(log.contains("flag --record"), "{log}");
     Ok(())
 }
 
@@ -77,7 +75,7 @@ async fn a_full_disk_ends_the_event_log_but_not_the_agent() -> Result<()> {
     let agent = env.agent().endpoint(11).flag("--record", "/dev/full").start_ready(&[11]).await?;
     agent.wait_for_log(&["ERROR", "event log has ended"], TIMEOUT).await?;
     sleep(secs(1)).await;
-    ensure!(agent.log_lines(&["event log"]).len() == 1, "it is reported more than once:\n{}", agent.log());
+    agent.check_logged(1, &["event log"])?;
     env.check_serves(&agent).await?;
     agent.check_all_stayed_ready().await
 }

@@ -5,16 +5,12 @@ use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::Signal;
 use tokio::net::UnixDatagram;
-use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::gossip_cluster::keyring;
-use crate::support::{START_TIMEOUT, TIMEOUT, TestEnv, allowed, create_keyring, millis, secs, wait_until};
+use crate::support::*;
 
 /// Longer than the agent's own limit for reading a file.
 const HANG_TIME: Duration = secs(6);
@@ -57,12 +53,12 @@ fn count_threads(pid: u32) -> Result<usize> {
 #[cfg_attr(not(has_fuse), ignore = "needs root and FUSE")]
 async fn files_that_hang_block_neither_watchdog_nor_signals_nor_clients() -> Result<()> {
     let env = TestEnv::new().await?;
-    let _dir = HangingDir::mount(&env.dir().join("mount"))?;
-    let path = |name: &str| env.dir().join(name);
+    let _dir = HangingDir::mount(&env.path("mount"))?;
+    let path = |name: &str| env.path(name);
     for hanging in ["trusted.crt", "agent.yaml"] {
         let _apiserver = env.start_apiserver(11).await?;
         let _ = std::fs::remove_file(path("kept-keyring"));
-        create_keyring(&path("kept-keyring"))?;
+        env.create_keyring_at(&path("kept-keyring"))?;
         std::fs::copy(env.ca.cert_file(), path("kept-trusted.crt"))?;
         std::fs::write(path("kept-agent.yaml"), format!("static-endpoints:\n  - {}\n", env.endpoint(11)))?;
         for name in ["trusted.crt", "agent.yaml", "keyring"] {
@@ -98,17 +94,17 @@ async fn files_that_hang_block_neither_watchdog_nor_signals_nor_clients() -> Res
 #[cfg_attr(not(has_fuse), ignore = "needs root and FUSE")]
 async fn an_agent_waits_for_files_that_hang_at_its_start() -> Result<()> {
     let env = TestEnv::new().await?;
-    let _dir = HangingDir::mount(&env.dir().join("mount"))?;
+    let _dir = HangingDir::mount(&env.path("mount"))?;
     let _apiserver = env.start_apiserver(11).await?;
-    set_link(&keyring(&env), &env.dir().join("mount/keyring"))?;
-    let mut agent = env.agent().endpoint(11).gossip(keyring(&env)).start_ready(&[11]).await?;
+    set_link(&env.keyring(), &env.path("mount/keyring"))?;
+    let mut agent = env.agent().endpoint(11).gossip(env.keyring()).start_ready(&[11]).await?;
     agent.wait_for_log(&["WARN", "gossip waits for its keyring", "has not answered within"], TIMEOUT).await?;
-    std::fs::remove_file(keyring(&env))?;
-    create_keyring(&keyring(&env))?;
+    std::fs::remove_file(env.keyring())?;
+    env.create_keyring()?;
     agent.wait_for_log(&["gossip started"], START_TIMEOUT).await?;
     agent.stop().await?;
     // Without its configuration file the agent cannot serve, but it must exit on SIGTERM.
-    let mut agent = env.agent().name("waiting").flag("--config", env.dir().join("mount/agent.yaml")).spawn()?;
+    let mut agent = env.agent().name("waiting").flag("--config", env.path("mount/agent.yaml")).spawn()?;
     agent.wait_for_log(&["WARN", "agent.yaml", "waiting for it"], START_TIMEOUT).await?;
     sleep(millis(200)).await;
     let begin = Instant::now();
@@ -121,7 +117,7 @@ async fn an_agent_waits_for_files_that_hang_at_its_start() -> Result<()> {
 async fn a_file_that_changes_while_it_is_loaded_is_loaded_again() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
-    let file = env.dir().join("agent.yaml");
+    let file = env.path("agent.yaml");
     let text = |number: usize| format!("static-endpoints:\n  - {}\nmax-connections: {}\n", env.endpoint(11), 100 + number);
     std::fs::write(&file, text(0))?;
     let mut agent = env.agent().flag("--config", &file).start_ready(&[11]).await?;

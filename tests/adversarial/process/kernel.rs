@@ -4,12 +4,11 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
-use anyhow::Result;
 use lab::netns;
 use prismesh::world::real::{Files, RealDatagram, RealListener};
 use prismesh::world::{Datagram as _, Listener as _, Received, Store as _};
 
-use crate::support::run_test_inside;
+use crate::support::*;
 
 const LOCAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 
@@ -59,11 +58,8 @@ async fn both_families_can_listen_at_the_same_port() {
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn with_a_full_disk_the_old_content_remains() -> Result<()> {
-    if !run_test_inside(with_a_full_disk_the_old_content_remains)? {
-        return Ok(());
-    }
-    netns::run("mount -t tmpfs -o size=64k none /mnt")?;
-    tokio::runtime::Runtime::new()?.block_on(async {
+    in_namespace(async {
+        netns::run("mount -t tmpfs -o size=64k none /mnt")?;
         let path = Path::new("/mnt/file");
         Files.write(path, b"old").await?;
         assert_eq!(Files.write(path, &[0; 100_000]).await.map_err(|error| error.kind()), Err(ErrorKind::StorageFull));

@@ -2,16 +2,13 @@
 
 use std::net::{TcpListener, UdpSocket};
 
-use anyhow::{Context, Result};
-
-use crate::support::gossip_cluster::keyring;
-use crate::support::{AgentBuilder, START_TIMEOUT, TIMEOUT, TestEnv, create_keyring, secs};
+use crate::support::*;
 
 #[tokio::test]
 async fn a_port_in_use_ends_the_start_and_the_error_names_its_setting() -> Result<()> {
     let env = TestEnv::new().await?;
-    create_keyring(&keyring(&env))?;
-    let agent = env.agent().gossip(keyring(&env));
+    env.create_keyring()?;
+    let agent = env.agent().gossip(env.keyring());
     // The agent binds in the opposite order, so it does no harm if a starting child of another test still holds a closed socket.
     for (addr, setting) in [(agent.admin, "--admin (PRISMESH_ADMIN"), (agent.proxy, "--listen (PRISMESH_LISTEN")] {
         let _in_use = TcpListener::bind(addr)?;
@@ -22,11 +19,8 @@ async fn a_port_in_use_ends_the_start_and_the_error_names_its_setting() -> Resul
     check_start_fails(agent, &gossip.to_string(), "--gossip-listen (PRISMESH_GOSSIP_LISTEN").await
 }
 
-async fn check_start_fails(agent: AgentBuilder<'_>, addr: &str, setting: &str) -> Result<()> {
-    let mut agent = agent.name(setting.split(' ').next().unwrap_or_default()).spawn()?;
-    let status = agent.process.wait_for_exit(START_TIMEOUT).await?;
-    let output = agent.process.output();
-    assert_eq!(status.code(), Some(1), "{output}");
+async fn check_start_fails(agent: AgentBuilder, addr: &str, setting: &str) -> Result<()> {
+    let output = agent.name(setting.split(' ').next().unwrap_or_default()).check_exits_with(1).await?;
     let errors: Vec<&str> = output.lines().filter(|line| line.contains(addr) && line.contains(setting)).collect();
     assert_eq!(errors.len(), 1, "one line with {addr} and {setting}:\n{output}");
     Ok(())
@@ -67,7 +61,7 @@ async fn a_name_that_resolves_to_the_own_listener_is_ignored() -> Result<()> {
     assert!(explanation.contains(&own.to_string()) && explanation.contains("left out"), "{explanation}");
     // A reload with the same result does not repeat the warning.
     agent.reload("configuration reloaded").await?;
-    tokio::time::sleep(secs(1)).await;
+    sleep(secs(1)).await;
     assert_eq!(agent.log_lines(&warning).len(), 1, "{}", agent.log());
     env.check_serves(&agent).await?;
     agent.check_no_panic().await

@@ -5,24 +5,19 @@ use std::io::Read;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
-use anyhow::{Result, ensure};
-use lab::process::Process;
 use lab::status::admin_page;
 use rustix::process::Signal;
-use tokio::time::{Instant, sleep};
 
-use crate::support::{Agent, TIMEOUT, TestEnv, allowed, millis, secs, wait_until};
+use crate::support::*;
 
 /// Starts two apiservers and an agent. The shell command `redirect` changes the agent's standard error.
 async fn start(env: &TestEnv, redirect: &str) -> Result<(Vec<Process>, Agent)> {
-    let apiservers = vec![env.start_apiserver(11).await?, env.start_apiserver(12).await?];
-    let agent = env.agent().endpoints(&[11, 12]).after_shell(redirect).start_ready(&[11, 12]).await?;
-    Ok((apiservers, agent))
+    env.start_with_apiservers(env.agent().after_shell(redirect), &[11, 12]).await
 }
 
 /// Creates a named pipe, and opens it for reading.
 fn create_fifo(env: &TestEnv) -> Result<(PathBuf, File)> {
-    let path = env.dir().join("log");
+    let path = env.path("log");
     rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU, 0)?;
     // Non-blocking only while it is opened, because there is no writer yet.
     let reader = OpenOptions::new().read(true).custom_flags(i32::try_from(rustix::fs::OFlags::NONBLOCK.bits())?).open(&path)?;
@@ -52,10 +47,8 @@ async fn check_unaffected(env: &TestEnv, mut agent: Agent, mut apiservers: Vec<P
 
 /// Checks that dropped lines are counted, and that a note gives the reason.
 async fn check_drops_are_reported(agent: &Agent, reason: &str) -> Result<()> {
-    let is_counted = async || agent.metric("prismesh_log_lines_dropped_total").await.is_ok_and(|lines| lines > 0.0);
-    wait_until("dropped lines are counted", TIMEOUT, is_counted).await?;
-    let is_noted = async || agent.notes().await.contains(reason);
-    wait_until(&format!("a note with {reason:?}"), TIMEOUT, is_noted).await?;
+    agent.wait_for_metric("prismesh_log_lines_dropped_total", TIMEOUT, |lines| lines > 0.0).await?;
+    agent.wait_for_note(reason).await?;
     Ok(())
 }
 
@@ -84,7 +77,7 @@ async fn a_full_disk_only_costs_log_lines() -> Result<()> {
 #[tokio::test]
 async fn a_file_size_limit_only_costs_log_lines() -> Result<()> {
     let env = TestEnv::new().await?;
-    let log = env.dir().join("limited.log");
+    let log = env.path("limited.log");
     // The unit is 512 or 1,024 bytes, depending on the shell.
     let (apiservers, agent) = start(&env, &format!("ulimit -f 1; exec 2>>{}", log.display())).await?;
     check_drops_are_reported(&agent, "File too large").await?;
@@ -110,8 +103,7 @@ async fn a_read_only_standard_error_only_costs_log_lines() -> Result<()> {
 async fn a_stalled_log_reader_only_costs_lines_and_the_log_reports_the_gap() -> Result<()> {
     let env = TestEnv::new().await?;
     let (path, mut reader) = create_fifo(&env)?;
-    let file = env.dir().join("prismesh.yaml");
-    std::fs::write(&file, "max-connections: 100\n")?;
+    let file = env.write("prismesh.yaml", "max-connections: 100\n")?;
     let apiservers = vec![env.start_apiserver(11).await?, env.start_apiserver(12).await?];
     let agent = env.agent().endpoints(&[11, 12]).flag("--config", &file).after_shell(&format!("exec 2>{}", path.display()));
     let mut agent = agent.start_ready(&[11, 12]).await?;
@@ -153,8 +145,7 @@ async fn a_failed_start_has_its_exit_code_even_without_a_log() -> Result<()> {
     for (number, redirect) in ["exec 2>/dev/full", "exec 2>&-", "exec 2</dev/null"].into_iter().enumerate() {
         for (flag, value, code) in [("--max-connections", "none", 2), ("--listen", "192.0.2.1:7445,", 2)] {
             let agent = env.agent().name(format!("fails-{number}-{}", &flag[2..])).flag(flag, value).after_shell(redirect);
-            let status = agent.spawn()?.process.wait_for_exit(TIMEOUT).await?;
-            ensure!(status.code() == Some(code), "{redirect} {flag}: {status}");
+            agent.check_exits_with(code).await.context(redirect)?;
         }
     }
     Ok(())

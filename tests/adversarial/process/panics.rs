@@ -4,9 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use lab::client::Client;
 use lab::status::admin_page;
 use lab::watcher::Watcher;
@@ -21,11 +19,9 @@ use prismesh::world::real::{Files, SystemClock};
 use prismesh::world::{
     BoxFuture, DatagramSocket, Family, Listener, Lookup, LookupCallback, Prober, Received, ResolveError, Resolver, Stream, World,
 };
-use tokio::time::timeout;
 
-use crate::support::gossip_cluster::keyring;
 use crate::support::in_process::{InProcessAgent, write_config};
-use crate::support::{START_TIMEOUT, TIMEOUT, TestEnv, create_keyring, secs, wait_until};
+use crate::support::*;
 
 /// Host number of the agent.
 const HOST: u8 = 31;
@@ -132,7 +128,7 @@ struct Setup {
 }
 
 fn sources(env: &TestEnv) -> Result<Sources> {
-    create_keyring(&keyring(env))?;
+    env.create_keyring()?;
     let (addr, name) = (env.endpoint(11), format!("api.test:{}", env.endpoint(12).port()));
     write_config(env, HOST, &format!("static-endpoints: [\"{addr}\", \"{name}\"]"))
 }
@@ -194,7 +190,7 @@ async fn gossip_restarts_after_a_panic_and_connections_continue() -> Result<()> 
     setup.switches.datagram.set(false);
     setup.check_restarted("gossip", START_TIMEOUT).await?;
     wait_until("gossip runs", TIMEOUT, async || setup.status_contains(&gossip.to_string()).await).await?;
-    ensure!(watcher.streams().len() == 1 && watcher.current().is_some(), "the watch was reset: {:?}", watcher.streams());
+    ensure!(watcher.is_undisturbed(), "the watch was reset: {:?}", watcher.streams());
     setup.check_serves().await
 }
 
@@ -271,7 +267,7 @@ async fn a_panic_of_the_engine_ends_the_process_with_its_reason() -> Result<()> 
     let engine = PanicSwitch::default();
     let switch = engine.clone();
     tokio::spawn(async move {
-        tokio::time::sleep(secs(1)).await;
+        sleep(secs(1)).await;
         switch.set(true);
     });
     let wrap_engine = |inner| -> Box<dyn PolicyEngine> { Box::new(Panicking::<Engine>(inner, engine)) };

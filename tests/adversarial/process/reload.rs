@@ -3,14 +3,9 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
-use lab::ca::Ca;
-use lab::process::Process;
 use lab::watcher::Watcher;
-use tokio::time::sleep;
 
-use crate::support::gossip_cluster::keyring;
-use crate::support::{Agent, START_TIMEOUT, TIMEOUT, TestEnv, create_keyring, millis, secs, wait_until};
+use crate::support::*;
 
 const RELOADED: &str = "configuration reloaded";
 const FAILED: &str = "reload failed";
@@ -27,10 +22,10 @@ impl Setup {
     async fn start() -> Result<Setup> {
         let env = TestEnv::new().await?;
         let apiservers = vec![env.start_apiserver(11).await?, env.start_apiserver(12).await?];
-        create_keyring(&keyring(&env))?;
+        env.create_keyring()?;
         std::fs::copy(env.ca.cert_file(), trusted(&env))?;
         std::fs::write(config_file(&env), config(&env, &[11], ""))?;
-        let agent = env.agent().without_flag("--ca").flag("--config", config_file(&env)).gossip(keyring(&env));
+        let agent = env.agent().without_flag("--ca").flag("--config", config_file(&env)).gossip(env.keyring());
         let agent = agent.start_ready(&[11]).await?;
         let watcher = env.start_watch(&agent).await?;
         Ok(Setup { env, agent, watcher, _apiservers: apiservers })
@@ -47,32 +42,29 @@ impl Setup {
         let before = self.agent.log_lines(&[RELOADED]).len();
         repair()?;
         let is_reloaded = async || self.agent.log_lines(&[RELOADED]).len() > before;
-        wait_until("it is reloaded", START_TIMEOUT, is_reloaded).await.with_context(|| self.agent.log())?;
+        self.agent.wait_until("it is reloaded", START_TIMEOUT, is_reloaded).await?;
         Ok(())
     }
 
     /// The apiserver that answers a new request.
     async fn server(&self) -> Result<String> {
-        let response = self.env.client(&self.agent, "/")?.get(TIMEOUT).await.with_context(|| self.agent.log())?;
-        response.server.context("a server name")
+        self.env.serving_apiserver(&self.agent).await
     }
 
     async fn check_watch_undisturbed(&self) -> Result<()> {
         sleep(millis(500)).await;
-        let streams = self.watcher.streams();
-        let undisturbed = streams.len() == 1 && self.watcher.current().is_some();
-        ensure!(undisturbed, "the watch was reset: {streams:?}\n{}", self.agent.log());
+        ensure!(self.watcher.is_undisturbed(), "the watch was reset: {:?}\n{}", self.watcher.streams(), self.agent.log());
         self.agent.check_no_panic().await
     }
 }
 
 fn config_file(env: &TestEnv) -> PathBuf {
-    env.dir().join("prismesh.yaml")
+    env.path("prismesh.yaml")
 }
 
 /// The CA file.
 fn trusted(env: &TestEnv) -> PathBuf {
-    env.dir().join("trusted.crt")
+    env.path("trusted.crt")
 }
 
 /// A configuration with the apiservers on these hosts, and more lines.
@@ -97,33 +89,26 @@ async fn another_list_of_endpoints_applies_without_a_reset() -> Result<()> {
 #[tokio::test]
 async fn another_ca_applies_without_a_reset() -> Result<()> {
     let mut setup = Setup::start().await?;
-    let second = Ca::create(setup.env.dir(), "second")?;
-    let mut options = setup.env.apiserver_options(13)?;
-    options.certificate = second.server_certificate("api-13", &[options.listen.ip()])?;
-    let _apiserver = setup.env.start_apiserver_with(&options).await?;
+    let (second, _apiserver) = setup.env.start_foreign_apiserver(13).await?;
     let config = config(&setup.env, &[11, 13], "");
     setup.configure(&config, RELOADED).await?;
-    setup.agent.wait_for_state(options.listen, "down", START_TIMEOUT).await?;
+    setup.agent.wait_for_state(setup.env.endpoint(13), "down", START_TIMEOUT).await?;
     // During a rotation both CAs are trusted.
     let both = std::fs::read_to_string(setup.env.ca.cert_file())? + &std::fs::read_to_string(second.cert_file())?;
     std::fs::write(trusted(&setup.env), both)?;
     setup.agent.reload(RELOADED).await?;
-    setup.agent.wait_for_state(options.listen, "ready", START_TIMEOUT).await?;
+    setup.agent.wait_for_state(setup.env.endpoint(13), "ready", START_TIMEOUT).await?;
     setup.check_watch_undisturbed().await
 }
 
 #[tokio::test]
 async fn another_keyring_applies_without_a_reset() -> Result<()> {
     let mut setup = Setup::start().await?;
-    let (keyring, other) = (keyring(&setup.env), setup.env.dir().join("other"));
-    create_keyring(&other)?;
+    let (keyring, other) = (setup.env.keyring(), setup.env.path("other"));
+    setup.env.create_keyring_at(&other)?;
     // A control plane that has only the other key, and publishes an endpoint.
     let endpoint = setup.env.endpoint(12);
-    let control_plane = setup.env.agent().name("second").host(32).gossip(&other).set_flag("--node", "second");
-    let control_plane = control_plane.set_flag("--state-dir", setup.env.dir().join("second-state"));
-    let control_plane =
-        control_plane.flag("--apiserver", endpoint.to_string()).flag("--seed", setup.env.gossip_addr(31).to_string());
-    let _control_plane = control_plane.start_ready(&[12]).await?;
+    let _control_plane = setup.env.agent().node("second", 32).gossip(&other).apiserver(12).seed(31).start_ready(&[12]).await?;
     sleep(secs(2)).await;
     ensure!(setup.agent.state(endpoint).await.is_empty(), "it has learned an endpoint without the key");
     let both = std::fs::read_to_string(&keyring)? + &std::fs::read_to_string(&other)?;
@@ -158,7 +143,7 @@ async fn an_invalid_file_changes_nothing_and_is_reported_and_counted() -> Result
     setup.configure(&valid, RELOADED).await?;
     // The files that the configuration names can be invalid too.
     for (name, text) in [("trusted.crt", "no certificate\n"), ("keyring", "no key\n"), ("keyring", "")] {
-        let path = setup.env.dir().join(name);
+        let path = setup.env.path(name);
         let before = std::fs::read(&path)?;
         std::fs::write(&path, text)?;
         setup.agent.reload(FAILED).await?;
@@ -167,8 +152,7 @@ async fn an_invalid_file_changes_nothing_and_is_reported_and_counted() -> Result
         std::fs::write(&path, before)?;
     }
     setup.agent.reload(RELOADED).await?;
-    let errors = setup.agent.log_lines(&["ERROR", FAILED]).len();
-    ensure!(errors == invalid.len() + 3, "{errors} errors:\n{}", setup.agent.log());
+    setup.agent.check_logged(invalid.len() + 3, &["ERROR", FAILED])?;
     ensure!(setup.server().await? == "api-11");
     setup.check_watch_undisturbed().await
 }
@@ -176,20 +160,19 @@ async fn an_invalid_file_changes_nothing_and_is_reported_and_counted() -> Result
 #[tokio::test]
 async fn a_failed_reload_is_repeated_until_it_succeeds() -> Result<()> {
     let mut setup = Setup::start().await?;
-    let (keyring, other) = (keyring(&setup.env), setup.env.dir().join("other"));
-    create_keyring(&other)?;
+    let (keyring, other) = (setup.env.keyring(), setup.env.path("other"));
+    setup.env.create_keyring_at(&other)?;
     // The repair changes only the mode, not the content that the agent watches.
     std::fs::write(&keyring, std::fs::read_to_string(&keyring)? + &std::fs::read_to_string(&other)?)?;
     std::fs::set_permissions(&keyring, std::fs::Permissions::from_mode(0o644))?;
     setup.agent.reload(FAILED).await?;
     setup.check_reloads_after(|| std::fs::set_permissions(&keyring, std::fs::Permissions::from_mode(0o600))).await?;
     // Only the new configuration names this file, so the agent does not watch it yet.
-    let token = setup.env.dir().join("late-token");
+    let token = setup.env.path("late-token");
     let config = config(&setup.env, &[11], &format!("probe-token-file: {}\n", token.display()));
     setup.configure(&config, FAILED).await?;
     setup.check_reloads_after(|| std::fs::write(&token, "a.token\n")).await?;
-    let errors = setup.agent.log_lines(&["ERROR", FAILED]).len();
-    ensure!(errors == 2, "{errors} errors for 2 failures:\n{}", setup.agent.log());
+    setup.agent.check_logged(2, &["ERROR", FAILED])?;
     setup.check_watch_undisturbed().await
 }
 
@@ -197,15 +180,14 @@ async fn a_failed_reload_is_repeated_until_it_succeeds() -> Result<()> {
 async fn a_new_ca_is_used_even_if_another_file_is_invalid() -> Result<()> {
     let mut setup = Setup::start().await?;
     let dir = setup.env.dir().to_owned();
-    std::fs::set_permissions(keyring(&setup.env), std::fs::Permissions::from_mode(0o644))?;
+    std::fs::set_permissions(setup.env.keyring(), std::fs::Permissions::from_mode(0o644))?;
     setup.agent.reload(FAILED).await?;
     // The old CA stays in the file, so verified endpoints stay verified.
     let before = std::fs::read_to_string(trusted(&setup.env))?;
     let next = Ca::create(&dir, "next")?;
     std::fs::write(trusted(&setup.env), before + &std::fs::read_to_string(next.cert_file())?)?;
-    let is_loaded = async || !setup.agent.log_lines(&["CA was loaded again"]).is_empty();
-    wait_until("the CA is loaded", START_TIMEOUT, is_loaded).await?;
-    ensure!(setup.agent.log_lines(&[RELOADED]).is_empty(), "the invalid configuration was loaded");
+    setup.agent.wait_for_log(&["CA was loaded again"], START_TIMEOUT).await?;
+    setup.agent.check_logged(0, &[RELOADED])?;
     setup.agent.wait_for_state(setup.env.endpoint(11), "ready", TIMEOUT).await?;
     setup.check_watch_undisturbed().await
 }
@@ -216,8 +198,7 @@ async fn a_setting_that_needs_a_restart_is_named_and_keeps_its_value() -> Result
     let config = config(&setup.env, &[11], "max-connections: 7\napiservers: [\"10.0.0.1:6443\"]\n");
     setup.configure(&config, RELOADED).await?;
     for setting in ["max-connections", "apiservers", "local-apiserver"] {
-        let warnings = setup.agent.log_lines(&["WARN", "restart", &format!("\"{setting}\"")]);
-        ensure!(warnings.len() == 1, "{setting}:\n{}", setup.agent.log());
+        setup.agent.check_logged(1, &["WARN", "restart", &format!("\"{setting}\"")])?;
     }
     ensure!(setup.agent.status().await?["role"] == "worker");
     setup.check_watch_undisturbed().await

@@ -1,13 +1,8 @@
 //! An agent that is suspended, and one that is told to stop.
 
-use std::time::Duration;
-
-use anyhow::{Result, ensure};
-use lab::process::Process;
 use lab::watcher::Watcher;
-use tokio::time::{Instant, sleep};
 
-use crate::support::{Agent, TIMEOUT, TestEnv, allowed, millis, secs, wait_until};
+use crate::support::*;
 
 /// How long an agent serves after SIGTERM.
 const DRAIN_TIMEOUT: Duration = secs(5);
@@ -84,7 +79,6 @@ async fn a_second_sigterm_ends_the_drain() -> Result<()> {
 
 #[tokio::test]
 async fn without_connections_sigterm_causes_no_drain() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let (_apiserver, agent) = env.start_agent_with_apiservers(&[11]).await?;
+    let (_env, _apiserver, agent) = TestEnv::start(&[11]).await?;
     check_exits_immediately(agent).await
 }

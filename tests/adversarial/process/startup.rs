@@ -3,36 +3,29 @@
 
 use std::net::SocketAddr;
 
-use anyhow::{Result, ensure};
 use lab::netns::run;
 use serde_json::Value;
-use tokio::time::sleep;
 
 use super::admin_port;
-use crate::support::gossip_cluster::keyring;
-use crate::support::{Agent, START_TIMEOUT, TIMEOUT, TestEnv, create_keyring, millis, run_test_inside, secs, wait_until};
+use crate::support::*;
 
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn listen_addresses_that_appear_later_are_used() -> Result<()> {
-    if !run_test_inside(listen_addresses_that_appear_later_are_used)? {
-        return Ok(());
-    }
-    tokio::runtime::Runtime::new()?.block_on(async {
+    in_namespace(async {
         let env = TestEnv::new().await?;
         let _apiserver = env.start_apiserver(11).await?;
-        create_keyring(&keyring(&env))?;
+        env.create_keyring()?;
         for (name, ip, prefix) in [("ipv4", "10.123.0.9", 32), ("ipv6", "fd00:123::9", 128)] {
             let addr = |port| SocketAddr::new(ip.parse().expect("an address"), port);
-            let agent = env.agent().name(name).endpoint(11).gossip(keyring(&env));
+            let agent = env.agent().name(name).endpoint(11).gossip(env.keyring());
             let mut agent = agent.set_flag("--gossip-listen", addr(7447).to_string());
             agent.proxy = addr(7445);
             let mut agent = agent.start_ready(&[11]).await?;
             agent.wait_for_log(&["prismesh started"], TIMEOUT).await?;
             for addr in [addr(7445), addr(7447)] {
-                let warnings = agent.log_lines(&["WARN", &addr.to_string(), "does not have this address"]);
-                ensure!(warnings.len() == 1, "{}", agent.log());
-                ensure!(agent.notes().await.contains(&addr.to_string()), "{}", agent.notes().await);
+                agent.check_logged(1, &["WARN", &addr.to_string(), "does not have this address"])?;
+                agent.check_note(&addr.to_string()).await?;
             }
             run(&format!("ip addr add {ip}/{prefix} dev lo"))?;
             // An IPv6 address may still be tentative when the command returns.
@@ -50,16 +43,15 @@ fn listen_addresses_that_appear_later_are_used() -> Result<()> {
 async fn only_gossip_waits_for_a_missing_keyring() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
-    let mut agent = env.agent().endpoint(11).gossip(keyring(&env)).start_ready(&[11]).await?;
+    let mut agent = env.agent().endpoint(11).gossip(env.keyring()).start_ready(&[11]).await?;
     env.check_serves(&agent).await?;
     agent.reload("configuration reloaded").await?;
     sleep(secs(3)).await;
-    let warnings = agent.log_lines(&["WARN", "gossip waits for its keyring"]);
-    ensure!(warnings.len() == 1, "{}", agent.log());
-    ensure!(agent.notes().await.contains("gossip waits for its keyring"), "{}", agent.notes().await);
+    agent.check_logged(1, &["WARN", "gossip waits for its keyring"])?;
+    agent.check_note("gossip waits for its keyring").await?;
     ensure!(agent.metric("prismesh_waiting{for=\"keyring\"}").await? == 1.0);
     ensure!(agent.status().await?["gossip"] == Value::Null);
-    create_keyring(&keyring(&env))?;
+    env.create_keyring()?;
     agent.wait_for_log(&["gossip started"], TIMEOUT).await?;
     wait_until("nothing is waited for", TIMEOUT, async || !agent.notes().await.contains("waits")).await?;
     ensure!(agent.metric("prismesh_gossip_members").await? == 1.0);
@@ -72,20 +64,18 @@ async fn only_gossip_waits_for_a_missing_keyring() -> Result<()> {
 async fn a_missing_configuration_file_is_waited_for() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
-    let file = env.dir().join("later.yaml");
+    let file = env.path("later.yaml");
     let mut agent = env.agent().flag("--config", &file).spawn()?;
     agent.wait_for_log(&["WARN", "later.yaml", "does not exist", "waiting for it"], START_TIMEOUT).await?;
     agent.process.signal(rustix::process::Signal::HUP)?;
     sleep(millis(2500)).await;
     ensure!(agent.process.exit_status().is_none(), "it has exited:\n{}", agent.log());
-    ensure!(agent.log_lines(&["WARN"]).len() == 1, "{}", agent.log());
+    agent.check_logged(1, &["WARN"])?;
     std::fs::write(&file, format!("static-endpoints:\n  - {}\n", env.endpoint(11)))?;
     agent.wait_for_state(env.endpoint(11), "ready", START_TIMEOUT).await?;
     env.check_serves(&agent).await?;
     // A directory will never become a file, so the agent exits.
-    let mut agent = env.agent().name("directory").flag("--config", env.dir()).spawn()?;
-    let status = agent.process.wait_for_exit(START_TIMEOUT).await?;
-    ensure!(status.code() == Some(2), "{status}");
+    env.agent().name("directory").flag("--config", env.dir()).check_exits_with(2).await?;
     Ok(())
 }
 
@@ -93,11 +83,11 @@ async fn a_missing_configuration_file_is_waited_for() -> Result<()> {
 async fn probe_credentials_that_appear_later_are_used() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
-    let token = env.dir().join("token");
+    let token = env.path("token");
     let agent = env.agent().endpoint(11).flag("--probe-token-file", &token).start_ready(&[11]).await?;
-    ensure!(agent.notes().await.contains("without credentials"), "{}", agent.notes().await);
+    agent.check_note("without credentials").await?;
     agent.wait_for_log(&["WARN", "without credentials"], TIMEOUT).await?;
-    ensure!(agent.log_lines(&["WARN", "without credentials"]).len() == 1, "{}", agent.log());
+    agent.check_logged(1, &["WARN", "without credentials"])?;
     std::fs::write(&token, "a.token\n")?;
     let no_note = async || !agent.notes().await.contains("credentials");
     wait_until("the credentials are used", TIMEOUT, no_note).await?;
@@ -117,7 +107,7 @@ fn rename_host(agent: &Agent, name: &str) -> Result<()> {
 #[cfg_attr(not(has_root), ignore = "needs root")]
 async fn a_hostname_that_is_set_before_the_configuration_file_appears_is_used() -> Result<()> {
     let env = TestEnv::new().await?;
-    let file = env.dir().join("later.yaml");
+    let file = env.path("later.yaml");
     let agent = env.agent().endpoint(11).flag("--config", &file).without_flag("--node");
     let mut agent = agent.after_shell(&set_hostname("image")).spawn()?;
     agent.wait_for_log(&["waiting for it"], START_TIMEOUT).await?;
@@ -132,21 +122,21 @@ async fn a_hostname_that_is_set_before_the_configuration_file_appears_is_used() 
 #[cfg_attr(not(has_root), ignore = "needs root")]
 async fn a_new_hostname_does_not_repeat_the_error_of_a_failed_reload() -> Result<()> {
     let env = TestEnv::new().await?;
-    create_keyring(&keyring(&env))?;
-    let agent = env.agent().gossip(keyring(&env)).without_flag("--node").after_shell(&set_hostname("localhost")).start().await?;
-    std::fs::remove_file(keyring(&env))?;
+    env.create_keyring()?;
+    let agent = env.agent().gossip(env.keyring()).without_flag("--node").after_shell(&set_hostname("localhost")).start().await?;
+    std::fs::remove_file(env.keyring())?;
     agent.wait_for_log(&["reload failed"], TIMEOUT).await?;
     rename_host(&agent, "worker-7")?;
     sleep(secs(3)).await;
-    ensure!(agent.log_lines(&["reload failed"]).len() == 1, "{}", agent.log());
-    create_keyring(&keyring(&env))?;
+    agent.check_logged(1, &["reload failed"])?;
+    env.create_keyring()?;
     agent.wait_for_log(&["gossip started"], TIMEOUT).await.map(drop)
 }
 
 #[tokio::test]
 async fn sigterm_is_handled_during_the_wait_for_the_configuration_file() -> Result<()> {
     let env = TestEnv::new().await?;
-    let mut agent = env.agent().flag("--config", env.dir().join("never.yaml")).spawn()?;
+    let mut agent = env.agent().flag("--config", env.path("never.yaml")).spawn()?;
     agent.wait_for_log(&["waiting for it"], START_TIMEOUT).await?;
     ensure!(agent.stop().await?.success());
     Ok(())
@@ -157,17 +147,16 @@ async fn sigterm_is_handled_during_the_wait_for_the_configuration_file() -> Resu
 async fn gossip_waits_while_the_hostname_is_a_placeholder() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
-    create_keyring(&keyring(&env))?;
+    env.create_keyring()?;
     for (number, placeholder) in ["localhost", "localhost.localdomain", "''"].into_iter().enumerate() {
-        let agent = env.agent().name(format!("unnamed-{number}")).endpoint(11).gossip(keyring(&env));
+        let agent = env.agent().name(format!("unnamed-{number}")).endpoint(11).gossip(env.keyring());
         let agent = agent.without_flag("--node").after_shell(&set_hostname(placeholder));
         let mut agent = agent.start_ready(&[11]).await?;
         env.check_serves(&agent).await?;
         sleep(secs(2)).await;
-        let warnings = agent.log_lines(&["WARN", "gossip waits for this node's name"]);
-        ensure!(warnings.len() == 1, "{}", agent.log());
-        ensure!(agent.notes().await.contains("this node's name"), "{}", agent.notes().await);
-        ensure!(agent.log_lines(&["gossip started"]).is_empty(), "gossip has started:\n{}", agent.log());
+        agent.check_logged(1, &["WARN", "gossip waits for this node's name"])?;
+        agent.check_note("this node's name").await?;
+        agent.check_logged(0, &["gossip started"])?;
         rename_host(&agent, "worker-7")?;
         agent.wait_for_log(&["gossip started"], TIMEOUT).await?;
         ensure!(agent.status().await?["node"] == "worker-7");
@@ -185,9 +174,8 @@ async fn gossip_waits_while_the_hostname_is_a_placeholder() -> Result<()> {
 async fn localhost_is_rejected_as_a_configured_node_name() -> Result<()> {
     let env = TestEnv::new().await?;
     for (number, name) in ["localhost", "LOCALHOST", "localhost.localdomain"].into_iter().enumerate() {
-        let mut agent = env.agent().name(format!("rejected-{number}")).set_flag("--node", name).spawn()?;
-        let status = agent.process.wait_for_exit(START_TIMEOUT).await?;
-        ensure!(status.code() == Some(2) && agent.log().contains("flag --node"), "{status} {}", agent.log());
+        let log = env.agent().name(format!("rejected-{number}")).set_flag("--node", name).check_exits_with(2).await?;
+        ensure!(log.contains("flag --node"), "{log}");
     }
     Ok(())
 }

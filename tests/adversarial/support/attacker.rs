@@ -3,20 +3,16 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use anyhow::{Context, Result};
 use prismesh::engine::NodeId;
 use prismesh::engine::event::Observation;
 use prismesh::gossip::Keyring;
 use prismesh::gossip::crypto::{DatagramCipher, DatagramKind};
 use prismesh::gossip::wire::{Cookie, EncodedObservation, Report, UNSET, Update};
 use tokio::net::UdpSocket;
-use tokio::time::timeout;
 
-use super::gossip_cluster::keyring;
-use super::{TIMEOUT, TestEnv};
+use crate::support::*;
 
-/// The name that the agents of all tests give their cluster.
-pub(crate) const CLUSTER: &str = "adversarial";
+pub(crate) use lab::agent::CLUSTER;
 
 /// A gossip client on one address.
 pub(crate) struct Attacker {
@@ -97,5 +93,5 @@ pub(crate) fn read_keyring(file: &Path) -> Result<Keyring> {
 
 /// The keyring of a worker.
 pub(crate) fn reader_keyring(env: &TestEnv) -> Result<Keyring> {
-    Ok(Keyring::parse(read_keyring(&keyring(env))?.reader_text().as_bytes())?)
+    Ok(Keyring::parse(read_keyring(&env.keyring())?.reader_text().as_bytes())?)
 }

@@ -2,18 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use lab::apiserver::Options;
-use lab::client::{Client, RequestError};
-use lab::cluster::APISERVER_PORT;
+use lab::client::Client;
+use lab::load::{LoadGenerator, LoadOptions};
 use lab::network::{Network, TEST_HOST};
-use lab::process::Process;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use lab::request_log::{Request, RequestLog, duration_quantile};
+use lab::subnet::APISERVER_PORT;
 
-use super::{Agent, AgentBuilder, START_TIMEOUT, TestEnv, run_test_inside, this_program};
+use crate::support::*;
 
 /// Limit for a request: client-go allows 10 s for the TLS handshake alone.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,17 +22,10 @@ pub(crate) struct DistantApiservers {
     apiservers: BTreeMap<u8, Process>,
 }
 
-/// Runs `body` in a namespace with an emulated network and an apiserver on each of these hosts. `test` is the test function.
-pub(crate) fn with_distant_apiservers<T: Copy>(
-    test: T,
-    hosts: &[u8],
-    body: impl AsyncFnOnce(DistantApiservers) -> Result<()>,
-) -> Result<()> {
-    if !run_test_inside(test)? {
-        return Ok(());
-    }
-    let network = Network::new(hosts)?;
-    tokio::runtime::Runtime::new()?.block_on(async {
+/// Runs `body` in a namespace with an emulated network and an apiserver on each of these hosts.
+pub(crate) fn with_distant_apiservers(hosts: &[u8], body: impl AsyncFnOnce(DistantApiservers) -> Result<()>) -> Result<()> {
+    in_namespace(async {
+        let network = Network::new(hosts)?;
         let mut setup = DistantApiservers { env: TestEnv::new().await?, network, apiservers: BTreeMap::new() };
         for host in hosts {
             setup.start_apiserver(*host).await?;
@@ -52,16 +42,14 @@ impl DistantApiservers {
 
     async fn start_apiserver(&mut self, host: u8) -> Result<()> {
         let (name, listen) = (format!("api-{host}"), self.endpoint(host)?);
-        let options = Options::new(&name, listen, self.env.ca.server_certificate(&name, &[listen.ip()])?);
-        let spawn = || self.env.spawn(&name, this_program(), options.args());
-        let mut process = self.network.host(host)?.run(spawn)??;
-        process.wait_until_ready(START_TIMEOUT).await?;
+        let options = Options::new(&name, listen, &self.env.ca)?;
+        let process = self.network.host(host)?.run(|| self.env.spawn_apiserver(&options))??.listening().await?;
         self.apiservers.insert(host, process);
         Ok(())
     }
 
     /// An agent that is configured with all apiservers.
-    pub(crate) fn agent(&self) -> Result<AgentBuilder<'_>> {
+    pub(crate) fn agent(&self) -> Result<AgentBuilder> {
         let mut agent = self.env.agent();
         for host in self.apiservers.keys() {
             agent = agent.flag("--static-endpoint", self.endpoint(*host)?.to_string());
@@ -85,68 +73,43 @@ impl DistantApiservers {
 }
 
 /// The results of a series of requests, each over a new connection.
-#[derive(Debug, Default)]
-pub(crate) struct RequestStats {
-    failed: Vec<RequestError>,
-    /// Durations of the successful requests, shortest first.
-    durations: Vec<Duration>,
-    /// Successful requests by apiserver.
-    servers: BTreeMap<String, usize>,
-}
+pub(crate) struct RequestStats(Vec<Request>);
 
 impl RequestStats {
-    /// Starts a request every `every` for this duration, and waits for all responses.
-    pub(crate) async fn measure(client: &Client, every: Duration, duration: Duration) -> Result<RequestStats> {
-        let end = Instant::now() + duration;
-        let mut ticks = interval(every);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut running, mut stats) = (JoinSet::new(), RequestStats::default());
-        while ticks.tick().await < end {
-            let client = client.clone();
-            running.spawn(async move {
-                let begin = Instant::now();
-                client.get(REQUEST_TIMEOUT).await.map(|response| (response, begin.elapsed()))
-            });
-        }
-        for result in running.join_all().await {
-            match result {
-                Ok((response, duration)) => {
-                    stats.durations.push(duration);
-                    *stats.servers.entry(response.server.context("a server name")?).or_default() += 1;
-                }
-                Err(error) => stats.failed.push(error),
-            }
-        }
-        stats.durations.sort();
-        Ok(stats)
+    /// Starts a request at each `interval` for this duration, and waits for all responses.
+    pub(crate) async fn measure(client: &Client, interval: Duration, duration: Duration) -> RequestStats {
+        let (options, log) = (LoadOptions { interval, timeout: REQUEST_TIMEOUT, retries: false }, RequestLog::default());
+        let generator = LoadGenerator::start(client.clone(), options, log.clone());
+        sleep(duration).await;
+        LoadGenerator::finish(vec![generator]).await;
+        RequestStats(log.all())
     }
 
-    /// Number of requests.
     pub(crate) fn count(&self) -> usize {
-        self.failed.len() + self.durations.len()
+        self.0.len()
     }
 
-    /// A percentile of the durations of successful requests.
-    pub(crate) fn percentile(&self, percent: usize) -> Duration {
-        let index = self.durations.len() * percent / 100;
-        self.durations.get(index.min(self.durations.len().saturating_sub(1))).copied().unwrap_or_default()
+    /// A quantile of the durations of successful requests.
+    pub(crate) fn quantile(&self, share: f64) -> Duration {
+        duration_quantile(&self.0, share)
     }
 
     /// Share of the successful requests that the apiserver on a host answered.
     pub(crate) fn share(&self, host: u8) -> f64 {
-        let responses = self.servers.get(&format!("api-{host}")).copied().unwrap_or_default();
-        responses as f64 / self.durations.len().max(1) as f64
+        let (name, servers) = (format!("api-{host}"), self.0.iter().filter_map(Request::server));
+        servers.clone().filter(|server| *server == name).count() as f64 / servers.count().max(1) as f64
     }
 
     pub(crate) fn check_none_failed(&self, agent: &Agent) -> Result<()> {
-        let (failed, count) = (self.failed.len(), self.count());
-        ensure!(failed == 0, "{failed} of {count} failed: {:?}\n{}", self.failed, agent.process.output());
+        let failed: Vec<_> = self.0.iter().filter_map(Request::error).collect();
+        ensure!(failed.is_empty(), "{} of {} failed: {failed:?}\n{}", failed.len(), self.count(), agent.process.output());
         Ok(())
     }
 
     pub(crate) fn summary(&self) -> String {
-        let (median, p99, count) = (self.percentile(50), self.percentile(99), self.count());
-        format!("{} of {count} failed, median {median:.0?}, p99 {p99:.0?}, by {:?}", self.failed.len(), self.servers)
+        let mut servers = BTreeMap::<_, usize>::new();
+        self.0.iter().for_each(|request| *servers.entry(request.server().unwrap_or("failed")).or_default() += 1);
+        format!("median {:.0?}, p99 {:.0?}, {servers:?}", self.quantile(0.5), self.quantile(0.99))
     }
 }
 

@@ -1,38 +1,24 @@
 //! Agents that gossip with each other.
 
-use std::path::PathBuf;
-
-use anyhow::{Context, Result, ensure};
-use lab::process::Process;
 use prismesh::engine::{Endpoint, NodeId};
 use prismesh::gossip::crypto::open_file;
 
 use super::attacker::{CLUSTER, read_keyring};
-use super::{Agent, AgentBuilder, TIMEOUT, TestEnv, create_keyring, wait_until};
+use crate::support::*;
 
 /// Host number of the first control-plane node, whose name is `first`.
 pub(crate) const CONTROL_PLANE: u8 = 41;
 /// Host number of the worker, whose name is `worker`.
 pub(crate) const WORKER: u8 = 42;
 
-/// The keyring that all agents of a test share.
-pub(crate) fn keyring(env: &TestEnv) -> PathBuf {
-    env.dir().join("keyring")
-}
-
 /// An agent with gossip on a host of its own. Its seeds are the first control-plane node and the worker.
-pub(crate) fn gossip_agent<'e>(env: &'e TestEnv, name: &str, host: u8) -> AgentBuilder<'e> {
-    let agent = env.agent().name(name).host(host).gossip(keyring(env));
-    agent
-        .set_flag("--node", name)
-        .set_flag("--state-dir", env.dir().join(format!("{name}-state")))
-        .flag("--seed", env.gossip_addr(CONTROL_PLANE).to_string())
-        .flag("--seed", env.gossip_addr(WORKER).to_string())
+pub(crate) fn gossip_agent(env: &TestEnv, name: &str, host: u8) -> AgentBuilder {
+    env.agent().node(name, host).gossip(env.keyring()).seed(CONTROL_PLANE).seed(WORKER)
 }
 
 /// The same on a control-plane node, which publishes the apiserver on another host.
-pub(crate) fn control_plane_agent<'e>(env: &'e TestEnv, name: &str, host: u8, apiserver: u8) -> AgentBuilder<'e> {
-    gossip_agent(env, name, host).flag("--apiserver", env.endpoint(apiserver).to_string())
+pub(crate) fn control_plane_agent(env: &TestEnv, name: &str, host: u8, apiserver: u8) -> AgentBuilder {
+    gossip_agent(env, name, host).apiserver(apiserver)
 }
 
 /// A control-plane node with an apiserver on host 11, and a worker that knows it by gossip.
@@ -49,7 +35,7 @@ impl GossipCluster {
     }
 
     pub(crate) async fn start_in(env: TestEnv) -> Result<GossipCluster> {
-        create_keyring(&keyring(&env))?;
+        env.create_keyring()?;
         let apiserver = env.start_apiserver(11).await?;
         let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11).start_ready(&[11]).await?;
         let worker = gossip_agent(&env, "worker", WORKER).start_ready(&[11]).await?;
@@ -58,8 +44,7 @@ impl GossipCluster {
 
     /// Checks that the worker serves its clients.
     pub(crate) async fn check_serves(&self) -> Result<()> {
-        let response = self.env.client(&self.worker, "/")?.get(TIMEOUT).await?;
-        ensure!(response.server.as_deref() == Some("api-11"), "{response:?}");
+        ensure!(self.env.serving_apiserver(&self.worker).await? == "api-11");
         Ok(())
     }
 }
@@ -74,9 +59,9 @@ pub(crate) async fn live_peers(agent: &Agent) -> Result<Vec<String>> {
 
 /// Waits until the peer cache of the worker holds the apiserver on a host. The file begins with its endpoints.
 pub(crate) async fn wait_until_cached(env: &TestEnv, host: u8) -> Result<()> {
-    let keyring = read_keyring(&keyring(env))?;
+    let keyring = read_keyring(&env.keyring())?;
     let is_cached = async || {
-        let file = std::fs::read(env.dir().join("worker-state/peers")).unwrap_or_default();
+        let file = std::fs::read(env.path("worker-state/peers")).unwrap_or_default();
         let stored: Vec<(Endpoint, Option<NodeId>, u64)> = open_file(&file, &keyring, CLUSTER).unwrap_or_default();
         stored.iter().any(|(endpoint, ..)| endpoint.addr() == env.endpoint(host))
     };

@@ -4,9 +4,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
-use lab::cluster::{ADMIN_PORT, PROXY_PORT};
-use lab::status::Status;
+use lab::status::{Status, metric};
+use lab::subnet::{ADMIN_PORT, PROXY_PORT};
 use prismesh::agent::policy_engine::PolicyEngine;
 use prismesh::agent::{Agent, Sockets};
 use prismesh::config::{Config, Sources};
@@ -17,19 +16,18 @@ use prismesh::probe::{PreviousCa, TlsProber, Trust};
 use prismesh::world::real::{Files, RealDatagram, RealDatagramSocket, RealListener, RealNet};
 use prismesh::world::{Clock, Store as _, WallClock, World};
 
-use super::gossip_cluster::keyring;
-use super::{START_TIMEOUT, TestEnv, metric, wait_until};
+use crate::support::*;
 
 /// Writes the configuration file of an agent on this host, with gossip. `settings` are more lines of YAML.
 pub(crate) fn write_config(env: &TestEnv, host: u8, settings: &str) -> Result<Sources> {
     let file = env.dir().join(format!("{host}.yaml"));
     let text = format!(
-        "cluster: adversarial\nnode: node-{host}\nlisten: [\"{}\"]\nadmin: \"{}\"\ngossip-listen: \"{}\"\n\
+        "cluster: lab\nnode: node-{host}\nlisten: [\"{}\"]\nadmin: \"{}\"\ngossip-listen: \"{}\"\n\
          keyring: {}\nstate-dir: {}\nca: {}\n{settings}\n",
         env.subnet.addr(host, PROXY_PORT),
         env.subnet.addr(host, ADMIN_PORT),
         env.gossip_addr(host),
-        keyring(env).display(),
+        env.keyring().display(),
         env.dir().join(format!("{host}-state")).display(),
         env.ca.cert_file().display()
     );
@@ -54,7 +52,7 @@ impl InProcessAgent {
         wrap_engine: impl FnOnce(Engine) -> Box<dyn PolicyEngine>,
     ) -> Result<InProcessAgent> {
         let config = Config::load(sources, &Files).await?.config;
-        let keyring = Keyring::parse(&Files.read(&keyring(env), 4096).await?)?;
+        let keyring = Keyring::parse(&Files.read(&env.keyring(), 4096).await?)?;
         let (clock, net, store) = (Clock::start(), Arc::new(RealNet), Arc::new(Files));
         let trust = Trust::load(store.clone(), wall.clone(), &config, PreviousCa::Never).await?;
         let world = World {

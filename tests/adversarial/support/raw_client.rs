@@ -1,10 +1,9 @@
 //! Clients that speak HTTP by hand over TLS. They can stay quiet on an open connection, and notice when it is reset.
 
-use anyhow::{Context, Result, ensure};
 use lab::client::Connection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{Agent, TestEnv};
+use crate::support::*;
 
 /// A client with one connection through the agent.
 pub(crate) struct RawClient(pub(crate) Connection);
@@ -21,6 +20,12 @@ impl RawClient {
     pub(crate) async fn get(&mut self, path: &str) -> Result<String> {
         self.send_get(path).await?;
         self.read_response().await
+    }
+
+    /// Checks that the connection is reset within `limit`.
+    pub(crate) async fn check_is_reset(&mut self, limit: Duration) -> Result<()> {
+        ensure!(timeout(limit, self.0.read_u8()).await.context("the connection was not reset")?.is_err());
+        Ok(())
     }
 
     /// Sends a request without waiting for the response.
@@ -71,6 +76,12 @@ pub(crate) async fn check_connections(clients: &mut [RawClient]) -> Result<()> {
         client.get("/still-there").await.with_context(|| format!("the quiet connection of client {number} is gone"))?;
     }
     Ok(())
+}
+
+/// Checks that all connections still work, and that the agent has reset no other connection either.
+pub(crate) async fn check_all_kept(clients: &mut [RawClient], agent: &Agent) -> Result<()> {
+    check_connections(clients).await?;
+    check_no_resets(agent).await
 }
 
 /// Checks that the agent has reset no connection, and has not panicked.

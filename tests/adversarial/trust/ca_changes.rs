@@ -3,18 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use lab::apiserver::Options;
-use lab::ca::Ca;
 use lab::client::Client;
-use lab::process::Process;
 use lab::watcher::{End, Watcher};
-use tokio::time::{Instant, sleep};
 
-use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent, gossip_agent, keyring};
-use crate::support::{Agent, AgentBuilder, START_TIMEOUT, TIMEOUT, TestEnv, allowed, create_keyring, millis, secs, wait_until};
+use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent, gossip_agent};
+use crate::support::*;
 
 /// Connections to an endpoint that is not trusted any more are reset within this time, even if it does not answer.
 const RESET_TIMEOUT: Duration = secs(2);
@@ -33,17 +28,16 @@ impl Setup {
     async fn start() -> Result<Setup> {
         let env = TestEnv::new().await?;
         let second_ca = Ca::create(env.dir(), "second")?;
-        let (first, mut second) = (env.apiserver_options(11)?, env.apiserver_options(12)?);
-        second.certificate = second_ca.server_certificate("api-12", &[second.listen.ip()])?;
-        let apiservers = [env.start_apiserver_with(&first).await?, env.start_apiserver_with(&second).await?];
-        let trusted = env.dir().join("trusted.crt");
+        let (first, second) = (env.apiserver_options(11)?, Options::new("api-12", env.endpoint(12), &second_ca)?);
+        let apiservers = [env.spawn_apiserver(&first)?.listening().await?, env.spawn_apiserver(&second)?.listening().await?];
+        let trusted = env.path("trusted.crt");
         let setup = Setup { env, second_ca, options: [first, second], apiservers, trusted };
         setup.trust(&[&setup.env.ca, &setup.second_ca])?;
         Ok(setup)
     }
 
     /// An agent that trusts the CAs in the file.
-    fn agent(&self) -> AgentBuilder<'_> {
+    fn agent(&self) -> AgentBuilder {
         self.env.agent().set_flag("--ca", &self.trusted)
     }
 
@@ -54,7 +48,7 @@ impl Setup {
 
     /// A client that trusts both CAs.
     fn client(&self, agent: &Agent, path: &str) -> Result<Client> {
-        let both = self.env.dir().join("both.crt");
+        let both = self.env.path("both.crt");
         write_authorities(&both, &[&self.env.ca, &self.second_ca])?;
         Client::new(agent.proxy, path, &both, None)
     }
@@ -130,7 +124,7 @@ async fn a_rotation_of_the_ca_under_load_fails_and_delays_no_client() -> Result<
     setup.trust(&[&setup.second_ca])?;
     // At first both apiservers have certificates of the old CA, here the second one.
     replace_certificate(&setup.second_ca, "api-11", &setup.options[0])?;
-    create_keyring(&keyring(env))?;
+    env.create_keyring()?;
     // One endpoint is known by gossip only, so it is not used while it is unverified.
     let control_plane = control_plane_agent(env, "first", CONTROL_PLANE, 12).set_flag("--ca", &setup.trusted);
     let _control_plane = control_plane.start_ready(&[12]).await?;
@@ -180,8 +174,8 @@ fn replace_certificate(ca: &Ca, name: &str, options: &Options) -> Result<()> {
 }
 
 /// Mounts a directory of the test over the agent's `/etc`. Also returns the path of the default CA there.
-fn with_own_etc<'e>(env: &TestEnv, agent: AgentBuilder<'e>) -> Result<(AgentBuilder<'e>, PathBuf)> {
-    let etc = env.dir().join("etc");
+fn with_own_etc(env: &TestEnv, agent: AgentBuilder) -> Result<(AgentBuilder, PathBuf)> {
+    let etc = env.path("etc");
     std::fs::create_dir_all(etc.join("kubernetes/pki"))?;
     let script = format!(
         "exec unshare --user --map-root-user --mount sh -c 'mount --bind {} /etc && exec \"$0\" \"$@\"' \"$0\" \"$@\"",
@@ -197,7 +191,7 @@ async fn a_default_ca_that_appears_is_used_and_endpoints_are_verified_again() ->
     let env = &setup.env;
     let (agent, ca) = with_own_etc(env, setup.agent())?;
     let builder = agent.endpoints(&[11, 12]);
-    let mut agent = builder.clone().start_ready(&[11, 12]).await?;
+    let mut agent = builder.start_ready(&[11, 12]).await?;
     let watchers = setup.start_watches(&agent, &[11, 12]).await?;
     std::fs::copy(env.ca.cert_file(), &ca)?;
     agent.wait_for_state(env.endpoint(12), "down", secs(8)).await?;
@@ -205,7 +199,7 @@ async fn a_default_ca_that_appears_is_used_and_endpoints_are_verified_again() ->
     wait_until("connections to the untrusted endpoint are reset", TIMEOUT, all_reset).await?;
     ensure!(watches_of(&watchers, "api-11").into_iter().all(is_undisturbed), "other watches were reset:\n{}", agent.log());
     ensure!(agent.state(env.endpoint(11)).await == "ready", "{}", agent.log());
-    wait_until("the use of a CA is recorded", TIMEOUT, async || env.dir().join("state/ca-in-force").exists()).await?;
+    wait_until("the use of a CA is recorded", TIMEOUT, async || env.path("agent-state/ca-in-force").exists()).await?;
     agent.process.kill();
     // If the CA was used before and cannot be read at the next start, only configured endpoints are used.
     std::fs::remove_file(&ca)?;
@@ -223,7 +217,7 @@ async fn a_default_ca_that_appears_is_used_and_endpoints_are_verified_again() ->
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 async fn a_default_ca_that_appears_is_used_although_another_file_is_invalid() -> Result<()> {
     let setup = Setup::start().await?;
-    let (env, file) = (&setup.env, setup.env.dir().join("agent.yaml"));
+    let (env, file) = (&setup.env, setup.env.path("agent.yaml"));
     write_allowed_networks(&file, &[])?;
     let (agent, ca) = with_own_etc(env, setup.agent())?;
     let mut agent = agent.flag("--config", &file).endpoints(&[11, 12]).start_ready(&[11, 12]).await?;
@@ -244,13 +238,13 @@ fn write_allowed_networks(file: &Path, networks: &[String]) -> Result<()> {
 async fn endpoints_outside_allow_cidrs_are_removed_and_reset() -> Result<()> {
     let setup = Setup::start().await?;
     let env = &setup.env;
-    create_keyring(&keyring(env))?;
+    env.create_keyring()?;
     let control_plane = control_plane_agent(env, "first", CONTROL_PLANE, 12).set_flag("--ca", &setup.trusted);
     let _control_plane = control_plane.start_ready(&[12]).await?;
-    let file = env.dir().join("prismesh.yaml");
+    let file = env.path("prismesh.yaml");
     write_allowed_networks(&file, &[])?;
     let builder = gossip_agent(env, "worker", WORKER).set_flag("--ca", &setup.trusted).flag("--config", &file).endpoint(11);
-    let mut agent = builder.clone().start_ready(&[11, 12]).await?;
+    let mut agent = builder.start_ready(&[11, 12]).await?;
     let watchers = setup.start_watches(&agent, &[11, 12]).await?;
     let outside = env.endpoint(12);
     write_allowed_networks(&file, &[format!("{}/32", env.subnet.ip(77))])?;
@@ -265,7 +259,7 @@ async fn endpoints_outside_allow_cidrs_are_removed_and_reset() -> Result<()> {
     write_allowed_networks(&file, &[env.subnet.cidr()])?;
     agent.reload(RELOADED).await?;
     agent.wait_for_state(outside, "ready", START_TIMEOUT).await?;
-    let cache = env.dir().join("worker-state/peers");
+    let cache = env.path("worker-state/peers");
     wait_until("the cache is written", TIMEOUT, async || cache.exists()).await?;
     sleep(secs(6)).await;
     agent.process.kill();

@@ -1,19 +1,13 @@
 //! Signature algorithms, bundles of authorities, probe tokens, and a CA file that is missing.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use lab::apiserver::Options;
-use lab::ca::{Ca, CertificateFiles};
-use lab::process::Process;
+use lab::ca::CertificateFiles;
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::io::AsyncReadExt;
 
-use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent, gossip_agent, keyring};
-use crate::support::{Agent, AgentBuilder, START_TIMEOUT, TIMEOUT, TestEnv, client_hello, create_keyring, secs, wait_until};
+use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent, gossip_agent};
+use crate::support::*;
 
 /// The agent checks every 5 s whether a missing CA file exists.
 const CA_TIMEOUT: Duration = secs(8);
@@ -23,15 +17,13 @@ fn prepared_certificate(kind: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/certificates/{kind}.pem"))
 }
 
-/// An apiserver with a certificate of `tests/certificates`. Each file there has an authority, a certificate and its key.
-fn apiserver_with_certificate(env: &TestEnv, kind: &str, host: u8) -> Result<Options> {
+/// Starts an apiserver with a certificate of `tests/certificates`. Each file there has an authority, a certificate and its key.
+async fn start_with_certificate(env: &TestEnv, kind: &str, host: u8) -> Result<Process> {
     let pem = std::fs::read_to_string(prepared_certificate(kind))?;
     let blocks: Vec<&str> = pem.split_inclusive(END_OF_CERTIFICATE).collect();
     let [_, cert, key] = blocks[..] else { anyhow::bail!("{kind}: {} blocks", blocks.len()) };
-    let files = CertificateFiles { cert: env.dir().join(format!("{kind}.crt")), key: env.dir().join(format!("{kind}.key")) };
-    std::fs::write(&files.cert, cert)?;
-    std::fs::write(&files.key, key)?;
-    Ok(Options::new(kind, env.endpoint(host), files))
+    let files = CertificateFiles { cert: env.write(&format!("{kind}.crt"), cert)?, key: env.write(&format!("{kind}.key"), key)? };
+    env.start_apiserver_with(host, |options| (options.certificate, options.log_client_hellos) = (files, true)).await
 }
 
 /// A file with the authorities of these certificates.
@@ -41,15 +33,13 @@ fn authorities(env: &TestEnv, kinds: &[&str]) -> Result<PathBuf> {
         let pem = std::fs::read_to_string(prepared_certificate(kind))?;
         all.push_str(pem.split_inclusive(END_OF_CERTIFICATE).next().context("an authority")?);
     }
-    let file = env.dir().join("authorities.crt");
-    std::fs::write(&file, all)?;
+    let file = env.write("authorities.crt", all)?;
     Ok(file)
 }
 
 /// Whether a ClientHello through the agent is answered by a handshake record.
 async fn is_answered(agent: &Agent, limit: Duration) -> Result<bool> {
-    let mut stream = TcpStream::connect(agent.proxy).await?;
-    stream.write_all(&client_hello()?).await?;
+    let mut stream = connect_and_send(agent.proxy, &client_hello()?).await?;
     let mut first = [0];
     Ok(matches!(timeout(limit, stream.read_exact(&mut first)).await, Ok(Ok(_)) if first == [22]))
 }
@@ -64,7 +54,7 @@ async fn certificates_that_go_can_verify_are_verified() -> Result<()> {
     let kinds = ["p256-sha512", "p384-sha512", "p521-sha512"];
     let mut apiservers = Vec::new();
     for (host, kind) in (11..).zip(kinds) {
-        apiservers.push(env.start_apiserver_with(&apiserver_with_certificate(&env, kind, host)?).await?);
+        apiservers.push(start_with_certificate(&env, kind, host).await?);
     }
     let agent = env.agent().set_flag("--ca", authorities(&env, &kinds)?).endpoints(&[11, 12, 13]);
     agent.start_ready(&[11, 12, 13]).await?.check_all_stayed_ready().await
@@ -76,14 +66,14 @@ async fn configured_endpoints_with_unsupported_algorithms_are_used() -> Result<(
         [("pss-ca", "RSASSA-PSS"), ("ed448-ca", "Ed448"), ("brainpool-ca", "brainpoolP256r1"), ("rsa1024-ca", "RSA, 1024 bits")];
     for (kind, algorithm) in algorithms {
         let env = TestEnv::new().await?;
-        let _apiserver = env.start_apiserver_with(&apiserver_with_certificate(&env, kind, 11)?).await?;
+        let _apiserver = start_with_certificate(&env, kind, 11).await?;
         let agent = env.agent().set_flag("--ca", authorities(&env, &[kind])?).endpoint(11).start().await?;
         agent.wait_for_log(&["WARN", &env.endpoint(11).to_string(), algorithm], TIMEOUT).await?;
         sleep(secs(3)).await;
         let upstream = upstream(&agent, &env, 11).await?;
         ensure!(upstream["eligible"] == true, "{kind}: {upstream:#}");
         ensure!(upstream["reasons"].to_string().contains(algorithm), "{kind}: {upstream:#}");
-        ensure!(agent.log_lines(&["WARN", algorithm]).len() == 1, "{kind}: there is one warning:\n{}", agent.log());
+        agent.check_logged(1, &["WARN", algorithm])?;
         ensure!(agent.metric("prismesh_upstream_probes_total{").await? > 0.0, "{kind}: no probe is counted");
         ensure!(is_answered(&agent, TIMEOUT).await?, "{kind}: a client is not served");
         agent.check_no_panic().await?;
@@ -94,18 +84,13 @@ async fn configured_endpoints_with_unsupported_algorithms_are_used() -> Result<(
 #[tokio::test]
 async fn a_gossiped_endpoint_with_an_unsupported_algorithm_is_not_used() -> Result<()> {
     let env = TestEnv::new().await?;
-    create_keyring(&keyring(&env))?;
-    let mut options = apiserver_with_certificate(&env, "pss-ca", 11)?;
-    options.log_client_hellos = true;
-    let apiserver = env.start_apiserver_with(&options).await?;
+    env.create_keyring()?;
+    let apiserver = start_with_certificate(&env, "pss-ca", 11).await?;
     let ca = authorities(&env, &["pss-ca"])?;
     let _control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11).set_flag("--ca", &ca).start().await?;
     let agent = gossip_agent(&env, "worker", WORKER).set_flag("--ca", &ca).start().await?;
     agent.wait_for_log(&["WARN", &env.endpoint(11).to_string(), "RSASSA-PSS"], START_TIMEOUT).await?;
-    let client = env.client(&agent, "/")?.with_server_name("test-client")?;
-    let error = client.get(secs(3)).await.err().context("the client was served")?;
-    ensure!(error.before_first_byte, "{error:?}");
-    ensure!(!apiserver.output().contains("test-client"), "the client's hello arrived:\n{}", apiserver.output());
+    env.check_gets_no_client(&apiserver, &agent, secs(3)).await?;
     let upstream = upstream(&agent, &env, 11).await?;
     ensure!(upstream["eligible"] == false, "{upstream:#}");
     agent.check_no_panic().await
@@ -136,19 +121,18 @@ fn count_requests(apiserver: &Process) -> (usize, usize) {
     (lines.len(), lines.iter().filter(|line| line.contains("Bearer")).count())
 }
 
-fn with_token<'e>(env: &TestEnv, agent: AgentBuilder<'e>) -> Result<AgentBuilder<'e>> {
-    let token = env.dir().join("token");
-    std::fs::write(&token, "a-secret\n")?;
+fn with_token(env: &TestEnv, agent: AgentBuilder) -> Result<AgentBuilder> {
+    let token = env.write("token", "a-secret\n")?;
     Ok(agent.flag("--probe-token-file", token))
 }
 
 #[tokio::test]
 async fn the_probe_token_is_sent_only_with_a_valid_certificate() -> Result<()> {
     let env = TestEnv::new().await?;
-    let (mut expired, mut valid) = (env.apiserver_options(11)?, env.apiserver_options(12)?);
-    expired.certificate = env.ca.expired_server_certificate("api-11", &[expired.listen.ip()])?;
-    (expired.log_requests, valid.log_requests) = (true, true);
-    let (expired, valid) = (env.start_apiserver_with(&expired).await?, env.start_apiserver_with(&valid).await?);
+    let certificate = env.ca.expired_server_certificate("expired", &[])?;
+    let expired =
+        env.start_apiserver_with(11, |options| (options.certificate, options.log_requests) = (certificate, true)).await?;
+    let valid = env.start_apiserver_with(12, |options| options.log_requests = true).await?;
     let agent = with_token(&env, env.agent())?.endpoints(&[11, 12]).start_ready(&[12]).await?;
     agent.wait_for_state(env.endpoint(11), "draining", START_TIMEOUT).await?;
     let probed = async || count_requests(&expired).0 > 2 && count_requests(&valid).1 > 2;
@@ -168,29 +152,22 @@ struct RogueSetup {
 impl RogueSetup {
     async fn start() -> Result<RogueSetup> {
         let env = TestEnv::new().await?;
-        create_keyring(&keyring(&env))?;
-        let mut options = env.apiserver_options(11)?;
-        options.log_requests = true;
-        let apiserver = env.start_apiserver_with(&options).await?;
-        let other_ca = Ca::create(env.dir(), "other")?;
-        let mut options = env.apiserver_options(12)?;
-        options.certificate = other_ca.server_certificate("api-12", &[options.listen.ip()])?;
-        (options.log_client_hellos, options.log_requests) = (true, true);
-        let rogue = env.start_apiserver_with(&options).await?;
+        env.create_keyring()?;
+        let apiserver = env.start_apiserver_with(11, |options| options.log_requests = true).await?;
+        let (other_ca, rogue) = env.start_foreign_apiserver(12).await?;
         let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 12).set_flag("--ca", other_ca.cert_file());
         let control_plane = control_plane.start_ready(&[12]).await?;
         Ok(RogueSetup { env, apiserver, rogue, _control_plane: control_plane })
     }
 
     /// A worker without a CA.
-    fn worker(&self) -> AgentBuilder<'_> {
+    fn worker(&self) -> AgentBuilder {
         gossip_agent(&self.env, "worker", WORKER).without_flag("--ca").endpoint(11)
     }
 
     /// Checks that the configured apiserver serves all clients, and that the other one receives neither clients nor a token.
     async fn check_rogue_is_unused(&self, agent: &Agent) -> Result<()> {
-        let is_known = async || agent.upstream(self.env.endpoint(12)).await.is_ok_and(|upstream| upstream.is_some());
-        wait_until("the agent knows the rogue apiserver", START_TIMEOUT, is_known).await?;
+        agent.wait_for_endpoint(self.env.endpoint(12), START_TIMEOUT).await?;
         sleep(secs(2)).await;
         for _ in 0..20 {
             // Probes use another server name.
@@ -210,19 +187,18 @@ impl RogueSetup {
 #[tokio::test]
 async fn until_the_ca_exists_only_configured_endpoints_are_used() -> Result<()> {
     let setup = RogueSetup::start().await?;
-    let (env, ca) = (&setup.env, setup.env.dir().join("late.crt"));
+    let (env, ca) = (&setup.env, setup.env.path("late.crt"));
     let agent = with_token(env, setup.worker().flag("--ca", &ca))?.start().await?;
     agent.wait_for_log(&["ERROR", &ca.display().to_string()], TIMEOUT).await?;
     ensure!(agent.metric("prismesh_ca_missing").await? == 1.0);
-    ensure!(agent.notes().await.contains("late.crt"), "{}", agent.notes().await);
+    agent.check_note("late.crt").await?;
     setup.check_rogue_is_unused(&agent).await?;
     let output = setup.apiserver.output();
     ensure!(count_requests(&setup.apiserver).1 == 0, "the token was sent without a CA:\n{output}");
     std::fs::copy(env.ca.cert_file(), &ca)?;
     agent.wait_for_state(env.endpoint(11), "ready", CA_TIMEOUT).await?;
     agent.wait_for_state(env.endpoint(12), "down", TIMEOUT).await?;
-    let has_ca = async || agent.metric("prismesh_ca_missing").await.is_ok_and(|missing| missing == 0.0);
-    wait_until("the metric reports the CA", TIMEOUT, has_ca).await?;
+    agent.wait_for_metric("prismesh_ca_missing", TIMEOUT, |missing| missing == 0.0).await?;
     wait_until("the token is sent", TIMEOUT, async || count_requests(&setup.apiserver).1 > 0).await?;
     setup.check_rogue_is_unused(&agent).await?;
     agent.check_no_panic().await
@@ -231,10 +207,10 @@ async fn until_the_ca_exists_only_configured_endpoints_are_used() -> Result<()> 
 #[tokio::test]
 async fn a_ca_that_is_missing_after_a_restart_admits_no_other_endpoint() -> Result<()> {
     let setup = RogueSetup::start().await?;
-    let ca = setup.env.dir().join("trusted.crt");
+    let ca = setup.env.path("trusted.crt");
     std::fs::copy(setup.env.ca.cert_file(), &ca)?;
     let mut agent = setup.worker().flag("--ca", &ca).start_ready(&[11]).await?;
-    let marker = setup.env.dir().join("worker-state/ca-in-force");
+    let marker = setup.env.path("worker-state/ca-in-force");
     wait_until("the use of a CA is recorded", TIMEOUT, async || marker.exists()).await?;
     agent.process.kill();
     for case in ["missing", "unreadable", "a directory", "not configured"] {
@@ -258,10 +234,8 @@ async fn a_ca_that_is_missing_after_a_restart_admits_no_other_endpoint() -> Resu
 #[tokio::test]
 async fn a_readable_but_invalid_ca_file_ends_the_start() -> Result<()> {
     let env = TestEnv::new().await?;
-    let ca = env.dir().join("invalid.crt");
-    std::fs::write(&ca, "no certificate at all\n")?;
-    let mut agent = env.agent().set_flag("--ca", &ca).endpoint(11).spawn()?;
-    let status = agent.process.wait_for_exit(START_TIMEOUT).await?;
-    ensure!(status.code() == Some(2) && agent.log().contains("invalid.crt"), "{status}:\n{}", agent.log());
+    let ca = env.write("invalid.crt", "no certificate at all\n")?;
+    let log = env.agent().set_flag("--ca", &ca).endpoint(11).check_exits_with(2).await?;
+    ensure!(log.contains("invalid.crt"), "{log}");
     Ok(())
 }

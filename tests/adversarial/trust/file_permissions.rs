@@ -4,13 +4,12 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Output;
 
-use anyhow::{Result, ensure};
-use lab::process::run_to_exit;
+use lab::process::{command, output};
 use tempfile::TempDir;
 
-use crate::support::{TIMEOUT, TestEnv, create_keyring, program, wait_until};
+use crate::support::*;
 
 const ROOT: u32 = 0;
 /// The user of the service, and another one. No account has these numbers.
@@ -29,8 +28,7 @@ impl SharedDir {
     fn create() -> Result<SharedDir> {
         let dir = tempfile::Builder::new().prefix("prismesh-user-").permissions(fs::Permissions::from_mode(0o755)).tempdir()?;
         // If this process wrote the copy, a starting child of another test could hold it open: "Text file busy".
-        let copied = run_to_exit(Command::new("install").args(["-m", "755"]).arg(program()).arg(dir.path().join("prismesh")))?;
-        ensure!(copied.status.success(), "{copied:?}");
+        output(command("install").args(["-m", "755"]).arg(lab::programs::prismesh()?).arg(dir.path().join("prismesh")))?;
         Ok(SharedDir { dir })
     }
 
@@ -44,7 +42,7 @@ impl SharedDir {
 
     fn create_keyring(&self, name: &str, access: Access) -> Result<PathBuf> {
         let path = self.path(name);
-        create_keyring(&path)?;
+        keygen(&path)?;
         set_access(&path, access)?;
         Ok(path)
     }
@@ -52,8 +50,7 @@ impl SharedDir {
     /// Runs a subcommand of prismesh as a user.
     fn run_as(&self, user: u32, args: &[&str]) -> Result<Output> {
         let id = user.to_string();
-        let mut command = Command::new("setpriv");
-        run_to_exit(command.args(["--reuid", &id, "--regid", &id, "--clear-groups"]).arg(self.program()).args(args))
+        Ok(command("setpriv").args(["--reuid", &id, "--regid", &id, "--clear-groups"]).arg(self.program()).args(args).output()?)
     }
 
     /// Whether `config check` accepts a keyring and a state directory, and its errors.
@@ -65,6 +62,10 @@ impl SharedDir {
         ensure!(matches!(output.status.code(), Some(0 | 2)), "{}: {errors}", output.status);
         Ok((output.status.success(), errors))
     }
+}
+
+fn keygen(file: &Path) -> Result<()> {
+    output(command(lab::programs::prismesh()?).arg("keygen").arg(file)).map(drop)
 }
 
 fn set_access(path: &Path, (owner, group, mode): Access) -> Result<()> {
@@ -176,7 +177,7 @@ fn keyrings_in_secret_volumes_and_systemd_credentials_are_accepted() -> Result<(
     for (mode, expected) in [(0o440, true), (0o640, true), (0o400, false), (0o644, false)] {
         let keyring = version.join("keyring");
         let _ = fs::remove_file(&keyring);
-        create_keyring(&keyring)?;
+        keygen(&keyring)?;
         set_access(&keyring, (ROOT, USER, mode))?;
         set_access(&version, (ROOT, USER, 0o2755))?;
         set_access(&mount, (ROOT, USER, 0o3777))?;
@@ -270,10 +271,9 @@ async fn a_link_of_another_user_in_the_state_directory_is_not_followed() -> Resu
     }
     let keyring = shared.create_keyring("keyring", (ROOT, ROOT, 0o600))?;
     let agent = env.agent().set_flag("--state-dir", &state).gossip(keyring).start().await?;
-    let is_reported = async || agent.metric("prismesh_state_write_failing").await.is_ok_and(|failing| failing == 1.0);
-    wait_until("the metric reports the failure", TIMEOUT, is_reported).await?;
+    agent.wait_for_metric("prismesh_state_write_failing", TIMEOUT, |failing| failing == 1.0).await?;
     let generation = state.join("generation").display().to_string();
-    wait_until("a note names the file", TIMEOUT, async || agent.notes().await.contains(&generation)).await?;
+    agent.wait_for_note(&generation).await?;
     ensure!(fs::read(&target)? == b"precious\n");
     agent.check_no_panic().await
 }
@@ -291,18 +291,15 @@ async fn a_read_only_state_directory_is_reported_until_it_is_writable() -> Resul
     fs::copy(env.ca.cert_file(), &ca)?;
     fs::set_permissions(&ca, fs::Permissions::from_mode(0o644))?;
     let agent = env.agent().endpoint(11).set_flag("--ca", ca).set_flag("--state-dir", &state).gossip(keyring);
-    let agent = agent.with_user(USER, shared.program()).start().await?;
-    let is_failing = async |expected| {
-        let failing = agent.metric("prismesh_state_write_failing").await;
-        failing.is_ok_and(|failing| failing == expected)
-    };
-    wait_until("the metric reports the failure", TIMEOUT, async || is_failing(1.0).await).await?;
+    let as_user = format!(r#"exec setpriv --reuid {USER} --regid {USER} --clear-groups "$0" "$@""#);
+    let agent = agent.program(shared.program()).after_shell(&as_user).start().await?;
+    agent.wait_for_metric("prismesh_state_write_failing", TIMEOUT, |failing| failing == 1.0).await?;
     ensure!(agent.metric("prismesh_state_write_failures_total").await? >= 1.0);
     let notes = agent.notes().await;
     ensure!(notes.contains(&state.display().to_string()) && notes.contains("Permission denied"), "{notes}");
     env.check_serves(&agent).await?;
     chown(&state, Some(USER), Some(USER))?;
-    wait_until("the state is written", TIMEOUT + TIMEOUT, async || is_failing(0.0).await).await?;
+    agent.wait_for_metric("prismesh_state_write_failing", 2 * TIMEOUT, |failing| failing == 0.0).await?;
     let notes = agent.notes().await;
     ensure!(!notes.contains(&state.display().to_string()), "{notes}");
     agent.check_no_panic().await

@@ -3,10 +3,9 @@
 //! else is still served, then the process exits.
 //!
 //! It is cheap on purpose (one thread, P-256 keys, no storage), because three of them and a hundred TLS handshakes per
-//! second share two cores with the tests. It can also misbehave: see [`ConnectionMode`] and [`Behaviour`].
+//! second share two cores with the tests. It can also misbehave: see [`ConnectionMode`] and [`Fault`](crate::fault::Fault).
 
 use std::convert::Infallible;
-use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,11 +31,12 @@ use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 use tokio_rustls::LazyConfigAcceptor;
 
 use super::behaviour::{self, Behaviour};
-use super::ca::CertificateFiles;
-use super::programs::Server;
+use super::ca::{Ca, CertificateFiles};
 
 /// Interval between two lines of a watch.
 pub const WATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// That of kube-apiserver. With the default of 128, a burst of clients loses packets.
+pub const BACKLOG: u32 = 4096;
 const ALPN_HTTP2: &[u8] = b"h2";
 /// Size of a data frame of a `/bulk` response: a multiple of the 256 bytes of a row.
 const BULK_FRAME_BYTES: usize = 32 * 1024;
@@ -62,7 +62,6 @@ pub enum ConnectionMode {
 pub struct Options {
     /// Name that it reports in its responses
     pub name: String,
-    /// Address that it listens on
     pub listen: SocketAddr,
     /// Certificate that it presents, read again for new connections when the file changes
     pub certificate: CertificateFiles,
@@ -74,7 +73,6 @@ pub struct Options {
     pub shutdown_delay_ms: u64,
     /// Close the port on SIGTERM and serve open connections until the exit, like kube-apiserver without a shutdown delay
     pub closes_port_first: bool,
-    /// What happens to a new TCP connection
     pub connection_mode: ConnectionMode,
     /// Print a line with the server name of every ClientHello
     pub log_client_hellos: bool,
@@ -83,12 +81,12 @@ pub struct Options {
 }
 
 impl Options {
-    /// A healthy apiserver.
-    pub fn new(name: &str, listen: SocketAddr, certificate: CertificateFiles) -> Options {
-        Options {
+    /// A healthy apiserver with a new certificate of this CA.
+    pub fn new(name: &str, listen: SocketAddr, ca: &Ca) -> Result<Options> {
+        Ok(Options {
             name: name.to_owned(),
             listen,
-            certificate,
+            certificate: ca.server_certificate(name, &[listen.ip()])?,
             readyz_status: 200,
             readyz_delay_ms: 0,
             shutdown_delay_ms: 5000,
@@ -96,12 +94,7 @@ impl Options {
             connection_mode: ConnectionMode::Tls,
             log_client_hellos: false,
             log_requests: false,
-        }
-    }
-
-    /// The arguments that run this server.
-    pub fn args(&self) -> Vec<OsString> {
-        Server::Apiserver(self.clone()).args()
+        })
     }
 }
 
@@ -145,7 +138,7 @@ pub(crate) async fn serve(options: Options) -> Result<()> {
     let mut behaviour = behaviour::from_stdin(Behaviour { readyz_delay_ms: options.readyz_delay_ms, ..Behaviour::default() });
     let mut tls = ReloadingTls::load(&options.certificate)?;
     let mut terminated = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-    let mut listener = Some(listen(options.listen)?);
+    let mut listener = Some(listen(options.listen, BACKLOG)?);
     print_line(&serde_json::json!({ "ready": options.name, "listen": options.listen }));
     let server = Arc::new(Apiserver { options, draining: AtomicBool::new(false), behaviour: behaviour.clone() });
     loop {
@@ -166,7 +159,7 @@ pub(crate) async fn serve(options: Options) -> Result<()> {
                 let port_closed = behaviour.borrow_and_update().port_closed;
                 match &listener {
                     Some(_) if port_closed => listener = None,
-                    None if !port_closed => listener = Some(listen(server.options.listen)?),
+                    None if !port_closed => listener = Some(listen(server.options.listen, BACKLOG)?),
                     _ => {}
                 }
             }
@@ -174,12 +167,12 @@ pub(crate) async fn serve(options: Options) -> Result<()> {
     }
 }
 
-/// Listens with the backlog of kube-apiserver. With the default of 128, a burst of clients loses packets.
-fn listen(addr: SocketAddr) -> std::io::Result<TcpListener> {
+/// Listens with a queue of this length for connections that are not accepted yet.
+pub fn listen(addr: SocketAddr, backlog: u32) -> std::io::Result<TcpListener> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
     socket.bind(addr)?;
-    socket.listen(4096)
+    socket.listen(backlog)
 }
 
 async fn accept(listener: Option<&TcpListener>) -> std::io::Result<(TcpStream, SocketAddr)> {

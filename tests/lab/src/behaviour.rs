@@ -1,4 +1,4 @@
-//! Faults of a running apiserver. The parent process sends each change as a line of JSON on the apiserver's standard input,
+//! Faults of a running apiserver. The parent process sends each beginning and end of a [`Fault`] as a line of JSON on the apiserver's standard input,
 //! which works even while the server's packets are dropped.
 
 use bytes::Bytes;
@@ -7,36 +7,37 @@ use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderName, UPGRADE};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
-use super::process;
+use crate::fault::Fault;
+use crate::process;
+use crate::time::whole_ms;
 
 /// Headers of a response that switches from HTTP to a stream of bytes in both directions, as for `kubectl exec`.
-pub const UPGRADE_HEADERS: [(HeaderName, &str); 2] = [(CONNECTION, "Upgrade"), (UPGRADE, "echo")];
+pub(super) const UPGRADE_HEADERS: [(HeaderName, &str); 2] = [(CONNECTION, "Upgrade"), (UPGRADE, "echo")];
 
 /// What can change while an apiserver runs. The default is a healthy server.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Behaviour {
-    /// Delay of `/readyz`.
-    pub readyz_delay_ms: u64,
-    /// Delay of all other responses.
-    pub response_delay_ms: u64,
-    /// Request bodies and upgraded streams are not read, so their receive windows close. TLS handshakes still work.
-    pub stop_reading: bool,
-    /// New connections are refused; open ones are served.
-    pub port_closed: bool,
+#[derive(Clone, Default)]
+pub(super) struct Behaviour {
+    pub(super) readyz_delay_ms: u64,
+    pub(super) response_delay_ms: u64,
+    pub(super) stop_reading: bool,
+    pub(super) port_closed: bool,
 }
 
-/// The most recent behaviour that standard input gave. The process exits when standard input closes.
+/// The behaviour after all faults that standard input gave. The process exits when standard input closes.
 pub(super) fn from_stdin(initial: Behaviour) -> watch::Receiver<Behaviour> {
     let (sender, receiver) = watch::channel(initial);
     process::handle_stdin_lines(move |line| {
-        if let Ok(behaviour) = serde_json::from_str(line) {
-            sender.send_replace(behaviour);
-        }
+        let Ok((fault, begins)) = serde_json::from_str::<(Fault, bool)>(line) else { return };
+        sender.send_modify(|behaviour| match fault {
+            Fault::SlowReadyz(delay) => behaviour.readyz_delay_ms = if begins { whole_ms(delay) } else { 0 },
+            Fault::SlowResponses(delay) => behaviour.response_delay_ms = if begins { whole_ms(delay) } else { 0 },
+            Fault::PortClosed => behaviour.port_closed = begins,
+            Fault::NotReading => behaviour.stop_reading = begins,
+            _ => {}
+        });
     });
     receiver
 }

@@ -1,6 +1,5 @@
 //! HTTP clients that measure. Each request uses a new TLS connection, like the first request of a kubelet after a reconnect.
 
-use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -9,22 +8,23 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
-use hyper::{Request, StatusCode};
+use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use super::apiserver::bulk_byte;
 use super::ca::CertificateFiles;
 
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
@@ -49,7 +49,8 @@ pub struct Client {
 pub type Connection = TlsStream<FirstByteRecorder<TcpStream>>;
 
 /// Why a request failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct RequestError {
     /// No byte had arrived from the upstream.
     pub before_first_byte: bool,
@@ -61,30 +62,13 @@ pub struct RequestError {
     pub message: String,
 }
 
-impl fmt::Display for RequestError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for RequestError {}
-
 /// A response with a status code other than 2xx.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StatusError {
-    /// The status code.
-    pub status: StatusCode,
-    /// The time that `Retry-After` gives.
-    pub retry_after: Option<Duration>,
+#[derive(Debug, thiserror::Error)]
+#[error("status {status}")]
+struct StatusError {
+    status: StatusCode,
+    retry_after: Option<Duration>,
 }
-
-impl fmt::Display for StatusError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "status {}", self.status)
-    }
-}
-
-impl std::error::Error for StatusError {}
 
 /// A successful response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,7 +105,6 @@ impl Client {
         })
     }
 
-    /// The same client for another address.
     pub fn with_addr(&self, addr: SocketAddr) -> Client {
         Client { addr, ..self.clone() }
     }
@@ -165,6 +148,29 @@ impl Client {
         })
     }
 
+    /// Downloads so many bytes from one of the lab's apiservers, stops reading after the first twentieth, and checks each byte.
+    pub async fn download_with_pause(&self, bytes: u64, pause: Duration) -> Result<()> {
+        let read = |mut body: Incoming| async move {
+            let (mut offset, mut pause) = (0, Some(pause));
+            while let Some(frame) = body.frame().await {
+                for byte in frame?.into_data().unwrap_or_default() {
+                    ensure!(byte == bulk_byte(offset), "byte {offset} is wrong");
+                    offset += 1;
+                }
+                if let Some(pause) = pause.take_if(|_| offset > bytes / 20) {
+                    sleep(pause).await;
+                }
+                // Short pauses at irregular places.
+                if offset % 50 == 0 {
+                    sleep(Duration::from_millis(1)).await;
+                }
+            }
+            ensure!(offset == bytes, "{offset} of {bytes} bytes");
+            Ok(())
+        };
+        send_request(self.connect().await?, get_request(&format!("/bulk?bytes={bytes}"))?, read).await
+    }
+
     /// Opens a TLS connection.
     pub async fn connect(&self) -> Result<Connection> {
         self.connect_recording(&FirstByte::default()).await
@@ -191,9 +197,18 @@ fn retry_after(response: &hyper::Response<Incoming>) -> Option<Duration> {
     Some(Duration::from_secs(seconds))
 }
 
-/// A GET with the headers that kubectl and kubelet send.
 pub fn get_request(path: &str) -> Result<Request<Full<Bytes>>> {
-    Ok(Request::get(path).header("host", "kubernetes").header("accept", "application/json").body(Full::default())?)
+    Ok(request_head(Method::GET, path).body(Full::default())?)
+}
+
+/// A request with a body.
+pub fn request(method: Method, path: &str, content_type: &str, body: impl Into<Bytes>) -> Result<Request<Full<Bytes>>> {
+    Ok(request_head(method, path).header("content-type", content_type).body(Full::new(body.into()))?)
+}
+
+/// The headers that kubectl and kubelet send.
+pub fn request_head(method: Method, path: &str) -> hyper::http::request::Builder {
+    Request::builder().method(method).uri(path).header("host", "kubernetes").header("accept", "application/json")
 }
 
 /// Sends a request over `stream` and passes the body of a successful response to `read`.
@@ -203,22 +218,24 @@ where
     F: Future<Output = Result<T>>,
 {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let mut connection = pin!(connection);
-    let mut exchange = pin!(async {
+    let exchange = async {
         let response = sender.send_request(request).await.context("no answer")?;
         let status = response.status();
         if !status.is_success() {
             return Err(StatusError { status, retry_after: retry_after(&response) }.into());
         }
         read(response.into_body()).await
-    });
-    let mut open = true;
-    loop {
-        tokio::select! {
-            result = &mut exchange => return result,
-            // The exchange reports why the connection failed.
-            _ = &mut connection, if open => open = false,
-        }
+    };
+    drive(connection, exchange).await
+}
+
+/// Polls an HTTP connection until an exchange on it has ended.
+pub async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
+    let mut exchange = pin!(exchange);
+    tokio::select! {
+        result = &mut exchange => result,
+        // The exchange reports why the connection has ended.
+        _ = connection => exchange.await,
     }
 }
 

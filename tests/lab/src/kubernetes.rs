@@ -1,43 +1,38 @@
 //! Real API servers, built with Go from the libraries that Kubernetes publishes, and custom resources for their clients.
 
-use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use http_body_util::Full;
-use hyper::{Method, Request};
+use hyper::Method;
 use serde_json::json;
-use tokio::process::Command;
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::apiserver::{Options, WATCH_INTERVAL};
-use super::client::Client;
+use super::ca::Ca;
+use super::client::{Client, request};
+use super::cluster::Cluster;
 use super::netns;
+use super::process::output;
+use super::time::wait_until;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const DEFINITION: &str = include_str!("../kubernetes/widget.yaml");
 /// Path of the custom resources that the clients use.
 pub const WIDGETS: &str = "/apis/demo.prismesh.dev/v1/namespaces/default/widgets";
+/// Name of the widget that gives the watches their events.
+pub const CHANGING_WIDGET: &str = "changing";
 /// Limit for a server to serve a new resource, on a busy machine.
 const RESOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Result of building a Go program.
-#[derive(Debug)]
-pub enum Build {
-    /// Path of the program.
-    Program(PathBuf),
-    /// The reason why there is none.
-    Unavailable(String),
-}
-
 /// Builds the program that runs etcd and the API servers.
-pub async fn build() -> Result<Build> {
+pub async fn build() -> Result<PathBuf> {
     // The flags of tests/cluster/build, so that both share Go's cache.
     let flags = ["-gcflags=k8s.io/...=-dwarf=false -l", "-ldflags=-s -w -X k8s.io/component-base/version.gitVersion=v1.37.2"];
     build_go(concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes"), &flags).await
@@ -52,62 +47,46 @@ pub fn target_dir() -> Result<PathBuf> {
 }
 
 /// Builds the Go program in a directory. Inside a namespace, where Go cannot download modules, only looks for the program.
-pub async fn build_go(source: &str, flags: &[&str]) -> Result<Build> {
+pub async fn build_go(source: &str, flags: &[&str]) -> Result<PathBuf> {
+    output(Command::new("go").arg("version")).with_context(|| format!("{source} is built with Go (https://go.dev/dl)"))?;
     let folder = source.rsplit('/').next().unwrap_or_default();
-    let go = Command::new("go").arg("version").stdout(Stdio::null()).stderr(Stdio::null()).status().await;
-    if !go.is_ok_and(|status| status.success()) {
-        return Ok(Build::Unavailable(format!("{source} is built with Go, which is not in PATH (https://go.dev/dl)")));
-    }
     let program = target_dir()?.join(folder).join(format!("prismesh-{folder}"));
-    if netns::is_inside() {
-        return Ok(if program.exists() {
-            Build::Program(program)
-        } else {
-            Build::Unavailable(format!("{source} was not built"))
-        });
+    if !netns::is_inside() {
+        let mut go = tokio::process::Command::new("go");
+        go.envs([("CGO_ENABLED", "0"), ("GOGC", "400")]).args([
+            "build",
+            "-trimpath",
+            "-buildvcs=false",
+            "-gcflags=all=-dwarf=false",
+        ]);
+        go.args(flags).arg("-o").arg(&program).current_dir(source).stdin(Stdio::null()).kill_on_drop(true);
+        if !go.status().await?.success() {
+            // The process in the namespace must not find an older build.
+            let _ = std::fs::remove_file(&program);
+        }
     }
-    let status = Command::new("go")
-        .envs([("CGO_ENABLED", "0"), ("GOGC", "400")])
-        .args(["build", "-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false"])
-        .args(flags)
-        .arg("-o")
-        .arg(&program)
-        .arg(".")
-        .current_dir(source)
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .status()
-        .await
-        .context("cannot run go")?;
-    if !status.success() {
-        let _ = std::fs::remove_file(program);
-        return Ok(Build::Unavailable(format!("go could not build {source}; its errors are above")));
-    }
-    Ok(Build::Program(program))
+    ensure!(program.exists(), "go could not build {source}; its errors are above");
+    Ok(program)
 }
 
-/// Arguments that run etcd.
-pub fn etcd_args(listen: SocketAddr, dir: &Path) -> Vec<OsString> {
-    let mut args = ["etcd", "--exit-with-stdin", "--listen"].map(OsString::from).to_vec();
-    args.extend([listen.to_string().into(), "--dir".into(), dir.as_os_str().to_owned()]);
-    args
+pub(crate) fn etcd(program: &Path, listen: SocketAddr, dir: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.args(["etcd", "--listen", &listen.to_string(), "--dir"]).arg(dir);
+    command
 }
 
-/// Arguments that run an API server with the address and the certificate of `options`.
-pub fn apiserver_args(options: &Options, etcd: SocketAddr, ca: &Path, shutdown_delay: &str) -> Vec<OsString> {
-    let mut args = ["apiserver", "--exit-with-stdin", "--shutdown-delay", shutdown_delay].map(OsString::from).to_vec();
-    let mut flag = |name: &str, value: OsString| args.extend([OsString::from(name), value]);
-    flag("--listen", options.listen.to_string().into());
-    flag("--etcd", format!("http://{etcd}").into());
-    flag("--tls-cert", options.certificate.cert.clone().into());
-    flag("--tls-key", options.certificate.key.clone().into());
-    flag("--client-ca", ca.into());
-    args
-}
-
-/// Creates the definition of the custom resource `Widget`.
-pub async fn define_widgets(client: &Client) -> Result<()> {
-    create(client, DEFINITIONS, "application/yaml", DEFINITION).await
+pub(crate) fn apiserver(program: &Path, options: &Options, etcd: SocketAddr, ca: &Ca) -> Command {
+    let Options { listen, certificate, shutdown_delay_ms, .. } = options;
+    let mut command = Command::new(program);
+    command.args(format!("apiserver --listen {listen} --etcd http://{etcd} --shutdown-delay {shutdown_delay_ms}ms").split(' '));
+    command
+        .arg("--tls-cert")
+        .arg(&certificate.cert)
+        .arg("--tls-key")
+        .arg(&certificate.key)
+        .arg("--client-ca")
+        .arg(ca.cert_file());
+    command
 }
 
 /// Creates a widget with this many bytes of text.
@@ -117,14 +96,26 @@ pub async fn create_widget(client: &Client, name: &str, bytes: usize) -> Result<
     create(client, WIDGETS, "application/json", widget.to_string()).await
 }
 
-/// Changes a widget again and again, through each client in turn. Failures are not counted; the watches show them.
-pub async fn update_widget(name: &str, clients: Vec<Client>, timeout: Duration) {
-    let path = format!("{WIDGETS}/{name}");
-    for (counter, client) in clients.iter().cycle().enumerate() {
-        let patch = json!({ "spec": { "counter": counter } }).to_string();
-        let _ = client.send(request(Method::PATCH, &path, "application/merge-patch+json", patch), timeout).await;
-        sleep(WATCH_INTERVAL).await;
+/// Creates [`CHANGING_WIDGET`], and waits until all apiservers serve it. Then changes it again and again, through each of `writers`
+/// in turn, until the result is dropped. Failures are not counted; the watches show them.
+pub async fn keep_changing_widget(cluster: &Cluster, writers: &[SocketAddr], timeout: Duration) -> Result<AbortOnDropHandle<()>> {
+    let (path, writers) = (format!("{WIDGETS}/{CHANGING_WIDGET}"), writers.to_vec());
+    let client = cluster.lab.client_of(writers[0], &path)?;
+    create(&client, DEFINITIONS, "application/yaml", DEFINITION).await?;
+    create_widget(&client, CHANGING_WIDGET, 1).await?;
+    // A server prepares a custom resource only when a client asks for it.
+    for addr in cluster.apiserver_addrs() {
+        let is_served = async || client.with_addr(addr).get(REQUEST_TIMEOUT).await.is_ok();
+        wait_until(&format!("{addr} serves {path}"), RESOURCE_TIMEOUT, is_served).await?;
     }
+    Ok(AbortOnDropHandle::new(tokio::spawn(async move {
+        for (counter, addr) in writers.into_iter().cycle().enumerate() {
+            let patch = json!({ "spec": { "counter": counter } }).to_string();
+            let _ =
+                client.with_addr(addr).send(request(Method::PATCH, &path, "application/merge-patch+json", patch), timeout).await;
+            sleep(WATCH_INTERVAL).await;
+        }
+    })))
 }
 
 /// Creates an object, or succeeds if it exists. Repeats the request until the server accepts it.
@@ -138,22 +129,4 @@ pub async fn create(client: &Client, path: &str, content_type: &str, object: imp
         sleep(RETRY_INTERVAL).await;
     }
     Ok(())
-}
-
-/// Waits until a server serves the client's path. It prepares a custom resource only when a client asks for it.
-pub async fn wait_until_served(client: &Client) -> Result<()> {
-    let deadline = Instant::now() + RESOURCE_TIMEOUT;
-    while let Err(error) = client.get(REQUEST_TIMEOUT).await {
-        if Instant::now() > deadline {
-            bail!("{} does not serve {}: {error}", client.addr, client.path);
-        }
-        sleep(RETRY_INTERVAL).await;
-    }
-    Ok(())
-}
-
-/// A request with a body.
-pub fn request(method: Method, path: &str, content_type: &str, body: impl Into<Bytes>) -> Result<Request<Full<Bytes>>> {
-    let request = Request::builder().method(method).uri(path).header("host", "kubernetes");
-    Ok(request.header("accept", "application/json").header("content-type", content_type).body(Full::new(body.into()))?)
 }

@@ -1,24 +1,45 @@
-//! A control plane of real processes on loopback, its clients, and the faults that tests inject.
+//! The laboratory: real `prismesh` processes, the servers and clients around them, and the faults that hit them. All tests with
+//! real processes use it, and so do the demo and the benchmark.
+//!
+//! | to get | use |
+//! |---|---|
+//! | files, a CA and addresses; then single apiservers and agents | [`Lab`], [`agent`] |
+//! | a whole control plane, and faults of its parts | [`cluster`], [`fault`] |
+//! | clients that measure | [`client`], [`load`], [`watcher`] |
+//! | lost or delayed packets | [`network`], inside a [`netns`] |
+//! | real API servers | [`kubernetes`] |
 //!
 //! Each server and agent is a child process, so signals such as SIGKILL and SIGSTOP are real. Each has a loopback address of its
 //! own (127.A.B.x), which exists only on Linux.
 
+pub mod agent;
 pub mod apiserver;
-pub mod behaviour;
+mod behaviour;
 pub mod ca;
 pub mod client;
 pub mod cluster;
+pub mod fault;
 pub mod kubernetes;
 pub mod load;
-pub mod load_balancer;
+mod load_balancer;
 pub mod netns;
 pub mod network;
 pub mod process;
 pub mod procfs;
 pub mod programs;
 pub mod request_log;
+mod site;
 pub mod span;
+pub mod stats;
 pub mod status;
 pub mod subnet;
-pub mod testing;
+pub mod time;
 pub mod watcher;
+
+pub use site::Lab;
+
+/// Prints a line. Errors are ignored: after `demo | head` the program still has to clean up.
+pub fn print(text: &str) {
+    use std::io::Write as _;
+    let _ = writeln!(std::io::stdout(), "{text}");
+}

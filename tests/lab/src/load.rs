@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
-use super::client::Client;
-use super::request_log::RequestLog;
+use crate::client::Client;
+use crate::request_log::RequestLog;
 
-/// The requests of a [`LoadGenerator`].
 #[derive(Clone, Copy, Debug)]
 pub struct LoadOptions {
     /// Time between the starts of two requests.
@@ -19,44 +20,40 @@ pub struct LoadOptions {
     pub retries: bool,
 }
 
-/// Sends requests at a fixed rate until it is dropped, and records each in a [`RequestLog`].
+/// Sends requests at a fixed rate until it is stopped or dropped, and records each in a [`RequestLog`].
 pub struct LoadGenerator {
-    task: tokio::task::JoinHandle<()>,
-    stopped: watch::Sender<bool>,
+    task: AbortOnDropHandle<()>,
+    stopped: CancellationToken,
 }
 
 impl LoadGenerator {
     /// The first request starts at a random time within the first interval.
     pub fn start(client: Client, options: LoadOptions, log: RequestLog) -> LoadGenerator {
-        let (stopped, receiver) = watch::channel(false);
-        LoadGenerator { task: tokio::spawn(generate_load(client, options, log, receiver)), stopped }
-    }
-
-    /// Starts no more requests. Those that are pending continue.
-    pub fn stop(&mut self) {
-        self.stopped.send_replace(true);
-    }
-}
-
-impl Drop for LoadGenerator {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-async fn generate_load(client: Client, options: LoadOptions, log: RequestLog, stopped: watch::Receiver<bool>) {
-    let first = Instant::now() + options.interval.mul_f64(rand::random());
-    let mut ticks = interval_at(first, options.interval);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut requests = tokio::task::JoinSet::new();
-    loop {
-        ticks.tick().await;
-        if !*stopped.borrow() {
-            let id = log.begin();
-            requests.spawn(get_with_retries(client.clone(), options, log.clone(), id));
+        let stopped = CancellationToken::new();
+        LoadGenerator {
+            task: AbortOnDropHandle::new(tokio::spawn(generate_load(client, options, log, stopped.clone()))),
+            stopped,
         }
+    }
+
+    /// Stops these generators at once, and waits until their pending requests have ended.
+    pub async fn finish(generators: Vec<LoadGenerator>) {
+        generators.iter().for_each(|generator| generator.stopped.cancel());
+        for generator in generators {
+            generator.task.await.expect("a load generator does not panic");
+        }
+    }
+}
+
+async fn generate_load(client: Client, options: LoadOptions, log: RequestLog, stopped: CancellationToken) {
+    let mut ticks = interval_at(Instant::now() + options.interval.mul_f64(rand::random()), options.interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut requests = JoinSet::new();
+    while stopped.run_until_cancelled(ticks.tick()).await.is_some() {
+        requests.spawn(get_with_retries(client.clone(), options, log.clone(), log.begin()));
         while requests.try_join_next().is_some() {}
     }
+    requests.join_all().await;
 }
 
 async fn get_with_retries(client: Client, options: LoadOptions, log: RequestLog, id: usize) {

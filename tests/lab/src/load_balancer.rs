@@ -2,20 +2,17 @@
 //! TCP check every 2 s, a backend is removed after three failed checks and added after two successful ones, and a refused
 //! connection is tried at the next backend.
 
-use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
-use serde::{Deserialize, Serialize};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{interval, sleep, timeout};
 
 use super::apiserver::print_line;
-use super::programs::Server;
 
 /// HAProxy: `inter`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -25,22 +22,6 @@ const FAILURES_UNTIL_DOWN: u32 = 3;
 const SUCCESSES_UNTIL_UP: u32 = 2;
 /// HAProxy: `timeout connect`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The settings of the load balancer.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Options {
-    /// Address that it listens on
-    pub listen: SocketAddr,
-    /// Addresses of the apiservers
-    pub backends: Vec<SocketAddr>,
-}
-
-impl Options {
-    /// The arguments that run this server.
-    pub fn args(&self) -> Vec<OsString> {
-        Server::LoadBalancer(self.clone()).args()
-    }
-}
 
 struct Backend {
     addr: SocketAddr,
@@ -53,14 +34,14 @@ struct LoadBalancer {
 }
 
 /// Serves until the process ends.
-pub(crate) async fn serve(options: Options) -> Result<()> {
-    let backends = options.backends.into_iter().map(|addr| Backend { addr, up: AtomicBool::new(true) }).collect();
+pub(crate) async fn serve(listen: SocketAddr, backends: Vec<SocketAddr>) -> Result<()> {
+    let backends = backends.into_iter().map(|addr| Backend { addr, up: AtomicBool::new(true) }).collect();
     let balancer = Arc::new(LoadBalancer { backends, next: AtomicUsize::new(0) });
     for index in 0..balancer.backends.len() {
         drop(tokio::spawn(Arc::clone(&balancer).check(index)));
     }
-    let listener = TcpListener::bind(options.listen).await?;
-    print_line(&serde_json::json!({ "ready": "load-balancer", "listen": options.listen }));
+    let listener = TcpListener::bind(listen).await?;
+    print_line(&serde_json::json!({ "ready": "load-balancer", "listen": listen }));
     loop {
         match listener.accept().await {
             Ok((client, _)) => drop(tokio::spawn(Arc::clone(&balancer).forward(client))),

@@ -4,36 +4,20 @@
 //! whose other end only the parent holds open. If the parent is killed, the pipe closes and the guard kills the group. The
 //! kernel's parent-death signal cannot do this: it is sent when the *thread* that started the child ends.
 
-use std::ffi::OsString;
+use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, ExitStatus, Output, Stdio};
+use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::Instant;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// How to start a child.
-#[derive(Debug)]
-pub struct ProcessSpec {
-    /// Name for files and messages.
-    pub name: String,
-    /// The executable.
-    pub program: PathBuf,
-    /// Its arguments.
-    pub args: Vec<OsString>,
-    /// Directory for its output: `NAME.out` and `NAME.err`.
-    pub dir: PathBuf,
-    /// A listening socket that the child inherits as systemd passes one: descriptor 3, named `proxy`.
-    pub socket: Option<OwnedFd>,
-}
+use crate::time::{START_TIMEOUT, time_until};
 
 /// A running child. It is killed when dropped.
 #[derive(Debug)]
@@ -48,84 +32,68 @@ pub struct Process {
     exit_expected: bool,
 }
 
-/// Passes the socket that the shell has as standard output on as descriptor 3, with the environment that systemd sets.
-const PASS_SOCKET: &str = r#"exec 3>&1 >>"$0"; export LISTEN_PID=$$ LISTEN_FDS=1 LISTEN_FDNAMES=proxy; exec "$@""#;
-
 impl Process {
-    /// Starts a child without the `PRISMESH_` variables of this process, which an agent would take as settings.
-    pub fn start(spec: ProcessSpec) -> Result<Process> {
-        let ProcessSpec { name, program, args, dir, socket } = spec;
-        let stdout = dir.join(format!("{name}.out"));
-        let stderr = dir.join(format!("{name}.err"));
+    /// Starts a child whose output is appended to `NAME.out` and `NAME.err` in `dir`.
+    pub fn start(name: &str, dir: &Path, command: Command) -> Result<Process> {
+        Process::start_with(name, dir, command, None, None)
+    }
+
+    /// As [`Process::start`]. These descriptors replace the pipe of its standard input, and the file of its standard output.
+    pub(crate) fn start_with(
+        name: &str,
+        dir: &Path,
+        mut command: Command,
+        input: Option<OwnedFd>,
+        output: Option<OwnedFd>,
+    ) -> Result<Process> {
+        let [stdout, stderr] = ["out", "err"].map(|suffix| dir.join(format!("{name}.{suffix}")));
         let out = append(&stdout)?;
         let stdout_offset = usize::try_from(out.metadata()?.len())?;
-        let mut command = match socket {
-            None => {
-                let mut command = Command::new(&program);
-                command.stdout(out);
-                command
-            }
-            Some(socket) => {
-                let mut command = Command::new("sh");
-                command.arg("-c").arg(PASS_SOCKET).arg(&stdout).arg(&program).stdout(Stdio::from(socket));
-                command
-            }
-        };
-        for (variable, _) in std::env::vars_os() {
-            if variable.to_str().is_some_and(|name| name.starts_with("PRISMESH_")) {
-                command.env_remove(variable);
-            }
-        }
-        let child = command
-            .args(&args)
-            .stdin(Stdio::piped())
-            .stderr(append(&stderr)?)
-            .process_group(0)
-            .spawn()
-            .with_context(|| format!("cannot start {name} ({})", program.display()))?;
+        command.stdin(input.map_or_else(Stdio::piped, Stdio::from)).stdout(output.unwrap_or(out.into())).stderr(append(&stderr)?);
+        let child = command.process_group(0).spawn().with_context(|| format!("cannot start {name}: {command:?}"))?;
         let mut guard = Command::new("sh");
         guard.args(["-c", "read _; kill -s KILL -- -$0", &child.id().to_string()]).stdout(Stdio::null()).stderr(Stdio::null());
         let guard = guard.stdin(Stdio::piped()).process_group(0).spawn().context("cannot run sh")?;
-        Ok(Process { name, child, guard, stdout, stdout_offset, stderr, exit_expected: false })
+        Ok(Process { name: name.to_owned(), child, guard, stdout, stdout_offset, stderr, exit_expected: false })
     }
 
-    /// The name that it was started with.
-    pub fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Resident memory in KiB.
     pub fn resident_kib(&self) -> Result<f64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-        Ok(line.trim().trim_end_matches(" kB").parse()?)
+        Ok(crate::procfs::memory(self.pid())?.resident as f64 / 1024.0)
     }
 
-    /// Waits until the last line that it has printed is JSON. Every server of the lab prints one when it listens.
-    pub async fn wait_until_ready(&mut self, timeout: Duration) -> Result<serde_json::Value> {
-        let deadline = Instant::now() + timeout;
-        loop {
-            let printed = std::fs::read_to_string(&self.stdout).unwrap_or_default();
-            let line = printed.get(self.stdout_offset..).and_then(|own| serde_json::from_str(own.lines().last()?).ok());
-            if let Some(line) = line {
-                return Ok(line);
-            }
-            if let Some(status) = self.exit_status() {
-                bail!("{} exited ({status}) before it was ready:\n{}", self.name, self.output());
-            }
-            if Instant::now() > deadline {
-                bail!("{} was not ready within {timeout:?}:\n{}", self.name, self.output());
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    /// Repeats a check until it succeeds. Fails with the last error and the output if the process exits or the time is over.
+    pub async fn wait_until(&mut self, timeout: Duration, check: impl AsyncFn() -> Result<()>) -> Result<()> {
+        let mut result = Ok(());
+        let is_over = async || {
+            result = check().await;
+            result.is_ok() || self.exit_status().is_some()
+        };
+        time_until(timeout, is_over).await;
+        let state = self.exit_status().map_or(format!("is not ready after {timeout:?}"), |status| format!("exited ({status})"));
+        result.with_context(|| format!("{} {state}:\n{}", self.name, self.output()))
     }
 
-    /// Sends SIGKILL to it and to its children, and waits for the exit.
+    /// Waits for a line of JSON, which every server of the lab prints when it listens.
+    pub async fn wait_until_listening(&mut self) -> Result<()> {
+        let (stdout, offset) = (self.stdout.clone(), self.stdout_offset);
+        let has_printed = async || {
+            ensure!(std::fs::read(&stdout)?[offset..].ends_with(b"}\n"), "it does not listen");
+            Ok(())
+        };
+        self.wait_until(START_TIMEOUT, has_printed).await
+    }
+
+    /// As [`Process::wait_until_listening`], for a chain of calls.
+    pub async fn listening(mut self) -> Result<Process> {
+        self.wait_until_listening().await.map(|()| self)
+    }
+
+    /// Sends SIGKILL to the process and to its children, and waits for the exit.
     pub fn kill(&mut self) {
         self.exit_expected = true;
         if self.exit_status().is_none() {
@@ -174,23 +142,25 @@ impl Process {
         Some(status)
     }
 
-    /// Waits for the exit.
     pub async fn wait_for_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
-        let deadline = Instant::now() + timeout;
-        loop {
-            if let Some(status) = self.exit_status() {
-                return Ok(status);
-            }
-            if Instant::now() > deadline {
-                bail!("{} has not exited within {timeout:?}", self.name);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        time_until(timeout, async || self.exit_status().is_some()).await;
+        self.exit_status().with_context(|| format!("{} has not exited within {timeout:?}", self.name))
     }
 
-    /// The exit status of a process that was neither killed nor terminated by the lab.
-    pub fn unexpected_exit(&mut self) -> Option<ExitStatus> {
-        if self.exit_expected { None } else { self.exit_status() }
+    /// Whether the process runs, and was not told to stop.
+    pub fn keeps_running(&mut self) -> bool {
+        !self.exit_expected && self.exit_status().is_none()
+    }
+
+    /// Fails if the process has exited although the lab did not end it.
+    pub fn check_running(&mut self) -> Result<()> {
+        let Some(status) = self.exit_status().filter(|_| !self.exit_expected) else { return Ok(()) };
+        bail!("{} exited unexpectedly ({status}):\n{}", self.name, self.output())
+    }
+
+    /// Its whole standard error, with that of earlier processes of the same name.
+    pub fn stderr(&self) -> String {
+        std::fs::read_to_string(&self.stderr).unwrap_or_default()
     }
 
     /// The end of its standard output, followed by the end of its standard error.
@@ -207,9 +177,20 @@ impl Drop for Process {
     }
 }
 
-/// Runs a command that ends by itself, without the variable that only the lab understands.
-pub fn run_to_exit(command: &mut Command) -> Result<Output> {
-    command.env_remove(crate::programs::PRISMESH_BINARY).output().with_context(|| format!("cannot run {command:?}"))
+/// A command without the `PRISMESH_` variables of this process, which an agent would take as settings.
+pub fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"PRISMESH_")) {
+        command.env_remove(name);
+    }
+    command
+}
+
+/// Runs a command that must succeed, and returns its standard output.
+pub fn output(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP, and returns the exit code that shells expect after it.
@@ -253,8 +234,9 @@ mod tests {
     #[tokio::test]
     async fn a_child_is_killed_when_its_parent_closes_the_pipe() -> Result<()> {
         let dir = tempfile::tempdir()?;
-        let (name, program, args) = ("child".into(), "sleep".into(), vec!["600".into()]);
-        let mut process = Process::start(ProcessSpec { name, program, args, dir: dir.path().into(), socket: None })?;
+        let mut sleep = command("sleep");
+        sleep.arg("600");
+        let mut process = Process::start("child", dir.path(), sleep)?;
         process.suspend()?;
         drop(process.guard.stdin.take());
         process.wait_for_exit(Duration::from_secs(30)).await.map(drop)

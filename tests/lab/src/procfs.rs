@@ -25,7 +25,7 @@ pub struct Memory {
 
 /// What a network namespace has sent over loopback.
 #[derive(Clone, Copy, Debug)]
-pub struct Network {
+pub struct Traffic {
     /// UDP datagrams before fragmentation.
     pub udp_datagrams: u64,
     /// IP packets of all protocols.
@@ -80,7 +80,7 @@ pub fn machine_cpu() -> Result<Duration> {
 }
 
 /// The counters of this process's network namespace.
-pub fn network() -> Result<Network> {
+pub fn network() -> Result<Traffic> {
     let snmp = read_to_string("/proc/self/net/snmp")?;
     let mut udp = snmp.lines().filter_map(|line| line.strip_prefix("Udp:")).map(str::split_ascii_whitespace);
     let (names, numbers) = udp.next().zip(udp.next()).context("/proc/net/snmp has no counters for UDP")?;
@@ -91,7 +91,7 @@ pub fn network() -> Result<Network> {
     // Eight columns for received packets, then the bytes and packets that were sent.
     let (bytes, packets) = lo.get(8).zip(lo.get(9)).context("/proc/net/dev has an unexpected format")?;
     let bytes = bytes.saturating_sub(packets * ETHERNET_HEADER_BYTES);
-    Ok(Network { udp_datagrams: sent.1.parse()?, packets: *packets, bytes })
+    Ok(Traffic { udp_datagrams: sent.1.parse()?, packets: *packets, bytes })
 }
 
 /// The value of a line such as `Pss:  248 kB`, in bytes.

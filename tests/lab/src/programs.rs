@@ -5,7 +5,9 @@
 //! [`server_entry_point!`](crate::server_entry_point), and any other program calls [`serve_if_asked`] first in `main`.
 
 use std::ffi::OsString;
+use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
@@ -31,24 +33,19 @@ pub fn prismesh() -> Result<PathBuf> {
     Ok(program)
 }
 
-/// A server of the lab.
+/// What a server of the lab is told on its command line.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Server {
+pub(crate) enum ServerSettings {
     Apiserver(apiserver::Options),
-    LoadBalancer(load_balancer::Options),
+    LoadBalancer { listen: SocketAddr, backends: Vec<SocketAddr> },
 }
 
-impl Server {
-    /// The arguments with which this executable runs the server.
-    pub(crate) fn args(&self) -> Vec<OsString> {
-        let json = serde_json::to_string(self).expect("the lab's paths are UTF-8");
-        ENTRY_POINT.into_iter().chain([json.as_str()]).map(OsString::from).collect()
+impl ServerSettings {
+    pub(crate) fn command(&self) -> Result<Command> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(ENTRY_POINT).arg(serde_json::to_string(self)?);
+        Ok(command)
     }
-}
-
-/// The executable that runs the lab's servers.
-pub fn this_program() -> PathBuf {
-    std::env::current_exe().expect("/proc is mounted")
 }
 
 /// If this process was started as a server of the lab, serves and never returns.
@@ -58,8 +55,8 @@ pub fn serve_if_asked() {
     // One thread, because the processes of the lab share few cores.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let served = match serde_json::from_slice(json.as_encoded_bytes()).expect("the options of a server") {
-        Server::Apiserver(options) => runtime.block_on(apiserver::serve(options)),
-        Server::LoadBalancer(options) => runtime.block_on(load_balancer::serve(options)),
+        ServerSettings::Apiserver(options) => runtime.block_on(apiserver::serve(options)),
+        ServerSettings::LoadBalancer { listen, backends } => runtime.block_on(load_balancer::serve(listen, backends)),
     };
     panic!("the server has ended: {served:?}");
 }

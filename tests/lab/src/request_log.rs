@@ -64,6 +64,11 @@ impl RequestLog {
         }
     }
 
+    /// All requests, oldest first.
+    pub fn all(&self) -> Vec<Request> {
+        self.lock().clone()
+    }
+
     /// The requests that began in `from..to`, oldest first.
     pub fn between(&self, from: Instant, to: Instant) -> Vec<Request> {
         self.lock().iter().filter(|request| request.began >= from && request.began < to).cloned().collect()
@@ -85,16 +90,11 @@ impl RequestLog {
     pub fn pending_longer_than(&self, time: Duration) -> usize {
         self.lock().iter().filter(|request| request.ended.is_none() && request.began.elapsed() > time).count()
     }
-
-    /// Number of pending requests.
-    pub fn pending(&self) -> usize {
-        self.lock().iter().filter(|request| request.ended.is_none()).count()
-    }
 }
 
-/// The median duration of the successful requests; zero if there are none.
-pub fn median_duration(requests: &[Request]) -> Duration {
+/// A quantile of the durations of the successful requests; zero if there are none.
+pub fn duration_quantile(requests: &[Request], share: f64) -> Duration {
     let mut took: Vec<Duration> = requests.iter().filter(|request| request.succeeded()).map(Request::took).collect();
     took.sort_unstable();
-    took.get(took.len() / 2).copied().unwrap_or_default()
+    crate::stats::quantile(&took, share).unwrap_or_default()
 }

@@ -21,37 +21,29 @@ const CONTROL_PLANE: &str = "control-plane";
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Status {
-    /// The node's name.
-    pub node: String,
     /// `control-plane` or `worker`.
     pub role: String,
     /// Number of nodes in the cluster, as this node knows it.
     pub cluster_size: u64,
     /// The endpoints, best first.
     pub upstreams: Vec<Upstream>,
-    /// The other nodes.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<OtherNode>,
 }
 
 /// An endpoint in `/status`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Upstream {
-    /// Its address.
     pub endpoint: String,
-    /// Its health state.
     pub state: String,
     /// Why it is known.
     pub sources: Vec<String>,
-    /// Connections of this node to it.
-    pub connections: u64,
 }
 
 /// Another node in `/status`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Peer {
-    /// Its name.
+pub struct OtherNode {
     pub name: String,
     /// `control-plane` or `worker`.
     pub role: String,
@@ -80,14 +72,18 @@ impl Status {
         self.count_core_members(|peer| peer.alive)
     }
 
-    fn count_core_members(&self, counts: impl Fn(&Peer) -> bool) -> usize {
+    fn count_core_members(&self, counts: impl Fn(&OtherNode) -> bool) -> usize {
         let others = self.peers.iter().filter(|peer| peer.role == CONTROL_PLANE && counts(peer)).count();
         others + usize::from(self.role == CONTROL_PLANE)
     }
 
     /// Whether a node is unknown, not live, or fulfils `condition`.
-    pub fn is_gone_or(&self, name: &str, condition: impl Fn(&Peer) -> bool) -> bool {
+    pub fn is_gone_or(&self, name: &str, condition: impl Fn(&OtherNode) -> bool) -> bool {
         self.peers.iter().filter(|peer| peer.name == name).all(|peer| !peer.alive || condition(peer))
+    }
+
+    pub fn are_ready(&self, endpoints: &[SocketAddr]) -> bool {
+        endpoints.iter().all(|endpoint| self.state(*endpoint) == Some("ready"))
     }
 
     /// The health state of an endpoint; [`None`] if the agent does not know it.
@@ -110,4 +106,11 @@ pub async fn admin_page(admin: SocketAddr, path: &str) -> Result<String> {
         .await
     };
     timeout(RESPONSE_TIMEOUT, exchange).await.with_context(|| format!("{admin}{path} did not answer"))?
+}
+
+/// The sum of all metrics whose line starts with `prefix` and contains `label`; [`None`] if there is none.
+pub async fn metric(admin: SocketAddr, prefix: &str, label: &str) -> Result<Option<f64>> {
+    let text = admin_page(admin, "/metrics").await?;
+    let lines = text.lines().filter(|line| line.starts_with(prefix) && line.contains(label));
+    Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).reduce(|sum, value| sum + value))
 }

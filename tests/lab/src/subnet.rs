@@ -2,18 +2,26 @@
 //! ports, no test searches for free ports, and several labs can run on one machine.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::sync::Arc;
 
 use anyhow::{Result, bail};
+
+/// Port of the apiservers and of the load balancer.
+pub const APISERVER_PORT: u16 = 6443;
+/// The default ports of an agent.
+pub const PROXY_PORT: u16 = 7445;
+pub const ADMIN_PORT: u16 = 7446;
+pub const GOSSIP_PORT: u16 = 7447;
 
 /// Host number and port of the listener that marks a subnet as taken.
 const CLAIM: (u8, u16) = (254, 7400);
 const MAX_ATTEMPTS: usize = 64;
 
-/// A 127.A.B.0/24 that no other lab uses until this is dropped.
-#[derive(Debug)]
+/// A 127.A.B.0/24 that no other lab uses until this value and its clones are dropped.
+#[derive(Clone, Debug)]
 pub struct Subnet {
     network: [u8; 3],
-    _claim: TcpListener,
+    _claim: Arc<TcpListener>,
 }
 
 impl Subnet {
@@ -23,7 +31,7 @@ impl Subnet {
             let network = [127, rand::random_range(1..=254), rand::random_range(0..=254)];
             let [a, b, c] = network;
             if let Ok(claim) = TcpListener::bind((Ipv4Addr::new(a, b, c, CLAIM.0), CLAIM.1)) {
-                return Ok(Subnet { network, _claim: claim });
+                return Ok(Subnet { network, _claim: Arc::new(claim) });
             }
         }
         bail!("cannot listen on any of {MAX_ATTEMPTS} loopback addresses (127.A.B.{}): is lo up, is this Linux?", CLAIM.0)

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::client::{Client, get_request, is_reset, send_request};
 
@@ -57,14 +58,14 @@ struct Records {
 /// A client with one watch at a time, until it is dropped.
 pub struct Watcher {
     recorder: Recorder,
-    task: tokio::task::JoinHandle<()>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl Watcher {
     /// Starts watching the client's path.
     pub fn start(client: Client) -> Watcher {
         let recorder = Recorder::default();
-        Watcher { recorder: recorder.clone(), task: tokio::spawn(watch(client, recorder)) }
+        Watcher { recorder: recorder.clone(), _task: AbortOnDropHandle::new(tokio::spawn(watch(client, recorder))) }
     }
 
     /// All its streams, oldest first.
@@ -77,6 +78,11 @@ impl Watcher {
         self.streams().pop().filter(|stream| stream.opened.is_some() && stream.ended.is_none())
     }
 
+    /// Whether its first stream is still open.
+    pub fn is_undisturbed(&self) -> bool {
+        self.current().is_some() && self.streams().len() == 1
+    }
+
     /// The longest time without a line in `from..to`.
     pub fn longest_gap(&self, from: Instant, to: Instant) -> Duration {
         self.recorder.with(|records| {
@@ -84,12 +90,6 @@ impl Watcher {
             let gaps = records.gaps.iter().copied().chain([(last, to)]);
             gaps.map(|(begin, end)| end.min(to).saturating_duration_since(begin.max(from))).max().unwrap_or_default()
         })
-    }
-}
-
-impl Drop for Watcher {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

@@ -90,10 +90,3 @@ impl RunResult {
 pub(crate) fn state_in(routing: &Routing, endpoint: SocketAddr) -> Option<HealthState> {
     routing.upstreams.iter().find(|upstream| upstream.endpoint.addr() == endpoint).map(|upstream| upstream.state)
 }
-
-/// The smallest value such that at least this share of all values is not larger.
-pub(crate) fn quantile<T: Copy>(sorted: &[T], share: f64) -> Option<T> {
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "an index of a list")]
-    let place = ((sorted.len() as f64 * share).ceil() as usize).clamp(1, sorted.len().max(1)) - 1;
-    sorted.get(place).copied()
-}

@@ -9,10 +9,10 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use anyhow::Context as _;
+use lab::stats::quantile;
 use serde::{Deserialize, Serialize};
 
 use super::outcome::Outcome;
-use crate::sim::judge::queries::quantile;
 
 /// How much a figure may increase.
 struct Tolerance {

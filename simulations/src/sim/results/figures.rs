@@ -1,7 +1,8 @@
 //! The figures that every run has. A name ends in the figure's unit.
 
+use lab::stats::quantile;
+
 use super::convergence;
-use crate::sim::judge::queries::quantile;
 use crate::sim::model::log::ClientConn;
 use crate::sim::model::state::Ms;
 use crate::sim::play::run::RunResult;

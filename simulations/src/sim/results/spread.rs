@@ -1,8 +1,7 @@
 //! How a figure is distributed over runs, and whether more of it is worse.
 
+use lab::stats::quantile;
 use serde::{Deserialize, Serialize};
-
-use crate::sim::judge::queries::quantile;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Spread {

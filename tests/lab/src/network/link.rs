@@ -44,7 +44,7 @@ pub struct Counters {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct LinkState {
     pub(super) link: Link,
     counters: Counters,
     /// Both ports and the sequence number of each connection attempt.
@@ -55,7 +55,7 @@ pub(super) struct State {
     last_arrival: Option<Instant>,
 }
 
-impl State {
+impl LinkState {
     pub(super) fn counters(&self) -> Counters {
         self.counters
     }
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_rate_limit_spaces_packets_and_drops_those_beyond_its_queue() {
-        let mut state = State { link: Link { rate: NonZeroU32::new(25_000), ..Link::default() }, ..State::default() };
+        let mut state = LinkState { link: Link { rate: NonZeroU32::new(25_000), ..Link::default() }, ..LinkState::default() };
         let now = Instant::now();
         let arrivals = [(); 4].map(|()| state.send(&[0; 1000], now).map(|arrival| (arrival - now).as_millis()));
         assert_eq!(arrivals, [Some(40), Some(80), Some(120), None]);

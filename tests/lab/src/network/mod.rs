@@ -1,7 +1,14 @@
-//! An emulated network between network namespaces, with latency, jitter, loss, rate limits, outages and path MTU black holes, for tests
-//! with real sockets on machines whose kernel has no `netem`.
+//! Faults of the network, for real sockets on machines whose kernel has no `netem`. All need a [namespace](crate::netns).
 //!
-//! Each host is a network namespace with one TUN device. A thread of the test reads the packets of all devices, and delays,
+//! | to get | use | mechanism |
+//! |---|---|---|
+//! | an address that is unreachable | [`Blackhole`], or [`Fault`](crate::fault::Fault) in a cluster | the kernel drops packets on loopback |
+//! | latency, jitter, loss, rate limits, a path MTU | [`Network`] | a thread routes packets between namespaces |
+//!
+//! The router could drop packets too. But all traffic would then pass through a thread of the test, which would distort the times
+//! that the fault tests and the benchmark measure, and they would need /dev/net/tun.
+//!
+//! Each host of a [`Network`] is a network namespace with one TUN device. A thread of the test reads the packets of all devices, and delays,
 //! drops or delivers each as the [`Link`] from its source to its destination says. A link has one direction and can be changed
 //! at any time. The namespace in which the test runs is the host [`TEST_HOST`], so agents, clients and admin pages work there
 //! as they do on loopback; only what must be far away runs in another namespace ([`Host::run`]).
@@ -9,6 +16,7 @@
 //! Packets of one link are never reordered, as on a path with one queue. Packets that are too large are dropped without an
 //! ICMP message, so the kernel does not learn the path MTU.
 
+pub(crate) mod blackhole;
 mod link;
 mod router;
 
@@ -25,8 +33,9 @@ use anyhow::{Context, Result, anyhow, ensure};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
+pub use blackhole::{Blackhole, Direction};
 pub use link::{Counters, Link};
-use router::{Router, Shared};
+use router::{LinkTable, Router};
 
 use super::netns;
 
@@ -44,7 +53,7 @@ pub fn host_ip(host: u8) -> IpAddr {
 /// The hosts and the router between them, until this is dropped.
 pub struct Network {
     hosts: Vec<Host>,
-    shared: Arc<Shared>,
+    table: Arc<LinkTable>,
     router: Option<JoinHandle<()>>,
 }
 
@@ -56,10 +65,10 @@ impl Network {
         for host in &hosts {
             devices.push((host.number, host.run(|| create_device(host.number))??));
         }
-        let shared = Arc::new(Shared::default());
-        let router = Router::new(devices, Arc::clone(&shared));
+        let table = Arc::new(LinkTable::default());
+        let router = Router::new(devices, Arc::clone(&table));
         let router = std::thread::Builder::new().name("router".to_owned()).spawn(move || router.run())?;
-        Ok(Network { hosts, shared, router: Some(router) })
+        Ok(Network { hosts, table, router: Some(router) })
     }
 
     /// A host other than [`TEST_HOST`].
@@ -69,7 +78,7 @@ impl Network {
 
     /// Changes the link from one host to another.
     pub fn set_link(&self, from: u8, to: u8, link: Link) {
-        self.shared.with(from, to, |state| state.link = link);
+        self.table.with(from, to, |state| state.link = link);
     }
 
     /// Changes both links between the test's namespace and a host.
@@ -85,13 +94,13 @@ impl Network {
 
     /// The packets so far from one host to another.
     pub fn counters(&self, from: u8, to: u8) -> Counters {
-        self.shared.with(from, to, |state| state.counters())
+        self.table.with(from, to, |state| state.counters())
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        self.shared.stop();
+        self.table.stop();
         if let Some(router) = self.router.take() {
             let _ = router.join();
         }

@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::time::Instant;
 use tun_rs::SyncDevice;
 
-use super::link::State;
+use super::link::LinkState;
 
 /// How often an idle router checks whether it should stop.
 const MAX_WAIT: Duration = Duration::from_millis(50);
@@ -20,13 +20,13 @@ const BATCH: usize = 64;
 
 /// The state that the router shares with [`super::Network`].
 #[derive(Default)]
-pub(super) struct Shared {
-    links: Mutex<HashMap<(u8, u8), State>>,
+pub(super) struct LinkTable {
+    links: Mutex<HashMap<(u8, u8), LinkState>>,
     stopped: AtomicBool,
 }
 
-impl Shared {
-    pub(super) fn with<T>(&self, from: u8, to: u8, access: impl FnOnce(&mut State) -> T) -> T {
+impl LinkTable {
+    pub(super) fn with<T>(&self, from: u8, to: u8, access: impl FnOnce(&mut LinkState) -> T) -> T {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         access(links.entry((from, to)).or_default())
     }
@@ -41,18 +41,18 @@ type InFlight = Reverse<(Instant, u64, usize, Box<[u8]>)>;
 
 pub(super) struct Router {
     devices: Vec<(u8, SyncDevice)>,
-    shared: Arc<Shared>,
+    table: Arc<LinkTable>,
     in_flight: BinaryHeap<InFlight>,
     packets: u64,
 }
 
 impl Router {
-    pub(super) fn new(devices: Vec<(u8, SyncDevice)>, shared: Arc<Shared>) -> Router {
-        Router { devices, shared, in_flight: BinaryHeap::new(), packets: 0 }
+    pub(super) fn new(devices: Vec<(u8, SyncDevice)>, table: Arc<LinkTable>) -> Router {
+        Router { devices, table, in_flight: BinaryHeap::new(), packets: 0 }
     }
 
     pub(super) fn run(mut self) {
-        while !self.shared.stopped.load(Ordering::Relaxed) {
+        while !self.table.stopped.load(Ordering::Relaxed) {
             for device in self.wait() {
                 self.read(device);
             }
@@ -88,7 +88,7 @@ impl Router {
         let Some((from, to)) = hosts(packet) else { return };
         let Some(index) = self.devices.iter().position(|(host, _)| *host == to) else { return };
         let now = Instant::now();
-        if let Some(arrival) = self.shared.with(from, to, |state| state.send(packet, now)) {
+        if let Some(arrival) = self.table.with(from, to, |state| state.send(packet, now)) {
             self.packets += 1;
             self.in_flight.push(Reverse((arrival, self.packets, index, packet.into())));
         }

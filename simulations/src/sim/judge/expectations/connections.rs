@@ -1,7 +1,8 @@
 //! Requirements on clients' connections, leases and data.
 
+use lab::stats::quantile;
+
 use super::{Endpoints, Expectations, Machines, NO_DELAY, Period, PlayedStep, USUAL};
-use crate::sim::judge::queries::quantile;
 use crate::sim::model::log::{ClientConn, ClientEnd, ClientKind, UpstreamConn};
 use crate::sim::model::state::{Ms, ProcessState, RunId, State};
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lab::ca::{Ca, CertificateFiles};
 use prismesh::config::{Config, Listen, LogFormat};
 use prismesh::probe::{PreviousCa, TlsProber, Trust};
 use prismesh::world::Clock;
@@ -19,7 +20,6 @@ use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
 use crate::sim::model::state::Mode;
-use lab::ca::{Ca, CertificateFiles};
 
 pub(crate) struct Server {
     pub(crate) addr: SocketAddr,

@@ -1,0 +1,45 @@
+//! Short notation for durations, common limits, and polling.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tokio::time::{Instant, sleep};
+
+/// Limit for a process to start, on a busy machine.
+pub const START_TIMEOUT: Duration = secs(20);
+/// Limit for all events that have no promised time.
+pub const TIMEOUT: Duration = secs(10);
+pub const POLL_INTERVAL: Duration = millis(20);
+
+pub const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+pub const fn millis(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+pub fn whole_ms(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Polls a condition until it is true, and returns how long that took; [`None`] after `timeout`.
+pub async fn time_until(timeout: Duration, mut condition: impl AsyncFnMut() -> bool) -> Option<Duration> {
+    let begin = Instant::now();
+    loop {
+        // The last check begins after the timeout, because this task itself may have been stalled until then.
+        let is_last = begin.elapsed() >= timeout;
+        if condition().await {
+            return Some(begin.elapsed());
+        }
+        if is_last {
+            return None;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// As [`time_until`], but the timeout is an error. `what` describes the condition in it.
+pub async fn wait_until(what: &str, timeout: Duration, condition: impl AsyncFnMut() -> bool) -> Result<Duration> {
+    time_until(timeout, condition).await.with_context(|| format!("not within {timeout:?}: {what}"))
+}
