@@ -189,10 +189,8 @@ pub struct ProbeResult {
     /// One round trip: of the TCP handshake on a fresh connection, from request to answer on a kept one.
     pub rtt: Option<Duration>,
     /// Duration of the TLS handshake from the ClientHello on; [`None`] on a kept connection, or if it was not completed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handshake: Option<Duration>,
     /// Size of the ClientHello; 0 on a kept connection.
-    #[serde(default)]
     pub hello_bytes: u32,
     /// How it ended.
     pub outcome: ProbeOutcome,

@@ -53,7 +53,6 @@ pub struct EngineSettings {
     /// The addresses at which other nodes reach its apiserver; empty on workers.
     pub advertised: Vec<Endpoint>,
     /// Whether gossip and the peer cache can name endpoints.
-    #[serde(default)]
     pub has_gossip: bool,
     /// Seed for the jitter. It must differ between nodes, so that they do not probe in step.
     pub seed: u64,
