@@ -14,3 +14,10 @@ pub mod proxy;
 pub mod service;
 pub mod supervise;
 pub mod world;
+
+/// Makes a property test store its failing cases beside its source: those of `parse.rs` in `parse.regressions`.
+#[cfg(test)]
+fn proptest_config() -> proptest::test_runner::Config {
+    use proptest::test_runner::{Config, FileFailurePersistence};
+    Config::with_failure_persistence(FileFailurePersistence::WithSource("regressions"))
+}

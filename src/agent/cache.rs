@@ -407,6 +407,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::proptest_config())]
+
         #[test]
         fn arbitrary_bytes_are_no_cache(mut file in proptest::collection::vec(any::<u8>(), 0..300), framed in any::<bool>()) {
             let keyring = Keyring::random();

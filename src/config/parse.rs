@@ -350,6 +350,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::proptest_config())]
+
         #[test]
         fn a_displayed_address_parses_to_the_same_address(at in any_host_port()) {
             prop_assert_eq!(at.to_string().parse::<HostPort>().unwrap(), at);

@@ -279,6 +279,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::proptest_config())]
+
         #[test]
         fn a_printed_configuration_reads_back_the_same(
             node in ".{1,40}", log in "null|~|true|0x1|[a-z:#' -]{1,20}", seeds in proptest::collection::vec(".{0,30}", 0..4)

@@ -298,6 +298,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::proptest_config())]
+
         #[test]
         fn records_and_segments_do_not_change_the_result(
             sizes in prop::collection::vec(1_usize..300, 0..20),

@@ -319,7 +319,7 @@ impl Checker {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::default())]
+    #![proptest_config(crate::proptest_config())]
 
     #[test]
     fn any_sequence_of_events_keeps_the_invariants(seed in any::<u64>(), steps in vec(a_step(u32::MAX), 1..80)) {

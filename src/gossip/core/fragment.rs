@@ -235,6 +235,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::proptest_config())]
+
         #[test]
         fn any_message_comes_back(len in 1_200_usize..20_000, byte in any::<u8>()) {
             let mut message = vec![byte; len];

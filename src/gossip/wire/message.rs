@@ -314,6 +314,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::proptest_config())]
+
         #[test]
         fn decoding_arbitrary_messages_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..1200)) {
             let _ = Report::decode(&bytes);

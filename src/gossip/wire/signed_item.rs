@@ -380,6 +380,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::proptest_config())]
+
         #[test]
         fn decoding_arbitrary_items_does_not_panic(kind in 1..=3_u8, body in proptest::collection::vec(any::<u8>(), 0..1000)) {
             let _ = decode_item(kind, &body);

@@ -109,6 +109,8 @@ async fn play(pipes: &'static PipePool, [first, second]: &[Remote; 2], client_is
 }
 
 proptest! {
+    #![proptest_config(crate::proptest_config())]
+
     #[test]
     fn bytes_half_closes_and_resets_arrive_as_they_were_sent(
         limit in 0..=2_u64,

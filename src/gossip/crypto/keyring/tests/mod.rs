@@ -254,6 +254,8 @@ fn line() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
+    #![proptest_config(crate::proptest_config())]
+
     #[test]
     fn no_bytes_make_parsing_or_editing_panic(lines in proptest::collection::vec(line(), 0..12), id in any::<[u8; 4]>()) {
         let file = lines.join(&b'\n');
