@@ -277,22 +277,28 @@ impl Driver {
 fn log(notice: &Notice, prober: &dyn Prober) {
     match notice {
         Notice::EndpointAdded { endpoint, source } => info!(%endpoint, source = source.as_str(), "endpoint added"),
-        Notice::EndpointRemoved { endpoint, reason } => info!(%endpoint, reason, "endpoint removed"),
+        Notice::EndpointRemoved { endpoint, reason } => info!(%endpoint, reason = reason.to_string(), "endpoint removed"),
         Notice::HealthChanged { endpoint, from, to: to @ HealthState::Down, reason } => {
-            warn!(%endpoint, from = from.as_str(), to = to.as_str(), reason, "health state changed");
+            warn!(%endpoint, from = from.as_str(), to = to.as_str(), reason = reason.to_string(), "health state changed");
         }
         Notice::HealthChanged { endpoint, from, to, reason } => {
-            info!(%endpoint, from = from.as_str(), to = to.as_str(), reason, "health state changed");
+            info!(%endpoint, from = from.as_str(), to = to.as_str(), reason = reason.to_string(), "health state changed");
         }
-        Notice::BestChanged { endpoints, reason } if endpoints.is_empty() => warn!(reason, "no endpoint may receive connections"),
-        Notice::BestChanged { endpoints, reason } => {
+        Notice::BestChanged { score: None, .. } => {
+            warn!(reason = "no endpoint is eligible", "no endpoint may receive connections")
+        }
+        Notice::BestChanged { endpoints, score: Some(score) } => {
             let best: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
-            info!(best = best.join(" "), reason, "best upstream changed");
+            info!(best = best.join(" "), reason = score.to_string(), "best upstream changed");
         }
         Notice::OwnListenerIgnored { endpoint, source } => {
             warn!(%endpoint, source = source.as_str(), "endpoint left out: it is this agent's own listener");
         }
-        Notice::OutageBegan(reason) => error!(reason, "no apiserver can be reached: clients on this node fail"),
+        Notice::OutageBegan(endpoints) => {
+            let reasons: Vec<String> = endpoints.iter().map(|(endpoint, reason)| format!("{endpoint}: {reason}")).collect();
+            let reason = if reasons.is_empty() { "no endpoint is known".into() } else { reasons.join("; ") };
+            error!(reason, "no apiserver can be reached: clients on this node fail");
+        }
         Notice::OutageEnded(lasted) => info!(outage_s = lasted.as_secs(), "an apiserver can be reached again"),
         Notice::CertificateExpired(endpoint) => {
             let reason = prober.validity_problem(*endpoint);

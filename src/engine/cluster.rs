@@ -1,24 +1,22 @@
-//! What the engine knows about the other nodes: their number, the records of core members, and what all nodes report about endpoints.
+//! What the engine knows about the other nodes: their number, the records of core members, and what all nodes observe of endpoints.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::endpoint::{Endpoint, EndpointTag, NodeId};
 use super::event::MemberRecord;
 use super::policy::{CONFIRMING_NODES, SIZE_WINDOW};
-use super::time::Moment;
-use super::{hash, share};
+use super::{Endpoint, EndpointTag, Moment, NodeId, hash, share};
 
 #[derive(Debug)]
 pub(super) struct Cluster {
-    this_node: NodeId,
+    pub(super) this_node: NodeId,
     /// Live nodes according to gossip, including this one.
     live: u32,
     records: BTreeMap<NodeId, MemberRecord>,
-    /// Endpoints that other nodes report as suspect or down.
-    failing: BTreeSet<EndpointTag>,
-    /// Median round trips that other nodes report.
-    priors: BTreeMap<EndpointTag, Duration>,
+    /// Endpoints that other nodes find suspect or down.
+    pub(super) failing: BTreeSet<EndpointTag>,
+    /// The median round trips of other nodes.
+    pub(super) priors: BTreeMap<EndpointTag, Duration>,
     /// The sizes that can still become the maximum of [`SIZE_WINDOW`], in descending order, and since when each applies.
     sizes: VecDeque<(Moment, u32)>,
 }
@@ -35,10 +33,6 @@ impl Cluster {
         }
     }
 
-    pub(super) fn rename_this_node(&mut self, this_node: NodeId) {
-        self.this_node = this_node;
-    }
-
     /// Gossip counts this number of live nodes, including this one.
     pub(super) fn set_live(&mut self, now: Moment, live: u32) {
         self.live = live;
@@ -51,7 +45,7 @@ impl Cluster {
         self.live <= 1
     }
 
-    /// Adds a size to the window.
+    /// Records a cluster size for the sliding maximum over [`SIZE_WINDOW`].
     pub(super) fn add_size(&mut self, now: Moment, size: u32) {
         self.expire_sizes(now);
         let mut since = now;
@@ -63,7 +57,7 @@ impl Cluster {
         }
     }
 
-    /// Removes the largest size once a smaller one has applied for [`SIZE_WINDOW`]. An isolated node keeps all sizes: it must not
+    /// Removes the largest size once a smaller size has applied for [`SIZE_WINDOW`]. An isolated node keeps all sizes: it must not
     /// conclude that the cluster has shrunk, and probe more often.
     pub(super) fn expire_sizes(&mut self, now: Moment) {
         while !self.is_isolated() && self.sizes.len() > 1 && now.since(self.sizes[1].0) >= SIZE_WINDOW {
@@ -104,26 +98,8 @@ impl Cluster {
         self.records.values().cloned().collect()
     }
 
-    /// Replaces the endpoints that other nodes report as failing, and returns the previous ones.
-    pub(super) fn set_failing(&mut self, failing: BTreeSet<EndpointTag>) -> BTreeSet<EndpointTag> {
-        std::mem::replace(&mut self.failing, failing)
-    }
-
-    pub(super) fn is_failing_elsewhere(&self, endpoint: EndpointTag) -> bool {
-        self.failing.contains(&endpoint)
-    }
-
-    pub(super) fn set_priors(&mut self, priors: BTreeMap<EndpointTag, Duration>) {
-        self.priors = priors;
-    }
-
-    /// The median round trip to an endpoint that other nodes report.
-    pub(super) fn prior(&self, endpoint: EndpointTag) -> Option<Duration> {
-        self.priors.get(&endpoint).copied()
-    }
-
-    /// Whether this node probes the endpoint when other nodes report that it fails. The probability is [`CONFIRMING_NODES`] / size. It
-    /// is drawn from a hash of the endpoint and this node's id, so that no node needs to know the others.
+    /// Whether this node probes the endpoint when other nodes find that it fails. The probability is [`CONFIRMING_NODES`] / size. The
+    /// draw is a hash of the endpoint and this node's id, so that no node needs to know the others.
     pub(super) fn is_confirming_node(&self, endpoint: Endpoint) -> bool {
         let id = self.this_node.as_str().bytes().fold(0, |bits, byte| (bits << 8) | u64::from(byte));
         let drawn = share(hash(&[u64::from(endpoint.tag().0), id]));
@@ -177,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn about_five_nodes_confirm_a_report_at_any_size() {
+    fn about_five_nodes_confirm_a_failure_at_any_size() {
         for nodes in [30, 1_000] {
             let mean = confirming_nodes(nodes).iter().sum::<usize>() as f64 / 100.0;
             assert!((4.0..6.0).contains(&mean), "{mean} of {nodes} nodes on average");
@@ -185,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_cluster_of_up_to_five_all_nodes_confirm_a_report() {
+    fn in_a_cluster_of_up_to_five_all_nodes_confirm_a_failure() {
         for nodes in 1..=5 {
             assert!(confirming_nodes(nodes).iter().all(|confirming| *confirming == nodes as usize), "{nodes} nodes");
         }

@@ -7,10 +7,9 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 pub use super::endpoint::HealthState;
-use super::endpoint::{Endpoint, EndpointTag, NodeId, Source};
 pub use super::probing::{ProbeLimits, ProbeRequest};
-use super::selection::Routing;
-use super::time::Moment;
+use super::selection::Score;
+use super::{Endpoint, EndpointTag, HealthReason, Moment, NodeId, RemovalReason, Routing, Source};
 
 /// One thing that happened.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -251,18 +250,6 @@ pub enum UnverifiedReason {
     Ca(String),
 }
 
-impl UnverifiedReason {
-    /// A sentence for logs and `explain`.
-    pub fn explain(&self) -> String {
-        match self {
-            UnverifiedReason::Algorithm(name) => {
-                format!("its certificate cannot be verified: this build does not support {name}")
-            }
-            UnverifiedReason::Ca(error) => format!("its certificate cannot be verified: {error}"),
-        }
-    }
-}
-
 /// How a new CA judges the last certificate of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reverification {
@@ -410,8 +397,7 @@ pub enum Notice {
     EndpointRemoved {
         /// The endpoint.
         endpoint: Endpoint,
-        /// Why it was removed.
-        reason: String,
+        reason: RemovalReason,
     },
     /// The health state of an endpoint changed.
     HealthChanged {
@@ -421,18 +407,17 @@ pub enum Notice {
         from: HealthState,
         /// The new state.
         to: HealthState,
-        /// The evidence for the new state.
-        reason: String,
+        reason: HealthReason,
     },
     /// The set of best upstreams changed.
     BestChanged {
         /// The best upstreams, all equally good; empty if no endpoint is eligible.
         endpoints: Vec<Endpoint>,
-        /// Why they are the best.
-        reason: String,
+        /// Their common rank.
+        score: Option<Score>,
     },
-    /// No endpoint can serve clients any more. The text gives the reason for each.
-    OutageBegan(String),
+    /// No endpoint can serve clients any more. The list has all known endpoints.
+    OutageBegan(Vec<(Endpoint, HealthReason)>),
     /// An endpoint answers again after an outage of this length.
     OutageEnded(Duration),
     /// The validity period of an endpoint's certificate has ended or not begun.

@@ -9,7 +9,7 @@
 //! endpoint, and only running them would show what the policy is.
 //!
 //! [`policy`] has all numbers. [`known_endpoint`] is what the engine knows about one endpoint, [`cluster`] what it knows about the other
-//! nodes, and [`rules`] what follows from both.
+//! nodes, and [`rules`] what follows from both. [`explain`] puts the state into words.
 //!
 //! Guarantees:
 //! - Nothing is queued inside: [`Engine::next_deadline`] says when the engine needs to be called again.
@@ -25,10 +25,12 @@ use serde::{Deserialize, Serialize};
 mod cluster;
 pub mod endpoint;
 pub mod event;
+mod explain;
 mod known_endpoint;
 pub mod liveness;
 pub mod policy;
 mod probing;
+mod reason;
 mod rules;
 pub mod selection;
 #[cfg(test)]
@@ -37,20 +39,20 @@ pub mod time;
 
 pub use endpoint::{Endpoint, EndpointTag, NodeId, Source};
 pub use event::{Effect, Event};
+pub use explain::Explanation;
+pub use reason::{HealthReason, RemovalReason};
 pub use selection::{Band, Routing, Upstream, band};
 pub use time::Moment;
 
 use cluster::Cluster;
-use event::HealthState;
-use known_endpoint::KnownEndpoint;
+use known_endpoint::{KnownEndpoint, Life};
 use rules::{OwnListeners, Published};
 
 /// What the engine needs to know about its own node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct EngineSettings {
-    /// The node's name.
     pub name: String,
-    /// The addresses at which other nodes reach its apiserver; empty on workers.
+    /// The addresses at which other nodes reach this node's apiserver; empty on workers.
     pub advertised: Vec<Endpoint>,
     /// Whether gossip and the peer cache can name endpoints.
     pub has_gossip: bool,
@@ -75,43 +77,18 @@ pub struct Engine {
     waiting_clients: u32,
     /// When an upstream last failed a client. That client may still wait at an upstream, and is then not in the wait queue.
     client_unanswered_at: Option<Moment>,
+    /// When a dial of a probe or a client last connected, to any endpoint.
+    last_connected: Option<Moment>,
     /// An endpoint has answered since the waiting clients were last released.
     has_new_answer: bool,
     /// Since when no endpoint can serve clients.
     outage_began: Option<Moment>,
     last_probe_id: u64,
     routing: Routing,
-    /// Something that the ranking depends on has changed.
-    needs_ranking: bool,
     ranked_at: Moment,
     published: Published,
-}
-
-/// An endpoint as `/status` and `prismesh explain` show it.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Explanation {
-    /// Its address.
-    pub endpoint: Endpoint,
-    /// Its health state.
-    pub state: HealthState,
-    /// The main evidence for that state.
-    pub reason: String,
-    /// Whether the kernel has no route to it or forbids connections. That changes its state only while others can be reached.
-    pub unreachable: bool,
-    /// Why it is known.
-    pub sources: Vec<Source>,
-    /// The estimated round trip.
-    pub rtt: Option<Duration>,
-    /// Connections of all nodes; [`None`] if gossip is off.
-    pub cluster_connections: Option<u32>,
-    /// This node's own connections.
-    pub connections: u32,
-    /// Whether it may receive new connections.
-    pub eligible: bool,
-    /// Whether it is in the best group of the routing.
-    pub best: bool,
-    /// Why it has this state and rank, in one sentence each.
-    pub reasons: Vec<String>,
+    /// The effects of the current event. Empty between two calls of [`Engine::handle`].
+    effects: Vec<Effect>,
 }
 
 impl Engine {
@@ -127,13 +104,14 @@ impl Engine {
             allowed_networks: Vec::new(),
             waiting_clients: 0,
             client_unanswered_at: None,
+            last_connected: None,
             has_new_answer: false,
             outage_began: None,
             last_probe_id: 0,
             routing: Routing::default(),
-            needs_ranking: false,
             ranked_at: Moment::START,
             published: Published::default(),
+            effects: Vec::new(),
         }
     }
 
@@ -142,60 +120,55 @@ impl Engine {
     pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect> {
         self.now = self.now.max(now);
         self.cluster.expire_sizes(self.now);
-        let mut effects = Vec::new();
+        let is_wake = event == Event::Wake;
         match event {
             Event::Wake => {}
-            Event::OwnListeners(addresses) => self.set_own_listeners(addresses, &mut effects),
-            Event::NodeNamed(name) => {
-                self.cluster.rename_this_node(NodeId::of(&name));
-                self.settings.name = name;
-            }
-            Event::Configured(all) => self.set_configuration(&all, &mut effects),
-            Event::Cached { endpoints, cluster_size } => self.load_cache(&endpoints, cluster_size, &mut effects),
+            Event::OwnListeners(addresses) => self.set_own_listeners(addresses),
+            Event::NodeNamed(name) => self.cluster.this_node = NodeId::of(&name),
+            Event::Configured(all) => self.set_configuration(&all),
+            Event::Cached { endpoints, cluster_size } => self.load_cache(&endpoints, cluster_size),
             Event::ClusterSize(nodes) => self.cluster.set_live(self.now, nodes),
-            Event::Record(record) => self.handle_record(record, &mut effects),
+            Event::Record(record) => self.handle_record(record),
             Event::RecordExpired(node) => self.expire_record(node),
             Event::NodeRemoved { node } => self.remove_node(node),
             Event::FailingElsewhere { failing } => self.set_failing_elsewhere(failing),
             Event::Priors(priors) => self.set_priors(priors),
-            Event::ClusterConnections(connections) => {
-                self.cluster_connections = Some(connections);
-                self.needs_ranking = true;
-            }
+            Event::ClusterConnections(connections) => self.cluster_connections = Some(connections),
             Event::Connections(open) => {
                 for known in self.endpoints.values_mut() {
                     known.connections = open.get(&known.endpoint).copied().unwrap_or(0);
                 }
-                self.needs_ranking |= self.cluster_connections.is_none();
             }
             Event::ProbeFinished(probe) => self.handle_probe_result(&probe),
-            Event::Traffic { endpoint, event } => self.handle_upstream_event(endpoint, &event),
+            Event::Traffic { endpoint, event } => self.handle_upstream_event(endpoint, event),
             Event::ClientsWaiting(clients) => self.waiting_clients = clients,
-            Event::TrustChanged(certificates) => self.handle_trust_change(&certificates, &mut effects),
-            Event::AllowedNetworks(networks) => self.set_allowed_networks(networks, &mut effects),
+            Event::TrustChanged(certificates) => self.handle_trust_change(&certificates),
+            Event::AllowedNetworks(networks) => self.set_allowed_networks(networks),
         }
-        self.reconcile(&mut effects);
+        self.reconcile(is_wake);
         self.assert_invariants();
-        effects
+        std::mem::take(&mut self.effects)
     }
 
     /// When [`Engine::handle`] must be called with [`Event::Wake`], unless another event comes first.
     pub fn next_deadline(&self) -> Option<Moment> {
         let per_endpoint = self.endpoints.values().flat_map(|known| {
+            let life_change = match known.life {
+                Life::Deferred => Some(Moment::START + policy::LOAD_BALANCER_START_DELAY),
+                Life::Terminating { since, .. } if known.connections == 0 => Some(since + policy::TERMINATION_GRACE),
+                _ => None,
+            };
+            // A reset that is overdue waits for the answer of a control endpoint, and not for a time.
             let reset = known.reset_due().filter(|due| *due > self.now);
-            let deferral = known.is_deferred.then(|| Moment::START + policy::LOAD_BALANCER_START_DELAY);
-            [Some(known.schedule.due()), reset, known.health.suspicion_expiry(), deferral]
+            [Some(known.next_probe()), life_change, reset, known.health.suspicion_expiry()]
         });
-        let others = [self.slow_start_step_due(), self.published.next_due()];
-        per_endpoint.chain(others).flatten().chain(self.termination_deadlines()).min()
+        per_endpoint.chain([self.slow_start_step_due(), self.published.next_due]).flatten().min()
     }
 
-    /// What the engine knows about its own node.
     pub fn settings(&self) -> &EngineSettings {
         &self.settings
     }
 
-    /// The current routing.
     pub fn routing(&self) -> &Routing {
         &self.routing
     }
@@ -210,45 +183,28 @@ impl Engine {
         probing::periodic_interval(self.cluster.size())
     }
 
-    /// All known endpoints: first the eligible ones by rank, then the others. Ages are relative to `now`, because the last event may
-    /// have been long ago.
-    pub fn explain(&self, now: Moment) -> Vec<Explanation> {
-        let now = now.max(self.now);
-        let (routing, scores) = selection::rank(&self.candidates());
-        let ranked = routing.upstreams.iter().zip(&scores).filter_map(|(upstream, score)| {
-            let mut explanation = self.explain_one(self.endpoints.get(&upstream.endpoint)?, now);
-            explanation.best = upstream.group == 0;
-            explanation.reasons.insert(0, score.explain());
-            Some(explanation)
-        });
-        let others = self.endpoints.values().filter(|known| !known.is_eligible());
-        ranked.chain(others.map(|known| self.explain_one(known, now))).collect()
+    /// Panics if the endpoint is not known. An address from an event must be checked first.
+    fn known(&mut self, endpoint: Endpoint) -> &mut KnownEndpoint {
+        self.endpoints.get_mut(&endpoint).expect("the endpoint is known")
     }
 
-    fn explain_one(&self, known: &KnownEndpoint, now: Moment) -> Explanation {
-        Explanation {
-            endpoint: known.endpoint,
-            state: known.health.state(),
-            reason: known.reason(),
-            unreachable: known.reachability.unreachable_since().is_some(),
-            sources: known.sources(),
-            rtt: known.latency.estimate(),
-            cluster_connections: self.cluster_connections.as_ref().map(|_| self.known_connections(known)),
-            connections: known.connections,
-            eligible: known.is_eligible(),
-            best: false,
-            reasons: known.explain(now),
-        }
+    /// The addresses of the endpoints that match, for loops that change the engine.
+    fn select(&self, matches: impl Fn(&KnownEndpoint) -> bool) -> Vec<Endpoint> {
+        self.endpoints.values().filter(|known| matches(known)).map(|known| known.endpoint).collect()
     }
 
-    /// The connections of the whole cluster to an endpoint if gossip reports them, else this node's own.
+    fn log(&mut self, notice: event::Notice) {
+        self.effects.push(Effect::Notice(notice));
+    }
+
+    /// The connections of the whole cluster to an endpoint if gossip knows them, else this node's own.
     fn known_connections(&self, known: &KnownEndpoint) -> u32 {
         let reported = self.cluster_connections.as_ref().and_then(|reported| reported.get(&self.public_tag(known)));
         reported.copied().unwrap_or(known.connections)
     }
 
-    /// The tag by which other nodes know an endpoint. They reach this node's own apiserver at an advertised address, and not at the one
-    /// that this node uses.
+    /// The tag by which other nodes know an endpoint. They reach this node's own apiserver at an advertised address, and not at the
+    /// address that this node uses.
     fn public_tag(&self, known: &KnownEndpoint) -> EndpointTag {
         match self.settings.advertised.first() {
             Some(advertised) if known.is_local() => advertised.tag(),
@@ -262,7 +218,7 @@ impl Engine {
     }
 
     fn assert_invariants(&self) {
-        let remaining = self.endpoints.values().filter(|known| known.terminating_since.is_none()).count();
+        let remaining = self.endpoints.values().filter(|known| !known.is_terminating()).count();
         let configured = self.endpoints.values().filter(|known| !known.is_discovered()).count();
         debug_assert!(remaining <= policy::MAX_ENDPOINTS + configured, "the number of endpoints is bounded");
         debug_assert!(
@@ -271,7 +227,7 @@ impl Engine {
         );
         debug_assert!(
             self.endpoints.values().all(|known| known.health.state() == known.logged_state),
-            "every change of a health state was reported"
+            "every change of a health state was logged"
         );
     }
 }

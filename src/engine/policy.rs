@@ -258,14 +258,11 @@ pub const SLOW_START_STEP: Duration = Duration::from_secs(1);
 /// Maximum round trip. Longer samples and reports are cut to it, because no timeout is longer and a report may contain any value.
 pub const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
 
-// Reports to the cluster.
+// What this node publishes.
 
-/// Minimum time between two reports without a change of a health state.
+/// Minimum time between two publications if only round trips or numbers of connections have changed.
 pub const PUBLISH_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time between two reports because of a health state, or because of the node's own apiserver.
-pub const MIN_HEALTH_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Reports per second that all nodes together send because of health states. Every node receives each of them, so larger clusters
-/// wait longer between two, up to [`PUBLISH_INTERVAL`].
-pub const MAX_HEALTH_REPORTS_PER_SECOND: u32 = 20;
-/// Endpoints in one report, the nearest first. A report must fit into one datagram.
+/// Minimum time between two published states of the node's own apiserver. Each state is a signed record that all nodes receive.
+pub const MIN_APISERVER_CHANGE_INTERVAL: Duration = Duration::from_secs(1);
+/// Endpoints whose observations a node publishes, the nearest first. They must fit into one Report.
 pub const MAX_OBSERVATIONS: usize = 16;

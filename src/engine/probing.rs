@@ -1,36 +1,31 @@
 //! When each endpoint is probed, within a budget for the whole cluster.
 //!
 //! Every node probes every endpoint. The interval grows with the number of nodes, so that the load on one apiserver does not. Evidence,
-//! confirmations and recoveries add no probes of their own but bring the next one forward, and each endpoint has at most one pending
+//! confirmations and recoveries add no probes of their own but bring the next probe forward, and each endpoint has at most one pending
 //! probe.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::endpoint::Endpoint;
 use super::policy::{
-    CONFIRMING_NODES_PER_SECOND, FRESH_PROBE_EVERY, LOCAL_FRESH_PROBE_EVERY, LOCAL_PROBE_INTERVAL, MAX_KEPT_PROBE_INTERVAL,
-    MAX_PROBES_PER_SECOND, MAX_UNVERIFIED_PROBE_INTERVAL, MIN_PROBE_INTERVAL, MIN_PROBE_INTERVAL_WHILE_WAITING,
-    MIN_PROMPTED_PROBE_GAP, PROBE_JITTER, PROBE_LOST_AFTER, PROBING_NODES_PER_SECOND_WHILE_WAITING,
+    FRESH_PROBE_EVERY, LOCAL_FRESH_PROBE_EVERY, LOCAL_PROBE_INTERVAL, MAX_PROBES_PER_SECOND, MAX_UNVERIFIED_PROBE_INTERVAL,
+    MIN_PROBE_INTERVAL, MIN_PROMPTED_PROBE_GAP, PROBE_JITTER, PROBE_LOST_AFTER,
 };
-use super::time::Moment;
-use super::{hash, share};
+use super::{Endpoint, Moment, hash, share};
 
 /// A probe to send.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeRequest {
     /// Identifies the probe in its [`ProbeResult`](super::event::ProbeResult).
     pub id: u64,
-    /// The endpoint to probe.
     pub endpoint: Endpoint,
-    /// The name that the certificate must cover; [`None`] for the cluster's usual one.
+    /// The name that the certificate must cover; [`None`] for the cluster's usual name.
     pub server_name: Option<String>,
-    /// Use a new connection, and close the kept one if there is one.
+    /// Use a new connection, and close the kept connection if there is one.
     pub fresh: bool,
     /// Keep the connection open for the next probe.
     pub keep: bool,
-    /// The timeouts.
     pub limits: ProbeLimits,
 }
 
@@ -57,30 +52,20 @@ impl ProbeLimits {
     }
 }
 
+/// The interval at which each node may act, so that all nodes together act `per_second` times a second.
+pub(super) fn interval_for_rate(cluster_size: u32, per_second: u32) -> Duration {
+    Duration::from_secs(cluster_size.into()) / per_second
+}
+
 /// One node's interval for the periodic probes of one endpoint, without jitter.
 pub(super) fn periodic_interval(cluster_size: u32) -> Duration {
-    MIN_PROBE_INTERVAL.max(Duration::from_secs(u64::from(cluster_size)) / MAX_PROBES_PER_SECOND)
-}
-
-/// The interval while clients wait.
-pub(super) fn interval_while_waiting(cluster_size: u32) -> Duration {
-    MIN_PROBE_INTERVAL_WHILE_WAITING.max(Duration::from_secs(u64::from(cluster_size)) / PROBING_NODES_PER_SECOND_WHILE_WAITING)
-}
-
-/// The time over which all nodes spread the probes that the same evidence prompts.
-pub(super) fn prompted_probe_spread(cluster_size: u32) -> Duration {
-    Duration::from_secs(u64::from(cluster_size)) / CONFIRMING_NODES_PER_SECOND
-}
-
-/// Whether connections are kept between probes at this interval.
-pub(super) fn keeps_connection(interval: Duration) -> bool {
-    interval <= MAX_KEPT_PROBE_INTERVAL
+    MIN_PROBE_INTERVAL.max(interval_for_rate(cluster_size, MAX_PROBES_PER_SECOND))
 }
 
 /// What the periodic interval of an endpoint depends on.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
-    /// It is this node's own apiserver.
+    /// The endpoint is this node's own apiserver.
     pub(super) is_local: bool,
     /// Consecutive failures of a discovered endpoint that was never verified; 0 for all others.
     pub(super) unverified_failures: u32,
@@ -104,26 +89,27 @@ impl Pace {
 const RESPREAD_FACTOR: f64 = 1.2;
 
 /// A probe without a result yet.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct PendingProbe {
     pub(super) id: u64,
     pub(super) limits: ProbeLimits,
 }
 
-/// When one endpoint is probed next.
+/// When one endpoint is probed next. [`Schedule::next_probe`] has the rule.
 ///
-/// Additional probes do not shift the periodic ones. When the cluster grows, the periodic ones get new random times. Otherwise nodes that
-/// started together, or saw an endpoint fail together, would continue to probe it together.
-#[derive(Clone, Debug, PartialEq)]
+/// Additional probes do not shift the periodic probes. When the cluster grows, the periodic probes get new random times. Otherwise nodes
+/// that started together, or saw an endpoint fail together, would continue to probe it together.
+#[derive(Debug, Default)]
 pub(super) struct Schedule {
-    next: Moment,
     next_periodic: Moment,
+    /// The earliest deadline that was requested since the last probe was sent.
+    requested: Option<Moment>,
+    /// Whether the next probe uses a fresh connection: on request, or to measure the round trip.
+    is_fresh: bool,
     /// The cluster's periodic interval when `next_periodic` last got a random time.
     spread_interval: Duration,
-    /// Whether the next probe uses a fresh connection: because it is an additional one, or to measure the round trip.
-    is_fresh: bool,
     last_sent: Option<Moment>,
-    /// The time of the last prompted probe.
+    /// The deadline of the last prompted probe.
     last_prompted: Option<Moment>,
     round: u64,
     pending: Option<PendingProbe>,
@@ -132,23 +118,42 @@ pub(super) struct Schedule {
 impl Schedule {
     /// The first probe is due now.
     pub(super) fn new(now: Moment) -> Schedule {
-        Schedule {
-            next: now,
-            next_periodic: now,
-            spread_interval: MIN_PROBE_INTERVAL,
-            is_fresh: true,
-            last_sent: None,
-            last_prompted: None,
-            round: 0,
-            pending: None,
+        Schedule { next_periodic: now, is_fresh: true, spread_interval: MIN_PROBE_INTERVAL, ..Schedule::default() }
+    }
+
+    /// When the next probe is due: at the earliest of the requested deadlines and the regular time. The order of the requests does not
+    /// matter.
+    ///
+    /// `confirmation` is the time of the probe that confirms a failure, a recovery or a hang. It replaces the periodic time, because an
+    /// earlier probe could confirm nothing.
+    pub(super) fn next_probe(&self, confirmation: Option<Moment>) -> Moment {
+        // If the confirming probe was sent and showed nothing, its time has passed and would cause a busy loop.
+        let regular = confirmation.filter(|due| Some(*due) > self.last_sent).unwrap_or(self.next_periodic);
+        let due = self.requested.map_or(regular, |deadline| deadline.min(regular));
+        match (self.pending, self.last_sent) {
+            (Some(_), Some(sent)) => due.max(sent + PROBE_LOST_AFTER),
+            _ => due,
         }
     }
 
-    /// When the next probe is due. While one is pending, not before that one counts as lost.
-    pub(super) fn due(&self) -> Moment {
-        match (self.pending, self.last_sent) {
-            (Some(_), Some(sent)) => self.next.max(sent + PROBE_LOST_AFTER),
-            _ => self.next,
+    /// Requests a probe no later than `deadline`.
+    pub(super) fn request(&mut self, deadline: Moment) {
+        self.requested = Some(deadline.min(self.requested.unwrap_or(deadline)));
+    }
+
+    /// Requests a probe on a fresh connection no later than `deadline`.
+    pub(super) fn request_fresh(&mut self, deadline: Moment) {
+        self.is_fresh = true;
+        self.request(deadline);
+    }
+
+    /// Requests a fresh probe within `delay` because of evidence. Further calls within `min_gap` are ignored, so evidence at most
+    /// doubles the number of probes, and repeated evidence does not shorten the delay.
+    pub(super) fn prompt(&mut self, now: Moment, delay: Duration, min_gap: Duration) {
+        if self.last_prompted.is_none_or(|last| now >= last + min_gap) {
+            let deadline = self.last_sent.map_or(now, |sent| sent + MIN_PROMPTED_PROBE_GAP).max(now + delay);
+            self.last_prompted = Some(deadline);
+            self.request_fresh(deadline);
         }
     }
 
@@ -166,15 +171,15 @@ impl Schedule {
         self.last_sent
     }
 
-    /// A probe is sent now. The next periodic probe follows unless another one is brought forward.
+    /// Records a probe that is sent now. It satisfies all requests so far.
     pub(super) fn record_sent(&mut self, now: Moment, probe: PendingProbe, pace: Pace, seed: u64) {
         self.pending = Some(probe);
         self.last_sent = Some(now);
+        self.requested = None;
         self.round += 1;
         let fresh_every = if pace.is_local { LOCAL_FRESH_PROBE_EVERY } else { FRESH_PROBE_EVERY as u64 };
         self.is_fresh = self.round.is_multiple_of(fresh_every);
         self.advance_periodic(now, pace, hash(&[seed, self.round]));
-        self.next = self.next_periodic;
     }
 
     fn advance_periodic(&mut self, now: Moment, pace: Pace, random: u64) {
@@ -182,6 +187,7 @@ impl Schedule {
         let latest = now + jittered(interval, random);
         let cluster_interval = periodic_interval(pace.cluster_size);
         if cluster_interval > self.spread_interval.mul_f64(RESPREAD_FACTOR) {
+            // The cluster has grown: draw a new phase.
             self.spread_interval = cluster_interval;
             self.next_periodic = now + interval.mul_f64(share(random));
             return;
@@ -191,7 +197,7 @@ impl Schedule {
         if interval <= MIN_PROBE_INTERVAL || self.next_periodic <= now || self.next_periodic > latest {
             self.next_periodic = latest;
         } else if self.next_periodic < now + interval / 2 {
-            // An additional probe shortly before a periodic one replaces it.
+            // An additional probe shortly before a periodic probe replaces that probe.
             self.next_periodic += jittered(interval, random);
         }
     }
@@ -199,36 +205,6 @@ impl Schedule {
     /// Returns the pending probe if it has this id, and ends it.
     pub(super) fn finish(&mut self, id: u64) -> Option<PendingProbe> {
         self.pending.take_if(|probe| probe.id == id)
-    }
-
-    /// Evidence prompts a probe over a fresh connection, `delay` from now. This has an effect only once in `min_gap`, so evidence at
-    /// most doubles the number of probes, and repeated evidence does not shorten the delay.
-    pub(super) fn prompt(&mut self, now: Moment, delay: Duration, min_gap: Duration) {
-        if self.last_prompted.is_some_and(|last| now < last + min_gap) {
-            return;
-        }
-        let earliest = self.last_sent.map_or(now, |sent| sent + MIN_PROMPTED_PROBE_GAP);
-        let at = earliest.max(now + delay);
-        self.last_prompted = Some(at);
-        self.bring_forward(at);
-    }
-
-    /// The next probe is due no later than `at`. If that is earlier than before, it uses a fresh connection.
-    pub(super) fn bring_forward(&mut self, at: Moment) {
-        if at <= self.next {
-            self.set_next(at);
-        }
-    }
-
-    /// The next probe is due exactly at `at` and uses a fresh connection.
-    pub(super) fn set_next(&mut self, at: Moment) {
-        self.next = at;
-        self.is_fresh = true;
-    }
-
-    /// The next probe is due no later than `at`, over whichever connection it would use anyway.
-    pub(super) fn no_later_than(&mut self, at: Moment) {
-        self.next = self.next.min(at);
     }
 }
 
@@ -254,6 +230,18 @@ mod tests {
     fn the_backoff_for_unverified_endpoints_ends_at_five_minutes() {
         let interval = |unverified_failures| Pace { is_local: false, unverified_failures, cluster_size: 3 }.interval().as_secs();
         assert_eq!([0, 1, 2, 3, 4, 20].map(interval), [1, 1, 1, 2, 4, 300]);
+    }
+
+    #[test]
+    fn the_earliest_request_wins_in_any_order() {
+        let at = |millis| Moment::START + Duration::from_millis(millis);
+        for deadlines in [[300, 700], [700, 300]] {
+            let mut schedule = Schedule::new(at(500));
+            assert_eq!(schedule.next_probe(Some(at(1_000))), at(1_000), "a confirmation replaces the periodic probe");
+            schedule.request(at(deadlines[0]));
+            schedule.request_fresh(at(deadlines[1]));
+            assert_eq!([None, Some(at(1_000))].map(|confirmation| schedule.next_probe(confirmation)), [at(300); 2]);
+        }
     }
 
     #[test]

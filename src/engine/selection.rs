@@ -112,8 +112,8 @@ impl Upstream {
 /// | `locality` | the apiserver on this machine | No network failure can separate this node from it. |
 /// | `path` | direct connections | The load balancer adds a hop, and hides which apiserver answers. |
 /// | `distance` | near endpoints | Requests take less time. Unmeasured endpoints come last. |
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Score {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Score {
     pub(super) state: HealthState,
     pub(super) failure_mode: FailureMode,
     pub(super) locality: Locality,
@@ -122,8 +122,8 @@ pub(super) struct Score {
 }
 
 /// How an endpoint fails new connections, if it does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum FailureMode {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum FailureMode {
     /// Its last probe was answered, and no traffic has failed since.
     Responds,
     /// It refuses or closes connections, or answers what no apiserver answers.
@@ -132,15 +132,15 @@ pub(super) enum FailureMode {
     Silent,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Locality {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Locality {
     /// On this machine.
     Local,
     Remote,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Path {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Path {
     Direct,
     LoadBalancer,
 }
@@ -154,34 +154,12 @@ impl Path {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Distance {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Distance {
     /// In the latency band.
     Near,
     Far(Duration),
     Unmeasured,
-}
-
-impl Score {
-    /// A sentence for logs and `explain`.
-    pub(super) fn explain(&self) -> String {
-        let failure_mode = match self.failure_mode {
-            FailureMode::Responds => "",
-            FailureMode::Refuses => " (refuses)",
-            FailureMode::Silent => " (silent)",
-        };
-        let path = match (self.locality, self.path) {
-            (Locality::Local, _) => "on this machine",
-            (Locality::Remote, Path::Direct) => "direct",
-            (Locality::Remote, Path::LoadBalancer) => "through the load balancer",
-        };
-        let distance = match self.distance {
-            Distance::Near => "in the latency band of the nearest",
-            Distance::Far(_) => "farther than the latency band of the nearest",
-            Distance::Unmeasured => "round trip not measured",
-        };
-        format!("{}{failure_mode}, {path}, {distance}", self.state.as_str())
-    }
 }
 
 /// An endpoint that is eligible for new connections, as the ranking sees it.

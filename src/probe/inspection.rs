@@ -58,7 +58,7 @@ impl Trust {
         let chain = observed.lock().chain.clone();
         let (rejection, validity_problem) = match self.verify(&chain, name) {
             Ok(ChainStatus::Trusted { expired }) => (None, self.validity_problem(&chain).filter(|_| expired)),
-            Ok(ChainStatus::Unverified(reason)) => (Some(reason.explain()), None),
+            Ok(ChainStatus::Unverified(reason)) => (Some(reason.to_string()), None),
             Err(ProbeOutcome::Untrusted(reason) | ProbeOutcome::WrongName(reason)) => (Some(reason), None),
             Err(_) => (Some("its certificate cannot be verified".to_owned()), None),
         };

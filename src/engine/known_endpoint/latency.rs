@@ -1,5 +1,5 @@
-//! Estimates the round trip to an endpoint from this node's own samples. Reports of other nodes (the *prior*) stand in until there are
-//! enough.
+//! Estimates the round trip to an endpoint from this node's own samples. The round trip that other nodes measure (the *prior*) stands
+//! in until there are enough samples.
 //!
 //! Noise only ever lengthens a round trip, and so does the apiserver's own work where a sample measures a request instead of a TCP
 //! handshake. The estimate therefore follows the minimum of the last [`FRESH_PROBE_EVERY`] samples, at least one of which is a handshake.
@@ -17,10 +17,10 @@ use crate::engine::policy::{FRESH_PROBE_EVERY, MAX_ROUND_TRIP};
 const STEP_FACTOR: f64 = 1.4;
 /// Weight of the prior, in samples.
 const PRIOR_WEIGHT: f64 = 2.0;
-/// Own samples from which on the prior has no weight.
+/// With this many own samples, the prior is ignored.
 const SETTLED_SAMPLES: u32 = 8;
 
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Debug, Default)]
 pub(crate) struct Latency {
     /// The own estimate, in seconds.
     smoothed: Option<f64>,
@@ -33,7 +33,6 @@ pub(crate) struct Latency {
 }
 
 impl Latency {
-    /// Adds the round trip of a dial or a probe.
     pub(crate) fn add_sample(&mut self, rtt: Duration) {
         let sample = rtt.min(MAX_ROUND_TRIP).as_secs_f64();
         if self.smoothed.is_none() {
@@ -50,10 +49,18 @@ impl Latency {
         self.samples = (self.samples + 1).min(SETTLED_SAMPLES);
     }
 
-    /// Replaces the prior. Returns whether it has changed.
-    pub(crate) fn set_prior(&mut self, prior: Option<Duration>) -> bool {
-        let prior = prior.map(|rtt| rtt.min(MAX_ROUND_TRIP));
-        std::mem::replace(&mut self.prior, prior) != prior
+    pub(crate) fn set_prior(&mut self, prior: Option<Duration>) {
+        self.prior = prior.map(|rtt| rtt.min(MAX_ROUND_TRIP));
+    }
+
+    /// The prior, as long as it has any weight.
+    pub(crate) fn prior(&self) -> Option<Duration> {
+        self.prior.filter(|_| !self.is_settled())
+    }
+
+    /// The number of own samples, up to [`SETTLED_SAMPLES`].
+    pub(crate) fn samples(&self) -> u32 {
+        self.samples
     }
 
     /// Whether there are enough own samples to ignore the prior.
@@ -66,35 +73,16 @@ impl Latency {
         self.smoothed.map(Duration::from_secs_f64)
     }
 
-    /// The best available estimate; [`None`] if neither this node nor another one has measured the round trip.
+    /// The best available estimate; [`None`] if neither this node nor another node has measured the round trip.
     pub(crate) fn estimate(&self) -> Option<Duration> {
-        match (self.own_estimate(), self.prior) {
-            (None, prior) => prior,
-            (Some(own), None) => Some(own),
-            (Some(own), Some(_)) if self.is_settled() => Some(own),
+        match (self.own_estimate(), self.prior()) {
             (Some(own), Some(prior)) => {
                 let weight = f64::from(self.samples) / (f64::from(self.samples) + PRIOR_WEIGHT);
                 Some(own.mul_f64(weight) + prior.mul_f64(1.0 - weight))
             }
+            (own, prior) => own.or(prior),
         }
     }
-
-    /// A sentence for `explain`.
-    pub(crate) fn explain(&self) -> String {
-        match (self.own_estimate(), self.prior) {
-            (None, None) => "round trip not measured yet".into(),
-            (None, Some(prior)) => format!("round trip {}, as other nodes report", ms(prior)),
-            (Some(own), Some(prior)) if !self.is_settled() => {
-                format!("round trip {} from {} own samples; other nodes report {}", ms(own), self.samples, ms(prior))
-            }
-            (Some(own), _) => format!("round trip {} from own samples", ms(own)),
-        }
-    }
-}
-
-/// Formats a duration in milliseconds.
-pub(crate) fn ms(duration: Duration) -> String {
-    format!("{:.2} ms", duration.as_secs_f64() * 1e3)
 }
 
 #[cfg(test)]
@@ -108,13 +96,13 @@ mod tests {
     #[test]
     fn explain_names_the_source_of_the_estimate() {
         let mut latency = Latency::default();
-        assert_eq!(latency.explain(), "round trip not measured yet");
+        assert_eq!(latency.to_string(), "round trip not measured yet");
         latency.set_prior(Some(millis(30)));
-        assert_eq!(latency.explain(), "round trip 30.00 ms, as other nodes report");
+        assert_eq!(latency.to_string(), "round trip 30.00 ms, as other nodes report");
         latency.add_sample(millis(10));
-        assert_eq!(latency.explain(), "round trip 10.00 ms from 1 own samples; other nodes report 30.00 ms");
+        assert_eq!(latency.to_string(), "round trip 10.00 ms from 1 own samples; other nodes report 30.00 ms");
         (0..SETTLED_SAMPLES).for_each(|_| latency.add_sample(millis(10)));
-        assert_eq!(latency.explain(), "round trip 10.00 ms from own samples");
+        assert_eq!(latency.to_string(), "round trip 10.00 ms from own samples");
     }
 
     #[test]

@@ -3,17 +3,18 @@
 //! Only newer evidence of the same kind refutes a suspicion. A probe on a kept connection, for example, does not show that new
 //! connections work, and a small ClientHello does not show that a large one arrives.
 
+use crate::engine::event::{ProbeResult, UpstreamEvent};
 use crate::engine::selection::FailureMode;
-use crate::engine::time::Moment;
+use crate::engine::{HealthReason, Moment};
 
 /// The kind of evidence behind a suspicion. It decides what can refute the suspicion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Evidence {
-    /// Other nodes report that the endpoint fails. Any answered probe refutes this.
+pub(super) enum Evidence {
+    /// Other nodes find that the endpoint fails. Any answered probe refutes this.
     OtherNodes,
-    /// A dial failed, or the peer of an established connection fell silent. A probe on a fresh connection refutes this.
+    /// A dial failed, or an established connection fell silent. A probe on a fresh connection refutes this.
     Connection,
-    /// A ClientHello of this size in bytes was not answered. An answer to one of about the same size refutes this.
+    /// A ClientHello of this size in bytes was not answered. An answer to a ClientHello of about the same size refutes this.
     ClientHello(u32),
 }
 
@@ -28,25 +29,33 @@ impl Evidence {
     }
 }
 
-/// A probe that was answered, as far as it decides what the answer refutes.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct AnsweredProbe {
-    pub(crate) sent: Moment,
-    /// Size of its ClientHello; 0 on a kept connection.
-    pub(crate) hello_bytes: u32,
-    /// Its TLS handshake took longer than the first-byte timeout of a client's connection.
-    pub(crate) slow_handshake: bool,
-}
-
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Debug)]
 pub(super) struct Suspicion {
     pub(super) raised_at: Moment,
-    pub(super) reason: String,
+    pub(super) reason: HealthReason,
     pub(super) evidence: Evidence,
+    /// The worst failure mode of all evidence so far.
     pub(super) failure_mode: FailureMode,
 }
 
 impl Suspicion {
+    pub(super) fn new(raised_at: Moment, reason: HealthReason) -> Suspicion {
+        use FailureMode::{Refuses, Responds, Silent};
+        use HealthReason::Traffic;
+        let (failure_mode, evidence) = match reason {
+            HealthReason::FailingElsewhere => (Responds, Evidence::OtherNodes),
+            HealthReason::SlowHandshake => (Responds, Evidence::Connection),
+            Traffic(UpstreamEvent::NoFirstByte { hello_bytes, .. }) => (Silent, Evidence::ClientHello(hello_bytes)),
+            Traffic(UpstreamEvent::ClosedEarly { hello_bytes }) => (Refuses, Evidence::ClientHello(hello_bytes)),
+            Traffic(UpstreamEvent::Refused | UpstreamEvent::NotTls | UpstreamEvent::Unreachable(_)) => {
+                (Refuses, Evidence::Connection)
+            }
+            // All other evidence is a timeout: of a dial, a probe or an established connection.
+            _ => (Silent, Evidence::Connection),
+        };
+        Suspicion { raised_at, reason, evidence, failure_mode }
+    }
+
     /// Adds evidence. The suspicion keeps its age, unless the new evidence is harder to refute.
     pub(super) fn add(&mut self, other: Suspicion) {
         let failure_mode = self.failure_mode.max(other.failure_mode);
@@ -56,19 +65,19 @@ impl Suspicion {
         self.failure_mode = failure_mode;
     }
 
-    /// Whether an answered probe refutes it: one that was sent later and could have failed in the same way.
-    pub(super) fn is_refuted_by(&self, probe: AnsweredProbe) -> bool {
-        let fresh = probe.hello_bytes > 0;
+    /// Whether this answered probe was sent after the suspicion arose, and could have failed in the same way. `is_slow`: its TLS
+    /// handshake took longer than the first-byte timeout.
+    pub(super) fn is_refuted_by(&self, probe: &ProbeResult, is_slow: bool) -> bool {
         self.raised_at <= probe.sent
             && match self.evidence {
                 Evidence::OtherNodes => true,
-                Evidence::Connection => fresh,
-                Evidence::ClientHello(_) => fresh && !probe.slow_handshake && self.is_refuted_by_hello(probe.hello_bytes),
+                Evidence::Connection => probe.fresh,
+                Evidence::ClientHello(_) => probe.fresh && !is_slow && self.is_refuted_by_hello(probe.hello_bytes),
             }
     }
 
-    /// Whether an answer to a ClientHello of this size refutes it. Sizes vary with the length of the server name, so one that is an
-    /// eighth smaller counts as the same size.
+    /// Whether an answer to a ClientHello of this size refutes the suspicion. Sizes vary with the length of the server name, so a
+    /// ClientHello that is an eighth smaller counts as the same size.
     pub(super) fn is_refuted_by_hello(&self, hello_bytes: u32) -> bool {
         matches!(self.evidence, Evidence::ClientHello(bytes) if hello_bytes.saturating_add(hello_bytes / 8) >= bytes)
     }

@@ -1,194 +1,177 @@
 //! Applies evidence to the health of endpoints: the results of this node's probes, and what the proxy observes about its upstreams.
+//!
+//! If the kernel cannot reach an endpoint, the errno does not tell whether the path or this node is at fault. Without a default route
+//! every destination is unreachable, and no endpoint is to blame. With a firewall rule a single destination is unreachable, and waiting
+//! for it is useless. The other endpoints decide: an unreachable endpoint has failed if another endpoint connects after the first error.
 
-use super::reachability::was_not_sent;
-use crate::engine::endpoint::Endpoint;
-use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeResult, UpstreamEvent};
-use crate::engine::known_endpoint::{AnsweredProbe, Evidence, KnownEndpoint, ProbeAssessment, unreachable_reason};
-use crate::engine::policy::{CONFIRM_DELAY, MAX_TIMER_LATENESS, MIN_OVERTAKEN_DIALS};
-use crate::engine::probing::prompted_probe_spread;
-use crate::engine::selection::{FailureMode, first_byte_timeout};
-use crate::engine::time::Moment;
-use crate::engine::{Engine, hash, share};
+use crate::engine::event::{Notice, ProbeLimits, ProbeOutcome, ProbeResult, UnverifiedReason, UpstreamEvent};
+use crate::engine::known_endpoint::{DialError, Failure, ProbeAssessment};
+use crate::engine::policy::{CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_TIMER_LATENESS, MIN_OVERTAKEN_DIALS};
+use crate::engine::probing::interval_for_rate;
+use crate::engine::{Endpoint, Engine, HealthReason, Moment, hash, share};
 
 impl Engine {
     pub(crate) fn handle_probe_result(&mut self, probe: &ProbeResult) {
-        let now = self.now;
-        let Some(known) = self.endpoints.get_mut(&probe.endpoint) else { return };
+        let (now, endpoint) = (self.now, probe.endpoint);
+        let Some(known) = self.endpoints.get_mut(&endpoint) else { return };
         let Some(pending) = known.schedule.finish(probe.id) else { return };
-        let counts = self.record_reachability(probe.endpoint, &probe.outcome);
-        let is_hang_explained = self.apiserver_explains_hang(probe.endpoint);
-        let Some(known) = self.endpoints.get_mut(&probe.endpoint) else { return };
-        known.record_certificate(&probe.outcome);
-        let assessment = match ProbeAssessment::of(&probe.outcome, known.is_discovered(), probe.fresh) {
-            _ if is_late_timeout(now, probe, pending.limits) => ProbeAssessment::NoEvidence,
-            ProbeAssessment::Failed(_) if !counts => ProbeAssessment::NoEvidence,
-            assessment => assessment,
+        let mut assessment = ProbeAssessment::of(&probe.outcome, known.is_discovered(), probe.fresh);
+        let may_be_load_balancer = known.may_be_load_balancer();
+        match &probe.outcome {
+            ProbeOutcome::Unreachable(error) => {
+                if !self.record_unreachable(endpoint, error) {
+                    assessment = ProbeAssessment::NoEvidence;
+                }
+            }
+            ProbeOutcome::LocalError(error) => known.dial_error = Some(DialError::Local(error.clone())),
+            ProbeOutcome::Status { .. } | ProbeOutcome::HandshakeTimedOut { .. } => self.record_connected(endpoint),
+            _ => known.dial_error = None,
+        }
+        if is_late_timeout(now, probe, pending.limits) {
+            assessment = ProbeAssessment::NoEvidence;
+        }
+        if assessment == ProbeAssessment::Failed(Failure::Hung) && may_be_load_balancer && self.apiserver_explains_hang(endpoint)
+        {
+            assessment = ProbeAssessment::Failed(Failure::Silent);
+        }
+        self.record_certificate(probe);
+        self.apply_assessment(probe, assessment);
+        // A reset needs an answer of another endpoint that is newer than the hang. Without a control probe it could take an interval.
+        let known = &self.endpoints[&endpoint];
+        if known.connections > 0 && known.health.hung_since().is_some() && !self.is_hang_corroborated(known) {
+            self.probe_control_endpoint(endpoint);
+        }
+    }
+
+    /// Records a certificate that could be neither verified nor rejected, and logs once if the cause is its algorithm.
+    fn record_certificate(&mut self, probe: &ProbeResult) {
+        let known = self.known(probe.endpoint);
+        let algorithm = match &probe.outcome {
+            ProbeOutcome::Unverified { reason, .. } => {
+                known.health.lose_verification();
+                if let UnverifiedReason::Algorithm(name) = reason { Some(name.clone()) } else { None }
+            }
+            ProbeOutcome::Status { .. } | ProbeOutcome::Untrusted(_) => None,
+            _ => return,
         };
+        if std::mem::replace(&mut known.unsupported_algorithm, algorithm.clone()) != algorithm
+            && let Some(algorithm) = algorithm
+        {
+            let eligible = known.is_eligible();
+            self.log(Notice::UnsupportedAlgorithm { endpoint: probe.endpoint, algorithm, eligible });
+        }
+    }
+
+    fn apply_assessment(&mut self, probe: &ProbeResult, assessment: ProbeAssessment) {
+        let (now, clients_wait) = (self.now, self.waiting_clients > 0);
+        let known = self.known(probe.endpoint);
         match assessment {
             ProbeAssessment::Answered(answer) => {
                 if let Some(rtt) = probe.rtt {
                     known.latency.add_sample(rtt);
                 }
                 known.overtaken_dials = 0;
-                let slow_handshake = has_slow_handshake(known, probe);
-                let answered = AnsweredProbe { sent: probe.sent, hello_bytes: probe.hello_bytes, slow_handshake };
-                known.health.record_answer(now, answered, answer, self.waiting_clients > 0);
+                let is_slow = known.is_slow(if probe.fresh { probe.handshake } else { probe.rtt });
+                known.health.record_answer(now, probe, answer, is_slow, clients_wait);
+                // Clients do not wait for a slow handshake while there is another endpoint, so two in a row raise a suspicion.
+                match (is_slow, probe.fresh) {
+                    (true, true) if known.had_slow_handshake => known.health.suspect(now, HealthReason::SlowHandshake),
+                    (true, true) => known.schedule.request_fresh(now + CONFIRM_DELAY),
+                    // A slow answer on a kept connection counts as the first of the two.
+                    (true, false) => known.schedule.request_fresh(now),
+                    (false, _) => {}
+                }
+                known.had_slow_handshake = is_slow || known.had_slow_handshake && !probe.fresh;
                 self.has_new_answer = true;
-                self.check_answer_time(probe);
             }
-            ProbeAssessment::Failed(mut failure) => {
-                failure.hung &= !(is_hang_explained && known.may_be_load_balancer());
-                known.health.record_failure(now, probe.sent, probe.fresh, failure);
-            }
-            ProbeAssessment::Unverifiable(reason) => known.health.record_unverifiable(now, probe.sent, reason),
-            ProbeAssessment::Rejected(reason) => known.health.record_rejection(now, probe.sent, reason),
+            ProbeAssessment::Failed(failure) => known.health.record_failure(now, probe, failure),
             ProbeAssessment::Inconclusive => {
-                let reason = "a probe on a kept connection timed out";
-                known.health.suspect(now, reason, FailureMode::Silent, Evidence::Connection);
-                known.schedule.set_next(now);
+                known.health.suspect(now, HealthReason::KeptProbeTimedOut);
+                known.schedule.request_fresh(now);
             }
-            ProbeAssessment::NoEvidence if was_not_sent(&probe.outcome) => {
-                // Such a probe fails at once. Without a delay, it would be repeated in a busy loop.
-                known.schedule.no_later_than(now + CONFIRM_DELAY);
-                return;
-            }
-            ProbeAssessment::NoEvidence => known.schedule.set_next(now),
+            // A probe that could not be sent fails at once. Without a delay, it would be repeated in a busy loop.
+            ProbeAssessment::NoEvidence if known.dial_error.is_some() => known.schedule.request(now + CONFIRM_DELAY),
+            ProbeAssessment::NoEvidence => known.schedule.request_fresh(now),
         }
-        self.schedule_confirmation(probe.endpoint);
-        self.needs_ranking = true;
     }
 
-    /// Suspects an endpoint after two consecutive slow TLS handshakes. While there is another endpoint, clients do not wait for them.
-    fn check_answer_time(&mut self, probe: &ProbeResult) {
+    pub(crate) fn handle_upstream_event(&mut self, endpoint: Endpoint, event: UpstreamEvent) {
         let now = self.now;
-        let Some(known) = self.endpoints.get_mut(&probe.endpoint) else { return };
-        if !probe.fresh {
-            // A slow answer on a kept connection may mean slow handshakes too. A probe on a fresh connection finds out.
-            let timeout = first_byte_timeout(known.latency.estimate().unwrap_or_default());
-            if probe.rtt.is_some_and(|took| took > timeout) {
-                known.had_slow_handshake = true;
-                known.schedule.set_next(now);
-            }
-            return;
-        }
-        let is_slow = has_slow_handshake(known, probe);
-        if is_slow && known.had_slow_handshake {
-            let reason = "its TLS handshake takes longer than a client waits for its first byte";
-            known.health.suspect(now, reason, FailureMode::Responds, Evidence::Connection);
-        } else if is_slow {
-            known.schedule.bring_forward(now + CONFIRM_DELAY);
-        }
-        known.had_slow_handshake = is_slow;
-    }
-
-    /// Schedules the probe that confirms a failure, a recovery or a hang.
-    fn schedule_confirmation(&mut self, endpoint: Endpoint) {
-        let now = self.now;
-        let corroborated = self.last_corroboration(endpoint);
-        let Some(known) = self.endpoints.get_mut(&endpoint) else { return };
-        if let Some(due) = known.health.confirmation_due(known.may_be_load_balancer()) {
-            known.schedule.set_next(due.max(now));
-        }
-        if known.connections > 0 && known.health.hung_since().is_some_and(|since| corroborated <= Some(since)) {
-            self.probe_control_endpoint(endpoint);
-        }
-    }
-
-    pub(crate) fn handle_upstream_event(&mut self, endpoint: Endpoint, event: &UpstreamEvent) {
-        // An unreachable destination is no evidence until another endpoint connects.
-        if let UpstreamEvent::Unreachable(error) = event
-            && !self.record_unreachable(endpoint, error)
+        if let UpstreamEvent::Unreachable(error) = &event
+            && !(self.endpoints.contains_key(&endpoint) && self.record_unreachable(endpoint, error))
         {
             return;
         }
-        let now = self.now;
         let Some(known) = self.endpoints.get_mut(&endpoint) else { return };
         match event {
             UpstreamEvent::Connected(rtt) => {
                 known.overtaken_dials = 0;
-                known.latency.add_sample(*rtt);
-                self.needs_ranking = true;
-                return self.record_connected(endpoint);
+                known.latency.add_sample(rtt);
+                self.record_connected(endpoint);
             }
             UpstreamEvent::Answered { hello_bytes } => {
-                self.needs_ranking |= known.health.record_answered_hello(*hello_bytes);
+                known.health.record_answered_hello(hello_bytes);
                 self.has_new_answer = true;
-                return;
             }
-            UpstreamEvent::LocalError(error) => return self.record_local_error(endpoint, error),
+            UpstreamEvent::LocalError(error) => known.dial_error = Some(DialError::Local(error)),
             // This agent was stalled when the timer was due, and may have missed the answer.
             UpstreamEvent::Overtaken { deadline }
             | UpstreamEvent::DialTimedOut { deadline }
             | UpstreamEvent::NoFirstByte { deadline, .. }
-                if now.since(*deadline) > MAX_TIMER_LATENESS =>
-            {
-                return;
+                if now.since(deadline) > MAX_TIMER_LATENESS => {}
+            // One lost packet is enough for a dial to be overtaken, so only the last of several in a row counts.
+            UpstreamEvent::Overtaken { .. } if known.overtaken_dials + 1 < MIN_OVERTAKEN_DIALS => {
+                known.overtaken_dials += 1;
+                self.prompt_probe(endpoint);
             }
-            UpstreamEvent::Overtaken { .. } => {
-                known.overtaken_dials = known.overtaken_dials.saturating_add(1);
-                if known.overtaken_dials < MIN_OVERTAKEN_DIALS {
-                    return self.prompt_probe(endpoint);
+            _ => {
+                // A configured endpoint that does not speak TLS may be a load balancer with a temporary fault, and stays eligible.
+                let is_distrusted = event == UpstreamEvent::NotTls && known.is_discovered() && known.health.is_verified();
+                let reason = HealthReason::Traffic(event);
+                known.health.suspect(now, reason.clone());
+                self.client_unanswered_at = Some(now);
+                self.prompt_probe(endpoint);
+                if is_distrusted {
+                    self.known(endpoint).health.withdraw_verification(now, reason);
                 }
             }
-            _ => {}
-        }
-        let Some((reason, failure_mode, evidence)) = evidence_against(event) else { return };
-        known.health.suspect(now, &reason, failure_mode, evidence);
-        self.client_unanswered_at = Some(now);
-        self.prompt_probe(endpoint);
-        if *event == UpstreamEvent::NotTls {
-            self.withdraw_discovered(endpoint, &reason);
-        }
-        self.needs_ranking = true;
-    }
-
-    /// A discovered endpoint that does not speak TLS receives no connections until a probe has verified it again. A configured one may be
-    /// a load balancer with a temporary fault.
-    fn withdraw_discovered(&mut self, endpoint: Endpoint, reason: &str) {
-        let known = self.endpoints.get_mut(&endpoint);
-        if let Some(known) = known.filter(|known| known.is_discovered() && known.health.is_verified()) {
-            known.health.withdraw_verification(self.now, reason);
         }
     }
 
-    /// Evidence prompts a probe soon, after a random delay, because many nodes may have the same evidence. If the endpoint fails already,
-    /// the evidence is not new, and the next probe is already scheduled.
+    /// A dial has connected. This node therefore has a network, and the endpoints that it cannot reach have failed.
+    fn record_connected(&mut self, endpoint: Endpoint) {
+        let now = self.now;
+        self.last_connected = Some(now);
+        self.known(endpoint).dial_error = None;
+        for unreachable in self.select(|known| known.unreachable_since().is_some()) {
+            let known = self.known(unreachable);
+            known.health.suspect(now, known.reason());
+            self.prompt_probe(unreachable);
+        }
+    }
+
+    /// Returns whether the error counts as a failure: another endpoint has connected since the first such error.
+    fn record_unreachable(&mut self, endpoint: Endpoint, error: &str) -> bool {
+        let since = self.endpoints[&endpoint].unreachable_since().unwrap_or(self.now);
+        self.known(endpoint).dial_error = Some(DialError::Unreachable { since, error: error.to_owned() });
+        let has_failed = self.last_connected > Some(since);
+        if !has_failed {
+            self.probe_control_endpoint(endpoint);
+        }
+        has_failed
+    }
+
+    /// Probes an endpoint soon because of evidence. The delay is random, because many nodes may have the same evidence. If the endpoint
+    /// fails already, the evidence is not new, and prompts nothing.
     pub(super) fn prompt_probe(&mut self, endpoint: Endpoint) {
-        let size = self.cluster.size();
-        let drawn = share(hash(&[self.settings.seed, u64::from(endpoint.tag().0), self.now.as_nanos()]));
-        let delay = prompted_probe_spread(size).mul_f64(drawn);
-        if let Some(known) = self.endpoints.get_mut(&endpoint).filter(|known| known.health.is_answering()) {
-            let min_gap = known.pace(size).interval();
-            known.schedule.prompt(self.now, delay, min_gap);
+        let (now, size) = (self.now, self.cluster.size());
+        let drawn = share(hash(&[self.settings.seed, endpoint.tag().0.into(), now.as_nanos()]));
+        let delay = interval_for_rate(size, CONFIRMING_NODES_PER_SECOND).mul_f64(drawn);
+        let known = self.known(endpoint);
+        if known.health.is_answering() {
+            known.schedule.prompt(now, delay, known.pace(size).interval());
         }
     }
-}
-
-/// How an upstream has failed a client: the reason for the log, the failure mode, and the kind of evidence. [`None`] if it has not.
-fn evidence_against(event: &UpstreamEvent) -> Option<(String, FailureMode, Evidence)> {
-    use FailureMode::{Refuses, Silent};
-    let (reason, failure_mode, evidence) = match event {
-        UpstreamEvent::Connected(_) | UpstreamEvent::Answered { .. } | UpstreamEvent::LocalError(_) => return None,
-        UpstreamEvent::Unreachable(error) => return Some((unreachable_reason(error), Refuses, Evidence::Connection)),
-        UpstreamEvent::Refused => ("a connection was refused", Refuses, Evidence::Connection),
-        UpstreamEvent::Overtaken { .. } => ("later dials connected before earlier ones", Silent, Evidence::Connection),
-        UpstreamEvent::DialTimedOut { .. } => ("a dial timed out", Silent, Evidence::Connection),
-        UpstreamEvent::NoFirstByte { hello_bytes, .. } => {
-            ("connected, but sent no first byte in time", Silent, Evidence::ClientHello(*hello_bytes))
-        }
-        UpstreamEvent::ClosedEarly { hello_bytes } => {
-            ("closed a connection before its first byte", Refuses, Evidence::ClientHello(*hello_bytes))
-        }
-        UpstreamEvent::NotTls => ("answered a ClientHello with something other than TLS", Refuses, Evidence::Connection),
-        UpstreamEvent::FellSilent => ("an established connection is not acknowledged", Silent, Evidence::Connection),
-        UpstreamEvent::Unanswered => ("a client keeps sending and gets no answer", Silent, Evidence::Connection),
-    };
-    Some((reason.to_owned(), failure_mode, evidence))
-}
-
-/// Whether the TLS handshake of a probe took longer than the first-byte timeout of a client's connection.
-fn has_slow_handshake(known: &KnownEndpoint, probe: &ProbeResult) -> bool {
-    probe.handshake.is_some_and(|took| took > first_byte_timeout(known.latency.estimate().unwrap_or_default()))
 }
 
 /// Whether a timeout was handled so late that this agent must have been stalled, and may have missed the answer.

@@ -1,70 +1,64 @@
 //! Adds and removes endpoints as their sources change: the configuration, the peer cache, and the records of core members.
 //!
-//! It also handles what the records and reports of other nodes say about the health of endpoints.
+//! This file also handles what other nodes say about the health of endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::engine::Engine;
-use crate::engine::endpoint::{Endpoint, EndpointTag, NodeId, Source};
-use crate::engine::event::{ApiserverState, CachedEndpoint, Configured, Effect, MemberRecord, Notice, Role};
-use crate::engine::known_endpoint::{Evidence, KnownEndpoint};
+use crate::engine::event::{ApiserverState, CachedEndpoint, Configured, MemberRecord, Notice, Role};
+use crate::engine::known_endpoint::{Dropped, KnownEndpoint, Life};
 use crate::engine::policy::{MAX_ENDPOINTS, MAX_ENDPOINTS_PER_MEMBER};
-use crate::engine::selection::FailureMode;
+use crate::engine::{Effect, Endpoint, EndpointTag, Engine, HealthReason, NodeId, RemovalReason, Source};
 
 impl Engine {
-    pub(crate) fn set_configuration(&mut self, all: &[Configured], effects: &mut Vec<Effect>) {
+    pub(crate) fn set_configuration(&mut self, all: &[Configured]) {
+        let entries = |endpoint| all.iter().filter(|one| one.endpoint == endpoint).cloned().collect();
         for known in self.endpoints.values_mut() {
-            let previous = std::mem::take(&mut known.configured);
-            known.configured = all.iter().filter(|one| one.endpoint == known.endpoint).cloned().collect();
+            let previous = std::mem::replace(&mut known.configured, entries(known.endpoint));
             if known.configured != previous {
-                known.schedule.bring_forward(self.now);
-            }
-            if known.configured.is_empty() && !previous.is_empty() && known.members.is_empty() && known.cached_age.is_none() {
-                known.former_configuration = previous;
+                known.schedule.request_fresh(self.now);
+                if known.is_unnamed() && known.cached_age.is_none() {
+                    known.dropped = Some(Dropped::Unconfigured(previous));
+                }
             }
         }
-        self.retain_configured_listeners(&all.iter().map(|one| one.endpoint).collect());
+        self.own_listeners.retain_configured(all);
         for one in all {
-            if let Some(known) = self.admit(one.endpoint, one.source, effects) {
-                known.configured = all.iter().filter(|other| other.endpoint == one.endpoint).cloned().collect();
+            if let Some(known) = self.admit(one.endpoint, one.source) {
+                known.configured = entries(one.endpoint);
             }
         }
-        self.needs_ranking = true;
     }
 
-    pub(crate) fn load_cache(&mut self, all: &[CachedEndpoint], cluster_size: u32, effects: &mut Vec<Effect>) {
+    pub(crate) fn load_cache(&mut self, all: &[CachedEndpoint], cluster_size: u32) {
         self.cluster.add_size(self.now, cluster_size);
         for one in all {
-            if self.settings.advertised.contains(&one.endpoint) {
-                continue;
-            }
-            if let Some(known) = self.admit(one.endpoint, Source::Cache, effects) {
+            if let Some(known) = self.admit(one.endpoint, Source::Cache) {
                 known.cached_age = Some(one.age);
                 known.node = known.node.or(one.node);
             }
         }
     }
 
-    pub(crate) fn handle_record(&mut self, mut record: MemberRecord, effects: &mut Vec<Effect>) {
+    pub(crate) fn handle_record(&mut self, mut record: MemberRecord) {
         if !self.cluster.is_news(&record) {
             return;
         }
         record.endpoints.truncate(MAX_ENDPOINTS_PER_MEMBER);
-        self.apply_record(&record, effects);
+        self.apply_record(&record);
         let (node, apiserver, generation) = (record.node, record.apiserver, record.generation);
         let previous = self.cluster.store(record);
-        // After a restart, every state is news: a machine that lost power never reported that its apiserver was no longer ready.
-        let reported = previous.filter(|previous| previous.generation == generation).and_then(|previous| previous.apiserver);
+        // After a restart, every state is news: a machine that lost power never published that its apiserver was no longer ready.
+        let claimed = previous.filter(|previous| previous.generation == generation).and_then(|previous| previous.apiserver);
         if let Some(state) = apiserver
-            && reported != Some(state)
+            && claimed != Some(state)
         {
             self.handle_owner_claim(node, state);
         }
     }
 
     /// Adds the endpoints that a record names, and withdraws those that its node no longer names.
-    fn apply_record(&mut self, record: &MemberRecord, effects: &mut Vec<Effect>) {
+    fn apply_record(&mut self, record: &MemberRecord) {
         let named: BTreeSet<Endpoint> = match record.role {
             Role::ControlPlane => record.endpoints.iter().copied().collect(),
             Role::Worker => BTreeSet::new(),
@@ -73,10 +67,7 @@ impl Engine {
             self.prompt_probe(endpoint);
         }
         for endpoint in named {
-            if self.settings.advertised.contains(&endpoint) {
-                continue;
-            }
-            if let Some(known) = self.admit(endpoint, Source::Gossip, effects) {
+            if let Some(known) = self.admit(endpoint, Source::Gossip) {
                 known.members.insert(record.node);
                 known.node.get_or_insert(record.node);
             }
@@ -84,9 +75,9 @@ impl Engine {
     }
 
     /// Applies all records again, because endpoints that were rejected before may be allowed now.
-    pub(super) fn reapply_records(&mut self, effects: &mut Vec<Effect>) {
+    pub(super) fn reapply_records(&mut self) {
         for record in self.cluster.records() {
-            self.apply_record(&record, effects);
+            self.apply_record(&record);
         }
     }
 
@@ -105,77 +96,56 @@ impl Engine {
             }
             known.cached_age = None;
             known.node = known.members.first().copied();
-            if known.members.is_empty() && known.configured.is_empty() {
-                known.moved = true;
+            if known.is_unnamed() {
+                known.dropped.get_or_insert(Dropped::Moved);
                 moved.push(known.endpoint);
             }
         }
         moved
     }
 
-    /// Of several nodes that name one address, only the one that started last counts. The records of those it replaced can arrive late.
+    /// Of several nodes that name one address, only the node that started last counts. Records of the nodes that it replaced can arrive
+    /// late.
     fn handle_owner_claim(&mut self, node: NodeId, state: ApiserverState) {
-        let is_replaced = |known: &KnownEndpoint| {
-            known.members.iter().any(|other| self.cluster.generation(*other) > self.cluster.generation(node))
-        };
-        let named = self.endpoints.values().filter(|known| known.members.contains(&node) && !is_replaced(known));
-        for endpoint in named.map(|known| known.endpoint).collect::<Vec<_>>() {
-            if let Some(known) = self.endpoints.get_mut(&endpoint) {
-                known.health.record_owner_claim(self.now, node, state);
-            }
-            match state {
-                ApiserverState::Ready => self.handle_recovery_elsewhere(endpoint),
-                ApiserverState::Draining | ApiserverState::Down => self.confirm_failure_elsewhere(endpoint),
-            }
+        let now = self.now;
+        let is_newer = |other: &NodeId| self.cluster.generation(*other) > self.cluster.generation(node);
+        for endpoint in self.select(|known| known.members.contains(&node) && !known.members.iter().any(is_newer)) {
+            self.known(endpoint).health.record_owner_claim(now, node, state);
+            self.check_news(endpoint, state != ApiserverState::Ready);
         }
-        self.needs_ranking = true;
     }
 
-    /// Only changes count: an endpoint that other nodes newly report as failing, or no longer report.
+    /// Only changes count: an endpoint that enters or leaves the set.
     pub(crate) fn set_failing_elsewhere(&mut self, failing: BTreeSet<EndpointTag>) {
-        let previous = self.cluster.set_failing(failing);
-        let known: Vec<(Endpoint, EndpointTag)> = self.endpoints.values().map(|known| (known.endpoint, known.tag)).collect();
-        for (endpoint, tag) in known {
-            match (previous.contains(&tag), self.cluster.is_failing_elsewhere(tag)) {
-                (false, true) => self.handle_failure_elsewhere(endpoint),
-                (true, false) => self.handle_recovery_elsewhere(endpoint),
-                _ => {}
-            }
-        }
-    }
-
-    pub(crate) fn set_priors(&mut self, priors: BTreeMap<EndpointTag, Duration>) {
-        self.cluster.set_priors(priors);
-        for known in self.endpoints.values_mut() {
-            self.needs_ranking |= known.latency.set_prior(self.cluster.prior(known.tag));
-        }
-    }
-
-    /// A recent answer to this node's own probe outweighs the reports of all other nodes.
-    fn handle_failure_elsewhere(&mut self, endpoint: Endpoint) {
         let (now, max_age) = (self.now, 2 * self.probe_interval());
-        if let Some(known) = self.endpoints.get_mut(&endpoint)
-            && known.health.last_answer().is_none_or(|answer| now.since(answer) > max_age)
-        {
-            known.health.suspect(now, "other nodes report that it fails", FailureMode::Responds, Evidence::OtherNodes);
-            self.needs_ranking = true;
+        for endpoint in self.select(|known| failing.contains(&known.tag) != self.cluster.failing.contains(&known.tag)) {
+            let known = self.known(endpoint);
+            let is_failing = failing.contains(&known.tag);
+            // A recent answer to this node's own probe outweighs all other nodes.
+            if is_failing && known.health.last_answer().is_none_or(|answer| now.since(answer) > max_age) {
+                known.health.suspect(now, HealthReason::FailingElsewhere);
+            }
+            self.check_news(endpoint, is_failing);
         }
-        self.confirm_failure_elsewhere(endpoint);
+        self.cluster.failing = failing;
     }
 
-    /// Prompts a probe if this node has connections to the endpoint, or is one of the few nodes that confirm reports about it.
-    fn confirm_failure_elsewhere(&mut self, endpoint: Endpoint) {
-        let has_connections = self.endpoints.get(&endpoint).is_some_and(|known| known.connections > 0);
-        if has_connections || self.cluster.is_confirming_node(endpoint) {
+    /// Schedules this node's own probe after other nodes have found that an endpoint fails, or has recovered.
+    fn check_news(&mut self, endpoint: Endpoint, is_failing: bool) {
+        if !is_failing {
+            // This overrides the backoff of an endpoint that was never verified.
+            let deadline = self.now + self.probe_interval();
+            self.known(endpoint).schedule.request(deadline);
+        } else if self.endpoints[&endpoint].connections > 0 || self.cluster.is_confirming_node(endpoint) {
             self.prompt_probe(endpoint);
         }
     }
 
-    fn handle_recovery_elsewhere(&mut self, endpoint: Endpoint) {
-        let soon = self.now + self.probe_interval();
-        if let Some(known) = self.endpoints.get_mut(&endpoint) {
-            known.schedule.no_later_than(soon);
+    pub(crate) fn set_priors(&mut self, priors: BTreeMap<EndpointTag, Duration>) {
+        for known in self.endpoints.values_mut() {
+            known.latency.set_prior(priors.get(&known.tag).copied());
         }
+        self.cluster.priors = priors;
     }
 
     pub(crate) fn expire_record(&mut self, node: NodeId) {
@@ -184,7 +154,6 @@ impl Engine {
             known.members.remove(&node);
             known.health.retract_owner_claim(node);
         }
-        self.needs_ranking = true;
     }
 
     /// The endpoints that only this node named must go, whether they answer or not. As in [`Engine::withdraw_unnamed`], an endpoint that
@@ -194,49 +163,47 @@ impl Engine {
         for known in self.endpoints.values_mut().filter(|known| known.node == Some(node)) {
             known.cached_age = None;
             known.node = known.members.first().copied();
-            known.node_removed = known.node.is_none();
+            if known.is_unnamed() {
+                known.dropped.get_or_insert(Dropped::NodeRemoved);
+            }
         }
     }
 
-    /// Returns the endpoint, and adds it if there is room. A configured endpoint is always added. If [`MAX_ENDPOINTS`] are known, the new
-    /// one replaces the unverified one with the most failures.
-    fn admit(&mut self, endpoint: Endpoint, source: Source, effects: &mut Vec<Effect>) -> Option<&mut KnownEndpoint> {
+    /// Returns the endpoint that `source` names, and adds it if it is new; [`None`] if the endpoint is not acceptable or there is no room.
+    fn admit(&mut self, endpoint: Endpoint, source: Source) -> Option<&mut KnownEndpoint> {
         let is_configured = source.is_configured();
-        if !is_configured && !self.is_allowed(endpoint) {
-            return None;
-        }
-        if self.is_own_listener(endpoint, source, effects) {
+        // This node reaches its own apiserver at the configured address, and not at an advertised address.
+        let is_excluded = !is_configured && (!self.is_allowed(endpoint) || self.settings.advertised.contains(&endpoint));
+        if is_excluded || self.is_own_listener(endpoint, source) {
             return None;
         }
         if !self.endpoints.contains_key(&endpoint) {
-            if self.endpoints.values().filter(|known| known.terminating_since.is_none()).count() >= MAX_ENDPOINTS {
+            if self.endpoints.values().filter(|known| !known.is_terminating()).count() >= MAX_ENDPOINTS {
+                // Evict the unverified endpoint with the most failures. A configured endpoint is added even if there is none.
                 let discovered = self.endpoints.values().filter(|known| known.is_discovered() && known.connections == 0);
-                let unverified = discovered.filter(|known| !known.health.is_verified());
-                let worst = unverified.max_by_key(|known| known.health.failures()).map(|known| known.endpoint);
-                match worst.filter(|worst| is_configured || self.endpoints[worst].health.failures() > 0) {
-                    Some(worst) => self.remove(worst, "replaced by another endpoint, because too many are known", effects),
+                let worst = discovered.filter(|known| !known.health.is_verified()).max_by_key(|known| known.health.failures());
+                match worst.filter(|worst| is_configured || worst.health.failures() > 0) {
+                    Some(worst) => self.remove(worst.endpoint, RemovalReason::Evicted),
                     None if is_configured => {}
                     None => return None,
                 }
             }
             let mut known = KnownEndpoint::new(endpoint, self.now);
-            known.latency.set_prior(self.cluster.prior(known.tag));
+            known.latency.set_prior(self.cluster.priors.get(&known.tag).copied());
             self.endpoints.insert(endpoint, known);
-            effects.push(Effect::Notice(Notice::EndpointAdded { endpoint, source }));
-            self.needs_ranking = true;
+            self.log(Notice::EndpointAdded { endpoint, source });
         }
-        let known = self.endpoints.get_mut(&endpoint)?;
-        known.former_configuration.clear();
-        known.moved = false;
-        known.node_removed = false;
-        self.needs_ranking |= known.terminating_since.take().is_some();
+        let known = self.known(endpoint);
+        known.dropped = None;
+        if known.is_terminating() {
+            known.life = Life::Active;
+        }
         Some(known)
     }
 
-    pub(super) fn remove(&mut self, endpoint: Endpoint, reason: &str, effects: &mut Vec<Effect>) {
+    pub(super) fn remove(&mut self, endpoint: Endpoint, reason: RemovalReason) {
         self.endpoints.remove(&endpoint);
-        self.needs_ranking = true;
-        effects.push(Effect::ForgetEndpoint(endpoint));
-        effects.push(Effect::Notice(Notice::EndpointRemoved { endpoint, reason: reason.into() }));
+        self.effects.push(Effect::ForgetEndpoint(endpoint));
+        self.log(Notice::EndpointRemoved { endpoint, reason });
     }
 }

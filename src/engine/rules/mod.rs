@@ -1,13 +1,13 @@
-//! The rules about all endpoints together, one subject a file. Each file extends [`Engine`](super::Engine).
+//! The rules about all endpoints together, one subject in each file. Each file extends [`Engine`](super::Engine).
 //!
 //! An event changes what the engine knows. [`Engine::reconcile`](super::Engine::reconcile) then compares that with what the driver was
 //! told, and returns the difference as effects.
 
 mod evidence;
+mod hangs;
 mod membership;
 mod own_listeners;
 mod publishing;
-mod reachability;
 mod reconcile;
 mod termination;
 mod trust;

@@ -1,91 +1,88 @@
-//! Reconciles the outside world with the engine's state after each event: probes, notices, resets, the routing, and the reports.
+//! Reconciles the outside world with the engine's state after each event: probes, notices, resets, the routing, and what is published.
 
 use std::time::Duration;
 
-use crate::engine::endpoint::Endpoint;
-use crate::engine::event::{Effect, HealthState, Notice, ProbeRequest, ResetReason};
-use crate::engine::known_endpoint::{KnownEndpoint, LastRanking};
+use crate::engine::event::{HealthState, Notice, ProbeRequest};
+use crate::engine::known_endpoint::{KnownEndpoint, Life};
 use crate::engine::policy::{
-    CLIENT_WAIT_TIMEOUT, LOAD_BALANCER_START_DELAY, MAX_PROBE_GAP_IN_USE, RESET_SPREAD, SLOW_START, SLOW_START_STEP,
+    CLIENT_WAIT_TIMEOUT, LOAD_BALANCER_START_DELAY, MAX_KEPT_PROBE_INTERVAL, MAX_PROBE_GAP_IN_USE,
+    MIN_PROBE_INTERVAL_WHILE_WAITING, PROBING_NODES_PER_SECOND_WHILE_WAITING, SLOW_START, SLOW_START_STEP,
 };
-use crate::engine::probing::{self, PendingProbe};
-use crate::engine::selection::{Distance, rank};
-use crate::engine::time::Moment;
-use crate::engine::{Engine, Routing, hash, share};
+use crate::engine::probing::{PendingProbe, interval_for_rate};
+use crate::engine::selection::rank;
+use crate::engine::{Effect, Endpoint, Engine, Moment, Routing, hash, share};
 
 impl Engine {
-    pub(crate) fn reconcile(&mut self, effects: &mut Vec<Effect>) {
-        self.remove_disallowed_endpoints(effects);
-        self.remove_obsolete_endpoints(effects);
-        self.send_due_probes(effects);
-        self.log_health_changes(effects);
-        self.log_unsupported_algorithms(effects);
-        self.log_outage(effects);
-        self.reset_hung_connections(effects);
+    pub(crate) fn reconcile(&mut self, is_wake: bool) {
+        self.remove_disallowed_endpoints();
+        self.remove_obsolete_endpoints();
+        self.send_due_probes();
+        self.log_health_changes();
+        self.log_outage();
+        self.reset_hung_connections();
         self.defer_load_balancers();
-        self.update_routing(effects);
-        self.release_waiting_clients(effects);
-        self.publish_health(effects);
-        self.save_endpoints(effects);
+        // Most wake-ups only send a probe, and ranking is the most expensive step.
+        if !is_wake || self.has_time_changed_ranking() {
+            self.update_routing();
+        }
+        if std::mem::take(&mut self.has_new_answer) && self.waiting_clients > 0 {
+            self.effects.push(Effect::ReleaseClients);
+        }
+        self.publish_health();
+        self.save_endpoints();
     }
 
-    /// The longest time between two probes of any endpoint while clients get no answer, backoff or not. The number of clients that wait at
-    /// an upstream instead of in the wait queue is unknown. For them it is the periodic interval, which stays within the budget.
+    fn send_due_probes(&mut self) {
+        let (now, max_gap) = (self.now, self.max_probe_gap());
+        let some_endpoint_answers = self.endpoints.values().any(|known| known.health.is_answering());
+        for known in self.endpoints.values_mut() {
+            let seed = hash(&[self.settings.seed, known.tag.0.into()]);
+            match (known.schedule.last_sent(), max_gap) {
+                (Some(sent), Some(max_gap)) => known.schedule.request(sent + max_gap.min(MAX_PROBE_GAP_IN_USE)),
+                (Some(sent), None) if known.connections > 0 => {
+                    // After a failure all nodes move their connections at once. Their probes must not coincide too.
+                    let earliest = now + MAX_PROBE_GAP_IN_USE.mul_f64(share(seed));
+                    known.schedule.request(earliest.max(sent + MAX_PROBE_GAP_IN_USE.mul_f64(0.8 + 0.2 * share(seed))));
+                }
+                _ => {}
+            }
+            if known.next_probe() > now {
+                continue;
+            }
+            let pace = known.pace(self.cluster.size());
+            let keep = pace.interval() <= MAX_KEPT_PROBE_INTERVAL && !known.may_be_load_balancer();
+            let fresh = known.schedule.is_fresh() || !keep || known.health.state() != HealthState::Ready;
+            let limits = known.probe_limits(some_endpoint_answers);
+            self.last_probe_id += 1;
+            let (id, endpoint, server_name) = (self.last_probe_id, known.endpoint, known.server_name());
+            known.schedule.record_sent(now, PendingProbe { id, limits }, pace, seed);
+            self.effects.push(Effect::Probe(ProbeRequest { id, endpoint, server_name, fresh, keep, limits }));
+        }
+    }
+
+    /// The longest time between two probes of any endpoint while clients get no answer. It overrides the backoff.
     fn max_probe_gap(&self) -> Option<Duration> {
         if self.waiting_clients > 0 {
-            return Some(probing::interval_while_waiting(self.cluster.size()));
+            let interval = interval_for_rate(self.cluster.size(), PROBING_NODES_PER_SECOND_WHILE_WAITING);
+            return Some(interval.max(MIN_PROBE_INTERVAL_WHILE_WAITING));
         }
+        // A client may wait at an upstream instead of in the wait queue. That is a guess, so the probes stay within the usual budget.
         let is_client_waiting = !self.routing.has_available_upstream()
             && self.client_unanswered_at.is_some_and(|then| self.now.since(then) < CLIENT_WAIT_TIMEOUT);
         is_client_waiting.then(|| self.probe_interval())
     }
 
-    fn send_due_probes(&mut self, effects: &mut Vec<Effect>) {
-        let max_gap = self.max_probe_gap();
-        let mut due = Vec::new();
-        for known in self.endpoints.values_mut() {
-            if let Some(sent) = known.schedule.last_sent() {
-                if let Some(max_gap) = max_gap {
-                    known.schedule.no_later_than(sent + max_gap.min(MAX_PROBE_GAP_IN_USE));
-                } else if known.connections > 0 {
-                    // After a failure all nodes move their connections at once. Their probes must not coincide too.
-                    let spread = share(hash(&[self.settings.seed, u64::from(known.tag.0)]));
-                    let latest = self.now + MAX_PROBE_GAP_IN_USE.mul_f64(spread);
-                    known.schedule.no_later_than(latest.max(sent + MAX_PROBE_GAP_IN_USE.mul_f64(0.8 + 0.2 * spread)));
-                }
-            }
-            if known.schedule.due() <= self.now {
-                due.push(known.endpoint);
-            }
-        }
-        let some_endpoint_answers = self.endpoints.values().any(|known| known.health.is_answering());
-        for endpoint in due {
-            let Some(known) = self.endpoints.get_mut(&endpoint) else { continue };
-            let pace = known.pace(self.cluster.size());
-            let keep = probing::keeps_connection(pace.interval()) && !known.may_be_load_balancer();
-            let is_ready = known.health.state() == HealthState::Ready;
-            let fresh = known.schedule.is_fresh() || !keep || !is_ready;
-            let limits = known.probe_limits(some_endpoint_answers);
-            self.last_probe_id += 1;
-            let id = self.last_probe_id;
-            let seed = hash(&[self.settings.seed, u64::from(known.tag.0)]);
-            known.schedule.record_sent(self.now, PendingProbe { id, limits }, pace, seed);
-            effects.push(Effect::Probe(ProbeRequest { id, endpoint, server_name: known.server_name(), fresh, keep, limits }));
-        }
-    }
-
-    fn log_health_changes(&mut self, effects: &mut Vec<Effect>) {
+    fn log_health_changes(&mut self) {
         for known in self.endpoints.values_mut() {
             known.health.expire_suspicion(self.now);
             let (from, to) = (known.logged_state, known.health.state());
             if from != to {
                 known.set_logged_state(self.now, to);
-                self.needs_ranking = true;
                 let reason = known.health.reason();
-                effects.push(Effect::Notice(Notice::HealthChanged { endpoint: known.endpoint, from, to, reason }));
+                self.effects.push(Effect::Notice(Notice::HealthChanged { endpoint: known.endpoint, from, to, reason }));
             }
             if known.health.has_expired_certificate() && !known.logged_expired {
-                effects.push(Effect::Notice(Notice::CertificateExpired(known.endpoint)));
+                self.effects.push(Effect::Notice(Notice::CertificateExpired(known.endpoint)));
             }
             if known.health.is_answering() {
                 known.logged_expired = known.health.has_expired_certificate();
@@ -93,106 +90,57 @@ impl Engine {
         }
     }
 
-    /// An outage begins when all endpoints have failed, or a client waits and none is known. It ends only with an answer, so a new
-    /// endpoint that fails too does not make two outages of it.
-    fn log_outage(&mut self, effects: &mut Vec<Effect>) {
+    /// An outage begins when all endpoints have failed, or a client waits and no endpoint is known. It ends only with an answer, so a new
+    /// endpoint that fails too does not begin a second outage.
+    fn log_outage(&mut self) {
         let all = || self.endpoints.values();
         let has_waited_for_gossip = self.waiting_clients > 0 && self.now.since(Moment::START) > CLIENT_WAIT_TIMEOUT;
         match self.outage_began {
             None if all().all(KnownEndpoint::cannot_serve) && (!self.endpoints.is_empty() || has_waited_for_gossip) => {
-                let reasons = all().map(|known| format!("{}: {}", known.endpoint, known.reason()));
-                let reason = reasons.reduce(|all, one| format!("{all}; {one}")).unwrap_or_else(|| "no endpoint is known".into());
-                effects.push(Effect::Notice(Notice::OutageBegan(reason)));
+                self.log(Notice::OutageBegan(all().map(|known| (known.endpoint, known.reason())).collect()));
                 self.outage_began = Some(self.now);
             }
             Some(began) if all().any(|known| known.health.is_answering() && !known.cannot_serve()) => {
-                effects.push(Effect::Notice(Notice::OutageEnded(self.now.since(began))));
+                self.log(Notice::OutageEnded(self.now.since(began)));
                 self.outage_began = None;
             }
             _ => {}
         }
     }
 
-    /// An endpoint fails. To find out whether this node is at fault, probes the endpoint that answered last, unless a probe is pending.
-    pub(super) fn probe_control_endpoint(&mut self, failing: Endpoint) {
-        let may_be_load_balancer = self.may_be_load_balancer(failing);
-        let controls = self
-            .endpoints
-            .values_mut()
-            .filter(|known| known.corroborates(failing, may_be_load_balancer) && known.health.is_answering());
-        let control = controls.max_by_key(|known| known.health.last_answer());
-        if let Some(control) = control.filter(|known| known.schedule.is_idle()) {
-            control.schedule.no_later_than(self.now);
-        }
-    }
-
-    pub(super) fn may_be_load_balancer(&self, endpoint: Endpoint) -> bool {
-        self.endpoints.get(&endpoint).is_some_and(KnownEndpoint::may_be_load_balancer)
-    }
-
-    /// The last answer of an endpoint that shows that `hung` hangs, and that this node is not at fault.
-    pub(super) fn last_corroboration(&self, hung: Endpoint) -> Option<Moment> {
-        let may_be_load_balancer = self.may_be_load_balancer(hung);
-        let controls = self.endpoints.values().filter(|known| known.corroborates(hung, may_be_load_balancer));
-        controls.filter_map(|known| known.health.last_answer()).max()
-    }
-
-    /// Whether a known apiserver hangs or is silent, and `load_balancer` may have chosen it for every probe. Then the load balancer
-    /// itself does not hang, and its connections to the other apiservers work. An endpoint that was never verified does not count.
-    pub(super) fn apiserver_explains_hang(&self, load_balancer: Endpoint) -> bool {
-        self.endpoints.values().any(|known| {
-            known.endpoint != load_balancer
-                && known.is_single_apiserver()
-                && (!known.is_discovered() || known.health.was_verified())
-                && known.health.may_still_be_chosen(self.now)
-        })
-    }
-
-    /// Resets silent connections to processes that hang, while another apiserver answers. If none does, this node may be at fault.
-    fn reset_hung_connections(&mut self, effects: &mut Vec<Effect>) {
-        let hung = self.endpoints.values().filter(|known| known.reset_due().is_some());
-        for endpoint in hung.map(|known| known.endpoint).collect::<Vec<_>>() {
-            let corroborated = self.last_corroboration(endpoint);
-            let Some(known) = self.endpoints.get_mut(&endpoint) else { continue };
-            if corroborated <= known.health.hung_since() {
-                continue;
-            }
-            let may_be_load_balancer = known.may_be_load_balancer();
-            let silent_since = known.health.take_due_reset(self.now, may_be_load_balancer);
-            if silent_since.is_some() {
-                effects.push(Effect::Reset { endpoint, reason: ResetReason::Hung, silent_since, spread: RESET_SPREAD });
-            }
-        }
-    }
-
     /// After a restart, all clients of the node connect at once, before a cached apiserver is verified. Their connections last for days,
-    /// and would stay on the load balancer. So they wait a moment, unless an apiserver answers already.
+    /// and would stay on the load balancer. So the clients wait a moment, unless an apiserver answers already.
     fn defer_load_balancers(&mut self) {
         let is_deferred = self.settings.has_gossip
             && self.now.since(Moment::START) < LOAD_BALANCER_START_DELAY
             && !self.endpoints.values().any(|known| !known.is_load_balancer() && known.health.is_answering());
         for known in self.endpoints.values_mut() {
-            let is_deferred = is_deferred && known.is_load_balancer();
-            if std::mem::replace(&mut known.is_deferred, is_deferred) != is_deferred {
-                self.needs_ranking = true;
-                self.has_new_answer |= !is_deferred;
+            if is_deferred && known.is_load_balancer() {
+                known.life = Life::Deferred;
+            } else if known.life == Life::Deferred {
+                known.life = Life::Active;
+                self.has_new_answer = true;
             }
         }
     }
 
-    /// Publishes the routing if the difference matters to the proxy.
-    fn update_routing(&mut self, effects: &mut Vec<Effect>) {
-        if !self.needs_ranking && self.slow_start_step_due().is_none_or(|due| due > self.now) {
-            return;
-        }
-        self.needs_ranking = false;
+    /// Whether a step of slow start is due, or a timeout has changed which endpoints are eligible, or their states.
+    fn has_time_changed_ranking(&self) -> bool {
+        let is_outdated = |known: &KnownEndpoint| {
+            known.last_score.map(|score| score.state) != known.is_eligible().then(|| known.health.state())
+        };
+        self.slow_start_step_due().is_some_and(|due| due <= self.now)
+            || self.endpoints.values().any(is_outdated)
+            || self.routing.upstreams.iter().any(|upstream| !self.endpoints.contains_key(&upstream.endpoint))
+    }
+
+    /// Ranks the endpoints, and publishes the routing if the difference matters to the proxy.
+    fn update_routing(&mut self) {
         self.ranked_at = self.now;
         let (routing, scores) = rank(&self.candidates());
         for known in self.endpoints.values_mut() {
             let position = routing.upstreams.iter().position(|upstream| upstream.endpoint == known.endpoint);
-            let measured = position.map(|position| scores[position]).filter(|score| score.distance != Distance::Unmeasured);
-            known.last_ranking =
-                measured.map(|score| LastRanking { state: score.state, was_near: score.distance == Distance::Near });
+            known.last_score = position.map(|position| scores[position]);
         }
         if !routing.differs_from(&self.routing) {
             return;
@@ -202,11 +150,10 @@ impl Engine {
         };
         let endpoints = best(&routing);
         if endpoints != best(&self.routing) {
-            let reason = scores.first().map_or("no endpoint is eligible".into(), |score| score.explain());
-            effects.push(Effect::Notice(Notice::BestChanged { endpoints, reason }));
+            self.log(Notice::BestChanged { endpoints, score: scores.first().copied() });
         }
         self.routing = routing.clone();
-        effects.push(Effect::UpdateRouting(routing));
+        self.effects.push(Effect::UpdateRouting(routing));
     }
 
     /// When the weights must next be updated because an endpoint is in slow start.
@@ -214,12 +161,5 @@ impl Engine {
         let is_growing = |began: Moment| self.ranked_at.since(began) < SLOW_START;
         let some_endpoint_grows = self.endpoints.values().any(|known| known.slow_start_began.is_some_and(is_growing));
         some_endpoint_grows.then(|| self.ranked_at + SLOW_START_STEP)
-    }
-
-    /// Each answer releases the waiting clients.
-    fn release_waiting_clients(&mut self, effects: &mut Vec<Effect>) {
-        if std::mem::take(&mut self.has_new_answer) && self.waiting_clients > 0 {
-            effects.push(Effect::ReleaseClients);
-        }
     }
 }

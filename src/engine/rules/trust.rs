@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use crate::engine::Engine;
-use crate::engine::endpoint::Endpoint;
-use crate::engine::event::{Effect, HealthState, Notice, ResetReason, Reverification};
+use crate::engine::event::{HealthState, ResetReason, Reverification};
+use crate::engine::{Effect, Endpoint, Engine, HealthReason, RemovalReason};
 
 impl Engine {
     /// Applies a new CA to all known endpoints:
@@ -22,32 +21,29 @@ impl Engine {
     /// | neither, or none | unverified | remain |
     ///
     /// All endpoints that are not ready are probed at once.
-    pub(crate) fn handle_trust_change(&mut self, certificates: &BTreeMap<Endpoint, Reverification>, effects: &mut Vec<Effect>) {
+    pub(crate) fn handle_trust_change(&mut self, certificates: &BTreeMap<Endpoint, Reverification>) {
         let now = self.now;
         for known in self.endpoints.values_mut() {
             match certificates.get(&known.endpoint) {
                 Some(Reverification::Verified) => {}
                 Some(Reverification::Rejected(error)) => {
-                    known.health.withdraw_verification(now, &format!("the new CA rejects its certificate: {error}"));
-                    effects.push(reset(known.endpoint));
+                    known.health.withdraw_verification(now, HealthReason::RejectedByNewCa(error.clone()));
+                    self.effects.push(reset(known.endpoint));
                 }
                 // This also discards the result of a pending probe, which the old CA has judged.
-                Some(Reverification::Unverified) | None => {
-                    known.health.withdraw_verification(now, "its certificate was not verified with the new CA");
-                }
+                _ => known.health.withdraw_verification(now, HealthReason::UnverifiedByNewCa),
             }
             if known.health.state() != HealthState::Ready {
-                known.schedule.set_next(now);
+                known.schedule.request_fresh(now);
             }
         }
-        self.needs_ranking = true;
     }
 
     /// Replaces the allowed networks. Adds the endpoints of stored records that are allowed now, because their nodes may not send a new
     /// record for a long time. [`Engine::remove_disallowed_endpoints`] removes the others.
-    pub(crate) fn set_allowed_networks(&mut self, networks: Vec<IpNet>, effects: &mut Vec<Effect>) {
+    pub(crate) fn set_allowed_networks(&mut self, networks: Vec<IpNet>) {
         self.allowed_networks = networks;
-        self.reapply_records(effects);
+        self.reapply_records();
     }
 
     /// Whether gossip and the peer cache may name this endpoint.
@@ -56,27 +52,12 @@ impl Engine {
     }
 
     /// Removes the discovered endpoints outside the allowed networks and resets their connections. Even the last verified endpoint goes.
-    pub(super) fn remove_disallowed_endpoints(&mut self, effects: &mut Vec<Effect>) {
+    pub(super) fn remove_disallowed_endpoints(&mut self) {
         // An address that has left the configuration, or the answers of DNS, terminates instead.
-        let discovered = self.endpoints.values().filter(|known| known.is_discovered() && known.former_configuration.is_empty());
-        let disallowed = discovered.filter(|known| !self.is_allowed(known.endpoint));
-        for endpoint in disallowed.map(|known| known.endpoint).collect::<Vec<_>>() {
-            effects.push(reset(endpoint));
-            self.remove(endpoint, "it is outside the allowed networks", effects);
-        }
-    }
-
-    /// Reports each endpoint once whose certificate needs an algorithm that this build does not support.
-    pub(super) fn log_unsupported_algorithms(&mut self, effects: &mut Vec<Effect>) {
-        for known in self.endpoints.values_mut() {
-            if known.unsupported_algorithm == known.logged_algorithm {
-                continue;
-            }
-            known.logged_algorithm.clone_from(&known.unsupported_algorithm);
-            if let Some(algorithm) = known.unsupported_algorithm.clone() {
-                let (endpoint, eligible) = (known.endpoint, known.is_eligible());
-                effects.push(Effect::Notice(Notice::UnsupportedAlgorithm { endpoint, algorithm, eligible }));
-            }
+        for endpoint in self.select(|known| known.is_discovered() && !known.is_unconfigured() && !self.is_allowed(known.endpoint))
+        {
+            self.effects.push(reset(endpoint));
+            self.remove(endpoint, RemovalReason::Disallowed);
         }
     }
 }

@@ -149,7 +149,7 @@ fn a_report_never_repeats_the_round_trips_of_other_nodes() {
 }
 
 #[test]
-fn a_change_of_a_health_state_is_published_within_a_second() {
+fn a_change_of_a_health_state_is_published_at_once() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.run_for(secs(20));
     let since = harness.now;
@@ -158,7 +158,7 @@ fn a_change_of_a_health_state_is_published_within_a_second() {
     assert_eq!(published.len(), 1);
     assert!(published[0].1.0.observations.iter().any(|observation| observation.state == HealthState::Suspect));
     harness.run_for(secs(1));
-    assert_eq!(harness.published(since).len(), 2, "the recovery is published a second later");
+    assert_eq!(harness.published(since).len(), 2, "the recovery is published too");
 }
 
 /// The endpoints that were saved.
@@ -209,19 +209,22 @@ fn the_cache_is_saved_on_changes_and_otherwise_every_10_min() {
 }
 
 #[test]
-fn the_interval_of_health_reports_grows_with_the_cluster_up_to_10_s() {
-    for (nodes, interval) in [(3, ms(1_000)), (100, ms(5_000)), (2_000, policy::PUBLISH_INTERVAL)] {
+fn no_change_of_a_health_state_is_held_back_at_any_cluster_size() {
+    for nodes in [3, 100, 2_000] {
         let mut harness = Harness::with_apiservers(3, 1);
         harness.handle(Event::ClusterSize(nodes));
         harness.run_for(secs(120));
-        let since = harness.now;
-        for _ in 0..120 {
-            harness.observe(apiserver(1), UpstreamEvent::Refused);
-            harness.run_for(ms(500));
+        for _ in 0..20 {
+            for (event, state) in [
+                (UpstreamEvent::ClosedEarly { hello_bytes: HELLO_BYTES }, HealthState::Suspect),
+                (UpstreamEvent::Answered { hello_bytes: HELLO_BYTES }, HealthState::Ready),
+            ] {
+                harness.run_for(ms(10));
+                harness.observe(apiserver(1), event);
+                let (_, (health, _)) = harness.published(Moment::START).pop().unwrap();
+                let observed = health.observations.iter().find(|observation| observation.endpoint == apiserver(1).tag());
+                assert_eq!(observed.unwrap().state, state, "{nodes} nodes");
+            }
         }
-        let published = harness.published(since);
-        assert_eq!(published[0].0, since, "the first change is published at once");
-        assert!(published.len() >= 2, "{nodes} nodes");
-        assert!(published.windows(2).all(|pair| pair[1].0.since(pair[0].0) >= interval), "{nodes} nodes");
     }
 }
