@@ -14,7 +14,6 @@ use sha2::{Digest, Sha256};
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NodeId([u8; 8]);
 
-/// The text is not a node id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a node id: eight characters of a-z and 2-7 are expected")]
 pub struct ParseNodeIdError;
@@ -33,13 +32,12 @@ impl NodeId {
         NodeId(id)
     }
 
-    /// The eight characters.
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&self.0).unwrap_or_default()
     }
 }
 
-/// The order of the text. It is compared as one number, because maps are keyed by node ids.
+/// Alphabetical order. The bytes are compared as one number for speed, because many maps are keyed by node ids.
 impl Ord for NodeId {
     fn cmp(&self, other: &NodeId) -> Ordering {
         u64::from_be_bytes(self.0).cmp(&u64::from_be_bytes(other.0))
@@ -80,12 +78,11 @@ impl fmt::Debug for NodeId {
 pub struct Endpoint(SocketAddr);
 
 impl Endpoint {
-    /// The address to dial.
     pub fn addr(self) -> SocketAddr {
         self.0
     }
 
-    /// The short form that reports use. Computing it takes a SHA-256 hash.
+    /// Costs a SHA-256 hash.
     pub fn tag(self) -> EndpointTag {
         let mut hash = Sha256::new();
         match self.0.ip() {
@@ -122,7 +119,7 @@ impl fmt::Debug for Endpoint {
     }
 }
 
-/// A 32-bit hash of an endpoint's address. Reports use it to name other nodes' endpoints in four bytes.
+/// A 32-bit hash of an endpoint's address. Gossip names endpoints by their tags, to save space in datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EndpointTag(pub u32);
 
@@ -130,15 +127,15 @@ pub struct EndpointTag(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Source {
-    /// It is this node's own apiserver.
+    /// This node's own apiserver.
     Local,
-    /// The configuration names it as an apiserver.
+    /// An apiserver in the configuration.
     Static,
-    /// A core member's record names it.
+    /// An apiserver in the record of a core member.
     Gossip,
-    /// The configuration names it as the load balancer in front of the apiservers.
+    /// The load balancer in the configuration.
     LoadBalancer,
-    /// The peer cache named it, or the core member that named it is gone.
+    /// The peer cache named the endpoint, or the core member that named the endpoint is gone.
     Cache,
 }
 
@@ -164,13 +161,13 @@ impl Source {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum HealthState {
-    /// It answers that it is ready.
+    /// The endpoint answers that it is ready.
     Ready,
-    /// It answers that it is not ready, or its certificate has expired.
+    /// The endpoint answers that it is not ready, or its certificate has expired.
     Draining,
-    /// It has not shown a certificate that this node could verify.
+    /// The endpoint has not shown a certificate that this node could verify.
     Unverified,
-    /// One probe failed, or traffic or other nodes give evidence against it.
+    /// One probe failed, or traffic or other nodes give evidence against the endpoint.
     Suspect,
     /// Two consecutive probes of this node failed.
     Down,

@@ -16,8 +16,8 @@ use super::{Endpoint, EndpointTag, HealthReason, Moment, NodeId, RemovalReason, 
 pub enum Event {
     /// The deadline that [`Engine::next_deadline`](super::Engine::next_deadline) gave has come.
     Wake,
-    /// All addresses at which this agent's own proxy listens. Replaces the previous set. It must precede any event that names one of
-    /// them as an endpoint. For a wildcard listener, only the addresses that such events name are needed.
+    /// All addresses at which this agent's own proxy listens. Replaces the previous set. This event must precede any event that
+    /// names such an address as an endpoint. For a wildcard listener, only the addresses that such events name are needed.
     OwnListeners(BTreeSet<Endpoint>),
     /// This node's name, if it was unknown when the engine was created. Must precede all events from gossip.
     NodeNamed(String),
@@ -40,36 +40,32 @@ pub enum Event {
     /// An administrator has removed this node from the cluster. The endpoints that only this node named get no new connections;
     /// established connections remain. The last verified endpoint remains in use.
     NodeRemoved {
-        /// The removed node.
         node: NodeId,
     },
-    /// What other nodes report about the health of endpoints. Replaces the previous report.
+    /// What other nodes observe of the health of endpoints. Replaces the previous set.
     FailingElsewhere {
-        /// Endpoints that at least [`MIN_REPORTING_NODES`](super::policy::MIN_REPORTING_NODES) other live nodes report as suspect
+        /// Endpoints that at least [`MIN_REPORTING_NODES`](super::policy::MIN_REPORTING_NODES) other live nodes find suspect
         /// or down.
         failing: BTreeSet<EndpointTag>,
     },
-    /// Median round trips that other nodes report. Replaces the previous medians. They stand in for this node's own samples until
-    /// there are enough of these.
+    /// The median round trips of other nodes. Replaces the previous medians. They are used until this node has enough samples of
+    /// its own.
     Priors(BTreeMap<EndpointTag, Duration>),
     /// Connections of all nodes together, by endpoint. Replaces the previous sums. Never sent if gossip is off.
     ClusterConnections(BTreeMap<EndpointTag, u32>),
     /// This node's own established connections, by endpoint. Replaces the previous numbers.
     Connections(BTreeMap<Endpoint, u32>),
-    /// A probe has ended.
     ProbeFinished(ProbeResult),
     /// The proxy has observed something about an upstream.
     Traffic {
-        /// The upstream.
         endpoint: Endpoint,
-        /// The observation.
         event: UpstreamEvent,
     },
     /// The number of clients in the wait queue has changed.
     ClientsWaiting(u32),
-    /// The CA that probes trust has changed. For each endpoint that has shown a certificate: how the new CA judges it.
+    /// The CA that probes trust has changed. For each endpoint that has shown a certificate: how the new CA judges that certificate.
     TrustChanged(BTreeMap<Endpoint, Reverification>),
-    /// Networks in which endpoints from gossip and the cache must be; empty allows all. Must precede the events that name them, and
+    /// Networks in which endpoints from gossip and the cache must be; empty allows all. Must precede the events that name endpoints, and
     /// is sent again when the list changes.
     AllowedNetworks(Vec<IpNet>),
 }
@@ -77,24 +73,22 @@ pub enum Event {
 /// An endpoint that the configuration names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configured {
-    /// Its address.
     pub endpoint: Endpoint,
     /// [`Source::Local`], [`Source::Static`] or [`Source::LoadBalancer`].
     pub source: Source,
     /// The configuration has a DNS name, so there may be a load balancer behind the address.
     pub by_name: bool,
-    /// The name that its certificate must cover, if it differs from the cluster's usual one.
+    /// The name that the certificate must cover, if it is not the cluster's usual name.
     pub server_name: Option<String>,
 }
 
 /// A verified endpoint as the peer cache stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CachedEndpoint {
-    /// Its address.
     pub endpoint: Endpoint,
-    /// The node whose record named it, if any.
+    /// The node whose record named the endpoint.
     pub node: Option<NodeId>,
-    /// Time since it was last verified: up to the agent's start in [`Event::Cached`], up to now in [`Effect::SaveEndpoints`].
+    /// Time since the last verification: up to the agent's start in [`Event::Cached`], up to now in [`Effect::SaveEndpoints`].
     pub age: Duration,
 }
 
@@ -103,29 +97,24 @@ pub struct CachedEndpoint {
 pub struct MemberRecord {
     /// The node that signed the record.
     pub node: NodeId,
-    /// The node's name.
     pub name: String,
-    /// Start counter of the node's gossip. A higher generation replaces a lower one whatever their versions are.
+    /// Start counter of the node's gossip. A record of a higher generation is newer, whatever its version is.
     pub generation: u64,
     /// Counter of the record's changes within a generation.
     pub version: u64,
-    /// The node's role.
     pub role: Role,
-    /// The state of the node's agent.
     pub agent: AgentState,
     /// The state of the node's own apiserver; [`None`] for a worker, and before the node's first probe.
     pub apiserver: Option<ApiserverState>,
-    /// Addresses at which other nodes reach its apiserver, without those that a record may not name.
+    /// Addresses at which other nodes reach the node's apiserver, without those that a record may not name.
     pub endpoints: Vec<Endpoint>,
 }
 
-/// A node's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// The node runs a kube-apiserver.
     ControlPlane,
-    /// The node runs none.
     Worker,
 }
 
@@ -139,59 +128,50 @@ impl Role {
     }
 }
 
-/// The state of a node's agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AgentState {
-    /// In service.
     Running,
     /// About to stop. This says nothing about the node's apiserver.
     Leaving,
 }
 
-/// The state of a control-plane node's apiserver, as that node reports it.
+/// The state of a control-plane node's apiserver, as that node claims in its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ApiserverState {
-    /// It serves.
     Ready,
-    /// It answers that it is not ready, for example because it is about to stop.
+    /// The apiserver answers that it is not ready, for example because it is about to stop.
     Draining,
-    /// It does not answer.
     Down,
 }
 
-/// What one node reports about one endpoint.
+/// What one node observes of one endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observation {
-    /// The endpoint.
     pub endpoint: EndpointTag,
     /// The round trip from the node's own samples; [`None`] before there are any.
     pub rtt: Option<Duration>,
     /// The endpoint's health state at that node.
     pub state: HealthState,
-    /// The node's own established connections to it.
+    /// The node's own established connections to the endpoint.
     pub connections: u32,
 }
 
-/// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeResult {
     /// The `id` of the [`ProbeRequest`].
     pub id: u64,
-    /// The endpoint.
     pub endpoint: Endpoint,
-    /// When the probe was sent.
     pub sent: Moment,
-    /// Whether it used a new connection.
+    /// Whether the probe used a new connection.
     pub fresh: bool,
-    /// One round trip: of the TCP handshake on a fresh connection, from request to answer on a kept one.
+    /// One round trip: of the TCP handshake on a fresh connection, from request to answer on a kept connection.
     pub rtt: Option<Duration>,
-    /// Duration of the TLS handshake from the ClientHello on; [`None`] on a kept connection, or if it was not completed.
+    /// Duration of the TLS handshake from the ClientHello on; [`None`] on a kept connection, or if the handshake did not complete.
     pub handshake: Option<Duration>,
     /// Size of the ClientHello; 0 on a kept connection.
     pub hello_bytes: u32,
-    /// How it ended.
     pub outcome: ProbeOutcome,
 }
 
@@ -200,33 +180,27 @@ pub struct ProbeResult {
 pub enum ProbeOutcome {
     /// An HTTP answer to `GET /readyz` from a server with a valid certificate.
     Status {
-        /// The HTTP status code.
         code: u16,
         /// The certificate's chain is valid, but its validity period has ended or not begun.
         expired: bool,
     },
     /// An HTTP answer from a server whose certificate this node could neither verify nor reject.
-    Unverified {
-        /// The HTTP status code.
-        code: u16,
-        /// Why the certificate could not be verified.
-        reason: UnverifiedReason,
-    },
+    Unverified { code: u16, reason: UnverifiedReason },
     /// The TLS handshake succeeded, but the answer was not HTTP.
     NotHttp,
-    /// The peer refused, reset or closed the connection before an answer.
+    /// The server refused, reset or closed the connection before an answer.
     Refused,
     /// The dial timed out: nothing answers at the address, or its accept queue is full.
     DialTimedOut,
     /// The TLS handshake timed out.
     HandshakeTimedOut {
-        /// The peer's kernel acknowledged the whole ClientHello and sent no data: the process hangs. Otherwise the path loses the
+        /// The server's kernel acked the whole ClientHello and sent no data: the process hangs. Otherwise the path loses the
         /// ClientHello or its answer.
         hung: bool,
     },
     /// The answer to `GET /readyz` timed out. On a fresh connection, the TLS handshake had succeeded.
     AnswerTimedOut,
-    /// The peer does not speak TLS.
+    /// The server does not speak TLS.
     NotTls,
     /// The certificate is not signed by the cluster's CA; the text gives the error.
     Untrusted(String),
@@ -235,7 +209,7 @@ pub enum ProbeOutcome {
     /// A kept connection was closed before an answer. This is no evidence against the endpoint.
     Stale,
     /// The kernel has no route to the address, or a rule forbids the connection; the text names the errno. This is evidence
-    /// against the endpoint only while another one can be reached.
+    /// against the endpoint only while another endpoint can be reached.
     Unreachable(String),
     /// This node lacked the resources for a probe (file descriptors, ports, memory). This is no evidence against the endpoint.
     LocalError(String),
@@ -253,11 +227,11 @@ pub enum UnverifiedReason {
 /// How a new CA judges the last certificate of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reverification {
-    /// The CA signed it, and it covers the expected name.
+    /// The CA signed the certificate, which covers the expected name.
     Verified,
-    /// The CA did not sign it, or it does not cover the expected name; the text gives the error.
+    /// The CA did not sign the certificate, or the certificate does not cover the expected name; the text gives the error.
     Rejected(String),
-    /// It could be neither verified nor rejected.
+    /// The certificate could be neither verified nor rejected.
     Unverified,
 }
 
@@ -275,7 +249,7 @@ pub enum UpstreamEvent {
     Refused,
     /// A dial that began later connected first. A single lost packet can cause this.
     Overtaken {
-        /// When the timer for this was due.
+        /// When the attempt delay ended.
         deadline: Moment,
     },
     /// A dial did not connect within the dial timeout.
@@ -295,7 +269,7 @@ pub enum UpstreamEvent {
         /// Size of the ClientHello.
         hello_bytes: u32,
     },
-    /// The peer of an established connection acknowledged nothing any more, and the connection was reset.
+    /// The upstream no longer acked anything on an established connection, and the proxy reset that connection.
     FellSilent,
     /// On an established connection, a client kept sending for [`UNANSWERED_TIMEOUT`](super::policy::UNANSWERED_TIMEOUT) without
     /// any answer.
@@ -313,13 +287,11 @@ pub enum UpstreamEvent {
 pub enum Effect {
     /// Send a probe and return its result as [`Event::ProbeFinished`].
     Probe(ProbeRequest),
-    /// Publish this routing to the proxy. It replaces the previous one.
+    /// Publish this routing to the proxy, in place of the previous routing.
     UpdateRouting(Routing),
     /// Reset established connections to an endpoint.
     Reset {
-        /// The endpoint.
         endpoint: Endpoint,
-        /// The reason to log and count.
         reason: ResetReason,
         /// Reset only connections that have received nothing since this moment; [`None`] resets all.
         silent_since: Option<Moment>,
@@ -328,18 +300,16 @@ pub enum Effect {
     },
     /// An endpoint answers: release the waiting clients.
     ReleaseClients,
-    /// Publish this report by gossip.
+    /// Pass this to gossip, in place of what was published before.
     Publish {
-        /// The report. It replaces the previous one.
         health: LocalHealth,
-        /// The state of this node's own apiserver has changed: push the report to all live members at once.
+        /// The state of this node's own apiserver has changed: other nodes should learn of it soon.
         urgent: bool,
     },
     /// Write these endpoints to the peer cache for the next start.
     SaveEndpoints {
         /// All endpoints to keep. Their age is relative to now.
         endpoints: Vec<CachedEndpoint>,
-        /// The cluster's size.
         cluster_size: u32,
     },
     /// The endpoint is no longer known: drop its counters and kept connections.
@@ -352,7 +322,7 @@ pub enum Effect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ResetReason {
-    /// The peer acknowledges nothing any more.
+    /// The upstream no longer acks anything.
     Silent,
     /// The process accepts connections and does not answer TLS, while another apiserver answers.
     Hung,
@@ -374,38 +344,29 @@ impl ResetReason {
     }
 }
 
-/// What this node reports to the cluster.
+/// What this node tells the cluster about the health of apiservers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalHealth {
-    /// The state of its own apiserver; [`None`] on workers, and before the first probe.
+    /// The state of this node's own apiserver; [`None`] on workers, and before the first probe.
     pub apiserver: Option<ApiserverState>,
-    /// What it observed about the endpoints that it knows, the nearest first.
+    /// The nearest endpoint first.
     pub observations: Vec<Observation>,
 }
 
 /// A change that is logged once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Notice {
-    /// An endpoint became known.
     EndpointAdded {
-        /// The endpoint.
         endpoint: Endpoint,
-        /// The source that named it.
         source: Source,
     },
-    /// An endpoint is no longer known.
     EndpointRemoved {
-        /// The endpoint.
         endpoint: Endpoint,
         reason: RemovalReason,
     },
-    /// The health state of an endpoint changed.
     HealthChanged {
-        /// The endpoint.
         endpoint: Endpoint,
-        /// The previous state.
         from: HealthState,
-        /// The new state.
         to: HealthState,
         reason: HealthReason,
     },
@@ -424,18 +385,14 @@ pub enum Notice {
     CertificateExpired(Endpoint),
     /// An endpoint was ignored because it is this agent's own listener.
     OwnListenerIgnored {
-        /// The endpoint.
         endpoint: Endpoint,
-        /// The source that named it.
         source: Source,
     },
     /// An endpoint's certificate cannot be verified, because this build does not support its algorithm.
     UnsupportedAlgorithm {
-        /// The endpoint.
         endpoint: Endpoint,
-        /// The algorithm's name.
         algorithm: String,
-        /// Whether it receives connections nevertheless, because the configuration names it.
+        /// Whether the endpoint receives connections nevertheless, because the configuration names it.
         eligible: bool,
     },
 }

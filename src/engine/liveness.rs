@@ -1,10 +1,10 @@
-//! Decides when the peer of an established connection is silent, so that the connection is reset.
+//! Decides when the upstream of an established connection is silent, so that the connection is reset.
 //!
-//! The evidence comes from the connection itself: what its kernel knows about acknowledgements (`TCP_INFO` on Linux). Late answers,
-//! errors and timeouts on *other* connections say nothing about this one. A closed receive window is not silence, because the peer
+//! The evidence comes from the connection itself: what its kernel knows about acks (`TCP_INFO` on Linux). Late answers,
+//! errors and timeouts on *other* connections say nothing about this connection. A closed receive window is not silence, because the upstream
 //! acknowledges the zero-window probes.
 //!
-//! Dials to the same address add one fact: whether the path works. After some seconds without an acknowledgement, the kernel
+//! Dials to the same address add one fact: whether the path works. After some seconds without an ack, the kernel
 //! retransmits only every few seconds, so a path that works again does not show on the connection yet. While dials are answered, the
 //! connection therefore gets [`SILENCE_TIMEOUT_WHILE_REACHABLE`]. An unanswered dial alone never resets a connection, since a full
 //! accept queue drops SYNs too. Before a reset the address is dialled once more: the path may have recovered since the last
@@ -18,27 +18,25 @@ use super::policy::{
 };
 use super::time::Moment;
 
-/// What the kernel knows about the peer of a connection.
+/// What the kernel knows about the acks of the remote end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AckState {
-    /// What the peer has not acknowledged.
     pub unacknowledged: Unacknowledged,
-    /// Time since the peer last acknowledged or sent anything.
+    /// Time since the upstream last acknowledged or sent anything.
     pub since_acknowledged: Duration,
-    /// Bytes that the peer has acknowledged in all. A peer that receives nothing may continue to send.
+    /// Bytes that the upstream has acknowledged in all. An upstream that receives nothing may continue to send.
     pub acknowledged_bytes: u64,
-    /// Whether the peer has sent data, even if some of it is missing.
+    /// Whether the upstream has sent any data, even out of order.
     pub has_sent: bool,
     /// The kernel's estimate of the round trip.
     pub round_trip: Duration,
 }
 
-/// What a peer has not acknowledged.
+/// What an upstream has not acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unacknowledged {
-    /// Everything is acknowledged.
     Nothing,
-    /// Data that was sent once, or that waits for the peer to open its window.
+    /// Data that was sent once, or that waits for the upstream to open its window.
     FreshData,
     /// Data that was retransmitted.
     Data,
@@ -48,12 +46,12 @@ pub enum Unacknowledged {
     WindowProbes(u32),
 }
 
-/// The observations of one connection's peer so far.
+/// The successive [`AckState`]s of one connection, as far as they matter.
 #[derive(Clone, Copy, Debug)]
 pub struct AckHistory {
     observed_at: Moment,
     state: AckState,
-    /// When retransmitted data or a zero-window probe was first seen unacknowledged. Cleared by an acknowledgement.
+    /// When retransmitted data or a zero-window probe was first seen unacknowledged. Cleared by an ack.
     unacknowledged_since: Option<Moment>,
 }
 
@@ -63,6 +61,7 @@ impl AckHistory {
         let last_acknowledged = now.since(Moment::START).saturating_sub(state.since_acknowledged);
         let unacknowledged_since = match state.unacknowledged {
             Unacknowledged::Data => {
+                // Any newly acked byte is progress, and restarts the time.
                 let same_bytes = previous.filter(|previous| previous.state.acknowledged_bytes == state.acknowledged_bytes);
                 Some(same_bytes.and_then(|previous| previous.unacknowledged_since).unwrap_or(now))
             }
@@ -75,12 +74,11 @@ impl AckHistory {
         AckHistory { observed_at: now, state, unacknowledged_since }
     }
 
-    /// The round trip to the peer, at most [`MAX_ROUND_TRIP`].
+    /// The round trip to the upstream, at most [`MAX_ROUND_TRIP`].
     pub fn round_trip(&self) -> Duration {
         self.state.round_trip.min(MAX_ROUND_TRIP)
     }
 
-    /// When the last observation was made.
     pub fn observed_at(&self) -> Moment {
         self.observed_at
     }
@@ -95,7 +93,7 @@ impl AckHistory {
         self.state.unacknowledged == Unacknowledged::Nothing
     }
 
-    /// Whether the peer is silent, given the dials to its address.
+    /// Whether the upstream is silent, given the dials to its address.
     pub fn is_silent(&self, dials: &DialHistory) -> bool {
         if !self.is_suspect() {
             return false;
@@ -104,12 +102,14 @@ impl AckHistory {
         let timeout = SILENCE_TIMEOUT + self.round_trip();
         let last_acknowledged = Moment::START + self.observed_at.since(Moment::START).saturating_sub(silent_for);
         let unacknowledged_for = self.unacknowledged_since.map_or(Duration::ZERO, |since| self.observed_at.since(since));
-        // A dial counts if it began after the peer was last heard, or after data was first seen unacknowledged.
+        // A dial counts if it began after the upstream was last heard, or after data was first seen unacknowledged.
         let since = self.unacknowledged_since.unwrap_or(last_acknowledged);
+        // An upstream that receives nothing may still send, which keeps `silent_for` short. The age of the unacked data shows the silence.
         if dials.is_unreachable_since(since) && unacknowledged_for >= timeout - UPSTREAM_KEEPALIVE_IDLE {
             return true;
         }
         match self.state.unacknowledged {
+            // The kernel sends zero-window probes with exponential backoff, so a long `silent_for` is normal here.
             Unacknowledged::WindowProbes(count) => {
                 count >= MIN_WINDOW_PROBES && unacknowledged_for >= SILENCE_TIMEOUT_WHILE_REACHABLE
             }
@@ -121,7 +121,7 @@ impl AckHistory {
     }
 }
 
-/// Timeout of a dial to the address of a suspect peer at this distance.
+/// Timeout of a dial to the address of a suspect upstream at this distance.
 pub fn dial_timeout(round_trip: Duration) -> Duration {
     LIVENESS_DIAL_INTERVAL.max(round_trip.saturating_mul(DIAL_TIMEOUT_ROUND_TRIPS))
 }
@@ -136,7 +136,6 @@ pub struct DialHistory {
 }
 
 impl DialHistory {
-    /// A dial begins.
     pub fn record_dial(&mut self, now: Moment) {
         self.last_dial = Some(now);
     }
@@ -204,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_sends_without_acknowledging_is_silent_after_3_s() {
+    fn an_upstream_that_sends_without_acknowledging_is_silent_after_3_s() {
         let mut history = None;
         let mut silent_at = None;
         for check in 0..40_u64 {

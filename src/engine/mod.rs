@@ -199,8 +199,8 @@ impl Engine {
 
     /// The connections of the whole cluster to an endpoint if gossip knows them, else this node's own.
     fn known_connections(&self, known: &KnownEndpoint) -> u32 {
-        let reported = self.cluster_connections.as_ref().and_then(|reported| reported.get(&self.public_tag(known)));
-        reported.copied().unwrap_or(known.connections)
+        let sum = self.cluster_connections.as_ref().and_then(|sums| sums.get(&self.public_tag(known)));
+        sum.copied().unwrap_or(known.connections)
     }
 
     /// The tag by which other nodes know an endpoint. They reach this node's own apiserver at an advertised address, and not at the

@@ -1,4 +1,4 @@
-//! All numbers of the policy: unit, what each one bounds, and why it has this value.
+//! All numbers of the policy: unit, what each number bounds, and why it has this value.
 //!
 //! `docs/ARCHITECTURE.md` explains the rules that use them. No other file repeats a value. "Round trip" is the estimated network
 //! round trip to the endpoint concerned.
@@ -15,7 +15,7 @@ pub const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 pub const MAX_REPLAY_BYTES: usize = 16 * 1024;
 /// Times that the ClientHello of one connection is sent again to another upstream.
 pub const MAX_REPLAYS_PER_CONNECTION: u32 = 2;
-/// Time until a connection asks again for a replay token when there was none.
+/// If the bucket has no replay token, a connection tries again after this time.
 pub const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Capacity of the token bucket that limits replays.
 pub const MAX_REPLAY_TOKENS: u32 = 10;
@@ -28,7 +28,7 @@ pub const CONNECTIONS_PER_REPLAY_TOKEN: u32 = 10;
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Round trips before a dial is abandoned, if that is longer than [`DIAL_TIMEOUT`].
 pub const DIAL_TIMEOUT_ROUND_TRIPS: u32 = 4;
-/// Attempt delay in round trips: the next upstream is dialled beside one that has not connected by then.
+/// Attempt delay in round trips: if a dial has not connected by then, the proxy dials the next upstream as well.
 pub const ATTEMPT_DELAY_ROUND_TRIPS: u32 = 3;
 /// Minimum attempt delay. RFC 8305 allows no less than 10 ms.
 pub const MIN_ATTEMPT_DELAY: Duration = Duration::from_millis(10);
@@ -43,7 +43,7 @@ pub const MIN_OVERTAKEN_DIALS: u32 = 4;
 /// Maximum re-dials of a load balancer for one client connection, each after the previous dial was refused or closed. With one of
 /// five apiservers alive behind a round-robin balancer, four consecutive dials can fail.
 pub const MAX_LOAD_BALANCER_REDIALS: u32 = 4;
-/// First-byte timeout in round trips: if the upstream has sent nothing by then, the ClientHello is replayed to another one.
+/// First-byte timeout in round trips: if the upstream has sent nothing by then, the ClientHello is replayed to another upstream.
 pub const FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 10;
 /// Minimum first-byte timeout. However near an apiserver is, its TLS handshake takes CPU time.
 pub const MIN_FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,7 +55,7 @@ pub const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
 // The wait queue.
 
 /// Maximum time after the start in which clients wait for an apiserver from gossip or the cache, instead of using the load balancer.
-/// Verifying one takes about four round trips.
+/// Verifying an apiserver takes about four round trips.
 pub const LOAD_BALANCER_START_DELAY: Duration = Duration::from_millis(500);
 /// Maximum time in the wait queue, counted from the client's first byte. client-go abandons a TLS handshake after 10 s.
 pub const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -73,9 +73,9 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Age that a connection may reach even if [`DRAIN_TIMEOUT`] ends first, so that a request that has just begun can finish.
 pub const DRAIN_MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
-// Established connections: keepalives and silent peers.
+// Established connections: keepalives and silent upstreams.
 
-/// Idle time after which the kernel sends a keepalive to an upstream. On a live connection the last acknowledgement is therefore
+/// Idle time after which the kernel sends a keepalive to an upstream. On a live connection the last ack is therefore
 /// never much older than this, which [`SILENCE_TIMEOUT`] relies on.
 pub const UPSTREAM_KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 /// Time between two unacknowledged keepalives to an upstream.
@@ -83,29 +83,29 @@ pub const UPSTREAM_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Unacknowledged keepalives after which the kernel ends an upstream connection. This is a fallback, and therefore slower than
 /// [`SILENCE_TIMEOUT_WHILE_REACHABLE`].
 pub const UPSTREAM_KEEPALIVE_PROBES: u32 = 20;
-/// Time without an acknowledgement after which a peer is silent, if its address does not answer dials either. The peer has had
+/// Time without an ack after which an upstream is silent, if its address does not answer dials either. The upstream has had
 /// [`UPSTREAM_KEEPALIVE_IDLE`] less to answer, so it may pause for 3 s, as a virtual machine does during live migration. The
 /// connection is reset within 6 s.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(5_000);
-/// Time without an acknowledgement after which a peer is silent although its address answers dials. Then only this connection loses
+/// Time without an ack after which an upstream is silent although its address answers dials. Then only this connection loses
 /// its packets: through heavy loss, or because a device on the path has dropped its state.
 pub const SILENCE_TIMEOUT_WHILE_REACHABLE: Duration = Duration::from_secs(15);
-/// Unacknowledged zero-window probes before a peer with a closed window can be silent while its address answers dials. The kernel
-/// sends them at growing intervals.
+/// Unacknowledged zero-window probes before an upstream with a closed window can be silent while its address answers dials. The kernel
+/// sends these probes with exponential backoff.
 pub const MIN_WINDOW_PROBES: u32 = 3;
 /// Time within which a load balancer stops choosing an apiserver that does not answer. kubespray's HAProxy needs 6 s, the load
 /// balancers of cloud providers up to 30 s.
 pub const LOAD_BALANCER_DETECTION_TIME: Duration = Duration::from_secs(60);
 /// Time between two checks of the established connections.
 pub const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Time without an answer to a client's data after which a connection is part of every check.
+/// If a client's data is unanswered for this time, every check includes its connection.
 pub const LIVENESS_CHECK_AFTER: Duration = Duration::from_secs(1);
-/// Time between two checks of the quietest of the remaining connections to an endpoint. If it has unacknowledged data, all
-/// connections to this endpoint are checked.
+/// Of the other connections to an endpoint, the proxy samples the quietest at this interval. If that connection has unacked data,
+/// the proxy checks all connections to the endpoint.
 pub const LIVENESS_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two dials to the address of a peer that leaves data unacknowledged, and minimum timeout of such a dial.
+/// Time between two dials to the address of an upstream that leaves data unacknowledged, and minimum timeout of such a dial.
 pub const LIVENESS_DIAL_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time for the answer to the last dial before a connection is reset.
+/// Before it resets a silent connection, the proxy dials the address once more and waits at least this long.
 pub const FINAL_DIAL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Idle time after which the kernel sends a keepalive to a client. There is no user timeout on this side, because a client may stop
 /// reading for as long as it likes.
@@ -125,7 +125,7 @@ pub const PROBE_PHASE_TIMEOUT_ROUND_TRIPS: u32 = 4;
 /// Maximum timeout of each phase of a probe. It also applies to an endpoint that was never measured while no endpoint answers, and
 /// to one in [`LONG_TIMEOUT_EVERY`] probes of a failing endpoint, because the path may have become longer.
 pub const MAX_PROBE_PHASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Failing probes of which one gets the maximum timeout.
+/// While an endpoint fails, every fourth probe gets [`MAX_PROBE_PHASE_TIMEOUT`].
 pub const LONG_TIMEOUT_EVERY: u32 = 4;
 /// Dials of one probe. They start evenly spread over the dial timeout, because the kernel repeats a lost SYN only after 1 s.
 pub const MAX_DIALS_PER_PROBE: u32 = 3;
@@ -146,10 +146,10 @@ pub const LOCAL_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 pub const PROBE_JITTER: f64 = 0.2;
 /// Longest interval over which a probe connection is kept open for the next probe.
 pub const MAX_KEPT_PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// Consecutive periodic probes of which one uses a fresh connection. Its TCP handshake measures the network round trip; a request on
+/// One in this many periodic probes uses a fresh connection. Its TCP handshake measures the network round trip; a request on
 /// a kept connection also includes the apiserver's own work.
 pub const FRESH_PROBE_EVERY: usize = 4;
-/// The same for the node's own apiserver. Its distance decides nothing, and it is probed several times a second.
+/// [`FRESH_PROBE_EVERY`] for the node's own apiserver, whose distance decides nothing and which is probed several times a second.
 pub const LOCAL_FRESH_PROBE_EVERY: u64 = 16;
 /// Age at which a kept probe connection is replaced, ± [`PROBE_JITTER`].
 pub const PROBE_CONNECTION_LIFETIME: Duration = Duration::from_secs(300);
@@ -163,36 +163,36 @@ pub const RECOVERY_GAP: Duration = Duration::from_millis(200);
 pub const FLAP_WINDOW: Duration = Duration::from_secs(300);
 /// Maximum of the doubled [`RECOVERY_GAP`].
 pub const MAX_RECOVERY_GAP: Duration = Duration::from_millis(3200);
-/// Lateness up to which a timeout counts as evidence. One that is handled later shows that this agent was stalled.
+/// A timeout that the engine receives more than this late is no evidence, because this agent must have been stalled.
 pub const MAX_TIMER_LATENESS: Duration = Duration::from_millis(500);
 /// Minimum probe interval while clients wait.
 pub const MIN_PROBE_INTERVAL_WHILE_WAITING: Duration = Duration::from_millis(500);
 /// Probes per second that one endpoint receives from all nodes together while clients wait on all of them.
 pub const PROBING_NODES_PER_SECOND_WHILE_WAITING: u32 = 100;
-/// Minimum time between a probe and the next one that evidence prompts: the first may already have shown the same.
+/// Debounces probes that evidence prompts: a probe that was sent less than this time ago may already show the same failure.
 pub const MIN_PROMPTED_PROBE_GAP: Duration = Duration::from_millis(200);
 /// Nodes that send a prompted probe within one second. Larger clusters spread these probes over a longer time.
 pub const CONFIRMING_NODES_PER_SECOND: u32 = 100;
 
 // The cluster.
 
-/// Other nodes that must report an endpoint as suspect or down before their reports count. A single node may have a broken path.
+/// Other nodes that must find an endpoint suspect or down before this counts as evidence. A single node may have a broken path.
 pub const MIN_REPORTING_NODES: usize = 2;
-/// Average number of nodes that probe an endpoint because other nodes report that it fails. In a smaller cluster all nodes do.
+/// Average number of nodes that probe an endpoint because other nodes find that it fails. In a smaller cluster all nodes do.
 pub const CONFIRMING_NODES: u32 = 5;
-/// Period whose largest number of live nodes is the cluster's size.
+/// The cluster's size is the largest number of live nodes within this sliding window.
 pub const SIZE_WINDOW: Duration = Duration::from_secs(900);
 
 // Resets.
 
-/// Time for a server to show another certificate after a new CA has rejected its last one; then its connections are reset. It
-/// suffices for a dial and a handshake over a path with a round trip of 1 s, or with one lost packet.
+/// Time for a server to show another certificate after a new CA has rejected the last certificate; then its connections are reset.
+/// This suffices for a dial and a handshake over a path with a round trip of 1 s, or with one lost packet.
 pub const REJECTED_CERTIFICATE_GRACE: Duration = Duration::from_secs(3);
 /// Minimum timeout for the TLS handshake of a probe that confirms a hang: a slow process does not hang.
 pub const HUNG_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Consecutive probes without a TLS handshake that confirm a hang.
 pub const MIN_HUNG_PROBES: u32 = 2;
-/// The same for a load balancer or a DNS name: two probes in a row may have reached the same one of several apiservers.
+/// [`MIN_HUNG_PROBES`] for a load balancer or a DNS name: two probes in a row may have reached the same one of several apiservers.
 pub const MIN_HUNG_PROBES_LOAD_BALANCER: u32 = 3;
 /// Time without a received byte after which a connection to a hung process is reset, counted from when a failed probe was sent.
 pub const HUNG_RESET_DELAY: Duration = Duration::from_secs(4);
@@ -206,7 +206,7 @@ pub const TRAFFIC_SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);
 
 // Known endpoints.
 
-/// Time of failed probes after which an endpoint that no record names is removed.
+/// An endpoint that no record names is removed after its probes have failed for this time.
 pub const UNNAMED_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time since the last verification after which a cached endpoint is removed.
 pub const CACHED_ENDPOINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -226,26 +226,26 @@ pub const MAX_ENDPOINTS: usize = 64;
 // slack = max(clamp((FACTOR - 1) * L, MIN_SLACK, MAX_SLACK), SHARE * L)
 // The slack to enter the band is smaller than the slack to stay in it (hysteresis).
 
-/// To enter the band: multiple of the lowest round trip.
+/// An endpoint enters the band at this multiple of the lowest round trip, within the limits below.
 pub const BAND_ENTER_FACTOR: f64 = 1.5;
-/// To enter the band: minimum slack. Differences below 1 ms do not matter to a client.
+/// Minimum slack to enter the band. Differences below 1 ms do not matter to a client.
 pub const MIN_BAND_ENTER_SLACK: Duration = Duration::from_millis(1);
-/// To enter the band: maximum slack that [`BAND_ENTER_FACTOR`] can give.
+/// Caps the slack from [`BAND_ENTER_FACTOR`]: if the best endpoint is at 20 ms, others enter at 25 ms, not 30 ms.
 pub const MAX_BAND_ENTER_SLACK: Duration = Duration::from_millis(5);
-/// To enter the band: slack as a share of the lowest round trip, because jitter grows with the length of the path.
+/// The slack to enter is at least this share of the lowest round trip, because jitter grows with the length of the path.
 pub const BAND_ENTER_SHARE: f64 = 0.1;
-/// To stay in the band: multiple of the lowest round trip.
+/// An endpoint leaves the band above this multiple of the lowest round trip, within the limits below.
 pub const BAND_LEAVE_FACTOR: f64 = 2.0;
-/// To stay in the band: minimum slack.
+/// Minimum slack to stay in the band.
 pub const MIN_BAND_LEAVE_SLACK: Duration = Duration::from_millis(2);
-/// To stay in the band: maximum slack that [`BAND_LEAVE_FACTOR`] can give.
+/// Caps the slack from [`BAND_LEAVE_FACTOR`]: if the best endpoint is at 20 ms, others leave above 29 ms, not 40 ms.
 pub const MAX_BAND_LEAVE_SLACK: Duration = Duration::from_millis(9);
-/// To stay in the band: slack as a share of the lowest round trip. With 9 ms alone, two apiservers at 100 ms with 20% jitter
-/// replaced each other as the best one 7 times in two minutes.
+/// The slack to stay is at least this share of the lowest round trip. With 9 ms alone, two apiservers at 100 ms with 20% jitter
+/// replaced each other as the best upstream 7 times in two minutes.
 pub const BAND_LEAVE_SHARE: f64 = 0.2;
-/// Minimum weight of an upstream, for one with many more connections than the others in its group.
+/// The weight of an upstream that has many more connections than the others in its group.
 pub const MIN_WEIGHT: f64 = 0.7;
-/// Maximum weight of an upstream, for one with far fewer connections than the others.
+/// The weight of an upstream that has far fewer connections than the others in its group.
 pub const MAX_WEIGHT: f64 = 1.4;
 /// Maximum share of new connections for one upstream of a group, in fair shares (1 / size of the group).
 pub const MAX_SHARE: f64 = 1.6;
@@ -255,7 +255,7 @@ pub const SLOW_START_MIN_WEIGHT: f64 = 0.1;
 pub const SLOW_START: Duration = Duration::from_secs(30);
 /// Time between two updates of the routing during a slow start.
 pub const SLOW_START_STEP: Duration = Duration::from_secs(1);
-/// Maximum round trip. Longer samples and reports are cut to it, because no timeout is longer and a report may contain any value.
+/// Maximum round trip. Longer samples and priors are capped, because no timeout is longer and other nodes may send any value.
 pub const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
 
 // What this node publishes.

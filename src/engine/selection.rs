@@ -1,6 +1,6 @@
 //! Ranks the endpoints for new connections, and orders the upstreams for one connection.
 //!
-//! Endpoints with the same rank form a group, and each connection draws one of them at random. All endpoints whose round trip is close to
+//! Endpoints with the same rank form a group, and each connection draws a member of the group at random. All endpoints whose round trip is close to
 //! the lowest share a rank (the *latency band*). The obvious alternative, a single nearest endpoint, would change with every millisecond of
 //! noise, and the connections of the whole cluster would move at once each time.
 
@@ -21,23 +21,20 @@ pub struct Routing {
 /// An endpoint as the proxy uses it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Upstream {
-    /// The address to dial.
     pub endpoint: Endpoint,
-    /// Its health state.
     pub state: HealthState,
-    /// Number of its group, 0 for the best. Upstreams of one group are equally good.
+    /// The number of the upstream's group, 0 for the best. Upstreams of one group are equally good.
     pub group: u32,
     /// Weight for the random choice within its group, in thousandths; at least 1.
     pub weight: u32,
     /// The estimated round trip.
     pub rtt: Option<Duration>,
-    /// If a dial has not connected after this time, the next upstream is dialled beside it.
+    /// If a dial has not connected after this time, the proxy dials the next upstream as well.
     pub attempt_delay: Duration,
     /// A dial is abandoned after this time.
     pub dial_timeout: Duration,
-    /// If the upstream sends nothing for this time after it received a complete ClientHello, another upstream receives it too.
+    /// If the upstream sends nothing for this time after it received a complete ClientHello, the proxy replays the ClientHello.
     pub first_byte_timeout: Duration,
-    /// Why it is known.
     pub sources: Vec<Source>,
 }
 
@@ -82,7 +79,7 @@ impl Routing {
 }
 
 impl Upstream {
-    /// How often one client connection may dial it again after it refused or closed a connection. An apiserver would do so again; a
+    /// How often the proxy may redial this upstream for one client after a refusal or a close. An apiserver would fail again, but a
     /// load balancer may choose another apiserver.
     pub fn max_redials(&self) -> u32 {
         match Path::of(&self.sources) {
@@ -124,17 +121,16 @@ pub struct Score {
 /// How an endpoint fails new connections, if it does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum FailureMode {
-    /// Its last probe was answered, and no traffic has failed since.
+    /// The last probe was answered, and no traffic has failed since.
     Responds,
-    /// It refuses or closes connections, or answers what no apiserver answers.
+    /// The endpoint refuses or closes connections, or answers what no apiserver answers.
     Refuses,
-    /// It does not answer dials, or accepts connections and sends nothing.
+    /// The endpoint does not answer dials, or accepts connections and sends nothing.
     Silent,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Locality {
-    /// On this machine.
     Local,
     Remote,
 }
@@ -170,13 +166,13 @@ pub(super) struct Candidate {
     pub(super) failure_mode: FailureMode,
     pub(super) sources: Vec<Source>,
     pub(super) rtt: Option<Duration>,
-    /// Its connections: those of the whole cluster if gossip reports them.
+    /// The connections of the whole cluster if gossip knows them, else this node's own.
     pub(super) connections: u32,
-    /// Time since its slow start began; [`None`] if it has never answered.
+    /// Time since slow start began; [`None`] if the endpoint has never answered.
     pub(super) slow_start_elapsed: Option<Duration>,
-    /// The last ranking had a measured round trip for it, and the same state.
+    /// The last ranking had a measured round trip for the endpoint, and the same state.
     pub(super) was_ranked: bool,
-    /// The last ranking also placed it in the latency band.
+    /// The last ranking also placed the endpoint in the latency band.
     pub(super) was_near: bool,
 }
 
@@ -274,8 +270,8 @@ fn upstream(candidate: &Candidate, group: u32, mean_connections: f64) -> Upstrea
     }
 }
 
-/// The weight by number of connections, times the share that slow start allows. The numbers are seconds old, and all nodes have the
-/// same ones. If they decided alone, all nodes would choose the same upstream at once, so the weight is bounded.
+/// The weight by number of connections, times the share that slow start allows. The counts are seconds old, and the same on all
+/// nodes. If the counts alone decided, all nodes would choose the same upstream at once, so the weight is bounded.
 fn weight(candidate: &Candidate, mean_connections: f64) -> u32 {
     let by_connections = (mean_connections + 1.0) / (f64::from(candidate.connections) + 1.0);
     let weight = by_connections.clamp(policy::MIN_WEIGHT, policy::MAX_WEIGHT) * slow_start_share(candidate.slow_start_elapsed);
@@ -291,7 +287,7 @@ fn slow_start_share(elapsed: Option<Duration>) -> f64 {
 }
 
 /// Caps the weights of a group so that no upstream gets more than [`policy::MAX_SHARE`] fair shares. Otherwise, if most of a group is in
-/// slow start, as during a rolling upgrade, the rest would get nearly all connections. In a group of two, one may get all.
+/// slow start, as during a rolling upgrade, the rest would get nearly all connections. A group of two is not capped.
 fn cap_shares(group: &mut [Upstream]) {
     if group.len() < 3 {
         return;
