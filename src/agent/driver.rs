@@ -285,7 +285,7 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             info!(%endpoint, from = from.as_str(), to = to.as_str(), reason = reason.to_string(), "health state changed");
         }
         Notice::BestChanged { score: None, .. } => {
-            warn!(reason = "no endpoint is eligible", "no endpoint may receive connections")
+            warn!(reason = "no endpoint is eligible", "no endpoint may receive connections");
         }
         Notice::BestChanged { endpoints, score: Some(score) } => {
             let best: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();

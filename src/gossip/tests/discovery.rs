@@ -150,6 +150,34 @@ async fn an_endpoint_fails_if_two_other_live_nodes_report_it() {
     nodes[1].until(20 * SECOND, "the report of a dead node no longer counts", |node| !failing(node)).await;
 }
 
+/// The engine publishes each change of a health state at once, so only gossip limits the rate.
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_that_flaps_25_times_a_second_causes_little_gossip() {
+    let (lan, keyring) = (Lan::default(), Keyring::random());
+    let workers = [8, 9].map(|host| Machine::new(&lan, host, Role::Worker));
+    let machines: Vec<Machine> = control_planes(&lan).into_iter().chain(workers).collect();
+    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    nodes[0].idle(10 * SECOND).await;
+    let endpoint = Endpoint::from(machines[0].endpoint()).tag();
+    let mut sent = Vec::new();
+    for states in [[HealthState::Ready; 2], [HealthState::Suspect, HealthState::Ready]] {
+        let before: Vec<u64> = nodes.iter().map(|node| node.gossip.stats().datagrams_out.get()).collect();
+        for state in states.into_iter().cycle().take(500) {
+            for (node, machine) in nodes.iter_mut().zip(&machines) {
+                node.gossip.publish(seeing(machine, Observation { endpoint, rtt: None, state, connections: 0 }), false);
+                node.catch_up();
+            }
+            tokio::time::sleep(SECOND / 25).await;
+        }
+        let after = nodes.iter().map(|node| node.gossip.stats().datagrams_out.get());
+        sent.push(after.zip(before).map(|(after, before)| after - before).collect::<Vec<_>>());
+    }
+    // In each of the 20 s, a worker sends one Report to each of three core members. A few pushes and their acks add to that.
+    for (calm, flapping) in sent[0].iter().zip(&sent[1]) {
+        assert!(*flapping <= calm + 5 * 20, "datagrams of each node without and with flapping: {sent:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_median_round_trip_of_other_nodes_is_reported() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
