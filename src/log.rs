@@ -269,7 +269,7 @@ mod tests {
         }
         assert!(log.state.dropped() > 0, "a pipe holds 64 KiB, the queue {QUEUE_CAPACITY} lines");
         log.finish();
-        assert!(begun.elapsed() < STALL_TIMEOUT, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < lab::time::allowed(STALL_TIMEOUT), "{:?}", begun.elapsed());
         wait_until("the stall is reported", || log.state.problem().is_some_and(|problem| problem.contains("stalled")));
         let mut lines = BufReader::new(reader).lines();
         assert_eq!(lines.next().unwrap().unwrap().len(), 1023);

@@ -6,10 +6,10 @@ use std::time::Duration;
 use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::{Fault, Target};
 use lab::request_log::Request;
-use lab::time::{millis, secs};
+use lab::time::{allowed, millis, secs};
 use prismesh::engine::policy::SLOW_START;
 
-use crate::checks::{Checks, allowed, check_guarantee, check_guarantee_in_namespace, strict_or_ordinary};
+use crate::checks::{Checks, check_guarantee, check_guarantee_in_namespace, strict_or_ordinary};
 use crate::loaded_cluster::{LoadedCluster, NOT_LATE};
 
 const FIRST: Target = Target::Apiserver(0);
@@ -25,7 +25,7 @@ fn a_load_balancer_that_refuses_connections_disturbs_no_client() {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+#[ignore = "needs an idle machine: .ci/run bounds"]
 fn an_unreachable_load_balancer_disturbs_no_client() {
     check_guarantee_in_namespace(async |checks| check_load_balancer(Fault::Unreachable, checks).await);
 }
@@ -95,6 +95,7 @@ fn a_hung_apiserver_fails_no_request() {
 }
 
 #[test]
+#[ignore = "needs an idle machine: .ci/run bounds"]
 fn a_draining_apiserver_gets_no_new_requests_before_it_exits() {
     check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
@@ -117,7 +118,7 @@ fn a_draining_apiserver_gets_no_new_requests_before_it_exits() {
 }
 
 #[test]
-#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+#[ignore = "needs an idle machine: .ci/run bounds"]
 fn an_unreachable_control_plane_node_fails_no_request() {
     check_guarantee_in_namespace(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
@@ -138,6 +139,7 @@ fn an_unreachable_control_plane_node_fails_no_request() {
 }
 
 #[test]
+#[ignore = "needs an idle machine: .ci/run bounds"]
 fn clients_wait_while_all_apiservers_are_down_and_none_fails() {
     check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
@@ -156,6 +158,7 @@ fn clients_wait_while_all_apiservers_are_down_and_none_fails() {
 }
 
 #[test]
+#[ignore = "needs an idle machine: .ci/run bounds"]
 fn an_apiserver_that_pauses_for_600_ms_keeps_its_watches() {
     check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
@@ -170,6 +173,7 @@ fn an_apiserver_that_pauses_for_600_ms_keeps_its_watches() {
 }
 
 #[test]
+#[ignore = "needs an idle machine: .ci/run bounds"]
 fn a_recovered_apiserver_is_used_again_and_not_overloaded() {
     check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;

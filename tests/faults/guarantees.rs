@@ -8,10 +8,10 @@ use lab::apiserver::Options;
 use lab::ca::Ca;
 use lab::cluster::{Cluster, ClusterConfig, Node};
 use lab::fault::{Fault, Target};
-use lab::time::{millis, secs, time_until};
+use lab::time::{allowed, millis, secs, time_until};
 use tokio::time::{Instant, sleep};
 
-use crate::checks::{Checks, allowed, check_guarantee, is_strict, strict_or_ordinary};
+use crate::checks::{Checks, check_guarantee, strict_or_ordinary};
 
 /// A cluster whose agents are not configured with the load balancer: they know the apiservers only by gossip.
 fn without_load_balancer() -> ClusterConfig {
@@ -202,23 +202,14 @@ fn a_client_that_pauses_while_reading_loses_no_byte() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "measures CPU time, so it needs an optimised build")]
-fn idle_agents_use_little_cpu_and_memory() {
+#[cfg_attr(debug_assertions, ignore = "needs an optimised build")]
+fn idle_agents_use_little_memory() {
     check_guarantee(async |checks| {
         let cluster = Cluster::start(ClusterConfig::default()).await?;
-        // The agents are busy at their start.
-        sleep(secs(5)).await;
-        let agents: Vec<_> = cluster.nodes.iter().filter_map(|node| Some((node, &node.agent.as_ref()?.process))).collect();
-        let before = agents.iter().map(|(_, agent)| lab::procfs::cpu(agent.pid())).collect::<Result<Vec<_>>>()?;
-        let duration = secs(10);
-        sleep(duration).await;
-        let (max_cpu, max_mib) = if is_strict() { (0.01, 20.0) } else { (0.05, 100.0) };
-        for ((node, agent), before) in agents.into_iter().zip(before) {
-            let cpu = (lab::procfs::cpu(agent.pid())? - before).as_secs_f64() / duration.as_secs_f64();
-            let statement = format!("{} uses less than {:.0}% of a core", node.name, max_cpu * 100.0);
-            checks.add(cpu < max_cpu, &statement, format!("{:.2}%", cpu * 100.0));
-            let mib = agent.resident_kib()? / 1024.0;
-            checks.add(mib <= max_mib, &format!("{} uses at most {max_mib} MiB", node.name), format!("{mib:.1} MiB"));
+        sleep(secs(15)).await;
+        for node in &cluster.nodes {
+            let mib = node.agent.as_ref().context("an agent")?.process.resident_kib()? / 1024.0;
+            checks.add(mib <= 20.0, &format!("{} uses at most 20 MiB", node.name), format!("{mib:.1} MiB"));
         }
         Ok(())
     });

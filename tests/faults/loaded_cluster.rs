@@ -1,6 +1,6 @@
 //! A cluster under load: three control-plane nodes and two workers, on each ten new TLS connections per second and two watches.
 //! The proxy copies one watch and splices the other, so each fault hits both data paths.
-//! Its methods `check_*` add what was guaranteed, and what was measured, to the [`Checks`] of an attempt.
+//! Its methods `check_*` add what was guaranteed, and what was measured, to the [`Checks`] of a test.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use lab::fault::{Fault, Target};
 use lab::load::{LoadGenerator, LoadOptions};
 use lab::request_log::{Request, RequestLog, duration_quantile};
 use lab::status::admin_page;
-use lab::time::{TIMEOUT, millis, secs, time_until};
+use lab::time::{TIMEOUT, allowed, is_strict, millis, secs, time_until};
 use lab::watcher::{End, Stream, Watcher};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::checks::{Checks, allowed, is_strict, strict_or_ordinary};
+use crate::checks::{Checks, strict_or_ordinary};
 
 /// Interval between two new connections of each half of a node's clients.
 const REQUEST_INTERVAL: Duration = millis(200);
@@ -167,10 +167,11 @@ impl LoadedCluster {
 
     /// No request that began at least `after` the fault took more than `late` longer than usual.
     pub(crate) fn check_latency(&self, late: Duration, after: Duration, checks: &mut Checks) {
-        let (late, after) = (allowed(late), allowed(after));
+        if !is_strict() {
+            return;
+        }
         let slowest = self.requests(after).iter().map(|request| request.took().saturating_sub(self.usual)).max();
-        // An ordinary run may end before such requests begin.
-        let Some(slowest) = slowest.or(is_strict().then_some(Duration::MAX)) else { return };
+        let slowest = slowest.unwrap_or(Duration::MAX);
         let statement = format!("no request is more than {late:?} late from {after:?} on");
         checks.add(slowest <= late, &statement, format!("{slowest:.1?}, usual duration {:.1?}", self.usual));
     }

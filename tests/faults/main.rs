@@ -1,9 +1,8 @@
 //! What prismesh guarantees when something fails, with real sockets, and a process for every agent and server.
 //!
 //! [`fault_table`] has a test for each row of the table of faults, [`guarantees`] those that do not depend on a fault, and
-//! [`misbehaving`] apiservers that answer wrongly. An ordinary run checks the order and the number of events, and allows five
-//! times the guaranteed times, because machines are shared. With `PRISMESH_BOUNDS=strict` (in a release build, one test at a
-//! time, on an idle machine) the guaranteed times are checked. See docs/TESTING.md.
+//! [`misbehaving`] apiservers that answer wrongly. An ordinary run checks the order and the number of events in a few
+//! faults. `.ci/run bounds` runs all tests and checks the guaranteed times: see [`lab::time`] and docs/TESTING.md.
 
 mod checks;
 mod fault_table;

@@ -4,9 +4,9 @@ use anyhow::Result;
 use lab::apiserver::{ConnectionMode, Options};
 use lab::ca::{Ca, CertificateFiles};
 use lab::fault::{Fault, Target};
-use lab::time::secs;
+use lab::time::{allowed, secs};
 
-use crate::checks::{Checks, allowed, check_guarantee};
+use crate::checks::{Checks, check_guarantee};
 use crate::loaded_cluster::LoadedCluster;
 
 /// Index of the apiserver that misbehaves: the last of three.
@@ -36,6 +36,7 @@ const MISBEHAVIOURS: [Misbehaviour; 12] = [
 ];
 
 #[test]
+#[ignore = "needs an idle machine: .ci/run bounds"]
 fn a_misbehaving_apiserver_gets_its_state_and_fails_no_client() {
     check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;

@@ -231,7 +231,7 @@ mod tests {
         .await;
         assert_eq!(*file.cached.lock(), 1, "the cached content");
         file.refresh(|_, _, _| panic!("a second thread")).await;
-        assert!(started.elapsed() < 3 * READ_TIMEOUT);
+        assert!(started.elapsed() < lab::time::allowed(3 * READ_TIMEOUT));
         drop(release);
         file.refresh(|_, _, cached| {
             *cached.lock() += 10;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use lab::time::allowed;
 use rand::{RngExt as _, SeedableRng as _};
 use rcgen::{BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, IsCa};
 use rustix::io::Errno;
@@ -78,7 +79,7 @@ async fn a_server_that_does_not_answer_tls_is_hung() {
     let begun = Instant::now();
     let probed = Fixture::without_ca().prober().await.probe(short_request(server.endpoint)).await;
     assert_eq!(seen(&probed), (true, ProbeOutcome::HandshakeTimedOut { hung: true }));
-    assert!(begun.elapsed() >= SHORT_TIMEOUT && begun.elapsed() < SHORT_TIMEOUT + Duration::from_secs(1));
+    assert!(begun.elapsed() >= SHORT_TIMEOUT && begun.elapsed() < allowed(SHORT_TIMEOUT + Duration::from_secs(1)));
 }
 
 #[tokio::test]
@@ -294,7 +295,7 @@ async fn endless_interim_responses_end_with_the_timeout() {
     let begun = Instant::now();
     let probed = Fixture::with_ca(&ca).prober().await.probe(short_request(server.endpoint)).await;
     assert!(matches!(probed.outcome, ProbeOutcome::AnswerTimedOut | ProbeOutcome::NotHttp), "{:?}", probed.outcome);
-    assert!(begun.elapsed() < SHORT_TIMEOUT + Duration::from_secs(1));
+    assert!(begun.elapsed() < allowed(SHORT_TIMEOUT + Duration::from_secs(1)));
 }
 
 #[tokio::test]
@@ -383,7 +384,7 @@ async fn a_dial_that_fails_does_not_end_the_other_one() {
 async fn a_dial_that_is_refused_early_is_not_repeated() {
     let (outcome, rtt, took) = dialled([ScriptedDial::Fails(Duration::ZERO, Errno::CONNREFUSED)]).await;
     assert_eq!((outcome, rtt), (ProbeOutcome::Refused, None));
-    assert!(took < REDIAL_DELAY);
+    assert!(took < allowed(REDIAL_DELAY));
 }
 
 #[tokio::test]

@@ -63,7 +63,7 @@ async fn pending_requests_are_answered_after_an_apiserver_closes_its_port() -> R
     let slow = tokio::spawn(async move { pending.get("/slow?ms=11000").await });
     sleep(millis(500)).await;
     apiserver.terminate()?;
-    agent.wait_for_state(env.endpoint(11), "down", allowed(secs(5))).await?;
+    agent.wait_for_state(env.endpoint(11), "down", secs(5)).await?;
     ensure!(slow.await?? == "late, and answered");
     check_all_kept(&mut clients, &agent).await
 }
@@ -116,7 +116,7 @@ fn packet_loss_for_3_s_resets_no_connection() -> Result<()> {
         sleep_until(end).await;
         drop(blackhole);
         for client in with_data {
-            timeout(secs(15), client.read_response()).await.context("no response after the packet loss")??;
+            timeout(allowed(secs(15)), client.read_response()).await.context("no response after the packet loss")??;
         }
         sleep(secs(4)).await;
         check_all_kept(&mut clients, &agent).await
@@ -168,7 +168,7 @@ async fn a_3_s_suspension_resets_no_connection_and_a_hang_does_within_10_s() -> 
     sleep(secs(3)).await;
     check_all_kept(&mut clients, &agent).await?;
     apiserver.suspend()?;
-    agent.wait_for_metric("prismesh_upstream_resets_total{", allowed(secs(10)), |resets| resets > 0.0).await?;
+    agent.wait_for_metric("prismesh_upstream_resets_total{", secs(10), |resets| resets > 0.0).await?;
     agent.check_no_panic().await
 }
 

@@ -61,7 +61,7 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
         ensure!(section.contains(reason), "an apiserver that {name}:\n{explanation}");
     }
     agent.check_logged(1, &["WARN", "outside its validity"])?;
-    let response = env.client(&agent, "/")?.get(secs(5)).await?;
+    let response = env.client(&agent, "/")?.get(allowed(secs(5))).await?;
     ensure!(response.server.is_some(), "no apiserver has answered");
     agent.check_no_panic().await
 }

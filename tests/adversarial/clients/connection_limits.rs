@@ -132,9 +132,9 @@ async fn a_client_hello_must_be_complete_after_10_s() -> Result<()> {
             anyhow::bail!("it was never closed")
         });
     }
-    while let Some(closed) = timeout(secs(15), clients.join_next()).await.context("not closed within 15 s")? {
+    while let Some(closed) = timeout(allowed(secs(15)), clients.join_next()).await.context("not closed within 15 s")? {
         let after = closed??;
-        ensure!(after > millis(9_500) && after < millis(11_500), "closed after {after:?}");
+        ensure!(after > millis(9_500) && after < allowed(millis(11_500)), "closed after {after:?}");
     }
     agent.check_all_stayed_ready().await
 }

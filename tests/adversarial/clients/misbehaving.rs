@@ -28,7 +28,8 @@ async fn a_silent_client_is_closed_after_10_s_and_reaches_no_apiserver() -> Resu
     let dials = agent.metric("prismesh_upstream_dials_total").await.unwrap_or(0.0);
     let begin = Instant::now();
     for mut client in connect_many(agent.proxy, CLIENTS, b"").await? {
-        let end = timeout(CLIENT_HELLO_TIMEOUT + secs(5), client.read(&mut [0; 64])).await.context("it is not closed")?;
+        let end =
+            timeout(allowed(CLIENT_HELLO_TIMEOUT + secs(5)), client.read(&mut [0; 64])).await.context("it is not closed")?;
         ensure!(matches!(end, Ok(0)), "it is not closed orderly: {end:?}");
     }
     ensure!(begin.elapsed() > CLIENT_HELLO_TIMEOUT - millis(500), "closed too early: {:?}", begin.elapsed());
@@ -153,7 +154,7 @@ async fn read_all(mut body: Incoming) -> Result<()> {
 #[tokio::test]
 async fn a_client_that_stops_reading_for_a_while_loses_no_byte() -> Result<()> {
     let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
-    let pause = if cfg!(debug_assertions) { secs(7) } else { secs(60) };
+    let pause = if is_strict() { secs(60) } else { secs(7) };
     env.client(&agent, "/")?.download_with_pause(10_000_000, pause).await?;
     check_unharmed(&env, &agent).await
 }

@@ -60,7 +60,7 @@ fn vanished_clients_cost_little_memory_and_are_closed() -> Result<()> {
         let upstream = agent.metric("prismesh_upstream_connections").await?;
         ensure!(upstream == remaining, "{upstream} upstream connections are left");
         check_keepalives(&agent, vanishing)?;
-        if !cfg!(debug_assertions) {
+        if is_strict() {
             agent.wait_for_metric("prismesh_client_connections ", KEEPALIVE_TIMEOUT + secs(5), |clients| clients == 1.0).await?;
             print_measurement(&format!("the idle clients were closed after {:?}", begin.elapsed()));
         }

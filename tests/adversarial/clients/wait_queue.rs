@@ -23,7 +23,7 @@ async fn with_all_apiservers_dead_a_client_is_reset_after_8_s() -> Result<()> {
     let waited = begin.elapsed();
     let error = end.err().context("it was closed, not reset: client-go repeats a request only after a reset")?;
     ensure!(error.kind() == std::io::ErrorKind::ConnectionReset, "{error}");
-    ensure!(waited > millis(7800) && waited < millis(9500), "it waited {waited:?}");
+    ensure!(waited > millis(7800) && waited < allowed(millis(9500)), "it waited {waited:?}");
     ensure!(agent.metric("prismesh_client_waits_total").await? >= 1.0, "it is not counted");
     agent.check_no_panic().await
 }
@@ -41,7 +41,7 @@ async fn a_waiting_client_is_served_when_an_apiserver_returns() -> Result<()> {
     let (response, at) = request.await?;
     let response = response.with_context(|| agent.log())?;
     ensure!(response.server.as_deref() == Some("api-12"), "{response:?}");
-    ensure!(at.duration_since(returned) < secs(3), "served after {:?}", at.duration_since(returned));
+    ensure!(at.duration_since(returned) < allowed(secs(3)), "served after {:?}", at.duration_since(returned));
     agent.check_no_panic().await
 }
 

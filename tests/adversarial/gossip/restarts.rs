@@ -55,7 +55,7 @@ async fn check_restarts(cluster: &GossipCluster, agent: AgentBuilder, name: &str
         }
         true
     };
-    let live = wait_until("it is live to all others", allowed(secs(2)).saturating_sub(begin.elapsed()), is_live).await;
+    let live = wait_until("it is live to all others", secs(2).saturating_sub(begin.elapsed()), is_live).await;
     print_measurement(&format!(
         "{RESTARTS} restarts in {took:?}: {name} is live to all {:?} after its last start",
         begin.elapsed()

@@ -64,7 +64,7 @@ fn check_round_trip(measured: Duration, expected: Duration) -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[ignore = "load: needs an optimised build and an idle machine"]
 fn each_link_has_the_delay_and_jitter_that_was_set() -> Result<()> {
     in_namespace(async {
         let network = start_echo_servers()?;

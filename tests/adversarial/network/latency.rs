@@ -42,25 +42,25 @@ fn new_agent(round_trip: Duration) -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[ignore = "load: needs an optimised build and an idle machine"]
 fn a_new_agent_260_ms_from_all_apiservers_dials_once_per_client() -> Result<()> {
     new_agent(millis(260))
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[ignore = "load: needs an optimised build and an idle machine"]
 fn a_new_agent_400_ms_from_all_apiservers_dials_once_per_client() -> Result<()> {
     new_agent(millis(400))
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[ignore = "load: needs an optimised build and an idle machine"]
 fn a_new_agent_600_ms_from_all_apiservers_dials_once_per_client() -> Result<()> {
     new_agent(millis(600))
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[ignore = "load: needs an optimised build and an idle machine"]
 fn a_new_agent_1000_ms_from_all_apiservers_dials_once_per_client() -> Result<()> {
     new_agent(millis(1_000))
 }
@@ -97,7 +97,7 @@ fn growing_round_trip(growing: &[u8]) -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[ignore = "load: needs an optimised build and an idle machine"]
 fn a_round_trip_that_grows_to_400_ms_resets_nothing_and_is_avoided() -> Result<()> {
     growing_round_trip(&[FIRST])
 }
@@ -149,7 +149,7 @@ fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_30_ms() -> Result<()>
         let prefers = async |host| RequestStats::measure(&client, millis(50), secs(1)).await.share(host) == 1.0;
         wait_until("the nearer apiserver is preferred", START_TIMEOUT, async || prefers(FIRST).await).await?;
         setup.network.set_round_trip(FIRST, millis(30));
-        let replaced = wait_until("the one at 20 ms is preferred", allowed(secs(5)), async || prefers(SECOND).await).await;
+        let replaced = wait_until("the one at 20 ms is preferred", secs(5), async || prefers(SECOND).await).await;
         let replaced = replaced.with_context(|| agent.run_subcommand("explain").unwrap_or_default())?;
         let later = RequestStats::measure(&client, millis(50), secs(5)).await;
         print_measurement(&format!("from 1 to 30 ms, the other at 20 ms: {replaced:.1?}, then {}", later.summary()));

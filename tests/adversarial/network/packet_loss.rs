@@ -19,13 +19,13 @@ fn an_mtu_black_hole_fails_no_client_for_a_minute() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[ignore = "load: needs an optimised build and an idle machine"]
 fn an_mtu_black_hole_towards_an_apiserver_fails_no_client() -> Result<()> {
     mtu_black_hole((TEST_HOST, NEAREST), secs(8))
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[ignore = "load: needs an optimised build and an idle machine"]
 fn an_mtu_black_hole_from_an_apiserver_fails_no_client() -> Result<()> {
     mtu_black_hole((NEAREST, TEST_HOST), secs(8))
 }
@@ -85,7 +85,7 @@ fn a_path_that_loses_5_percent_stays_the_best_for_3_minutes() -> Result<()> {
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[ignore = "load: needs an optimised build and an idle machine"]
 fn a_path_that_loses_5_percent_stays_the_best_for_12_s() -> Result<()> {
     let max = RankingChanges { state: 4, best: 8 };
     random_loss(0.05, secs(12), max)

@@ -74,15 +74,16 @@ async fn files_that_hang_block_neither_watchdog_nor_signals_nor_clients() -> Res
         set_link(&path(hanging), &path("mount").join(hanging))?;
 
         let (begin, mut notifications, mut buffer) = (Instant::now(), 0, [0; 256]);
-        while begin.elapsed() < HANG_TIME {
+        while begin.elapsed() < HANG_TIME || notifications < 10 {
+            ensure!(begin.elapsed() < allowed(HANG_TIME), "one is due every half second: {notifications} in {HANG_TIME:?}");
             agent.process.signal(Signal::HUP)?;
-            let length = timeout(secs(2), service_manager.recv(&mut buffer)).await.context("no watchdog notification")??;
+            let length =
+                timeout(allowed(secs(2)), service_manager.recv(&mut buffer)).await.context("no watchdog notification")??;
             notifications += usize::from(buffer[..length].starts_with(b"WATCHDOG=1"));
             env.check_serves(&agent).await?;
         }
-        ensure!(notifications >= 10, "one is due every half second: {notifications} in {HANG_TIME:?}");
         ensure!(count_threads(agent.process.pid())? <= threads + 8, "threads accumulate: {threads} before");
-        ensure!(agent.status().await?["upstreams"][0]["state"] == "ready");
+        agent.wait_for_state(env.endpoint(11), "ready", Duration::ZERO).await?;
         let begin = Instant::now();
         let status = agent.stop().await?;
         ensure!(status.success() && begin.elapsed() < allowed(secs(1)), "{hanging}: {status} after {:?}", begin.elapsed());

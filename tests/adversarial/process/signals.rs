@@ -20,7 +20,7 @@ async fn a_suspended_agent_resets_nothing_and_blames_no_apiserver() -> Result<()
     let (_apiservers, mut agent, watcher) = start_with_watch(&env).await?;
     let client = env.client(&agent, "/")?;
     // Longer than the timeout of a probe, and than it takes until an unreachable connection is reset.
-    let duration = if cfg!(debug_assertions) { secs(4) } else { secs(10) };
+    let duration = if is_strict() { secs(10) } else { secs(4) };
     agent.process.suspend()?;
     let pending = tokio::spawn(async move { client.get(secs(30)).await });
     sleep(duration).await;
@@ -30,7 +30,8 @@ async fn a_suspended_agent_resets_nothing_and_blames_no_apiserver() -> Result<()
     let streams = watcher.streams();
     let undisturbed = streams.len() == 1 && watcher.current().is_some();
     ensure!(undisturbed, "the watch was reset: {streams:?}\n{}", agent.log());
-    ensure!(streams[0].last.is_some_and(|last| last.elapsed() < secs(1)), "no lines arrive: {streams:?}");
+    let now = Instant::now();
+    wait_until("lines arrive", secs(1), async || watcher.streams()[0].last.is_some_and(|last| last > now)).await?;
     agent.check_all_stayed_ready().await
 }
 
@@ -63,7 +64,9 @@ async fn check_exits_immediately(mut agent: Agent) -> Result<()> {
     let begin = Instant::now();
     let status = agent.stop().await?;
     let output = agent.process.output();
-    ensure!(status.success() && begin.elapsed() < secs(2), "{status} after {:?}:\n{output}", begin.elapsed());
+    // Even an ordinary run must tell an immediate exit from a drain.
+    let limit = allowed(secs(2)).min(DRAIN_TIMEOUT - millis(500));
+    ensure!(status.success() && begin.elapsed() < limit, "{status} after {:?}:\n{output}", begin.elapsed());
     Ok(())
 }
 

@@ -36,7 +36,7 @@ async fn systemd_is_notified_of_start_liveness_reload_and_stop() -> Result<()> {
     for _ in 0..3 {
         let begin = Instant::now();
         ensure!(receive(&socket).await? == "WATCHDOG=1");
-        ensure!(begin.elapsed() < millis(2700), "late: {:?}", begin.elapsed());
+        ensure!(begin.elapsed() < allowed(millis(2700)), "late: {:?}", begin.elapsed());
     }
     agent.process.signal(rustix::process::Signal::HUP)?;
     let mut states = Vec::new();

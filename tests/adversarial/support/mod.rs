@@ -17,7 +17,7 @@ pub(crate) use anyhow::{Context, Result, ensure};
 pub(crate) use lab::agent::{Agent, AgentBuilder};
 pub(crate) use lab::ca::Ca;
 pub(crate) use lab::process::Process;
-pub(crate) use lab::time::{START_TIMEOUT, TIMEOUT, millis, secs, wait_until};
+pub(crate) use lab::time::{START_TIMEOUT, TIMEOUT, allowed, is_strict, millis, secs, wait_until};
 use lab::{Lab, netns};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tokio::io::AsyncWriteExt;
@@ -100,11 +100,6 @@ pub(crate) fn in_namespace_alone(body: impl Future<Output = Result<()>>) -> Resu
     // The process in the namespace runs no other test, and its `TestEnv` takes the lock.
     let _machine = (!netns::is_inside()).then(|| MACHINE.blocking_write());
     netns::run_test_inside(|| tokio::runtime::Runtime::new()?.block_on(body))
-}
-
-/// The time that this build allows for something that is promised within `promised`: five times as much in a debug build.
-pub(crate) fn allowed(promised: Duration) -> Duration {
-    if cfg!(debug_assertions) { promised * 5 } else { promised }
 }
 
 /// Prints a measurement. The test harness shows it with `--nocapture`, or if the test fails.

@@ -106,7 +106,7 @@ async fn removing_a_ca_resets_connections_to_its_endpoints_only() -> Result<()> 
     setup.trust(&[&setup.second_ca])?;
     agent.reload(RELOADED).await?;
     let all_reset = async || watches_of(&watchers, "api-11").into_iter().all(was_reset);
-    let waited = wait_until("connections to the untrusted endpoint are reset", allowed(RESET_TIMEOUT), all_reset).await;
+    let waited = wait_until("connections to the untrusted endpoint are reset", RESET_TIMEOUT, all_reset).await;
     setup.apiservers[0].resume()?;
     waited.with_context(|| agent.log())?;
     ensure!(agent.state(setup.env.endpoint(11)).await != "ready", "{}", agent.log());
@@ -250,9 +250,9 @@ async fn endpoints_outside_allow_cidrs_are_removed_and_reset() -> Result<()> {
     write_allowed_networks(&file, &[format!("{}/32", env.subnet.ip(77))])?;
     agent.reload(RELOADED).await?;
     let is_removed = async || agent.state(outside).await.is_empty();
-    wait_until("the endpoint is removed", allowed(RESET_TIMEOUT), is_removed).await?;
+    wait_until("the endpoint is removed", RESET_TIMEOUT, is_removed).await?;
     let all_reset = async || watches_of(&watchers, "api-12").into_iter().all(was_reset);
-    wait_until("its connections are reset", allowed(RESET_TIMEOUT), all_reset).await?;
+    wait_until("its connections are reset", RESET_TIMEOUT, all_reset).await?;
     agent.wait_for_log(&["endpoint removed", &outside.to_string(), "outside the allowed networks"], TIMEOUT).await?;
     ensure!(watches_of(&watchers, "api-11").into_iter().all(is_undisturbed), "other watches were reset:\n{}", agent.log());
     // When it is allowed again, it is learned again, and written to the cache.

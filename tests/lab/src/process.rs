@@ -17,7 +17,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::time::{START_TIMEOUT, time_until};
+use crate::time::{START_TIMEOUT, allowed, time_until};
 
 /// A running child. It is killed when dropped.
 #[derive(Debug)]
@@ -73,6 +73,7 @@ impl Process {
             result = check().await;
             result.is_ok() || self.exit_status().is_some()
         };
+        let timeout = allowed(timeout);
         time_until(timeout, is_over).await;
         let state = self.exit_status().map_or(format!("is not ready after {timeout:?}"), |status| format!("exited ({status})"));
         result.with_context(|| format!("{} {state}:\n{}", self.name, self.output()))
@@ -143,6 +144,7 @@ impl Process {
     }
 
     pub async fn wait_for_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
+        let timeout = allowed(timeout);
         time_until(timeout, async || self.exit_status().is_some()).await;
         self.exit_status().with_context(|| format!("{} has not exited within {timeout:?}", self.name))
     }

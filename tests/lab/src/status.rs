@@ -105,7 +105,7 @@ pub async fn admin_page(admin: SocketAddr, path: &str) -> Result<String> {
         })
         .await
     };
-    timeout(RESPONSE_TIMEOUT, exchange).await.with_context(|| format!("{admin}{path} did not answer"))?
+    timeout(crate::time::allowed(RESPONSE_TIMEOUT), exchange).await.with_context(|| format!("{admin}{path} did not answer"))?
 }
 
 /// The sum of all metrics whose line starts with `prefix` and contains `label`; [`None`] if there is none.

@@ -295,7 +295,7 @@ async fn the_answer_of_a_silent_server_is_not_awaited_again() {
         begin.elapsed()
     };
     assert!(took().await >= Duration::from_secs(2), "it might have known better");
-    assert!(took().await < Duration::from_secs(1));
+    assert!(took().await < lab::time::allowed(Duration::from_secs(1)));
     assert_eq!(asked[0].load(Ordering::SeqCst), 6, "it is asked all the same");
     sleep(Duration::from_millis(1)).await;
 }
