@@ -30,10 +30,6 @@ impl Store for Disk<'_> {
     fn write<'a>(&'a self, _: &'a Path, _: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async { Err(io::ErrorKind::ReadOnlyFilesystem.into()) })
     }
-
-    fn mode<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<u32>> {
-        Box::pin(async { Ok(0o600) })
-    }
 }
 
 fn load(file: &[u8]) -> Result<Loaded, ConfigError> {
