@@ -94,21 +94,21 @@ impl TestCa {
     }
 
     /// A server certificate. The authority's own certificate follows it in the chain.
-    pub(super) fn server(&self, names: &[&str], years: Years) -> Identity {
+    pub(super) fn server(&self, names: &[&str], years: Years) -> TestIdentity {
         self.sign(params(names, years))
     }
 
-    pub(super) fn sign(&self, mut params: CertificateParams) -> Identity {
+    pub(super) fn sign(&self, mut params: CertificateParams) -> TestIdentity {
         if params.extended_key_usages.is_empty() {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let key = KeyPair::generate().unwrap();
         let own = params.signed_by(&key, &self.0).unwrap().der().clone();
-        Identity { chain: vec![own, self.0.der().clone()], key }
+        TestIdentity { chain: vec![own, self.0.der().clone()], key }
     }
 
     /// A server certificate with changed parameters.
-    pub(super) fn server_with(&self, set: impl FnOnce(&mut CertificateParams)) -> Identity {
+    pub(super) fn server_with(&self, set: impl FnOnce(&mut CertificateParams)) -> TestIdentity {
         let mut params = params(&["kubernetes"], VALID);
         set(&mut params);
         self.sign(params)
@@ -127,18 +127,18 @@ impl TestCa {
 }
 
 /// A server's certificate chain and key.
-pub(super) struct Identity {
+pub(super) struct TestIdentity {
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: KeyPair,
 }
 
-impl Identity {
+impl TestIdentity {
     /// A self-signed certificate that may sign others.
-    pub(super) fn self_signed(names: &[&str], years: Years) -> Identity {
+    pub(super) fn self_signed(names: &[&str], years: Years) -> TestIdentity {
         let mut params = params(names, years);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
-        Identity { chain: vec![params.self_signed(&key).unwrap().der().clone()], key }
+        TestIdentity { chain: vec![params.self_signed(&key).unwrap().der().clone()], key }
     }
 
     /// The server's own certificate in PEM.

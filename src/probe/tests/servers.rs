@@ -109,17 +109,17 @@ async fn a_certificate_of_another_ca_is_untrusted_with_the_reason() {
 /// A certificate as `openssl req -x509` creates it: self-signed, and allowed to sign others.
 #[tokio::test]
 async fn a_self_signed_certificate_is_trusted_if_it_is_in_the_ca_file() {
-    let own = Identity::self_signed(&["kubernetes"], VALID);
+    let own = TestIdentity::self_signed(&["kubernetes"], VALID);
     let server = Server::tls(own.tls(), Behaviour::Answers(status(200))).await;
-    let trusting = |identity: &Identity| {
+    let trusting = |identity: &TestIdentity| {
         let mut fixture = Fixture::without_ca();
         fixture.config.ca = Some(fixture.file("ca.crt", identity.pem()));
         fixture
     };
     assert_eq!(trusting(&own).outcome(server.endpoint).await, answered(200));
-    let another = Identity::self_signed(&["kubernetes"], VALID);
+    let another = TestIdentity::self_signed(&["kubernetes"], VALID);
     assert!(matches!(trusting(&another).outcome(server.endpoint).await, ProbeOutcome::Untrusted(_)));
-    let elsewhere = Identity::self_signed(&["etcd"], VALID);
+    let elsewhere = TestIdentity::self_signed(&["etcd"], VALID);
     let server = Server::tls(elsewhere.tls(), Behaviour::Answers(status(200))).await;
     assert!(matches!(trusting(&elsewhere).outcome(server.endpoint).await, ProbeOutcome::WrongName(_)));
 }
