@@ -5,14 +5,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio_util::sync::CancellationToken;
 
+use super::{MAX_CONNECTIONS, Rejections};
 use crate::mutex::Mutex;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Connections {
-    max: usize,
     table: Mutex<Table>,
 }
 
@@ -33,34 +34,23 @@ pub(super) struct Permit {
     evicted: CancellationToken,
 }
 
-#[derive(Debug)]
-pub(super) enum Admission {
-    Free(Permit),
-    /// Another connection was evicted to make room.
-    Evicting(Permit),
-    /// Every open connection is a liveness check that is being answered.
-    Full,
-}
-
 impl Connections {
-    pub(super) fn new(max: usize) -> Arc<Connections> {
-        Arc::new(Connections { max, table: Mutex::default() })
-    }
-
-    pub(super) fn admit(self: &Arc<Connections>) -> Admission {
+    /// [`None`] if every open connection is a liveness check that is being answered. Counts that case, and evictions.
+    pub(super) fn admit(self: &Arc<Connections>, rejections: &Rejections) -> Option<Permit> {
         let mut table = self.table.lock();
-        let room = table.open < self.max;
-        if room {
+        if table.open < MAX_CONNECTIONS {
             table.open += 1;
-        } else {
-            let Some((_, oldest)) = table.evictable.pop_first() else { return Admission::Full };
+        } else if let Some((_, oldest)) = table.evictable.pop_first() {
             oldest.cancel();
+            rejections.evicted.fetch_add(1, Ordering::Relaxed);
+        } else {
+            rejections.full.fetch_add(1, Ordering::Relaxed);
+            return None;
         }
         table.next_id += 1;
         let permit = Permit { connections: self.clone(), id: table.next_id, evicted: CancellationToken::new() };
-        drop(table);
-        permit.allow_eviction();
-        if room { Admission::Free(permit) } else { Admission::Evicting(permit) }
+        table.evictable.insert(permit.id, permit.evicted.clone());
+        Some(permit)
     }
 }
 

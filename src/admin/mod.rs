@@ -42,7 +42,7 @@ pub mod status;
 mod tests;
 
 use crate::metrics::{Format, Metrics};
-use connections::{Admission, Connections, Permit};
+use connections::{Connections, Permit};
 pub use forget::RemovalError;
 pub use status::{PeerStatus, Status};
 
@@ -138,7 +138,7 @@ pub fn serve(
 }
 
 async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
-    let connections = Connections::new(MAX_CONNECTIONS);
+    let connections = Arc::new(Connections::default());
     let mut tasks = JoinSet::new();
     loop {
         while tasks.try_join_next().is_some() {}
@@ -150,17 +150,9 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
                 continue;
             }
         };
-        let permit = match connections.admit() {
-            Admission::Free(permit) => permit,
-            Admission::Evicting(permit) => {
-                server.rejections.evicted.fetch_add(1, Ordering::Relaxed);
-                permit
-            }
-            Admission::Full => {
-                server.rejections.full.fetch_add(1, Ordering::Relaxed);
-                stream.reset_on_drop();
-                continue;
-            }
+        let Some(permit) = connections.admit(&server.rejections) else {
+            stream.reset_on_drop();
+            continue;
         };
         tasks.spawn(serve_connection(stream, permit, server.clone()));
         // Let the new task read a request that has already arrived, before the next accept can evict its connection.

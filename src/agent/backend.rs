@@ -116,12 +116,6 @@ impl AdminBackend {
         ])
     }
 
-    /// Checks that the driver and the accept loops respond.
-    pub(super) async fn check_health(&self) -> Result<(), Unavailable> {
-        self.engine_status().await?;
-        if self.proxy.is_responsive().await { Ok(()) } else { Err(Unavailable::AcceptLoopStuck) }
-    }
-
     /// Problems that an operator should know of, a sentence each.
     fn notes(&self) -> Vec<String> {
         let mut notes: Vec<String> = self.supervised().filter_map(Supervised::note).collect();
@@ -149,7 +143,10 @@ impl AdminBackend {
 
 impl admin::Backend for AdminBackend {
     fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>> {
-        Box::pin(self.check_health())
+        Box::pin(async {
+            self.engine_status().await?;
+            if self.proxy.is_responsive().await { Ok(()) } else { Err(Unavailable::AcceptLoopStuck) }
+        })
     }
 
     fn ready(&self) -> Result<(), Unavailable> {

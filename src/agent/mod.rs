@@ -220,7 +220,7 @@ impl Agent {
 
     /// Checks that the engine's driver and the accept loops respond.
     pub async fn healthy(&self) -> Result<(), admin::Unavailable> {
-        self.backend.check_health().await
+        self.backend.healthy().await
     }
 
     /// Completes when the engine's driver or an accept loop has ended, and returns the task's name and the reason. The agent is

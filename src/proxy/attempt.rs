@@ -102,7 +102,7 @@ impl Attempt {
                 self.hello_sent_at = Some(Instant::now());
             }
             // Pass the client's half-close on.
-            if buffer.is_eof() && !self.is_shut_down {
+            if buffer.is_eof && !self.is_shut_down {
                 self.is_shut_down = Pin::new(&mut self.stream).poll_shutdown(cx).is_ready();
             }
         }

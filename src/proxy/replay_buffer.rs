@@ -22,7 +22,8 @@ pub(super) struct ReplayBuffer {
     /// The number of bytes removed from the front.
     discarded: usize,
     hello: HelloParser,
-    is_eof: bool,
+    /// The client has closed its side.
+    pub(super) is_eof: bool,
 }
 
 impl ReplayBuffer {
@@ -87,10 +88,6 @@ impl ReplayBuffer {
     /// Size of the ClientHello, as far as it has arrived.
     pub(super) fn hello_bytes(&self) -> u32 {
         u32::try_from(self.discarded + self.bytes.len()).unwrap_or(u32::MAX)
-    }
-
-    pub(super) fn is_eof(&self) -> bool {
-        self.is_eof
     }
 
     /// The bytes from this position on, as far as they have arrived.

@@ -177,7 +177,7 @@ async fn enter_loop_guard(shared: &Arc<ProxyState>, context: &mut ClientContext<
 
 /// Completes when a waiting client closes its connection. Keeps what the client sends meanwhile.
 async fn closed_by_client(context: &mut ClientContext<'_>) {
-    if context.buffer.is_eof() {
+    if context.buffer.is_eof {
         return;
     }
     while let Ok(true) = context.buffer.read_more(context.client).await {}
