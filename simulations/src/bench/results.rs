@@ -5,11 +5,11 @@ use std::fs::read_to_string;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use lab::stats::quantile;
 use serde::{Deserialize, Serialize};
 
 use super::balancer::output;
 use super::{Options, Programs, Suite};
-use crate::sim::results::spread::Spread;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Results {
@@ -95,9 +95,18 @@ impl Results {
     }
 }
 
+/// How a figure is distributed over the rounds.
+pub(super) struct Spread {
+    pub(super) min: f64,
+    pub(super) p50: f64,
+    pub(super) max: f64,
+}
+
 impl Figure {
     pub(super) fn spread(&self, balancer: &str) -> Option<Spread> {
-        Spread::of(self.samples.get(balancer)?.iter().copied())
+        let mut sorted: Vec<f64> = self.samples.get(balancer)?.iter().copied().filter(|value| value.is_finite()).collect();
+        sorted.sort_by(f64::total_cmp);
+        Some(Spread { min: *sorted.first()?, p50: quantile(&sorted, 0.5)?, max: *sorted.last()? })
     }
 }
 

@@ -10,7 +10,6 @@ mod convergence;
 mod figures;
 pub(crate) mod outcome;
 pub(crate) mod page;
-pub(crate) mod spread;
 
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
     let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;

@@ -25,7 +25,7 @@ pub(crate) struct Outcome {
     pub(crate) leftovers: Vec<String>,
     /// A name ends in the figure's unit.
     pub(crate) figures: BTreeMap<String, f64>,
-    /// Median and 99th percentile of the wait for the first byte. A failed connection counts as [`Ms::MAX`], so that fast
+    /// Median and 99th percentile of the wait for the first byte. A failed connection counts as `Ms::MAX`, so that fast
     /// failures do not improve them.
     pub(crate) wait_quantiles: [Option<Ms>; 2],
 }
