@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use rand::seq::IteratorRandom as _;
 use tokio::time::Instant;
 
-use super::report_schedule::DueReport;
+use super::reporter::DueReport;
 use super::{Change, Exchange, MAX_PEER_ADDRS, Merged, NodeId};
 use crate::gossip::crypto::DatagramKind;
 use crate::gossip::stats::DropReason;
