@@ -4,6 +4,7 @@
 //! none uses it yet), *promote* it (every node uses it, and still opens what the old key sealed), *remove* the old key.
 
 use super::{Key, KeyId, KeyKind, Keyring, KeyringError, Lines, MAX_KEYS};
+use crate::log::list;
 
 /// The result of an edit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,10 +43,6 @@ pub enum EditError {
         /// The ids of the keys in the file.
         known: Vec<KeyId>,
     },
-}
-
-fn list(ids: &[KeyId]) -> String {
-    ids.iter().map(KeyId::to_string).collect::<Vec<_>>().join(", ")
 }
 
 impl Keyring {

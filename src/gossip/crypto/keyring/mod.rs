@@ -226,11 +226,7 @@ impl Key {
 
     fn parse(line: &str) -> Result<Key, KeyringProblem> {
         let prefixed = KeyKind::ALL.iter().find_map(|kind| Some((*kind, line.strip_prefix(kind.prefix())?)));
-        let Some((kind, encoded)) = prefixed else {
-            // A line of the former format is 32 bytes in base64 without a prefix.
-            let former = STANDARD.decode(line).is_ok_and(|bytes| Zeroizing::new(bytes).len() == SECRET_BYTES);
-            return Err(if former { KeyringProblem::FormerFormat } else { KeyringProblem::NotAKey });
-        };
+        let (kind, encoded) = prefixed.ok_or(KeyringProblem::NotAKey)?;
         let bytes = Zeroizing::new(STANDARD.decode(encoded).map_err(|_| KeyringProblem::NotAKey)?);
         let wrong_length = || KeyringProblem::Length { kind, bytes: bytes.len() };
         match kind {
@@ -366,9 +362,6 @@ pub enum KeyringProblem {
         KeyKind::Reader.prefix()
     )]
     NotAKey,
-    /// A key of the format without prefix, which this version does not read.
-    #[error("a key of a former format; make a new keyring with `prismesh keygen`")]
-    FormerFormat,
     /// Base64 of another length.
     #[error("a {kind} key of {bytes} bytes; expected {} bytes in base64, as `{}` writes them", .kind.bytes(), .kind.command())]
     Length {

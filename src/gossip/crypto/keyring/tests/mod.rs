@@ -136,7 +136,7 @@ fn a_bad_file_names_its_line_and_problem() {
     assert_eq!(error("prismesh-full-1:secret!"), at(1, KeyringProblem::NotAKey));
     assert_eq!(error("prismesh-full-2:AAAA"), at(1, KeyringProblem::NotAKey));
     assert_eq!(error("c2hvcnQ="), at(1, KeyringProblem::NotAKey));
-    assert_eq!(error(format!("# x\n{}", STANDARD.encode([7; 32]))), at(2, KeyringProblem::FormerFormat));
+    assert_eq!(error(format!("# x\n{}", STANDARD.encode([7; 32]))), at(2, KeyringProblem::NotAKey));
     assert_eq!(error("prismesh-full-1:c2hvcnQ="), at(1, KeyringProblem::Length { kind: KeyKind::Full, bytes: 5 }));
     let many: String = (0..=MAX_KEYS).map(|_| Key::random().line() + "\n").collect();
     assert_eq!(error(many), at(MAX_KEYS + 1, KeyringProblem::TooMany));
@@ -193,7 +193,6 @@ fn every_error_says_what_would_be_right() {
     let problems = [
         (KeyringProblem::NotText, "prismesh keygen"),
         (KeyringProblem::NotAKey, "expected `prismesh-full-1:` or `prismesh-reader-1:`"),
-        (KeyringProblem::FormerFormat, "former format; make a new keyring with `prismesh keygen`"),
         (
             KeyringProblem::Length { kind: KeyKind::Full, bytes: 5 },
             "full key of 5 bytes; expected 32 bytes in base64, as `prismesh keygen`",
