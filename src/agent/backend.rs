@@ -193,7 +193,7 @@ impl admin::Backend for AdminBackend {
     fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, RemovalError>> {
         Box::pin(async move {
             let gossip = self.gossip.get().ok_or_else(|| RemovalError::Unavailable(ForgetError::NotRunning.to_string()))?;
-            match gossip.forget(removal).await {
+            match gossip.forget(&removal) {
                 Ok(AcceptedRemoval { name, generation, is_new: true }) => {
                     Ok(format!("{name} is removed up to generation {generation}"))
                 }
@@ -246,7 +246,7 @@ fn peer_status(member: MemberStatus) -> PeerStatus {
         apiserver: member.apiserver,
         address: member.address,
         alive: member.alive,
-        rtt_ms: member.rtt_ms,
+        rtt_ms: member.rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
         last_heard_s: member.last_heard_s,
         generation: member.generation,
         endpoints: member.endpoints,
@@ -254,6 +254,6 @@ fn peer_status(member: MemberStatus) -> PeerStatus {
         keys: member.info.iter().flat_map(|info| &info.keys).map(ToString::to_string).collect(),
         full_keyring: member.info.as_ref().map(|info| info.full_keyring),
         connections: member.connections,
-        away_s: member.away_s,
+        away_s: member.last_heard_s.filter(|_| !member.alive),
     }
 }

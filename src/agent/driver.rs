@@ -140,10 +140,9 @@ impl Driver {
                     self.dispatch(Event::NodeNamed(config.node.clone()));
                 }
                 self.config = config;
-                // After the engine, because gossip at once reports the endpoints that a wider `allow-cidrs` admits.
                 if let (Some(gossip), Some(keyring)) = (self.gossip.get(), keyring) {
                     self.cache.set_keyring(keyring.clone());
-                    gossip.reload(keyring, self.config.allow_cidrs.clone());
+                    gossip.set_keyring(keyring);
                 }
                 self.configure_endpoints();
             }
@@ -166,7 +165,6 @@ impl Driver {
                 apiservers: config.apiservers.clone(),
                 keyring,
                 seeds: self.seeds.subscribe(),
-                allow: config.allow_cidrs.clone(),
                 allow_reports: given.map(|gossip| gossip.allow_cidrs.clone()).unwrap_or_default(),
                 names_per_address: given.map_or(policy::COUNTED_NODES_PER_ADDRESS, |gossip| gossip.names_per_address),
                 dead_member_grace: gossip::DEAD_MEMBER_GRACE,
@@ -269,7 +267,7 @@ impl Driver {
     fn publish(&mut self, health: LocalHealth, urgent: bool) {
         self.published.health = health;
         if let Some(gossip) = self.gossip.get() {
-            gossip.publish(self.published.clone(), urgent);
+            gossip.publish(self.published.health.clone(), urgent);
         }
     }
 }

@@ -10,7 +10,8 @@ use super::crypto::{DatagramKind, Keyring, OpenedDatagram};
 use super::exchange::{Exchange, ExchangeConfig};
 use super::stats::Stats;
 use super::wire::{Item, decode_item};
-use super::{SavedState, codec};
+use super::{LocalState, SavedState, codec};
+use crate::engine::event::{AgentState, Role};
 use crate::engine::policy;
 
 /// A core member that receives datagrams, but does not run chitchat.
@@ -23,7 +24,7 @@ pub struct Receiver {
 
 impl Default for Receiver {
     fn default() -> Receiver {
-        let (now, stats) = (Instant::now(), Arc::<Stats>::default());
+        let (now, keyring) = (Instant::now(), Keyring::random());
         let config = ExchangeConfig {
             cluster: "fuzz".to_owned(),
             name: "fuzz".to_owned(),
@@ -31,9 +32,15 @@ impl Default for Receiver {
             names_per_address: policy::COUNTED_NODES_PER_ADDRESS,
             allow_reports: Vec::new(),
         };
-        let mut exchange = Exchange::new(now, config, Keyring::random(), Arc::clone(&stats));
+        let local = LocalState {
+            role: Role::ControlPlane,
+            agent: AgentState::Running,
+            endpoints: Vec::new(),
+            health: Default::default(),
+        };
+        let mut exchange = Exchange::new(now, config, keyring, local, rand::make_rng());
         exchange.begin(now, 1, SocketAddr::from((Ipv4Addr::new(10, 0, 0, 1), 7447)));
-        Receiver { reassembler: Reassembler::default(), exchange, stats, now }
+        Receiver { reassembler: Reassembler::default(), stats: exchange.stats(), exchange, now }
     }
 }
 
@@ -42,15 +49,14 @@ impl Receiver {
     pub fn take(&mut self, plaintext: &[u8]) {
         let from = SocketAddr::from((Ipv4Addr::new(10, 0, 0, 2), 7447));
         if let Ok(Some(message)) = self.reassembler.take(self.now, plaintext, &self.stats) {
-            let _ = CoreMessage::decode(&message);
+            let _ = codec::decode::<CoreMessage>(&message);
         }
         for kind in DatagramKind::ALL {
-            let key = self.exchange.catalog.keyring().primary().id();
-            self.exchange.receive(self.now, from, &OpenedDatagram { kind, key, plaintext: plaintext.to_vec() });
+            let key = self.exchange.catalog().keyring().primary().id();
+            let _ = self.exchange.receive(self.now, from, &OpenedDatagram { kind, key, plaintext: plaintext.to_vec() });
         }
         self.exchange.tick(self.now);
-        drop(self.exchange.take_sends());
-        drop(self.exchange.take_changes());
+        while self.exchange.next_event().is_some() {}
     }
 }
 

@@ -1,5 +1,6 @@
 //! The metrics of gossip.
 
+use super::exchange::workers_with_full_keyring;
 use super::{DropReason, Gossip};
 use crate::metrics::{Kind, Metrics};
 
@@ -24,7 +25,7 @@ pub fn add_metrics(metrics: &mut Metrics, gossip: Option<&Gossip>, now: u64) {
     let isolated = stats.isolated.get() > 0;
     metrics.gauge("prismesh_gossip_isolated", "1 if no core member answers this node, else 0", isolated);
     let holders =
-        gossip.and_then(|gossip| gossip.shared.exchange().workers_with_full_keyring()).map(|workers| ([], workers as u64));
+        gossip.and_then(|gossip| workers_with_full_keyring(&gossip.state.exchange())).map(|workers| ([], workers as u64));
     let help = "Workers that hold the full keyring, which they do not need. Core members only";
     metrics.add(Kind::Gauge, "prismesh_gossip_workers_with_full_keyring", help, [], holders);
 }

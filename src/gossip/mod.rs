@@ -1,17 +1,17 @@
 //! Gossip: how a node finds the apiservers when nothing outside the cluster answers.
 //!
-//! So it does not depend on DNS (seeds arrive resolved), on any seed (known addresses are stored and asked again), on the time of
+//! Gossip therefore does not depend on DNS (seeds arrive resolved), on any seed (known addresses are stored and asked again), on the time of
 //! day, or on chitchat's task (which is restarted).
 //!
 //! *Core members*, the control planes, gossip with each other by chitchat, and each signs a record about itself. *Workers* send a
 //! [`Report`](wire::Report) to every core member every few seconds and get an [`Update`](wire::Update). What a node believes
-//! about a control plane is therefore signed by a holder of the full keyring, whichever node delivered it.
+//! about a control plane is therefore signed by a holder of the full keyring, whichever node delivered the record.
 //!
 //! ```text
-//!   Gossip ──Command──▶ node ──────▶ core (chitchat)
-//!      ▲                 │  ▲           │
-//!   engine::Event ◀──────┘  ▼           ▼
-//!                        exchange ─── crypto, wire ─── UDP socket
+//!   Gossip (the handle) ──calls──▶ exchange (the protocol) ──outbox──▶ engine::Event
+//!                                     ▲
+//!                                     ▼
+//!               UDP socket ◀──▶ node (the task) ◀──▶ core (chitchat)
 //! ```
 //!
 //! No thread is blocked, and all timers are tokio's, so a paused clock drives everything.
@@ -32,22 +32,21 @@ mod testing;
 mod tests;
 pub mod wire;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use tokio::sync::{mpsc, oneshot, watch};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
 pub use self::crypto::{KeyId, Keyring, KeyringError};
-pub use self::exchange::{AcceptedRemoval, ForgetError, SavedState};
 use self::exchange::{Exchange, ExchangeConfig};
 pub use self::metrics::add_metrics;
 pub use self::stats::{DropReason, Stats};
-use self::wire::AgentInfo;
+use self::wire::{AgentInfo, Cookie, ItemError};
 use crate::engine::Event;
 use crate::engine::endpoint::{Endpoint, NodeId};
 use crate::engine::event::{AgentState, ApiserverState, LocalHealth, Role};
@@ -80,8 +79,6 @@ pub struct Settings {
     pub keyring: Keyring,
     /// The seeds, as they are resolved now.
     pub seeds: watch::Receiver<Seeds>,
-    /// Endpoints in records have to be in one of these networks; empty: in any.
-    pub allow: Vec<IpNet>,
     /// Networks whose Reports count on a core member; empty: any.
     pub allow_reports: Vec<IpNet>,
     /// Maximum number of nodes at one address that count for the cluster's size.
@@ -103,69 +100,100 @@ pub struct Seeds {
     pub addrs: Vec<SocketAddr>,
 }
 
-/// What this node publishes.
+/// What this node publishes at the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalState {
-    /// Whether it runs an apiserver.
     pub role: Role,
-    /// The agent's state.
     pub agent: AgentState,
-    /// Where other nodes reach its apiserver.
+    /// Where other nodes reach this node's apiserver.
     pub endpoints: Vec<SocketAddr>,
-    /// The state of its apiserver, and its observations of endpoints.
+    /// [`Gossip::publish`] replaces this part.
     pub health: LocalHealth,
+}
+
+/// What gossip needs after a restart in order to find its cluster without a seed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedState {
+    /// The cluster's size; 0 if unknown.
+    pub cluster_size: u32,
+    /// Signed items.
+    pub items: Vec<Vec<u8>>,
+    /// Addresses of nodes that may know the core.
+    pub peer_addrs: Vec<SocketAddr>,
+    /// Cookies that other nodes have given to this one.
+    pub cookies: Vec<(SocketAddr, Cookie)>,
+    /// The nodes that report to this core member, with the key that each uses.
+    pub workers: Vec<(NodeId, SocketAddr, KeyId)>,
 }
 
 /// Another node, as `prismesh peers` shows it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberStatus {
-    /// Its id.
     pub node: NodeId,
-    /// Its name.
     pub name: String,
-    /// Its role.
     pub role: Role,
-    /// Whether it is a core member.
     pub core: bool,
-    /// Its agent's state.
     pub agent: AgentState,
-    /// The state of its apiserver; [`None`] if the node is not live.
+    /// [`None`] if the node is not live.
     pub apiserver: Option<ApiserverState>,
-    /// Its gossip address.
+    /// The node's gossip address.
     pub address: SocketAddr,
-    /// The endpoints in its record, including those that no record may name.
+    /// The endpoints in the node's record, including those that no record may name.
     pub endpoints: Vec<Endpoint>,
-    /// Whether it is live.
     pub alive: bool,
-    /// The smoothed round trip to it, in milliseconds.
-    pub rtt_ms: Option<f64>,
-    /// Seconds since it was last heard; [`None`] if only other nodes have heard it.
+    pub rtt: Option<Duration>,
+    /// Seconds since the node was last heard; [`None`] if only other nodes have heard it.
     pub last_heard_s: Option<f64>,
-    /// Its generation.
     pub generation: u64,
-    /// What it tells about its agent, if known.
+    /// Known on core members only.
     pub info: Option<AgentInfo>,
-    /// Its connections to all endpoints, if it is live.
+    /// The node's connections to all endpoints, if it is live. Known on core members only.
     pub connections: Option<u32>,
-    /// Seconds since it was last heard, if it is not live.
-    pub away_s: Option<f64>,
 }
 
-/// A handle on gossip, cheap to clone. Gossip ends when the last one is dropped.
+/// A removal that this node holds now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AcceptedRemoval {
+    /// The name of the removed node.
+    pub name: String,
+    /// The node's records up to this generation are void.
+    pub generation: u64,
+    /// The removal was not held before.
+    pub is_new: bool,
+}
+
+/// Why a removal is rejected. Nothing has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ForgetError {
+    /// The removal is not signed with the full keyring of this cluster.
+    #[error("{0}")]
+    Item(#[from] ItemError),
+    #[error("expected a removal, got a record or a view")]
+    NotARemoval,
+    #[error("this is the node that would be removed; stop its agent instead, and ask another node's agent")]
+    OwnNode,
+    #[error("the node has started again, or another machine has its name; stop that agent and try again")]
+    Outdated,
+    #[error("the maximum number of removals is reached; rotate the key, which drops those that the old key has signed")]
+    Full,
+    #[error("gossip does not run on this node now")]
+    NotRunning,
+}
+
+/// A handle on gossip, cheap to clone. Gossip ends when the last handle is dropped.
+///
+/// The methods change the state of the protocol directly, and then wake the task, which sends what is due.
 #[derive(Clone)]
 pub struct Gossip {
-    /// Unbounded: only the agent sends commands, and few.
-    commands: mpsc::UnboundedSender<Command>,
-    shared: Arc<Shared>,
+    /// Unbounded: only the agent sends signals, and few.
+    signals: mpsc::UnboundedSender<TaskSignal>,
+    state: Arc<GossipState>,
 }
 
-/// What the agent asks for. Larger arguments are in [`Shared`], so that they outlive a restart of the task.
-enum Command {
-    Publish {
-        urgent: bool,
-    },
-    Reload,
-    Forget(Vec<u8>, oneshot::Sender<Result<AcceptedRemoval, ForgetError>>),
+/// Why a handle wakes the task.
+enum TaskSignal {
+    Changed,
+    KeysChanged,
     Leave,
     #[cfg(test)]
     StopChitchat,
@@ -173,121 +201,98 @@ enum Command {
     Panic,
 }
 
-/// What the handles and the task share.
-struct Shared {
-    node: NodeId,
-    stats: Arc<Stats>,
+/// What the handles and the task share. It outlives a restart of the task.
+struct GossipState {
     exchange: Mutex<Exchange>,
-    state: Mutex<LocalState>,
-    /// With the keys and networks of the last reload.
-    settings: Mutex<Settings>,
-    /// Notes for `prismesh status`, by subject.
-    notes: Mutex<BTreeMap<&'static str, String>>,
+    isolated: Mutex<Option<node::Isolated>>,
+    stats: Arc<Stats>,
     task: Supervised,
 }
 
-impl Shared {
+impl GossipState {
     fn exchange(&self) -> MutexGuard<'_, Exchange> {
         unpoisoned(&self.exchange)
-    }
-
-    fn set_note(&self, subject: &'static str, note: Option<String>) {
-        let mut notes = unpoisoned(&self.notes);
-        match note {
-            Some(note) => notes.insert(subject, note),
-            None => notes.remove(subject),
-        };
     }
 }
 
 impl Gossip {
-    /// Starts gossip and returns at once. If this node has no address yet, gossip waits for one.
-    pub fn start(world: &World, settings: Settings, state: LocalState, events: mpsc::Sender<Event>) -> Gossip {
-        let stats: Arc<Stats> = Arc::default();
-        let config = ExchangeConfig {
-            cluster: settings.cluster.clone(),
-            name: settings.name.clone(),
-            core: settings.core,
-            names_per_address: settings.names_per_address,
-            allow_reports: settings.allow_reports.clone(),
-        };
-        let exchange = Exchange::new(Instant::now(), config, settings.keyring.clone(), Arc::clone(&stats));
-        let shared = Arc::new(Shared {
-            node: NodeId::of(&settings.name),
-            stats,
+    /// Starts gossip and returns at once. If this node has no address yet, gossip waits for an address.
+    pub fn start(world: &World, settings: Settings, local: LocalState, events: mpsc::Sender<Event>) -> Gossip {
+        let Settings { cluster, name, core, names_per_address, allow_reports, keyring, .. } = settings.clone();
+        let config = ExchangeConfig { cluster, name, core, names_per_address, allow_reports };
+        let exchange = Exchange::new(Instant::now(), config, keyring, local, rand::make_rng());
+        let state = Arc::new(GossipState {
+            stats: exchange.stats(),
             exchange: Mutex::new(exchange),
-            state: Mutex::new(state),
-            settings: Mutex::new(settings),
-            notes: Mutex::default(),
+            isolated: Mutex::default(),
             task: Supervised::new("gossip"),
         });
-        let (commands, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(node::keep_running(world.clone(), Arc::clone(&shared), receiver, events));
-        Gossip { commands, shared }
+        let (signals, receiver) = mpsc::unbounded_channel();
+        tokio::spawn(node::keep_running(world.clone(), settings, Arc::clone(&state), receiver, events));
+        Gossip { signals, state }
     }
 
-    /// Publishes this state, if it is new. Other nodes learn at once of a change of the record, and soon of changed observations
-    /// if a health state differs or if it is `urgent`. Each change costs every member work; the engine limits how often it
-    /// publishes.
-    pub fn publish(&self, state: LocalState, urgent: bool) {
-        *unpoisoned(&self.shared.state) = state;
-        self.send(Command::Publish { urgent });
+    /// Other nodes learn at once of a changed state of the apiserver. They learn soon of changed observations if a health state
+    /// differs, or if the change is `urgent`.
+    pub fn publish(&self, health: LocalHealth, urgent: bool) {
+        self.state.exchange().publish(Instant::now(), health, urgent);
+        self.signal(TaskSignal::Changed);
     }
 
-    /// Replaces the keys and the allowed networks.
-    pub fn reload(&self, keyring: Keyring, allow: Vec<IpNet>) {
-        let mut settings = unpoisoned(&self.shared.settings);
-        (settings.keyring, settings.allow) = (keyring, allow);
-        drop(settings);
-        self.send(Command::Reload);
+    /// With the same keys as before, nothing is signed or sent.
+    pub fn set_keyring(&self, keyring: Keyring) {
+        if self.state.exchange().set_keyring(Instant::now(), keyring) {
+            self.signal(TaskSignal::KeysChanged);
+        }
     }
 
     /// Takes a removal that an administrator has signed, and spreads it.
-    pub async fn forget(&self, item: Vec<u8>) -> Result<AcceptedRemoval, ForgetError> {
-        let (done, result) = oneshot::channel();
-        self.send(Command::Forget(item, done));
-        result.await.unwrap_or(Err(ForgetError::NotRunning))
+    pub fn forget(&self, item: &[u8]) -> Result<AcceptedRemoval, ForgetError> {
+        if self.signals.is_closed() {
+            return Err(ForgetError::NotRunning);
+        }
+        self.state.exchange().forget(Instant::now(), item).inspect(|_| self.signal(TaskSignal::Changed))
     }
 
-    /// Publishes that this agent leaves, waits two intervals so that the others hear it, and ends gossip.
+    /// Publishes that this agent leaves, waits two intervals so that the other nodes hear it, and ends gossip.
     pub async fn leave(&self) {
-        self.send(Command::Leave);
-        let _ = timeout(LEAVE_TIMEOUT, self.commands.closed()).await;
+        self.state.exchange().leave(Instant::now());
+        self.signal(TaskSignal::Leave);
+        let _ = timeout(LEAVE_TIMEOUT, self.signals.closed()).await;
     }
 
-    /// The other nodes that this node knows: on a core member all, on a worker the core members.
+    /// The other nodes that this node knows: on a core member all nodes, on a worker the core members.
     pub fn members(&self) -> Vec<MemberStatus> {
-        self.shared.exchange().members(Instant::now())
+        exchange::members(&self.state.exchange(), Instant::now())
     }
 
-    /// The ids of this node's keys, the one in use first.
+    /// The ids of this node's keys, the primary key first.
     pub fn key_ids(&self) -> Vec<KeyId> {
-        self.shared.exchange().catalog.keyring().key_ids()
+        self.state.exchange().info().keys
     }
 
-    /// The counters.
     pub fn stats(&self) -> Arc<Stats> {
-        Arc::clone(&self.shared.stats)
+        Arc::clone(&self.state.stats)
     }
 
     /// Notes for `prismesh status`: an isolation and its cause, a name conflict, this node's removal.
     pub fn notes(&self) -> Vec<String> {
-        unpoisoned(&self.shared.notes).values().cloned().collect()
+        let isolated = unpoisoned(&self.state.isolated).as_ref().map(ToString::to_string);
+        isolated.into_iter().chain(self.state.exchange().notes()).collect()
     }
 
-    /// The task that runs gossip.
     pub fn task(&self) -> &Supervised {
-        &self.shared.task
+        &self.state.task
     }
 
-    /// The address that other nodes use for this one; [`None`] while there is none.
+    /// The address that other nodes use for this node; [`None`] while it has none.
     pub fn advertised(&self) -> Option<SocketAddr> {
-        self.shared.exchange().own_addr
+        self.state.exchange().me().addr
     }
 
-    fn send(&self, command: Command) {
+    fn signal(&self, signal: TaskSignal) {
         // Fails only if gossip has ended.
-        let _ = self.commands.send(command);
+        let _ = self.signals.send(signal);
     }
 }
 

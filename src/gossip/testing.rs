@@ -189,7 +189,6 @@ impl Machine {
             apiservers: Vec::new(),
             keyring: keyring.clone(),
             seeds: watch::channel(Seeds { configured: !seeds.is_empty(), addrs: seeds.to_vec() }).1,
-            allow: Vec::new(),
             allow_reports: Vec::new(),
             names_per_address: 4,
             dead_member_grace: DEAD_MEMBER_GRACE,
@@ -290,8 +289,8 @@ impl Node {
     }
 
     pub(super) fn sees(&self, name: &str) -> bool {
-        let (node, shared) = (NodeId::of(name), &self.gossip.shared);
-        node == shared.node || shared.exchange().is_live(Instant::now(), node)
+        let (node, exchange) = (NodeId::of(name), self.gossip.state.exchange());
+        exchange.info().name == name || exchange.is_live(Instant::now(), node)
     }
 
     /// Whether it knows the endpoints of all these control planes.

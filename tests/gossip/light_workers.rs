@@ -60,7 +60,6 @@ impl LightWorkers {
                 apiservers: Vec::new(),
                 keyring: keyring.clone(),
                 seeds: watch::channel(Seeds { configured: true, addrs: vec![seed] }).1,
-                allow: Vec::new(),
                 allow_reports: Vec::new(),
                 names_per_address: 1,
                 dead_member_grace: DEAD_MEMBER_GRACE,
@@ -88,7 +87,6 @@ impl LightWorkers {
         self.running.clear();
         for settings in &self.settings {
             let gossip = Gossip::start(&world, settings.clone(), self.state.clone(), events.clone());
-            gossip.publish(self.state.clone(), false);
             self.running.push(gossip);
         }
     }

@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use zstd::bulk::{Compressor, Decompressor};
 
 use crate::gossip::crypto::MAX_PLAINTEXT;
 use crate::gossip::stats::{DropReason, Stats};
@@ -21,7 +20,7 @@ use crate::gossip::stats::{DropReason, Stats};
 const MAX_MESSAGE: usize = 64 * 1024;
 /// All fragments of a message must arrive within this time.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of incomplete messages. The oldest one gives way.
+/// Maximum number of incomplete messages. The oldest message gives way.
 const MAX_INCOMPLETE: usize = 64;
 
 const WHOLE: u8 = 1;
@@ -34,47 +33,29 @@ const MIN_COMPRESSED: usize = 384;
 /// The fastest level that still halves a digest (measured with 50 and 200 nodes).
 const COMPRESSION_LEVEL: i32 = 1;
 
-/// Splits messages into plaintexts of datagrams.
-pub(crate) struct Fragmenter {
-    /// Created when it is first needed: it takes some hundred KiB, and the smallest clusters never need it.
-    compressor: Option<Compressor<'static>>,
-    message: u32,
-}
-
-impl Fragmenter {
-    pub(crate) fn new() -> Fragmenter {
-        Fragmenter { compressor: None, message: rand::random() }
+/// Splits a message into plaintexts of datagrams. [`None`] if the message is too large.
+pub(crate) fn split(message: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let whole = || Some(vec![[&[WHOLE][..], message].concat()]);
+    if message.len() < MIN_COMPRESSED {
+        return whole();
     }
-
-    /// [`None`] if the message is too large.
-    pub(crate) fn split(&mut self, message: &[u8]) -> Option<Vec<Vec<u8>>> {
-        let whole = || Some(vec![[&[WHOLE][..], message].concat()]);
-        if message.len() < MIN_COMPRESSED {
-            return whole();
-        }
-        if message.len() > MAX_MESSAGE {
-            return None;
-        }
-        if self.compressor.is_none() {
-            self.compressor = Compressor::new(COMPRESSION_LEVEL).ok();
-        }
-        let compressed = self.compressor.as_mut()?.compress(message).ok()?;
-        if compressed.len() + FRAGMENT_HEADER >= message.len() && message.len() < MAX_PLAINTEXT {
-            return whole();
-        }
-        let fragments = compressed.chunks(MAX_FRAGMENT);
-        let count = u8::try_from(fragments.len()).ok().filter(|count| usize::from(*count) <= MAX_FRAGMENTS)?;
-        self.message = self.message.wrapping_add(1);
-        let message = self.message.to_be_bytes();
-        let encode = |(index, bytes): (u8, &[u8])| [&[FRAGMENT][..], &message, &[index, count], bytes].concat();
-        Some((0..count).zip(fragments).map(encode).collect())
+    if message.len() > MAX_MESSAGE {
+        return None;
     }
+    let compressed = zstd::bulk::compress(message, COMPRESSION_LEVEL).ok()?;
+    if compressed.len() + FRAGMENT_HEADER >= message.len() && message.len() < MAX_PLAINTEXT {
+        return whole();
+    }
+    let fragments = compressed.chunks(MAX_FRAGMENT);
+    let count = u8::try_from(fragments.len()).ok().filter(|count| usize::from(*count) <= MAX_FRAGMENTS)?;
+    let number: [u8; 4] = rand::random();
+    let encode = |(index, bytes): (u8, &[u8])| [&[FRAGMENT][..], &number, &[index, count], bytes].concat();
+    Some((0..count).zip(fragments).map(encode).collect())
 }
 
 /// Restores messages from fragments.
 #[derive(Default)]
 pub(crate) struct Reassembler {
-    decompressor: Option<Decompressor<'static>>,
     /// By message number.
     incomplete: BTreeMap<u32, Incomplete>,
 }
@@ -117,9 +98,6 @@ impl Reassembler {
         if count > MAX_FRAGMENTS || index >= count || bytes.is_empty() {
             return Err(DropReason::Malformed);
         }
-        if count == 1 {
-            return self.decompress(bytes).map(Some);
-        }
         let incomplete = self.incomplete.entry(key).or_insert_with(|| Incomplete { fragments: vec![None; count], since: now });
         if incomplete.fragments.len() != count {
             return Err(DropReason::Malformed);
@@ -132,18 +110,8 @@ impl Reassembler {
         }
         let fragments = self.incomplete.remove(&key).map(|complete| complete.fragments).unwrap_or_default();
         let compressed: Vec<u8> = fragments.into_iter().flatten().flat_map(Vec::from).collect();
-        self.decompress(&compressed).map(Some)
-    }
-
-    fn decompress(&mut self, bytes: &[u8]) -> Result<Vec<u8>, DropReason> {
-        if self.decompressor.is_none() {
-            self.decompressor = Decompressor::new().ok();
-        }
         // zstd stops when its buffer is full, so a decompression bomb takes no more memory than a message.
-        let claimed = zstd::zstd_safe::get_frame_content_size(bytes).ok().flatten().unwrap_or(MAX_MESSAGE as u64);
-        let size = usize::try_from(claimed).ok().filter(|size| *size <= MAX_MESSAGE).ok_or(DropReason::Malformed)?;
-        let decompressor = self.decompressor.as_mut().ok_or(DropReason::Malformed)?;
-        decompressor.decompress(bytes, size).map_err(|_| DropReason::Malformed)
+        zstd::bulk::decompress(&compressed, MAX_MESSAGE).map(Some).map_err(|_| DropReason::Malformed)
     }
 }
 
@@ -178,28 +146,28 @@ mod tests {
 
     #[test]
     fn a_small_message_stays_whole_and_uncompressed() {
-        let plaintexts = Fragmenter::new().split(b"small").unwrap();
+        let plaintexts = split(b"small").unwrap();
         assert_eq!(plaintexts, [[&[WHOLE][..], b"small"].concat()]);
     }
 
     #[test]
     fn a_message_is_compressed_if_that_makes_it_shorter() {
         let digest = b"a node, its address and its heartbeat; ".repeat(20);
-        let plaintexts = Fragmenter::new().split(&digest).unwrap();
+        let plaintexts = split(&digest).unwrap();
         assert!(plaintexts.len() == 1 && plaintexts[0].len() < digest.len() / 2, "{} bytes", plaintexts[0].len());
         assert_eq!(reassembled(&plaintexts), Some(digest));
         let noise = noise(800);
-        assert_eq!(Fragmenter::new().split(&noise).unwrap()[0], [&[WHOLE][..], &noise].concat());
+        assert_eq!(split(&noise).unwrap()[0], [&[WHOLE][..], &noise].concat());
     }
 
     #[test]
     fn the_largest_message_is_reassembled_in_any_order() {
         let message = noise(MAX_MESSAGE);
-        let mut plaintexts = Fragmenter::new().split(&message).unwrap();
+        let mut plaintexts = split(&message).unwrap();
         assert!(plaintexts.iter().all(|plaintext| plaintext.len() <= MAX_PLAINTEXT));
         plaintexts.reverse();
         assert_eq!(reassembled(&plaintexts), Some(message));
-        assert_eq!(Fragmenter::new().split(&noise(MAX_MESSAGE + 1)), None);
+        assert_eq!(split(&noise(MAX_MESSAGE + 1)), None);
     }
 
     #[test]
@@ -241,7 +209,7 @@ mod tests {
         fn any_message_comes_back(len in 1_200_usize..20_000, byte in any::<u8>()) {
             let mut message = vec![byte; len];
             message.extend(noise(3_000));
-            prop_assert_eq!(reassembled(&Fragmenter::new().split(&message).unwrap()), Some(message));
+            prop_assert_eq!(reassembled(&split(&message).unwrap()), Some(message));
         }
 
         #[test]

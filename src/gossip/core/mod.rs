@@ -22,7 +22,7 @@ use serde::Serialize;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 
-pub(crate) use self::fragment::{Fragmenter, Reassembler};
+pub(crate) use self::fragment::{Reassembler, split};
 pub(crate) use self::message::CoreMessage;
 use self::transport::Addressed;
 use super::exchange::{CoreMember, Exchange};
@@ -43,9 +43,9 @@ const PHI_THRESHOLD: f64 = 8.0;
 const SAMPLING_WINDOW: usize = 100;
 /// A longer interval is not a sample.
 const MAX_SAMPLED_INTERVAL: Duration = Duration::from_secs(10);
-/// An exchange informs both sides, so this node starts none with a member that has just started one with it.
+/// An exchange informs both sides, so this node sends no SYN to a member from which it has just received a SYN.
 const RECENT_EXCHANGE: Duration = INTERVAL.checked_div(4).expect("not zero").saturating_mul(3);
-/// Minimum time between two old messages of one member. It limits the traffic that replays cause. They are not all dropped, because
+/// Minimum time between two old messages of one member. This limits the traffic that replays cause. Old messages are not all dropped, because
 /// a member that was restored from a snapshot sends old sequence numbers too.
 const OLD_MESSAGE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of addresses whose last message is remembered.
@@ -60,14 +60,14 @@ pub(crate) struct ChitchatInstance {
     live: watch::Receiver<BTreeMap<ChitchatId, NodeState>>,
     /// The sequence number of this node's last message.
     sequence: u64,
-    senders: BTreeMap<SocketAddr, Sender>,
+    senders: BTreeMap<SocketAddr, LastReceived>,
 }
 
 /// What was last received from another core member.
 #[derive(Default)]
-struct Sender {
+struct LastReceived {
     sequence: u64,
-    /// When it last started an exchange with a new message.
+    /// When the member last started an exchange with a new message.
     syn: Option<Instant>,
     old_message: Option<Instant>,
 }
@@ -97,7 +97,7 @@ pub(crate) struct Published {
 impl ChitchatInstance {
     pub(crate) async fn start(settings: &Settings, id: ChitchatId, stats: Arc<Stats>) -> anyhow::Result<ChitchatInstance> {
         let (transport, incoming, outgoing) = transport::transport(stats);
-        // A generation is a time in milliseconds, and no node sends 1,000 messages in one.
+        // A generation is a time in milliseconds, and no node sends 1,000 messages in a millisecond. So the numbers ascend across restarts.
         let sequence = id.generation_id.wrapping_mul(1_000);
         let handle = spawn_chitchat(config(settings, id), Vec::new(), &transport).await?;
         let chitchat = handle.chitchat();
@@ -150,8 +150,8 @@ impl ChitchatInstance {
     }
 
     /// Hands over a message of another core member.
-    pub(crate) fn receive(&mut self, now: Instant, message: &CoreMessage<'_>) -> Result<(), DropReason> {
-        let CoreMessage { sender: from, sequence, mut message, .. } = *message;
+    pub(crate) fn receive(&mut self, now: Instant, message: &CoreMessage) -> Result<(), DropReason> {
+        let CoreMessage { sender: from, sequence, ref message, .. } = *message;
         if self.senders.len() > MAX_SENDERS {
             self.senders.clear();
         }
@@ -164,7 +164,7 @@ impl ChitchatInstance {
         } else {
             sender.old_message = Some(now);
         }
-        let message = ChitchatMessage::deserialize(&mut message).map_err(|_| DropReason::Message)?;
+        let message = ChitchatMessage::deserialize(&mut &message[..]).map_err(|_| DropReason::Message)?;
         if is_new && matches!(message, ChitchatMessage::Syn { .. }) {
             sender.syn = Some(now);
         }
@@ -192,13 +192,14 @@ impl Drop for ChitchatInstance {
 
 /// What this core member publishes: its record, its observations, what it tells about its agent, and the removals that it holds.
 pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String> {
-    let observations: Vec<EncodedObservation> = exchange.observations.iter().map(EncodedObservation::from).collect();
+    let observations: Vec<EncodedObservation> =
+        exchange.me().state.health.observations.iter().map(EncodedObservation::from).collect();
     let mut values = BTreeMap::from([
         (OBSERVATIONS.to_owned(), encode_value(&observations)),
         (INFO.to_owned(), encode_value(&exchange.info())),
     ]);
-    values.extend(exchange.catalog.own().map(|record| (RECORD.to_owned(), encode(record))));
-    for (removal, item) in exchange.catalog.removals() {
+    values.extend(exchange.catalog().own().map(|record| (RECORD.to_owned(), encode(record))));
+    for (removal, item) in exchange.catalog().removals() {
         let node = NodeId::of(&removal.name);
         values.insert(format!("{REMOVAL}{node}.{}", removal.generation), encode(item));
     }

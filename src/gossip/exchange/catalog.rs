@@ -8,9 +8,8 @@
 //! |---|---|
 //! | newer than the held item | replaces it |
 //! | older | the held item is returned, for the sender |
-//! | the same version with other content | the one with the greater hash stays, and a name conflict is reported |
-//! | a higher generation at another address, while the held one is live | both are held, and a name conflict is reported after 5 s |
-//! | this node's own record, newer than it has signed | this node has to start a higher generation |
+//! | the same version with other content | the item with the greater hash stays, so that all nodes keep the same |
+//! | a record with this node's name | is never held: only this node signs its record |
 //!
 //! An item is dropped when the key that signed it leaves the keyring.
 
@@ -18,19 +17,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 use std::net::SocketAddr;
 
-use rand::RngExt as _;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Duration, Instant};
 
 use crate::engine::endpoint::NodeId;
 use crate::gossip::crypto::{KeyId, Keyring};
-use crate::gossip::wire::{Item, ItemError, ItemTag, Record, Removal, SignedItem, View};
+use crate::gossip::wire::{Echo, Item, ItemError, ItemTag, MAX_TAGS, Record, Removal, SignedItem, View};
 
 /// Maximum number of records, of removals and of views. Only holders of the full keyring can make any.
 const MAX_ITEMS_OF_KIND: usize = 256;
-/// Two generations of one name that are live together for longer are two machines.
-const NAME_CONFLICT_DELAY: Duration = Duration::from_secs(5);
-/// Minimum time for which a view is valid after it was received last.
+/// A view is valid for two intervals between Reports and this slack, but at least for the minimum.
+const VIEW_LIFETIME_SLACK: Duration = Duration::from_secs(6);
 const MIN_VIEW_LIFETIME: Duration = Duration::from_secs(14);
 
 /// The result of merging an item.
@@ -39,26 +36,27 @@ pub(crate) enum Merged {
     /// The given node's record is new.
     Record(NodeId),
     /// This core member's view is new, and replaces `before`.
-    View { author: NodeId, before: Option<View> },
-    /// The removal of this node is new. `dropped`: it has ended a record that was held.
-    Removal { node: NodeId, dropped: bool },
-    /// Nothing new.
+    View {
+        author: NodeId,
+        before: Option<View>,
+    },
+    /// The removal of this node is new. `dropped` is the name in the record that it has ended, if one was held.
+    Removal {
+        node: NodeId,
+        dropped: Option<String>,
+    },
     Unchanged,
     /// The held item is newer: it is returned, for the sender.
     Outdated(Vec<u8>),
-    /// A record of this node itself, newer than what it has signed.
-    OwnRecordAhead(Record),
+    /// Another record with this node's name. `is_ahead`: it is not older than the record that this node has signed last.
+    OwnRecord {
+        record: Record,
+        is_ahead: bool,
+    },
     /// The removal of this node itself, up to this generation.
     OwnRemoval(u64),
     /// The maximum number of items is held.
     Full,
-}
-
-/// A record of a higher generation, whose name a live node at another address has.
-struct Contender {
-    record: SignedItem,
-    since: Instant,
-    is_reported: bool,
 }
 
 struct StoredView {
@@ -68,27 +66,15 @@ struct StoredView {
     received: Instant,
 }
 
-/// See the module.
 pub(crate) struct Catalog {
     own: NodeId,
     cluster: String,
     keyring: Keyring,
     /// The record or the removal of each node.
     items: BTreeMap<NodeId, SignedItem>,
-    contenders: BTreeMap<NodeId, Contender>,
     /// By author.
     views: BTreeMap<NodeId, StoredView>,
-    /// Live core members with their generations, as chitchat shows them to this core member.
-    pub(super) live: BTreeSet<(NodeId, u64)>,
-    /// Core members that do not answer this worker.
-    pub(super) unreachable: Vec<NodeId>,
     view_lifetime: Duration,
-    /// Name conflicts of other nodes, a sentence each.
-    conflicts: Vec<String>,
-    /// For nodes in `items`: the last revision of which two different records were reported.
-    reported_conflicts: BTreeMap<NodeId, (u64, u64)>,
-    /// The latest record with this node's name and another address: of another machine, or of this one before it moved.
-    pub(crate) namesake: Option<Record>,
 }
 
 /// The order of the items about one node.
@@ -100,46 +86,23 @@ fn revision(item: &Item) -> (u64, u64) {
     }
 }
 
-fn same_address(one: &Record, other: &Record) -> bool {
-    one.gossip.iter().any(|addr| other.gossip.contains(addr))
-}
-
-fn name_conflict(one: &Record, other: &Record) -> String {
-    let [here, there] = [&one.gossip, &other.gossip].map(crate::log::list);
-    format!("two machines have the name {}: one at {here}, the other at {there}; rename one", one.name)
-}
-
 impl Catalog {
     pub(crate) fn new(own: NodeId, cluster: String, keyring: Keyring) -> Catalog {
-        Catalog {
-            own,
-            cluster,
-            keyring,
-            items: BTreeMap::new(),
-            contenders: BTreeMap::new(),
-            views: BTreeMap::new(),
-            live: BTreeSet::new(),
-            unreachable: Vec::new(),
-            view_lifetime: MIN_VIEW_LIFETIME,
-            conflicts: Vec::new(),
-            reported_conflicts: BTreeMap::new(),
-            namesake: None,
-        }
+        Catalog { own, cluster, keyring, items: BTreeMap::new(), views: BTreeMap::new(), view_lifetime: MIN_VIEW_LIFETIME }
     }
 
     /// Verifies an item and merges it.
     pub(crate) fn merge(&mut self, now: Instant, bytes: &[u8]) -> Result<Merged, ItemError> {
-        let contenders = self.contenders.values().map(|contender| &contender.record.bytes);
         // A view that is repeated stays as old as it is: any node can send it again.
         let views = self.views.values().map(|held| &held.bytes);
-        if self.items().chain(contenders).chain(views).any(|held| held == bytes) {
+        if self.items().chain(views).any(|held| held == bytes) {
             return Ok(Merged::Unchanged);
         }
         let new = SignedItem::verify(bytes, &self.keyring, &self.cluster)?;
         Ok(match new.item {
             Item::View(view) => self.merge_view(StoredView { view, key: new.key, bytes: new.bytes, received: now }),
             _ if new.item.node() == self.own => self.merge_own(new),
-            _ => self.merge_item(now, new),
+            _ => self.merge_item(new),
         })
     }
 
@@ -149,69 +112,42 @@ impl Catalog {
     }
 
     /// Merges the record or the removal of another node.
-    fn merge_item(&mut self, now: Instant, new: SignedItem) -> Merged {
-        let node = new.item.node();
-        if let Some(held) = self.items.get(&node) {
-            let (before, after) = (revision(&held.item), revision(&new.item));
-            let records = held.item.as_record().zip(new.item.as_record());
-            // The record that loses can be replayed at any rate.
-            if before == after && self.reported_conflicts.insert(node, before) != Some(before) {
-                self.conflicts.extend(records.map(|(held, new)| name_conflict(held, new)));
-            }
-            if (after, new.tag.content) < (before, held.tag.content) {
-                return Merged::Outdated(held.bytes.clone());
-            }
-            let has_moved = after.0 > before.0 && records.is_some_and(|(held, new)| !same_address(held, new));
-            if has_moved && self.is_live(now, node, before.0) {
-                let first = Contender { record: new.clone(), since: now, is_reported: false };
-                let contender = self.contenders.entry(node).or_insert(first);
-                if after > revision(&contender.record.item) {
-                    contender.record = new;
-                }
-                return Merged::Unchanged;
-            }
-        }
-        self.replace(node, new)
-    }
-
-    /// Holds a record or a removal that is newer than the held one.
-    fn replace(&mut self, node: NodeId, new: SignedItem) -> Merged {
-        let of_kind = self.items.iter().filter(|(_, held)| discriminant(&held.item) == discriminant(&new.item));
-        let of_kind: Vec<NodeId> = of_kind.map(|(node, _)| *node).collect();
-        if of_kind.len() >= MAX_ITEMS_OF_KIND && !of_kind.contains(&node) {
-            return Merged::Full;
-        }
-        let generation = revision(&new.item).0;
-        self.contenders.retain(|other, contender| *other != node || revision(&contender.record.item).0 > generation);
-        let is_removal = new.item.as_record().is_none();
-        if is_removal {
-            self.views.retain(|author, held| *author != node || held.view.generation > generation);
-        }
-        let before = self.items.insert(node, new);
-        if is_removal {
-            Merged::Removal { node, dropped: before.is_some_and(|before| before.item.as_record().is_some()) }
-        } else {
-            Merged::Record(node)
-        }
-    }
-
-    /// Merges the record or the removal of this node. No other node replaces its record.
-    fn merge_own(&mut self, new: SignedItem) -> Merged {
-        if let Some((own, other)) = self.record(self.own).zip(new.item.as_record())
-            && !same_address(own, other)
-            && self.namesake.as_ref().is_none_or(|known| known.generation <= other.generation)
-        {
-            self.namesake = Some(other.clone());
-        }
-        if let Some(held) = self.items.get(&self.own).filter(|held| revision(&new.item) < revision(&held.item)) {
+    fn merge_item(&mut self, new: SignedItem) -> Merged {
+        let (node, order) = (new.item.node(), |signed: &SignedItem| (revision(&signed.item), signed.tag.content));
+        if let Some(held) = self.items.get(&node).filter(|held| order(&new) < order(held)) {
             return Merged::Outdated(held.bytes.clone());
         }
-        if let Item::Record(record) = new.item {
-            return Merged::OwnRecordAhead(record);
+        let others =
+            self.items.iter().filter(|(other, held)| **other != node && discriminant(&held.item) == discriminant(&new.item));
+        if others.count() >= MAX_ITEMS_OF_KIND {
+            return Merged::Full;
         }
-        let generation = revision(&new.item).0;
-        self.items.insert(self.own, new);
-        Merged::OwnRemoval(generation)
+        let merged = match &new.item {
+            Item::Removal(removal) => {
+                self.views.retain(|author, held| *author != node || held.view.generation > removal.generation);
+                Merged::Removal { node, dropped: self.record(node).map(|record| record.name.clone()) }
+            }
+            _ => Merged::Record(node),
+        };
+        self.items.insert(node, new);
+        merged
+    }
+
+    /// Merges the record or the removal of this node.
+    fn merge_own(&mut self, new: SignedItem) -> Merged {
+        let newer = self.items.get(&self.own).filter(|held| revision(&new.item) < revision(&held.item));
+        match (&new.item, newer) {
+            // An older record may be that of another machine with this name, unless a removal has made it void.
+            (Item::Record(record), _) if newer.is_none_or(|held| held.item.as_record().is_some()) => {
+                Merged::OwnRecord { record: record.clone(), is_ahead: newer.is_none() }
+            }
+            (_, Some(held)) => Merged::Outdated(held.bytes.clone()),
+            (removal, None) => {
+                let merged = Merged::OwnRemoval(revision(removal).0);
+                self.items.insert(self.own, new);
+                merged
+            }
+        }
     }
 
     fn merge_view(&mut self, new: StoredView) -> Merged {
@@ -227,55 +163,8 @@ impl Catalog {
         Merged::View { author, before }
     }
 
-    /// Lets a contender replace the record of its name when that one is no longer live. Returns the nodes whose record changed.
-    /// If both stay live they are a name conflict.
-    pub(crate) fn resolve_contenders(&mut self, now: Instant) -> Vec<NodeId> {
-        let is_live = |node: &NodeId| self.record(*node).is_some_and(|held| self.is_live(now, *node, held.generation));
-        let over: Vec<NodeId> = self.contenders.keys().copied().filter(|node| !is_live(node)).collect();
-        for node in &over {
-            if let Some(contender) = self.contenders.remove(node) {
-                self.items.insert(*node, contender.record);
-            }
-        }
-        for (node, contender) in &mut self.contenders {
-            let records = self.items.get(node).and_then(|held| held.item.as_record()).zip(contender.record.item.as_record());
-            let Some((held, new)) = records else { continue };
-            let live = (*node, held.generation);
-            // A view from before does not count: a node that has moved is still live in it.
-            let mut views = self.views.values().filter(|other| other.received > contender.since && other.view.author != *node);
-            let is_still_live = self.live.contains(&live) || views.any(|other| other.view.live.contains(&live));
-            if !contender.is_reported && now >= contender.since + NAME_CONFLICT_DELAY && is_still_live {
-                self.conflicts.push(name_conflict(held, new));
-                contender.is_reported = true;
-            }
-        }
-        over
-    }
-
-    /// Name conflicts since the last call.
-    pub(crate) fn take_conflicts(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.conflicts)
-    }
-
-    /// Sets for how long a view is valid after it was received last.
-    pub(crate) fn set_view_lifetime(&mut self, lifetime: Duration) {
-        self.view_lifetime = lifetime.max(MIN_VIEW_LIFETIME);
-    }
-
-    fn is_live(&self, now: Instant, node: NodeId, generation: u64) -> bool {
-        self.live.contains(&(node, generation))
-            || self.views_of_others(now, node).any(|view| view.live.contains(&(node, generation)))
-    }
-
-    /// Whether a valid view of another core member lists this one as live.
-    pub(crate) fn is_listed(&self, now: Instant, node: NodeId) -> bool {
-        self.views_of_others(now, node).any(|view| view.live.iter().any(|(live, _)| *live == node))
-    }
-
-    /// The views that can show that a node is live: neither its own, nor those of core members that do not answer. The last view
-    /// of a dead member still lists all that have died or moved since.
-    fn views_of_others(&self, now: Instant, node: NodeId) -> impl Iterator<Item = &View> {
-        self.valid_views(now).filter(move |view| view.author != node && !self.unreachable.contains(&view.author))
+    pub(crate) fn set_report_interval(&mut self, interval: Duration) {
+        self.view_lifetime = (2 * interval + VIEW_LIFETIME_SLACK).max(MIN_VIEW_LIFETIME);
     }
 
     pub(crate) fn valid_views(&self, now: Instant) -> impl Iterator<Item = &View> {
@@ -287,20 +176,22 @@ impl Catalog {
         self.views.get(&author).map(|held| &held.view)
     }
 
-    /// All records, this node's own included.
-    pub(crate) fn records(&self) -> impl Iterator<Item = (NodeId, &Record)> {
-        self.items.iter().filter_map(|(node, held)| Some((*node, held.item.as_record()?)))
+    /// The records of all nodes but this one.
+    pub(crate) fn other_records(&self) -> impl Iterator<Item = (NodeId, &Record)> {
+        self.items.iter().filter(|(node, _)| **node != self.own).filter_map(|(node, held)| Some((*node, held.item.as_record()?)))
     }
 
     pub(crate) fn record(&self, node: NodeId) -> Option<&Record> {
         self.items.get(&node)?.item.as_record()
     }
 
-    /// Whether another core member has signed that it gossips at this address.
+    /// The addresses at which other core members have signed that they gossip.
+    pub(crate) fn gossip_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.other_records().flat_map(|(_, record)| &record.gossip).copied()
+    }
+
     pub(crate) fn names_address(&self, addr: SocketAddr) -> bool {
-        let others = self.records().filter(|(node, _)| *node != self.own).map(|(_, record)| record);
-        let contenders = self.contenders.values().filter_map(|contender| contender.record.item.as_record());
-        others.chain(contenders).chain(&self.namesake).flat_map(|record| &record.gossip).any(|named| *named == addr)
+        self.gossip_addresses().any(|named| named == addr)
     }
 
     /// The removals, also as they are sent.
@@ -309,12 +200,6 @@ impl Catalog {
             Item::Removal(removal) => Some((removal, &held.bytes)),
             _ => None,
         })
-    }
-
-    /// Whether a record of this node, or of another machine with its name, has a higher generation.
-    pub(crate) fn has_later_record(&self, node: NodeId, generation: u64) -> bool {
-        let contender = self.contenders.get(&node).and_then(|contender| contender.record.item.as_record());
-        self.record(node).into_iter().chain(contender).any(|record| record.generation > generation)
     }
 
     /// Whether this generation of a node was removed, or a higher one has a record.
@@ -337,32 +222,37 @@ impl Catalog {
         self.items.values().map(|held| &held.bytes)
     }
 
-    /// The tags of all records and removals in order; of more than `limit` those from a random one on, the first following the
-    /// last.
-    pub(crate) fn tags(&self, limit: usize) -> Vec<ItemTag> {
-        let mut tags: Vec<ItemTag> = self.items.values().map(|held| held.tag).collect();
-        tags.sort_unstable();
-        if tags.len() >= limit {
-            let first = rand::rng().random_range(0..tags.len());
+    /// The tags of all records and removals, in order. If there are too many for a Report, its random echo selects a window, which
+    /// may wrap around.
+    pub(crate) fn tags(&self, echo: Echo) -> Vec<ItemTag> {
+        let mut tags: Vec<ItemTag> = self.sorted_tags().into_iter().collect();
+        if tags.len() >= MAX_TAGS {
+            let first = usize::from(u16::from_be_bytes([echo[0], echo[1]])) % tags.len();
             tags.rotate_left(first);
-            tags.truncate(limit);
+            tags.truncate(MAX_TAGS);
         }
         tags
     }
 
+    fn sorted_tags(&self) -> BTreeSet<ItemTag> {
+        self.items.values().map(|held| held.tag).collect()
+    }
+
     /// A hash of all records and removals, equal for nodes that hold the same.
     pub(crate) fn digest(&self) -> u64 {
-        let tags: BTreeSet<ItemTag> = self.items.values().map(|held| held.tag).collect();
-        let hash = tags.iter().fold(Sha256::new(), |hash, tag| hash.chain_update(tag.subject).chain_update(tag.content));
+        let hash =
+            self.sorted_tags().iter().fold(Sha256::new(), |hash, tag| hash.chain_update(tag.subject).chain_update(tag.content));
         hash.finalize()[..8].iter().fold(0, |number, byte| (number << 8) | u64::from(*byte))
     }
 
-    /// Items that a node with these tags lacks, or holds with another content. If there are `limit` tags, they cover only the
+    /// Items that a node with these tags lacks, or holds with another content. If there are [`MAX_TAGS`] tags, they cover only the
     /// items between the first tag and the last.
-    pub(crate) fn missing_from(&self, theirs: &[ItemTag], limit: usize) -> Vec<&Vec<u8>> {
+    pub(crate) fn missing_from(&self, theirs: &[ItemTag]) -> Vec<&Vec<u8>> {
         let is_covered = |tag: &ItemTag| match theirs {
-            [first, .., last] if theirs.len() >= limit && first <= last => (first.subject..=last.subject).contains(&tag.subject),
-            [first, .., last] if theirs.len() >= limit => tag.subject >= first.subject || tag.subject <= last.subject,
+            [first, .., last] if theirs.len() >= MAX_TAGS && first <= last => {
+                (first.subject..=last.subject).contains(&tag.subject)
+            }
+            [first, .., last] if theirs.len() >= MAX_TAGS => tag.subject >= first.subject || tag.subject <= last.subject,
             _ => true,
         };
         let missing = self.items.values().filter(|held| is_covered(&held.tag) && !theirs.contains(&held.tag));
@@ -383,27 +273,17 @@ impl Catalog {
     /// Replaces the keyring, and drops items that none of its keys has signed. Returns the nodes whose record was dropped.
     pub(crate) fn set_keyring(&mut self, keyring: Keyring) -> Vec<NodeId> {
         let ids = keyring.key_ids();
-        if self.keyring.key_ids().iter().any(|id| !ids.contains(id)) {
-            // The removed key may have signed it. A real machine signs its record again.
-            self.namesake = None;
-        }
         self.keyring = keyring;
-        self.contenders.retain(|_, contender| ids.contains(&contender.record.key));
         self.views.retain(|_, held| ids.contains(&held.key));
-        let before: Vec<NodeId> = self.records().map(|(node, _)| node).collect();
+        let before: Vec<NodeId> = self.other_records().map(|(node, _)| node).collect();
         // This node signs its own record again.
         let own = self.own;
         self.items.retain(|node, held| ids.contains(&held.key) || *node == own && held.item.as_record().is_some());
-        self.reported_conflicts.retain(|node, _| self.items.contains_key(node));
         before.into_iter().filter(|node| !self.items.contains_key(node)).collect()
     }
 
     pub(crate) fn keyring(&self) -> &Keyring {
         &self.keyring
-    }
-
-    pub(crate) fn cluster(&self) -> &str {
-        &self.cluster
     }
 }
 
@@ -413,7 +293,6 @@ mod tests {
 
     use super::*;
     use crate::engine::event::{AgentState, Role};
-    use crate::gossip::wire::MAX_TAGS;
 
     fn addr(host: u8) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, host], 7447))
@@ -497,49 +376,19 @@ mod tests {
             for signed in [order, order].concat() {
                 let _ = fixture.catalog.merge(fixture.now, &signed.bytes).unwrap();
             }
-            assert_eq!(fixture.catalog.take_conflicts().len(), 1, "replays are not reported again");
         }
         let kept = |fixture: &Fixture| fixture.catalog.record(NodeId::of("cp")).unwrap().gossip.clone();
         assert_eq!(kept(&fixtures[0]), kept(&fixtures[1]));
     }
 
     #[test]
-    fn a_higher_generation_elsewhere_waits_while_the_lower_one_is_live() {
-        let mut fixture = Fixture::new();
-        fixture.merge_record(record("cp", 5, 1, 1));
-        fixture.hear_view(1, &[("cp", 5)]);
-        assert_eq!(fixture.merge_record(record("cp", 6, 1, 2)), Merged::Unchanged);
-        assert_eq!((fixture.held("cp"), fixture.catalog.resolve_contenders(fixture.now)), (Some((5, 1)), Vec::new()));
-        fixture.now += NAME_CONFLICT_DELAY;
-        fixture.hear_view(2, &[("cp", 5)]);
-        fixture.catalog.resolve_contenders(fixture.now);
-        fixture.catalog.resolve_contenders(fixture.now);
-        assert_eq!(fixture.catalog.take_conflicts().len(), 1, "reported once");
-        fixture.hear_view(3, &[("cp", 6)]);
-        assert_eq!(fixture.catalog.resolve_contenders(fixture.now), [NodeId::of("cp")]);
-        assert_eq!(fixture.held("cp"), Some((6, 1)));
-    }
-
-    #[test]
-    fn a_core_member_that_moved_while_this_node_was_cut_off_is_no_name_conflict() {
-        let mut fixture = Fixture::new();
-        fixture.merge_record(record("cp", 5, 1, 1));
-        fixture.hear_view(1, &[("cp", 5)]);
-        fixture.merge_record(record("cp", 6, 1, 2));
-        fixture.now += NAME_CONFLICT_DELAY;
-        fixture.catalog.resolve_contenders(fixture.now);
-        assert!(fixture.catalog.take_conflicts().is_empty(), "the only view is older than the new record");
-    }
-
-    #[test]
-    fn a_restart_at_the_same_address_replaces_the_record_at_once() {
+    fn a_higher_generation_replaces_a_live_one_at_any_address() {
         let mut fixture = Fixture::new();
         fixture.merge_record(record("cp", 5, 1, 1));
         fixture.hear_view(1, &[("cp", 5)]);
         assert_eq!(fixture.merge_record(record("cp", 6, 1, 1)), Merged::Record(NodeId::of("cp")));
-        fixture.merge_record(record("author", 1, 1, 8));
-        fixture.hear_view(2, &[("author", 1)]);
-        assert_eq!(fixture.merge_record(record("author", 2, 1, 9)), Merged::Record(NodeId::of("author")));
+        fixture.hear_view(2, &[("cp", 6)]);
+        assert_eq!(fixture.merge_record(record("cp", 7, 1, 2)), Merged::Record(NodeId::of("cp")));
     }
 
     #[test]
@@ -547,7 +396,10 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture.merge_record(record("cp", 5, 1, 1));
         let removal = Removal { name: "cp".to_owned(), generation: 5 };
-        assert_eq!(fixture.merge(Item::Removal(removal.clone())), Merged::Removal { node: NodeId::of("cp"), dropped: true });
+        assert_eq!(
+            fixture.merge(Item::Removal(removal.clone())),
+            Merged::Removal { node: NodeId::of("cp"), dropped: Some("cp".to_owned()) }
+        );
         assert_eq!(fixture.held("cp"), None);
         fixture.now += Duration::from_secs(30 * 24 * 3_600);
         let held = fixture.signed(Item::Removal(removal.clone())).bytes;
@@ -562,10 +414,11 @@ mod tests {
     fn no_other_node_replaces_this_nodes_own_record() {
         let mut fixture = Fixture::new();
         let own = fixture.signed(Item::Record(record("me", 5, 3, 1)));
-        fixture.catalog.set_own(own.clone());
-        assert_eq!(fixture.merge_record(record("me", 5, 2, 1)), Merged::Outdated(own.bytes));
+        fixture.catalog.set_own(own);
+        let below = record("me", 5, 2, 1);
+        assert_eq!(fixture.merge_record(below.clone()), Merged::OwnRecord { record: below, is_ahead: false });
         let above = record("me", 5, 9, 1);
-        assert_eq!(fixture.merge_record(above.clone()), Merged::OwnRecordAhead(above));
+        assert_eq!(fixture.merge_record(above.clone()), Merged::OwnRecord { record: above, is_ahead: true });
         assert_eq!(fixture.held("me"), Some((5, 3)));
         let removal = Removal { name: "me".to_owned(), generation: 5 };
         assert_eq!(fixture.merge(Item::Removal(removal)), Merged::OwnRemoval(5));
@@ -597,16 +450,16 @@ mod tests {
             fixture.merge_record(record(name, 1, 1, 1));
         }
         assert_ne!(fixture.catalog.digest(), other.digest());
-        for item in fixture.catalog.missing_from(&other.tags(MAX_TAGS), MAX_TAGS) {
+        for item in fixture.catalog.missing_from(&other.tags([7; 8])) {
             let _ = other.merge(fixture.now, item).unwrap();
         }
         assert_eq!(fixture.catalog.digest(), other.digest());
         assert!(
-            fixture.catalog.missing_from(&other.tags(MAX_TAGS), MAX_TAGS).is_empty()
-                && fixture.catalog.unknown_subjects(&other.tags(MAX_TAGS)).is_empty()
+            fixture.catalog.missing_from(&other.tags([7; 8])).is_empty()
+                && fixture.catalog.unknown_subjects(&other.tags([7; 8])).is_empty()
         );
         let empty = Catalog::new(NodeId::of("empty"), "c".to_owned(), fixture.keyring.clone());
-        let unknown = empty.unknown_subjects(&other.tags(MAX_TAGS));
+        let unknown = empty.unknown_subjects(&other.tags([7; 8]));
         assert_eq!(other.of_subjects(&unknown).count(), 2);
     }
 }

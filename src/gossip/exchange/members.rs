@@ -1,82 +1,58 @@
-//! The other nodes, as `prismesh peers` shows them.
-//!
-//! A core member knows all nodes. A worker knows only the core members.
+//! The other nodes, as `prismesh peers` shows them. A core member knows all nodes. A worker knows only the core members.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::worker_table::Worker;
-use super::{Exchange, NodeId};
+use super::{Exchange, NodeId, Record};
 use crate::engine::event::{AgentState, Observation, Role};
 use crate::gossip::MemberStatus;
-use crate::gossip::wire::Record;
 
-impl Exchange {
-    /// On a core member all nodes that it hears, and workers that departed within the last hour. On a worker the core members.
-    pub(crate) fn members(&self, now: Instant) -> Vec<MemberStatus> {
-        let others = self.catalog.records().filter(|(node, _)| *node != self.node);
-        let mut members: Vec<MemberStatus> = others.filter_map(|(node, record)| self.core_status(now, node, record)).collect();
-        members.extend(self.workers.iter().map(|worker| worker_status(now, worker, true)));
-        // A departed worker with a record has become a core member.
-        let departed = self.workers.departed(now).filter(|worker| self.catalog.record(worker.node).is_none());
-        members.extend(departed.map(|worker| worker_status(now, worker, false)));
-        members.sort_by(|one, other| (!one.core, &one.name).cmp(&(!other.core, &other.name)));
-        let round_trips = self.reported_round_trips();
-        for member in members.iter_mut().filter(|member| member.alive) {
-            member.rtt_ms = member.rtt_ms.or(round_trips.get(&member.node).map(|rtt| rtt.as_secs_f64() * 1e3));
-        }
-        members
-    }
-
-    /// The round trips that other nodes report to this node's apiserver. A core member asks no node, so it measures none itself.
-    fn reported_round_trips(&self) -> BTreeMap<NodeId, Duration> {
-        let own = self.catalog.record(self.node).into_iter().flat_map(|record| &record.endpoints);
-        let own: Vec<_> = own.map(|endpoint| endpoint.tag()).collect();
-        let core = self.core.iter().map(|(node, member)| (*node, &member.observations));
-        let all = core.chain(self.workers.iter().map(|worker| (worker.node, &worker.observations)));
-        all.filter_map(|(node, seen)| {
-            Some((node, seen.iter().filter(|one| own.contains(&one.endpoint)).find_map(|one| one.rtt)?))
-        })
-        .collect()
-    }
-
-    /// The number of workers that hold the full keyring, which they do not need; [`None`] on a worker.
-    pub(crate) fn workers_with_full_keyring(&self) -> Option<usize> {
-        let holds_full = |worker: &Worker| worker.info.as_ref().is_some_and(|info| info.full_keyring);
-        let holders = self.workers.iter().filter(|worker| holds_full(worker)).map(|worker| worker.node);
-        self.config.core.then(|| holders.collect::<BTreeSet<NodeId>>().len())
-    }
-
-    fn core_status(&self, now: Instant, node: NodeId, record: &Record) -> Option<MemberStatus> {
-        let (rtt, answered) = self.schedule.contact(node);
-        let member = self.core.get(&node);
-        let alive = self.is_live(now, node);
-        let heard = answered.or(member.and_then(|member| member.heard));
-        let last_heard_s = heard.map(|heard| now.saturating_duration_since(heard).as_secs_f64());
-        Some(MemberStatus {
-            node,
-            name: record.name.clone(),
-            role: record.role,
-            core: true,
-            agent: record.agent,
-            apiserver: record.apiserver.filter(|_| alive),
-            address: member.map(|member| member.addr).or(record.gossip.first().copied())?,
-            endpoints: record.endpoints.clone(),
-            alive,
-            rtt_ms: rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
-            last_heard_s,
-            generation: record.generation,
-            info: member.and_then(|member| member.info.clone()),
-            connections: member.filter(|_| alive).map(|member| connections(&member.observations)),
-            away_s: last_heard_s.filter(|_| !alive),
-        })
-    }
+/// Core members come first, then the order is by name. Workers that departed within the last hour are included.
+pub(crate) fn members(exchange: &Exchange, now: Instant) -> Vec<MemberStatus> {
+    let Exchange { catalog, workers, .. } = exchange;
+    let core = catalog.other_records().filter_map(|(node, record)| core_status(exchange, now, node, record));
+    let live = workers.iter().map(|worker| worker_status(exchange, now, worker, true));
+    // A departed worker that has a record has become a core member.
+    let departed = workers.departed(now).filter(|worker| catalog.record(worker.node).is_none());
+    let mut members: Vec<_> =
+        core.chain(live).chain(departed.map(|worker| worker_status(exchange, now, worker, false))).collect();
+    members.sort_by(|one, other| (!one.core, &one.name).cmp(&(!other.core, &other.name)));
+    members
 }
 
-fn worker_status(now: Instant, worker: &Worker, alive: bool) -> MemberStatus {
-    let heard_s = now.saturating_duration_since(worker.heard).as_secs_f64().floor();
+/// The number of workers that hold the full keyring, which they do not need; [`None`] on a worker.
+pub(crate) fn workers_with_full_keyring(exchange: &Exchange) -> Option<usize> {
+    let holders = exchange.workers.iter().filter(|worker| worker.info.as_ref().is_some_and(|info| info.full_keyring));
+    exchange.me.config.core.then(|| holders.map(|worker| worker.node).collect::<BTreeSet<_>>().len())
+}
+
+fn core_status(exchange: &Exchange, now: Instant, node: NodeId, record: &Record) -> Option<MemberStatus> {
+    let (member, alive) = (exchange.core.get(node), exchange.is_live(now, node));
+    let observations = member.filter(|_| alive).map(|member| &member.observations[..]);
+    let (answered, rtt) = exchange.reporter.last_answer_of(node).unzip();
+    let last_heard_s = answered.or(member.and_then(|member| member.heard)).map(|heard| (now - heard).as_secs_f64());
+    Some(MemberStatus {
+        node,
+        name: record.name.clone(),
+        role: record.role,
+        core: true,
+        agent: record.agent,
+        apiserver: record.apiserver.filter(|_| alive),
+        address: member.map(|member| member.addr).or(record.gossip.first().copied())?,
+        endpoints: record.endpoints.clone(),
+        alive,
+        rtt: rtt.or_else(|| reported_rtt(exchange, observations?)),
+        last_heard_s,
+        generation: record.generation,
+        info: member.and_then(|member| member.info.clone()),
+        connections: observations.map(connections),
+    })
+}
+
+fn worker_status(exchange: &Exchange, now: Instant, worker: &Worker, alive: bool) -> MemberStatus {
     MemberStatus {
         node: worker.node,
         name: worker.info.as_ref().map_or_else(|| worker.node.to_string(), |info| info.name.clone()),
@@ -87,13 +63,18 @@ fn worker_status(now: Instant, worker: &Worker, alive: bool) -> MemberStatus {
         address: worker.addr,
         endpoints: Vec::new(),
         alive,
-        rtt_ms: None,
-        last_heard_s: Some(heard_s),
+        rtt: reported_rtt(exchange, &worker.observations),
+        last_heard_s: Some((now - worker.heard).as_secs_f64().floor()),
         generation: worker.version.0,
         info: worker.info.clone(),
         connections: alive.then(|| connections(&worker.observations)),
-        away_s: Some(heard_s).filter(|_| !alive),
     }
+}
+
+/// The round trip that another node reports to this node's apiserver. A core member sends no Reports, so it measures none itself.
+fn reported_rtt(exchange: &Exchange, observations: &[Observation]) -> Option<Duration> {
+    let own = &exchange.catalog.record(exchange.me.node)?.endpoints;
+    observations.iter().filter(|seen| own.iter().any(|endpoint| endpoint.tag() == seen.endpoint)).find_map(|seen| seen.rtt)
 }
 
 fn connections(observations: &[Observation]) -> u32 {

@@ -1,28 +1,33 @@
-//! Reports and Updates, as a state machine without sockets, tasks and chitchat.
+//! Reports and Updates, as a state machine without sockets, tasks, chitchat and a clock.
 //!
-//! The caller passes in what arrives ([`Exchange::receive`]) and that time has passed ([`Exchange::tick`]). It takes out the
-//! datagrams to send ([`Exchange::take_sends`]) and what has changed ([`Exchange::take_changes`]).
+//! The caller passes in each datagram ([`Exchange::receive`]) and that time has passed ([`Exchange::tick`]). Both return the
+//! datagrams to send. Events for the engine wait in an outbox ([`Exchange::next_event`]).
 //!
-//! ```text
-//!   Report ──▶ reports ──▶ worker table ──▶ summary, view
-//!                 │                            │
-//!              catalog of signed items ◀───────┘
-//!                 │
-//!   Update ──▶ updates ──▶ report schedule
-//! ```
+//! [`Exchange`] only connects its parts. Each part keeps its state private:
+//!
+//! | part | state |
+//! |---|---|
+//! | [`Catalog`] | the signed items. It alone verifies signatures and compares versions |
+//! | [`Reporter`] | when to send a Report to which node, and which Reports await an answer |
+//! | [`Responder`] | how far to trust a Report that arrives: cookies and rate limits |
+//! | [`WorkerTable`], [`CoreTable`] | the workers and the other core members, as this core member hears them |
+//! | [`Pushes`] | which push to repeat, and when |
+//! | [`Summarizer`] | what all nodes observe of endpoints, and this core member's signed view |
+//! | [`NameWatch`] | whether another machine has this node's name |
+//! | [`Outbox`] | events that the engine has not received yet |
 
 mod catalog;
+mod core_table;
 mod limiter;
 mod members;
+mod name_watch;
+mod outbox;
 mod pushes;
-mod removals;
 mod reporter;
 mod responder;
-mod saved_state;
 mod summary;
 #[cfg(test)]
 mod tests;
-mod updates;
 mod worker_table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,425 +36,699 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
 use tokio::time::Instant;
-use tracing::error;
+use tracing::{error, info};
 
 use self::catalog::{Catalog, Merged};
-use self::limiter::{REPORT_LIMIT, RateLimiter, STRICT_LIMIT};
-use self::pushes::{Pushes, ViewChange};
-pub use self::removals::{AcceptedRemoval, ForgetError};
-use self::reporter::ReportSchedule;
-pub use self::saved_state::SavedState;
-pub(crate) use self::summary::ClusterSummary;
-use self::summary::VIEW_INTERVAL;
+pub(crate) use self::core_table::CoreMember;
+use self::core_table::CoreTable;
+pub(crate) use self::members::{members, workers_with_full_keyring};
+use self::name_watch::{NameStep, NameWatch};
+use self::outbox::Outbox;
+use self::pushes::{Audience, Pushes, ViewChange};
+use self::reporter::{DueReport, Reporter};
+use self::responder::{ReportClass, Responder};
+use self::summary::Summarizer;
 use self::worker_table::WorkerTable;
-use super::crypto::{Cookies, DatagramCipher, DatagramKind, Keyring, OpenedDatagram};
-use super::stats::{DropReason, Stats};
-use super::wire::{AgentInfo, Item, ItemError, Record};
-use crate::engine::endpoint::{EndpointTag, NodeId};
-use crate::engine::event::Observation;
+use super::crypto::{DatagramCipher, DatagramKind, Keyring, MAX_PLAINTEXT, OpenedDatagram};
+use super::wire::{AgentInfo, Item, ItemError, MAX_PRIORS, Record, Report, RoundTrip, SignedItem, UNSET, Update, View, low_bits};
+use super::{AcceptedRemoval, DropReason, ForgetError, LocalState, SavedState, Stats};
+use crate::engine::event::{AgentState, LocalHealth};
+use crate::engine::{Endpoint, Event, NodeId, policy};
 
-/// Maximum number of known addresses of other nodes, beside those in records.
-const MAX_PEER_ADDRS: usize = 64;
-/// A generation that is further ahead of this node's own cannot be genuine. It is 1,000 years in milliseconds: a node without a
-/// clock starts at 1970.
+/// A generation that is further ahead of this node's own cannot be genuine. The limit is 1,000 years in milliseconds, because a
+/// node without a clock starts at 1970.
 const MAX_GENERATION_LEAD: u64 = 1_000 * 366 * 24 * 3_600_000;
+/// How often the peer cache is updated without a special reason.
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+/// How soon the peer cache is updated after the summary has changed: workers may have joined.
+const SAVE_DELAY: Duration = Duration::from_secs(5);
+const REMOVED: &str =
+    "this node was removed from the cluster by an administrator: it no longer announces itself; start it again to return";
 
-/// What an [`Exchange`] is made with.
-#[derive(Clone, Debug)]
+/// A sealed datagram and its destination.
+type Transmit = (SocketAddr, Vec<u8>);
+
+/// The part of [`Settings`](super::Settings) that the protocol needs.
 pub(crate) struct ExchangeConfig {
     pub(crate) cluster: String,
-    /// This node's name.
     pub(crate) name: String,
-    /// Whether this node is a core member.
     pub(crate) core: bool,
-    /// Maximum number of nodes at one address that count for the cluster's size.
     pub(crate) names_per_address: usize,
-    /// Networks whose Reports count; empty: any.
     pub(crate) allow_reports: Vec<IpNet>,
 }
 
-/// Another core member as chitchat shows it.
-#[derive(Clone, Debug)]
-pub(crate) struct CoreMember {
-    pub(crate) generation: u64,
-    pub(crate) addr: SocketAddr,
-    pub(crate) live: bool,
-    pub(crate) heartbeat: u64,
-    /// When the heartbeat last advanced; [`None`] if it has not since this node started. [`Exchange::set_core`] finds it out.
-    pub(crate) heard: Option<Instant>,
-    pub(crate) observations: Vec<Observation>,
-    pub(crate) info: Option<AgentInfo>,
-}
-
-/// Something that has changed.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Change {
-    /// The given node's record is new. The catalog has it.
-    Record(NodeId),
-    /// The given node's record was dropped with the key that signed it.
-    RecordDropped(NodeId),
-    /// An administrator has removed this other node. `dropped`: its record was held until now.
-    Removed { node: NodeId, dropped: bool },
-    /// An administrator has removed this node itself while it ran.
-    OwnRemoval,
-    /// The machine at this address has this node's name.
-    OwnNameConflict(SocketAddr),
-    /// [`Exchange::summary`] is new.
-    Summary,
-}
-
-/// See the module.
-pub(crate) struct Exchange {
+/// This node. Only the [`Exchange`] changes it; other code gets a shared reference.
+pub(crate) struct LocalNode {
     config: ExchangeConfig,
     node: NodeId,
+    pub(crate) state: LocalState,
     /// 0 while this node does not announce itself.
     pub(crate) generation: u64,
-    /// Other nodes know this node by this generation, or have removed it up to this one. The next one has to be above it.
+    /// Other nodes know this node by this generation, or have removed it up to this generation. The next generation must be higher.
     pub(crate) generation_floor: u64,
     /// An administrator has removed this node while it ran. It stays away until its process is restarted.
     pub(crate) is_removed: bool,
-    pub(crate) own_addr: Option<SocketAddr>,
-    /// The number of the last Report.
-    sequence: u32,
-    pub(crate) cipher: DatagramCipher,
-    pub(crate) catalog: Catalog,
-    schedule: ReportSchedule,
+    /// The advertised gossip address.
+    pub(crate) addr: Option<SocketAddr>,
+}
+
+pub(crate) struct Exchange {
+    me: LocalNode,
+    cipher: DatagramCipher,
+    catalog: Catalog,
+    reporter: Reporter,
+    responder: Responder,
     workers: WorkerTable,
-    cookies: Cookies,
-    /// For requests that may be replayed, with a forged source address.
-    limiter: RateLimiter,
-    /// For expensive requests that are fresh, so that replays cannot use up their share.
-    expensive_limiter: RateLimiter,
-    /// For the ordinary Reports of workers.
-    report_limiter: RateLimiter,
-    /// When the sample expires, and its addresses of workers.
-    sample: (Instant, Vec<SocketAddr>),
+    core: CoreTable,
     pushes: Pushes,
-    /// What this node observes of endpoints.
-    pub(crate) observations: Vec<Observation>,
-    /// The other core members, on a core member. Dead ones stay as long as they have a record.
-    core: BTreeMap<NodeId, CoreMember>,
-    /// This core member's view, and when it was signed.
-    view: Option<(Instant, Vec<u8>)>,
-    view_number: u64,
-    /// The number of the first view that contains what was pushed last.
-    pushed_view: u64,
-    seeds: BTreeSet<SocketAddr>,
-    /// Addresses from samples and from the cache.
-    peer_addrs: Vec<SocketAddr>,
-    /// What other nodes report.
-    pub(crate) summary: ClusterSummary,
-    summarised: Instant,
-    summary_due: Option<Instant>,
-    /// As in the summary, with this node's own observations.
-    failing: BTreeSet<EndpointTag>,
-    /// Round trips of other nodes that core members have sent to this node.
-    priors: BTreeMap<EndpointTag, Duration>,
-    sends: Vec<(SocketAddr, Vec<u8>)>,
-    changes: Vec<Change>,
+    summarizer: Summarizer,
+    names: NameWatch,
+    outbox: Outbox,
+    save_due: Instant,
     stats: Arc<Stats>,
 }
 
 impl Exchange {
-    pub(crate) fn new(now: Instant, config: ExchangeConfig, keyring: Keyring, stats: Arc<Stats>) -> Exchange {
+    /// All random choices, echoes and cookies derive from `rng`. Only the cipher draws its own nonces.
+    pub(crate) fn new(now: Instant, config: ExchangeConfig, keyring: Keyring, state: LocalState, mut rng: StdRng) -> Exchange {
         let node = NodeId::of(&config.name);
         Exchange {
-            node,
-            generation: 0,
-            generation_floor: 0,
-            is_removed: false,
-            own_addr: None,
-            sequence: 0,
             cipher: DatagramCipher::new(&keyring, &config.cluster),
             catalog: Catalog::new(node, config.cluster.clone(), keyring),
-            config,
-            schedule: ReportSchedule::new(now),
+            me: LocalNode { config, node, state, generation: 0, generation_floor: 0, is_removed: false, addr: None },
+            reporter: Reporter::new(now, StdRng::from_rng(&mut rng)),
+            responder: Responder::new(now, rng),
             workers: WorkerTable::default(),
-            cookies: Cookies::new(now),
-            limiter: RateLimiter::new(now, STRICT_LIMIT),
-            expensive_limiter: RateLimiter::new(now, STRICT_LIMIT),
-            report_limiter: RateLimiter::new(now, REPORT_LIMIT),
-            sample: (now, Vec::new()),
+            core: CoreTable::default(),
             pushes: Pushes::default(),
-            observations: Vec::new(),
-            core: BTreeMap::new(),
-            view: None,
-            view_number: 0,
-            pushed_view: 0,
-            seeds: BTreeSet::new(),
-            peer_addrs: Vec::new(),
-            summary: ClusterSummary::default(),
-            summarised: now,
-            summary_due: None,
-            failing: BTreeSet::new(),
-            priors: BTreeMap::new(),
-            sends: Vec::new(),
-            changes: Vec::new(),
-            stats,
+            summarizer: Summarizer::default(),
+            names: NameWatch::default(),
+            outbox: Outbox::default(),
+            save_due: now + SAVE_INTERVAL,
+            stats: Arc::default(),
         }
     }
 
-    /// This node begins a generation at this address.
+    /// Takes in what an earlier process has stored.
+    pub(crate) fn restore(&mut self, now: Instant, saved: &SavedState) {
+        for item in &saved.items {
+            let _ = self.merge(now, item);
+        }
+        self.reporter.restore(now, saved);
+        self.workers.restore(now, &saved.workers);
+    }
+
+    /// Begins a generation at this address.
     pub(crate) fn begin(&mut self, now: Instant, generation: u64, addr: SocketAddr) {
-        (self.generation, self.sequence, self.own_addr) = (generation, 0, Some(addr));
-        self.schedule.restart(now);
-        self.summarise(now);
+        (self.me.generation, self.me.addr) = (generation, Some(addr));
+        self.reporter.begin_generation(now);
+        // Which endpoints a record may name depends on this node's address.
+        for (_, record) in self.catalog.other_records() {
+            self.outbox.put_record(record, self.me.addr, &self.stats);
+        }
+        self.update_record(now, false);
+        self.summarize(now);
     }
 
-    /// This node is about to end. Its last Reports say so.
+    /// Sets the state of this node's apiserver and its observations. Core members get a Report soon if a health state has changed,
+    /// or if the change is `urgent`.
+    pub(crate) fn publish(&mut self, now: Instant, health: LocalHealth, urgent: bool) {
+        let states = |health: &LocalHealth| -> BTreeMap<_, _> {
+            health.observations.iter().map(|seen| (seen.endpoint, seen.state)).collect()
+        };
+        if urgent || states(&self.me.state.health) != states(&health) {
+            self.reporter.report_change(now);
+        }
+        self.me.state.health = health;
+        self.update_record(now, false);
+        self.summarizer.update_within(now, Duration::ZERO);
+    }
+
+    /// Tells other nodes that this agent is about to end.
     pub(crate) fn leave(&mut self, now: Instant) {
-        self.schedule.leave(now);
+        self.me.state.agent = AgentState::Leaving;
+        self.reporter.report_by(now);
+        self.update_record(now, false);
     }
 
-    pub(crate) fn set_seeds(&mut self, seeds: impl IntoIterator<Item = SocketAddr>) {
-        self.seeds = seeds.into_iter().collect();
+    pub(crate) fn set_seeds(&mut self, seeds: &[SocketAddr]) {
+        self.reporter.set_seeds(seeds);
     }
 
-    fn add_peer_addrs(&mut self, peer_addrs: impl IntoIterator<Item = SocketAddr>) {
-        for addr in peer_addrs {
-            if !self.peer_addrs.contains(&addr) {
-                self.peer_addrs.push(addr);
+    /// Returns whether the keys have changed. With the same keys nothing happens.
+    pub(crate) fn set_keyring(&mut self, now: Instant, keyring: Keyring) -> bool {
+        if keyring == *self.catalog.keyring() {
+            return false;
+        }
+        self.cipher = DatagramCipher::new(&keyring, &self.me.config.cluster);
+        for node in self.catalog.set_keyring(keyring) {
+            self.outbox.put(Event::RecordExpired(node));
+        }
+        self.names.forget_rival();
+        self.reporter.reintroduce(now);
+        self.catalog_changed(now);
+        self.update_record(now, true);
+        true
+    }
+
+    /// Sets the other core members as chitchat shows them. See [`CoreTable::update`] for `is_settling`.
+    pub(crate) fn set_core(&mut self, now: Instant, members: BTreeMap<NodeId, CoreMember>, is_settling: bool) {
+        if self.me.is_removed {
+            return;
+        }
+        let before = self.core.update(now, members, is_settling, &self.catalog);
+        let (live_before, live) = (before.live_generations(), self.core.live_generations());
+        self.reporter.search_if(now, live.is_empty());
+        self.push_view(now, live_before.symmetric_difference(&live).map(|(node, _)| ViewChange::Member(*node)).collect());
+        if live_before != live || !before.observations().eq(self.core.observations()) {
+            self.summarize(now);
+        }
+    }
+
+    /// Takes a removal that an administrator has signed, and spreads it.
+    pub(crate) fn forget(&mut self, now: Instant, bytes: &[u8]) -> Result<AcceptedRemoval, ForgetError> {
+        if self.me.is_removed {
+            return Err(ForgetError::NotRunning);
+        }
+        let signed = SignedItem::verify(bytes, self.catalog.keyring(), &self.me.config.cluster)?;
+        let Item::Removal(removal) = signed.item else { return Err(ForgetError::NotARemoval) };
+        let node = NodeId::of(&removal.name);
+        if node == self.me.node {
+            return Err(ForgetError::OwnNode);
+        }
+        if self.catalog.record(node).is_some_and(|record| record.generation > removal.generation) {
+            return Err(ForgetError::Outdated);
+        }
+        let is_new = match self.merge(now, bytes)? {
+            Merged::Full => return Err(ForgetError::Full),
+            merged => matches!(merged, Merged::Removal { .. }),
+        };
+        if is_new {
+            self.spread_removal(now, node, bytes);
+        }
+        Ok(AcceptedRemoval { name: removal.name, generation: removal.generation, is_new })
+    }
+
+    /// Handles a Report or an Update. Returns the answer for the sender, if there is one.
+    pub(crate) fn receive(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        datagram: &OpenedDatagram,
+    ) -> Result<Option<Vec<u8>>, DropReason> {
+        match datagram.kind {
+            DatagramKind::Report => self.handle_report(now, from, datagram),
+            DatagramKind::Update => self.handle_update(now, from, datagram).map(|()| None),
+            DatagramKind::Core => Err(DropReason::Malformed),
+        }
+    }
+
+    /// Does what is due, and returns the Reports and pushes to send.
+    pub(crate) fn tick(&mut self, now: Instant) -> Vec<Transmit> {
+        if self.workers.expire(now) {
+            self.summarizer.update_within(now, summary::VIEW_INTERVAL);
+        }
+        if self.summarizer.due().is_some_and(|due| now >= due) {
+            self.summarize(now);
+        }
+        let mut transmits = self.due_pushes(now);
+        if self.next_report().is_some_and(|next| now >= next) {
+            let mut reports = self.reporter.due(now, &self.known_addresses());
+            reports.extend(self.watch_name(now));
+            transmits.extend(reports.into_iter().filter_map(|due| self.seal_report(due)));
+        }
+        transmits
+    }
+
+    /// When to call [`Exchange::tick`].
+    pub(crate) fn next_tick(&self) -> Option<Instant> {
+        [self.next_report(), self.pushes.next(), self.summarizer.due(), self.workers.next_expiry()].into_iter().flatten().min()
+    }
+
+    pub(crate) fn has_events(&self) -> bool {
+        !self.outbox.is_empty()
+    }
+
+    pub(crate) fn next_event(&mut self) -> Option<Event> {
+        self.outbox.next()
+    }
+
+    /// The state for the peer cache, if it is time to update the cache or if this call `is_last`.
+    pub(crate) fn state_to_save(&mut self, now: Instant, is_last: bool) -> Option<SavedState> {
+        (is_last || now >= self.save_due).then(|| {
+            self.save_due = now + SAVE_INTERVAL;
+            SavedState {
+                cluster_size: self.summarizer.summary().cluster_size,
+                items: self.catalog.items().cloned().collect(),
+                peer_addrs: self.reporter.addresses_to_save(self.workers.oldest_addresses()),
+                cookies: self.reporter.cookies(),
+                workers: self.workers.to_restore().collect(),
             }
+        })
+    }
+
+    /// Merges a signed item from a message that may be a replay, unless its sender has used up its share of signature checks.
+    pub(crate) fn merge_limited(&mut self, now: Instant, sender: SocketAddr, bytes: &[u8]) {
+        if self.responder.admits_unproven(now, sender) {
+            let _ = self.merge(now, bytes);
         }
-        // Nodes come and go, so the oldest addresses give way.
-        self.peer_addrs.drain(..self.peer_addrs.len().saturating_sub(MAX_PEER_ADDRS));
     }
 
-    /// Sets what this node observes of endpoints. Other nodes learn of it soon if a health state changes, or if it is `urgent`.
-    pub(crate) fn observe(&mut self, now: Instant, observations: Vec<Observation>, urgent: bool) {
-        let states = |seen: &[Observation]| seen.iter().map(|seen| (seen.endpoint, seen.state)).collect::<BTreeMap<_, _>>();
-        let has_changed = states(&self.observations) != states(&observations);
-        self.observations = observations;
-        if urgent || has_changed {
-            self.schedule.report_change(now);
-        }
-        self.summarise(now);
-    }
-
-    /// Signs this core member's record and pushes it to all nodes. [`None`] if it cannot be signed.
-    pub(crate) fn publish(&mut self, now: Instant, record: Record) -> Option<()> {
-        let signed = Item::Record(record).sign(self.catalog.keyring(), self.catalog.cluster())?;
-        let bytes = signed.bytes.clone();
-        self.catalog.set_own(signed);
-        self.view = None;
-        self.push_to_all(now, self.node, &bytes);
-        Some(())
-    }
-
-    /// Limits the work for signed items in messages that may be replayed.
-    pub(crate) fn admits_signature_check(&mut self, now: Instant, sender: SocketAddr) -> bool {
-        self.limiter.admits(now, sender.ip())
-    }
-
-    /// Merges a signed item, whichever way it came.
+    /// Merges a signed item, whichever way it came, and acts on the result.
     pub(crate) fn merge(&mut self, now: Instant, bytes: &[u8]) -> Result<Merged, ItemError> {
         let merged = self.catalog.merge(now, bytes).inspect_err(|error| self.stats.count_drop(error.reason()))?;
-        self.report_conflicts();
         match &merged {
             Merged::Unchanged | Merged::Outdated(_) | Merged::View { .. } => {}
             Merged::Full => self.stats.count_drop(DropReason::TableFull),
             Merged::Record(node) => {
-                self.changes.push(Change::Record(*node));
-                self.update_core_addresses(now);
-                self.push_to_unreached(now, *node);
+                if let Some(record) = self.catalog.record(*node) {
+                    self.outbox.put_record(record, self.me.addr, &self.stats);
+                }
+                self.catalog_changed(now);
+                if self.workers.iter().any(|worker| worker.unreachable.contains(node)) {
+                    self.pushes.begin(now, *node, Audience::Unreached);
+                }
             }
             Merged::Removal { node, dropped } => {
-                self.changes.push(Change::Removed { node: *node, dropped: *dropped });
-                self.update_core_addresses(now);
+                if let Some(name) = dropped {
+                    info!(node = %name, "a node was removed from the cluster by an administrator: its endpoints go, unless another node advertises them");
+                }
+                self.outbox.put(Event::NodeRemoved { node: *node });
+                self.catalog_changed(now);
             }
-            Merged::OwnRecordAhead(record) => self.own_record_ahead(record),
+            // Either another machine has signed it, or this machine did before it moved. Only asking there can tell.
+            Merged::OwnRecord { record, .. } if self.me.addr.is_some_and(|own| record.gossip.first() != Some(&own)) => {
+                self.names.suspect(now, record);
+            }
+            // This node's disk was restored, or its clock went back.
+            Merged::OwnRecord { record, is_ahead: true } => self.raise_floor(record.generation),
+            Merged::OwnRecord { .. } => {}
             Merged::OwnRemoval(generation) => {
                 self.raise_floor(*generation);
-                // A higher generation was that of another machine with this name.
-                if self.generation > 0 && *generation == self.generation {
-                    (self.is_removed, self.generation, self.view) = (true, 0, None);
-                    self.core.clear();
-                    self.changes.push(Change::OwnRemoval);
+                // The removal of a higher generation was meant for another machine with this name.
+                if self.me.generation > 0 && *generation == self.me.generation {
+                    error!("{REMOVED}");
+                    (self.me.is_removed, self.me.generation) = (true, 0);
+                    (self.core, self.save_due) = (CoreTable::default(), now);
                 }
             }
         }
         Ok(merged)
     }
 
-    /// Other nodes hold a record of this node that is newer than what it has signed: its disk was restored, or its clock went
-    /// back.
-    fn own_record_ahead(&mut self, record: &Record) {
-        let has_own_address = self.own_addr.is_some_and(|own| record.gossip.contains(&own));
-        if self.generation > 0 && !self.config.core {
-            // A control plane has this worker's name, unless this machine was that control plane.
-            self.changes.extend(record.gossip.first().copied().filter(|_| !has_own_address).map(Change::OwnNameConflict));
-        } else if self.generation == 0 || has_own_address {
-            self.raise_floor(record.generation);
-        }
-        // Otherwise it may belong to another machine. chitchat shows whether that one is live.
+    pub(crate) fn me(&self) -> &LocalNode {
+        &self.me
     }
 
-    /// The author of a record with this core member's name, another address and a higher generation, as a member without heartbeats.
-    pub(crate) fn namesake_ahead(&self) -> Option<CoreMember> {
-        let record = self.catalog.namesake.as_ref().filter(|record| record.generation > self.generation)?;
-        let (generation, addr) = (record.generation, *record.gossip.first()?);
-        Some(CoreMember { generation, addr, live: false, heartbeat: 0, heard: None, observations: Vec::new(), info: None })
+    pub(crate) fn cipher(&self) -> &DatagramCipher {
+        &self.cipher
     }
 
-    /// The next generation of this node has to be above this one, unless that is too high to be genuine.
-    pub(crate) fn raise_floor(&mut self, generation: u64) {
-        if generation.saturating_sub(self.generation) < MAX_GENERATION_LEAD {
-            self.generation_floor = self.generation_floor.max(generation);
-        }
+    pub(crate) fn catalog(&self) -> &Catalog {
+        &self.catalog
     }
 
-    fn report_conflicts(&mut self) {
-        for conflict in self.catalog.take_conflicts() {
-            error!("{conflict}");
-        }
+    pub(crate) fn core(&self) -> &CoreTable {
+        &self.core
     }
 
-    fn resolve_contenders(&mut self, now: Instant) {
-        self.catalog.unreachable = self.schedule.unreachable();
-        for node in self.catalog.resolve_contenders(now) {
-            self.changes.push(Change::Record(node));
-            self.update_core_addresses(now);
-        }
-        self.report_conflicts();
-    }
-
-    /// A worker reports to every core member. Core members hear each other by chitchat.
-    fn update_core_addresses(&mut self, now: Instant) {
-        if !self.config.core {
-            let others = self.catalog.records().filter(|(node, _)| *node != self.node);
-            let core = others.filter_map(|(node, record)| Some((node, *record.gossip.first()?))).collect();
-            self.schedule.set_core(now, &core);
-        }
-    }
-
-    /// Sets the other core members as chitchat shows them. While it is `settling` after a restart it may not have found all of
-    /// them: those that were live stay live.
-    pub(crate) fn set_core(&mut self, now: Instant, mut core: BTreeMap<NodeId, CoreMember>, settling: bool) {
-        if self.is_removed {
-            return;
-        }
-        for (node, member) in &mut core {
-            member.heard = match self.core.get(node) {
-                Some(before) if before.heartbeat == member.heartbeat => before.heard,
-                // Nothing has been heard yet of a member that was dead when it first appeared.
-                before => (before.is_some() || member.live).then_some(now),
-            };
-        }
-        for (node, before) in &self.core {
-            let stays_live = settling && before.live;
-            // chitchat forgets dead members after a while.
-            if core.get(node).is_none_or(|member| stays_live && !member.live) && self.catalog.record(*node).is_some() {
-                core.insert(*node, CoreMember { live: stays_live, ..before.clone() });
-            }
-        }
-        let live = |core: &BTreeMap<NodeId, CoreMember>| -> BTreeSet<(NodeId, u64)> {
-            core.iter().filter(|(_, member)| member.live).map(|(node, member)| (*node, member.generation)).collect()
-        };
-        let (before, after) = (live(&self.core), live(&core));
-        let has_same_observations =
-            core.values().map(|member| &member.observations).eq(self.core.values().map(|member| &member.observations));
-        self.core = core;
-        self.catalog.live.clone_from(&after);
-        self.schedule.search_if(now, after.is_empty());
-        if before != after {
-            let changed = before.symmetric_difference(&after).map(|(node, _)| ViewChange::Member(*node)).collect();
-            self.push_view(now, &changed);
-        }
-        self.resolve_contenders(now);
-        if before != after || !has_same_observations {
-            self.summarise(now);
-        }
-    }
-
-    pub(crate) fn set_keyring(&mut self, now: Instant, keyring: Keyring) {
-        self.cipher = DatagramCipher::new(&keyring, self.catalog.cluster());
-        let dropped = self.catalog.set_keyring(keyring);
-        self.changes.extend(dropped.into_iter().map(Change::RecordDropped));
-        self.view = None;
-        self.schedule.restart(now);
-        self.update_core_addresses(now);
-    }
-
-    /// Handles a Report or an Update. Returns its sender, unless it is dropped.
-    pub(crate) fn receive(&mut self, now: Instant, from: SocketAddr, datagram: &OpenedDatagram) -> Option<NodeId> {
-        let result = match datagram.kind {
-            DatagramKind::Report => self.handle_report(now, from, datagram),
-            DatagramKind::Update => self.handle_update(now, from, &datagram.plaintext),
-            DatagramKind::Core => Err(DropReason::Malformed),
-        };
-        result.inspect_err(|reason| self.stats.count_drop(*reason)).ok()
-    }
-
-    /// Does what is due.
-    pub(crate) fn tick(&mut self, now: Instant) {
-        if self.workers.expire(now) {
-            self.summarise_within(VIEW_INTERVAL);
-        }
-        if self.summary_due.is_some_and(|due| now >= due) {
-            self.summarise(now);
-        }
-        self.send_reports(now);
-        self.send_pushes(now);
-    }
-
-    /// When to call [`Exchange::tick`].
-    pub(crate) fn next_tick(&self) -> Option<Instant> {
-        let report = self.schedule.next().filter(|_| self.generation > 0);
-        [report, self.pushes.next(), self.summary_due, self.workers.next_expiry()].into_iter().flatten().min()
-    }
-
-    pub(crate) fn take_sends(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
-        std::mem::take(&mut self.sends)
-    }
-
-    pub(crate) fn take_changes(&mut self) -> Vec<Change> {
-        std::mem::take(&mut self.changes)
+    pub(crate) fn stats(&self) -> Arc<Stats> {
+        Arc::clone(&self.stats)
     }
 
     /// Whether another core member is live, as far as this node can tell.
     pub(crate) fn is_live(&self, now: Instant, node: NodeId) -> bool {
-        if self.config.core {
-            return self.core.get(&node).is_some_and(|member| member.live);
+        if self.me.config.core {
+            return self.core.get(node).is_some_and(|member| member.live);
         }
-        self.schedule.answers(node) || (self.catalog.is_listed(now, node) && !self.schedule.is_reported_gone(node))
+        // The last view of a dead member still lists all members that have died since, so only authors that answer count.
+        let unreachable = self.reporter.unreachable();
+        let mut views = self.catalog.valid_views(now).filter(|view| view.author != node && !unreachable.contains(&view.author));
+        self.reporter.answers(node) || (views.any(|view| view.lists(node)) && !self.reporter.is_reported_gone(node))
     }
 
-    /// Whether a core member answers this worker, or this core member hears any other node; and the node that answered within
-    /// `recent`.
+    /// Whether a core member answers this worker, or this core member hears any other node; and the address that has answered
+    /// within `recent`.
     pub(crate) fn answered(&self, now: Instant, recent: Duration) -> (bool, Option<SocketAddr>) {
-        let recently = self.schedule.last_answer.filter(|(at, _)| now < *at + recent).map(|(_, by)| by);
-        let answered = if self.config.core {
-            self.live_core().next().is_some() || !self.workers.is_empty() || recently.is_some()
-        } else {
-            !self.schedule.is_searching()
-        };
-        (answered, recently)
+        let recently = self.reporter.last_answer().filter(|(at, _)| now < *at + recent).map(|(_, by)| by);
+        let hears_others = self.me.config.core && (!self.workers.is_empty() || recently.is_some());
+        (hears_others || !self.reporter.is_searching(), recently)
     }
 
-    /// The gossip addresses of other live core members.
-    pub(crate) fn live_core(&self) -> impl Iterator<Item = SocketAddr> {
-        self.core.values().filter(|member| member.live).map(|member| member.addr)
+    /// Addresses of nodes that may know the core: seeds, samples, the cache and records, without this node's own.
+    pub(crate) fn known_addresses(&self) -> BTreeSet<SocketAddr> {
+        let known = self.reporter.addresses().chain(self.catalog.gossip_addresses());
+        known.filter(|addr| Some(*addr) != self.me.addr).collect()
     }
 
-    /// The gossip addresses of other core members that this one has heard, whether they are still live or not.
-    pub(crate) fn core_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.core.values().filter(|member| member.heard.is_some()).map(|member| member.addr)
-    }
-
-    /// The gossip addresses in the records of other nodes.
-    pub(crate) fn gossip_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.catalog.records().filter(|(node, _)| *node != self.node).flat_map(|(_, record)| record.gossip.iter().copied())
-    }
-
-    /// What this node tells about its agent.
     pub(crate) fn info(&self) -> AgentInfo {
         let keyring = self.catalog.keyring();
         AgentInfo {
-            name: self.config.name.clone(),
+            name: self.me.config.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             keys: keyring.key_ids(),
             full_keyring: keyring.is_full(),
         }
+    }
+
+    /// Sentences about a name conflict and about this node's removal.
+    pub(crate) fn notes(&self) -> impl Iterator<Item = String> + use<> {
+        self.name_conflict().into_iter().chain(self.me.is_removed.then(|| REMOVED.to_owned()))
+    }
+
+    fn handle_report(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        datagram: &OpenedDatagram,
+    ) -> Result<Option<Vec<u8>>, DropReason> {
+        let report = Report::decode(&datagram.plaintext).ok_or(DropReason::Malformed)?;
+        let has_own_name = report.node == self.me.node;
+        // A Report that this node sent to another address of its own machine comes back as well.
+        let is_own = (report.generation, Some(from)) == (self.me.generation, self.me.addr) || self.reporter.awaits(report.echo);
+        if has_own_name && is_own {
+            return Err(DropReason::Own);
+        }
+        let cookie = self.responder.cookie_for(now, from);
+        let mut update = Update { echo: report.echo, cookie, ..Update::new(self.me.node, self.me.config.core, from) };
+        let class = self.responder.classify(now, from, &report, datagram.key, &self.me, &mut self.workers);
+        match class {
+            ReportClass::Replayed => return Err(DropReason::Replayed),
+            ReportClass::Unproven | ReportClass::Untracked => {}
+            ReportClass::Refused(reason) => self.stats.count_drop(reason),
+            ReportClass::Behind(generation) => update.generation_floor = generation,
+            ReportClass::OwnName => self.name_is_used_at(now, from),
+            ReportClass::Fresh { namesake } => {
+                update.namesake = namesake;
+                self.summarizer.reported(now, report.observations());
+            }
+        }
+        if !self.responder.admits(now, from, class, &report) {
+            return Err(DropReason::Limited);
+        }
+        if class != ReportClass::Unproven {
+            self.take_items(now, &report.items);
+        }
+        update.digest = self.catalog.digest();
+        let is_in_sync = report.digest == update.digest;
+        // By default the answer is no longer than the Report, because the source address may be a victim's.
+        let mut limit = datagram.plaintext.len();
+        if class.gets_full_answer() {
+            limit = MAX_PLAINTEXT;
+            if is_in_sync || report.acknowledges {
+                self.workers.confirm_pushes(from);
+            }
+            if is_in_sync && report.acknowledges && report.info.is_none() {
+                return Ok(None);
+            }
+            if report.info.is_some() || self.workers.sample_is_due(now, from, report.node) {
+                let priors = summary::priors_for(self, from).into_iter().take(MAX_PRIORS);
+                update.priors = priors.map(|(endpoint, rtt)| RoundTrip::new(endpoint, rtt)).collect();
+                update.sample = self.responder.sample(now, from, &self.workers);
+            }
+        }
+        let own_addr = self.me.addr.filter(|_| has_own_name);
+        update.proof = own_addr.and_then(|addr| name_watch::proof(self.catalog.keyring(), datagram.key, addr, report.echo));
+        update.wanted = self.catalog.unknown_subjects(&report.tags);
+        update.view = self.view(now);
+        let missing = if is_in_sync { Vec::new() } else { self.catalog.missing_from(&report.tags) };
+        let plaintext = update.encode_with(missing, limit).ok_or(DropReason::Oversized)?;
+        Ok(self.cipher.seal_with(datagram.key, DatagramKind::Update, &plaintext))
+    }
+
+    /// Merges the signed items of a Report.
+    fn take_items(&mut self, now: Instant, items: &[Vec<u8>]) {
+        for item in items {
+            match self.merge(now, item) {
+                // This may be the only core member that the worker tells of a removal. If no record was dropped, the removal is
+                // probably known everywhere else.
+                Ok(Merged::Removal { node, dropped: Some(_) }) => self.spread_removal(now, node, item),
+                Err(ItemError::Forged) => return,
+                _ => {}
+            }
+        }
+    }
+
+    fn handle_update(&mut self, now: Instant, from: SocketAddr, datagram: &OpenedDatagram) -> Result<(), DropReason> {
+        let update = Update::decode(&datagram.plaintext).ok_or(DropReason::Malformed)?;
+        let is_push = update.echo == UNSET;
+        // Signatures are expensive to check. A limit for the addresses of core members would let replays displace their pushes.
+        if is_push && !self.catalog.names_address(from) && !self.responder.admits_unproven(now, from) {
+            return Err(DropReason::Limited);
+        }
+        let answered = self.reporter.answered(now, &update);
+        if update.node == self.me.node {
+            // The sender has this node's name and has answered its Report, so it is another machine.
+            let asked = answered.ok_or(DropReason::Own)?.to;
+            self.name_is_used_at(now, from);
+            if update.proof.is_some()
+                && update.proof == name_watch::proof(self.catalog.keyring(), datagram.key, asked, update.echo)
+            {
+                self.names.proven(asked);
+                self.update_record(now, false);
+            }
+            return Ok(());
+        }
+        if answered.is_none() && !is_push {
+            return Err(DropReason::Replayed);
+        }
+        let (mut items, has_news) = self.take_update_items(now, &update);
+        items.extend(self.catalog.of_subjects(&update.wanted).cloned());
+        if let Some(report) = answered {
+            self.take_answer(now, from, &update, &report);
+            // The Report left out the tags of this node's items, because the sender was assumed to hold the same items.
+            let is_out_of_sync = report.assumed_digest.is_some_and(|assumed| assumed != update.digest);
+            let needs_tags = is_out_of_sync && self.catalog.digest() != update.digest;
+            if !items.is_empty() || update.more || needs_tags {
+                self.reporter.follow_up(now, update.node, items, has_news);
+            }
+        } else {
+            self.reporter.pushed(now, update.node, update.digest, items, has_news);
+        }
+        // The summary of a core member comes from Reports only.
+        if !self.me.config.core {
+            self.summarize(now);
+        }
+        Ok(())
+    }
+
+    /// Merges the signed items of an Update. Returns the items of which the sender has an older version, and whether there was news.
+    fn take_update_items(&mut self, now: Instant, update: &Update) -> (Vec<Vec<u8>>, bool) {
+        // A core member sees for itself which members are live.
+        let view = Some(&update.view).filter(|view| !view.is_empty() && !self.me.config.core);
+        let (mut newer, mut has_news) = (Vec::new(), false);
+        for item in update.items.iter().chain(view) {
+            match self.merge(now, item) {
+                Ok(Merged::Record(_) | Merged::Removal { .. }) => has_news = true,
+                Ok(Merged::Outdated(held)) => newer.push(held),
+                Ok(Merged::View { author, before }) => {
+                    // A push with a newer view is no replay. Its sender repeats it until it gets an ack, news or not.
+                    has_news |= self.compare_view(now, author, before) || update.echo == UNSET && author == update.node;
+                }
+                Err(ItemError::Forged) => break,
+                _ => {}
+            }
+        }
+        (newer, has_news)
+    }
+
+    /// Compares a core member's new view with its last view. Returns whether the core has changed, or an endpoint has begun to fail.
+    fn compare_view(&mut self, now: Instant, author: NodeId, before: Option<View>) -> bool {
+        // Views of different authors are not compared: they differ while the core is partitioned.
+        let (Some(before), Some(view)) = (before, self.catalog.view(author)) else { return true };
+        let mut has_news = view.failing.iter().any(|endpoint| !before.failing.contains(endpoint));
+        for (node, _) in before.live.iter().chain(&view.live).filter(|(node, _)| before.lists(*node) != view.lists(*node)) {
+            self.reporter.set_listed(now, *node, view.lists(*node));
+            has_news = true;
+        }
+        has_news
+    }
+
+    /// Takes in the unsigned part of an Update, which counts only in the answer to a Report.
+    fn take_answer(&mut self, now: Instant, from: SocketAddr, update: &Update, report: &DueReport) {
+        if let Some(addr) = update.namesake {
+            self.name_is_used_at(now, addr);
+        }
+        // Any holder of a reader keyring can answer a search, so only a core member at its signed address is believed here.
+        if report.node.is_some() {
+            self.reporter.set_behind_nat(now, self.me.addr != Some(update.seen));
+            self.reporter.learn_addresses(&update.sample);
+            self.raise_floor(update.generation_floor);
+        }
+        self.reporter.learn_addresses(&[from]);
+        self.summarizer.add_priors(&update.priors);
+    }
+
+    fn next_report(&self) -> Option<Instant> {
+        self.reporter.next().into_iter().chain(self.names.next()).min().filter(|_| self.me.generation > 0)
+    }
+
+    fn seal_report(&self, due: DueReport) -> Option<Transmit> {
+        let digest = self.catalog.digest();
+        let mut report = Report {
+            core: self.me.config.core,
+            behind_nat: self.reporter.is_behind_nat(),
+            next_within_s: if self.me.state.agent == AgentState::Leaving { 0 } else { due.next_within_s },
+            cookie: due.cookie,
+            echo: due.echo,
+            digest,
+            view: due.node.and_then(|node| self.catalog.view(node)).map_or(0, |view| low_bits(view.number)),
+            tags: if due.assumed_digest == Some(digest) { Vec::new() } else { self.catalog.tags(due.echo) },
+            observations: self.me.state.health.observations.iter().map(Into::into).collect(),
+            unreachable: self.reporter.unreachable(),
+            info: due.with_info.then(|| self.info()),
+            items: due.items,
+            acknowledges: due.acknowledges,
+            ..Report::new(self.me.node, self.me.generation, due.sequence)
+        };
+        // A core member reports only to find other members or a namesake. The receiver learns of it by its record.
+        report.items.extend(self.catalog.own().cloned());
+        // Items that do not fit come with a later Report.
+        loop {
+            if let Some(plaintext) = report.encode() {
+                return Some((due.to, self.cipher.seal(DatagramKind::Report, &plaintext)?));
+            }
+            if report.items.pop().is_none() {
+                self.stats.count_drop(DropReason::Oversized);
+                return None;
+            }
+        }
+    }
+
+    fn due_pushes(&mut self, now: Instant) -> Vec<Transmit> {
+        let batch = self.pushes.due(now, self.me.node, &self.catalog, &self.core, &mut self.workers);
+        let Some((receivers, items)) = batch else { return Vec::new() };
+        let (digest, view) = (self.catalog.digest(), self.view(now));
+        let seal = |(to, key)| {
+            let mut update = Update { digest, view: view.clone(), ..Update::new(self.me.node, true, to) };
+            Some((to, self.cipher.seal_with(key, DatagramKind::Update, &update.encode_with(&items, MAX_PLAINTEXT)?)?))
+        };
+        receivers.into_iter().filter_map(seal).collect()
+    }
+
+    /// Signs and pushes this core member's record if its content has changed, or if this node `has_new_keys`.
+    fn update_record(&mut self, now: Instant, has_new_keys: bool) {
+        let LocalNode { config, node, state, generation, addr, .. } = &self.me;
+        let Some(addr) = addr.filter(|_| config.core && *generation > 0) else { return };
+        let last = self.catalog.record(*node).filter(|last| last.generation == *generation);
+        let mut record = Record {
+            name: config.name.clone(),
+            generation: *generation,
+            version: last.map_or(0, |last| last.version),
+            role: state.role,
+            agent: state.agent,
+            apiserver: state.health.apiserver,
+            endpoints: state.endpoints.iter().copied().map(Endpoint::from).collect(),
+            gossip: vec![addr],
+        };
+        // Other nodes hold one record for each name. While two machines have this name, each record names the addresses of both.
+        if let Some(namesake) = self.names.namesake() {
+            record.endpoints.extend(namesake.endpoints.iter().filter(|theirs| !state.endpoints.contains(&theirs.addr())));
+            record.gossip.extend(namesake.gossip.first());
+        }
+        record.endpoints.truncate(policy::MAX_ENDPOINTS_PER_MEMBER);
+        if has_new_keys || last != Some(&record) {
+            self.sign_record(now, Record { version: record.version + 1, ..record });
+        }
+    }
+
+    fn sign_record(&mut self, now: Instant, record: Record) {
+        let Some(signed) = Item::Record(record).sign(self.catalog.keyring(), &self.me.config.cluster) else {
+            return error!("this node's record cannot be signed, or does not fit; the last one stays published");
+        };
+        self.catalog.set_own(signed);
+        self.summarizer.renew_view();
+        self.pushes.begin(now, self.me.node, Audience::Everyone);
+    }
+
+    /// A core member pushes a new removal to all nodes. A worker delivers it to one core member. Nodes that miss it learn of it
+    /// later: core members by chitchat, workers by the digest in their next Report.
+    fn spread_removal(&mut self, now: Instant, node: NodeId, removal: &[u8]) {
+        if self.me.config.core {
+            self.pushes.begin(now, node, Audience::Everyone);
+        } else {
+            self.reporter.deliver(now, removal);
+        }
+    }
+
+    /// The records or removals of other nodes have changed.
+    fn catalog_changed(&mut self, now: Instant) {
+        self.save_due = now;
+        // A worker reports to every core member. Core members hear each other by chitchat.
+        if !self.me.config.core {
+            let core = self.catalog.other_records().filter_map(|(node, record)| Some((node, *record.gossip.first()?)));
+            self.reporter.set_core(now, &core.collect());
+        }
+    }
+
+    /// The next generation of this node must be above this generation, unless that is too high to be genuine.
+    fn raise_floor(&mut self, generation: u64) {
+        if generation.saturating_sub(self.me.generation) < MAX_GENERATION_LEAD {
+            self.me.generation_floor = self.me.generation_floor.max(generation);
+        }
+    }
+
+    fn summarize(&mut self, now: Instant) {
+        let summary =
+            if self.me.config.core { summary::of_reports(self) } else { self.summarizer.of_views(self.catalog.valid_views(now)) };
+        let before = self.summarizer.replace(now, summary.clone());
+        if summary == before {
+            return;
+        }
+        self.reporter.set_cluster_size(summary.cluster_size);
+        self.catalog.set_report_interval(self.reporter.interval());
+        self.save_due = self.save_due.min(now + SAVE_DELAY);
+        // Workers probe an endpoint that begins to fail. An endpoint that this node does not know may be invented.
+        let known = summary::known_endpoints(self);
+        let begun = summary.failing_in_view.difference(&before.failing_in_view).filter(|endpoint| known.contains(endpoint));
+        self.push_view(now, begun.copied().map(ViewChange::Endpoint).collect());
+        self.outbox.put_summary(&before, summary);
+    }
+
+    /// This core member's signed view; empty on a worker.
+    fn view(&mut self, now: Instant) -> Vec<u8> {
+        self.summarizer.view(now, &self.me, &self.core, self.catalog.keyring())
+    }
+
+    fn push_view(&mut self, now: Instant, changes: BTreeSet<ViewChange>) {
+        if !changes.is_empty() {
+            self.pushes.push_view(now, self.summarizer.renew_view(), changes);
+        }
+    }
+
+    /// Returns the Report that asks whether another machine uses this node's name, if such a question is due.
+    fn watch_name(&mut self, now: Instant) -> Option<DueReport> {
+        match self.names.due(now)? {
+            NameStep::Ask(addr) => return Some(self.reporter.ask(now, addr)),
+            NameStep::RivalGone { generation } if self.me.config.core => {
+                // Other nodes keep the record with the highest generation, so this node has to get above its former self.
+                self.raise_floor(generation);
+                self.update_record(now, false);
+            }
+            NameStep::RivalGone { .. } => {}
+            NameStep::ConflictOver => {
+                info!(node = self.me.config.name, "no other machine has the name of this node any more");
+                self.stats.name_conflict.set(0);
+            }
+        }
+        None
+    }
+
+    fn name_is_used_at(&mut self, now: Instant, addr: SocketAddr) {
+        if self.me.generation > 0
+            && self.names.used_at(now, addr)
+            && let Some(text) = self.name_conflict()
+        {
+            error!("{text}");
+            self.stats.name_conflict.set(1);
+        }
+    }
+
+    fn name_conflict(&self) -> Option<String> {
+        let (name, ours, theirs) = (&self.me.config.name, self.me.addr?, self.names.conflict()?);
+        Some(format!("two machines have the name {name}: this one at {ours}, the other at {theirs}; rename one"))
     }
 }

@@ -4,23 +4,24 @@
 //! |---|---|
 //! | none | one to each core member every T = N / 125 s for N nodes, at least 4/3 s for each core member, 4 to 30 s; ± 20% |
 //! | this node is behind a NAT that may forget it | T is at most 20 s |
-//! | this node's observations or address change | one within N / 2,000 s, at most one a second |
+//! | this node's observations change | one within N / 2,000 s, at most one a second |
 //! | no answer | repeated after 300, 600 and 1,200 ms; then the core member counts as unreachable and is asked every 30 s |
-//! | a push with news | one at once that acknowledges it, without an answer in most cases |
-//! | an answer that calls for another Report | one at once if it had news, else at most three a second |
+//! | a push with news | an ack at once, which in most cases gets no answer |
+//! | an answer that calls for another Report | one at once if the answer had news, else at most three a second |
 //! | an answer with a new cookie | one within N / 10,000 s: the core member has recorded nothing of this node yet |
-//! | no core member answers | two to other known addresses, with a pause that grows from 0.2 s to N / 200 s, which is at least 1 and at most 5 s |
+//! | no core member answers | two to other known addresses, with a backoff from 0.2 s to N / 200 s, which is at least 1 and at most 5 s |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use rand::RngExt as _;
+use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use tokio::time::Instant;
 
-use crate::engine::endpoint::NodeId;
-use crate::gossip::wire::{Cookie, Echo, UNSET};
+use super::{NodeId, SavedState};
+use crate::gossip::wire::{Cookie, Echo, UNSET, Update};
 
 /// Minimum and maximum T.
 const REPORT_INTERVAL: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(30));
@@ -36,9 +37,8 @@ const LAST_RETRY_TIMEOUT: Duration = Duration::from_millis(900);
 const UNREACHABLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum time between two Reports because of changes.
 const MIN_CHANGE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of Reports in a time because of answers without news, so that two nodes that cannot agree do not ask without
-/// end.
-const MAX_FOLLOW_UPS: (u32, Duration) = (3, Duration::from_secs(1));
+/// Limits the Reports that follow answers without news, so that two nodes that cannot agree do not ask without end.
+const FOLLOW_UPS_PER_SECOND: u32 = 3;
 /// An answer that takes longer is ignored.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Addresses that are asked at a time while no core member answers.
@@ -47,84 +47,76 @@ const SEARCH_WIDTH: usize = 2;
 const SEARCH_PAUSE: (Duration, Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1), Duration::from_secs(5));
 /// Maximum number of unanswered Reports, and of cookies.
 const MAX_PENDING: usize = 256;
+/// Maximum number of known addresses of other nodes, beside seeds and those in records.
+const MAX_LEARNED_ADDRESSES: usize = 64;
 
-/// A Report that is due.
+/// The part of a Report that the [`Reporter`] decides.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct DueReport {
     pub(super) to: SocketAddr,
-    /// The core member there; [`None`] in a search.
+    /// The core member at that address; [`None`] in a search.
     pub(super) node: Option<NodeId>,
+    pub(super) sequence: u32,
     pub(super) echo: Echo,
     pub(super) cookie: Cookie,
     pub(super) next_within_s: u8,
-    /// It tells about this node's agent, because the receiver may not know it.
+    /// The receiver may not know this node's agent yet.
     pub(super) with_info: bool,
     pub(super) acknowledges: bool,
     /// The digest of the receiver's items, as far as this node knows.
-    pub(super) peer_digest: Option<u64>,
+    pub(super) assumed_digest: Option<u64>,
     /// Signed items that the receiver lacks.
     pub(super) items: Vec<Vec<u8>>,
 }
 
-impl DueReport {
-    /// A Report to a node that may know the core.
-    fn new(to: SocketAddr) -> DueReport {
-        DueReport {
-            to,
-            node: None,
-            echo: rand::random(),
-            cookie: UNSET,
-            next_within_s: 10,
-            with_info: true,
-            acknowledges: false,
-            peer_digest: None,
-            items: Vec::new(),
-        }
-    }
+/// Where the dialogue with a core member stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LinkState {
+    /// No answer is awaited.
+    Idle,
+    /// A push has arrived, and the next Report is its ack.
+    AckDue,
+    /// The last Report was an ack, which gets no answer. If the push comes again, the ack was lost, so a full Report follows.
+    Acked,
+    /// So many Reports in a row are unanswered.
+    Awaiting(usize),
+    /// All repetitions were unanswered.
+    Unreachable,
 }
 
-/// A core member as this node reaches it.
-#[derive(Debug)]
-struct Peer {
+/// A core member as this worker reaches it.
+struct Link {
     addr: SocketAddr,
+    state: LinkState,
+    /// When the next Report is sent.
     due: Instant,
     /// When a change has to be reported. An answer to an earlier Report does not postpone that.
     deadline: Option<Instant>,
-    /// Reports since the last answer.
-    tries: usize,
-    is_unreachable: bool,
-    /// Since when another core member reports it as gone. An answer to a later Report refutes that.
+    /// Since when another core member reports this member as gone. An answer to a later Report refutes that.
     reported_gone: Option<Instant>,
-    answered: Option<Instant>,
-    /// It knows this generation of this node.
+    /// When the member last answered, and the smoothed round trip.
+    last_answer: Option<(Instant, Duration)>,
+    /// The member has stored this node's generation and keys.
     is_introduced: bool,
-    /// The next Report acknowledges a push.
-    acknowledges: bool,
-    /// The last Report acknowledged a push. It may be lost: its answer is not awaited.
-    has_acknowledged: bool,
     digest: Option<u64>,
-    items: Vec<Vec<u8>>,
-    rtt: Option<Duration>,
-    /// The beginning of the current time of [`MAX_FOLLOW_UPS`], and the follow-ups in it.
+    /// Signed items for the next Report.
+    items: BTreeSet<Vec<u8>>,
+    /// When the current second of [`FOLLOW_UPS_PER_SECOND`] ends, and the follow-ups in it.
     follow_ups: (Instant, u32),
 }
 
-impl Peer {
-    fn new(addr: SocketAddr, due: Instant) -> Peer {
-        Peer {
+impl Link {
+    fn new(addr: SocketAddr, due: Instant) -> Link {
+        Link {
             addr,
+            state: LinkState::Idle,
             due,
             deadline: None,
-            tries: 0,
-            is_unreachable: false,
             reported_gone: None,
-            answered: None,
+            last_answer: None,
             is_introduced: false,
-            acknowledges: false,
-            has_acknowledged: false,
             digest: None,
-            items: Vec::new(),
-            rtt: None,
+            items: BTreeSet::new(),
             follow_ups: (due, 0),
         }
     }
@@ -134,349 +126,401 @@ impl Peer {
         self.deadline = Some(self.due);
     }
 
+    /// The next Report gets the full number of repetitions.
+    fn reset_retries(&mut self) {
+        if let LinkState::Awaiting(_) = self.state {
+            self.state = LinkState::Idle;
+        }
+    }
+
     fn answers(&self) -> bool {
-        self.answered.is_some() && !self.is_unreachable
+        self.last_answer.is_some() && self.state != LinkState::Unreachable
     }
 
     /// When a follow-up to an answer without news may be sent.
     fn next_follow_up(&mut self, now: Instant) -> Instant {
-        let (limit, time) = MAX_FOLLOW_UPS;
-        if now >= self.follow_ups.0 + time {
-            self.follow_ups = (now, 0);
+        if now >= self.follow_ups.0 {
+            self.follow_ups = (now + Duration::from_secs(1), 0);
         }
         self.follow_ups.1 += 1;
-        if self.follow_ups.1 <= limit { now } else { self.follow_ups.0 + time }
-    }
-
-    fn add_items(&mut self, items: impl IntoIterator<Item = Vec<u8>>) {
-        for item in items {
-            if !self.items.contains(&item) {
-                self.items.push(item);
-            }
-        }
+        if self.follow_ups.1 <= FOLLOW_UPS_PER_SECOND { now } else { self.follow_ups.0 }
     }
 }
 
-/// See the module.
-pub(super) struct ReportSchedule {
-    peers: BTreeMap<NodeId, Peer>,
+/// The backoff of the search for the core.
+#[derive(Clone, Copy)]
+struct Search {
+    due: Instant,
+    pause: Duration,
+}
+
+pub(super) struct Reporter {
+    /// Empty on a core member, which sends Reports only to search.
+    links: BTreeMap<NodeId, Link>,
+    /// [`None`] on a core member that hears another member.
+    search: Option<Search>,
+    seeds: BTreeSet<SocketAddr>,
+    /// Addresses from samples, answers and the cache, the oldest first.
+    learned: Vec<SocketAddr>,
     /// Reports that are not answered yet, and when they were sent.
-    pub(super) pending: BTreeMap<Echo, (Instant, DueReport)>,
-    pub(super) cookies: BTreeMap<SocketAddr, Cookie>,
-    pub(super) cluster_size: u32,
-    pub(super) behind_nat: bool,
-    /// The next Reports are the last ones.
-    leaving: bool,
+    pending: BTreeMap<Echo, (Instant, DueReport)>,
+    cookies: BTreeMap<SocketAddr, Cookie>,
+    /// The number of the last Report.
+    sequence: u32,
+    cluster_size: u32,
+    is_behind_nat: bool,
     /// When the last change was reported, or will be.
     change_due: Option<Instant>,
-    /// Whether to search while no core member answers, when next, and the pause after that.
-    searches: bool,
-    search_due: Instant,
-    search_pause: Duration,
-    /// The time and the sender of the last answer, from a core member or not.
-    pub(super) last_answer: Option<(Instant, SocketAddr)>,
+    last_answer: Option<(Instant, SocketAddr)>,
+    rng: StdRng,
 }
 
-/// The interval of Reports, for these numbers of nodes and core members.
-fn report_interval(nodes: u32, core_members: usize) -> Duration {
-    let by_nodes = Duration::from_secs(nodes.into()) / 125;
-    let by_core = Duration::from_secs(4 * core_members as u64) / 3;
-    by_nodes.max(by_core).clamp(REPORT_INTERVAL.0, REPORT_INTERVAL.1)
-}
-
-fn vary(interval: Duration) -> Duration {
-    interval.mul_f64(rand::rng().random_range(1.0 - JITTER..=1.0 + JITTER))
-}
-
-/// A random delay, such that in a cluster of this size the given number of nodes act in a second.
-fn spread(cluster_size: u32, nodes_per_second: u32) -> Duration {
-    let longest = Duration::from_secs(cluster_size.into()) / nodes_per_second;
-    if longest.is_zero() { longest } else { longest.mul_f64(rand::rng().random_range(0.0..1.0)) }
-}
-
-impl ReportSchedule {
+impl Reporter {
     /// Begins with a search.
-    pub(super) fn new(now: Instant) -> ReportSchedule {
-        ReportSchedule {
-            peers: BTreeMap::new(),
+    pub(super) fn new(now: Instant, rng: StdRng) -> Reporter {
+        Reporter {
+            links: BTreeMap::new(),
+            search: Some(Search { due: now, pause: SEARCH_PAUSE.0 }),
+            seeds: BTreeSet::new(),
+            learned: Vec::new(),
             pending: BTreeMap::new(),
             cookies: BTreeMap::new(),
+            sequence: 0,
             cluster_size: 0,
-            behind_nat: false,
-            leaving: false,
+            is_behind_nat: false,
             change_due: None,
-            searches: true,
-            search_due: now,
-            search_pause: SEARCH_PAUSE.0,
             last_answer: None,
+            rng,
         }
     }
 
-    /// Takes in what an earlier process stored. If the whole cluster starts, the nodes spread their first requests.
-    pub(super) fn restore(&mut self, now: Instant, cookies: &[(SocketAddr, Cookie)], cluster_size: u32) {
-        self.cluster_size = cluster_size;
-        self.cookies.extend(cookies.iter().copied().take(MAX_PENDING));
-        self.search_due = now + spread(cluster_size, 2_000);
+    /// Takes in what an earlier process has stored. If the whole cluster starts, the nodes spread their first Reports.
+    pub(super) fn restore(&mut self, now: Instant, saved: &SavedState) {
+        self.cluster_size = saved.cluster_size;
+        self.cookies.extend(saved.cookies.iter().copied().take(MAX_PENDING));
+        self.learn_addresses(&saved.peer_addrs);
+        self.search = Some(Search { due: now + spread(self.cluster_size, 2_000, &mut self.rng), pause: SEARCH_PAUSE.0 });
     }
 
-    /// This node ends: the core members get one last Report.
-    pub(super) fn leave(&mut self, now: Instant) {
-        self.leaving = true;
-        self.report_by(now);
+    pub(super) fn begin_generation(&mut self, now: Instant) {
+        self.sequence = 0;
+        self.reintroduce(now);
+    }
+
+    /// This node has another generation or other keys, which no core member knows.
+    pub(super) fn reintroduce(&mut self, now: Instant) {
+        // Answers to earlier Reports do not show that a core member knows.
+        self.pending.clear();
+        for link in self.links.values_mut() {
+            (link.is_introduced, link.due) = (false, now + spread(self.cluster_size, 2_000, &mut self.rng));
+        }
     }
 
     /// Sets the core members and their signed gossip addresses.
     pub(super) fn set_core(&mut self, now: Instant, core: &BTreeMap<NodeId, SocketAddr>) {
-        self.peers.retain(|node, _| core.contains_key(node));
+        self.links.retain(|node, _| core.contains_key(node));
         for (node, addr) in core {
-            let peer = self.peers.entry(*node).or_insert_with(|| Peer::new(*addr, now));
-            if peer.addr != *addr {
-                (peer.addr, peer.tries, peer.is_unreachable, peer.due) = (*addr, 0, false, now);
+            let link = self.links.entry(*node).or_insert_with(|| Link::new(*addr, now));
+            if link.addr != *addr {
+                (link.addr, link.state, link.due) = (*addr, LinkState::Idle, now);
             }
         }
     }
 
-    /// The interval between two Reports to one core member.
-    pub(super) fn interval(&self) -> Duration {
-        let longest = if self.behind_nat { NAT_INTERVAL.div_f64(1.0 + JITTER) } else { REPORT_INTERVAL.1 };
-        report_interval(self.cluster_size, self.peers.len()).min(longest)
+    pub(super) fn set_seeds(&mut self, seeds: &[SocketAddr]) {
+        self.seeds = seeds.iter().copied().collect();
     }
 
-    pub(super) fn set_behind_nat(&mut self, now: Instant, behind_nat: bool) {
-        if std::mem::replace(&mut self.behind_nat, behind_nat) != behind_nat {
+    pub(super) fn learn_addresses(&mut self, addrs: &[SocketAddr]) {
+        for addr in addrs {
+            if !self.learned.contains(addr) {
+                self.learned.push(*addr);
+            }
+        }
+        // Nodes come and go, so the oldest addresses give way.
+        self.learned.drain(..self.learned.len().saturating_sub(MAX_LEARNED_ADDRESSES));
+    }
+
+    pub(super) fn set_cluster_size(&mut self, cluster_size: u32) {
+        self.cluster_size = cluster_size;
+    }
+
+    pub(super) fn set_behind_nat(&mut self, now: Instant, is_behind_nat: bool) {
+        if std::mem::replace(&mut self.is_behind_nat, is_behind_nat) != is_behind_nat {
             self.report_by(now + self.interval());
         }
     }
 
-    /// All core members that answer get a Report by this time.
-    fn report_by(&mut self, latest: Instant) {
-        for peer in self.peers.values_mut().filter(|peer| !peer.is_unreachable) {
-            peer.report_by(latest);
+    /// Sets whether to search at all. A core member searches only while it is alone.
+    pub(super) fn search_if(&mut self, now: Instant, is_alone: bool) {
+        self.search = is_alone.then(|| self.search.unwrap_or(Search { due: now, pause: SEARCH_PAUSE.0 }));
+    }
+
+    /// All reachable core members get a Report by this time.
+    pub(super) fn report_by(&mut self, latest: Instant) {
+        for link in self.links.values_mut().filter(|link| link.state != LinkState::Unreachable) {
+            link.report_by(latest);
         }
     }
 
-    /// This node has another generation or other keys, which no core member knows.
-    pub(super) fn restart(&mut self, now: Instant) {
-        // Answers to earlier Reports do not show that a core member knows.
-        self.pending.clear();
-        for peer in self.peers.values_mut() {
-            peer.is_introduced = false;
-            peer.due = now + spread(self.cluster_size, 2_000);
-        }
-    }
-
-    /// This node's observations or address have changed.
+    /// This node's observations have changed. This is the only throttle for such changes.
     pub(super) fn report_change(&mut self, now: Instant) {
         let due = match self.change_due {
-            // That Report will include this change.
+            // The Report that is scheduled already will include this change.
             Some(due) if now < due => due,
             last => {
                 let earliest = last.map_or(now, |last| now.max(last + MIN_CHANGE_INTERVAL));
-                earliest + spread(self.cluster_size, 2_000)
+                earliest + spread(self.cluster_size, 2_000, &mut self.rng)
             }
         };
         self.change_due = Some(due);
         self.report_by(due);
     }
 
-    /// The views of other core members begin or cease to list this one as live: it gets a Report soon, if that may be news.
+    /// A view begins or ceases to list this core member as live. If that differs from what this node knows, it checks soon.
     pub(super) fn set_listed(&mut self, now: Instant, node: NodeId, is_listed: bool) {
-        let soon = now + spread(self.cluster_size, 10_000);
-        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(link) = self.links.get_mut(&node) else { return };
         if !is_listed {
-            peer.reported_gone.get_or_insert(now);
-        } else if peer.is_unreachable || peer.reported_gone.is_some() {
-            peer.tries = 0;
+            link.reported_gone.get_or_insert(now);
+        } else if link.state == LinkState::Unreachable || link.reported_gone.is_some() {
+            link.reset_retries();
         } else {
             return;
         }
-        peer.report_by(soon);
+        link.report_by(now + spread(self.cluster_size, 10_000, &mut self.rng));
     }
 
     /// An answer calls for another Report, which brings these items.
     pub(super) fn follow_up(&mut self, now: Instant, node: NodeId, items: Vec<Vec<u8>>, had_news: bool) {
-        let Some(peer) = self.peers.get_mut(&node) else { return };
-        peer.add_items(items);
-        (peer.tries, peer.is_unreachable) = (0, false);
-        peer.due = if had_news { now } else { peer.due.min(peer.next_follow_up(now)) };
+        let Some(link) = self.links.get_mut(&node) else { return };
+        link.items.extend(items);
+        link.state = LinkState::Idle;
+        link.due = if had_news { now } else { link.due.min(link.next_follow_up(now)) };
     }
 
-    /// A core member has pushed something. If it was new, or if the acknowledgement of an earlier push may be lost, the core
-    /// member gets a Report now. The Report only acknowledges the push if the core member has answered lately; else an answer is
-    /// awaited.
+    /// A core member has pushed an Update with this digest. `items` are for that member.
     pub(super) fn pushed(&mut self, now: Instant, node: NodeId, digest: u64, items: Vec<Vec<u8>>, had_news: bool) {
-        let Some(peer) = self.peers.get_mut(&node).filter(|peer| had_news || peer.has_acknowledged) else { return };
-        let is_known_there = peer.answers() && peer.is_introduced && peer.reported_gone.is_none();
-        peer.acknowledges = is_known_there && peer.tries == 0 && !peer.has_acknowledged;
-        peer.add_items(items);
-        (peer.tries, peer.is_unreachable, peer.due, peer.digest) = (0, false, now, Some(digest));
+        let Some(link) = self.links.get_mut(&node) else { return };
+        link.state = match link.state {
+            LinkState::Acked => LinkState::Idle,
+            // A push without news may be a replay, and must not cause traffic.
+            _ if !had_news => return,
+            LinkState::Idle | LinkState::AckDue if link.is_introduced && link.reported_gone.is_none() => LinkState::AckDue,
+            // An ack would not show whether the member answers, so a full Report follows.
+            _ => LinkState::Idle,
+        };
+        link.items.extend(items);
+        (link.due, link.digest) = (now, Some(digest));
     }
 
-    /// Brings an item to the nearest core member that answers, or to all if none does.
+    /// Brings an item to the nearest core member that answers, or to all members if none does.
     pub(super) fn deliver(&mut self, now: Instant, item: &[u8]) {
-        let nearest = self.nearest();
-        for (_, peer) in self.peers.iter_mut().filter(|(node, _)| nearest.is_none_or(|nearest| nearest == **node)) {
-            peer.add_items([item.to_vec()]);
-            (peer.due, peer.tries) = (now, 0);
+        let answering = self.links.iter().filter(|(_, link)| link.answers());
+        let nearest = answering.min_by_key(|(_, link)| (link.reported_gone.is_some(), link.last_answer.map(|(_, rtt)| rtt)));
+        let nearest = nearest.map(|(node, _)| *node);
+        for (_, link) in self.links.iter_mut().filter(|(node, _)| nearest.is_none_or(|nearest| nearest == **node)) {
+            link.items.insert(item.to_vec());
+            link.reset_retries();
+            link.due = now;
         }
     }
 
     /// The Reports to send now. `known` are addresses of nodes that may know the core.
     pub(super) fn due(&mut self, now: Instant, known: &BTreeSet<SocketAddr>) -> Vec<DueReport> {
         self.pending.retain(|_, (sent, _)| now < *sent + ANSWER_TIMEOUT);
-        let nodes: Vec<NodeId> = self.peers.iter().filter(|(_, peer)| now >= peer.due).map(|(node, _)| *node).collect();
+        let nodes: Vec<NodeId> = self.links.iter().filter(|(_, link)| now >= link.due).map(|(node, _)| *node).collect();
         let mut reports: Vec<DueReport> = nodes.into_iter().filter_map(|node| self.report_to(now, node)).collect();
-        reports.extend(self.search(now, known));
+        for addr in self.due_search(now, known) {
+            reports.push(self.ask(now, addr));
+        }
         reports
     }
 
-    /// The core member with the shortest round trip among those that answer. Those that are reported as gone come last.
-    fn nearest(&self) -> Option<NodeId> {
-        let answering = self.peers.iter().filter(|(_, peer)| peer.answers());
-        answering.min_by_key(|(_, peer)| (peer.reported_gone.is_some(), peer.rtt)).map(|(node, _)| *node)
+    /// When to call [`Reporter::due`].
+    pub(super) fn next(&self) -> Option<Instant> {
+        let search = self.search.filter(|_| self.is_searching()).map(|search| search.due);
+        self.links.values().map(|link| link.due).chain(search).min()
     }
 
-    fn report_to(&mut self, now: Instant, node: NodeId) -> Option<DueReport> {
-        let interval = self.interval();
-        let peer = self.peers.get_mut(&node)?;
-        peer.deadline = None;
-        if peer.tries > RETRY_DELAYS.len() && !peer.is_unreachable {
-            peer.is_unreachable = true;
-            peer.due = now + vary(UNREACHABLE_INTERVAL);
-            return None;
-        }
-        let acknowledges = std::mem::take(&mut peer.acknowledges) && peer.is_introduced;
-        peer.due = now
-            + match RETRY_DELAYS.get(peer.tries) {
-                _ if acknowledges => vary(interval),
-                _ if peer.is_unreachable => vary(UNREACHABLE_INTERVAL),
-                Some(delay) => *delay,
-                None => LAST_RETRY_TIMEOUT,
-            };
-        peer.tries += usize::from(!acknowledges);
-        peer.has_acknowledged = acknowledges;
-        let next = if peer.is_unreachable { UNREACHABLE_INTERVAL } else { interval };
-        let next = next.mul_f64(1.0 + JITTER) + RETRY_DELAYS.iter().sum::<Duration>();
-        let next_within_s = u8::try_from(next.as_secs() + 1).unwrap_or(u8::MAX);
-        let report = DueReport {
-            node: Some(node),
-            next_within_s: if self.leaving { 0 } else { next_within_s },
-            with_info: !peer.is_introduced,
-            acknowledges,
-            peer_digest: peer.digest,
-            items: std::mem::take(&mut peer.items),
-            ..DueReport::new(peer.addr)
-        };
-        Some(self.send(now, report))
-    }
-
-    fn search(&mut self, now: Instant, known: &BTreeSet<SocketAddr>) -> Vec<DueReport> {
-        if !self.is_searching() || now < self.search_due {
-            return Vec::new();
-        }
-        self.search_due = now + vary(self.search_pause);
-        let longest = Duration::from_secs(self.cluster_size.into()) / 200;
-        self.search_pause = (self.search_pause * 2).min(longest.clamp(SEARCH_PAUSE.1, SEARCH_PAUSE.2));
-        let addrs = known.iter().copied().sample(&mut rand::rng(), SEARCH_WIDTH);
-        addrs.into_iter().map(|to| self.send(now, DueReport::new(to))).collect()
-    }
-
-    /// Adds the cookie and awaits the answer.
-    fn send(&mut self, now: Instant, mut report: DueReport) -> DueReport {
-        report.cookie = self.cookies.get(&report.to).copied().unwrap_or(UNSET);
-        if self.pending.len() < MAX_PENDING {
-            // The answer does not depend on what the Report brings.
-            let items = std::mem::take(&mut report.items);
-            self.pending.insert(report.echo, (now, report.clone()));
-            report.items = items;
-        }
+    /// A single Report to whichever node is at this address.
+    pub(super) fn ask(&mut self, now: Instant, to: SocketAddr) -> DueReport {
+        let report = self.new_report(to);
+        self.await_answer(now, &report);
         report
     }
 
-    /// Takes an answer, and returns the Report that it answers. [`None`] if there is none, or it was answered already.
-    /// `by` is the sender if that is a core member.
-    pub(super) fn answered(
-        &mut self,
-        now: Instant,
-        by: Option<NodeId>,
-        echo: Echo,
-        cookie: Cookie,
-        digest: u64,
-    ) -> Option<DueReport> {
-        // An attacker may have sent a recorded Report to another node, too.
-        self.pending.get(&echo).filter(|(_, report)| report.node.is_none_or(|node| Some(node) == by))?;
-        let (sent, report) = self.pending.remove(&echo)?;
-        let rtt = now.saturating_duration_since(sent);
-        if rtt >= ANSWER_TIMEOUT {
-            return None;
-        }
+    /// Returns the Report that this Update answers. [`None`] if there is no such Report, or it was answered already.
+    pub(super) fn answered(&mut self, now: Instant, update: &Update) -> Option<DueReport> {
+        // A former core member may have become a worker, and an attacker may have sent a recorded Report to another node.
+        let by = update.core.then_some(update.node);
+        self.pending.get(&update.echo).filter(|(_, report)| report.node.is_none() || report.node == by)?;
+        let (sent, report) = self.pending.remove(&update.echo).filter(|(sent, _)| now < *sent + ANSWER_TIMEOUT)?;
         self.last_answer = Some((now, report.to));
         if self.cookies.len() >= MAX_PENDING {
-            self.cookies.retain(|addr, _| self.peers.values().any(|peer| peer.addr == *addr));
+            self.cookies.retain(|addr, _| self.links.values().any(|link| link.addr == *addr));
         }
-        self.cookies.insert(report.to, cookie);
+        self.cookies.insert(report.to, update.cookie);
         let interval = self.interval();
         // A search may have reached a core member that counts as unreachable.
-        let found = by.filter(|by| self.peers.get(by).is_some_and(|peer| peer.addr == report.to));
-        if let Some(peer) = report.node.or(found).and_then(|node| self.peers.get_mut(&node)) {
-            if peer.reported_gone.is_some_and(|reported| sent >= reported) {
-                peer.reported_gone = None;
-            }
+        let link = by.and_then(|by| self.links.get_mut(&by)).filter(|link| report.node.is_some() || link.addr == report.to);
+        if let Some(link) = link {
+            link.reported_gone.take_if(|reported| sent >= *reported);
             // Smoothed as TCP does (RFC 6298).
-            peer.rtt = Some(peer.rtt.map_or(rtt, |smoothed| (smoothed * 7 + rtt) / 8));
-            (peer.tries, peer.is_unreachable) = (0, false);
-            (peer.acknowledges, peer.has_acknowledged) = (false, false);
-            (peer.answered, peer.digest) = (Some(now), Some(digest));
-            peer.due = peer.deadline.unwrap_or_else(|| now + vary(interval));
-            // A Report with another cookie has changed nothing there.
-            peer.is_introduced = report.cookie == cookie;
-            if !peer.is_introduced {
-                let soon = spread(self.cluster_size, 10_000);
-                peer.due = peer.due.min(peer.next_follow_up(now) + soon);
+            let rtt = link.last_answer.map_or(now - sent, |(_, smoothed)| (smoothed * 7 + (now - sent)) / 8);
+            (link.state, link.last_answer, link.digest) = (LinkState::Idle, Some((now, rtt)), Some(update.digest));
+            link.due = link.deadline.unwrap_or_else(|| now + jitter(interval, &mut self.rng));
+            // A new cookie means that the Report's cookie was not valid, so the member has stored nothing.
+            link.is_introduced = report.cookie == update.cookie;
+            if !link.is_introduced {
+                link.due = link.due.min(link.next_follow_up(now) + spread(self.cluster_size, 10_000, &mut self.rng));
             }
-            self.search_pause = SEARCH_PAUSE.0;
+            self.search = self.search.map(|search| Search { pause: SEARCH_PAUSE.0, ..search });
         }
         Some(report)
     }
 
-    /// Whether this node searches for the core, because no core member answers.
+    /// Whether a Report with this echo is under way.
+    pub(super) fn awaits(&self, echo: Echo) -> bool {
+        self.pending.contains_key(&echo)
+    }
+
+    /// The interval between two Reports to one core member.
+    pub(super) fn interval(&self) -> Duration {
+        let longest = if self.is_behind_nat { NAT_INTERVAL.div_f64(1.0 + JITTER) } else { REPORT_INTERVAL.1 };
+        report_interval(self.cluster_size, self.links.len()).min(longest)
+    }
+
+    pub(super) fn is_behind_nat(&self) -> bool {
+        self.is_behind_nat
+    }
+
+    /// Whether this node searches for the core, because it hears no core member.
     pub(super) fn is_searching(&self) -> bool {
-        self.searches && !self.peers.values().any(Peer::answers)
+        self.search.is_some() && !self.links.values().any(Link::answers)
     }
 
-    /// Sets whether to search at all. A core member searches only while it is alone.
-    pub(super) fn search_if(&mut self, now: Instant, alone: bool) {
-        if alone && !self.searches {
-            (self.search_due, self.search_pause) = (now, SEARCH_PAUSE.0);
-        }
-        self.searches = alone;
-    }
-
-    /// When to call [`ReportSchedule::due`].
-    pub(super) fn next(&self) -> Option<Instant> {
-        let search = self.is_searching().then_some(self.search_due);
-        self.peers.values().map(|peer| peer.due).chain(search).min()
-    }
-
-    /// Whether a core member answers this node, and no other one has reported it as gone since.
+    /// Whether a core member answers this node, and no other member has reported it as gone since.
     pub(super) fn answers(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.answers() && peer.reported_gone.is_none())
+        self.links.get(&node).is_some_and(Link::answers) && !self.is_reported_gone(node)
     }
 
-    /// Whether another core member reports this one as gone, and no answer has refuted that.
     pub(super) fn is_reported_gone(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.reported_gone.is_some())
+        self.links.get(&node).is_some_and(|link| link.reported_gone.is_some())
     }
 
-    /// Core members that do not answer.
     pub(super) fn unreachable(&self) -> Vec<NodeId> {
-        self.peers.iter().filter(|(_, peer)| peer.is_unreachable).map(|(node, _)| *node).collect()
+        self.links.iter().filter(|(_, link)| link.state == LinkState::Unreachable).map(|(node, _)| *node).collect()
     }
 
-    /// The smoothed round trip to a core member, and when it last answered.
-    pub(super) fn contact(&self, node: NodeId) -> (Option<Duration>, Option<Instant>) {
-        self.peers.get(&node).map_or((None, None), |peer| (peer.rtt, peer.answered))
+    /// The time and the sender of the last answer, from a core member or not.
+    pub(super) fn last_answer(&self) -> Option<(Instant, SocketAddr)> {
+        self.last_answer
     }
+
+    /// When a core member last answered, and the smoothed round trip to it.
+    pub(super) fn last_answer_of(&self, node: NodeId) -> Option<(Instant, Duration)> {
+        self.links.get(&node)?.last_answer
+    }
+
+    /// Seeds and learned addresses.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.seeds.iter().chain(&self.learned).copied()
+    }
+
+    /// The addresses for the next start: the `preferred` ones, and learned ones if there is room.
+    pub(super) fn addresses_to_save(&self, preferred: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+        preferred.chain(self.learned.iter().copied()).take(MAX_LEARNED_ADDRESSES).collect()
+    }
+
+    pub(super) fn cookies(&self) -> Vec<(SocketAddr, Cookie)> {
+        self.cookies.clone().into_iter().collect()
+    }
+
+    fn report_to(&mut self, now: Instant, node: NodeId) -> Option<DueReport> {
+        let interval = self.interval();
+        let link = self.links.get_mut(&node)?;
+        let before = link.state;
+        link.state = match before {
+            LinkState::AckDue if link.is_introduced => LinkState::Acked,
+            LinkState::Idle | LinkState::AckDue | LinkState::Acked => LinkState::Awaiting(1),
+            LinkState::Awaiting(sent) if sent <= RETRY_DELAYS.len() => LinkState::Awaiting(sent + 1),
+            LinkState::Awaiting(_) | LinkState::Unreachable => LinkState::Unreachable,
+        };
+        let interval = if link.state == LinkState::Unreachable { UNREACHABLE_INTERVAL } else { interval };
+        let pause = match link.state {
+            LinkState::Awaiting(sent) => RETRY_DELAYS.get(sent - 1).copied().unwrap_or(LAST_RETRY_TIMEOUT),
+            _ => jitter(interval, &mut self.rng),
+        };
+        (link.due, link.deadline) = (now + pause, None);
+        // The last repetition has just timed out.
+        if link.state == LinkState::Unreachable && before != LinkState::Unreachable {
+            return None;
+        }
+        let next_within = interval.mul_f64(1.0 + JITTER) + RETRY_DELAYS.iter().sum::<Duration>();
+        let (to, items) = (link.addr, std::mem::take(&mut link.items));
+        let report = DueReport {
+            node: Some(node),
+            next_within_s: u8::try_from(next_within.as_secs() + 1).unwrap_or(u8::MAX),
+            with_info: !link.is_introduced,
+            acknowledges: link.state == LinkState::Acked,
+            assumed_digest: link.digest,
+            ..self.new_report(to)
+        };
+        self.await_answer(now, &report);
+        Some(DueReport { items: items.into_iter().collect(), ..report })
+    }
+
+    /// The addresses to ask for the core now.
+    fn due_search(&mut self, now: Instant, known: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
+        let Some(Search { pause, .. }) = self.search.filter(|search| self.is_searching() && now >= search.due) else {
+            return Vec::new();
+        };
+        let longest = (Duration::from_secs(self.cluster_size.into()) / 200).clamp(SEARCH_PAUSE.1, SEARCH_PAUSE.2);
+        let rng = &mut self.rng;
+        self.search = Some(Search { due: now + jitter(pause, rng), pause: (pause * 2).min(longest) });
+        // One seed and one other address, so that neither dead seeds nor an outdated cache hide a node that answers.
+        match (known.intersection(&self.seeds).choose(rng), known.difference(&self.seeds).choose(rng)) {
+            (Some(seed), Some(other)) => vec![*seed, *other],
+            _ => known.iter().copied().sample(rng, SEARCH_WIDTH),
+        }
+    }
+
+    fn new_report(&mut self, to: SocketAddr) -> DueReport {
+        self.sequence = self.sequence.saturating_add(1);
+        DueReport {
+            to,
+            node: None,
+            sequence: self.sequence,
+            echo: self.rng.random(),
+            cookie: self.cookies.get(&to).copied().unwrap_or(UNSET),
+            next_within_s: 10,
+            with_info: true,
+            acknowledges: false,
+            assumed_digest: None,
+            items: Vec::new(),
+        }
+    }
+
+    fn await_answer(&mut self, now: Instant, report: &DueReport) {
+        if self.pending.len() < MAX_PENDING {
+            self.pending.insert(report.echo, (now, report.clone()));
+        }
+    }
+}
+
+fn report_interval(nodes: u32, core_members: usize) -> Duration {
+    let by_nodes = Duration::from_secs(nodes.into()) / 125;
+    let by_core = Duration::from_secs(4 * core_members as u64) / 3;
+    by_nodes.max(by_core).clamp(REPORT_INTERVAL.0, REPORT_INTERVAL.1)
+}
+
+fn jitter(interval: Duration, rng: &mut StdRng) -> Duration {
+    interval.mul_f64(rng.random_range(1.0 - JITTER..=1.0 + JITTER))
+}
+
+/// A random delay, such that in a cluster of this size the given number of nodes act in a second.
+fn spread(cluster_size: u32, nodes_per_second: u32, rng: &mut StdRng) -> Duration {
+    (Duration::from_secs(cluster_size.into()) / nodes_per_second).mul_f64(rng.random())
 }
 
 #[cfg(test)]
@@ -495,20 +539,25 @@ mod tests {
         hosts.map(|host| (node(host), addr(host))).collect()
     }
 
-    /// Runs until `over`; answers what `answers` says. Gives the times of all questions to each.
+    /// The answer of this core member, or of a worker.
+    fn answer(by: Option<NodeId>, echo: Echo, cookie: Cookie, digest: u64) -> Update {
+        Update { echo, cookie, digest, ..Update::new(by.unwrap_or(node(1)), by.is_some(), addr(50)) }
+    }
+
+    /// Runs until `over`, and answers the Reports that `answers` selects. Returns the time and the address of each Report.
     fn run(
-        schedule: &mut ReportSchedule,
+        reporter: &mut Reporter,
         from: Instant,
         over: Instant,
         answers: impl Fn(SocketAddr) -> bool,
     ) -> Vec<(f64, SocketAddr)> {
         let mut asked = Vec::new();
-        while let Some(now) = schedule.next().filter(|next| *next < over) {
-            for report in schedule.due(now, &BTreeSet::from([addr(200), addr(201), addr(202)])) {
+        while let Some(now) = reporter.next().filter(|next| *next < over) {
+            for report in reporter.due(now, &BTreeSet::from([addr(200), addr(201), addr(202)])) {
                 asked.push(((now - from).as_secs_f64(), report.to));
                 if answers(report.to) {
                     let by = report.node.unwrap_or(node(99));
-                    schedule.answered(now + Duration::from_millis(1), Some(by), report.echo, [1; 8], 1);
+                    reporter.answered(now + Duration::from_millis(1), &answer(Some(by), report.echo, [1; 8], 1));
                 }
             }
         }
@@ -527,33 +576,33 @@ mod tests {
     #[test]
     fn every_core_member_gets_a_report_about_every_4_s() {
         let now = Instant::now();
-        let mut schedule = ReportSchedule::new(now);
-        schedule.set_core(now, &core(1..=3));
-        let asked = run(&mut schedule, now, now + Duration::from_secs(400), |_| true);
+        let mut reporter = Reporter::new(now, rand::make_rng());
+        reporter.set_core(now, &core(1..=3));
+        let asked = run(&mut reporter, now, now + Duration::from_secs(400), |_| true);
         assert!((280..=330).contains(&asked.len()), "{}", asked.len());
     }
 
     #[test]
     fn an_unanswered_report_is_sent_4_times_in_2_s_then_every_30_s() {
         let now = Instant::now();
-        let mut schedule = ReportSchedule::new(now);
-        schedule.set_core(now, &core(1..=2));
+        let mut reporter = Reporter::new(now, rand::make_rng());
+        reporter.set_core(now, &core(1..=2));
         let silent = |to: SocketAddr| to == addr(1);
-        let asked = run(&mut schedule, now, now + Duration::from_secs(100), |to| !silent(to));
+        let asked = run(&mut reporter, now, now + Duration::from_secs(100), |to| !silent(to));
         let times: Vec<f64> = asked.into_iter().filter(|(_, to)| silent(*to)).map(|(at, _)| at).collect();
         assert_eq!(times.iter().filter(|at| **at < 2.2).count(), 4, "{times:?}");
         assert!((6..=9).contains(&times.len()), "{times:?}");
-        assert_eq!(schedule.unreachable(), [node(1)]);
-        assert_eq!((schedule.answers(node(1)), schedule.answers(node(2))), (false, true));
-        assert!(!schedule.is_searching(), "one answers");
+        assert_eq!(reporter.unreachable(), [node(1)]);
+        assert_eq!((reporter.answers(node(1)), reporter.answers(node(2))), (false, true));
+        assert!(!reporter.is_searching(), "one answers");
     }
 
     #[test]
     fn without_an_answer_two_addresses_are_asked_ever_less_often() {
         let now = Instant::now();
-        let mut schedule = ReportSchedule::new(now);
-        schedule.cluster_size = 1_000;
-        let asked = run(&mut schedule, now, now + Duration::from_secs(60), |_| false);
+        let mut reporter = Reporter::new(now, rand::make_rng());
+        reporter.cluster_size = 1_000;
+        let asked = run(&mut reporter, now, now + Duration::from_secs(60), |_| false);
         assert!(asked.iter().filter(|(at, _)| *at < 0.1).count() == 2);
         assert!((20..=40).contains(&asked.len()), "{}", asked.len());
     }
@@ -561,14 +610,14 @@ mod tests {
     #[test]
     fn changes_are_reported_at_most_once_a_second() {
         let now = Instant::now();
-        let mut schedule = ReportSchedule::new(now);
-        schedule.set_core(now, &core(1..=1));
-        run(&mut schedule, now, now + Duration::from_millis(1), |_| true);
+        let mut reporter = Reporter::new(now, rand::make_rng());
+        reporter.set_core(now, &core(1..=1));
+        run(&mut reporter, now, now + Duration::from_millis(1), |_| true);
         let mut asked = Vec::new();
         for tenth in 1..=30 {
             let at = now + Duration::from_millis(100 * tenth);
-            schedule.report_change(at);
-            asked.extend(run(&mut schedule, now, at + Duration::from_millis(99), |_| true));
+            reporter.report_change(at);
+            asked.extend(run(&mut reporter, now, at + Duration::from_millis(99), |_| true));
         }
         assert!((3..=5).contains(&asked.len()), "{asked:?}");
     }
@@ -576,61 +625,61 @@ mod tests {
     #[test]
     fn a_member_that_others_report_gone_is_asked_and_back_if_it_answers() {
         let now = Instant::now();
-        let mut schedule = ReportSchedule::new(now);
-        schedule.set_core(now, &core(1..=2));
-        run(&mut schedule, now, now + Duration::from_secs(1), |_| true);
+        let mut reporter = Reporter::new(now, rand::make_rng());
+        reporter.set_core(now, &core(1..=2));
+        run(&mut reporter, now, now + Duration::from_secs(1), |_| true);
         let later = now + Duration::from_secs(1);
-        schedule.set_listed(later, node(1), false);
-        assert!(!schedule.answers(node(1)));
-        let asked = run(&mut schedule, now, later + Duration::from_millis(50), |_| true);
+        reporter.set_listed(later, node(1), false);
+        assert!(!reporter.answers(node(1)));
+        let asked = run(&mut reporter, now, later + Duration::from_millis(50), |_| true);
         assert_eq!(asked.len(), 1);
-        assert!(schedule.answers(node(1)));
+        assert!(reporter.answers(node(1)));
     }
 
     #[test]
     fn reports_introduce_the_agent_until_one_with_a_cookie_is_answered() {
         let now = Instant::now();
         let ms = Duration::from_millis;
-        let mut schedule = ReportSchedule::new(now);
-        schedule.set_core(now, &core(1..=1));
+        let mut reporter = Reporter::new(now, rand::make_rng());
+        reporter.set_core(now, &core(1..=1));
         let known = BTreeSet::new();
         // Two without a cookie are under way.
-        let asked = [schedule.due(now, &known).remove(0), schedule.due(now + ms(300), &known).remove(0)];
+        let asked = [reporter.due(now, &known).remove(0), reporter.due(now + ms(300), &known).remove(0)];
         for report in asked {
             assert!(report.with_info && report.cookie == UNSET);
-            schedule.answered(now + ms(301), Some(node(1)), report.echo, [1; 8], 0);
+            reporter.answered(now + ms(301), &answer(Some(node(1)), report.echo, [1; 8], 0));
         }
-        let next = schedule.due(now + ms(310), &known).remove(0);
+        let next = reporter.due(now + ms(310), &known).remove(0);
         assert!(next.with_info && next.cookie == [1; 8], "soon, with the cookie");
-        schedule.answered(now + ms(311), Some(node(1)), next.echo, [1; 8], 0);
-        assert!(!schedule.due(now + ms(8_000), &known).remove(0).with_info);
+        reporter.answered(now + ms(311), &answer(Some(node(1)), next.echo, [1; 8], 0));
+        assert!(!reporter.due(now + ms(8_000), &known).remove(0).with_info);
     }
 
     #[test]
     fn a_late_answer_postpones_neither_a_change_nor_new_keys() {
-        for (change, with_info) in [(ReportSchedule::report_change as fn(&mut _, _), false), (ReportSchedule::restart, true)] {
+        for (change, with_info) in [(Reporter::report_change as fn(&mut _, _), false), (Reporter::reintroduce, true)] {
             let now = Instant::now();
-            let mut schedule = ReportSchedule::new(now);
-            schedule.set_core(now, &core(1..=1));
-            run(&mut schedule, now, now + Duration::from_secs(1), |_| true);
-            let now = schedule.next().unwrap();
-            let earlier = schedule.due(now, &BTreeSet::new()).remove(0);
-            change(&mut schedule, now);
-            schedule.answered(now, Some(node(1)), earlier.echo, [1; 8], 1);
-            assert_eq!(schedule.due(now, &BTreeSet::new()).pop().map(|report| report.with_info), Some(with_info));
+            let mut reporter = Reporter::new(now, rand::make_rng());
+            reporter.set_core(now, &core(1..=1));
+            run(&mut reporter, now, now + Duration::from_secs(1), |_| true);
+            let now = reporter.next().unwrap();
+            let earlier = reporter.due(now, &BTreeSet::new()).remove(0);
+            change(&mut reporter, now);
+            reporter.answered(now, &answer(Some(node(1)), earlier.echo, [1; 8], 1));
+            assert_eq!(reporter.due(now, &BTreeSet::new()).pop().map(|report| report.with_info), Some(with_info));
         }
     }
 
     #[test]
     fn an_answer_counts_once_and_only_from_the_receiver() {
         let now = Instant::now();
-        let mut schedule = ReportSchedule::new(now);
-        schedule.set_core(now, &core(1..=1));
-        let report = schedule.due(now, &BTreeSet::new()).remove(0);
-        assert_eq!(schedule.answered(now, Some(node(1)), [9; 8], UNSET, 0), None, "no Report has this number");
-        assert_eq!(schedule.answered(now, Some(node(2)), report.echo, UNSET, 0), None, "another was asked");
-        assert_eq!(schedule.answered(now, None, report.echo, UNSET, 0), None, "it has become a worker");
-        assert!(schedule.answered(now, Some(node(1)), report.echo, UNSET, 0).is_some());
-        assert_eq!(schedule.answered(now, Some(node(1)), report.echo, UNSET, 0), None, "twice");
+        let mut reporter = Reporter::new(now, rand::make_rng());
+        reporter.set_core(now, &core(1..=1));
+        let report = reporter.due(now, &BTreeSet::new()).remove(0);
+        assert_eq!(reporter.answered(now, &answer(Some(node(1)), [9; 8], UNSET, 0)), None, "no Report has this number");
+        assert_eq!(reporter.answered(now, &answer(Some(node(2)), report.echo, UNSET, 0)), None, "another was asked");
+        assert_eq!(reporter.answered(now, &answer(None, report.echo, UNSET, 0)), None, "it has become a worker");
+        assert!(reporter.answered(now, &answer(Some(node(1)), report.echo, UNSET, 0)).is_some());
+        assert_eq!(reporter.answered(now, &answer(Some(node(1)), report.echo, UNSET, 0)), None, "twice");
     }
 }

@@ -1,165 +1,150 @@
-//! Handles Reports and answers them.
+//! Decides how far this node trusts a Report that arrives.
 //!
-//! A Report without a valid cookie changes nothing and is answered by no more bytes than it has. Such answers are limited: 50 a
-//! second for one address, and about 5,000 in all, above which a random choice is answered.
+//! | [`ReportClass`] | enters the worker table | its signed items are merged | answer | rate limit |
+//! |---|---|---|---|---|
+//! | `Unproven` | no | no | no longer than the Report | [`STRICT_LIMIT`] |
+//! | `Replayed` | no | no | none | |
+//! | `Behind` | no | yes | no longer than the Report | [`STRICT_LIMIT`] |
+//! | `OwnName`, `Untracked`, `Refused` | no | yes | full | [`STRICT_LIMIT`] |
+//! | `Fresh` | yes | yes | full | [`REPORT_LIMIT`]; with signed items a [`STRICT_LIMIT`] of its own |
 
 use std::collections::HashSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use rand::RngExt as _;
+use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use tokio::time::Instant;
 
-use super::summary::{FAILURE_SUMMARY_INTERVAL, VIEW_INTERVAL, is_failing, same_network};
-use super::worker_table::Recorded;
-use super::{Change, Exchange, Merged, NodeId};
-use crate::gossip::crypto::{DatagramKind, KeyId, MAX_PLAINTEXT, OpenedDatagram};
-use crate::gossip::stats::DropReason;
-use crate::gossip::wire::{ItemError, MAX_PRIORS, MAX_SAMPLE, MAX_TAGS, Report, RoundTrip, Update};
+use super::limiter::{REPORT_LIMIT, RateLimiter, STRICT_LIMIT};
+use super::summary::same_network;
+use super::{DropReason, LocalNode, WorkerTable};
+use crate::gossip::crypto::{Cookie, Cookies, KeyId};
+use crate::gossip::wire::{MAX_SAMPLE, Report};
 
 /// The cost of a sample grows with the number of workers, and so does the time for which it is reused: a second with 5,000.
 const SAMPLE_LIFETIME_PER_WORKER: Duration = Duration::from_micros(200);
 /// Nodes that have reported for this long go into a sample before others.
 const SETTLED: Duration = Duration::from_secs(600);
-/// Maximum number of addresses of one network in a sample, as long as there are others.
+/// Maximum number of addresses of one network in a sample, as long as other networks have addresses left.
 const MAX_SAMPLE_PER_NETWORK: usize = 2;
 
-impl Exchange {
-    pub(super) fn handle_report(
-        &mut self,
-        now: Instant,
-        from: SocketAddr,
-        datagram: &OpenedDatagram,
-    ) -> Result<NodeId, DropReason> {
-        let report = Report::decode(&datagram.plaintext).ok_or(DropReason::Malformed)?;
-        let is_own = report.generation == self.generation && Some(from) == self.own_addr;
-        // A Report that this node sent to another address of its own machine comes back as well.
-        if report.node == self.node && (is_own || self.schedule.pending.contains_key(&report.echo)) {
-            return Err(DropReason::Own);
+/// All classes but `Unproven` have a valid cookie.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReportClass {
+    /// The source address may be forged.
+    Unproven,
+    /// Not newer than the last Report from this address.
+    Replayed,
+    /// Much older than the last Report from this address, which had this generation. The sender runs from a snapshot, or an
+    /// attacker replays the Report to direct its answer at a victim.
+    Behind(u64),
+    /// The sender has this node's name.
+    OwnName,
+    /// A search for the core: the sender is a core member, or this node is a worker.
+    Untracked,
+    /// From a worker that may not enter the table, or for which the table has no room.
+    Refused(DropReason),
+    /// The newest Report of a worker. `namesake` is another address that keeps reporting under the worker's name.
+    Fresh { namesake: Option<SocketAddr> },
+}
+
+impl ReportClass {
+    pub(super) fn gets_full_answer(self) -> bool {
+        !matches!(self, ReportClass::Unproven | ReportClass::Behind(_))
+    }
+}
+
+pub(super) struct Responder {
+    cookies: Cookies,
+    /// For all datagrams that may be replays with a forged source address.
+    unproven: RateLimiter,
+    /// For fresh Reports with signatures to check. Replays cannot use up their share.
+    with_items: RateLimiter,
+    /// For the ordinary Reports of workers.
+    ordinary: RateLimiter,
+    sample: Vec<SocketAddr>,
+    sample_expires: Instant,
+    rng: StdRng,
+}
+
+impl Responder {
+    pub(super) fn new(now: Instant, mut rng: StdRng) -> Responder {
+        Responder {
+            cookies: Cookies::new(now, rng.random()),
+            unproven: RateLimiter::new(now, STRICT_LIMIT),
+            with_items: RateLimiter::new(now, STRICT_LIMIT),
+            ordinary: RateLimiter::new(now, REPORT_LIMIT),
+            sample: Vec::new(),
+            sample_expires: now,
+            rng,
         }
-        let cookie = self.cookies.cookie_for(now, from);
-        let mut update = Update { echo: report.echo, cookie, ..Update::new(self.node, self.config.core, from) };
-        let has_cookie = self.cookies.is_valid(now, from, report.cookie);
-        // A Report that is not compared with the last one of its sender may be a replay, with a victim's address as its source.
-        let is_fresh = has_cookie && self.record_report(now, from, &report, datagram.key, &mut update)?;
-        // Signatures are expensive to check.
-        let limiter = match (is_fresh, report.items.is_empty()) {
-            (true, true) => &mut self.report_limiter,
-            (true, false) => &mut self.expensive_limiter,
-            (false, _) => &mut self.limiter,
-        };
-        if !limiter.admits(now, from.ip()) {
-            return Err(DropReason::Limited);
-        }
-        if has_cookie {
-            self.take_items(now, &report.items);
-        }
-        // An old Report may be replayed in order to send its answer to a victim: it gets a short answer, too.
-        let is_current = has_cookie && update.generation_floor == 0;
-        let limit = if is_current { MAX_PLAINTEXT } else { datagram.plaintext.len() };
-        update.digest = self.catalog.digest();
-        let is_in_sync = report.digest == update.digest;
-        if is_current && (is_in_sync || report.acknowledges) {
-            self.workers.unconfirmed_pushes.remove(&from);
-        }
-        if report.acknowledges && is_current && is_in_sync && report.info.is_none() {
-            return Ok(report.node);
-        }
-        update.wanted = self.catalog.unknown_subjects(&report.tags);
-        if is_current && (report.info.is_some() || self.workers.sample_is_due(now, from, report.node)) {
-            let priors = self.priors_for(from).into_iter().take(MAX_PRIORS);
-            update.priors = priors.map(|(endpoint, rtt)| RoundTrip::new(endpoint, rtt)).collect();
-            update.sample = self.sample(now, from);
-        }
-        update.view = self.view(now);
-        let missing = if is_in_sync { Vec::new() } else { self.catalog.missing_from(&report.tags, MAX_TAGS) };
-        if update.encode().is_none_or(|bytes| bytes.len() > limit) {
-            // The cookie is enough: the sender reports again with it.
-            update.view = Vec::new();
-        }
-        let plaintext = update.encode_with(missing, limit).ok_or(DropReason::Oversized)?;
-        let answer = self.cipher.seal_with(datagram.key, DatagramKind::Update, &plaintext);
-        self.sends.extend(answer.map(|answer| (from, answer)));
-        Ok(report.node)
     }
 
-    /// Takes in a Report from an address that has shown that it receives. Returns whether it is newer than the last one from there;
-    /// `false` if no last one is kept.
-    fn record_report(
-        &mut self,
+    pub(super) fn cookie_for(&self, now: Instant, addr: SocketAddr) -> Cookie {
+        self.cookies.cookie_for(now, addr)
+    }
+
+    /// Classifies a Report that `key` has sealed. A fresh Report is stored in the table of workers.
+    pub(super) fn classify(
+        &self,
         now: Instant,
         from: SocketAddr,
         report: &Report,
         key: KeyId,
-        update: &mut Update,
-    ) -> Result<bool, DropReason> {
-        if report.node == self.node {
-            self.changes.push(Change::OwnNameConflict(from));
-            return Ok(false);
-        }
-        if !self.config.core || report.core {
-            return Ok(false);
-        }
-        let ip = from.ip().to_canonical();
-        let allowed = &self.config.allow_reports;
-        if !allowed.is_empty() && !allowed.iter().any(|network| network.contains(&ip)) {
-            self.stats.count_drop(DropReason::NotAllowed);
-            return Ok(false);
-        }
-        match self.workers.record(now, from, report, key) {
-            Recorded::Stale => return Err(DropReason::Replayed),
-            Recorded::Behind(generation) => {
-                update.generation_floor = generation;
-                return Ok(false);
-            }
-            Recorded::Full => {
-                self.stats.count_drop(DropReason::TableFull);
-                return Ok(false);
-            }
-            Recorded::Namesake(addr) => update.namesake = Some(addr),
-            Recorded::Stored => {}
-        }
-        let mut failing = report.observations().filter(is_failing);
-        let has_news = failing.any(|observation| !self.failing.contains(&observation.endpoint));
-        self.summarise_within(if has_news { FAILURE_SUMMARY_INTERVAL } else { VIEW_INTERVAL });
-        Ok(true)
-    }
-
-    fn take_items(&mut self, now: Instant, items: &[Vec<u8>]) {
-        for item in items {
-            match self.merge(now, item) {
-                // This may be the only core member that the worker tells of a removal. If no record was dropped, the removal is
-                // probably known everywhere else.
-                Ok(Merged::Removal { node, dropped: true }) => self.spread_removal(now, node),
-                Err(ItemError::Forged) => return,
-                _ => {}
-            }
+        me: &LocalNode,
+        workers: &mut WorkerTable,
+    ) -> ReportClass {
+        let allowed = &me.config.allow_reports;
+        if !self.cookies.is_valid(now, from, report.cookie) {
+            ReportClass::Unproven
+        } else if report.node == me.node {
+            ReportClass::OwnName
+        } else if report.core || !me.config.core {
+            ReportClass::Untracked
+        } else if !allowed.is_empty() && !allowed.iter().any(|network| network.contains(&from.ip().to_canonical())) {
+            ReportClass::Refused(DropReason::NotAllowed)
+        } else {
+            workers.record(now, from, report, key)
         }
     }
 
-    /// Addresses of other nodes.
-    fn sample(&mut self, now: Instant, receiver: SocketAddr) -> Vec<SocketAddr> {
-        if now >= self.sample.0 {
-            self.sample = (now + SAMPLE_LIFETIME_PER_WORKER.mul_f64(self.workers.len() as f64), self.draw_sample(now));
-        }
-        self.sample.1.iter().copied().filter(|addr| *addr != receiver).collect()
+    /// Counts a Report against the rate limit of its class. Returns whether it may be answered.
+    pub(super) fn admits(&mut self, now: Instant, from: SocketAddr, class: ReportClass, report: &Report) -> bool {
+        let limiter = match class {
+            ReportClass::Fresh { .. } if report.items.is_empty() => &mut self.ordinary,
+            ReportClass::Fresh { .. } => &mut self.with_items,
+            // No earlier Report of the sender is kept to compare with, so this one may be a replay.
+            _ => &mut self.unproven,
+        };
+        limiter.admits(now, from.ip(), &mut self.rng)
     }
 
-    /// Addresses of workers, from as many networks as possible.
-    fn draw_sample(&self, now: Instant) -> Vec<SocketAddr> {
-        let others = self.workers.iter().filter(|worker| !worker.behind_nat);
-        let (mut settled, mut recent): (Vec<_>, Vec<_>) = others.partition(|worker| now >= worker.since + SETTLED);
-        settled.shuffle(&mut rand::rng());
-        recent.shuffle(&mut rand::rng());
-        let (mut sample, mut rest): (Vec<SocketAddr>, Vec<SocketAddr>) = (Vec::new(), Vec::new());
-        // One port of an IP address: several are one machine all the same.
-        let mut seen: HashSet<IpAddr> = HashSet::new();
-        let addrs = settled.into_iter().chain(recent).map(|worker| worker.addr);
-        for addr in addrs.filter(|addr| seen.insert(addr.ip())) {
+    /// The same for another datagram that may be a replay, and has signatures to check.
+    pub(super) fn admits_unproven(&mut self, now: Instant, from: SocketAddr) -> bool {
+        self.unproven.admits(now, from.ip(), &mut self.rng)
+    }
+
+    /// Addresses of other workers, which the receiver can ask if it loses the core.
+    pub(super) fn sample(&mut self, now: Instant, receiver: SocketAddr, workers: &WorkerTable) -> Vec<SocketAddr> {
+        if now >= self.sample_expires {
+            self.sample = self.draw_sample(now, workers);
+            self.sample_expires = now + SAMPLE_LIFETIME_PER_WORKER.mul_f64(workers.len() as f64);
+        }
+        self.sample.iter().copied().filter(|addr| *addr != receiver).collect()
+    }
+
+    /// Draws from as many networks as possible, and one port of each IP address, so that one machine cannot fill the sample.
+    fn draw_sample(&mut self, now: Instant, workers: &WorkerTable) -> Vec<SocketAddr> {
+        let mut candidates: Vec<_> = workers.iter().filter(|worker| !worker.behind_nat).collect();
+        candidates.shuffle(&mut self.rng);
+        candidates.sort_by_key(|worker| now < worker.since + SETTLED);
+        let (mut sample, mut rest, mut seen) = (Vec::<SocketAddr>::new(), Vec::new(), HashSet::new());
+        for addr in candidates.into_iter().map(|worker| worker.addr).filter(|addr| seen.insert(addr.ip())) {
             let same = sample.iter().filter(|other| same_network(other.ip(), addr.ip())).count();
             if same < MAX_SAMPLE_PER_NETWORK && sample.len() < MAX_SAMPLE { sample.push(addr) } else { rest.push(addr) }
         }
-        sample.extend(rest.into_iter().take(MAX_SAMPLE - sample.len()));
-        sample
+        sample.into_iter().chain(rest).take(MAX_SAMPLE).collect()
     }
 }

@@ -1,14 +1,15 @@
-//! What all nodes together observe of endpoints, as a core member works it out of Reports and as workers take it from its views.
+//! What all nodes together observe of endpoints. A core member computes this summary from Reports, and signs it as its view. A
+//! worker takes the summary from the views of all core members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tracing::warn;
 
-use super::pushes::ViewChange;
 use super::worker_table::Observed;
-use super::{Change, Exchange};
+use super::{CoreTable, Exchange, Keyring, LocalNode};
 use crate::engine::endpoint::EndpointTag;
 use crate::engine::event::{HealthState, Observation};
 use crate::engine::policy;
@@ -17,117 +18,84 @@ use crate::gossip::wire::{Item, MAX_PRIORS, MAX_REPORTING_NODES, MAX_VIEW_ENDPOI
 /// Minimum time between two views of a core member, and between two summaries.
 pub(super) const VIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two summaries if an endpoint may have begun to fail.
-pub(super) const FAILURE_SUMMARY_INTERVAL: Duration = Duration::from_millis(250);
-/// A view is valid for two Report intervals and this.
-const VIEW_LIFETIME_SLACK: Duration = Duration::from_secs(6);
+const FAILURE_SUMMARY_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum cluster size that a worker takes from a view: all nodes that can report to a core member, and all core members.
 const MAX_CLUSTER_SIZE: u32 = MAX_REPORTING_NODES + 256;
+/// Maximum number of nodes whose round trips make a prior.
+const MAX_NODES_PER_PRIOR: usize = 5;
 
-/// What other nodes report. On a worker it comes from the views of core members.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ClusterSummary {
-    /// The number of nodes, this one included.
-    pub(crate) cluster_size: u32,
+pub(super) struct ClusterSummary {
+    /// The number of nodes, this node included.
+    pub(super) cluster_size: u32,
     /// Connections of all nodes by endpoint.
-    pub(crate) connections: BTreeMap<EndpointTag, u32>,
+    pub(super) connections: BTreeMap<EndpointTag, u32>,
     /// Endpoints that several other nodes report as failing.
-    pub(crate) failing: BTreeSet<EndpointTag>,
+    pub(super) failing: BTreeSet<EndpointTag>,
+    /// The same, but this core member's own observations count too. Empty on a worker.
+    pub(super) failing_in_view: BTreeSet<EndpointTag>,
     /// Round trips of other nodes.
-    pub(crate) priors: BTreeMap<EndpointTag, Duration>,
+    pub(super) priors: BTreeMap<EndpointTag, Duration>,
 }
 
-impl Exchange {
-    /// This core member's signed view; empty on a worker. A new one is made if the last one is a second old.
-    pub(super) fn view(&mut self, now: Instant) -> Vec<u8> {
-        if !self.config.core || self.generation == 0 {
-            return Vec::new();
-        }
-        if let Some((_, view)) = self.view.as_ref().filter(|(signed, _)| now < *signed + VIEW_INTERVAL) {
-            return view.clone();
-        }
-        self.view_number += 1;
-        let live = self.core.iter().filter(|(_, member)| member.live).map(|(node, member)| (*node, member.generation));
-        let round_trips = self.observations.iter().filter_map(|seen| Some(RoundTrip::new(seen.endpoint, seen.rtt?)));
-        let view = View {
-            author: self.node,
-            generation: self.generation,
-            number: self.view_number,
-            live: live.chain([(self.node, self.generation)]).collect(),
-            cluster_size: self.summary.cluster_size,
-            connections: self.summary.connections.iter().map(|(tag, sum)| (tag_bytes(*tag), *sum)).collect(),
-            failing: self.failing.iter().copied().map(tag_bytes).collect(),
-            round_trips: round_trips.collect(),
-        };
-        let signed = Item::View(view).sign(self.catalog.keyring(), self.catalog.cluster());
-        let view = signed.map(|signed| signed.bytes).unwrap_or_default();
-        self.view = Some((now, view.clone()));
-        view
+/// Holds the last summary and the last view, and limits how often they are made.
+#[derive(Default)]
+pub(super) struct Summarizer {
+    summary: ClusterSummary,
+    made: Option<Instant>,
+    due: Option<Instant>,
+    /// Round trips of near nodes, which core members have sent to this worker.
+    priors: BTreeMap<EndpointTag, Duration>,
+    /// This core member's view, and when it was signed.
+    view: Option<(Instant, Vec<u8>)>,
+    view_number: u64,
+    /// The last view was cut to fit, and the log has said so.
+    is_view_cut: bool,
+}
+
+impl Summarizer {
+    pub(super) fn summary(&self) -> &ClusterSummary {
+        &self.summary
     }
 
-    /// The endpoints that this node observes itself, or that a record names.
-    fn known_endpoints(&self) -> BTreeSet<EndpointTag> {
-        let named = self.catalog.records().flat_map(|(_, record)| record.endpoints.iter().map(|endpoint| endpoint.tag()));
-        self.observations.iter().map(|seen| seen.endpoint).chain(named).collect()
+    /// When the next summary is to be made.
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.due
     }
 
-    fn core_observations(&self) -> impl Iterator<Item = Observed<'_>> {
-        let live = self.core.values().filter(|member| member.live);
-        live.flat_map(|member| member.observations.iter().map(|seen| (member.addr.ip(), seen)))
+    /// The next summary is due at most this long after the last summary.
+    pub(super) fn update_within(&mut self, now: Instant, interval: Duration) {
+        let due = self.made.map_or(now, |made| made + interval);
+        self.due = Some(self.due.map_or(due, |other| other.min(due)));
     }
 
-    /// Round trips of other nodes, for a node at this address.
-    pub(super) fn priors_for(&self, addr: SocketAddr) -> BTreeMap<EndpointTag, Duration> {
-        let observed = self.workers.observations_near(addr.ip(), 2 * MAX_NODES_PER_PRIOR).chain(self.core_observations());
-        priors(observed, addr.ip(), EndpointFilter::new(&self.known_endpoints(), MAX_PRIORS))
+    /// A worker has reported these observations.
+    pub(super) fn reported(&mut self, now: Instant, mut observations: impl Iterator<Item = Observation>) {
+        let has_news = observations.any(|seen| is_failing(&seen) && !self.summary.failing_in_view.contains(&seen.endpoint));
+        self.update_within(now, if has_news { FAILURE_SUMMARY_INTERVAL } else { VIEW_INTERVAL });
     }
 
-    /// The summary is to be made again this long after the last one.
-    pub(super) fn summarise_within(&mut self, interval: Duration) {
-        let due = self.summarised + interval;
-        self.summary_due = Some(self.summary_due.map_or(due, |other| other.min(due)));
-    }
-
-    pub(super) fn summarise(&mut self, now: Instant) {
-        (self.summary_due, self.summarised) = (None, now);
-        let summary = if self.config.core { self.summarise_reports(now) } else { self.summarise_views(now) };
-        if summary != self.summary {
-            self.schedule.cluster_size = summary.cluster_size;
-            self.catalog.set_view_lifetime(2 * self.schedule.interval() + VIEW_LIFETIME_SLACK);
-            self.summary = summary;
-            self.changes.push(Change::Summary);
+    pub(super) fn add_priors(&mut self, priors: &[RoundTrip]) {
+        for (endpoint, rtt) in priors.iter().filter_map(|prior| prior.decode()) {
+            if self.priors.len() < policy::MAX_ENDPOINTS || self.priors.contains_key(&endpoint) {
+                self.priors.insert(endpoint, rtt);
+            }
         }
     }
 
-    /// On a core member. That an endpoint begins to fail is pushed to all workers, which then probe it.
-    fn summarise_reports(&mut self, now: Instant) -> ClusterSummary {
-        let known = self.known_endpoints();
-        let filter = || EndpointFilter::new(&known, MAX_VIEW_ENDPOINTS);
-        let own_ip = self.own_addr.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |addr| addr.ip());
-        let others = || self.core_observations().chain(self.workers.observations());
-        let own = || self.observations.iter().map(move |seen| (own_ip, seen));
-        let failing = find_failing(own().chain(others()), filter());
-        let core = 1 + self.live_core().count();
-        let summary = ClusterSummary {
-            cluster_size: u32::try_from(core + self.workers.count(self.config.names_per_address)).unwrap_or(u32::MAX),
-            connections: connections(own().chain(others()), filter()),
-            failing: find_failing(others(), filter()),
-            priors: self.own_addr.map(|addr| self.priors_for(addr)).unwrap_or_default(),
-        };
-        let begun = failing.difference(&self.failing).filter(|endpoint| known.contains(endpoint));
-        let begun: BTreeSet<ViewChange> = begun.copied().map(ViewChange::Endpoint).collect();
-        self.failing = failing;
-        if !begun.is_empty() {
-            self.push_view(now, &begun);
-        }
-        summary
+    /// Returns the previous summary.
+    pub(super) fn replace(&mut self, now: Instant, summary: ClusterSummary) -> ClusterSummary {
+        (self.due, self.made) = (None, Some(now));
+        std::mem::replace(&mut self.summary, summary)
     }
 
-    /// On a worker.
-    fn summarise_views(&self, now: Instant) -> ClusterSummary {
+    /// The summary of a worker.
+    pub(super) fn of_views<'a>(&self, views: impl Iterator<Item = &'a View>) -> ClusterSummary {
         let mut summary = ClusterSummary { cluster_size: 1, priors: self.priors.clone(), ..ClusterSummary::default() };
-        for view in self.catalog.valid_views(now) {
+        for view in views {
             summary.cluster_size = summary.cluster_size.max(view.cluster_size.min(MAX_CLUSTER_SIZE));
             summary.failing.extend(view.failing.iter().copied().map(endpoint_tag));
+            // All core members count the same workers, so the numbers are not added.
             for (endpoint, connections) in &view.connections {
                 let largest = summary.connections.entry(endpoint_tag(*endpoint)).or_default();
                 *largest = (*largest).max(*connections);
@@ -138,12 +106,74 @@ impl Exchange {
         }
         summary
     }
+
+    /// Discards the signed view. Returns the number of the next view.
+    pub(super) fn renew_view(&mut self) -> u64 {
+        self.view = None;
+        self.view_number + 1
+    }
+
+    /// This core member's signed view; empty on a worker. A view is reused for a second, because signing is expensive.
+    pub(super) fn view(&mut self, now: Instant, me: &LocalNode, core: &CoreTable, keyring: &Keyring) -> Vec<u8> {
+        if !me.config.core || me.generation == 0 {
+            return Vec::new();
+        }
+        if let Some((_, view)) = self.view.as_ref().filter(|(signed, _)| now < *signed + VIEW_INTERVAL) {
+            return view.clone();
+        }
+        self.view_number += 1;
+        let round_trips = me.state.health.observations.iter().filter_map(|seen| Some(RoundTrip::new(seen.endpoint, seen.rtt?)));
+        let view = Item::View(View {
+            author: me.node,
+            generation: me.generation,
+            number: self.view_number,
+            live: [(me.node, me.generation)].into_iter().chain(core.live_generations()).collect(),
+            cluster_size: self.summary.cluster_size,
+            connections: self.summary.connections.iter().map(|(tag, sum)| (tag_bytes(*tag), *sum)).collect(),
+            failing: self.summary.failing_in_view.iter().copied().map(tag_bytes).collect(),
+            round_trips: round_trips.collect(),
+        });
+        let Some(signed) = view.clone().sign(keyring, &me.config.cluster) else { return Vec::new() };
+        if !std::mem::replace(&mut self.is_view_cut, signed.item != view) && self.is_view_cut {
+            warn!("this node's view is cut, because there are too many core members or endpoints: workers get only a part of it");
+        }
+        self.view.insert((now, signed.bytes)).1.clone()
+    }
 }
 
-/// Maximum number of nodes whose round trips make a prior.
-const MAX_NODES_PER_PRIOR: usize = 5;
+/// The summary of a core member.
+pub(super) fn of_reports(exchange: &Exchange) -> ClusterSummary {
+    let Exchange { me, core, workers, .. } = exchange;
+    let known = known_endpoints(exchange);
+    let filter = || EndpointFilter::new(&known, MAX_VIEW_ENDPOINTS);
+    let own_ip = me.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip());
+    let others = || core.observations().chain(workers.observations());
+    let all = || me.state.health.observations.iter().map(move |seen| (own_ip, seen)).chain(others());
+    let nodes = 1 + core.live_addresses().count() + workers.count(me.config.names_per_address);
+    ClusterSummary {
+        cluster_size: u32::try_from(nodes).unwrap_or(u32::MAX),
+        connections: connections(all(), filter()),
+        failing: find_failing(others(), filter()),
+        failing_in_view: find_failing(all(), filter()),
+        priors: me.addr.map(|addr| priors_for(exchange, addr)).unwrap_or_default(),
+    }
+}
 
-/// Limits the number of endpoints. Those that this node knows come first: a hostile node can invent any number of others.
+/// Round trips of other nodes, for a node at this address.
+pub(super) fn priors_for(exchange: &Exchange, addr: SocketAddr) -> BTreeMap<EndpointTag, Duration> {
+    let observed = exchange.workers.observations_near(addr.ip(), 2 * MAX_NODES_PER_PRIOR).chain(exchange.core.observations());
+    priors(observed, addr.ip(), EndpointFilter::new(&known_endpoints(exchange), MAX_PRIORS))
+}
+
+/// The endpoints that this node observes itself, or that a record names.
+pub(super) fn known_endpoints(Exchange { me, catalog, .. }: &Exchange) -> BTreeSet<EndpointTag> {
+    let records = catalog.other_records().map(|(_, record)| record).chain(catalog.record(me.node));
+    let named = records.flat_map(|record| &record.endpoints).map(|endpoint| endpoint.tag());
+    me.state.health.observations.iter().map(|seen| seen.endpoint).chain(named).collect()
+}
+
+/// Limits the number of endpoints. The endpoints that this node knows always pass, because a hostile node can invent any number of
+/// others.
 pub(super) struct EndpointFilter<'a> {
     known: &'a BTreeSet<EndpointTag>,
     others: BTreeSet<EndpointTag>,
@@ -191,7 +221,7 @@ pub(super) fn find_failing<'a>(
     enough.map(|(endpoint, _)| endpoint).collect()
 }
 
-pub(super) fn is_failing(observation: &Observation) -> bool {
+fn is_failing(observation: &Observation) -> bool {
     matches!(observation.state, HealthState::Suspect | HealthState::Down)
 }
 

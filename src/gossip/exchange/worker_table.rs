@@ -1,7 +1,7 @@
 //! The nodes that report to this core member.
 //!
-//! An entry belongs to one source address and one name: a Report from one address never changes what is held of another. It
-//! expires after twice the time in which the next Report was announced, and 6 s.
+//! An entry belongs to one source address and one name: a Report from one address never changes the entry of another address. An
+//! entry expires after twice the time within which the next Report was announced, plus 6 s.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::engine::endpoint::NodeId;
+use super::{DropReason, NodeId, ReportClass};
 use crate::engine::event::Observation;
 use crate::engine::policy;
 use crate::gossip::crypto::KeyId;
 use crate::gossip::wire::{AgentInfo, MAX_REPORTING_NODES, Report};
 
-/// Maximum number of entries. Those inside stay; further nodes are answered and not held.
+/// Maximum number of entries. Existing entries stay; further nodes get answers, but no entry.
 const MAX_WORKERS: usize = MAX_REPORTING_NODES as usize;
 /// An entry expires this long after twice the announced time.
 const EXPIRY_SLACK: Duration = Duration::from_secs(6);
@@ -24,11 +24,11 @@ const EXPIRY_SLACK: Duration = Duration::from_secs(6);
 const MAX_ANNOUNCED: Duration = Duration::from_secs(40);
 /// Minimum and maximum time between two samples for one node.
 const SAMPLE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3_600));
-/// A sequence number further below the last one comes from a resumed snapshot: no network reorders that many Reports.
+/// A sequence number that is further below the last number comes from a resumed snapshot: no network reorders that many Reports.
 const MAX_REORDERED: u32 = 16;
 /// How long a node that reported to an earlier process gets pushes, unless it reports again.
 const FORMER_LIFETIME: Duration = Duration::from_secs(2 * MAX_ANNOUNCED.as_secs() + EXPIRY_SLACK.as_secs());
-/// Maximum number of departed nodes. Of more, those that were heard last are kept.
+/// Maximum number of departed nodes. The nodes that were heard last are kept.
 const MAX_DEPARTED: usize = 1_024;
 /// How long a departed node is listed after it was heard last.
 const DEPARTED_LIFETIME: Duration = Duration::from_secs(3_600);
@@ -36,7 +36,7 @@ const DEPARTED_LIFETIME: Duration = Duration::from_secs(3_600);
 /// An observation, and the address of the node that made it.
 pub(super) type Observed<'a> = (IpAddr, &'a Observation);
 
-/// A node that reports.
+/// A worker, as its last Report describes it.
 #[derive(Clone, Debug)]
 pub(super) struct Worker {
     pub(super) node: NodeId,
@@ -46,24 +46,24 @@ pub(super) struct Worker {
     pub(super) version: (u64, u32),
     /// When its first Report arrived from this address.
     pub(super) since: Instant,
-    /// When it was last given a sample of other nodes' addresses.
+    /// When the worker last got a sample of other nodes' addresses.
     sampled: Instant,
     pub(super) heard: Instant,
     expires: Instant,
     pub(super) observations: Vec<Observation>,
-    /// Core members that do not answer it.
+    /// Core members that do not answer the worker.
     pub(super) unreachable: Vec<NodeId>,
-    /// The digest of the signed items that it holds.
+    /// The digest of the signed items that the worker holds.
     pub(super) digest: u64,
-    /// The low 32 bits of the number of this core member's last view that it holds.
+    /// The low 32 bits of the number of this core member's last view that the worker holds.
     pub(super) view: u32,
     pub(super) info: Option<AgentInfo>,
     /// The key that sealed its last Report.
     pub(super) key: KeyId,
-    /// Its last Report announced that it leaves.
+    /// The worker has announced that it leaves.
     pub(super) left: bool,
     pub(super) behind_nat: bool,
-    /// Its last Report was not the newest one of its name and generation.
+    /// Another address had sent a later Report with the same name and generation. Only clones do that.
     is_overtaken: bool,
 }
 
@@ -73,35 +73,19 @@ impl Worker {
     }
 }
 
-/// The result of a Report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Recorded {
-    /// The entry is new, or updated.
-    Stored,
-    /// As [`Recorded::Stored`], and another node at this address has the same name.
-    Namesake(SocketAddr),
-    /// Not newer than the last Report from there: late, or replayed.
-    Stale,
-    /// Much older than the last Report from there, which had this generation.
-    Behind(u64),
-    /// There is no room.
-    Full,
-}
-
-/// See the module.
 #[derive(Default)]
 pub(super) struct WorkerTable {
     entries: BTreeMap<(NodeId, SocketAddr), Worker>,
     by_address: BTreeMap<IpAddr, BTreeSet<(NodeId, SocketAddr)>>,
-    /// When to look for expired entries: at most once a second, because that passes over all of them.
+    /// When to look for expired entries: at most once a second, because that visits all entries.
     expiry: Option<Instant>,
     /// Nodes whose last entry expired.
     departed: BTreeMap<NodeId, Worker>,
     /// Nodes that reported to an earlier process and not yet to this one, with the key that they used.
     former: BTreeMap<(NodeId, SocketAddr), KeyId>,
     former_until: Option<Instant>,
-    /// Pushes to each address since the node there last confirmed one.
-    pub(super) unconfirmed_pushes: BTreeMap<SocketAddr, u32>,
+    /// Pushes to each address since the node there last confirmed a push.
+    unconfirmed_pushes: BTreeMap<SocketAddr, u32>,
 }
 
 impl WorkerTable {
@@ -123,7 +107,7 @@ impl WorkerTable {
     }
 
     /// Records a Report from an address that has shown that it receives.
-    pub(super) fn record(&mut self, now: Instant, from: SocketAddr, report: &Report, key: KeyId) -> Recorded {
+    pub(super) fn record(&mut self, now: Instant, from: SocketAddr, report: &Report, key: KeyId) -> ReportClass {
         let place = (report.node, from);
         let version = (report.generation, report.sequence);
         let before = self.entries.get(&place);
@@ -133,10 +117,10 @@ impl WorkerTable {
         };
         match before {
             Some(before) if (version.0, version.1.saturating_add(MAX_REORDERED)) < before.version => {
-                return Recorded::Behind(before.version.0);
+                return ReportClass::Behind(before.version.0);
             }
-            Some(before) if version <= before.version => return Recorded::Stale,
-            None if is_full() => return Recorded::Full,
+            Some(before) if version <= before.version => return ReportClass::Replayed,
+            None if is_full() => return ReportClass::Refused(DropReason::TableFull),
             _ => {}
         }
         // A node tells about its agent once in each generation, and may have done so before it departed.
@@ -169,12 +153,12 @@ impl WorkerTable {
         if self.entries.insert(place, worker).is_none() {
             self.by_address.entry(from.ip()).or_default().insert(place);
         }
-        // A node that moves is not its own namesake. After a restart, its old address is not heard again. Without one, it numbers its
-        // Reports in order at all addresses.
+        // A node that moves is not its own namesake. If it has restarted, its old address is not heard again. If it has not, its
+        // sequence numbers ascend over all its addresses.
         let is_other_process = |other: &Worker| other.version.0 != version.0 || is_overtaken || other.is_overtaken;
         let namesake =
             self.entries_of(report.node).find(|other| other.addr != from && other.heard > since && is_other_process(other));
-        namesake.map_or(Recorded::Stored, |other| Recorded::Namesake(other.addr))
+        ReportClass::Fresh { namesake: namesake.map(|other| other.addr) }
     }
 
     /// Whether a node is due for a new sample of other nodes' addresses. The interval grows with the age of its entry.
@@ -186,6 +170,27 @@ impl WorkerTable {
             worker.sampled = now;
         }
         is_due
+    }
+
+    /// Pushes to this address since the node there last confirmed a push.
+    pub(super) fn unconfirmed_pushes(&self, addr: SocketAddr) -> u32 {
+        self.unconfirmed_pushes.get(&addr).copied().unwrap_or_default()
+    }
+
+    pub(super) fn count_push(&mut self, to: SocketAddr) {
+        *self.unconfirmed_pushes.entry(to).or_default() += 1;
+    }
+
+    pub(super) fn confirm_pushes(&mut self, from: SocketAddr) {
+        self.unconfirmed_pushes.remove(&from);
+    }
+
+    /// One address for each IP address that is not behind a NAT. Workers that have reported for longest come first.
+    pub(super) fn oldest_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        let by_age: BTreeSet<_> =
+            self.iter().filter(|worker| !worker.behind_nat).map(|worker| (worker.since, worker.addr)).collect();
+        let mut seen = BTreeSet::new();
+        by_age.into_iter().map(|(_, addr)| addr).filter(move |addr| seen.insert(addr.ip()))
     }
 
     /// Drops expired entries. Returns whether there were any.
@@ -244,7 +249,7 @@ impl WorkerTable {
         self.entries.is_empty()
     }
 
-    /// The number of nodes, of which at most the given number count for one address.
+    /// The number of nodes, of which at most `nodes_per_address` count for each IP address.
     pub(super) fn count(&self, nodes_per_address: usize) -> usize {
         // The entries of an address are sorted by node.
         let nodes = |places: &BTreeSet<(NodeId, SocketAddr)>| {
@@ -257,7 +262,7 @@ impl WorkerTable {
         self.iter().flat_map(Worker::observed)
     }
 
-    /// The observations of one worker at each of the next `count` addresses above this one, and below it.
+    /// The observations of one worker at each of the next `count` addresses above `ip`, and below `ip`.
     pub(super) fn observations_near(&self, ip: IpAddr, count: usize) -> impl Iterator<Item = Observed<'_>> {
         let above = self.by_address.range((Bound::Excluded(ip), Bound::Unbounded)).take(count);
         let below = self.by_address.range(..ip).rev().take(count);
@@ -273,6 +278,7 @@ mod tests {
     use crate::engine::event::HealthState;
     use crate::gossip::wire::EncodedObservation;
 
+    const STORED: ReportClass = ReportClass::Fresh { namesake: None };
     const KEY: KeyId = KeyId([1; 4]);
 
     fn addr(host: u8, port: u16) -> SocketAddr {
@@ -297,11 +303,11 @@ mod tests {
     #[test]
     fn an_old_report_changes_nothing_and_a_former_generation_is_reported() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY), Recorded::Stored);
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY), Recorded::Stale);
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 8, &[]), KEY), Recorded::Stale);
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 4, 99, &[]), KEY), Recorded::Behind(5));
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 6, 1, &[]), KEY), Recorded::Stored);
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY), STORED);
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY), ReportClass::Replayed);
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 8, &[]), KEY), ReportClass::Replayed);
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 4, 99, &[]), KEY), ReportClass::Behind(5));
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 6, 1, &[]), KEY), STORED);
         assert_eq!(workers.entries.len(), 1);
     }
 
@@ -309,8 +315,8 @@ mod tests {
     fn a_node_that_runs_from_a_snapshot_is_behind() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         workers.record(now, addr(1, 1), &report("w", 5, 100, &[]), KEY);
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 83, &[]), KEY), Recorded::Behind(5));
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 84, &[]), KEY), Recorded::Stale, "it may be late");
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 83, &[]), KEY), ReportClass::Behind(5));
+        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 84, &[]), KEY), ReportClass::Replayed, "it may be late");
     }
 
     #[test]
@@ -331,12 +337,12 @@ mod tests {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         workers.record(now, addr(1, 1), &report("w", 5, 9, &[observation(1, HealthState::Ready, 1)]), KEY);
         let later = now + Duration::from_secs(4);
-        assert_eq!(workers.record(later, addr(2, 1), &report("w", u64::MAX, u32::MAX, &[]), KEY), Recorded::Stored);
+        assert_eq!(workers.record(later, addr(2, 1), &report("w", u64::MAX, u32::MAX, &[]), KEY), STORED);
         assert_eq!(workers.entries.len(), 2);
         let result = workers.record(later, addr(1, 1), &report("w", 5, 10, &[]), KEY);
-        assert_eq!(result, Recorded::Namesake(addr(2, 1)), "it is held, and the other is reported");
+        assert_eq!(result, ReportClass::Fresh { namesake: Some(addr(2, 1)) }, "it is held, and the other is reported");
         let later = later + Duration::from_secs(4);
-        assert_eq!(workers.record(later, addr(2, 1), &report("w", u64::MAX, u32::MAX, &[]), KEY), Recorded::Stale);
+        assert_eq!(workers.record(later, addr(2, 1), &report("w", u64::MAX, u32::MAX, &[]), KEY), ReportClass::Replayed);
     }
 
     #[test]
@@ -344,7 +350,7 @@ mod tests {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         for (sequence, host) in (1..).zip([1, 2, 1, 2, 1]) {
             let at = now + Duration::from_secs(sequence.into());
-            assert_eq!(workers.record(at, addr(host, 1), &report("w", 5, sequence, &[]), KEY), Recorded::Stored);
+            assert_eq!(workers.record(at, addr(host, 1), &report("w", 5, sequence, &[]), KEY), STORED);
         }
     }
 
@@ -356,8 +362,8 @@ mod tests {
         };
         record(0, 1, 20);
         record(1, 2, 10);
-        assert_eq!(record(4, 1, 21), Recorded::Namesake(addr(2, 1)));
-        assert_eq!(record(5, 2, 11), Recorded::Namesake(addr(1, 1)));
+        assert_eq!(record(4, 1, 21), ReportClass::Fresh { namesake: Some(addr(2, 1)) });
+        assert_eq!(record(5, 2, 11), ReportClass::Fresh { namesake: Some(addr(1, 1)) });
     }
 
     #[test]
@@ -411,11 +417,11 @@ mod tests {
                 let [high, low] = u16::try_from(n).unwrap().to_be_bytes();
                 SocketAddr::from(([10, 1, high, low], 7447))
             };
-            assert_eq!(workers.record(now, from, &report(&format!("w-{n}"), 1, 1, &[]), KEY), Recorded::Stored);
+            assert_eq!(workers.record(now, from, &report(&format!("w-{n}"), 1, 1, &[]), KEY), STORED);
         }
-        assert_eq!(workers.record(now, addr(1, 1), &report("new", 1, 1, &[]), KEY), Recorded::Full);
+        assert_eq!(workers.record(now, addr(1, 1), &report("new", 1, 1, &[]), KEY), ReportClass::Refused(DropReason::TableFull));
         let inside = SocketAddr::from(([10, 1, 0, 0], 7447));
-        assert_eq!(workers.record(now, inside, &report("w-0", 1, 2, &[]), KEY), Recorded::Stored);
+        assert_eq!(workers.record(now, inside, &report("w-0", 1, 2, &[]), KEY), STORED);
         assert_eq!(workers.entries.len(), MAX_WORKERS);
     }
 
@@ -426,10 +432,10 @@ mod tests {
             workers.record(now, addr(1, n), &report(&format!("w-{n}"), 1, 1, &[]), KEY);
         }
         assert_eq!(workers.entries.len(), policy::MAX_NODES_PER_ADDRESS);
-        assert_eq!(workers.record(now, addr(2, 1), &report("other", 1, 1, &[]), KEY), Recorded::Stored);
+        assert_eq!(workers.record(now, addr(2, 1), &report("other", 1, 1, &[]), KEY), STORED);
         let later = now + Duration::from_secs(60);
         assert!(workers.expire(later) && workers.is_empty());
-        assert_eq!(workers.record(later, addr(1, 1), &report("w", 1, 1, &[]), KEY), Recorded::Stored);
+        assert_eq!(workers.record(later, addr(1, 1), &report("w", 1, 1, &[]), KEY), STORED);
     }
 
     #[test]

@@ -5,12 +5,40 @@
 //! datagram is sent. There may be no address yet, because the network is still coming up.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::world::Datagram;
 
 /// Addresses reserved for documentation (RFC 5737, RFC 3849): the route to them is the default route.
 const DEFAULT_ROUTE: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Debounces changes of this node's address: the address has changed when two checks in a row find the same new address.
+pub(super) struct AddressWatch {
+    next_check: Instant,
+    /// The new address that the last check found.
+    candidate: Option<SocketAddr>,
+}
+
+impl AddressWatch {
+    pub(super) fn new(now: Instant) -> AddressWatch {
+        AddressWatch { next_check: now + CHECK_INTERVAL, candidate: None }
+    }
+
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        now >= self.next_check
+    }
+
+    pub(super) fn has_moved(&mut self, now: Instant, advertised: Option<SocketAddr>, found: Option<SocketAddr>) -> bool {
+        let new = found.filter(|_| found != advertised);
+        let has_moved = new.is_some() && new == self.candidate;
+        *self = AddressWatch { candidate: new.filter(|_| !has_moved), ..AddressWatch::new(now) };
+        has_moved
+    }
+}
 
 /// What an address is found from.
 pub(super) struct Hints<'a> {

@@ -1,150 +1,199 @@
-//! The link between chitchat on this core member and the other core members.
+//! Connects chitchat on this core member with the socket and the [`Exchange`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use chitchat::{ChitchatMessage, Serializable as _};
+use chitchat::{ChitchatId, ChitchatMessage, Serializable as _};
 use rand::seq::IteratorRandom as _;
 use tokio::time::Instant;
 use tracing::{error, warn};
 
-use super::Node;
-use crate::engine::endpoint::NodeId;
-use crate::gossip::core::{CoreMessage, Published, decode, values_to_publish};
+use crate::engine::NodeId;
+use crate::gossip::core::{ChitchatInstance, CoreMessage, Output, Published, Reassembler, decode, split, values_to_publish};
 use crate::gossip::crypto::DatagramKind;
 use crate::gossip::exchange::{CoreMember, Exchange};
-use crate::gossip::stats::DropReason;
+use crate::gossip::{DropReason, GossipState, Settings, codec};
+use crate::world::DatagramSocket;
 
 /// More core members than this are worth a warning, and an error.
 const MANY_CORE_MEMBERS: [usize; 2] = [16, 32];
 /// Addresses that chitchat contacts at the start.
 const FIRST_CONTACTS: usize = 8;
-/// Addresses that it contacts on each tick while no other member is live.
+/// Addresses that chitchat contacts on each tick while no other member is live.
 const CONTACTS_WHILE_ALONE: usize = 3;
-/// Addresses that it contacts in each [`CONTACT_INTERVAL`] while another member is live.
+/// Addresses that chitchat contacts in each [`CONTACT_INTERVAL`] while another member is live.
 const CONTACTS: usize = 2;
 const CONTACT_INTERVAL: Duration = Duration::from_secs(5);
+/// chitchat has found all live core members within this time after a restart.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
+/// If this process did not run for this long, the missing heartbeats say nothing about other members.
+const MIN_STALL: Duration = Duration::from_millis(750);
+/// chitchat has heard all live core members within this time after such a stall.
+const STALL_RECOVERY_TIME: Duration = Duration::from_secs(2);
 
-impl Node {
-    /// Hands a message of another core member to chitchat. The answer goes to the address that is sealed in the message, and only
-    /// if a signed record names it. So a replayed message cannot direct an answer elsewhere.
-    pub(super) fn receive_core(&mut self, now: Instant, plaintext: &[u8]) -> Result<(), DropReason> {
-        let Some(message) = self.reassembler.take(now, plaintext, &self.shared.stats)? else { return Ok(()) };
-        let message = CoreMessage::decode(&message).ok_or(DropReason::Malformed)?;
-        let mut exchange = self.shared.exchange();
-        if !message.record.is_empty() && exchange.admits_signature_check(now, message.sender) {
-            let _ = exchange.merge(now, message.record);
+pub(super) struct CoreLink {
+    /// [`None`] on a worker, and between two generations.
+    chitchat: Option<ChitchatInstance>,
+    reassembler: Reassembler,
+    reconnect: Reconnect,
+    /// When the members were last read from chitchat.
+    last_read: Instant,
+    /// Until then chitchat may not have heard all live members, because it was restarted or this process stalled.
+    settled: Instant,
+    /// The last attempt to give each core member a receive buffer of its own has failed.
+    lacks_buffers: bool,
+    /// The largest of [`MANY_CORE_MEMBERS`] whose excess was logged.
+    logged_size: usize,
+}
+
+impl CoreLink {
+    pub(super) fn new(now: Instant) -> CoreLink {
+        CoreLink {
+            chitchat: None,
+            reassembler: Reassembler::default(),
+            reconnect: Reconnect::default(),
+            last_read: now,
+            settled: now,
+            lacks_buffers: false,
+            logged_size: 0,
         }
-        if !exchange.catalog.names_address(message.sender) {
+    }
+
+    pub(super) async fn start(
+        &mut self,
+        state: &GossipState,
+        settings: &Settings,
+        id: ChitchatId,
+        is_restart: bool,
+    ) -> anyhow::Result<()> {
+        self.chitchat = Some(ChitchatInstance::start(settings, id, state.stats.clone()).await?);
+        self.reconnect = Reconnect::default();
+        if is_restart {
+            self.settled = Instant::now() + SETTLING_TIME;
+        }
+        Ok(())
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.chitchat = None;
+    }
+
+    pub(super) fn forget_senders(&mut self) {
+        if let Some(chitchat) = &mut self.chitchat {
+            chitchat.forget_senders();
+        }
+    }
+
+    /// [`None`] at once if chitchat does not run. Cancel-safe.
+    pub(super) async fn next_output(&mut self) -> Option<Output> {
+        Some(self.chitchat.as_mut()?.next_output().await)
+    }
+
+    /// Hands a message of another core member to chitchat. The answer goes to the address that is sealed in the message, and only
+    /// if a signed record names that address. So a replayed message cannot direct an answer elsewhere.
+    pub(super) fn receive(&mut self, state: &GossipState, now: Instant, plaintext: &[u8]) -> Result<(), DropReason> {
+        let Some(message) = self.reassembler.take(now, plaintext, &state.stats)? else { return Ok(()) };
+        let message: CoreMessage = codec::decode(&message).ok_or(DropReason::Malformed)?;
+        let mut exchange = state.exchange();
+        if !message.record.is_empty() {
+            exchange.merge_limited(now, message.sender, &message.record);
+        }
+        if !exchange.catalog().names_address(message.sender) {
             return Err(DropReason::UnknownAddress);
         }
-        drop(exchange);
         self.chitchat.as_mut().map_or(Ok(()), |chitchat| chitchat.receive(now, &message))
     }
 
-    /// Sends a message of chitchat.
-    pub(super) async fn send_core(&mut self, to: SocketAddr, sequence: u64, message: &ChitchatMessage) {
-        let Some(current) = self.identity.current() else { return };
-        let datagrams: Vec<Vec<u8>> = {
-            let exchange = self.shared.exchange();
-            // A member that is not live yet may not hold this node's record.
-            let is_live = exchange.live_core().any(|addr| addr == to);
-            let record = exchange.catalog.own().filter(|_| !is_live).map(Vec::as_slice).unwrap_or_default();
-            let message = CoreMessage { sender: current.addr, sequence, record, message: &message.serialize_to_vec() };
-            let Some(plaintexts) = message.encode().and_then(|message| self.fragmenter.split(&message)) else {
-                return self.shared.stats.count_drop(DropReason::Oversized);
-            };
-            plaintexts.iter().filter_map(|plaintext| exchange.cipher.seal(DatagramKind::Core, plaintext)).collect()
-        };
-        for datagram in datagrams {
-            self.send(to, &datagram).await;
+    /// Publishes to the other core members what this member holds now.
+    pub(super) async fn publish(&self, state: &GossipState) {
+        if let Some(chitchat) = &self.chitchat {
+            let values = values_to_publish(&state.exchange());
+            chitchat.publish(&values).await;
         }
     }
 
-    /// Takes in what the other core members publish. Returns other generations of this node's own name.
-    pub(super) async fn sync_core(&mut self) -> Vec<CoreMember> {
-        let Some(chitchat) = &self.chitchat else { return Vec::new() };
+    /// Passes what the other core members publish to the exchange.
+    pub(super) async fn read_members(&mut self, state: &GossipState) {
+        let Some(chitchat) = &self.chitchat else { return };
         let others = chitchat.members().await;
-        let now = Instant::now();
-        let mut exchange = self.shared.exchange();
+        let (now, mut exchange) = (Instant::now(), state.exchange());
         let mut members: BTreeMap<NodeId, CoreMember> = BTreeMap::new();
-        let mut namesakes = Vec::new();
         for published in others {
             merge_items(&mut exchange, now, &published);
             let Published { node, member, .. } = published;
-            if node == self.shared.node {
-                namesakes.extend(Some(member).filter(|member| !self.identity.has_used(member.generation)));
-                continue;
-            }
-            // A node that has never published a signed record does not count.
-            let Some(record) = exchange.catalog.record(node) else { continue };
-            // Of two live machines with one name, the first one keeps it.
-            let rank = |member: &CoreMember| (member.live, member.generation == record.generation, member.generation);
-            if members.get(&node).is_none_or(|other| rank(&member) > rank(other)) {
+            // chitchat shows each generation of a node. A node that has never published a signed record does not count.
+            let is_best =
+                members.get(&node).is_none_or(|other| (member.live, member.generation) > (other.live, other.generation));
+            if is_best && exchange.catalog().other_records().any(|(other, _)| other == node) {
                 members.insert(node, member);
             }
         }
-        let size = 1 + members.values().filter(|member| member.live).count();
-        exchange.set_core(now, members, self.identity.is_settling(now));
-        drop(exchange);
-        self.check_core_size(size);
-        namesakes
-    }
-
-    /// Every core member exchanges datagrams with all others and with all workers, and can sign anything.
-    fn check_core_size(&mut self, size: usize) {
-        let exceeded = MANY_CORE_MEMBERS.into_iter().filter(|limit| size > *limit).max().unwrap_or_default();
-        if exceeded > self.reported_core_size {
-            self.reported_core_size = exceeded;
-            let text = format!(
-                "{size} core members gossip; more than {exceeded} cause much traffic, and each of them holds the signing key"
-            );
-            if exceeded == MANY_CORE_MEMBERS[0] { warn!("{text}") } else { error!("{text}") }
+        if now >= std::mem::replace(&mut self.last_read, now) + MIN_STALL {
+            self.settled = self.settled.max(now + STALL_RECOVERY_TIME);
         }
+        self.check_size(1 + members.values().filter(|member| member.live).count());
+        exchange.set_core(now, members, now < self.settled);
     }
 
     /// Contacts core members that chitchat does not know.
-    pub(super) fn reconnect(&mut self, now: Instant) {
-        let (Some(chitchat), Some(current)) = (&self.chitchat, self.identity.current()) else { return };
-        let exchange = self.shared.exchange();
-        let namesake = exchange.namesake_ahead().map(|namesake| namesake.addr);
-        let known =
-            self.seeds().into_iter().chain(exchange.gossip_addresses()).chain(namesake).filter(|addr| *addr != current.addr);
-        let (known, live): (BTreeSet<_>, BTreeSet<_>) = (known.collect(), exchange.live_core().collect());
-        for addr in self.reconnect.due(now, &known, &live) {
+    pub(super) fn reconnect(&mut self, state: &GossipState, now: Instant, seeds: &[SocketAddr]) {
+        let Some(chitchat) = &self.chitchat else { return };
+        let exchange = state.exchange();
+        let known = seeds.iter().copied().chain(exchange.catalog().gossip_addresses());
+        let known = known.filter(|addr| Some(*addr) != exchange.me().addr).collect();
+        for addr in self.reconnect.due(now, &known, &exchange.core().live_addresses().collect()) {
             chitchat.contact(addr);
         }
     }
 
     /// Keeps floods from displacing the heartbeats of other core members in the socket's receive buffer.
-    pub(super) fn reserve_buffers(&mut self) {
-        let members: BTreeSet<SocketAddr> = self.shared.exchange().core_addresses().take(MANY_CORE_MEMBERS[1]).collect();
-        let result = self.settings.socket.reserve_buffers(&members);
+    pub(super) fn reserve_buffers(&mut self, state: &GossipState, socket: &dyn DatagramSocket) {
+        let members = state.exchange().core().heard_addresses().take(MANY_CORE_MEMBERS[1]).collect();
+        let result = socket.reserve_buffers(&members);
         if let Some(error) = result.as_ref().err().filter(|_| !self.lacks_buffers) {
             warn!(%error, "traffic among core members shares a receive buffer with all other gossip: a flood can displace it");
         }
         self.lacks_buffers = result.is_err();
     }
 
-    /// Publishes to the other core members what this one holds now.
-    pub(super) async fn publish_to_core(&mut self) {
-        if let Some(chitchat) = &self.chitchat {
-            let values = values_to_publish(&self.shared.exchange());
-            chitchat.publish(&values).await;
+    /// Warns of a large core: every member exchanges datagrams with all other nodes, and can sign anything.
+    fn check_size(&mut self, size: usize) {
+        let exceeded = MANY_CORE_MEMBERS.into_iter().filter(|limit| size > *limit).max().unwrap_or_default();
+        if exceeded > self.logged_size {
+            self.logged_size = exceeded;
+            let text = format!(
+                "{size} core members gossip; more than {exceeded} cause much traffic, and each of them holds the signing key"
+            );
+            if exceeded == MANY_CORE_MEMBERS[0] { warn!("{text}") } else { error!("{text}") }
         }
     }
+}
+
+/// The datagrams that carry a message of chitchat.
+pub(super) fn seal(state: &GossipState, to: SocketAddr, sequence: u64, message: &ChitchatMessage) -> Vec<Vec<u8>> {
+    let exchange = state.exchange();
+    let Some(sender) = exchange.me().addr else { return Vec::new() };
+    // A member that is not live yet may not hold this node's record.
+    let is_live = exchange.core().live_addresses().any(|addr| addr == to);
+    let record = exchange.catalog().own().filter(|_| !is_live).cloned().unwrap_or_default();
+    let message = CoreMessage { sender, sequence, record, message: message.serialize_to_vec() };
+    let Some(fragments) = codec::encode(&message).and_then(|message| split(&message)) else {
+        state.stats.count_drop(DropReason::Oversized);
+        return Vec::new();
+    };
+    fragments.iter().filter_map(|fragment| exchange.cipher().seal(DatagramKind::Core, fragment)).collect()
 }
 
 fn merge_items(exchange: &mut Exchange, now: Instant, published: &Published) {
     // chitchat keeps dead generations for a while. Their signatures need not be checked in each round.
     if let Some(record) = &published.record
-        && !exchange.catalog.is_obsolete(published.node, published.member.generation)
+        && !exchange.catalog().is_obsolete(published.node, published.member.generation)
     {
         let _ = exchange.merge(now, record);
     }
     for (node, generation, item) in &published.removals {
-        if !exchange.catalog.is_obsolete(*node, *generation)
+        if !exchange.catalog().is_obsolete(*node, *generation)
             && let Some(item) = decode(item)
         {
             let _ = exchange.merge(now, &item);
@@ -157,7 +206,7 @@ fn merge_items(exchange: &mut Exchange, now: Instant, published: &Published) {
 /// chitchat forgets dead members after a while. It would then never heal a longer partition, nor one that began while the seeds
 /// were gone. So all known addresses are contacted again and again, a few at a time.
 #[derive(Default)]
-pub(super) struct Reconnect {
+struct Reconnect {
     /// [`None`] before the first contacts.
     next: Option<Instant>,
 }

@@ -3,9 +3,8 @@
 //! If a node returned under its old generation, chitchat would take it for its dead former self, for minutes. So a generation is
 //! higher than all before, and is stored before it is used. It is the time of day in milliseconds, or one more than the last
 //! generation if that is higher: the clock makes up for a lost disk, and the disk for a clock that went back. If both fail, other
-//! nodes still hold the former generation, and this node then starts one above it.
+//! nodes still hold the former generation, and this node then starts a generation above that.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,47 +12,57 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use crate::world::{Store, WallClock};
+use crate::world::{Store, World};
 
 /// The file of the last generation, in the state directory.
 const FILE: &str = "generation";
 const MAX_FILE: usize = 64;
 /// A disk that takes longer counts as broken.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The first pause before a restart. It doubles up to the maximum. A generation that lasted for the maximum resets it.
+/// The backoff before a restart doubles from the minimum to the maximum. A generation that has lasted for the maximum resets it.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
-/// Draws generations.
+/// Starts and ends the generations of one run of the task.
 pub(super) struct Generations {
     file: PathBuf,
-    /// All generations of this process.
-    used: BTreeSet<u64>,
+    /// The last generation that was started; 0 before the first.
+    last: u64,
+    /// [`None`] before the first generation, between two generations, and after this node was removed.
+    running_since: Option<Instant>,
+    backoff: Backoff,
 }
 
 impl Generations {
-    pub(super) fn new(state_dir: &Path) -> Generations {
-        Generations { file: state_dir.join(FILE), used: BTreeSet::new() }
+    pub(super) fn new(now: Instant, state_dir: &Path) -> Generations {
+        Generations { file: state_dir.join(FILE), last: 0, running_since: None, backoff: Backoff::new(now) }
     }
 
-    /// Whether this process has used a generation.
-    pub(super) fn contains(&self, generation: u64) -> bool {
-        self.used.contains(&generation)
+    pub(super) fn has_started(&self) -> bool {
+        self.last > 0
     }
 
-    /// Whether this process has used more than one.
-    pub(super) fn is_restart(&self) -> bool {
-        self.used.len() > 1
+    pub(super) fn is_running(&self) -> bool {
+        self.running_since.is_some()
     }
 
-    /// A generation above `floor` and above all before. It is stored already, if the disk works.
-    pub(super) async fn next(&mut self, store: &dyn Store, wall: &dyn WallClock, floor: u64) -> u64 {
-        let last = self.read(store).await.max(self.used.last().copied().unwrap_or_default());
-        let generation = last.max(floor).saturating_add(1).max(wall.unix_millis());
-        self.used.insert(generation);
+    pub(super) fn may_start(&self, now: Instant) -> bool {
+        !self.is_running() && self.backoff.is_over(now)
+    }
+
+    /// Returns a generation above `floor` and above all earlier generations. It is stored already, if the disk works.
+    pub(super) async fn start(&mut self, now: Instant, world: &World, floor: u64) -> u64 {
+        let before = self.read(&*world.store).await.max(self.last).max(floor);
+        (self.last, self.running_since) = (before.saturating_add(1).max(world.wall.unix_millis()), Some(now));
         // The store reports and repeats a failed write.
-        let _ = disk(store.write(&self.file, format!("{generation}\n").as_bytes())).await;
-        generation
+        let _ = disk(world.store.write(&self.file, format!("{}\n", self.last).as_bytes())).await;
+        self.last
+    }
+
+    pub(super) fn end(&mut self, now: Instant, has_failed: bool) {
+        if let Some(since) = self.running_since.take() {
+            self.backoff.ended(now, since, has_failed);
+        }
     }
 
     /// The stored generation; 0 if there is none.
@@ -75,25 +84,25 @@ async fn disk<T>(operation: impl Future<Output = io::Result<T>>) -> io::Result<T
     timeout(DISK_TIMEOUT, operation).await?
 }
 
-/// Decides when the next generation may start. Each one adds an id to the digests of all core members, so generations that end
+/// Decides when the next generation may start. Each generation adds an id to the digests of all core members, so generations that end
 /// soon are followed by longer and longer pauses.
-pub(super) struct Backoff {
+struct Backoff {
     next: Instant,
     /// The pause after the next end.
     pause: Duration,
 }
 
 impl Backoff {
-    pub(super) fn new(now: Instant) -> Backoff {
+    fn new(now: Instant) -> Backoff {
         Backoff { next: now, pause: Duration::ZERO }
     }
 
-    pub(super) fn is_over(&self, now: Instant) -> bool {
+    fn is_over(&self, now: Instant) -> bool {
         now >= self.next
     }
 
-    /// The generation that began at `since` has ended. Only after a planned end the next one may start at once, the first time.
-    pub(super) fn ended(&mut self, now: Instant, since: Instant, has_failed: bool) {
+    /// The generation that began at `since` has ended. The next generation starts at once only after the first planned end.
+    fn ended(&mut self, now: Instant, since: Instant, has_failed: bool) {
         let pause = if now >= since + MAX_PAUSE { Duration::ZERO } else { self.pause };
         let pause = if has_failed { pause.max(MIN_PAUSE) } else { pause };
         self.next = now + pause;

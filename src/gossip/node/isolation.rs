@@ -1,56 +1,51 @@
 //! Detects that no other node answers this node, and finds the most likely cause.
 //!
-//! The result is text for the log and `prismesh status`: after 10 s without an answer, when the cause changes, and when the
+//! The result is for the log and `prismesh status`: after 10 s without an answer, when the cause changes, and when the
 //! isolation is over. No other decision depends on it.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tracing::{info, warn};
 
-use super::Node;
 use crate::gossip::Seeds;
 use crate::gossip::crypto::{KeyId, OpenError};
 use crate::gossip::stats::DropReason;
 
 /// A node without an answer for this time is isolated. Another cause is reported at most this often.
-const ISOLATION_DELAY: Duration = Duration::from_secs(10);
+pub(super) const ISOLATION_DELAY: Duration = Duration::from_secs(10);
 /// Older observations do not count.
 const EVIDENCE_LIFETIME: Duration = Duration::from_secs(30);
 /// Minimum time between two warnings about datagrams that cannot be decrypted.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of addresses in a text.
 const MAX_NAMED: usize = 3;
-/// The subject of the note about an isolation.
-pub(super) const ISOLATION: &str = "isolation";
 
 /// What a node knows about its own requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Connectivity {
     /// A core member answers. On a core member: it hears any other node.
-    answered: bool,
+    pub(super) answered: bool,
     /// A node that answers, but is not a core member and knows none that answers.
-    worker: Option<SocketAddr>,
-    /// This node has no address to which others could answer.
-    no_address: bool,
-    /// Its address is a loopback address.
-    is_loopback: bool,
-    seeds: Seeds,
+    pub(super) worker: Option<SocketAddr>,
+    /// [`None`] if this node has no address to which others could answer.
+    pub(super) own_addr: Option<SocketAddr>,
+    pub(super) seeds: Seeds,
     /// The addresses that are asked, without this node's own.
-    asked: Vec<SocketAddr>,
+    pub(super) asked: Vec<SocketAddr>,
     /// This node is a core member. Without seeds and known nodes it is alone, not isolated.
-    core: bool,
+    pub(super) core: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum Cause {
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum Cause {
     #[error("this node finds no address of its own; set --gossip-advertise")]
     NoAddress,
     #[error("this node gossips at a loopback address, which {0} cannot reach; correct --gossip-listen or --gossip-advertise")]
     Loopback(SocketAddr),
     #[error("datagrams cannot be sent: {0}")]
-    Unsendable(String),
+    Unsendable(Arc<std::io::Error>),
     #[error("datagrams from {0} use the unknown key {1}: one of the two keyrings is outdated, or belongs to another cluster")]
     OtherKey(SocketAddr, KeyId),
     #[error(
@@ -77,27 +72,32 @@ enum Cause {
     Silence,
 }
 
-/// What to report.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug, thiserror::Error)]
+#[error("no core member answers this node: {cause}{}", list(asked))]
+pub(in crate::gossip) struct Isolated {
+    cause: Cause,
+    asked: Vec<SocketAddr>,
+}
+
+#[derive(Debug)]
 pub(super) enum IsolationEvent {
-    /// The node is isolated, for the cause in this text.
-    Isolated(String),
+    /// The isolation has begun, or has another cause.
+    Isolated(Isolated),
     /// The isolation is over, after this time.
     Over(Duration),
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Isolation {
     /// When answers ceased; [`None`] while there are any.
     since: Option<Instant>,
-    /// The last report, while the isolation lasts.
+    /// What was logged last, while the isolation lasts.
     reported: Option<(Instant, Cause)>,
     /// The last datagram that was decrypted.
     opened: Option<(Instant, SocketAddr)>,
     /// What the last datagram that could not be decrypted tells about its sender.
     foreign: Option<(Instant, Cause)>,
-    unsendable: Option<(Instant, String)>,
+    unsendable: Option<(Instant, Cause)>,
     warned: Option<Instant>,
 }
 
@@ -111,30 +111,29 @@ impl Isolation {
         self.opened = Some((now, from));
     }
 
-    /// A datagram could not be decrypted. Returns a warning, at most one a minute.
-    fn rejected(&mut self, now: Instant, from: SocketAddr, error: OpenError) -> Option<String> {
+    /// A datagram could not be decrypted. Returns its cause for a warning, at most once a minute.
+    pub(super) fn rejected(&mut self, now: Instant, from: SocketAddr, error: OpenError) -> Option<Cause> {
         let cause = match (error.reason, error.key) {
             (DropReason::UnknownKey, Some(key)) => Cause::OtherKey(from, key),
             (DropReason::Unauthentic, Some(key)) => Cause::OtherCluster(from, key),
             (DropReason::Version, _) => Cause::OtherFormat(from),
             _ => return None,
         };
-        let warning = cause.to_string();
-        self.foreign = Some((now, cause));
+        self.foreign = Some((now, cause.clone()));
         if self.warned.is_some_and(|warned| now < warned + WARNING_INTERVAL) {
             return None;
         }
         self.warned = Some(now);
-        Some(warning)
+        Some(cause)
     }
 
     /// A datagram could not be sent.
-    pub(super) fn unsendable(&mut self, now: Instant, error: &std::io::Error) {
-        self.unsendable = Some((now, error.to_string()));
+    pub(super) fn unsendable(&mut self, now: Instant, error: std::io::Error) {
+        self.unsendable = Some((now, Cause::Unsendable(Arc::new(error))));
     }
 
-    fn check(&mut self, now: Instant, node: &Connectivity) -> Option<IsolationEvent> {
-        let is_alone = node.core && !node.seeds.configured && node.asked.is_empty() && !node.no_address;
+    pub(super) fn check(&mut self, now: Instant, node: &Connectivity) -> Option<IsolationEvent> {
+        let is_alone = node.core && !node.seeds.configured && node.asked.is_empty() && node.own_addr.is_some();
         if node.answered || is_alone {
             let since = self.since.take();
             self.reported.take()?;
@@ -150,18 +149,15 @@ impl Isolation {
         {
             return None;
         }
-        let text = format!("no core member answers this node: {cause}{}", list(&node.asked));
-        self.reported = Some((now, cause));
-        Some(IsolationEvent::Isolated(text))
+        self.reported = Some((now, cause.clone()));
+        Some(IsolationEvent::Isolated(Isolated { cause, asked: node.asked.clone() }))
     }
 
     fn cause(&self, now: Instant, node: &Connectivity) -> Cause {
         let is_recent = |at: &Instant| now < *at + EVIDENCE_LIFETIME;
-        if node.no_address {
-            return Cause::NoAddress;
-        }
+        let Some(own) = node.own_addr else { return Cause::NoAddress };
         // The configuration rejects this unless the seed is a name.
-        if let Some(seed) = node.seeds.addrs.iter().find(|seed| node.is_loopback && !seed.ip().is_loopback()) {
+        if let Some(seed) = node.seeds.addrs.iter().find(|seed| own.ip().is_loopback() && !seed.ip().is_loopback()) {
             return Cause::Loopback(*seed);
         }
         if let Some((_, cause)) = self.foreign.as_ref().filter(|(at, _)| is_recent(at)) {
@@ -182,7 +178,7 @@ impl Isolation {
             };
         }
         match &self.unsendable {
-            Some((at, error)) if is_recent(at) => Cause::Unsendable(error.clone()),
+            Some((at, cause)) if is_recent(at) => cause.clone(),
             _ => Cause::Silence,
         }
     }
@@ -192,52 +188,9 @@ fn list(asked: &[SocketAddr]) -> String {
     if asked.is_empty() {
         return String::new();
     }
-    let names: Vec<String> = asked.iter().take(MAX_NAMED).map(ToString::to_string).collect();
     let more = asked.len().saturating_sub(MAX_NAMED);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    format!("; tried {}{more}", names.join(", "))
-}
-
-impl Node {
-    /// A datagram could not be decrypted.
-    pub(super) fn rejected(&mut self, now: Instant, from: SocketAddr, error: OpenError) {
-        self.shared.stats.count_drop(error.reason);
-        // A worker only receives answers and pushes. If these cannot be decrypted, the report of its isolation says so.
-        if let Some(warning) = self.isolation.rejected(now, from, error).filter(|_| self.settings.core) {
-            warn!("{warning}");
-        }
-    }
-
-    pub(super) fn check_isolation(&mut self, now: Instant) {
-        if self.leaving.is_some() || self.shared.exchange().is_removed {
-            return;
-        }
-        let connectivity = self.connectivity(now);
-        let Some(event) = self.isolation.check(now, &connectivity) else { return };
-        match &event {
-            IsolationEvent::Isolated(text) => warn!("{text}"),
-            IsolationEvent::Over(lasted) => {
-                info!(after_s = lasted.as_secs(), "gossip works again: a core member answers this node");
-            }
-        }
-        let note = if let IsolationEvent::Isolated(text) = event { Some(text) } else { None };
-        self.shared.stats.isolated.set(u64::from(note.is_some()));
-        self.shared.set_note(ISOLATION, note);
-    }
-
-    fn connectivity(&self, now: Instant) -> Connectivity {
-        let exchange = self.shared.exchange();
-        let (answered, worker) = exchange.answered(now, ISOLATION_DELAY);
-        Connectivity {
-            answered,
-            worker,
-            no_address: self.identity.current().is_none(),
-            is_loopback: self.identity.current().is_some_and(|current| current.addr.ip().is_loopback()),
-            seeds: self.settings.seeds.borrow().clone(),
-            asked: exchange.known_addresses().into_iter().collect(),
-            core: self.settings.core,
-        }
-    }
+    format!("; tried {}{more}", crate::log::list(asked.iter().take(MAX_NAMED)))
 }
 
 #[cfg(test)]
@@ -251,7 +204,11 @@ mod tests {
     }
 
     fn asking() -> Connectivity {
-        Connectivity { seeds: Seeds { configured: true, addrs: vec![addr(1)] }, asked: vec![addr(1)], ..Connectivity::default() }
+        Connectivity { seeds: Seeds { configured: true, addrs: vec![addr(1)] }, asked: vec![addr(1)], ..without_seeds() }
+    }
+
+    fn without_seeds() -> Connectivity {
+        Connectivity { own_addr: Some(addr(2)), ..Connectivity::default() }
     }
 
     fn error(reason: DropReason) -> OpenError {
@@ -260,9 +217,9 @@ mod tests {
 
     /// The report after ten seconds in this state.
     fn told(isolation: &mut Isolation, from: Instant, node: &Connectivity) -> String {
-        assert_eq!(isolation.check(from + Duration::from_millis(9_900), node), None, "not yet");
+        assert!(isolation.check(from + Duration::from_millis(9_900), node).is_none(), "not yet");
         match isolation.check(from + ISOLATION_DELAY, node) {
-            Some(IsolationEvent::Isolated(text)) => text,
+            Some(IsolationEvent::Isolated(isolated)) => isolated.to_string(),
             other => panic!("{other:?}"),
         }
     }
@@ -282,7 +239,7 @@ mod tests {
         seen.opened(soon, addr(7));
         assert!(told(&mut seen, now, &asking()).contains("outgoing UDP is probably blocked"));
         let mut seen = Isolation::new(now);
-        seen.unsendable(soon, &std::io::ErrorKind::NetworkUnreachable.into());
+        seen.unsendable(soon, std::io::ErrorKind::NetworkUnreachable.into());
         assert!(told(&mut seen, now, &asking()).contains("cannot be sent"));
         let text = told(&mut Isolation::new(now), now, &asking());
         assert!(text.contains("nothing arrives") && text.contains("tried 10.0.0.1:7447"), "{text}");
@@ -290,12 +247,12 @@ mod tests {
         assert!(told(&mut Isolation::new(now), now, &itself).contains("this node itself"));
         let unresolved = Connectivity { seeds: Seeds { configured: true, addrs: Vec::new() }, ..itself };
         assert!(told(&mut Isolation::new(now), now, &unresolved).contains("no seed has an address"));
-        assert!(told(&mut Isolation::new(now), now, &Connectivity::default()).contains("give --seed"));
+        assert!(told(&mut Isolation::new(now), now, &without_seeds()).contains("give --seed"));
         let worker = Connectivity { worker: Some(addr(8)), ..asking() };
         assert!(told(&mut Isolation::new(now), now, &worker).contains("10.0.0.8:7447 answers, but knows no core member"));
-        let loopback = Connectivity { is_loopback: true, ..asking() };
+        let loopback = Connectivity { own_addr: "127.0.0.1:7447".parse().ok(), ..asking() };
         assert!(told(&mut Isolation::new(now), now, &loopback).contains("loopback address, which 10.0.0.1:7447 cannot reach"));
-        let nowhere = Connectivity { no_address: true, ..asking() };
+        let nowhere = Connectivity { own_addr: None, ..asking() };
         assert!(told(&mut Isolation::new(now), now, &nowhere).contains("--gossip-advertise"));
     }
 
@@ -316,16 +273,16 @@ mod tests {
         let mut seen = Isolation::new(now);
         told(&mut seen, now, &asking());
         let at = |s: u64| now + Duration::from_secs(s);
-        assert_eq!(seen.check(at(60), &asking()), None, "the same cause");
+        assert!(seen.check(at(60), &asking()).is_none(), "the same cause");
         seen.rejected(at(61), addr(7), error(DropReason::UnknownKey));
         assert!(matches!(seen.check(at(62), &asking()), Some(IsolationEvent::Isolated(_))), "another cause");
         seen.rejected(at(63), addr(8), error(DropReason::UnknownKey));
-        assert_eq!(seen.check(at(63), &asking()), None, "another sender is no other cause");
+        assert!(seen.check(at(63), &asking()).is_none(), "another sender is no other cause");
         assert!(seen.reported.is_some());
         let answered = Connectivity { answered: true, ..asking() };
-        assert_eq!(seen.check(at(70), &answered), Some(IsolationEvent::Over(Duration::from_secs(70))));
+        assert!(matches!(seen.check(at(70), &answered), Some(IsolationEvent::Over(lasted)) if lasted.as_secs() == 70));
         assert!(seen.check(at(71), &answered).is_none() && seen.reported.is_none());
-        assert_eq!(seen.check(at(80), &asking()), None);
+        assert!(seen.check(at(80), &asking()).is_none());
         assert!(matches!(seen.check(at(90), &asking()), Some(IsolationEvent::Isolated(_))), "ten seconds later it is again");
     }
 
@@ -347,10 +304,10 @@ mod tests {
     fn a_core_member_without_known_nodes_is_alone_but_not_isolated() {
         let now = Instant::now();
         let mut seen = Isolation::new(now);
-        let alone = Connectivity { core: true, ..Connectivity::default() };
-        assert_eq!(seen.check(now + Duration::from_secs(60), &alone), None);
+        let alone = Connectivity { core: true, ..without_seeds() };
+        assert!(seen.check(now + Duration::from_secs(60), &alone).is_none());
         let named = Connectivity { core: true, ..asking() };
-        assert_eq!(seen.check(now + Duration::from_secs(61), &named), None);
+        assert!(seen.check(now + Duration::from_secs(61), &named).is_none());
         assert!(seen.check(now + Duration::from_secs(71), &named).is_some(), "it was told of others");
     }
 }

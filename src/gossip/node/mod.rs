@@ -1,20 +1,15 @@
-//! The task that runs gossip. It owns the socket, and passes datagrams, commands and time to the [`Exchange`] and, on a core
-//! member, to chitchat.
+//! The task that runs gossip. It owns the socket, and passes datagrams and time to the [`Exchange`] and, on a core member, to
+//! chitchat.
 //!
-//! It waits for nothing but the socket and, when it starts a generation, the disk, for two seconds at most. If it panics it is
-//! restarted after a pause, and what was known stays known.
+//! The task waits for nothing but the socket and, when it starts a generation, the disk, for two seconds at most. If it panics it
+//! is restarted after a pause, and what was known stays known.
 //!
 //! [`Exchange`]: super::exchange::Exchange
 
 mod address;
-mod commands;
 mod core_link;
 mod generation;
-mod identity;
 mod isolation;
-mod name_watch;
-mod outbox;
-mod record_filter;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -24,19 +19,17 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout_at};
+use tracing::{info, warn};
 
-use self::core_link::Reconnect;
-use self::identity::Identity;
-use self::isolation::{ISOLATION, Isolation};
-use self::outbox::Outbox;
-use self::record_filter::RecordFilter;
-use super::core::{ChitchatInstance, Fragmenter, Output, Reassembler};
+use self::address::{AddressWatch, Hints};
+use self::core_link::CoreLink;
+use self::generation::Generations;
+pub(super) use self::isolation::Isolated;
+use self::isolation::{Connectivity, ISOLATION_DELAY, Isolation, IsolationEvent};
+use super::core::Output;
 use super::crypto::{DatagramKind, MAX_DATAGRAM};
-use super::exchange::Change;
-use super::stats::DropReason;
-use super::{Command, INTERVAL, SavedState, Settings, Shared, unpoisoned};
-use crate::engine::Event;
-use crate::engine::endpoint::NodeId;
+use super::{DropReason, GossipState, INTERVAL, Settings, TaskSignal, unpoisoned};
+use crate::engine::{Event, NodeId};
 use crate::supervise::catch_panic;
 use crate::world::{Received, World};
 
@@ -44,254 +37,286 @@ use crate::world::{Received, World};
 const RECEIVE_ERROR_PAUSE: Duration = Duration::from_millis(10);
 /// How often a worker checks its seeds and its own address. A core member does so with each round of chitchat.
 const WORKER_TICK: Duration = Duration::from_secs(1);
-/// How often the peer cache is updated without a special reason.
-const SAVE_INTERVAL: Duration = Duration::from_secs(30);
-/// How soon it is updated after other nodes have reported a change.
-const SAVE_DELAY: Duration = Duration::from_secs(5);
 
-/// See the module.
-pub(super) struct Node {
+/// Runs gossip until the last handle is dropped or this node has left.
+pub(super) async fn keep_running(
     world: World,
-    shared: Arc<Shared>,
     settings: Settings,
-    /// The sender of the current datagram, and the address of this machine that it was sent to.
-    reply_path: Option<(SocketAddr, IpAddr)>,
-    fragmenter: Fragmenter,
-    reassembler: Reassembler,
-    chitchat: Option<ChitchatInstance>,
-    identity: Identity,
-    reconnect: Reconnect,
-    /// Whether the last attempt to give each core member a receive buffer of its own has failed.
-    lacks_buffers: bool,
-    next_save: Instant,
-    outbox: Outbox,
-    filter: RecordFilter,
+    state: Arc<GossipState>,
+    mut signals: mpsc::UnboundedReceiver<TaskSignal>,
+    events: mpsc::Sender<Event>,
+) {
+    loop {
+        let now = Instant::now();
+        let node = Node {
+            world: &world,
+            settings: &settings,
+            state: &state,
+            generations: Generations::new(now, &settings.state_dir),
+            address: AddressWatch::new(now),
+            core: CoreLink::new(now),
+            isolation: Isolation::new(now),
+            leaving: None,
+        };
+        let Err(reason) = catch_panic(node.run(&mut signals, &events)).await else { return };
+        state.task.count_panic();
+        let pause = Instant::now() + state.task.failed(&reason);
+        while let Ok(signal) = timeout_at(pause, signals.recv()).await {
+            // The next run finds in the exchange what the other signals were about.
+            if matches!(signal, None | Some(TaskSignal::Leave)) {
+                return;
+            }
+        }
+        state.task.restarted();
+    }
+}
+
+/// One run of the task. A panic loses this state, but not the [`GossipState`].
+struct Node<'a> {
+    world: &'a World,
+    settings: &'a Settings,
+    state: &'a GossipState,
+    generations: Generations,
+    address: AddressWatch,
+    core: CoreLink,
     isolation: Isolation,
-    /// The largest limit of core members whose excess was reported.
-    reported_core_size: usize,
     /// When gossip ends, because the agent leaves.
     leaving: Option<Instant>,
 }
 
-/// Runs gossip until the last handle is dropped or this node has left. If it panics it is restarted after a pause.
-pub(super) async fn keep_running(
-    world: World,
-    shared: Arc<Shared>,
-    mut commands: mpsc::UnboundedReceiver<Command>,
-    events: mpsc::Sender<Event>,
-) {
-    loop {
-        let run = Node::run(world.clone(), Arc::clone(&shared), &mut commands, events.clone());
-        let Err(reason) = catch_panic(run).await else { return };
-        shared.task.count_panic();
-        let pause = Instant::now() + shared.task.failed(&reason);
-        while let Ok(command) = timeout_at(pause, commands.recv()).await {
-            // Other commands have left in `shared` what the next run needs. Callers that wait for an answer learn that gossip
-            // does not run.
-            if matches!(command, None | Some(Command::Leave)) {
-                return;
-            }
-        }
-        shared.task.restarted();
-    }
-}
-
-impl Node {
-    async fn run(
-        world: World,
-        shared: Arc<Shared>,
-        commands: &mut mpsc::UnboundedReceiver<Command>,
-        events: mpsc::Sender<Event>,
-    ) {
-        let mut saved = unpoisoned(&shared.settings).saved.subscribe();
-        let mut this = {
-            let saved = tokio::select! {
-                Ok(saved) = saved.wait_for(Option::is_some) => saved.clone().unwrap_or_default(),
-                () = events.closed() => return,
-            };
-            Node::new(world, shared, &saved)
+impl Node<'_> {
+    async fn run(mut self, signals: &mut mpsc::UnboundedReceiver<TaskSignal>, events: &mpsc::Sender<Event>) {
+        let Node { settings, state, .. } = self;
+        let mut saved = settings.saved.subscribe();
+        let saved = tokio::select! {
+            Ok(saved) = saved.wait_for(Option::is_some) => saved.clone().unwrap_or_default(),
+            () = events.closed() => return,
         };
-        let socket = Arc::clone(&this.settings.socket);
+        state.exchange().restore(Instant::now(), &saved);
+        self.set_isolated(None);
         // One byte more than the maximum, so that a longer datagram is recognised.
         let mut buffer = vec![0; MAX_DATAGRAM + 1];
-        let mut tick = interval(if this.settings.core { INTERVAL } else { WORKER_TICK });
+        let mut tick = interval(if settings.core { INTERVAL } else { WORKER_TICK });
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut seeds = this.settings.seeds.clone();
-        while this.leaving.is_none_or(|end| Instant::now() < end) {
-            let next_tick = this.shared.exchange().next_tick();
+        let mut seeds = settings.seeds.clone();
+        while self.leaving.is_none_or(|end| Instant::now() < end) {
+            let next_tick = state.exchange().next_tick();
+            let has_events = state.exchange().has_events();
             tokio::select! {
-                received = socket.receive(&mut buffer) => this.received(received, &buffer).await,
-                Some(output) = OptionFuture::from(this.chitchat.as_mut().map(ChitchatInstance::next_output)) => match output {
-                    Output::Message { to, sequence, message } => this.send_core(to, sequence, &message).await,
-                    Output::MembersChanged => drop(this.sync_core().await),
-                    Output::Ended(reason) => this.chitchat_failed(&reason),
+                received = settings.socket.receive(&mut buffer) => self.received(received, &buffer).await,
+                Some(output) = self.core.next_output() => match output {
+                    Output::Message { to, sequence, message } => {
+                        for datagram in core_link::seal(state, to, sequence, &message) {
+                            self.send(None, to, &datagram).await;
+                        }
+                    }
+                    Output::MembersChanged => self.core.read_members(state).await,
+                    Output::Ended(reason) => self.chitchat_failed(&reason),
                 },
-                command = commands.recv() => match command {
-                    Some(command) => this.handle(command).await,
+                signal = signals.recv() => match signal {
+                    Some(signal) => self.handle(signal).await,
                     None => break,
                 },
-                permit = events.reserve(), if !this.outbox.is_empty() => match (permit, this.outbox.next()) {
-                    (Ok(permit), Some(event)) => permit.send(event),
-                    // The agent no longer listens.
-                    _ => this.outbox = Outbox::default(),
-                },
-                Some(()) = OptionFuture::from(next_tick.map(sleep_until)) => {
-                    this.shared.exchange().tick(Instant::now());
+                permit = events.reserve(), if has_events => {
+                    // If the agent no longer listens, the event is dropped.
+                    if let (Ok(permit), Some(event)) = (permit, state.exchange().next_event()) {
+                        permit.send(event);
+                    }
                 }
-                Ok(()) = seeds.changed() => this.tick().await,
-                _ = tick.tick() => this.tick().await,
+                Some(()) = OptionFuture::from(next_tick.map(sleep_until)) => {
+                    let transmits = state.exchange().tick(Instant::now());
+                    for (to, datagram) in transmits {
+                        self.send(None, to, &datagram).await;
+                    }
+                }
+                Ok(()) = seeds.changed() => self.tick().await,
+                _ = tick.tick() => self.tick().await,
             }
-            this.take_changes();
-            let sends = this.shared.exchange().take_sends();
-            for (to, datagram) in sends {
-                this.send(to, &datagram).await;
-            }
-            this.reply_path = None;
+            self.check_generation();
+            self.save(false);
         }
-        this.save();
+        self.save(true);
     }
 
-    fn new(world: World, shared: Arc<Shared>, saved: &SavedState) -> Node {
-        let settings = unpoisoned(&shared.settings).clone();
-        let now = Instant::now();
-        // The keys may have been reloaded while this task waited to be started again.
-        shared.exchange().set_keyring(now, settings.keyring.clone());
-        shared.exchange().restore(now, saved);
-        shared.stats.isolated.set(0);
-        shared.set_note(ISOLATION, None);
-        let mut node = Node {
-            reply_path: None,
-            fragmenter: Fragmenter::new(),
-            reassembler: Reassembler::default(),
-            chitchat: None,
-            identity: Identity::new(now, &settings.state_dir),
-            reconnect: Reconnect::default(),
-            lacks_buffers: false,
-            next_save: now + SAVE_INTERVAL,
-            outbox: Outbox::default(),
-            filter: RecordFilter { loopback: false, allow: settings.allow.clone() },
-            isolation: Isolation::new(now),
-            reported_core_size: 0,
-            leaving: None,
-            settings,
-            world,
-            shared,
-        };
-        node.announce_all();
-        node
+    async fn handle(&mut self, signal: TaskSignal) {
+        match signal {
+            TaskSignal::Changed => {}
+            TaskSignal::KeysChanged => self.core.forget_senders(),
+            TaskSignal::Leave => {
+                // Other nodes need two rounds of chitchat to hear it.
+                let delay = if self.generations.is_running() { 2 * INTERVAL } else { Duration::ZERO };
+                self.leaving.get_or_insert(Instant::now() + delay);
+            }
+            #[cfg(test)]
+            TaskSignal::StopChitchat => self.chitchat_failed(&anyhow::anyhow!("a test ends it")),
+            #[cfg(test)]
+            TaskSignal::Panic => panic!("a test wants it"),
+        }
+        self.core.publish(self.state).await;
     }
 
     async fn received(&mut self, received: io::Result<Received>, buffer: &[u8]) {
-        match received {
-            Ok(Received { length, from, at, overflowed }) => {
-                self.shared.stats.count_drops(DropReason::Overflow, overflowed);
-                self.reply_path = at.map(|at| (from, at));
-                self.receive(from, buffer.get(..length).unwrap_or(buffer));
-            }
-            Err(_) => {
-                self.shared.stats.count_drop(DropReason::Receive);
-                sleep(RECEIVE_ERROR_PAUSE).await;
-            }
+        let stats = &self.state.stats;
+        let Ok(Received { length, from, at, overflowed }) = received else {
+            stats.count_drop(DropReason::Receive);
+            return sleep(RECEIVE_ERROR_PAUSE).await;
+        };
+        let datagram = buffer.get(..length).unwrap_or(buffer);
+        stats.count_drops(DropReason::Overflow, overflowed);
+        stats.datagrams_in.add(1);
+        stats.bytes_in.add(datagram.len() as u64);
+        match self.receive(from, datagram) {
+            // An answer leaves from the address that the Report was sent to: a firewall on the path may insist on that.
+            Ok(Some(answer)) => self.send(at, from, &answer).await,
+            Ok(None) => {}
+            Err(reason) => stats.count_drop(reason),
         }
     }
 
-    fn receive(&mut self, from: SocketAddr, datagram: &[u8]) {
-        self.shared.stats.datagrams_in.add(1);
-        self.shared.stats.bytes_in.add(datagram.len() as u64);
+    /// Returns the answer, if there is one.
+    fn receive(&mut self, from: SocketAddr, datagram: &[u8]) -> Result<Option<Vec<u8>>, DropReason> {
         let now = Instant::now();
-        let opened = self.shared.exchange().cipher.open(datagram);
-        let opened = match opened {
-            Ok(opened) => opened,
-            Err(error) => return self.rejected(now, from, error),
-        };
+        let opened = self.state.exchange().cipher().open(datagram).map_err(|error| {
+            // A worker receives only answers and pushes. If it cannot decrypt them, the note about its isolation says so.
+            if let Some(cause) = self.isolation.rejected(now, from, error).filter(|_| self.settings.core) {
+                warn!("{cause}");
+            }
+            error.reason
+        })?;
         if opened.kind == DatagramKind::Core {
             self.isolation.opened(now, from);
-            if let Err(reason) = self.receive_core(now, &opened.plaintext) {
-                self.shared.stats.count_drop(reason);
-            }
-        } else if self.shared.exchange().receive(now, from, &opened).is_some_and(|sender| sender != self.shared.node) {
-            self.isolation.opened(now, from);
+            return self.core.receive(self.state, now, &opened.plaintext).map(|()| None);
         }
+        self.state.exchange().receive(now, from, &opened).inspect(|_| self.isolation.opened(now, from))
     }
 
-    async fn send(&mut self, to: SocketAddr, datagram: &[u8]) {
-        let socket = &self.settings.socket;
-        // An answer leaves from the address that the request was sent to: a firewall on the path may insist on that.
-        let sent = match self.reply_path.filter(|(from, _)| *from == to) {
-            Some((_, own)) => socket.send_from(own, to, datagram).await,
+    async fn send(&mut self, source: Option<IpAddr>, to: SocketAddr, datagram: &[u8]) {
+        let (socket, stats) = (&self.settings.socket, &self.state.stats);
+        let sent = match source {
+            Some(source) => socket.send_from(source, to, datagram).await,
             None => socket.send(to, datagram).await,
         };
         match sent {
             Ok(()) => {
-                self.shared.stats.datagrams_out.add(1);
-                self.shared.stats.bytes_out.add(datagram.len() as u64);
+                stats.datagrams_out.add(1);
+                stats.bytes_out.add(datagram.len() as u64);
             }
             Err(error) => {
-                self.shared.stats.count_drop(DropReason::Send);
-                self.isolation.unsendable(Instant::now(), &error);
+                stats.count_drop(DropReason::Send);
+                self.isolation.unsendable(Instant::now(), error);
             }
         }
     }
 
     async fn tick(&mut self) {
         let now = Instant::now();
-        let seeds = self.seeds();
-        self.shared.exchange().set_seeds(seeds);
-        self.start_generation(now).await;
-        self.publish_to_core().await;
-        let namesakes = self.sync_core().await;
-        self.check_name(now, namesakes);
-        self.check_address(now);
-        self.check_isolation(now);
-        self.reconnect(now);
-        self.reserve_buffers();
-        if now >= self.next_save {
-            self.save();
+        let seeds = self.settings.seeds.borrow().addrs.clone();
+        self.state.exchange().set_seeds(&seeds);
+        if self.generations.may_start(now) {
+            self.start_generation(now, &seeds).await;
         }
-    }
-
-    fn seeds(&self) -> Vec<SocketAddr> {
-        self.settings.seeds.borrow().addrs.clone()
-    }
-
-    fn take_changes(&mut self) {
-        let changes = self.shared.exchange().take_changes();
-        for change in changes {
-            match change {
-                Change::Record(node) => {
-                    self.announce(node);
-                    self.save();
-                }
-                Change::RecordDropped(node) => self.outbox.put(Event::RecordExpired(node)),
-                Change::Removed { node, dropped } => self.node_removed(node, dropped),
-                Change::OwnRemoval => self.own_removal(),
-                Change::Summary => {
-                    self.outbox.put_summary(&self.shared.exchange().summary);
-                    // Workers may have joined.
-                    self.next_save = self.next_save.min(Instant::now() + SAVE_DELAY);
-                }
-                Change::OwnNameConflict(theirs) => self.name_conflict(theirs),
+        self.core.publish(self.state).await;
+        self.core.read_members(self.state).await;
+        if self.generations.is_running() && self.address.is_due(now) {
+            let (advertised, found) = (self.state.exchange().me().addr, self.find_address(&seeds));
+            if self.address.has_moved(now, advertised, found) {
+                info!("restarting gossip: this node's address has changed");
+                self.end_generation(false);
             }
         }
-        self.check_generation();
+        self.check_isolation(now);
+        self.core.reconnect(self.state, now, &seeds);
+        self.core.reserve_buffers(self.state, &*self.settings.socket);
     }
 
-    /// Passes the record of another node to the agent.
-    fn announce(&mut self, node: NodeId) {
-        let exchange = self.shared.exchange();
-        if let Some(record) = exchange.catalog.record(node).filter(|_| node != self.shared.node) {
-            self.outbox.put(Event::Record(self.filter.member_record(record, &self.shared.stats)));
+    /// Starts a generation, unless this node was removed or has no address yet.
+    async fn start_generation(&mut self, now: Instant, seeds: &[SocketAddr]) {
+        let Some(addr) = self.find_address(seeds).filter(|_| !self.state.exchange().me().is_removed) else { return };
+        let (floor, is_restart) = (self.state.exchange().me().generation_floor, self.generations.has_started());
+        let generation = self.generations.start(now, self.world, floor).await;
+        self.state.exchange().begin(now, generation, addr);
+        let node = NodeId::of(&self.settings.name);
+        if self.settings.core {
+            let id = chitchat::ChitchatId::new(node.as_str(), generation, addr);
+            if let Err(error) = self.core.start(self.state, self.settings, id, is_restart).await {
+                return self.chitchat_failed(&error);
+            }
+        }
+        info!(node_id = %node, %addr, generation, "gossip started");
+        if is_restart {
+            self.state.task.restarted();
         }
     }
 
-    /// Passes all records and removals to the agent.
-    fn announce_all(&mut self) {
-        let nodes: Vec<NodeId> = self.shared.exchange().catalog.records().map(|(node, _)| node).collect();
-        for node in nodes {
-            self.announce(node);
+    /// Ends the generation if other nodes know a later state of this node, or if this node was removed.
+    fn check_generation(&mut self) {
+        let exchange = self.state.exchange();
+        let me = exchange.me();
+        if self.generations.is_running() && me.generation <= me.generation_floor {
+            self.end_generation(false);
+            if !me.is_removed {
+                info!(
+                    "restarting gossip: other nodes hold a newer state of this node than it has sent, as after a restored snapshot"
+                );
+            }
         }
-        for (removal, _) in self.shared.exchange().catalog.removals() {
-            self.outbox.put(Event::NodeRemoved { node: NodeId::of(&removal.name) });
+    }
+
+    fn chitchat_failed(&mut self, reason: &anyhow::Error) {
+        self.state.task.failed(&format!("gossip has ended: {reason:#}; known endpoints are kept"));
+        self.end_generation(true);
+    }
+
+    fn end_generation(&mut self, has_failed: bool) {
+        self.core.stop();
+        self.generations.end(Instant::now(), has_failed);
+    }
+
+    fn find_address(&self, seeds: &[SocketAddr]) -> Option<SocketAddr> {
+        let Settings { advertise, socket, apiservers, .. } = self.settings;
+        address::find(
+            &*self.world.datagram,
+            &Hints { advertise: *advertise, bound: socket.local_addr().ok()?, apiservers, seeds },
+        )
+    }
+
+    fn check_isolation(&mut self, now: Instant) {
+        let exchange = self.state.exchange();
+        if self.leaving.is_some() || exchange.me().is_removed {
+            return;
+        }
+        let (answered, worker) = exchange.answered(now, ISOLATION_DELAY);
+        let connectivity = Connectivity {
+            answered,
+            worker,
+            own_addr: exchange.me().addr.filter(|_| self.generations.is_running()),
+            seeds: self.settings.seeds.borrow().clone(),
+            asked: exchange.known_addresses().into_iter().collect(),
+            core: self.settings.core,
+        };
+        drop(exchange);
+        match self.isolation.check(now, &connectivity) {
+            Some(IsolationEvent::Isolated(isolated)) => {
+                warn!("{isolated}");
+                self.set_isolated(Some(isolated));
+            }
+            Some(IsolationEvent::Over(lasted)) => {
+                info!(after_s = lasted.as_secs(), "gossip works again: a core member answers this node");
+                self.set_isolated(None);
+            }
+            None => {}
+        }
+    }
+
+    fn set_isolated(&self, isolated: Option<Isolated>) {
+        self.state.stats.isolated.set(isolated.is_some().into());
+        *unpoisoned(&self.state.isolated) = isolated;
+    }
+
+    /// Hands what gossip knows to the agent, which writes the peer cache.
+    fn save(&self, is_last: bool) {
+        if let Some(state) = self.state.exchange().state_to_save(Instant::now(), is_last) {
+            self.settings.saved.send_replace(Some(state));
         }
     }
 }

@@ -58,7 +58,7 @@ async fn a_worker_measures_its_round_trip_to_every_core_member() {
     let mut worker = Machine::new(&lan, 9, Role::Worker).start(&keyring, &[at(1)]);
     let measured = |node: &Node| {
         let members = node.gossip.members();
-        members.len() == 3 && members.iter().all(|member| member.rtt_ms.is_some() && member.last_heard_s.is_some())
+        members.len() == 3 && members.iter().all(|member| member.rtt.is_some() && member.last_heard_s.is_some())
     };
     worker.until(2 * SECOND, "all round trips", measured).await;
 }
@@ -73,7 +73,7 @@ async fn a_change_of_an_apiserver_is_known_before_the_next_gossip_round() {
     nodes[0].idle(5 * SECOND + Duration::from_millis(130)).await;
     let mut state = machines[0].state();
     state.health.apiserver = Some(ApiserverState::Draining);
-    nodes[0].gossip.publish(state, true);
+    nodes[0].gossip.publish(state.health, true);
     for node in &mut nodes[1..] {
         node.catch_up();
         let draining = |node: &Node| node.record("node-1").unwrap().apiserver == Some(ApiserverState::Draining);
@@ -92,7 +92,7 @@ async fn chitchat_delivers_what_a_push_could_not() {
     lan.cut(&[ip(1)], &[ip(3)]);
     let mut state = machines[0].state();
     state.health.apiserver = Some(ApiserverState::Draining);
-    nodes[0].gossip.publish(state, true);
+    nodes[0].gossip.publish(state.health, true);
     let draining = |node: &Node| node.record("node-1").unwrap().apiserver == Some(ApiserverState::Draining);
     nodes[2].until(4 * SECOND, "draining", draining).await;
 }
@@ -111,11 +111,11 @@ async fn an_unchanged_state_is_not_published_again() {
     for apiserver in [ApiserverState::Ready, ApiserverState::Draining, ApiserverState::Down] {
         let mut state = machines[0].state();
         state.health.apiserver = Some(apiserver);
-        nodes[0].gossip.publish(state.clone(), false);
+        nodes[0].gossip.publish(state.health.clone(), false);
         let told = |node: &Node| node.record("node-1").unwrap().apiserver == Some(apiserver);
         nodes[1].until(2 * SECOND, "the state", told).await;
         for _ in 0..5 {
-            nodes[0].gossip.publish(state.clone(), false);
+            nodes[0].gossip.publish(state.health.clone(), false);
             nodes[1].idle(SECOND).await;
         }
     }
@@ -137,14 +137,14 @@ async fn an_endpoint_fails_if_two_other_live_nodes_report_it() {
     all_know(&mut nodes, &machines.each_ref()).await;
     let failing = |node: &Node| node.failing.contains(&EndpointTag(7));
     let seen = |state| Observation { endpoint: EndpointTag(7), rtt: None, state, connections: 0 };
-    nodes[0].gossip.publish(seeing(&machines[0], seen(HealthState::Down)), false);
-    nodes[1].gossip.publish(seeing(&machines[1], seen(HealthState::Suspect)), false);
+    nodes[0].gossip.publish(seeing(&machines[0], seen(HealthState::Down)).health, false);
+    nodes[1].gossip.publish(seeing(&machines[1], seen(HealthState::Suspect)).health, false);
     nodes[2].until(2 * SECOND, "two others report it", failing).await;
     nodes[0].idle(2 * SECOND).await;
     assert!(!failing(&nodes[0]), "its own report does not count, and node 3 reports nothing");
-    nodes[1].gossip.publish(seeing(&machines[1], seen(HealthState::Ready)), false);
+    nodes[1].gossip.publish(seeing(&machines[1], seen(HealthState::Ready)).health, false);
     nodes[2].until(2 * SECOND, "one of them reports it as ready", |node| !failing(node)).await;
-    nodes[1].gossip.publish(seeing(&machines[1], seen(HealthState::Down)), false);
+    nodes[1].gossip.publish(seeing(&machines[1], seen(HealthState::Down)).health, false);
     nodes[2].until(2 * SECOND, "two others report it again", failing).await;
     drop(nodes.remove(0));
     nodes[1].until(20 * SECOND, "the report of a dead node no longer counts", |node| !failing(node)).await;
@@ -187,7 +187,7 @@ async fn the_median_round_trip_of_other_nodes_is_reported() {
     for (place, rtt) in [(0, 30), (1, 40)] {
         let rtt = Some(Duration::from_millis(rtt));
         let seen = Observation { endpoint: EndpointTag(7), rtt, state: HealthState::Ready, connections: 0 };
-        nodes[place].gossip.publish(seeing(&machines[place], seen), false);
+        nodes[place].gossip.publish(seeing(&machines[place], seen).health, false);
     }
     // Round trips are encoded with an error of up to 3%.
     let median = |node: &Node| node.priors.get(&EndpointTag(7)).map(Duration::as_millis);
@@ -205,7 +205,7 @@ async fn connections_are_summed_over_live_members_and_this_node() {
         let mut state = machines[0].state();
         let seen = Observation { endpoint: EndpointTag(7), rtt: None, state: HealthState::Ready, connections };
         state.health.observations = vec![seen];
-        node.gossip.publish(state, false);
+        node.gossip.publish(state.health, false);
     }
     nodes[0].until(20 * SECOND, "the sum of three nodes", |node| node.connections.get(&EndpointTag(7)) == Some(&111)).await;
     drop(nodes.remove(2));
@@ -309,11 +309,11 @@ async fn gossip_waits_for_an_address_and_follows_it_when_it_changes() {
     assert_eq!(late.gossip.advertised(), None);
     *machines[2].ip.lock().unwrap() = Some(ip(3));
     nodes[0].until(6 * SECOND, "the late node", |node| node.sees("node-3")).await;
-    let before = late.gossip.shared.exchange().generation;
+    let before = late.gossip.state.exchange().me().generation;
     *machines[2].ip.lock().unwrap() = Some(ip(4));
     nodes[0].idle(12 * SECOND).await;
     assert_eq!(late.gossip.advertised(), Some(at(4)));
-    assert!(late.gossip.shared.exchange().generation > before);
+    assert!(late.gossip.state.exchange().me().generation > before);
 }
 
 #[tokio::test(start_paused = true)]
@@ -353,7 +353,7 @@ async fn chitchat_is_restarted_after_a_failure_and_nothing_is_lost() {
     all_know(&mut nodes, &machines.each_ref()).await;
     nodes[0].idle(3 * SECOND).await;
     let told = nodes[0].all.len();
-    nodes[0].gossip.send(super::super::Command::StopChitchat);
+    nodes[0].gossip.signal(super::super::TaskSignal::StopChitchat);
     nodes[0].idle(10 * SECOND).await;
     assert_eq!(nodes[0].gossip.task().restarts(), 1);
     for heard in &nodes[0].all[told..] {
@@ -366,7 +366,7 @@ async fn chitchat_is_restarted_after_a_failure_and_nothing_is_lost() {
     // It receives and sends changes again.
     let mut state = machines[1].state();
     state.health.apiserver = Some(ApiserverState::Down);
-    nodes[1].gossip.publish(state, true);
+    nodes[1].gossip.publish(state.health, true);
     let down = |node: &Node| node.record("node-2").unwrap().apiserver == Some(ApiserverState::Down);
     nodes[0].until(3 * SECOND, "node 2's state", down).await;
     nodes[1].until(SECOND, "node 1 lives", |node| node.sees("node-1")).await;

@@ -10,7 +10,7 @@ use crate::gossip::crypto::Keyring;
 const SECOND: Duration = Duration::from_secs(1);
 
 fn generation(node: &Node) -> u64 {
-    node.gossip.shared.exchange().generation
+    node.gossip.state.exchange().me().generation
 }
 
 async fn started(machine: &Machine, keyring: &Keyring) -> Node {
@@ -58,10 +58,9 @@ async fn returns_without_disk_and_clock(host: u8) {
     let mut anew = Machine::new(&lan, host, Role::ControlPlane);
     anew.name = two.name;
     *anew.wall.date.lock().unwrap() = Duration::from_secs(5);
-    let again = anew.start(&keyring, &[at(1)]);
     let mut state = anew.state();
     state.endpoints = vec!["10.0.0.22:6443".parse().unwrap()];
-    again.gossip.publish(state, false);
+    let again = Node::start(&anew.world(), anew.settings(&keyring, &[at(1)]), state);
     let new = |node: &Node| {
         node.sees("node-2")
             && node.record("node-2").unwrap().endpoints

@@ -22,7 +22,7 @@ async fn a_worker_with_another_key_reports_its_isolation_within_12_s() {
     worker.idle(9 * SECOND).await;
     assert_eq!(worker.gossip.notes(), Vec::<String>::new());
     worker.until(3 * SECOND, "the report", |node| told(node, "nothing arrives")).await;
-    worker.gossip.reload(keyring, Vec::new());
+    worker.gossip.set_keyring(keyring);
     worker.until(7 * SECOND, "it is over", |node| node.gossip.notes().is_empty()).await;
     assert_eq!(worker.gossip.stats().isolated.get(), 0);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::Command;
+use super::super::TaskSignal;
 use super::super::testing::{CLUSTER, Lan, Machine, Node, at};
 use crate::engine::Event;
 use crate::engine::endpoint::NodeId;
@@ -14,7 +14,7 @@ use crate::gossip::wire::{Item, Removal};
 const SECOND: Duration = Duration::from_secs(1);
 
 fn generation(node: &Node) -> u64 {
-    node.gossip.shared.exchange().generation
+    node.gossip.state.exchange().me().generation
 }
 
 fn removal(keyring: &Keyring, name: &str, generation: u64) -> Vec<u8> {
@@ -51,7 +51,7 @@ async fn a_removal_ends_a_node_everywhere_from_any_node() {
         drop(dead);
         nodes[0].idle(10 * SECOND).await;
         let entry = if entry == 3 { 2 } else { entry };
-        let taken = nodes[entry].gossip.forget(removal(&keyring, "node-3", up_to)).await.unwrap();
+        let taken = nodes[entry].gossip.forget(&removal(&keyring, "node-3", up_to)).unwrap();
         assert!(taken.is_new && taken.name == "node-3");
         for node in &mut nodes {
             node.until(2 * SECOND, "it is removed", |node| is_gone(node, "node-3")).await;
@@ -74,7 +74,7 @@ async fn a_core_member_that_was_away_or_lost_its_disk_learns_of_a_removal() {
     // Node 3 has ended, node 2 is down, and no worker runs.
     nodes.truncate(1);
     nodes[0].idle(10 * SECOND).await;
-    nodes[0].gossip.forget(removal(&keyring, "node-3", up_to)).await.unwrap();
+    nodes[0].gossip.forget(&removal(&keyring, "node-3", up_to)).unwrap();
     nodes[0].until(SECOND, "it is removed", |node| is_gone(node, "node-3")).await;
     let mut away = machines[1].start(&keyring, &[at(1)]);
     away.until(5 * SECOND, "the node that was down", |node| node.sees("node-1") && is_gone(node, "node-3")).await;
@@ -95,7 +95,7 @@ async fn a_restarted_node_returns_after_its_removal() {
     let machines = machines(&lan);
     let mut nodes = together(&machines, &keyring).await;
     let up_to = generation(&nodes[2]);
-    nodes[0].gossip.forget(removal(&keyring, "node-3", up_to)).await.unwrap();
+    nodes[0].gossip.forget(&removal(&keyring, "node-3", up_to)).unwrap();
     let mut removed = nodes.remove(2);
     for node in &mut nodes {
         node.until(2 * SECOND, "it is removed although it runs", |node| is_gone(node, "node-3")).await;
@@ -104,7 +104,7 @@ async fn a_restarted_node_returns_after_its_removal() {
         assert_eq!(node.cluster_size, 4);
     }
     removed.idle(SECOND).await;
-    assert_eq!(removed.gossip.forget(removal(&keyring, "node-1", generation(&nodes[0]))).await, Err(ForgetError::NotRunning));
+    assert_eq!(removed.gossip.forget(&removal(&keyring, "node-1", generation(&nodes[0]))), Err(ForgetError::NotRunning));
     drop(removed);
     // Its clock went back, and the file with its generation is lost.
     *machines[2].wall.date.lock().unwrap() = SECOND;
@@ -121,7 +121,7 @@ async fn a_restarted_node_returns_after_its_removal() {
     worker.until(5 * SECOND, "a new worker", |node| node.record("node-3").is_some()).await;
     worker.idle(60 * SECOND).await;
     assert!(worker.record("node-3").is_some());
-    assert_eq!(nodes[0].gossip.forget(removal(&keyring, "node-3", up_to)).await, Err(ForgetError::Outdated));
+    assert_eq!(nodes[0].gossip.forget(&removal(&keyring, "node-3", up_to)), Err(ForgetError::Outdated));
     nodes[0].idle(30 * SECOND).await;
     assert!(nodes[0].record("node-3").is_some(), "its old removal has no effect");
 }
@@ -134,7 +134,7 @@ async fn the_removal_of_a_later_machine_with_the_same_name_ends_no_node() {
         let machines = machines(&lan);
         let mut nodes = together(&machines, &keyring).await;
         let later = generation(&nodes[index]) + 7_200_000;
-        nodes[0].gossip.forget(removal(&keyring, name, later)).await.unwrap();
+        nodes[0].gossip.forget(&removal(&keyring, name, later)).unwrap();
         nodes[0].idle(60 * SECOND).await;
         assert!(generation(&nodes[index]) > later, "{name}");
         assert_eq!(nodes[0].cluster_size, 5, "{name}");
@@ -146,10 +146,10 @@ async fn a_removed_node_whose_task_panics_stays_away() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = machines(&lan);
     let mut nodes = together(&machines, &keyring).await;
-    nodes[0].gossip.forget(removal(&keyring, "node-3", generation(&nodes[2]))).await.unwrap();
+    nodes[0].gossip.forget(&removal(&keyring, "node-3", generation(&nodes[2]))).unwrap();
     nodes[0].until(2 * SECOND, "it is removed although it runs", |node| is_gone(node, "node-3")).await;
     nodes[2].idle(SECOND).await;
-    nodes[2].gossip.send(Command::Panic);
+    nodes[2].gossip.signal(TaskSignal::Panic);
     nodes[2].idle(30 * SECOND).await;
     assert_eq!(nodes[2].gossip.task().panics(), 1, "the task was restarted");
     assert!(nodes[2].gossip.notes().iter().any(|note| note.contains("was removed")));
@@ -167,7 +167,7 @@ async fn a_restarted_worker_remembers_removals() {
     let up_to = generation(&nodes[2]);
     nodes.remove(2);
     nodes[0].idle(10 * SECOND).await;
-    nodes[2].gossip.forget(removal(&keyring, "node-3", up_to)).await.unwrap();
+    nodes[2].gossip.forget(&removal(&keyring, "node-3", up_to)).unwrap();
     nodes[2].idle(SECOND).await;
     drop(nodes);
     let mut alone = machines[3].start(&keyring, &[]);

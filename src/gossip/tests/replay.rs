@@ -52,7 +52,7 @@ async fn a_replayed_core_message_is_answered_at_the_signed_address_only() {
     assert!(limited >= 9, "of ten at the same time one is answered: {limited}");
     drop(third);
     let removal = Item::Removal(Removal { name: "node-2".to_owned(), generation: u64::MAX / 2 }).sign(&keyring, CLUSTER).unwrap();
-    asked.gossip.shared.exchange().merge(Instant::now(), &removal.bytes).unwrap();
+    asked.gossip.state.exchange().merge(Instant::now(), &removal.bytes).unwrap();
     let before = asked.gossip.stats().dropped(DropReason::UnknownAddress);
     lan.inject(at(66), at(1), &recorded);
     asked.idle(SECOND).await;

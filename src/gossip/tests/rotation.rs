@@ -29,7 +29,7 @@ async fn a_key_rotation_node_by_node_loses_no_member() {
     for text in [added, promoted, retired] {
         let keyring = Keyring::parse(text.as_bytes()).unwrap();
         for place in 0..3 {
-            nodes[place].gossip.reload(keyring.clone(), Vec::new());
+            nodes[place].gossip.set_keyring(keyring.clone());
             for node in &mut nodes {
                 let told = node.all.len();
                 node.idle(4 * SECOND).await;
@@ -38,4 +38,15 @@ async fn a_key_rotation_node_by_node_loses_no_member() {
             }
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reload_with_the_same_keys_signs_no_new_record() {
+    let (lan, keyring) = (Lan::default(), Keyring::random());
+    let machines = [Machine::new(&lan, 1, Role::ControlPlane), Machine::new(&lan, 2, Role::Worker)];
+    let mut nodes = together(&machines, &keyring).await;
+    let before = nodes[1].record("node-1").unwrap().version;
+    nodes[0].gossip.set_keyring(Keyring::parse(keyring.to_text().as_bytes()).unwrap());
+    nodes[1].idle(10 * SECOND).await;
+    assert_eq!(nodes[1].record("node-1").unwrap().version, before);
 }

@@ -8,10 +8,10 @@ use chitchat::{ChitchatMessage, Deserializable as _};
 use tokio::time::Instant;
 
 use crate::engine::NodeId;
-use crate::gossip::Stats;
 use crate::gossip::core::{CoreMessage, Reassembler};
 use crate::gossip::crypto::{DatagramCipher, DatagramKind, Keyring};
 use crate::gossip::wire::{Item, Report, SignedItem, Update};
+use crate::gossip::{Stats, codec};
 use crate::world::testing::released_samples;
 
 #[test]
@@ -59,9 +59,9 @@ fn describe(datagram: &[u8], keyring: &Keyring) -> Vec<String> {
         }
         DatagramKind::Core => {
             let whole = Reassembler::default().take(Instant::now(), &opened.plaintext, &Stats::default()).unwrap().unwrap();
-            let mut core = CoreMessage::decode(&whole).unwrap();
-            ChitchatMessage::deserialize(&mut core.message).unwrap();
-            (format!("core message of {}", core.sender), vec![core.record.to_vec()])
+            let core: CoreMessage = codec::decode(&whole).unwrap();
+            ChitchatMessage::deserialize(&mut &core.message[..]).unwrap();
+            (format!("core message of {}", core.sender), vec![core.record])
         }
     };
     let item = |bytes: &Vec<u8>| match SignedItem::verify(bytes, keyring, "sample").unwrap().item {

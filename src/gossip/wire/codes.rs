@@ -84,6 +84,11 @@ pub(crate) fn endpoint_tag(bytes: TagBytes) -> EndpointTag {
     EndpointTag(u32::from_be_bytes(bytes))
 }
 
+/// The low 32 bits of a view's number, which are enough for an ack.
+pub(crate) fn low_bits(number: u64) -> u32 {
+    u32::try_from(number & u64::from(u32::MAX)).unwrap_or_default()
+}
+
 /// A round trip to an endpoint, in five bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundTrip(TagBytes, u8);

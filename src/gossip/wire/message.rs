@@ -118,6 +118,8 @@ pub struct Update {
     pub priors: Vec<RoundTrip>,
     /// Addresses of other nodes.
     pub sample: Vec<SocketAddr>,
+    /// If the Report had the sender's own name: shows that the sender holds the full keyring.
+    pub proof: Option<[u8; 8]>,
 }
 
 impl Report {
@@ -194,6 +196,7 @@ impl Update {
             wanted: Vec::new(),
             priors: Vec::new(),
             sample: Vec::new(),
+            proof: None,
         }
     }
 
@@ -203,12 +206,18 @@ impl Update {
     }
 
     /// Encodes with as many of these items as fit into `limit` bytes of plaintext. `more` says that some did not fit.
+    /// The view is left out if the first item would not fit beside it.
     pub fn encode_with(&mut self, items: impl IntoIterator<Item = impl AsRef<[u8]>>, limit: usize) -> Option<Vec<u8>> {
         let limit = limit.min(MAX_PLAINTEXT);
+        // The item, its length, and one more byte for their number.
+        let room_for = |item: &[u8]| item.len() + 4;
+        let mut items = items.into_iter().peekable();
+        if codec::encode(self)?.len() + items.peek().map_or(0, |item| room_for(item.as_ref())) > limit {
+            self.view.clear();
+        }
         let mut length = codec::encode(self)?.len();
         for item in items {
-            // The item, its length, and one more byte for their number.
-            let added = item.as_ref().len() + 4;
+            let added = room_for(item.as_ref());
             if length + added > limit {
                 self.more = true;
                 continue;
@@ -311,6 +320,13 @@ mod tests {
         let mut few = self::update();
         few.encode_with(&items[..1], MAX_PLAINTEXT).unwrap();
         assert!(!few.more);
+    }
+
+    #[test]
+    fn a_large_view_does_not_keep_a_record_from_its_receiver() {
+        let mut update = Update { view: vec![1; 960], ..update() };
+        let back = Update::decode(&update.encode_with([vec![3; 300]], MAX_PLAINTEXT).unwrap()).unwrap();
+        assert_eq!((back.items.len(), back.more), (1, false));
     }
 
     proptest! {

@@ -28,6 +28,8 @@ use crate::gossip::stats::DropReason;
 pub const FORMAT: u8 = 1;
 /// Maximum bytes of a signed item. One fits a datagram together with what accompanies it.
 const MAX_ITEM: usize = 960;
+/// Format, kind, key id and signature.
+const HEADER: usize = 1 + 1 + 4 + SIGNATURE_LENGTH;
 /// Maximum bytes of a node's name, as in DNS.
 const MAX_NAME: usize = 253;
 /// Maximum number of gossip addresses in a record.
@@ -183,6 +185,12 @@ impl Item {
                 view.connections.truncate(MAX_VIEW_ENDPOINTS);
                 view.failing.truncate(MAX_VIEW_ENDPOINTS);
                 view.round_trips.truncate(MAX_VIEW_ENDPOINTS);
+                // Live members and failing endpoints always fit. Round trips go first, because workers also measure their own.
+                while HEADER + codec::encode(view)?.len() > MAX_ITEM {
+                    if view.round_trips.pop().is_none() {
+                        view.connections.pop()?;
+                    }
+                }
                 codec::encode(view)
             }
             Item::Removal(removal) => codec::encode(removal),
@@ -212,6 +220,12 @@ impl Item {
             }
             Item::Removal(removal) => is_name(&removal.name),
         }
+    }
+}
+
+impl View {
+    pub(crate) fn lists(&self, node: NodeId) -> bool {
+        self.live.iter().any(|(live, _)| *live == node)
     }
 }
 
@@ -329,6 +343,18 @@ mod tests {
     fn a_view_of_sixteen_core_members_and_all_endpoints_fits_a_datagram() {
         let signed = Item::View(full_view()).sign(&Keyring::random(), "c").unwrap();
         assert!(signed.bytes.len() <= MAX_ITEM, "{}", signed.bytes.len());
+    }
+
+    #[test]
+    fn a_view_that_is_too_large_keeps_live_members_and_failures() {
+        let live: Vec<_> = (0..32).map(|n| (NodeId::of(&format!("cp-{n}")), u64::MAX - n)).collect();
+        let failing: Vec<_> = (0..32).map(|n| [n; 4]).collect();
+        let large = View { live: live.clone(), failing: failing.clone(), ..full_view() };
+        let keyring = Keyring::random();
+        let signed = Item::View(large).sign(&keyring, "c").unwrap();
+        let Item::View(view) = SignedItem::verify(&signed.bytes, &keyring, "c").unwrap().item else { panic!("a view") };
+        assert_eq!((view.live, view.failing, view.cluster_size), (live, failing, 10_000));
+        assert!(view.round_trips.is_empty() && !view.connections.is_empty());
     }
 
     #[test]

@@ -169,7 +169,6 @@ impl HostileMember {
             apiservers: published.endpoints.clone(),
             keyring: self.keyring.clone(),
             seeds: watch::channel(Seeds { configured: true, addrs: self.seeds.clone() }).1,
-            allow: Vec::new(),
         };
         let (events, mut receiver) = mpsc::channel(64);
         // The task ends when the gossip does.
@@ -192,7 +191,7 @@ impl HostileMember {
                 sleep(STORM_INTERVAL).await;
                 let mut published = forged_endpoints(&self);
                 published.health.apiserver = Some(state);
-                gossip.publish(published, true);
+                gossip.publish(published.health, true);
             }
         }
     }

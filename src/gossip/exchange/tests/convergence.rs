@@ -84,7 +84,10 @@ fn a_core_member_learns_that_it_has_signed_a_newer_record() {
     net.run(ms(1_000));
     // Its state directory was restored from a backup.
     net.start_core(1, 1, &[]);
-    assert!(net.run_until(ms(10_000), |net| net.exchange(1).generation_floor == 1).is_some(), "its next generation is above 1");
+    assert!(
+        net.run_until(ms(10_000), |net| net.exchange(1).me.generation_floor == 1).is_some(),
+        "its next generation is above 1"
+    );
 }
 
 #[test]
@@ -98,7 +101,7 @@ fn a_removed_record_does_not_come_back() {
     assert!(net.run_until(ms(20_000), gone).is_some(), "from a worker to the core, and to the other workers");
     net.run(ms(60_000));
     assert!(gone(&net));
-    assert!(net.nodes[&1].changes.contains(&Change::Removed { node: node(3), dropped: true }));
+    assert!(net.nodes[&1].events.contains(&Event::NodeRemoved { node: node(3) }));
 }
 
 #[test]
@@ -110,7 +113,7 @@ fn what_workers_report_is_in_every_view() {
     }
     let told = |net: &Net| {
         net.hosts().iter().all(|host| {
-            let summary = &net.exchange(*host).summary;
+            let summary = net.exchange(*host).summarizer.summary();
             summary.cluster_size == 6
                 && summary.connections.get(&endpoint(1).tag()) == Some(&40)
                 && summary.failing.contains(&endpoint(1).tag())
@@ -120,7 +123,10 @@ fn what_workers_report_is_in_every_view() {
     assert!(took <= ms(8_000), "{took:?}");
     net.start_worker(7, 1, &[1]);
     net.run(ms(1_000));
-    assert!(net.exchange(7).priors.contains_key(&endpoint(1).tag()), "a new worker gets the round trips of the others");
+    assert!(
+        net.exchange(7).summarizer.summary().priors.contains_key(&endpoint(1).tag()),
+        "a new worker gets the round trips of the others"
+    );
 }
 
 #[test]
@@ -141,7 +147,7 @@ fn a_worker_learns_within_1_s_that_it_runs_from_a_snapshot() {
     let mut net = Net::cluster(3, 1);
     net.run(ms(60_000));
     net.start_worker(4, 1, &[1]);
-    assert!(net.run_until(ms(1_000), |net| net.exchange(4).generation_floor == 1).is_some(), "its next generation is above 1");
+    assert!(net.run_until(ms(1_000), |net| net.exchange(4).me.generation_floor == 1).is_some(), "its next generation is above 1");
 }
 
 #[test]
@@ -161,7 +167,7 @@ fn two_nodes_that_cannot_agree_do_not_report_without_end() {
 fn outdated_addresses_hide_no_seed_and_give_way_to_new_ones() {
     let mut net = Net::cluster(1, 2);
     net.start_worker(9, 1, &[1]);
-    net.nodes.get_mut(&9).unwrap().exchange.add_peer_addrs((100..200).map(addr));
+    net.nodes.get_mut(&9).unwrap().exchange.reporter.learn_addresses(&(100..200).map(addr).collect::<Vec<_>>());
     assert!(net.run_until(ms(100), |net| net.knows(9, 1)).is_some());
     net.run(ms(1_000));
     assert!(net.exchange(9).known_addresses().contains(&addr(2)));

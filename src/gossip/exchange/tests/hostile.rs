@@ -19,7 +19,7 @@ fn report(host: usize, generation: u64) -> Report {
 fn state(net: &Net, host: usize) -> (u64, Vec<bool>, usize, u32) {
     let exchange = net.exchange(host);
     let live = (1..=3).map(|core| net.sees(host, core)).collect();
-    (exchange.catalog.digest(), live, exchange.workers.iter().count(), exchange.summary.cluster_size)
+    (exchange.catalog.digest(), live, exchange.workers.iter().count(), exchange.summarizer.summary().cluster_size)
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn a_restarted_node_ignores_answers_to_its_former_process() {
         net.inject(datagram.from, datagram.to, datagram.bytes.clone());
     }
     net.run(ms(200));
-    assert_eq!(net.exchange(4).catalog.records().count(), 0, "answers to another process");
+    assert_eq!(net.exchange(4).catalog.other_records().count(), 0, "answers to another process");
 }
 
 #[test]
@@ -125,13 +125,8 @@ fn a_report_without_a_cookie_changes_nothing_and_is_not_amplified() {
 #[test]
 fn a_stolen_name_takes_nothing_from_its_owner() {
     let mut net = Net::cluster(1, 1);
-    net.start_worker(66, u64::MAX, &[1]);
     // The thief takes the worker's name.
-    let now = net.now;
-    let mut exchange = Exchange::new(now, config(name(2), false), net.reader.clone(), Arc::default());
-    exchange.set_seeds([addr(1)]);
-    exchange.begin(now, u64::MAX - 1, addr(66));
-    net.nodes.get_mut(&66).unwrap().exchange = exchange;
+    net.start_as(name(2), 66, false, net.reader.clone(), u64::MAX - 1, &[1]);
     net.run(ms(20_000));
     net.change(1, |record| record.apiserver = Some(ApiserverState::Draining));
     let took = net.run_until(ms(1_000), |net| net.knows(2, 1)).unwrap();
@@ -158,7 +153,7 @@ fn a_forged_answer_to_a_search_changes_no_generation() {
     }
     net.run(ms(100));
     for host in [1, 4] {
-        assert_eq!(net.exchange(host).generation_floor, 0, "{host}");
+        assert_eq!(net.exchange(host).me.generation_floor, 0, "{host}");
     }
 }
 
@@ -204,7 +199,7 @@ fn arbitrary_bytes_change_nothing() {
 fn reports_from_other_networks_are_answered_but_do_not_count() {
     let mut net = Net::cluster(1, 0);
     let nodes = "10.0.0.0/24".parse().unwrap();
-    net.nodes.get_mut(&1).unwrap().exchange.config.allow_reports = vec![nodes];
+    net.nodes.get_mut(&1).unwrap().exchange.me.config.allow_reports = vec![nodes];
     let pods: Vec<usize> = (300..310).collect();
     for host in [5].iter().chain(&pods) {
         net.start_worker(*host, 1, &[1]);
@@ -214,7 +209,7 @@ fn reports_from_other_networks_are_answered_but_do_not_count() {
         );
     }
     net.run(ms(10_000));
-    let summary = &net.exchange(1).summary;
+    let summary = net.exchange(1).summarizer.summary();
     assert_eq!((summary.cluster_size, summary.failing.len()), (2, 0));
     assert_eq!(summary.connections.get(&endpoint(1).tag()), Some(&9));
     assert!(pods.iter().all(|pod| net.knows(*pod, 1)), "they are served");
@@ -240,7 +235,7 @@ fn a_machine_with_many_ports_is_sampled_and_cached_once() {
     }
     assert!(net.exchange(1).workers.iter().count() > 200);
     let from_there = |addrs: &[SocketAddr]| addrs.iter().filter(|other| other.ip() == addr(66).ip()).count();
-    let peer_addrs = net.exchange(1).saved_state().peer_addrs;
+    let peer_addrs = net.saved_state(1).peer_addrs;
     assert_eq!((peer_addrs.len(), from_there(&peer_addrs)), (21, 1));
     net.start_worker(50, 1, &[1]);
     net.run(ms(3_000));
@@ -252,7 +247,7 @@ fn a_machine_with_many_ports_is_sampled_and_cached_once() {
 fn a_sample_of_few_workers_is_not_reused_after_many_have_joined() {
     let mut net = Net::cluster(1, 0);
     net.start_worker(2, 1, &[1]);
-    net.run_until(ms(1_000), |net| !net.exchange(1).sample.1.is_empty()).unwrap();
+    net.run_until(ms(1_000), |net| !net.exchange(1).workers.is_empty()).unwrap();
     for host in 3..299 {
         net.start_worker(host, 1, &[1]);
     }
@@ -272,10 +267,10 @@ fn behind_a_nat_a_node_reports_within_20_s_and_is_not_sampled() {
     net.nodes.get_mut(&4).unwrap().exchange.begin(now, 2, addr(77));
     net.run(ms(10_000));
     assert_eq!(behind(&net), 1);
-    assert!(!net.exchange(1).saved_state().peer_addrs.contains(&addr(4)));
+    assert!(!net.saved_state(1).peer_addrs.contains(&addr(4)));
     let exchange = &mut net.nodes.get_mut(&4).unwrap().exchange;
-    exchange.schedule.cluster_size = 100_000;
-    assert!(exchange.schedule.interval() < ms(17_000), "20 s with 20% more");
+    exchange.reporter.set_cluster_size(100_000);
+    assert!(exchange.reporter.interval() < ms(17_000), "20 s with 20% more");
 }
 
 #[test]
@@ -286,5 +281,5 @@ fn a_generation_that_cannot_be_genuine_does_not_end_a_core_member() {
     let now = net.now;
     let exchange = &mut net.nodes.get_mut(&1).unwrap().exchange;
     exchange.merge(now, &forged.bytes).unwrap();
-    assert!(exchange.generation_floor < u64::MAX);
+    assert!(exchange.me.generation_floor < u64::MAX);
 }

@@ -5,7 +5,7 @@ use crate::engine::event::HealthState;
 use crate::gossip::MemberStatus;
 
 fn shown(net: &Net, at: usize) -> Vec<MemberStatus> {
-    net.exchange(at).members(net.now)
+    super::super::members(net.exchange(at), net.now)
 }
 
 fn of(net: &Net, at: usize, host: usize) -> MemberStatus {
@@ -25,12 +25,12 @@ fn a_core_member_shows_all_nodes_and_a_worker_the_core_members() {
     assert_eq!(names(3), [name(1), name(2)]);
     let worker = of(&net, 1, 4);
     assert_eq!(worker.connections, Some(7));
-    assert!(worker.rtt_ms.is_some_and(|rtt| (19.0..21.0).contains(&rtt)) && of(&net, 2, 4).rtt_ms.is_none(), "{worker:?}");
+    assert!(worker.rtt.is_some_and(|rtt| (ms(19)..ms(21)).contains(&rtt)) && of(&net, 2, 4).rtt.is_none(), "{worker:?}");
     let info = worker.info.unwrap();
     assert_eq!((info.version.as_str(), info.keys, info.full_keyring), (env!("CARGO_PKG_VERSION"), net.full.key_ids(), false));
     let core = of(&net, 3, 2);
-    assert_eq!((core.apiserver, core.generation, core.away_s), (Some(ApiserverState::Ready), 1, None));
-    assert!(core.rtt_ms.is_some() && core.last_heard_s.is_some());
+    assert_eq!((core.apiserver, core.generation, core.alive), (Some(ApiserverState::Ready), 1, true));
+    assert!(core.rtt.is_some() && core.last_heard_s.is_some());
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn a_dead_control_plane_is_shown_as_away_and_not_ready() {
     net.run(ms(100_000));
     let away = of(&net, 4, 2);
     assert_eq!((away.alive, away.apiserver), (false, None));
-    assert!(away.away_s.is_some_and(|away| (100.0..=105.0).contains(&away)), "{away:?}");
+    assert!(away.last_heard_s.is_some_and(|away| (100.0..=105.0).contains(&away)), "{away:?}");
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn the_last_contact_is_shown_after_chitchat_has_forgotten_a_node() {
     exchange.set_core(heard, [(node(2), member)].into(), false);
     exchange.set_core(heard, BTreeMap::new(), false);
     net.now += ms(3_600_000);
-    assert_eq!(of(&net, 1, 2).away_s, Some(3_600.0));
+    assert_eq!(of(&net, 1, 2).last_heard_s, Some(3_600.0));
 }
 
 #[test]
@@ -66,14 +66,14 @@ fn a_departed_worker_is_shown_for_an_hour() {
     net.nodes.get_mut(&2).unwrap().exchange.leave(now);
     net.run(ms(100));
     let leaving = of(&net, 1, 2);
-    assert_eq!((leaving.alive, leaving.agent, leaving.away_s), (true, AgentState::Leaving, None));
+    assert_eq!((leaving.alive, leaving.agent), (true, AgentState::Leaving));
     net.nodes.get_mut(&2).unwrap().up = false;
     net.nodes.get_mut(&3).unwrap().up = false;
     net.run(ms(60_000));
     for (host, agent) in [(2, AgentState::Leaving), (3, AgentState::Running)] {
         let gone = of(&net, 1, host);
         assert_eq!((gone.alive, gone.agent, gone.connections), (false, agent, None));
-        assert!(gone.away_s.is_some_and(|away| away > 50.0) && gone.info.is_some());
+        assert!(gone.last_heard_s.is_some_and(|away| away > 50.0) && gone.info.is_some());
     }
     net.nodes.get_mut(&3).unwrap().up = true;
     net.run(ms(40_000));
@@ -88,10 +88,10 @@ fn workers_with_the_full_keyring_are_counted_and_marked() {
     let full = net.full.clone();
     net.start(9, false, full, 1, &[1]);
     net.run(ms(5_000));
-    assert_eq!(net.exchange(1).workers_with_full_keyring(), Some(1));
+    assert_eq!(super::super::workers_with_full_keyring(net.exchange(1)), Some(1));
     let holds_full = |host| of(&net, 1, host).info.unwrap().full_keyring;
     assert_eq!((holds_full(9), holds_full(3)), (true, false));
-    assert_eq!(net.exchange(9).workers_with_full_keyring(), None);
+    assert_eq!(super::super::workers_with_full_keyring(net.exchange(9)), None);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod convergence;
 mod hostile;
 mod members;
+mod names;
 mod pushes;
 mod removals;
 
@@ -15,12 +16,12 @@ use std::time::Duration;
 use rand::RngExt as _;
 use tokio::time::Instant;
 
-use super::{Change, CoreMember, Exchange, ExchangeConfig};
-use crate::engine::endpoint::{Endpoint, NodeId};
-use crate::engine::event::{AgentState, ApiserverState, Observation, Role};
-use crate::gossip::crypto::Keyring;
+use super::{CoreMember, Exchange, ExchangeConfig};
+use crate::engine::event::{AgentState, ApiserverState, LocalHealth, Observation, Role};
+use crate::engine::{Endpoint, Event, NodeId};
 use crate::gossip::stats::Stats;
 use crate::gossip::wire::Record;
+use crate::gossip::{Keyring, LocalState, SavedState};
 
 pub(super) const CLUSTER: &str = "test";
 /// The delay of the network in one direction.
@@ -59,7 +60,9 @@ pub(super) struct TestNode {
     pub(super) exchange: Exchange,
     pub(super) record: Option<Record>,
     pub(super) stats: Arc<Stats>,
-    pub(super) changes: Vec<Change>,
+    pub(super) events: Vec<Event>,
+    /// Datagrams that the network has not taken yet.
+    sends: Vec<(SocketAddr, Vec<u8>)>,
     pub(super) up: bool,
     pub(super) sent: u64,
 }
@@ -119,22 +122,7 @@ impl Net {
     }
 
     pub(super) fn start_core(&mut self, host: usize, generation: u64, seeds: &[usize]) {
-        let record = Record {
-            name: name(host),
-            generation,
-            version: 1,
-            role: Role::ControlPlane,
-            agent: AgentState::Running,
-            apiserver: Some(ApiserverState::Ready),
-            endpoints: vec![endpoint(host)],
-            gossip: vec![addr(host)],
-        };
-        let keyring = self.full.clone();
-        self.start(host, true, keyring, generation, seeds);
-        let now = self.now;
-        let node = self.nodes.get_mut(&host).unwrap();
-        node.exchange.publish(now, record.clone()).unwrap();
-        node.record = Some(record);
+        self.start_as(name(host), host, true, self.full.clone(), generation, seeds);
     }
 
     pub(super) fn start_worker(&mut self, host: usize, generation: u64, seeds: &[usize]) {
@@ -143,11 +131,21 @@ impl Net {
     }
 
     fn start(&mut self, host: usize, core: bool, keyring: Keyring, generation: u64, seeds: &[usize]) {
-        let stats = Arc::new(Stats::default());
-        let mut exchange = Exchange::new(self.now, config(name(host), core), keyring, Arc::clone(&stats));
-        exchange.set_seeds(seeds.iter().map(|seed| addr(*seed)));
+        self.start_as(name(host), host, core, keyring, generation, seeds);
+    }
+
+    fn start_as(&mut self, name: String, host: usize, core: bool, keyring: Keyring, generation: u64, seeds: &[usize]) {
+        let local = LocalState {
+            role: if core { Role::ControlPlane } else { Role::Worker },
+            agent: AgentState::Running,
+            endpoints: core.then(|| endpoint(host).addr()).into_iter().collect(),
+            health: LocalHealth { apiserver: core.then_some(ApiserverState::Ready), observations: Vec::new() },
+        };
+        let mut exchange = Exchange::new(self.now, config(name, core), keyring, local, rand::make_rng());
+        exchange.set_seeds(&seeds.iter().map(|seed| addr(*seed)).collect::<Vec<_>>());
         exchange.begin(self.now, generation, addr(host));
-        self.nodes.insert(host, TestNode { exchange, record: None, stats, changes: Vec::new(), up: true, sent: 0 });
+        let (record, stats) = (exchange.catalog.record(exchange.me.node).cloned(), exchange.stats());
+        self.nodes.insert(host, TestNode { exchange, record, stats, events: Vec::new(), sends: Vec::new(), up: true, sent: 0 });
     }
 
     /// Does what chitchat would do: core members that are up are live, and know all records.
@@ -191,12 +189,18 @@ impl Net {
         record.version += 1;
         change(record);
         let record = record.clone();
-        node.exchange.publish(now, record).unwrap();
+        node.exchange.me.state.health.apiserver = record.apiserver;
+        node.exchange.sign_record(now, record);
     }
 
     pub(super) fn observe(&mut self, host: usize, observations: Vec<Observation>) {
         let now = self.now;
-        self.nodes.get_mut(&host).unwrap().exchange.observe(now, observations, true);
+        let exchange = &mut self.nodes.get_mut(&host).unwrap().exchange;
+        exchange.publish(now, LocalHealth { observations, ..exchange.me.state.health.clone() }, true);
+    }
+
+    pub(super) fn saved_state(&mut self, host: usize) -> SavedState {
+        self.nodes.get_mut(&host).unwrap().exchange.state_to_save(self.now, true).unwrap()
     }
 
     pub(super) fn exchange(&self, host: usize) -> &Exchange {
@@ -236,8 +240,8 @@ impl Net {
     fn collect(&mut self) {
         let at = self.now - self.began;
         for (host, node) in &mut self.nodes {
-            node.changes.extend(node.exchange.take_changes());
-            for (to, bytes) in node.exchange.take_sends() {
+            node.events.extend(std::iter::from_fn(|| node.exchange.next_event()));
+            for (to, bytes) in std::mem::take(&mut node.sends) {
                 let datagram = Datagram { at: at + DELAY, from: addr(*host), to, bytes };
                 node.sent += 28 + datagram.bytes.len() as u64;
                 if let Some(captured) = &mut self.captured {
@@ -276,7 +280,7 @@ impl Net {
                 self.deliver(&datagram);
             }
             for node in self.nodes.values_mut().filter(|node| node.up) {
-                node.exchange.tick(self.now);
+                node.sends.extend(node.exchange.tick(self.now));
             }
         }
     }
@@ -284,11 +288,10 @@ impl Net {
     fn deliver(&mut self, datagram: &Datagram) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&Net::host(datagram.to)).filter(|node| node.up) else { return };
-        match node.exchange.cipher.open(&datagram.bytes) {
-            Ok(opened) => {
-                node.exchange.receive(now, datagram.from, &opened);
-            }
-            Err(error) => node.stats.count_drop(error.reason),
+        let opened = node.exchange.cipher.open(&datagram.bytes).map_err(|error| error.reason);
+        match opened.and_then(|opened| node.exchange.receive(now, datagram.from, &opened)) {
+            Ok(answer) => node.sends.extend(answer.map(|answer| (datagram.from, answer))),
+            Err(reason) => node.stats.count_drop(reason),
         }
     }
 }

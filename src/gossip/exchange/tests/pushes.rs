@@ -80,7 +80,7 @@ fn a_push_of_what_workers_know_already_is_not_repeated() {
     net.run(ms(10_000));
     net.captured = Some(Vec::new());
     let now = net.now;
-    net.nodes.get_mut(&1).unwrap().exchange.push_view(now, &[ViewChange::Member(node(1))].into());
+    net.nodes.get_mut(&1).unwrap().exchange.push_view(now, [ViewChange::Member(node(1))].into());
     net.run(ms(2_000));
     let sent = net.captured.take().unwrap().iter().filter(|sent| sent.from == addr(1)).count();
     assert!((10..=30).contains(&sent), "{sent} datagrams: one push to each worker, and answers to regular Reports");
@@ -171,7 +171,7 @@ fn a_core_member_that_only_one_worker_cannot_reach_stays_live() {
     net.run(ms(5_000));
     net.cut.push((4, 2));
     net.run(ms(60_000));
-    assert_eq!(net.exchange(4).schedule.unreachable(), [node(2)]);
+    assert_eq!(net.exchange(4).reporter.unreachable(), [node(2)]);
     assert!(net.sees(4, 2));
     // The worker gets its new record from the other core members.
     net.change(2, |record| record.apiserver = Some(ApiserverState::Draining));
@@ -185,7 +185,7 @@ fn a_crash_of_the_only_core_member_is_detected_within_8_s() {
     let mut net = Net::cluster(1, 3);
     net.run(ms(5_000));
     net.nodes.get_mut(&1).unwrap().up = false;
-    let took = net.run_until(ms(20_000), |net| (2..=4).all(|host| !net.exchange(host).schedule.answers(node(1))));
+    let took = net.run_until(ms(20_000), |net| (2..=4).all(|host| !net.exchange(host).reporter.answers(node(1))));
     assert!(took.unwrap() <= ms(4_800 + 3_100), "{took:?}");
 }
 
@@ -193,7 +193,7 @@ fn a_crash_of_the_only_core_member_is_detected_within_8_s() {
 fn a_restarted_core_member_pushes_to_its_former_workers_at_once() {
     let mut net = Net::cluster(3, 200);
     net.run(ms(5_000));
-    let stored = net.exchange(1).saved_state();
+    let stored = net.saved_state(1);
     net.nodes.get_mut(&1).unwrap().up = false;
     net.start_core(1, 2, &[]);
     let now = net.now;
@@ -217,7 +217,7 @@ fn observation(endpoint: EndpointTag, state: HealthState) -> Observation {
 fn a_failing_endpoint_is_known_to_all_workers_within_300_ms() {
     let mut net = Net::cluster(3, 20);
     net.run(ms(5_000));
-    let failing = |net: &Net, host: usize| net.exchange(host).summary.failing.contains(&endpoint(1).tag());
+    let failing = |net: &Net, host: usize| net.exchange(host).summarizer.summary().failing.contains(&endpoint(1).tag());
     net.observe(4, vec![observation(endpoint(1).tag(), HealthState::Down)]);
     net.run(ms(2_000));
     assert!(!(5..=23).any(|host| failing(&net, host)), "one address alone does not count");
@@ -255,8 +255,9 @@ fn workers_that_expire_during_a_push_leave_nothing_behind() {
     let now = net.now;
     let exchange = &mut net.nodes.get_mut(&1).unwrap().exchange;
     exchange.tick(now);
-    assert!(exchange.workers.unconfirmed_pushes.len() >= 140);
+    let unconfirmed = |exchange: &Exchange| (2..=151).filter(|host| exchange.workers.unconfirmed_pushes(addr(*host)) > 0).count();
+    assert!(unconfirmed(exchange) >= 140);
     assert!(exchange.workers.expire(now + ms(100_000)));
     net.run(ms(5_000));
-    assert!(net.exchange(1).workers.unconfirmed_pushes.is_empty());
+    assert_eq!(unconfirmed(net.exchange(1)), 0);
 }

@@ -34,7 +34,10 @@ fn a_removal_reaches_all_nodes_within_100_ms_from_any_node() {
         let gone = |net: &Net| live.iter().all(|host| net.exchange(*host).catalog.record(node(3)).is_none());
         let took = net.run_until(ms(5_000), gone).unwrap();
         assert!(took <= ms(100), "{took:?} from {at}");
-        assert!(live.iter().all(|host| net.exchange(*host).members(net.now).iter().all(|member| member.node != node(3))));
+        assert!(
+            live.iter()
+                .all(|host| super::super::members(net.exchange(*host), net.now).iter().all(|member| member.node != node(3)))
+        );
         net.run(ms(60_000));
         assert!(gone(&net));
         assert!(!forget(&mut net, at, &item).unwrap().is_new, "the second time it is known");
@@ -66,11 +69,11 @@ fn a_restarted_node_stays_when_its_removal_arrives_late() {
     net.run(ms(3_000));
     let late = removal(&net, 2, 1);
     assert_eq!(forget(&mut net, 4, &late), Err(ForgetError::Outdated));
-    net.nodes.get_mut(&4).unwrap().exchange.schedule.deliver(net.now, &late);
+    net.nodes.get_mut(&4).unwrap().exchange.reporter.deliver(net.now, &late);
     net.run(ms(30_000));
     for host in [1, 3, 4, 5] {
         assert!(net.knows(host, 2), "{host}");
-        let told = net.nodes[&host].changes.iter().any(|change| matches!(change, Change::Removed { .. }));
+        let told = net.nodes[&host].events.iter().any(|event| matches!(event, Event::NodeRemoved { .. }));
         assert!(!told, "{host} keeps its record");
     }
     assert_eq!(net.exchange(2).catalog.record(node(2)).unwrap().generation, 5);
@@ -81,7 +84,7 @@ fn a_removed_core_member_falls_silent() {
     let mut net = Net::cluster(3, 3);
     let item = removal(&net, 3, 1);
     forget(&mut net, 1, &item).unwrap();
-    assert!(net.run_until(ms(100), |net| net.exchange(3).is_removed).is_some());
+    assert!(net.run_until(ms(100), |net| net.exchange(3).me.is_removed).is_some());
     assert!(net.exchange(3).catalog.own().is_none());
     let sent = net.nodes[&3].sent;
     net.run(ms(60_000));

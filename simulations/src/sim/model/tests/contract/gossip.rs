@@ -71,7 +71,6 @@ async fn traffic(places: Vec<Place>, span: Duration) -> Traffic {
             apiservers: endpoints.clone(),
             keyring: keyring.clone(),
             seeds: watch::channel(Seeds { configured: true, addrs: at[..CONTROL_PLANES].to_vec() }).1,
-            allow: Vec::new(),
             allow_reports: Vec::new(),
             names_per_address: 4,
             dead_member_grace: DEAD_MEMBER_GRACE,
