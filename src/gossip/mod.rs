@@ -34,7 +34,7 @@ pub mod wire;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -50,6 +50,7 @@ use self::wire::{AgentInfo, Cookie, ItemError};
 use crate::engine::Event;
 use crate::engine::endpoint::{Endpoint, NodeId};
 use crate::engine::event::{AgentState, ApiserverState, LocalHealth, Role};
+use crate::mutex::Mutex;
 use crate::supervise::Supervised;
 use crate::world::{DatagramSocket, World};
 
@@ -65,17 +66,15 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Settings {
     /// The cluster's id.
     pub cluster: String,
-    /// This node's name.
     pub name: String,
     /// Whether this node is a core member. That needs a full keyring.
     pub core: bool,
     /// A bound socket, which may be inherited. It is only dropped, never shut down.
     pub socket: Arc<dyn DatagramSocket>,
-    /// Where other nodes reach this one; [`None`]: gossip finds the address.
+    /// Where other nodes reach this node; [`None`]: gossip finds the address.
     pub advertise: Option<SocketAddr>,
     /// Where other nodes reach this node's apiserver.
     pub apiservers: Vec<SocketAddr>,
-    /// The keys.
     pub keyring: Keyring,
     /// The seeds, as they are resolved now.
     pub seeds: watch::Receiver<Seeds>,
@@ -120,7 +119,7 @@ pub struct SavedState {
     pub items: Vec<Vec<u8>>,
     /// Addresses of nodes that may know the core.
     pub peer_addrs: Vec<SocketAddr>,
-    /// Cookies that other nodes have given to this one.
+    /// Cookies that other nodes have given to this node.
     pub cookies: Vec<(SocketAddr, Cookie)>,
     /// The nodes that report to this core member, with the key that each uses.
     pub workers: Vec<(NodeId, SocketAddr, KeyId)>,
@@ -203,6 +202,7 @@ enum TaskSignal {
 
 /// What the handles and the task share. It outlives a restart of the task.
 struct GossipState {
+    /// A panic under this lock leaves at worst a table that is updated in part, which later messages repair.
     exchange: Mutex<Exchange>,
     isolated: Mutex<Option<node::Isolated>>,
     stats: Arc<Stats>,
@@ -211,7 +211,7 @@ struct GossipState {
 
 impl GossipState {
     fn exchange(&self) -> MutexGuard<'_, Exchange> {
-        unpoisoned(&self.exchange)
+        self.exchange.lock()
     }
 }
 
@@ -277,7 +277,7 @@ impl Gossip {
 
     /// Notes for `prismesh status`: an isolation and its cause, a name conflict, this node's removal.
     pub fn notes(&self) -> Vec<String> {
-        let isolated = unpoisoned(&self.state.isolated).as_ref().map(ToString::to_string);
+        let isolated = self.state.isolated.lock().as_ref().map(ToString::to_string);
         isolated.into_iter().chain(self.state.exchange().notes()).collect()
     }
 
@@ -294,9 +294,4 @@ impl Gossip {
         // Fails only if gossip has ended.
         let _ = self.signals.send(signal);
     }
-}
-
-/// Locks. A panic under the lock has left at worst a table that is updated in part, which later messages repair.
-fn unpoisoned<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

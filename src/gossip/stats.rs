@@ -12,7 +12,6 @@ macro_rules! drop_reasons {
         }
 
         impl DropReason {
-            /// All reasons.
             pub const ALL: [DropReason; [$($name),+].len()] = [$(DropReason::$reason),+];
 
             /// The label value in metrics.
@@ -38,9 +37,9 @@ drop_reasons! {
     Own = "own",
     /// Received before, or the answer to no request.
     Replayed = "replayed",
-    /// It opened, but its content is not valid.
+    /// Decrypted, but the content is not valid.
     Malformed = "malformed",
-    /// An incomplete message that gave way to newer ones.
+    /// An incomplete message that gave way to newer messages.
     Reassembly = "reassembly",
     /// A message of which some fragments did not arrive in time.
     Incomplete = "incomplete",
@@ -89,7 +88,6 @@ impl Metric {
         self.0.store(value, Ordering::Relaxed);
     }
 
-    /// The present value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -98,9 +96,7 @@ impl Metric {
 /// All counters and gauges of gossip.
 #[derive(Debug, Default)]
 pub struct Stats {
-    /// Datagrams received.
     pub datagrams_in: Metric,
-    /// Datagrams sent.
     pub datagrams_out: Metric,
     /// Bytes of payload received.
     pub bytes_in: Metric,

@@ -4,19 +4,20 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::{Gossip, LocalState, SavedState, Seeds, Settings, unpoisoned};
+use super::{Gossip, LocalState, SavedState, Seeds, Settings};
 use crate::engine::Event;
 use crate::engine::endpoint::{EndpointTag, NodeId};
 use crate::engine::event::{AgentState, LocalHealth, MemberRecord, Role};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::wire::View;
+use crate::mutex::Mutex;
 use crate::world::testing::{Disk, Unused, Wall};
 use crate::world::*;
 
@@ -43,21 +44,21 @@ impl Lan {
     /// Cuts the links between the one group and the other.
     pub(super) fn cut(&self, these: &[IpAddr], those: &[IpAddr]) {
         let ways = these.iter().flat_map(|a| those.iter().flat_map(|b| [(*a, *b), (*b, *a)]));
-        unpoisoned(&self.0).cut.extend(ways);
+        self.0.lock().cut.extend(ways);
     }
 
     /// Sets the share of datagrams that are lost.
     pub(super) fn lose(&self, share: f64) {
-        unpoisoned(&self.0).loss = share;
+        self.0.lock().loss = share;
     }
 
     pub(super) fn heal(&self) {
-        unpoisoned(&self.0).cut.clear();
+        self.0.lock().cut.clear();
     }
 
     /// Sends a datagram with this source address.
     pub(super) fn inject(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
-        let wires = unpoisoned(&self.0);
+        let wires = self.0.lock();
         if !wires.cut.contains(&(from.ip(), to.ip()))
             && rand::rng().random_range(0.0..1.0) >= wires.loss
             && let Some(socket) = wires.sockets.get(&to)
@@ -68,7 +69,7 @@ impl Lan {
 
     pub(super) fn bind(&self, addr: SocketAddr) -> LanSocket {
         let (sender, receiver) = mpsc::unbounded_channel();
-        unpoisoned(&self.0).sockets.insert(addr, sender);
+        self.0.lock().sockets.insert(addr, sender);
         LanSocket { lan: self.clone(), addr, receiver: tokio::sync::Mutex::new(receiver) }
     }
 }
@@ -113,7 +114,7 @@ impl Datagram for Routes {
     }
 
     fn source_address_for(&self, _: SocketAddr) -> io::Result<IpAddr> {
-        unpoisoned(&self.ip).ok_or(io::ErrorKind::NetworkUnreachable.into())
+        self.ip.lock().ok_or(io::ErrorKind::NetworkUnreachable.into())
     }
 }
 
@@ -150,12 +151,12 @@ impl Machine {
     }
 
     pub(super) fn lose_disk(&self) {
-        unpoisoned(&self.disk.files).clear();
+        self.disk.files.lock().unwrap().clear();
         self.saved.send_replace(Some(SavedState::default()));
     }
 
     pub(super) fn ip(&self) -> IpAddr {
-        unpoisoned(&self.ip).unwrap()
+        self.ip.lock().unwrap()
     }
 
     pub(super) fn endpoint(&self) -> SocketAddr {

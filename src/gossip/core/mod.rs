@@ -15,11 +15,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use chitchat::{
-    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable as _, FailureDetectorConfig, NodeState,
+    ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable as _, FailureDetectorConfig, NodeState,
     spawn_chitchat,
 };
 use serde::Serialize;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 pub(crate) use self::fragment::{Reassembler, split};
@@ -31,11 +31,10 @@ use super::wire::{AgentInfo, EncodedObservation};
 use super::{INTERVAL, Settings, codec};
 use crate::engine::endpoint::NodeId;
 
-/// The keys in chitchat's key-value state. A removal's key continues with the node and the generation.
-const RECORD: &str = "r";
+/// The keys in chitchat's key-value state. The key of a signed item continues with its node and its generation.
 const OBSERVATIONS: &str = "o";
 const INFO: &str = "i";
-const REMOVAL: &str = "x";
+const ITEM: &str = "s";
 /// A member is dead when the time since its last heartbeat is this many times the mean interval. With one exchange in 250 ms a
 /// crash is detected within 2 s, and with 30% loss no live member counts as dead.
 const PHI_THRESHOLD: f64 = 8.0;
@@ -54,7 +53,6 @@ const MAX_SENDERS: usize = 256;
 /// One run of chitchat. It ends when this is dropped.
 pub(crate) struct ChitchatInstance {
     handle: ChitchatHandle,
-    chitchat: Arc<Mutex<Chitchat>>,
     incoming: mpsc::Sender<Addressed>,
     outgoing: mpsc::Receiver<Addressed>,
     live: watch::Receiver<BTreeMap<ChitchatId, NodeState>>,
@@ -88,10 +86,8 @@ pub(crate) enum Output {
 pub(crate) struct Published {
     pub(crate) node: NodeId,
     pub(crate) member: CoreMember,
-    /// Its signed record.
-    pub(crate) record: Option<Vec<u8>>,
-    /// Removals: of which node, up to which generation, and the encoded item for [`decode`].
-    pub(crate) removals: Vec<(NodeId, u64, String)>,
+    /// The member's record and the removals that it holds: the node, the generation, and the signed item for [`decode`].
+    pub(crate) items: Vec<(NodeId, u64, String)>,
 }
 
 impl ChitchatInstance {
@@ -100,9 +96,8 @@ impl ChitchatInstance {
         // A generation is a time in milliseconds, and no node sends 1,000 messages in a millisecond. So the numbers ascend across restarts.
         let sequence = id.generation_id.wrapping_mul(1_000);
         let handle = spawn_chitchat(config(settings, id), Vec::new(), &transport).await?;
-        let chitchat = handle.chitchat();
-        let live = chitchat.lock().await.live_nodes_watcher();
-        Ok(ChitchatInstance { chitchat, handle, incoming, outgoing, live, sequence, senders: BTreeMap::new() })
+        let live = handle.chitchat().lock().await.live_nodes_watcher();
+        Ok(ChitchatInstance { handle, incoming, outgoing, live, sequence, senders: BTreeMap::new() })
     }
 
     /// Cancel-safe.
@@ -127,7 +122,7 @@ impl ChitchatInstance {
 
     /// Publishes these values and no others.
     pub(crate) async fn publish(&self, values: &BTreeMap<String, String>) {
-        let mut chitchat = self.chitchat.lock().await;
+        let mut chitchat = self.handle.chitchat().lock_owned().await;
         let state = chitchat.self_node_state();
         let published: Vec<String> = state.key_values().map(|(key, _)| key.to_owned()).collect();
         for key in published.iter().filter(|key| !values.contains_key(*key)) {
@@ -170,14 +165,14 @@ impl ChitchatInstance {
         }
         match self.incoming.try_send((from, message)) {
             Err(mpsc::error::TrySendError::Full(_)) => Err(DropReason::Congested),
-            // If it is closed, chitchat has ended, which is noticed elsewhere.
+            // If the queue is closed, chitchat has ended, which is noticed elsewhere.
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
         }
     }
 
     /// What the other core members publish. A node that was restarted appears once for each generation.
     pub(crate) async fn members(&self) -> Vec<Published> {
-        let chitchat = self.chitchat.lock().await;
+        let chitchat = self.handle.chitchat().lock_owned().await;
         let live: Vec<&ChitchatId> = chitchat.live_nodes().collect();
         let others = chitchat.node_states().iter().filter(|(id, _)| *id != chitchat.self_chitchat_id());
         others.filter_map(|(id, state)| published(id, state, live.contains(&id))).collect()
@@ -190,26 +185,18 @@ impl Drop for ChitchatInstance {
     }
 }
 
-/// What this core member publishes: its record, its observations, what it tells about its agent, and the removals that it holds.
+/// What this core member publishes: its observations, what it tells about its agent, its record, and the removals that it holds.
 pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String> {
-    let observations: Vec<EncodedObservation> =
-        exchange.me().state.health.observations.iter().map(EncodedObservation::from).collect();
-    let mut values = BTreeMap::from([
-        (OBSERVATIONS.to_owned(), encode_value(&observations)),
-        (INFO.to_owned(), encode_value(&exchange.info())),
-    ]);
-    values.extend(exchange.catalog().own().map(|record| (RECORD.to_owned(), encode(record))));
-    for (removal, item) in exchange.catalog().removals() {
-        let node = NodeId::of(&removal.name);
-        values.insert(format!("{REMOVAL}{node}.{}", removal.generation), encode(item));
-    }
-    values
+    let observations: Vec<EncodedObservation> = exchange.me().state.health.observations.iter().map(Into::into).collect();
+    let own = [(OBSERVATIONS.to_owned(), encode(&observations)), (INFO.to_owned(), encode(&exchange.info()))];
+    let items = exchange.catalog().own_record_and_removals();
+    items.map(|(node, generation, item)| (format!("{ITEM}{node}.{generation}"), encode(item))).chain(own).collect()
 }
 
 fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published> {
-    let observations = state.get(OBSERVATIONS).and_then(decode_value::<Vec<EncodedObservation>>).unwrap_or_default();
-    let removals = state.iter_prefix(REMOVAL).filter_map(|(key, value)| {
-        let (node, generation) = key.strip_prefix(REMOVAL)?.split_once('.')?;
+    let observations = state.get(OBSERVATIONS).and_then(decode::<Vec<EncodedObservation>>).unwrap_or_default();
+    let items = state.iter_prefix(ITEM).filter_map(|(key, value)| {
+        let (node, generation) = key.strip_prefix(ITEM)?.split_once('.')?;
         Some((node.parse().ok()?, generation.parse().ok()?, value.value.clone()))
     });
     Some(Published {
@@ -221,28 +208,18 @@ fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published
             heartbeat: u64::from(state.heartbeat()),
             heard: None,
             observations: observations.into_iter().filter_map(EncodedObservation::decode).collect(),
-            info: state.get(INFO).and_then(decode_value).filter(AgentInfo::is_valid),
+            info: state.get(INFO).and_then(decode).filter(AgentInfo::is_valid),
         },
-        record: state.get(RECORD).and_then(decode),
-        removals: removals.collect(),
+        items: items.collect(),
     })
 }
 
-fn encode(bytes: &[u8]) -> String {
-    URL_SAFE_NO_PAD.encode(bytes)
+fn encode<T: Serialize>(value: &T) -> String {
+    URL_SAFE_NO_PAD.encode(codec::encode(value).unwrap_or_default())
 }
 
-/// The bytes of a published value.
-pub(crate) fn decode(value: &str) -> Option<Vec<u8>> {
-    URL_SAFE_NO_PAD.decode(value).ok()
-}
-
-fn encode_value<T: Serialize>(value: &T) -> String {
-    encode(&codec::encode(value).unwrap_or_default())
-}
-
-fn decode_value<T: serde::de::DeserializeOwned>(value: &str) -> Option<T> {
-    codec::decode(&decode(value)?)
+pub(crate) fn decode<T: serde::de::DeserializeOwned>(value: &str) -> Option<T> {
+    codec::decode(&URL_SAFE_NO_PAD.decode(value).ok()?)
 }
 
 fn config(settings: &Settings, id: ChitchatId) -> ChitchatConfig {

@@ -2,14 +2,14 @@
 
 use std::future::ready;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use chitchat::ChitchatMessage;
 use chitchat::transport::{Socket, Transport};
 use tokio::sync::mpsc;
 
 use crate::gossip::stats::{DropReason, Stats};
-use crate::gossip::unpoisoned;
+use crate::mutex::Mutex;
 use crate::world::BoxFuture;
 
 /// Maximum number of messages in a queue. Further ones are dropped, as on a network.
@@ -34,7 +34,7 @@ impl Transport for QueueTransport {
     where
         'a: 'b,
     {
-        let socket = unpoisoned(&self.0).take().map(|socket| Box::new(socket) as Box<dyn Socket>);
+        let socket = self.0.lock().take().map(|socket| Box::new(socket) as Box<dyn Socket>);
         Box::pin(ready(socket.ok_or_else(|| anyhow::anyhow!("the socket of this run is open already"))))
     }
 }

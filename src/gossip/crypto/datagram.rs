@@ -4,7 +4,7 @@
 //! format 1 | kind 1 | key id 4 | nonce 24 | ciphertext | tag 16
 //! ```
 //!
-//! Reports and Updates are sealed with a key that all nodes have, traffic between core members with one that only full keyrings
+//! Reports and Updates are sealed with a key that all nodes have, traffic between core members with a key that only full keyrings
 //! contain. The cluster's id is part of both derivations, so a datagram of another cluster does not open, even if the keyrings
 //! are the same.
 
@@ -35,19 +35,16 @@ pub enum DatagramKind {
 }
 
 impl DatagramKind {
-    /// All kinds.
     pub const ALL: [DatagramKind; 3] = [DatagramKind::Report, DatagramKind::Update, DatagramKind::Core];
 }
 
 /// A decrypted datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub struct OpenedDatagram {
-    /// What it carries.
     pub kind: DatagramKind,
-    /// The key that sealed it. The answer is sealed with the same key, so nodes at different steps of a rotation understand each
+    /// The key that sealed the datagram. The answer is sealed with the same key, so nodes at different steps of a rotation understand each
     /// other.
     pub key: KeyId,
-    /// Its content.
     pub plaintext: Vec<u8>,
 }
 
@@ -59,7 +56,6 @@ pub struct DatagramCipher {
 }
 
 impl DatagramCipher {
-    /// Derives the keys.
     pub fn new(keyring: &Keyring, cluster: &str) -> DatagramCipher {
         let group = |key: &Key| SealingKey::new(key, cluster, &key.derive("datagram 1", cluster));
         let core = |key: &Key| Some(SealingKey::new(key, cluster, &*key.derive_core("core 1", cluster)?));

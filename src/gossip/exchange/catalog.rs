@@ -22,7 +22,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::engine::endpoint::NodeId;
 use crate::gossip::crypto::{KeyId, Keyring};
-use crate::gossip::wire::{Echo, Item, ItemError, ItemTag, MAX_TAGS, Record, Removal, SignedItem, View};
+use crate::gossip::wire::{Echo, Item, ItemError, ItemTag, MAX_TAGS, Record, SignedItem, View};
 
 /// Maximum number of records, of removals and of views. Only holders of the full keyring can make any.
 const MAX_ITEMS_OF_KIND: usize = 256;
@@ -194,15 +194,13 @@ impl Catalog {
         self.gossip_addresses().any(|named| named == addr)
     }
 
-    /// The removals, also as they are sent.
-    pub(crate) fn removals(&self) -> impl Iterator<Item = (&Removal, &Vec<u8>)> {
-        self.items.values().filter_map(|held| match &held.item {
-            Item::Removal(removal) => Some((removal, &held.bytes)),
-            _ => None,
-        })
+    /// The items that this core member publishes by chitchat, each with its node and its generation.
+    pub(crate) fn own_record_and_removals(&self) -> impl Iterator<Item = (NodeId, u64, &Vec<u8>)> {
+        let items = self.items.iter().filter(|(node, held)| **node == self.own || held.item.as_record().is_none());
+        items.map(|(node, held)| (*node, revision(&held.item).0, &held.bytes))
     }
 
-    /// Whether this generation of a node was removed, or a higher one has a record.
+    /// Whether this generation of a node was removed, or a higher generation has a record.
     pub(crate) fn is_obsolete(&self, node: NodeId, generation: u64) -> bool {
         self.items.get(&node).is_some_and(|held| revision(&held.item) >= (generation, u64::MAX))
     }
@@ -293,6 +291,7 @@ mod tests {
 
     use super::*;
     use crate::engine::event::{AgentState, Role};
+    use crate::gossip::wire::Removal;
 
     fn addr(host: u8) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, host], 7447))

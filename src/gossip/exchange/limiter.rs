@@ -18,7 +18,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy)]
 pub(super) struct Limit {
     per_address: u32,
-    /// Above this, a random choice of about this many is admitted.
+    /// Above this number, requests are admitted at random, so that about this many pass.
     total: u32,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct RateLimiter {
     since: Instant,
     admitted: HashMap<IpAddr, u32>,
     requests: u32,
-    /// The requests of the window before.
+    /// The requests of the previous window, which predict those of this window.
     before: u32,
 }
 

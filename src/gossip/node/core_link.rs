@@ -1,4 +1,4 @@
-//! Connects chitchat on this core member with the socket and the [`Exchange`].
+//! Connects chitchat on this core member with the socket and the exchange.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use tracing::{error, warn};
 use crate::engine::NodeId;
 use crate::gossip::core::{ChitchatInstance, CoreMessage, Output, Published, Reassembler, decode, split, values_to_publish};
 use crate::gossip::crypto::DatagramKind;
-use crate::gossip::exchange::{CoreMember, Exchange};
+use crate::gossip::exchange::CoreMember;
 use crate::gossip::{DropReason, GossipState, Settings, codec};
 use crate::world::DatagramSocket;
 
@@ -119,9 +119,15 @@ impl CoreLink {
         let others = chitchat.members().await;
         let (now, mut exchange) = (Instant::now(), state.exchange());
         let mut members: BTreeMap<NodeId, CoreMember> = BTreeMap::new();
-        for published in others {
-            merge_items(&mut exchange, now, &published);
-            let Published { node, member, .. } = published;
+        for Published { node, member, items } in others {
+            for (subject, generation, item) in items {
+                // chitchat keeps dead generations for a while. Their signatures need not be checked in each round.
+                if !exchange.catalog().is_obsolete(subject, generation)
+                    && let Some(item) = decode::<Vec<u8>>(&item)
+                {
+                    let _ = exchange.merge(now, &item);
+                }
+            }
             // chitchat shows each generation of a node. A node that has never published a signed record does not count.
             let is_best =
                 members.get(&node).is_none_or(|other| (member.live, member.generation) > (other.live, other.generation));
@@ -185,25 +191,9 @@ pub(super) fn seal(state: &GossipState, to: SocketAddr, sequence: u64, message: 
     fragments.iter().filter_map(|fragment| exchange.cipher().seal(DatagramKind::Core, fragment)).collect()
 }
 
-fn merge_items(exchange: &mut Exchange, now: Instant, published: &Published) {
-    // chitchat keeps dead generations for a while. Their signatures need not be checked in each round.
-    if let Some(record) = &published.record
-        && !exchange.catalog().is_obsolete(published.node, published.member.generation)
-    {
-        let _ = exchange.merge(now, record);
-    }
-    for (node, generation, item) in &published.removals {
-        if !exchange.catalog().is_obsolete(*node, *generation)
-            && let Some(item) = decode(item)
-        {
-            let _ = exchange.merge(now, &item);
-        }
-    }
-}
-
 /// Decides which addresses chitchat contacts, beside those of live members.
 ///
-/// chitchat forgets dead members after a while. It would then never heal a longer partition, nor one that began while the seeds
+/// chitchat forgets dead members after a while. It would then never heal a longer partition, nor a partition that began while the seeds
 /// were gone. So all known addresses are contacted again and again, a few at a time.
 #[derive(Default)]
 struct Reconnect {

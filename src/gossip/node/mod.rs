@@ -28,7 +28,7 @@ pub(super) use self::isolation::Isolated;
 use self::isolation::{Connectivity, ISOLATION_DELAY, Isolation, IsolationEvent};
 use super::core::Output;
 use super::crypto::{DatagramKind, MAX_DATAGRAM};
-use super::{DropReason, GossipState, INTERVAL, Settings, TaskSignal, unpoisoned};
+use super::{DropReason, GossipState, INTERVAL, Settings, TaskSignal};
 use crate::engine::{Event, NodeId};
 use crate::supervise::catch_panic;
 use crate::world::{Received, World};
@@ -310,7 +310,7 @@ impl Node<'_> {
 
     fn set_isolated(&self, isolated: Option<Isolated>) {
         self.state.stats.isolated.set(isolated.is_some().into());
-        *unpoisoned(&self.state.isolated) = isolated;
+        *self.state.isolated.lock() = isolated;
     }
 
     /// Hands what gossip knows to the agent, which writes the peer cache.

@@ -287,7 +287,7 @@ async fn a_control_plane_at_a_new_address_is_known_within_5_s() {
     all_know(&mut nodes, &machines.each_ref()).await;
     drop(nodes.remove(2));
     nodes[0].idle(2 * SECOND).await;
-    *machines[2].ip.lock().unwrap() = Some(ip(33));
+    *machines[2].ip.lock() = Some(ip(33));
     let _back = machines[2].start(&keyring, &[at(1)]);
     for node in &mut nodes {
         node.until(5 * SECOND, "the new address and no other", |node| {
@@ -303,14 +303,14 @@ async fn gossip_waits_for_an_address_and_follows_it_when_it_changes() {
     let machines = control_planes(&lan);
     let mut nodes: Vec<Node> = machines[..2].iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
     let (settings, state) = (machines[2].settings(&keyring, &[at(1)]), machines[2].state());
-    *machines[2].ip.lock().unwrap() = None;
+    *machines[2].ip.lock() = None;
     let late = Node::start(&machines[2].world(), settings, state);
     nodes[0].idle(5 * SECOND).await;
     assert_eq!(late.gossip.advertised(), None);
-    *machines[2].ip.lock().unwrap() = Some(ip(3));
+    *machines[2].ip.lock() = Some(ip(3));
     nodes[0].until(6 * SECOND, "the late node", |node| node.sees("node-3")).await;
     let before = late.gossip.state.exchange().me().generation;
-    *machines[2].ip.lock().unwrap() = Some(ip(4));
+    *machines[2].ip.lock() = Some(ip(4));
     nodes[0].idle(12 * SECOND).await;
     assert_eq!(late.gossip.advertised(), Some(at(4)));
     assert!(late.gossip.state.exchange().me().generation > before);

@@ -94,12 +94,11 @@ pub(crate) fn low_bits(number: u64) -> u32 {
 pub struct RoundTrip(TagBytes, u8);
 
 impl RoundTrip {
-    /// Encodes.
     pub fn new(endpoint: EndpointTag, rtt: Duration) -> RoundTrip {
         RoundTrip(tag_bytes(endpoint), encode_rtt(Some(rtt)))
     }
 
-    /// Decodes. [`None`] if it contains no round trip.
+    /// [`None`] for the code that means "not measured".
     pub fn decode(self) -> Option<(EndpointTag, Duration)> {
         Some((endpoint_tag(self.0), decode_rtt(self.1)?))
     }
@@ -126,7 +125,7 @@ impl From<&Observation> for EncodedObservation {
 }
 
 impl EncodedObservation {
-    /// Decodes. [`None`] for a health state that this build does not know.
+    /// [`None`] for a health state that this build does not know.
     pub fn decode(self) -> Option<Observation> {
         Some(Observation {
             endpoint: endpoint_tag(self.endpoint),

@@ -1,5 +1,5 @@
-//! Reports and Updates. Each is harmless when it is replayed: what it changes is signed, or belongs to the address that it came
-//! from, or answers a request that is answered once.
+//! Reports and Updates. Each is harmless when it is replayed: what a message changes is signed, or belongs to its source
+//! address, or answers a request that is answered once.
 
 use std::net::SocketAddr;
 
@@ -15,7 +15,7 @@ use crate::gossip::crypto::{Cookie, KeyId, MAX_PLAINTEXT, UNSET};
 /// Eight random bytes of a Report that its answer returns; [`UNSET`] in a push.
 pub type Echo = [u8; 8];
 
-/// Minimum bytes of a Report's plaintext. If its cookie has expired it gets a new one, in an answer that is no longer than it is.
+/// Minimum bytes of a Report's plaintext. If its cookie has expired, the new cookie must fit into an answer of the same length.
 const MIN_REPORT: usize = 72;
 /// Maximum number of item tags in a message.
 pub const MAX_TAGS: usize = 24;
@@ -33,24 +33,22 @@ const MAX_KEY_IDS: usize = 8;
 pub struct ItemTag {
     /// A hash of the item's kind and node.
     pub subject: [u8; 4],
-    /// A hash of its bytes.
+    /// A hash of the item's bytes.
     pub content: [u8; 4],
 }
 
 /// What a node sends to each core member every few seconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// The sender.
     pub node: NodeId,
     /// The sender is a core member that searches for the others. It does not enter the worker table.
     pub core: bool,
     /// The sender is behind a NAT: core members see it at another address than its own.
     pub behind_nat: bool,
-    /// The sender's generation.
     pub generation: u64,
     /// Counts the sender's Reports within its generation.
     pub sequence: u32,
-    /// Maximum seconds until the next Report; 0 if this is the last one.
+    /// Maximum seconds until the next Report; 0 if this is the last Report.
     pub next_within_s: u8,
     /// The cookie that the receiver gave to the sender last.
     pub cookie: Cookie,
@@ -70,20 +68,18 @@ pub struct Report {
     pub info: Option<AgentInfo>,
     /// Signed items that the receiver lacks.
     pub items: Vec<Vec<u8>>,
-    /// Acknowledges a push. It is answered only if the receiver holds other items.
+    /// Acknowledges a push. An ack is answered only if the receiver holds other items.
     pub acknowledges: bool,
 }
 
 /// What a node tells about its agent once in each generation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentInfo {
-    /// The node's name.
     pub name: String,
-    /// The agent's version.
     pub version: String,
     /// The ids of its keys, the primary first.
     pub keys: Vec<KeyId>,
-    /// It holds the full keyring.
+    /// The node holds the full keyring.
     pub full_keyring: bool,
 }
 
@@ -94,7 +90,6 @@ pub struct Update {
     pub echo: Echo,
     /// For the receiver's next Report.
     pub cookie: Cookie,
-    /// The sender.
     pub node: NodeId,
     /// Whether the sender is a core member.
     pub core: bool,
@@ -102,7 +97,7 @@ pub struct Update {
     pub digest: u64,
     /// The receiver's address as the sender sees it.
     pub seen: SocketAddr,
-    /// The sender has heard later Reports of the receiver, up to this generation; 0 if it has not.
+    /// The sender has heard later Reports of the receiver, up to this generation; else 0.
     pub generation_floor: u64,
     /// The address of another node that has the receiver's name.
     pub namesake: Option<SocketAddr>,
@@ -146,7 +141,7 @@ impl Report {
     }
 
     /// Encodes; [`None`] if it does not fit a datagram. A Report without a cookie is padded, because its answer is never longer
-    /// than it is.
+    /// than the Report.
     pub fn encode(&self) -> Option<Vec<u8>> {
         let mut bytes = codec::encode(self).filter(|bytes| bytes.len() <= MAX_PLAINTEXT)?;
         let min = if self.cookie == UNSET { MAX_PLAINTEXT } else { MIN_REPORT };
@@ -154,7 +149,7 @@ impl Report {
         Some(bytes)
     }
 
-    /// Decodes and checks.
+    /// [`None`] if it is malformed, or if a list exceeds its limit.
     pub fn decode(bytes: &[u8]) -> Option<Report> {
         codec::decode(bytes).filter(|report: &Report| {
             report.tags.len() <= MAX_TAGS
@@ -164,14 +159,13 @@ impl Report {
         })
     }
 
-    /// The decoded observations.
     pub fn observations(&self) -> impl Iterator<Item = Observation> {
         self.observations.iter().filter_map(|observation| observation.decode())
     }
 }
 
 impl AgentInfo {
-    /// Whether it is short enough, and can be shown on a terminal.
+    /// Whether all fields are short enough, and can be shown on a terminal.
     pub(crate) fn is_valid(&self) -> bool {
         let version = self.version.len() <= 64 && self.version.bytes().all(|byte| (b' '..=b'~').contains(&byte));
         version && is_name(&self.name) && self.keys.len() <= MAX_KEY_IDS
@@ -228,7 +222,7 @@ impl Update {
         self.encode().filter(|bytes| bytes.len() <= limit)
     }
 
-    /// Decodes and checks.
+    /// [`None`] if it is malformed, or if a list exceeds its limit.
     pub fn decode(bytes: &[u8]) -> Option<Update> {
         codec::decode(bytes).filter(|update: &Update| {
             update.sample.len() <= MAX_SAMPLE && update.priors.len() <= MAX_PRIORS && update.wanted.len() <= MAX_TAGS

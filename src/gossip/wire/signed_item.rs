@@ -26,7 +26,7 @@ use crate::gossip::stats::DropReason;
 
 /// The format of this build.
 pub const FORMAT: u8 = 1;
-/// Maximum bytes of a signed item. One fits a datagram together with what accompanies it.
+/// Maximum bytes of a signed item. Such an item fits a datagram together with the other fields of a message.
 const MAX_ITEM: usize = 960;
 /// Format, kind, key id and signature.
 const HEADER: usize = 1 + 1 + 4 + SIGNATURE_LENGTH;
@@ -44,16 +44,14 @@ pub const MAX_REPORTING_NODES: u32 = 16_384;
 /// What a core member says about itself. The order of the fields is the format; a later build appends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The node's name.
     pub name: String,
-    /// Start counter of the node's gossip. A higher generation replaces a lower one.
+    /// Start counter of the node's gossip. A higher generation replaces a lower generation.
     pub generation: u64,
     /// Counts the changes within a generation.
     pub version: u64,
     /// Whether the node runs an apiserver.
     #[serde(with = "codes")]
     pub role: Role,
-    /// The agent's state.
     #[serde(with = "codes")]
     pub agent: AgentState,
     /// The state of the node's own apiserver; [`None`] before the first probe.
@@ -69,7 +67,6 @@ pub struct Record {
 /// appends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// The core member.
     pub author: NodeId,
     /// The author's generation.
     pub generation: u64,
@@ -90,7 +87,6 @@ pub struct View {
 /// An administrator's statement that a node has left the cluster for good.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
-    /// The node's name.
     pub name: String,
     /// Records of that name up to this generation are void.
     pub generation: u64,
@@ -110,9 +106,8 @@ pub enum Item {
 /// An item with its signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignedItem {
-    /// The content.
     pub item: Item,
-    /// The key that signed it.
+    /// The key that signed the item.
     pub key: KeyId,
     /// The item as it is sent and stored.
     pub bytes: Vec<u8>,
@@ -123,7 +118,7 @@ pub struct SignedItem {
 /// Why an item is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ItemError {
-    /// Not an item, or one with a content that no item may have.
+    /// Not an item, or an item with a content that no item may have.
     #[error("not a signed item")]
     Malformed,
     /// A later build may know its format or kind.
@@ -161,7 +156,7 @@ impl Item {
         }
     }
 
-    /// The node that it is about: its author, except for a removal.
+    /// The node that the item is about: its author, except for a removal.
     pub fn node(&self) -> NodeId {
         match self {
             Item::Record(record) => NodeId::of(&record.name),
@@ -170,7 +165,7 @@ impl Item {
         }
     }
 
-    /// Signs with the primary key. Lists are cut to what receivers accept. [`None`] with a reader keyring, and if the item is too
+    /// Signs with the primary key. Lists are cut to what receivers accept, and a view is cut until it fits. [`None`] with a reader keyring, and if the item is too
     /// large.
     pub fn sign(mut self, keyring: &Keyring, cluster: &str) -> Option<SignedItem> {
         let key = keyring.primary();
@@ -200,7 +195,6 @@ impl Item {
         (bytes.len() <= MAX_ITEM).then(|| SignedItem::new(self, key.id(), bytes))
     }
 
-    /// The record, if it is one.
     pub(crate) fn as_record(&self) -> Option<&Record> {
         if let Item::Record(record) = self { Some(record) } else { None }
     }

@@ -119,7 +119,7 @@ fn only_signed_removals_of_other_nodes_are_taken() {
     for (item, error) in cases {
         assert_eq!(net.nodes.get_mut(&3).unwrap().exchange.forget(now, item), Err(error));
     }
-    assert!(net.knows(3, 2) && net.exchange(3).catalog.removals().next().is_none());
+    assert!(net.knows(3, 2) && net.exchange(3).catalog.own_record_and_removals().next().is_none());
 }
 
 #[test]
@@ -135,5 +135,5 @@ fn the_maximum_number_of_removals_reaches_a_new_worker() {
     net.start_worker(9, 1, &[1]);
     let all = |net: &Net| [3, 9].iter().all(|host| net.exchange(*host).catalog.digest() == net.exchange(1).catalog.digest());
     let took = net.run_until(ms(600_000), all);
-    assert!(took.is_some(), "{}", net.exchange(9).catalog.removals().count());
+    assert!(took.is_some(), "{}", net.exchange(9).catalog.own_record_and_removals().count());
 }
