@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::core::{CoreMessage, Reassembler};
+use super::core::Reassembler;
 use super::crypto::{DatagramKind, Keyring, OpenedDatagram};
 use super::exchange::{Exchange, ExchangeConfig};
 use super::stats::Stats;
-use super::wire::{Item, decode_item};
+use super::wire::{CoreMessage, Item, decode_item};
 use super::{LocalState, SavedState, codec};
 use crate::engine::event::{AgentState, Role};
 use crate::engine::policy;
@@ -49,7 +49,7 @@ impl Receiver {
     pub fn take(&mut self, plaintext: &[u8]) {
         let from = SocketAddr::from((Ipv4Addr::new(10, 0, 0, 2), 7447));
         if let Ok(Some(message)) = self.reassembler.take(self.now, plaintext, &self.stats) {
-            let _ = codec::decode::<CoreMessage>(&message);
+            let _ = CoreMessage::decode(&message);
         }
         for kind in DatagramKind::ALL {
             let key = self.exchange.catalog().keyring().primary().id();

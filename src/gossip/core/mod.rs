@@ -4,7 +4,6 @@
 //! endpoints, its agent's version and keys, and the removals that it holds. Which core members are live, only chitchat tells.
 
 mod fragment;
-mod message;
 mod transport;
 
 use std::collections::BTreeMap;
@@ -23,11 +22,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 pub(crate) use self::fragment::{Reassembler, split};
-pub(crate) use self::message::CoreMessage;
 use self::transport::Addressed;
 use super::exchange::{CoreMember, Exchange};
 use super::stats::{DropReason, Stats};
-use super::wire::{AgentInfo, EncodedObservation};
+use super::wire::{AgentInfo, CoreMessage, EncodedObservation};
 use super::{INTERVAL, Settings, codec};
 use crate::engine::endpoint::NodeId;
 
@@ -86,8 +84,8 @@ pub(crate) enum Output {
 pub(crate) struct Published {
     pub(crate) node: NodeId,
     pub(crate) member: CoreMember,
-    /// The member's record and the removals that it holds: the node, the generation, and the signed item for [`decode`].
-    pub(crate) items: Vec<(NodeId, u64, String)>,
+    /// The member's record and the removals that it holds: the node, the generation, and the signed item.
+    pub(crate) items: Vec<(NodeId, u64, Vec<u8>)>,
 }
 
 impl ChitchatInstance {
@@ -190,14 +188,17 @@ pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String>
     let observations: Vec<EncodedObservation> = exchange.me().state.health.observations.iter().map(Into::into).collect();
     let own = [(OBSERVATIONS.to_owned(), encode(&observations)), (INFO.to_owned(), encode(&exchange.info()))];
     let items = exchange.catalog().own_record_and_removals();
-    items.map(|(node, generation, item)| (format!("{ITEM}{node}.{generation}"), encode(item))).chain(own).collect()
+    items
+        .map(|(node, generation, item)| (format!("{ITEM}{node}.{generation}"), URL_SAFE_NO_PAD.encode(item)))
+        .chain(own)
+        .collect()
 }
 
 fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published> {
     let observations = state.get(OBSERVATIONS).and_then(decode::<Vec<EncodedObservation>>).unwrap_or_default();
     let items = state.iter_prefix(ITEM).filter_map(|(key, value)| {
         let (node, generation) = key.strip_prefix(ITEM)?.split_once('.')?;
-        Some((node.parse().ok()?, generation.parse().ok()?, value.value.clone()))
+        Some((node.parse().ok()?, generation.parse().ok()?, URL_SAFE_NO_PAD.decode(&value.value).ok()?))
     });
     Some(Published {
         node: id.node_id.parse().ok()?,
@@ -218,7 +219,7 @@ fn encode<T: Serialize>(value: &T) -> String {
     URL_SAFE_NO_PAD.encode(codec::encode(value).unwrap_or_default())
 }
 
-pub(crate) fn decode<T: serde::de::DeserializeOwned>(value: &str) -> Option<T> {
+fn decode<T: serde::de::DeserializeOwned>(value: &str) -> Option<T> {
     codec::decode(&URL_SAFE_NO_PAD.decode(value).ok()?)
 }
 

@@ -10,10 +10,11 @@ use tokio::time::Instant;
 use tracing::{error, warn};
 
 use crate::engine::NodeId;
-use crate::gossip::core::{ChitchatInstance, CoreMessage, Output, Published, Reassembler, decode, split, values_to_publish};
+use crate::gossip::core::{ChitchatInstance, Output, Published, Reassembler, split, values_to_publish};
 use crate::gossip::crypto::DatagramKind;
 use crate::gossip::exchange::CoreMember;
-use crate::gossip::{DropReason, GossipState, Settings, codec};
+use crate::gossip::wire::CoreMessage;
+use crate::gossip::{DropReason, GossipState, Settings};
 use crate::world::DatagramSocket;
 
 /// More core members than this are worth a warning, and an error.
@@ -94,7 +95,7 @@ impl CoreLink {
     /// if a signed record names that address. So a replayed message cannot direct an answer elsewhere.
     pub(super) fn receive(&mut self, state: &GossipState, now: Instant, plaintext: &[u8]) -> Result<(), DropReason> {
         let Some(message) = self.reassembler.take(now, plaintext, &state.stats)? else { return Ok(()) };
-        let message: CoreMessage = codec::decode(&message).ok_or(DropReason::Malformed)?;
+        let message = CoreMessage::decode(&message).ok_or(DropReason::Malformed)?;
         let mut exchange = state.exchange();
         if !message.record.is_empty() {
             exchange.merge_limited(now, message.sender, &message.record);
@@ -122,9 +123,7 @@ impl CoreLink {
         for Published { node, member, items } in others {
             for (subject, generation, item) in items {
                 // chitchat keeps dead generations for a while. Their signatures need not be checked in each round.
-                if !exchange.catalog().is_obsolete(subject, generation)
-                    && let Some(item) = decode::<Vec<u8>>(&item)
-                {
+                if !exchange.catalog().is_obsolete(subject, generation) {
                     let _ = exchange.merge(now, &item);
                 }
             }
@@ -184,7 +183,7 @@ pub(super) fn seal(state: &GossipState, to: SocketAddr, sequence: u64, message: 
     let is_live = exchange.core().live_addresses().any(|addr| addr == to);
     let record = exchange.catalog().own().filter(|_| !is_live).cloned().unwrap_or_default();
     let message = CoreMessage { sender, sequence, record, message: message.serialize_to_vec() };
-    let Some(fragments) = codec::encode(&message).and_then(|message| split(&message)) else {
+    let Some(fragments) = message.encode().and_then(|message| split(&message)) else {
         state.stats.count_drop(DropReason::Oversized);
         return Vec::new();
     };

@@ -164,7 +164,7 @@ async fn an_endpoint_that_flaps_25_times_a_second_causes_little_gossip() {
         let before: Vec<u64> = nodes.iter().map(|node| node.gossip.stats().datagrams_out.get()).collect();
         for state in states.into_iter().cycle().take(500) {
             for (node, machine) in nodes.iter_mut().zip(&machines) {
-                node.gossip.publish(seeing(machine, Observation { endpoint, rtt: None, state, connections: 0 }), false);
+                node.gossip.publish(seeing(machine, Observation { endpoint, rtt: None, state, connections: 0 }).health, false);
                 node.catch_up();
             }
             tokio::time::sleep(SECOND / 25).await;

@@ -8,10 +8,10 @@ use chitchat::{ChitchatMessage, Deserializable as _};
 use tokio::time::Instant;
 
 use crate::engine::NodeId;
-use crate::gossip::core::{CoreMessage, Reassembler};
+use crate::gossip::Stats;
+use crate::gossip::core::Reassembler;
 use crate::gossip::crypto::{DatagramCipher, DatagramKind, Keyring};
-use crate::gossip::wire::{Item, Report, SignedItem, Update};
-use crate::gossip::{Stats, codec};
+use crate::gossip::wire::{CoreMessage, Item, Report, SignedItem, Update};
 use crate::world::testing::released_samples;
 
 #[test]
@@ -59,7 +59,7 @@ fn describe(datagram: &[u8], keyring: &Keyring) -> Vec<String> {
         }
         DatagramKind::Core => {
             let whole = Reassembler::default().take(Instant::now(), &opened.plaintext, &Stats::default()).unwrap().unwrap();
-            let core: CoreMessage = codec::decode(&whole).unwrap();
+            let core = CoreMessage::decode(&whole).unwrap();
             ChitchatMessage::deserialize(&mut &core.message[..]).unwrap();
             (format!("core message of {}", core.sender), vec![core.record])
         }

@@ -1,11 +1,13 @@
 //! What nodes send to each other: Reports and Updates, the signed items in them, and their encoding.
 
 mod codes;
+mod core_message;
 mod message;
 mod signed_item;
 
 pub use self::codes::{EncodedObservation, RoundTrip};
 pub(crate) use self::codes::{endpoint_tag, low_bits, tag_bytes};
+pub use self::core_message::CoreMessage;
 pub use self::message::{AgentInfo, Echo, ItemTag, MAX_PRIORS, MAX_SAMPLE, MAX_TAGS, Report, Update};
 pub use self::signed_item::{
     FORMAT, Item, ItemError, MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, Record, Removal, SignedItem, View, decode_item, is_name,

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use prismesh::engine::NodeId;
 use prismesh::gossip::Keyring;
 use prismesh::gossip::crypto::{DatagramCipher, DatagramKind, MAX_PLAINTEXT};
-use prismesh::gossip::wire::{FORMAT, Report, SignedItem, Update};
+use prismesh::gossip::wire::{CoreMessage, FORMAT, Report, SignedItem, Update};
 use prismesh::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
 use crate::sim::model::addresses::CLUSTER;
@@ -128,14 +128,14 @@ impl Translator {
 
     /// A packet between core members in which this node's own items have the later version.
     fn raised_packet(&self, packet: &[u8]) -> Option<Vec<u8>> {
-        let (head, message) = packet.split_at_checked(message_at(packet)?)?;
-        let mut head = head.to_vec();
-        let record = if head[0] == 4 { 1 + 4 + 12 } else { 1 + 16 + 12 };
-        let own = head.len() > record;
-        self.raise(&mut head[record..]);
-        let raised = raised_message(message, &self.own);
-        let message = raised.as_deref().or(own.then_some(message))?;
-        Some([&head, message].concat())
+        let mut core = CoreMessage::decode(packet)?;
+        self.raise(&mut core.record);
+        match raised_message(&core.message, &self.own) {
+            Some(raised) => core.message = raised,
+            None if core.record.is_empty() => return None,
+            None => {}
+        }
+        core.encode()
     }
 
     fn raise(&self, item: &mut [u8]) {
@@ -170,13 +170,6 @@ impl Translator {
         let heads = parts.iter().map(|plaintext| &plaintext[..PART_HEAD]);
         fits.then(|| heads.zip(raised.chunks(each)).map(|(head, bytes)| [head, bytes].concat()).collect())
     }
-}
-
-/// Offset of chitchat's message, behind the sender's address and record.
-fn message_at(packet: &[u8]) -> Option<usize> {
-    let at = if *packet.first()? == 4 { 1 + 4 + 10 } else { 1 + 16 + 10 };
-    let len = packet.get(at..at + 2)?;
-    Some(at + 2 + usize::from(u16::from_be_bytes([len[0], len[1]])))
 }
 
 /// A message of chitchat in which this node's record, if there is one, has the later version.
@@ -274,7 +267,7 @@ impl<'a> Input<'a> {
                     self.take(2 * 8)?;
                 }
                 1 => {
-                    let record = self.sized()? == b"r";
+                    let record = self.sized()?.starts_with(format!("s{own}.").as_bytes());
                     let at = self.at + 2;
                     let length = self.sized()?.len();
                     found.extend((ours && record && length >= 2).then_some(at));
