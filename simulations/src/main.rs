@@ -12,11 +12,11 @@ use simulations::sim;
 #[derive(Parser)]
 struct Arguments {
     #[command(subcommand)]
-    command: Command,
+    tool: Tool,
 }
 
 #[derive(Subcommand)]
-enum Command {
+enum Tool {
     /// Run a small control plane, break parts of it, and show what clients notice.
     Demo(demo::Options),
     /// Compare failover, cost and latency with those of KubePrism, HAProxy and nginx.
@@ -33,20 +33,20 @@ enum Command {
 
 fn main() -> ExitCode {
     lab::programs::serve_if_asked();
-    match Arguments::parse().command {
-        Command::Simulated(command) => command.main(),
-        Command::Demo(options) => demo::main(&options),
-        Command::Bench(options) => bench::main(&options),
-        Command::Cluster(options) => cluster::main(&options),
-        Command::Observe(options) => child(observer::observe(options)),
+    match Arguments::parse().tool {
+        Tool::Simulated(command) => command.main(),
+        Tool::Demo(options) => demo::main(&options),
+        Tool::Bench(options) => bench::main(&options),
+        Tool::Cluster(options) => cluster::main(&options),
+        Tool::Observe(options) => observe(options),
     }
 }
 
-/// Runs a child process in one thread, because the processes of the lab share few cores.
-#[expect(clippy::print_stderr, reason = "the parent captures the output of its children")]
-fn child(serve: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.map_err(anyhow::Error::from).and_then(|runtime| runtime.block_on(serve)) {
+/// Uses one thread, because the machines of the test bed share few cores.
+#[expect(clippy::print_stderr, reason = "the output of the command")]
+#[tokio::main(flavor = "current_thread")]
+async fn observe(options: observer::Options) -> ExitCode {
+    match observer::observe(options).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error:#}");

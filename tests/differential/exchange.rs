@@ -1,15 +1,14 @@
 //! What a client does on its connection. An exchange succeeds if it ends as it would have without a fault.
 
 use std::convert::Infallible;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use http_body_util::combinators::BoxBody;
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::body::{Frame, Incoming};
 use hyper::client::conn::http1;
 use hyper::header::{CONNECTION, UPGRADE};
 use hyper::{Method, Request, Response, StatusCode};
@@ -18,16 +17,16 @@ use lab::apiserver::WATCH_INTERVAL;
 use lab::client::{Connection, drive, request_head};
 use lab::kubernetes::{CHANGING_WIDGET, WIDGETS};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::trial::{ApiserverKind, ClientKind};
 
 /// Receive buffer of a client that reads slowly, in bytes.
 pub(crate) const SMALL_RECEIVE_BUFFER: u32 = 16 * 1024;
 const LIST_BYTES: u64 = 6_000_000;
-const UPLOAD_BYTES: u64 = 20_000_000;
+const UPLOAD_BYTES: usize = 20_000_000;
 /// Real API servers accept 3 MiB at most.
-const KUBERNETES_UPLOAD_BYTES: u64 = 2_500_000;
+const KUBERNETES_UPLOAD_BYTES: usize = 2_500_000;
 const UPLOAD_FRAME_BYTES: usize = 64 * 1024;
 /// Delay between two short requests, and between two lines of an `exec`.
 const PAUSE: Duration = Duration::from_millis(300);
@@ -98,10 +97,16 @@ async fn get(sender: &mut Sender, path: &str) -> Result<Response<Incoming>> {
     send(sender, request_head(Method::GET, path).body(Full::default().boxed())?).await
 }
 
-/// Sends a large body at an even pace.
-async fn post(sender: &mut Sender, path: &str, bytes: u64, duration: Duration) -> Result<Response<Incoming>> {
-    let request = request_head(Method::POST, path).header("content-type", "application/json");
-    send(sender, request.body(PacedBody::new(bytes, duration).boxed())?).await
+/// Sends a large body of zeros at an even pace.
+async fn post(sender: &mut Sender, path: &str, bytes: usize, duration: Duration) -> Result<Response<Incoming>> {
+    static ZEROS: [u8; UPLOAD_FRAME_BYTES] = [0; UPLOAD_FRAME_BYTES];
+    let begin = Instant::now();
+    let frames = stream::iter((0..bytes).step_by(UPLOAD_FRAME_BYTES)).then(move |sent| async move {
+        sleep_until(begin + duration.mul_f64(sent as f64 / bytes as f64)).await;
+        Ok(Frame::data(Bytes::from_static(&ZEROS[..UPLOAD_FRAME_BYTES.min(bytes - sent)])))
+    });
+    let request = request_head(Method::POST, path).header("content-type", "application/json").header("content-length", bytes);
+    send(sender, request.body(BoxBody::new(StreamBody::new(frames)))?).await
 }
 
 async fn send(sender: &mut Sender, request: Request<BoxBody<Bytes, Infallible>>) -> Result<Response<Incoming>> {
@@ -180,43 +185,4 @@ async fn short_requests(sender: &mut Sender, path: &str, duration: Duration) -> 
     }
     ensure!(responses > 0, "no request was sent");
     Ok(format!("{responses} responses"))
-}
-
-/// A body of zeros that is sent at an even pace.
-struct PacedBody {
-    sent: u64,
-    bytes: u64,
-    begin: Instant,
-    duration: Duration,
-    next_frame: Option<Pin<Box<Sleep>>>,
-}
-
-impl PacedBody {
-    fn new(bytes: u64, duration: Duration) -> PacedBody {
-        PacedBody { sent: 0, bytes, begin: Instant::now(), duration, next_frame: None }
-    }
-}
-
-impl Body for PacedBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        static ZEROS: [u8; UPLOAD_FRAME_BYTES] = [0; UPLOAD_FRAME_BYTES];
-        let length = (UPLOAD_FRAME_BYTES as u64).min(self.bytes - self.sent);
-        if length == 0 {
-            return Poll::Ready(None);
-        }
-        let due = self.begin + self.duration.mul_f64(self.sent as f64 / self.bytes as f64);
-        let next_frame = self.next_frame.get_or_insert_with(|| Box::pin(sleep_until(due)));
-        std::task::ready!(next_frame.as_mut().poll(cx));
-        self.next_frame = None;
-        self.sent += length;
-        let data = Bytes::from_static(&ZEROS).slice(..usize::try_from(length).unwrap_or_default());
-        Poll::Ready(Some(Ok(Frame::data(data))))
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.bytes - self.sent)
-    }
 }

@@ -19,13 +19,10 @@ const EXIT_RECORDING_DELAY: Duration = Duration::from_millis(100);
 /// What really happened to an apiserver. Times are relative to the start of the trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Outage {
-    /// Index of the apiserver.
     pub(crate) apiserver: usize,
-    /// What happened.
     pub(crate) kind: OutageKind,
-    /// When it began.
     pub(crate) from: Duration,
-    /// When it ended; [`None`] if it has not.
+    /// [`None`] while the outage lasts.
     pub(crate) to: Option<Duration>,
 }
 
@@ -34,7 +31,6 @@ pub(crate) struct Outage {
 pub(crate) enum OutageKind {
     /// Packets are lost in one or both directions.
     PacketLoss,
-    /// The process is suspended.
     Suspended,
     /// The process has exited, and all its connections are gone.
     Exited,
@@ -68,7 +64,7 @@ pub(crate) fn exemption(outages: &[Outage], apiserver: usize, connected: Duratio
     suspensions.into_iter().any(|span| span.justifies_reset(reset, TOLERATED_SUSPENSION)).then_some(Exemption::Hung)
 }
 
-/// When the process exited to which a connection made at `connected` leads.
+/// When the process exited that accepted a connection at the time `connected`.
 pub(crate) fn exit_after(outages: &[Outage], apiserver: usize, connected: Duration) -> Option<Duration> {
     let exits = outages.iter().filter(|outage| outage.apiserver == apiserver && outage.kind == OutageKind::Exited);
     exits.map(|outage| outage.from).filter(|from| *from + EXIT_RECORDING_DELAY >= connected).min()

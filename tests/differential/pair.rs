@@ -39,9 +39,9 @@ pub(crate) struct TrialContext {
 /// How a client ended.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientResult {
-    /// Its own address, if it was connected.
+    /// The client's own address, if it was connected.
     pub(crate) local: Option<SocketAddr>,
-    /// When it ended, after the start of the trial.
+    /// When the client ended, after the start of the trial.
     pub(crate) at: Duration,
     pub(crate) result: Result<String, String>,
 }

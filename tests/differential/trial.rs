@@ -12,7 +12,6 @@ use serde::Serialize;
 use lab::fault::{Fault, Target};
 use lab::network::Direction;
 
-/// Number of apiservers.
 pub(crate) const APISERVERS: usize = 3;
 /// When faults start, in milliseconds after the start of the trial.
 const FAULT_START_MS: RangeInclusive<u64> = 1_000..=14_000;
@@ -28,7 +27,7 @@ const FAULT_ATTEMPTS: usize = 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ApiserverKind {
-    /// The lab's own.
+    /// The lab's own apiservers.
     Lab,
     /// Real Kubernetes API servers.
     Kubernetes,
@@ -75,7 +74,7 @@ impl ClientKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pair {
     pub(crate) kind: ClientKind,
-    /// When they connect, after the start of the trial.
+    /// When both clients connect, after the start of the trial.
     pub(crate) start: Duration,
     /// How long their exchange takes without faults.
     pub(crate) duration: Duration,
@@ -117,11 +116,11 @@ impl fmt::Display for PlannedFault {
 /// The clients and faults of a trial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Trial {
-    /// Its number, from 0.
+    /// The first trial has the number 0.
     pub(crate) number: u64,
     pub(crate) apiservers: ApiserverKind,
     pub(crate) pairs: Vec<Pair>,
-    /// Its faults, in the order of their start.
+    /// In the order of their start.
     pub(crate) faults: Vec<PlannedFault>,
 }
 

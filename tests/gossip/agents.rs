@@ -6,18 +6,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
 use lab::agent::Agent;
 use lab::cluster::{Cluster, ClusterConfig, FIRST_APISERVER_HOST, FIRST_NODE_HOST, MAX_NODES};
 use lab::fault::{Fault, Target};
-use lab::procfs::{Memory, cpu, memory};
+use lab::procfs::cpu;
 use lab::stats::mean;
 use lab::status::{Status, admin_page};
 use lab::time::{POLL_INTERVAL, wait_until};
 use prismesh::gossip::Keyring;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-use super::figures::{Figure, Measurements, Plausibility};
+use super::figures::{CORE_USAGE, Figure, Measurements, Plausibility, WORKER_USAGE};
 use super::light_workers::LightWorkers;
 use super::{
     NEW_NODES, NODES_PER_BATCH, NODES_PER_SAMPLE, Options, PRECISE_POLL_INTERVAL, WAIT_TIMEOUT, idle, median_and_slowest, millis,
@@ -107,12 +107,12 @@ impl Benchmark {
             self.cluster.spawn(Target::Node(*index))?;
         }
         let core = self.core;
-        let settled = wait_for_all(self.admin_addrs(nodes), move |status| status.live_core_members() >= core).await;
+        let settled = wait_for_all(&self.admin_addrs(nodes), |status| status.live_core_members() >= core).await;
         self.cluster.check_running()?;
         settled.map(drop)
     }
 
-    /// Returns how long the core members took to answer all of them, and the CPU of the busiest one, in percent of a core.
+    /// Returns how long the core members took to answer all light workers, and the CPU of the busiest member, in percent of a core.
     async fn start_light_workers(&mut self, workers: &mut LightWorkers) -> Result<(Duration, f64)> {
         let core = self.core;
         let mut used = || (0..core).map(|node| cpu(self.cluster.process(Target::Node(node))?.pid())).collect::<Result<Vec<_>>>();
@@ -152,21 +152,10 @@ impl Benchmark {
         measurements.insert(Figure::CoreSent, mean(core.iter().map(|sent| sent.bytes)) / 1_000.0);
         measurements.insert(Figure::CorePackets, mean(core.iter().map(|sent| sent.packets)));
 
-        let memory: Vec<Memory> = pids.iter().map(|pid| memory(*pid)).collect::<Result<_>>()?;
-        let groups = [
-            (0..off, Figure::OffCpu, Figure::OffPss, None),
-            (off..off + self.core, Figure::CoreCpu, Figure::CorePss, Some(Figure::CoreRss)),
-            (off + self.core..pids.len(), Figure::WorkerCpu, Figure::WorkerPss, Some(Figure::WorkerRss)),
-        ];
-        for (range, cpu, pss, rss) in groups {
-            let megabytes = |of: fn(&Memory) -> u64| mean(memory[range.clone()].iter().map(|memory| of(memory) as f64 / 1e6));
-            measurements.insert(cpu, mean(idle.cpu[range.clone()].iter().copied()));
-            measurements.insert(pss, megabytes(|memory| memory.proportional));
-            if let Some(rss) = rss {
-                measurements.insert(rss, megabytes(|memory| memory.resident));
-            }
-        }
-        // They are not needed any more.
+        measurements.extend([Figure::OffCpu, Figure::OffPss].into_iter().zip(idle.usage(..off)));
+        measurements.extend(CORE_USAGE.into_iter().zip(idle.usage(off..off + self.core)));
+        measurements.extend(WORKER_USAGE.into_iter().zip(idle.usage(off + self.core..)));
+        // These agents are not needed any more.
         self.without_gossip.clear();
         Ok(())
     }
@@ -213,7 +202,7 @@ impl Benchmark {
         let began = Instant::now();
         self.cluster.spawn(Target::Node(index))?;
         let core = self.core;
-        let knows_all = move |status: &Status| status.core_members() >= core;
+        let knows_all = |status: &Status| status.core_members() >= core;
         let at = wait_for_one(admin, PRECISE_POLL_INTERVAL, &knows_all).await;
         self.cluster.nodes.truncate(index);
         Ok(at? - began)
@@ -225,7 +214,7 @@ impl Benchmark {
         let (name, others) = self.others(index)?;
         let began = Instant::now();
         self.cluster.begin(Target::Node(index), Fault::Terminated)?;
-        let last = wait_for_all(others, move |status| status.is_gone_or(&name, |peer| peer.agent == "leaving")).await?;
+        let last = wait_for_all(&others, |status| status.is_gone_or(&name, |peer| peer.agent == "leaving")).await?;
         measurements.insert(Figure::Leaving, millis(last - began));
         self.cluster.process(Target::Node(index))?.wait_for_exit(WAIT_TIMEOUT).await?;
         self.restart(index).await
@@ -239,8 +228,8 @@ impl Benchmark {
         let (core, workers) = others.split_at(self.core - 1);
         let began = Instant::now();
         self.cluster.begin(Target::Node(index), Fault::Killed)?;
-        let gone = move |status: &Status| status.is_gone_or(&name, |_| false);
-        let (core, workers) = tokio::join!(wait_for_all(core.to_vec(), gone.clone()), wait_for_all(workers.to_vec(), gone));
+        let gone = |status: &Status| status.is_gone_or(&name, |_| false);
+        let (core, workers) = tokio::join!(wait_for_all(core, gone), wait_for_all(workers, gone));
         let (core, workers) = (core?, workers?);
         if self.core > 1 {
             measurements.insert(Figure::CrashCore, millis(core - began));
@@ -254,10 +243,10 @@ impl Benchmark {
         self.cluster.spawn(Target::Node(index))?;
         let (name, others) = self.others(index)?;
         let is_back =
-            move |status: &Status| status.peers.iter().any(|peer| peer.name == name && peer.alive && peer.agent == "running");
-        wait_for_all(others, is_back).await.context("after its restart")?;
+            |status: &Status| status.peers.iter().any(|peer| peer.name == name && peer.alive && peer.agent == "running");
+        wait_for_all(&others, is_back).await.context("after its restart")?;
         let core = self.core;
-        wait_for_all(self.admin_addrs(&[index]), move |status| status.live_core_members() >= core).await.map(drop)
+        wait_for_all(&self.admin_addrs(&[index]), |status| status.live_core_members() >= core).await.map(drop)
     }
 
     /// Measures the time from when the agent of an apiserver's own node shows that it drains until all others show it.
@@ -268,17 +257,16 @@ impl Benchmark {
         self.cluster.begin(Target::Apiserver(0), Fault::Terminated)?;
         // A node that is asked too late shows that the apiserver is down. That counts as well, with its later time.
         let drains = |state: Option<&str>| matches!(state, Some("draining" | "down"));
-        let own_drains = move |status: &Status| drains(status.state(addr));
-        let reported =
-            move |status: &Status| status.peers.iter().any(|peer| peer.name == name && drains(peer.apiserver.as_deref()));
-        let (own, last) = tokio::join!(wait_for_one(own, PRECISE_POLL_INTERVAL, &own_drains), wait_for_all(others, reported));
+        let own_drains = |status: &Status| drains(status.state(addr));
+        let reported = |status: &Status| status.peers.iter().any(|peer| peer.name == name && drains(peer.apiserver.as_deref()));
+        let (own, last) = tokio::join!(wait_for_one(own, PRECISE_POLL_INTERVAL, &own_drains), wait_for_all(&others, reported));
         measurements.insert(Figure::Draining, millis(last?.saturating_duration_since(own?)));
         Ok(())
     }
 
     /// The name of a core member, and the admin addresses of all other core members and of a sample of the workers.
     fn others(&self, index: usize) -> Result<(String, Vec<SocketAddr>)> {
-        let name = self.cluster.nodes.get(index).context("no such node")?.name.clone();
+        let name = self.cluster.nodes[index].name.clone();
         let all: Vec<usize> = (0..self.cluster.nodes.len()).collect();
         let (core, workers) = all.split_at(self.core);
         let mut others: Vec<usize> = core.iter().copied().filter(|other| *other != index).collect();
@@ -309,24 +297,13 @@ impl SendCounter {
 }
 
 /// Waits until the status of all these agents fulfils a condition, and returns when the last one did.
-async fn wait_for_all(
-    agents: Vec<SocketAddr>,
-    condition: impl Fn(&Status) -> bool + Clone + Send + Sync + 'static,
-) -> Result<Instant> {
-    let mut waiting = JoinSet::new();
-    for agent in agents {
-        let condition = condition.clone();
-        waiting.spawn(async move { wait_for_one(agent, POLL_INTERVAL, &condition).await });
-    }
-    let mut last = Instant::now();
-    while let Some(at) = waiting.join_next().await {
-        last = last.max(at??);
-    }
-    Ok(last)
+async fn wait_for_all(agents: &[SocketAddr], condition: impl Fn(&Status) -> bool) -> Result<Instant> {
+    let times = try_join_all(agents.iter().map(|agent| wait_for_one(*agent, POLL_INTERVAL, &condition))).await?;
+    Ok(times.into_iter().max().unwrap_or_else(Instant::now))
 }
 
 /// Polls an agent until its status fulfils a condition, and returns when that status arrived.
-async fn wait_for_one(agent: SocketAddr, every: Duration, condition: &(impl Fn(&Status) -> bool + Sync)) -> Result<Instant> {
+async fn wait_for_one(agent: SocketAddr, every: Duration, condition: &impl Fn(&Status) -> bool) -> Result<Instant> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut ticks = interval(every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

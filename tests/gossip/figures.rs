@@ -78,6 +78,10 @@ impl Figure {
     }
 }
 
+/// The figures for the values of `Idle::usage`.
+pub(crate) const CORE_USAGE: [Figure; 3] = [Figure::CoreCpu, Figure::CorePss, Figure::CoreRss];
+pub(crate) const WORKER_USAGE: [Figure; 3] = [Figure::WorkerCpu, Figure::WorkerPss, Figure::WorkerRss];
+
 pub(crate) type Measurements = BTreeMap<Figure, f64>;
 
 /// How and where the figures were measured.

@@ -1,20 +1,30 @@
 //! Measures idle processes and their network.
 
+use std::slice::SliceIndex;
 use std::time::Duration;
 
 use anyhow::Result;
-use lab::procfs::{Traffic, cpu, machine_cpu, network};
+use lab::procfs::{Traffic, cpu, machine_cpu, memory, network};
+use lab::stats::mean;
 use tokio::time::{Instant, sleep};
 
 use super::figures::Plausibility;
 
 /// What processes and their network did while nothing happened.
 pub(crate) struct Idle {
-    /// CPU of each process in percent of a core, in the order of the process ids.
-    pub(crate) cpu: Vec<f64>,
+    /// For each process the CPU in percent of a core, and PSS and RSS in MB.
+    usage: Vec<[f64; 3]>,
     /// IP packets per second that the namespace sent.
     pub(crate) packets: f64,
     pub(crate) plausibility: Plausibility,
+}
+
+impl Idle {
+    /// The mean CPU, PSS and RSS of these processes, by their places in the list of process ids.
+    pub(crate) fn usage(&self, processes: impl SliceIndex<[[f64; 3]], Output = [[f64; 3]]>) -> [f64; 3] {
+        let processes = &self.usage[processes];
+        [0, 1, 2].map(|figure| mean(processes.iter().map(|usage| usage[figure])))
+    }
 }
 
 /// Measures for this duration.
@@ -33,8 +43,14 @@ pub(crate) async fn measure(pids: &[u32], duration: Duration) -> Result<Idle> {
         agents_udp_per_second: None,
         network_bytes_per_second: rate(|network| network.bytes),
     };
-    let cpu = cores.into_iter().map(|cores| cores * 100.0).collect();
-    Ok(Idle { cpu, packets: rate(|network| network.packets), plausibility })
+    let usage = |(pid, cores): (u32, f64)| {
+        memory(pid).map(|memory| [100.0 * cores, memory.proportional as f64 / 1e6, memory.resident as f64 / 1e6])
+    };
+    Ok(Idle {
+        usage: pids.iter().copied().zip(cores).map(usage).collect::<Result<_>>()?,
+        packets: rate(|network| network.packets),
+        plausibility,
+    })
 }
 
 struct Counters {

@@ -11,13 +11,11 @@ use anyhow::{Context, Result, bail};
 use lab::Lab;
 use lab::cluster::FIRST_NODE_HOST;
 use lab::process::{self, Process};
-use lab::procfs::memory;
-use lab::stats::mean;
 use lab::time::POLL_INTERVAL;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
-use super::figures::{Figure, Measurements, Plausibility};
+use super::figures::{CORE_USAGE, Figure, Measurements, Plausibility, WORKER_USAGE};
 use super::{
     NEW_NODES, NODES_PER_BATCH, NODES_PER_SAMPLE, Options, PRECISE_POLL_INTERVAL, WAIT_TIMEOUT, idle, median_and_slowest, millis,
     sample,
@@ -100,13 +98,7 @@ impl SerfCluster {
         if packets > 0.0 {
             measurements.insert(Figure::WorkerPacketSize, bytes / packets);
         }
-        let cpu = mean(idle.cpu);
-        measurements.extend([(Figure::WorkerCpu, cpu), (Figure::CoreCpu, cpu)]);
-        let memory = pids.iter().map(|pid| memory(*pid)).collect::<Result<Vec<_>>>()?;
-        let pss = mean(memory.iter().map(|memory| memory.proportional as f64 / 1e6));
-        let rss = mean(memory.iter().map(|memory| memory.resident as f64 / 1e6));
-        measurements.extend([(Figure::WorkerPss, pss), (Figure::CorePss, pss)]);
-        measurements.extend([(Figure::WorkerRss, rss), (Figure::CoreRss, rss)]);
+        measurements.extend([WORKER_USAGE, CORE_USAGE].into_iter().flat_map(|figures| figures.into_iter().zip(idle.usage(..))));
         Ok(())
     }
 

@@ -107,12 +107,12 @@ impl Balancer {
         Ok(Balancer { name: name.to_owned(), version: version.unwrap_or_default().to_owned(), program, kind })
     }
 
-    /// The idle connections that it can hold with this limit of open files.
+    /// The idle connections that the balancer can hold with this limit of open files.
     pub(super) fn max_connections(&self, descriptors: usize) -> usize {
         let spare = descriptors.saturating_sub(600);
         match self.kind {
             Kind::Direct => 0,
-            // It keeps a pipe for each direction, and stops accepting when it has no descriptor left.
+            // KubePrism keeps a pipe for each direction, and stops accepting when it has no descriptor left.
             Kind::KubePrism => spare / 6,
             _ => spare / 2,
         }

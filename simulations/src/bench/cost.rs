@@ -108,7 +108,7 @@ impl Workload {
     fn turns(self, options: &Options) -> usize {
         let full = match self {
             Workload::Start | Workload::Idle(_) | Workload::Watches(_) => 1,
-            // Each takes seconds.
+            // Each turn takes seconds.
             Workload::Download(2..) => 3,
             _ => 15,
         };

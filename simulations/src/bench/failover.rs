@@ -25,7 +25,7 @@ pub(super) const STILL_SILENT: &str = "watches silent at the end";
 
 const LOAD: LoadOptions = LoadOptions { interval: millis(200), timeout: secs(30), retries: false };
 const WATCHES_PER_NODE: usize = 5;
-/// That of KubePrism.
+/// KubePrism's interval of health checks, the longest of all balancers.
 const LONGEST_CHECK_INTERVAL: Duration = secs(20);
 /// A request that takes longer than this counts as hit by the fault.
 pub(super) const SLOW: Duration = millis(400);

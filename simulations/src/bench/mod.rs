@@ -185,7 +185,7 @@ impl Options {
         if self.smoke { smoke } else { full }
     }
 
-    /// Whether a workload or fault is selected. If so, says that it begins.
+    /// Whether a workload or fault is selected. If so, prints its name as progress.
     fn begins(&self, round: usize, name: &str) -> bool {
         let is_selected = self.only.is_empty() || self.only.iter().any(|text| name.contains(text));
         if is_selected {

@@ -23,7 +23,6 @@ const GROUP_REQUEST_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Clients that reach the API in the same way, one for each node.
 pub(super) struct ClientGroup {
-    /// Their requests.
     pub(super) log: RequestLog,
     watchers: Vec<Watcher>,
     _generators: Vec<LoadGenerator>,
@@ -48,9 +47,7 @@ impl ClientGroup {
 /// The paths that clients request.
 #[derive(Clone, Debug)]
 pub(super) struct Paths {
-    /// Path of short requests.
     pub(super) get: String,
-    /// Path of the watches.
     pub(super) watch: String,
 }
 
@@ -63,7 +60,6 @@ impl Default for Paths {
 
 /// The cluster and its clients.
 pub(super) struct Demo {
-    /// The control plane and the nodes.
     pub(super) cluster: Cluster,
     /// Clients that connect to the agent on their node.
     pub(super) prismesh: ClientGroup,
@@ -72,7 +68,6 @@ pub(super) struct Demo {
 }
 
 impl Demo {
-    /// Starts the clients.
     pub(super) fn start(cluster: Cluster, paths: &Paths) -> Result<Demo> {
         let nodes = cluster.nodes.len();
         let interval = REQUEST_INTERVAL.max(GROUP_REQUEST_INTERVAL * u32::try_from(nodes)?);

@@ -18,22 +18,17 @@ const TABLE_COLUMNS: usize = 74;
 /// A phase that was played.
 #[derive(Clone, Debug)]
 pub(super) struct PhaseTimes {
-    /// Its name.
     pub(super) name: String,
-    /// When it began.
     pub(super) from: Instant,
-    /// When it ended.
     pub(super) to: Instant,
 }
 
-/// The results.
 #[derive(Debug, Serialize)]
 pub(super) struct Summary {
     /// No request through prismesh failed.
     pub(super) passed: bool,
     /// Seed that repeats the run.
     pub(super) seed: u64,
-    /// Number of nodes.
     pub(super) nodes: usize,
     /// Whether the API servers were real ones.
     pub(super) kubernetes: bool,
@@ -46,13 +41,9 @@ pub(super) struct Summary {
 /// The results of a phase.
 #[derive(Debug, Serialize)]
 pub(super) struct Row {
-    /// Name of the phase.
     pub(super) phase: String,
-    /// Its duration.
     pub(super) seconds: f64,
-    /// Clients that used prismesh.
     pub(super) prismesh: Cell,
-    /// Clients that used the load balancer.
     pub(super) load_balancer: Cell,
 }
 
@@ -61,11 +52,10 @@ pub(super) struct Row {
 pub(super) struct Cell {
     /// Number of requests. Each used a new TLS connection.
     pub(super) requests: usize,
-    /// Those that ended with an error or did not end.
+    /// Requests that ended with an error or did not end.
     pub(super) failed: usize,
-    /// Those that were sent again, as client-go does after a reset.
+    /// Requests that were sent again, as client-go does after a reset.
     pub(super) retried: usize,
-    /// Duration of the slowest request.
     pub(super) slowest_ms: u64,
     /// Longest time without a line on one of the watches.
     pub(super) longest_watch_silence_ms: u64,

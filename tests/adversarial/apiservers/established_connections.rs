@@ -1,5 +1,6 @@
 //! What must not reset an established connection, whatever the health state of its endpoint, and what must.
 
+use lab::apiserver::Options;
 use lab::network::Blackhole;
 use tokio::time::sleep_until;
 
@@ -8,6 +9,15 @@ use crate::support::*;
 
 /// How long connections stay quiet. Every needless reset that was ever found came earlier.
 const QUIET_TIME: Duration = secs(9);
+
+/// Starts an agent whose clients all use the apiserver on host 11, with changed options. It knows a second apiserver as its load
+/// balancer, which it does not use while the first one is ready.
+async fn start_with_fallback(change: impl FnOnce(&mut Options)) -> Result<(TestEnv, [Process; 2], Agent)> {
+    let env = TestEnv::new().await?;
+    let apiservers = [env.start_apiserver_with(11, change).await?, env.start_apiserver(12).await?];
+    let agent = env.agent().endpoint(11).load_balancer(12).start_ready(&[11, 12]).await?;
+    Ok((env, apiservers, agent))
+}
 
 /// Checks that quiet connections survive these delays of `/readyz` on two apiservers, in milliseconds.
 async fn check_slow_readyz(delays: [u64; 2]) -> Result<()> {
@@ -52,12 +62,8 @@ async fn a_slow_readyz_and_a_quick_500_elsewhere_reset_no_connection() -> Result
 
 #[tokio::test]
 async fn pending_requests_are_answered_after_an_apiserver_closes_its_port() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let mut apiserver =
-        env.start_apiserver_with(11, |options| (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000)).await?;
-    let _other = env.start_apiserver(12).await?;
-    // As the load balancer, the other one is known but not used while this one is ready.
-    let agent = env.agent().endpoint(11).load_balancer(12).start_ready(&[11, 12]).await?;
+    let (env, [mut apiserver, _other], agent) =
+        start_with_fallback(|options| (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000)).await?;
     let mut clients = connect_nine(&env, &agent).await?;
     let mut pending = clients.pop().context("nine clients")?;
     let slow = tokio::spawn(async move { pending.get("/slow?ms=11000").await });
@@ -156,11 +162,7 @@ fn short_packet_loss_resets_no_idle_connection_at_any_keepalive_phase() -> Resul
 
 #[tokio::test]
 async fn a_3_s_suspension_resets_no_connection_and_a_hang_does_within_10_s() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let mut apiserver = env.start_apiserver(11).await?;
-    let _other = env.start_apiserver(12).await?;
-    // As the load balancer, the other one is known but not used while this one is ready.
-    let agent = env.agent().endpoint(11).load_balancer(12).start_ready(&[11, 12]).await?;
+    let (env, [mut apiserver, _other], agent) = start_with_fallback(|_| ()).await?;
     let mut clients = connect_nine(&env, &agent).await?;
     apiserver.suspend()?;
     sleep(secs(3)).await;
@@ -175,10 +177,7 @@ async fn a_3_s_suspension_resets_no_connection_and_a_hang_does_within_10_s() -> 
 /// It accepts no new connections and serves the established ones, like a load balancer at its connection limit.
 #[tokio::test]
 async fn an_apiserver_without_descriptors_keeps_its_connections() -> Result<()> {
-    let env = TestEnv::new().await?;
-    let apiserver = env.start_apiserver(11).await?;
-    let _other = env.start_apiserver(12).await?;
-    let agent = env.agent().endpoint(11).load_balancer(12).start_ready(&[11, 12]).await?;
+    let (env, [apiserver, _other], agent) = start_with_fallback(|_| ()).await?;
     let mut clients = connect_nine(&env, &agent).await?;
     // Fewer than it has open already, so that a closed probe connection makes no room for another one.
     lab::netns::run(&format!("prlimit --pid={} --nofile=8", apiserver.pid()))?;

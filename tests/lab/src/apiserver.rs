@@ -7,16 +7,16 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
-use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use bytes::Bytes;
-use http_body_util::{Either, Full};
-use hyper::body::{Body, Frame, Incoming};
+use futures_util::{Stream, StreamExt, stream};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{Full, StreamBody};
+use hyper::body::{Frame, Incoming};
 use hyper::header::HeaderValue;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
@@ -27,15 +27,16 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
-use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_rustls::LazyConfigAcceptor;
 
 use super::behaviour::{self, Behaviour};
 use super::ca::{Ca, CertificateFiles};
+use super::time::whole_ms;
 
 /// Interval between two lines of a watch.
 pub const WATCH_INTERVAL: Duration = Duration::from_millis(200);
-/// That of kube-apiserver. With the default of 128, a burst of clients loses packets.
+/// The backlog of kube-apiserver. With the default of 128, a burst of clients loses packets.
 pub const BACKLOG: u32 = 4096;
 const ALPN_HTTP2: &[u8] = b"h2";
 /// Size of a data frame of a `/bulk` response: a multiple of the 256 bytes of a row.
@@ -57,26 +58,23 @@ pub enum ConnectionMode {
     Alert,
 }
 
-/// The settings of one apiserver.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Options {
-    /// Name that it reports in its responses
+    /// Name that the server reports in its responses.
     pub name: String,
     pub listen: SocketAddr,
-    /// Certificate that it presents, read again for new connections when the file changes
+    /// The files are read again for new connections when the certificate changes.
     pub certificate: CertificateFiles,
-    /// Status code of `/readyz`
     pub readyz_status: u16,
-    /// Delay of `/readyz` in milliseconds
     pub readyz_delay_ms: u64,
-    /// Time from SIGTERM to the exit, in milliseconds
+    /// Time from SIGTERM to the exit.
     pub shutdown_delay_ms: u64,
-    /// Close the port on SIGTERM and serve open connections until the exit, like kube-apiserver without a shutdown delay
+    /// Close the port on SIGTERM and serve open connections until the exit, like kube-apiserver without a shutdown delay.
     pub closes_port_first: bool,
     pub connection_mode: ConnectionMode,
-    /// Print a line with the server name of every ClientHello
+    /// Print a line with the server name of every ClientHello.
     pub log_client_hellos: bool,
-    /// Print a line with the path and the `Authorization` header of every request
+    /// Print a line with the path and the `Authorization` header of every request.
     pub log_requests: bool,
 }
 
@@ -269,17 +267,14 @@ impl Apiserver {
                 response.headers_mut().extend(headers);
                 response
             }
-            "/watch" => Response::new(Either::Right(StreamedBody::watch(&self.options.name, false))),
-            "/large-watch" => Response::new(Either::Right(StreamedBody::watch(&self.options.name, true))),
-            "/events" => Response::new(Either::Right(StreamedBody::events(WATCH_INTERVAL, query_number(&request, "ms=")))),
+            "/watch" => watch(self.options.name.clone(), false),
+            "/large-watch" => watch(self.options.name.clone(), true),
+            "/events" => events(WATCH_INTERVAL, query_number(&request, "ms=")),
             "/quiet" => {
                 let ms = query_number(&request, "ms=");
-                Response::new(Either::Right(StreamedBody::events(Duration::from_millis(ms.max(1)), ms)))
+                events(Duration::from_millis(ms.max(1)), ms)
             }
-            "/bulk" => {
-                let bytes = query_number(&request, "bytes=");
-                Response::new(Either::Right(StreamedBody::Bulk { sent: 0, bytes }))
-            }
+            "/bulk" => bulk(query_number(&request, "bytes=")),
             path => {
                 let text = serde_json::json!({ "server": self.options.name, "path": path }).to_string();
                 full(StatusCode::OK, Bytes::from(text))
@@ -293,10 +288,10 @@ fn query_number(request: &Request<Incoming>, prefix: &str) -> u64 {
     request.uri().query().and_then(|query| query.strip_prefix(prefix)?.parse().ok()).unwrap_or(0)
 }
 
-type ResponseBody = Either<Full<Bytes>, StreamedBody>;
+type ResponseBody = UnsyncBoxBody<Bytes, Infallible>;
 
 fn full(status: StatusCode, text: Bytes) -> Response<ResponseBody> {
-    let mut response = Response::new(Either::Left(Full::new(text)));
+    let mut response = Response::new(ResponseBody::new(Full::new(text)));
     *response.status_mut() = status;
     response
 }
@@ -320,73 +315,38 @@ fn bulk_bytes(first_row: u64, bytes: usize) -> Bytes {
     data.into()
 }
 
-/// A response body that is produced while it is sent.
-enum StreamedBody {
-    Watch {
-        name: String,
-        /// Lines are padded, so that the proxy splices them from the second second on.
-        is_large: bool,
-        line: u64,
-        ticks: Pin<Box<Interval>>,
-    },
-    /// A watch that the server ends after `last` lines.
-    Events {
-        line: u64,
-        last: u64,
-        ticks: Pin<Box<Interval>>,
-    },
-    Bulk {
-        sent: u64,
-        bytes: u64,
-    },
+/// A response of so many bytes that is produced while it is sent.
+fn bulk(bytes: u64) -> Response<ResponseBody> {
+    let frame = move |sent: u64| bulk_bytes(sent >> 8, BULK_FRAME_BYTES.min(usize::try_from(bytes - sent).unwrap_or(usize::MAX)));
+    streamed(stream::iter((0..bytes).step_by(BULK_FRAME_BYTES).map(frame)))
 }
 
-impl StreamedBody {
-    fn watch(name: &str, is_large: bool) -> StreamedBody {
-        let mut ticks = interval(WATCH_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        StreamedBody::Watch { name: name.to_owned(), is_large, line: 0, ticks: Box::pin(ticks) }
-    }
-
-    /// One line immediately, then one per period for `ms` milliseconds.
-    fn events(period: Duration, ms: u64) -> StreamedBody {
-        let mut ticks = interval(period);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let last = 1 + ms / u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
-        StreamedBody::Events { line: 0, last, ticks: Box::pin(ticks) }
-    }
+/// A watch without an end. A large one has padded lines, so that the proxy splices it from the second second on.
+fn watch(name: String, is_large: bool) -> Response<ResponseBody> {
+    streamed(line_numbers(WATCH_INTERVAL).map(move |line| {
+        let padding = " ".repeat(usize::from(is_large) * if line <= 8 { 60_000 } else { 6_000 });
+        format!("{}{padding}\n", serde_json::json!({ "server": name, "line": line })).into()
+    }))
 }
 
-impl Body for StreamedBody {
-    type Data = Bytes;
-    type Error = Infallible;
+/// A watch with one line immediately, then one in each period for `ms` milliseconds.
+fn events(period: Duration, ms: u64) -> Response<ResponseBody> {
+    let lines = usize::try_from(1 + ms / whole_ms(period)).unwrap_or(usize::MAX);
+    streamed(line_numbers(period).take(lines).map(|line| format!("{line}\n").into()))
+}
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        match &mut *self {
-            StreamedBody::Watch { name, is_large, line, ticks } => {
-                ready!(ticks.poll_tick(cx));
-                *line += 1;
-                let padding = " ".repeat(usize::from(*is_large) * if *line <= 8 { 60_000 } else { 6_000 });
-                let text = format!("{}{padding}\n", serde_json::json!({ "server": name, "line": line }));
-                Poll::Ready(Some(Ok(Frame::data(Bytes::from(text)))))
-            }
-            StreamedBody::Events { line, last, .. } if *line == *last => Poll::Ready(None),
-            StreamedBody::Events { line, ticks, .. } => {
-                ready!(ticks.poll_tick(cx));
-                *line += 1;
-                Poll::Ready(Some(Ok(Frame::data(Bytes::from(format!("{line}\n"))))))
-            }
-            StreamedBody::Bulk { sent, bytes } => {
-                let length = (*bytes - *sent).min(BULK_FRAME_BYTES as u64);
-                if length == 0 {
-                    return Poll::Ready(None);
-                }
-                let data = bulk_bytes(*sent >> 8, usize::try_from(length).unwrap_or(BULK_FRAME_BYTES));
-                *sent += length;
-                Poll::Ready(Some(Ok(Frame::data(data))))
-            }
-        }
-    }
+/// 1 immediately, then the next number in each period.
+fn line_numbers(period: Duration) -> impl Stream<Item = u64> {
+    let (mut ticks, mut line) = (interval(period), 0);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    stream::poll_fn(move |cx| ticks.poll_tick(cx).map(Some)).map(move |_| {
+        line += 1;
+        line
+    })
+}
+
+fn streamed(frames: impl Stream<Item = Bytes> + Send + 'static) -> Response<ResponseBody> {
+    Response::new(ResponseBody::new(StreamBody::new(frames.map(|bytes| Ok(Frame::data(bytes))))))
 }
 
 #[expect(clippy::print_stdout, reason = "the parent process reads these lines")]

@@ -19,14 +19,11 @@ const SERVER_NAMES: [&str; 4] = ["kubernetes", "kubernetes.default", "kubernetes
 /// A certificate and its private key, as PEM files.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CertificateFiles {
-    /// File with the certificate
     pub cert: PathBuf,
-    /// File with its private key
     pub key: PathBuf,
 }
 
 impl CertificateFiles {
-    /// Reads both files.
     pub fn load(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
         let chain = CertificateDer::pem_file_iter(&self.cert)?.collect::<Result<Vec<_>, _>>()?;
         Ok((chain, PrivateKeyDer::from_pem_file(&self.key)?))
@@ -60,7 +57,6 @@ impl Ca {
         Ok(ca)
     }
 
-    /// Path of the CA's own certificate.
     pub fn cert_file(&self) -> PathBuf {
         self.dir.join(format!("{}.crt", self.name))
     }

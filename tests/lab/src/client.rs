@@ -32,11 +32,10 @@ const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 /// A client of one address.
 #[derive(Clone)]
 pub struct Client {
-    /// Address that it connects to.
     pub addr: SocketAddr,
-    /// Name that it sends in its ClientHello and that the certificate must cover.
+    /// The name in the ClientHello, which the certificate must cover.
     pub server_name: ServerName<'static>,
-    /// Path of its requests.
+    /// The path that [`Client::get`] requests.
     pub path: String,
     /// Source address; [`None`]: the kernel chooses one.
     pub source_ip: Option<IpAddr>,
@@ -45,7 +44,6 @@ pub struct Client {
     tls: TlsConnector,
 }
 
-/// A client's connection.
 pub type Connection = TlsStream<FirstByteRecorder<TcpStream>>;
 
 /// Why a request failed.
@@ -70,10 +68,9 @@ struct StatusError {
     retry_after: Option<Duration>,
 }
 
-/// A successful response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiResponse {
-    /// Name of the apiserver that sent it, where the response contains one.
+    /// Name of the apiserver, if the response contains it.
     pub server: Option<String>,
 }
 
@@ -109,17 +106,14 @@ impl Client {
         Client { addr, ..self.clone() }
     }
 
-    /// The same client with another source address.
     pub fn with_source_ip(&self, ip: IpAddr) -> Client {
         Client { source_ip: Some(ip), ..self.clone() }
     }
 
-    /// The same client for another path.
     pub fn with_path(&self, path: &str) -> Client {
         Client { path: path.to_owned(), ..self.clone() }
     }
 
-    /// The same client with another server name.
     pub fn with_server_name(&self, name: &'static str) -> Result<Client> {
         Ok(Client { server_name: ServerName::try_from(name)?, ..self.clone() })
     }
@@ -275,7 +269,6 @@ pub struct FirstByteRecorder<S> {
 }
 
 impl<S> FirstByteRecorder<S> {
-    /// The underlying stream.
     pub fn get_ref(&self) -> &S {
         &self.inner
     }

@@ -62,7 +62,7 @@ impl Default for ClusterConfig {
 
 pub struct Node {
     pub name: String,
-    /// How its agent is started.
+    /// How the node's agent is started.
     pub settings: AgentBuilder,
     pub agent: Option<Agent>,
 }

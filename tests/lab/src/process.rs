@@ -24,6 +24,7 @@ use crate::time::{START_TIMEOUT, allowed, time_until};
 pub struct Process {
     name: String,
     child: Child,
+    /// Kills the group of `child` when this process ends.
     guard: Child,
     stdout: PathBuf,
     /// Bytes in `stdout` from earlier processes with the same name.
@@ -61,7 +62,6 @@ impl Process {
         self.child.id()
     }
 
-    /// Resident memory in KiB.
     pub fn resident_kib(&self) -> Result<f64> {
         Ok(crate::procfs::memory(self.pid())?.resident as f64 / 1024.0)
     }
@@ -101,6 +101,7 @@ impl Process {
             let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
         }
         let _ = self.child.wait();
+        // Ends the guard too.
         self.exit_status();
     }
 
@@ -120,7 +121,7 @@ impl Process {
         self.signal(Signal::CONT)
     }
 
-    /// Writes a line to its standard input.
+    /// Writes a line to the standard input of the process.
     pub fn write_line(&mut self, line: &str) -> Result<()> {
         let stdin = self.child.stdin.as_mut().context("its standard input is closed")?;
         writeln!(stdin, "{line}").with_context(|| format!("{} does not read its standard input", self.name))
@@ -134,7 +135,7 @@ impl Process {
         kill_process(Pid::from_child(&self.child), signal).with_context(|| format!("cannot signal {}", self.name))
     }
 
-    /// Its exit status; [`None`] while it runs.
+    /// [`None`] while the process runs.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.child.try_wait().ok().flatten()?;
         // The id of the group may be given to another process now.
@@ -160,12 +161,12 @@ impl Process {
         bail!("{} exited unexpectedly ({status}):\n{}", self.name, self.output())
     }
 
-    /// Its whole standard error, with that of earlier processes of the same name.
+    /// The whole standard error, with that of earlier processes of the same name.
     pub fn stderr(&self) -> String {
         std::fs::read_to_string(&self.stderr).unwrap_or_default()
     }
 
-    /// The end of its standard output, followed by the end of its standard error.
+    /// The end of the standard output, followed by the end of the standard error.
     pub fn output(&self) -> String {
         let mut text = tail(&self.stdout);
         text.push_str(&tail(&self.stderr));

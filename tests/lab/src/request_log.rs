@@ -10,11 +10,11 @@ use super::client::{ApiResponse, RequestError};
 /// One request, including its retries.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// When its first connection was started.
+    /// When the request's first connection was started.
     pub began: Instant,
-    /// When it ended, and its result; [`None`] while it is pending.
+    /// When the request ended, and its result; [`None`] while it is pending.
     pub ended: Option<(Instant, Result<ApiResponse, RequestError>)>,
-    /// It was sent more than once.
+    /// The request was sent more than once.
     pub retried: bool,
 }
 
@@ -24,7 +24,6 @@ impl Request {
         self.ended.as_ref().map_or_else(Instant::now, |(at, _)| *at) - self.began
     }
 
-    /// The error of a request that failed.
     pub fn error(&self) -> Option<&RequestError> {
         self.ended.as_ref().and_then(|(_, result)| result.as_ref().err())
     }
@@ -56,7 +55,6 @@ impl RequestLog {
         requests.len() - 1
     }
 
-    /// Records the end of a request.
     pub fn end(&self, id: usize, result: Result<ApiResponse, RequestError>, retried: bool) {
         if let Some(request) = self.lock().get_mut(id) {
             request.ended = Some((Instant::now(), result));

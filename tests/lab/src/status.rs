@@ -36,7 +36,7 @@ pub struct Status {
 pub struct Upstream {
     pub endpoint: String,
     pub state: String,
-    /// Why it is known.
+    /// Why the agent knows the endpoint.
     pub sources: Vec<String>,
 }
 
@@ -47,16 +47,15 @@ pub struct OtherNode {
     pub name: String,
     /// `control-plane` or `worker`.
     pub role: String,
-    /// State of its agent.
+    /// State of the node's agent.
     pub agent: String,
-    /// State of its apiserver, as its own agent reports it.
+    /// State of the node's apiserver, as the node's own agent reports it.
     pub apiserver: Option<String>,
-    /// Whether gossip considers it live.
+    /// Whether gossip considers the node live.
     pub alive: bool,
 }
 
 impl Status {
-    /// Fetches `/status`.
     pub async fn fetch(admin: SocketAddr) -> Result<Status> {
         let text = admin_page(admin, "/status").await?;
         serde_json::from_str(&text).with_context(|| format!("/status has an unexpected format: {text}"))

@@ -37,13 +37,11 @@ impl Subnet {
         bail!("cannot listen on any of {MAX_ATTEMPTS} loopback addresses (127.A.B.{}): is lo up, is this Linux?", CLAIM.0)
     }
 
-    /// The address of a host.
     pub fn ip(&self, host: u8) -> IpAddr {
         let [a, b, c] = self.network;
         IpAddr::from([a, b, c, host])
     }
 
-    /// A socket address of a host.
     pub fn addr(&self, host: u8, port: u16) -> SocketAddr {
         SocketAddr::new(self.ip(host), port)
     }

@@ -19,7 +19,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shortest time without a line that is recorded. Servers send a line every 200 ms.
 const MIN_GAP: Duration = Duration::from_millis(300);
 
-/// How a stream ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
     /// The server ended the response.
@@ -39,11 +38,10 @@ pub struct Stream {
     pub opened: Option<Instant>,
     /// When the last line arrived.
     pub last: Option<Instant>,
-    /// Number of lines that arrived.
     pub lines: u64,
     /// Name of the apiserver that sends.
     pub server: Option<String>,
-    /// When it ended, and how; [`None`] while it lasts.
+    /// When and how the stream ended; [`None`] while it lasts.
     pub ended: Option<(Instant, End)>,
 }
 
@@ -68,7 +66,7 @@ impl Watcher {
         Watcher { recorder: recorder.clone(), _task: AbortOnDropHandle::new(tokio::spawn(watch(client, recorder))) }
     }
 
-    /// All its streams, oldest first.
+    /// All streams of this watcher, oldest first.
     pub fn streams(&self) -> Vec<Stream> {
         self.recorder.with(|records| records.streams.clone())
     }
@@ -78,7 +76,7 @@ impl Watcher {
         self.streams().pop().filter(|stream| stream.opened.is_some() && stream.ended.is_none())
     }
 
-    /// Whether its first stream is still open.
+    /// Whether the watcher's first stream is still open.
     pub fn is_undisturbed(&self) -> bool {
         self.current().is_some() && self.streams().len() == 1
     }

@@ -12,7 +12,6 @@ const MAX_QUEUE_DELAY: Duration = Duration::from_millis(100);
 /// Conditions in one direction between two hosts. The default delivers everything immediately.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Link {
-    /// Delay of each packet.
     pub delay: Duration,
     /// Each packet's delay differs from [`Link::delay`] by up to this share of it, in either direction.
     pub jitter: f64,

@@ -41,7 +41,6 @@ use super::netns;
 
 /// Host number of the namespace in which the test runs.
 pub const TEST_HOST: u8 = 1;
-/// Name of the TUN device in each namespace.
 const DEVICE: &str = "emulated0";
 const MTU: u16 = 1500;
 
