@@ -164,7 +164,8 @@ impl Exchange {
         }
         self.me.state.health = health;
         self.update_record(now, false);
-        self.summarizer.update_within(now, Duration::ZERO);
+        // A summary visits all workers, and an endpoint can flap with every client connection.
+        self.summarizer.update_within(now, summary::FAILURE_SUMMARY_INTERVAL);
     }
 
     /// Tells other nodes that this agent is about to end.

@@ -18,7 +18,7 @@ use crate::gossip::wire::{Item, MAX_PRIORS, MAX_REPORTING_NODES, MAX_VIEW_ENDPOI
 /// Minimum time between two views of a core member, and between two summaries.
 pub(super) const VIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two summaries if an endpoint may have begun to fail.
-const FAILURE_SUMMARY_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const FAILURE_SUMMARY_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum cluster size that a worker takes from a view: all nodes that can report to a core member, and all core members.
 const MAX_CLUSTER_SIZE: u32 = MAX_REPORTING_NODES + 256;
 /// Maximum number of nodes whose round trips make a prior.
