@@ -220,7 +220,7 @@ fn core_traffic_goal(nodes: u16, core: u8) -> Option<f64> {
         1_001..=5_000 => return Some(60.0),
         _ => return (nodes <= 10_000).then_some(at_10000),
     }
-    // The report interval of `src/gossip/exchange/report_schedule.rs`.
+    // The report interval of `src/gossip/exchange/reporter.rs`.
     let reports = |nodes: f64| nodes / (nodes / 125.0).max(f64::from(core) * 4.0 / 3.0).max(4.0);
     let (now, min, max) = (reports(f64::from(nodes)), reports(50.0), reports(1_000.0));
     Some(at_50 + (at_1000 - at_50) * (now - min).max(0.0) / (max - min))

@@ -93,7 +93,7 @@ impl LightWorkers {
 
     /// Whether so many core members have answered each worker.
     pub(crate) fn are_answered_by(&self, core: usize) -> bool {
-        self.running.iter().all(|gossip| gossip.members().iter().filter(|member| member.rtt_ms.is_some()).count() >= core)
+        self.running.iter().all(|gossip| gossip.members().iter().filter(|member| member.rtt.is_some()).count() >= core)
     }
 }
 
