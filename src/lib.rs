@@ -1,19 +1,24 @@
 //! prismesh: a node-local proxy for the Kubernetes API that learns the control plane by gossip.
-pub mod admin;
-pub mod agent;
+//!
+//! This crate is a program. Its only public API is [`cli::main`].
+
+mod admin;
+mod agent;
 pub mod cli;
-pub mod config;
-pub mod engine;
-pub mod gossip;
-pub mod log;
-pub mod metrics;
+mod config;
+mod engine;
+mod gossip;
+#[doc(hidden)]
+pub mod internal;
+mod log;
+mod metrics;
 mod mutex;
-pub mod names;
-pub mod probe;
-pub mod proxy;
-pub mod service;
-pub mod supervise;
-pub mod world;
+mod names;
+mod probe;
+mod proxy;
+mod service;
+mod supervise;
+mod world;
 
 /// Makes a property test store its failing cases beside its source: those of `parse.rs` in `parse.regressions`.
 #[cfg(test)]

@@ -33,17 +33,17 @@ static LOG: OnceLock<Log> = OnceLock::new();
 /// Starts the log of the process on standard error. Further calls return the same log.
 ///
 /// If there is no standard error, or no thread can be started, all lines are dropped and counted.
-pub fn start() -> &'static Log {
+pub(crate) fn start() -> &'static Log {
     LOG.get_or_init(|| Log::to(io::stderr().as_fd().try_clone_to_owned()))
 }
 
 /// Lines that the log of the process has dropped so far.
-pub fn dropped() -> u64 {
+pub(crate) fn dropped() -> u64 {
     LOG.get().map_or(0, |log| log.state.dropped())
 }
 
 /// Why the log of the process cannot be written now, as a sentence; [`None`] while the log works.
-pub fn problem() -> Option<String> {
+pub(crate) fn problem() -> Option<String> {
     LOG.get().and_then(|log| log.state.problem())
 }
 

@@ -32,14 +32,14 @@ pub(crate) use label_values;
 
 /// The metrics of one scrape, in the order in which they were added.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Metrics {
+pub(crate) struct Metrics {
     /// One family for each metric name.
     pub families: Vec<Family>,
 }
 
 /// All series of one metric.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Family {
+pub(crate) struct Family {
     /// The full name. The name of a counter ends with `_total`.
     pub name: &'static str,
     pub kind: Kind,
@@ -52,7 +52,7 @@ pub struct Family {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// Grows until the agent restarts.
     Counter,
     Gauge,
@@ -62,7 +62,7 @@ pub enum Kind {
 
 impl Kind {
     /// The type as both formats write it.
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Kind::Counter => "counter",
             Kind::Gauge => "gauge",
@@ -72,7 +72,7 @@ impl Kind {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Value {
+pub(crate) enum Value {
     /// The value of a counter or a gauge.
     Number(f64),
     Histogram(Histogram),
@@ -104,7 +104,7 @@ impl From<Histogram> for Value {
 
 /// Observations, counted in buckets.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Histogram {
+pub(crate) struct Histogram {
     /// The inclusive upper bounds of the buckets, ascending. One more bucket has no upper bound.
     bounds: &'static [f64],
     counts: Vec<u64>,
@@ -113,18 +113,18 @@ pub struct Histogram {
 
 impl Histogram {
     /// A histogram without observations. `bounds` are the inclusive upper bounds of its buckets, ascending.
-    pub fn new(bounds: &'static [f64]) -> Histogram {
+    pub(crate) fn new(bounds: &'static [f64]) -> Histogram {
         Histogram { bounds, counts: vec![0; bounds.len() + 1], sum: 0.0 }
     }
 
-    pub fn observe(&mut self, value: f64) {
+    pub(crate) fn observe(&mut self, value: f64) {
         self.counts[self.bounds.partition_point(|bound| *bound < value)] += 1;
         self.sum += value;
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     /// OpenMetrics 1.0.0.
     OpenMetrics,
     /// Prometheus' classic text format 0.0.4.
@@ -149,17 +149,17 @@ impl Format {
 
 impl Metrics {
     /// Adds a gauge without labels.
-    pub fn gauge(&mut self, name: &'static str, help: &'static str, value: impl Into<Value>) {
+    pub(crate) fn gauge(&mut self, name: &'static str, help: &'static str, value: impl Into<Value>) {
         self.add(Kind::Gauge, name, help, [], [([], value)]);
     }
 
     /// Adds a counter without labels.
-    pub fn counter(&mut self, name: &'static str, help: &'static str, value: impl Into<Value>) {
+    pub(crate) fn counter(&mut self, name: &'static str, help: &'static str, value: impl Into<Value>) {
         self.add(Kind::Counter, name, help, [], [([], value)]);
     }
 
     /// Adds a metric with one series for each set of label values.
-    pub fn add<const N: usize>(
+    pub(crate) fn add<const N: usize>(
         &mut self,
         kind: Kind,
         name: &'static str,
@@ -171,7 +171,7 @@ impl Metrics {
         self.families.push(Family { name, kind, help, labels: labels.into(), series });
     }
 
-    pub fn encode(&self, format: Format) -> String {
+    pub(crate) fn encode(&self, format: Format) -> String {
         let mut text = String::new();
         for family in &self.families {
             // Writing to a string does not fail.

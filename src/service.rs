@@ -28,17 +28,17 @@ const STATUS: usize = 1;
 
 /// Reports that the service is ready: its listeners are bound. Services that depend on prismesh may start. Readiness does not
 /// wait for an apiserver.
-pub fn ready() {
+pub(crate) fn ready() {
     notify(STATE, &[NotifyState::Ready]);
 }
 
 /// Reports that the service is about to stop.
-pub fn stopping() {
+pub(crate) fn stopping() {
     notify(STATE, &[NotifyState::Stopping]);
 }
 
 /// Reports that the service reloads its configuration. Call [`ready`] after the reload.
-pub fn reloading() {
+pub(crate) fn reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => notify(STATE, &[NotifyState::Reloading, now]),
         Err(error) => tracing::warn!(%error, "cannot report the reload to the service manager"),
@@ -46,12 +46,12 @@ pub fn reloading() {
 }
 
 /// Sets the text that `systemctl status` shows.
-pub fn status(text: &str) {
+pub(crate) fn status(text: &str) {
     notify(STATUS, &[NotifyState::Status(&text.replace('\n', " "))]);
 }
 
 /// Repeats notifications that could not be sent. Never completes.
-pub async fn retry_notifications() {
+pub(crate) async fn retry_notifications() {
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
         let mut unsent = UNSENT.lock();
@@ -62,13 +62,13 @@ pub async fn retry_notifications() {
 }
 
 /// Tells the watchdog that the service works. Call this only after all main loops have responded.
-pub fn notify_watchdog() {
+pub(crate) fn notify_watchdog() {
     // The next notification follows soon, so a lost notification is not repeated.
     let _ = send(&message(&[NotifyState::Watchdog]));
 }
 
 /// How often to call [`notify_watchdog`]: twice in the time that the service manager allows. [`None`] if there is no watchdog.
-pub fn watchdog_interval() -> Option<Duration> {
+pub(crate) fn watchdog_interval() -> Option<Duration> {
     sd_notify::watchdog_enabled().map(|allowed| allowed / 2).filter(|interval| !interval.is_zero())
 }
 
@@ -113,7 +113,7 @@ pub struct Inherited {
 /// Takes the sockets that were passed to this process (`LISTEN_PID`). All are non-blocking and closed on exec.
 ///
 /// Call this once, at the start of `main`, before other threads exist: the function removes variables from the environment.
-pub fn inherited() -> Inherited {
+pub(crate) fn inherited() -> Inherited {
     let mut inherited = Inherited::default();
     let count = env::var("LISTEN_FDS").ok().and_then(|count| count.parse::<usize>().ok()).unwrap_or(0);
     // Without LISTEN_PID the sockets were meant for a parent process that passed its environment on.
@@ -148,17 +148,17 @@ impl Inherited {
     }
 
     /// Removes and returns the listeners with this name, and those without a known name that are bound to one of these addresses.
-    pub fn take_tcp(&mut self, name: &str, addrs: &[SocketAddr]) -> Vec<TcpListener> {
+    pub(crate) fn take_tcp(&mut self, name: &str, addrs: &[SocketAddr]) -> Vec<TcpListener> {
         take(&mut self.tcp, name, addrs, TcpListener::local_addr)
     }
 
     /// As [`Inherited::take_tcp`], for datagram sockets.
-    pub fn take_udp(&mut self, name: &str, addrs: &[SocketAddr]) -> Vec<UdpSocket> {
+    pub(crate) fn take_udp(&mut self, name: &str, addrs: &[SocketAddr]) -> Vec<UdpSocket> {
         take(&mut self.udp, name, addrs, UdpSocket::local_addr)
     }
 
     /// Closes the remaining sockets and returns a description of each.
-    pub fn take_rest(&mut self) -> Vec<String> {
+    pub(crate) fn take_rest(&mut self) -> Vec<String> {
         let describe = |kind: &str, name: Option<String>, addr: io::Result<SocketAddr>| {
             let addr = addr.map_or_else(|error| error.to_string(), |addr| addr.to_string());
             format!("{kind} {addr}{}", name.map_or_else(String::new, |name| format!(" ({name})")))

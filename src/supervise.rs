@@ -41,7 +41,7 @@ thread_local! {
 
 /// Counts all panics of this process from now on, and writes them to the log instead of standard error, where a stalled reader
 /// would block the thread. A panic in [`catch_panic`] is not logged here: the caller of that function logs the panic.
-pub fn hook_panics() {
+pub(crate) fn hook_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         std::panic::set_hook(Box::new(|panic| {
@@ -60,14 +60,14 @@ pub fn hook_panics() {
 }
 
 /// Panics of this process since [`hook_panics`]; [`None`] if that was not called.
-pub fn panics() -> Option<u64> {
+pub(crate) fn panics() -> Option<u64> {
     HOOKED.load(Ordering::Relaxed).then(|| PANICS.load(Ordering::Relaxed))
 }
 
 /// A panic that was caught.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("panicked: {message}{location}")]
-pub struct Panic {
+pub(crate) struct Panic {
     message: String,
     /// ` (FILE:LINE)`. Empty without [`hook_panics`], because only a hook learns the location.
     location: String,
@@ -82,7 +82,7 @@ impl Panic {
 }
 
 /// Runs a future, and returns its panic as an error.
-pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, Panic> {
+pub(crate) async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, Panic> {
     let mut work = pin!(work);
     poll_fn(|cx| {
         // Calls may nest, so the flag is restored and not cleared.
@@ -162,7 +162,7 @@ impl Supervised {
     }
 
     /// Counts a panic of the task, or of a part of it.
-    pub fn count_panic(&self) {
+    pub(crate) fn count_panic(&self) {
         self.panics.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -190,23 +190,23 @@ impl Supervised {
 
 /// Runs tasks without which the agent is of no use. [`Ended`] reports the first task that ends, for whatever reason.
 #[derive(Debug)]
-pub struct Essential {
+pub(crate) struct Essential {
     ended: watch::Sender<Option<String>>,
 }
 
 /// Reports that a task of an [`Essential`] has ended.
 #[derive(Clone, Debug)]
-pub struct Ended(watch::Receiver<Option<String>>);
+pub(crate) struct Ended(watch::Receiver<Option<String>>);
 
 impl Essential {
     /// Returns a runner without tasks, and the handle that learns when a task ends.
-    pub fn new() -> (Essential, Ended) {
+    pub(crate) fn new() -> (Essential, Ended) {
         let (sender, receiver) = watch::channel(None);
         (Essential { ended: sender }, Ended(receiver))
     }
 
     /// Runs a task. `name` appears in the reported reason.
-    pub fn run<F: Future<Output = ()>>(&self, name: &'static str, work: F) -> impl Future<Output = ()> + use<F> {
+    pub(crate) fn run<F: Future<Output = ()>>(&self, name: &'static str, work: F) -> impl Future<Output = ()> + use<F> {
         let guard = EndGuard { name, ended: self.ended.clone() };
         async move {
             match catch_panic(work).await {
@@ -241,7 +241,7 @@ impl Drop for EndGuard {
 
 impl Ended {
     /// Completes when a task has ended, and returns its name and the reason.
-    pub async fn reason(mut self) -> String {
+    pub(crate) async fn reason(mut self) -> String {
         match self.0.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
             Err(_) => "all tasks have ended".to_owned(),

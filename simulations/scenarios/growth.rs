@@ -3,8 +3,8 @@
 //! Each scenario measures the cost of an idle cluster, and then how fast all nodes learn of one event. Its plan does not depend on
 //! the seed. Its name contains the number of nodes, so `sweep --only 'growth-200-*'` selects one size.
 
-use prismesh::engine::Routing;
-use prismesh::engine::event::HealthState;
+use prismesh::internal::engine::Routing;
+use prismesh::internal::engine::event::HealthState;
 
 use crate::sim::judge::expectations::{Expectations, Machines, PlayedStep};
 use crate::sim::judge::limits;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use prismesh::gossip::DropReason;
+use prismesh::internal::gossip::DropReason;
 
 use super::zones::cut_off;
 use crate::sim::judge::expectations::{Expectations, Machines};

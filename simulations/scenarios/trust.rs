@@ -1,6 +1,6 @@
 //! CAs and certificates change, and programs with the gossip key or a stolen keyring attack the cluster.
 
-use prismesh::gossip::DropReason;
+use prismesh::internal::gossip::DropReason;
 
 use super::apiserver::PROBED;
 use super::gossip::REMOVAL_SPREAD;

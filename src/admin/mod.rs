@@ -37,14 +37,14 @@ use crate::world::{BoxFuture, Listener, Stream};
 mod connections;
 mod forget;
 mod host;
-pub mod status;
+pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
 use crate::metrics::{Format, Metrics};
 use connections::{Connections, Permit};
-pub use forget::RemovalError;
-pub use status::{PeerStatus, Status};
+pub(crate) use forget::RemovalError;
+pub(crate) use status::{PeerStatus, Status};
 
 /// Maximum number of connections. A further connection evicts the oldest connection.
 const MAX_CONNECTIONS: usize = 64;
@@ -77,7 +77,7 @@ pub enum Unavailable {
 }
 
 /// What the admin port serves. The agent implements this trait.
-pub trait Backend: Send + Sync {
+pub(crate) trait Backend: Send + Sync {
     /// Checks that the agent's main loops respond.
     fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>>;
 
@@ -101,7 +101,7 @@ pub trait Backend: Send + Sync {
 
 /// Connections and requests that the admin port has rejected since the agent's start.
 #[derive(Debug, Default)]
-pub struct Rejections {
+pub(crate) struct Rejections {
     evicted: AtomicU64,
     full: AtomicU64,
     wrong_host: AtomicU64,
@@ -109,7 +109,7 @@ pub struct Rejections {
 }
 
 impl Rejections {
-    pub fn counts(&self) -> [(&'static str, u64); 4] {
+    pub(crate) fn counts(&self) -> [(&'static str, u64); 4] {
         [("evicted", &self.evicted), ("full", &self.full), ("wrong_host", &self.wrong_host), ("removal", &self.removal)]
             .map(|(reason, count)| (reason, count.load(Ordering::Relaxed)))
     }
@@ -125,7 +125,7 @@ struct Server {
 
 /// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted. Open connections end with the
 /// task. The server restarts after a panic.
-pub fn serve(
+pub(crate) fn serve(
     listener: Box<dyn Listener>,
     address: SocketAddr,
     backend: Arc<dyn Backend>,

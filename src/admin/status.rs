@@ -11,7 +11,7 @@ use crate::engine::{Endpoint, Source};
 
 /// A node, the endpoints that it knows and the other nodes that it knows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Status {
+pub(crate) struct Status {
     pub node: String,
     pub role: Role,
     /// Whether the node is a core member, which knows all other nodes.
@@ -58,7 +58,7 @@ impl Status {
 
 /// An endpoint, its rank and the reasons for it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct UpstreamStatus {
+pub(crate) struct UpstreamStatus {
     pub endpoint: Endpoint,
     pub state: HealthState,
     /// The main evidence for that state.
@@ -89,7 +89,7 @@ impl UpstreamStatus {
 
 /// Another node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct PeerStatus {
+pub(crate) struct PeerStatus {
     /// The node's short id, a hash of its name.
     pub node: String,
     pub name: String,

@@ -13,7 +13,7 @@ mod bundle;
 mod completions;
 mod config_check;
 mod doctor;
-mod explain;
+pub(crate) mod explain;
 mod forget;
 mod key;
 mod keygen;
@@ -30,7 +30,6 @@ mod settings;
 mod status;
 mod table;
 
-pub use explain::explanation;
 use output::Failure;
 
 /// A node-local proxy for the Kubernetes API that discovers the control plane by gossip.

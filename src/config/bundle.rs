@@ -11,7 +11,7 @@ const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
 
 /// The usable certificates of a bundle.
 #[derive(Debug)]
-pub struct Bundle {
+pub(crate) struct Bundle {
     /// The trust anchors, at least one.
     pub roots: RootCertStore,
     /// The same certificates, in the order of the file.
@@ -20,7 +20,7 @@ pub struct Bundle {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum BundleError {
+pub(crate) enum BundleError {
     #[error("holds no certificate in PEM")]
     Empty,
     /// `number` counts from 1.
@@ -29,7 +29,7 @@ pub enum BundleError {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum CertificateError {
+pub(crate) enum CertificateError {
     #[error("{}", describe(.0))]
     Pem(#[from] Error),
     #[error(transparent)]
@@ -38,7 +38,7 @@ pub enum CertificateError {
 
 impl Bundle {
     /// Parses a PEM file. Fails unless at least one certificate can be used.
-    pub fn parse(pem: &[u8]) -> Result<Bundle, BundleError> {
+    pub(crate) fn parse(pem: &[u8]) -> Result<Bundle, BundleError> {
         let mut bundle = Bundle { roots: RootCertStore::empty(), certificates: Vec::new(), skipped: Vec::new() };
         let blocks = blocks(pem);
         for (number, block) in (1..).zip(&blocks) {

@@ -113,7 +113,7 @@ impl Layer {
 
     /// This layer with a higher one on top.
     #[must_use]
-    pub fn overlay(mut self, higher: Layer) -> Layer {
+    pub(crate) fn overlay(mut self, higher: Layer) -> Layer {
         self.entries.extend(higher.entries);
         self
     }

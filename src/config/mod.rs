@@ -27,11 +27,13 @@ mod sources;
 mod validate;
 mod yaml;
 
-pub use bundle::Bundle;
-pub use error::{ConfigError, InvalidValue};
-pub use layer::{Entry, Layer, Origin, Value};
-pub use reload::Reload;
-pub use setting::{About, DefaultValue, Setting};
+pub(crate) use bundle::Bundle;
+pub use error::ConfigError;
+pub(crate) use error::InvalidValue;
+pub(crate) use layer::{Layer, Origin};
+pub(crate) use reload::Reload;
+pub(crate) use setting::DefaultValue;
+pub use setting::Setting;
 pub use snapshot::Snapshot;
 pub use sources::Sources;
 
@@ -39,7 +41,7 @@ pub use sources::Sources;
 const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
 
 /// Maximum size of the configuration file and of each file that it names, in bytes.
-pub const MAX_FILE_BYTES: usize = 1024 * 1024;
+pub(crate) const MAX_FILE_BYTES: usize = 1024 * 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -128,7 +130,7 @@ impl Config {
     }
 
     /// Whether the machine has no name yet and none is configured, so that this node cannot be told from others.
-    pub fn is_unnamed(&self) -> bool {
+    pub(crate) fn is_unnamed(&self) -> bool {
         parse::is_placeholder(&self.node)
     }
 
@@ -137,7 +139,7 @@ impl Config {
     /// # Errors
     ///
     /// A source cannot be read, or the address is invalid.
-    pub async fn admin_of(sources: &Sources, store: &dyn Store) -> Result<SocketAddr, ConfigError> {
+    pub(crate) async fn admin_of(sources: &Sources, store: &dyn Store) -> Result<SocketAddr, ConfigError> {
         let (effective, _) = sources.merge(store).await?;
         validate::admin_addr(&effective)
     }

@@ -44,7 +44,7 @@ impl Config {
     }
 
     /// This configuration with the default CA, if it has no CA and that file has appeared since.
-    pub async fn with_default_ca(&self, store: &dyn Store) -> Config {
+    pub(crate) async fn with_default_ca(&self, store: &dyn Store) -> Config {
         let mut config = self.clone();
         if config.ca.is_none() && default_ca_exists(store).await {
             config.ca = Some(DEFAULT_CA.into());
@@ -53,7 +53,7 @@ impl Config {
     }
 
     /// The files whose change triggers a reload: the configuration file and the files that it names.
-    pub fn watched_files(&self) -> Vec<PathBuf> {
+    pub(crate) fn watched_files(&self) -> Vec<PathBuf> {
         let mut files: Vec<PathBuf> = self.file.iter().cloned().collect();
         files.extend(self.gossip.as_ref().map(|gossip| gossip.keyring.clone()));
         files.push(self.ca.clone().unwrap_or_else(|| DEFAULT_CA.into()));
@@ -66,7 +66,7 @@ impl Config {
     }
 
     /// A hash of the content of all watched files. An unreadable file counts as missing.
-    pub async fn fingerprint(&self, store: &dyn Store) -> [u8; 32] {
+    pub(crate) async fn fingerprint(&self, store: &dyn Store) -> [u8; 32] {
         let mut hash = Sha256::new();
         for path in self.watched_files() {
             let content = store.read(&path, MAX_FILE_BYTES).await.ok();

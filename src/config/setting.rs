@@ -159,7 +159,7 @@ settings! {
 
 impl Setting {
     /// The setting with this key in the configuration file.
-    pub fn from_key(key: &str) -> Option<Setting> {
+    pub(crate) fn from_key(key: &str) -> Option<Setting> {
         Setting::ALL.into_iter().find(|setting| setting.key() == key)
     }
 

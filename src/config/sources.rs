@@ -29,13 +29,13 @@ pub struct Sources {
 
 impl Sources {
     /// The environment variable that names the configuration file.
-    pub const FILE_VARIABLE: &'static str = "PRISMESH_CONFIG";
+    pub(crate) const FILE_VARIABLE: &'static str = "PRISMESH_CONFIG";
 
     /// The configuration file of the packages.
-    pub const DEFAULT_FILE: &'static str = "/etc/prismesh/config.yaml";
+    pub(crate) const DEFAULT_FILE: &'static str = "/etc/prismesh/config.yaml";
 
     /// These flags with the environment and the hostname of this process. `file` is the value of `--config`.
-    pub fn from_process(file: Option<PathBuf>, flags: Layer) -> Sources {
+    pub(crate) fn from_process(file: Option<PathBuf>, flags: Layer) -> Sources {
         let environment: Vec<_> = std::env::vars_os().collect();
         let named = environment.iter().find(|(name, value)| name == Sources::FILE_VARIABLE && !value.is_empty());
         let file = file.or_else(|| named.map(|(_, value)| PathBuf::from(value)));
@@ -51,12 +51,12 @@ impl Sources {
     }
 
     /// Whether the hostname tells this machine from others.
-    pub fn has_hostname(&self) -> bool {
+    pub(crate) fn has_hostname(&self) -> bool {
         self.hostname.as_deref().is_some_and(|hostname| !is_placeholder(hostname))
     }
 
     /// Reads the hostname again, because a machine may get its name after this process has started.
-    pub fn refresh_hostname(&mut self) {
+    pub(crate) fn refresh_hostname(&mut self) {
         self.hostname = hostname::get().ok().and_then(|name| name.into_string().ok());
     }
 

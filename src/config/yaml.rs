@@ -21,7 +21,7 @@ impl Layer {
     /// # Errors
     ///
     /// The text is not YAML, or not a mapping of settings to values. The values themselves are not parsed.
-    pub fn from_yaml(path: &Path, bytes: &[u8]) -> Result<Layer, ConfigError> {
+    pub(crate) fn from_yaml(path: &Path, bytes: &[u8]) -> Result<Layer, ConfigError> {
         let path: Arc<Path> = path.into();
         let text = std::str::from_utf8(bytes).map_err(|error| {
             let line = bytes.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count() as u64 + 1;

@@ -48,7 +48,7 @@ pub enum Unacknowledged {
 
 /// The successive [`AckState`]s of one connection, as far as they matter.
 #[derive(Clone, Copy, Debug)]
-pub struct AckHistory {
+pub(crate) struct AckHistory {
     observed_at: Moment,
     state: AckState,
     /// When retransmitted data or a zero-window probe was first seen unacknowledged. Cleared by an ack.
@@ -57,7 +57,7 @@ pub struct AckHistory {
 
 impl AckHistory {
     /// Adds an observation to `previous`.
-    pub fn observe(previous: Option<AckHistory>, now: Moment, state: AckState) -> AckHistory {
+    pub(crate) fn observe(previous: Option<AckHistory>, now: Moment, state: AckState) -> AckHistory {
         let last_acknowledged = now.since(Moment::START).saturating_sub(state.since_acknowledged);
         let unacknowledged_since = match state.unacknowledged {
             Unacknowledged::Data => {
@@ -75,26 +75,26 @@ impl AckHistory {
     }
 
     /// The round trip to the upstream, at most [`MAX_ROUND_TRIP`].
-    pub fn round_trip(&self) -> Duration {
+    pub(crate) fn round_trip(&self) -> Duration {
         self.state.round_trip.min(MAX_ROUND_TRIP)
     }
 
-    pub fn observed_at(&self) -> Moment {
+    pub(crate) fn observed_at(&self) -> Moment {
         self.observed_at
     }
 
     /// Whether retransmitted data, a keepalive or a zero-window probe is unacknowledged.
-    pub fn is_suspect(&self) -> bool {
+    pub(crate) fn is_suspect(&self) -> bool {
         !matches!(self.state.unacknowledged, Unacknowledged::Nothing | Unacknowledged::FreshData)
     }
 
     /// Whether nothing was in flight or queued at the last observation.
-    pub fn has_acknowledged_all(&self) -> bool {
+    pub(crate) fn has_acknowledged_all(&self) -> bool {
         self.state.unacknowledged == Unacknowledged::Nothing
     }
 
     /// Whether the upstream is silent, given the dials to its address.
-    pub fn is_silent(&self, dials: &DialHistory) -> bool {
+    pub(crate) fn is_silent(&self, dials: &DialHistory) -> bool {
         if !self.is_suspect() {
             return false;
         }
@@ -122,13 +122,13 @@ impl AckHistory {
 }
 
 /// Timeout of a dial to the address of a suspect upstream at this distance.
-pub fn dial_timeout(round_trip: Duration) -> Duration {
+pub(crate) fn dial_timeout(round_trip: Duration) -> Duration {
     LIVENESS_DIAL_INTERVAL.max(round_trip.saturating_mul(DIAL_TIMEOUT_ROUND_TRIPS))
 }
 
 /// The dials to an address while one of its connections was suspect.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct DialHistory {
+pub(crate) struct DialHistory {
     last_dial: Option<Moment>,
     last_answer: Option<Moment>,
     /// When the last dial began that timed out.
@@ -136,28 +136,28 @@ pub struct DialHistory {
 }
 
 impl DialHistory {
-    pub fn record_dial(&mut self, now: Moment) {
+    pub(crate) fn record_dial(&mut self, now: Moment) {
         self.last_dial = Some(now);
     }
 
     /// A dial was answered, by a connection or a refusal.
-    pub fn record_answer(&mut self, now: Moment) {
+    pub(crate) fn record_answer(&mut self, now: Moment) {
         self.last_answer = Some(now);
     }
 
     /// The dial that began at `begun` timed out.
-    pub fn record_timeout(&mut self, begun: Moment) {
+    pub(crate) fn record_timeout(&mut self, begun: Moment) {
         self.last_timeout = Some(begun);
     }
 
     /// When the last dial began.
-    pub fn last_dial(&self) -> Option<Moment> {
+    pub(crate) fn last_dial(&self) -> Option<Moment> {
         self.last_dial
     }
 
     /// Whether a dial that began after `silent_since` has had [`FINAL_DIAL_TIMEOUT`] to be answered, or longer on a long path.
     /// Earlier dials and retransmissions may all date from an interruption that is over.
-    pub fn was_redialled(&self, silent_since: Moment, now: Moment, round_trip: Duration) -> bool {
+    pub(crate) fn was_redialled(&self, silent_since: Moment, now: Moment, round_trip: Duration) -> bool {
         let timeout = FINAL_DIAL_TIMEOUT.max(round_trip.mul_f64(MIN_ATTEMPT_DELAY_ROUND_TRIPS));
         self.last_dial.is_some_and(|dial| dial >= silent_since && now.since(dial) >= timeout)
     }

@@ -23,25 +23,25 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 mod cluster;
-pub mod endpoint;
-pub mod event;
+pub(crate) mod endpoint;
+pub(crate) mod event;
 mod explain;
 mod known_endpoint;
-pub mod liveness;
-pub mod policy;
+pub(crate) mod liveness;
+pub(crate) mod policy;
 mod probing;
 mod reason;
 mod rules;
-pub mod selection;
+pub(crate) mod selection;
 #[cfg(test)]
 mod tests;
-pub mod time;
+pub(crate) mod time;
 
 pub use endpoint::{Endpoint, EndpointTag, NodeId, Source};
 pub use event::{Effect, Event};
-pub use explain::Explanation;
-pub use reason::{HealthReason, RemovalReason};
-pub use selection::{Band, Routing, Upstream, band};
+pub(crate) use explain::Explanation;
+pub(crate) use reason::{HealthReason, RemovalReason};
+pub use selection::{Routing, Upstream, band};
 pub use time::Moment;
 
 use cluster::Cluster;

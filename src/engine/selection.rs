@@ -62,7 +62,7 @@ impl Routing {
     }
 
     /// Whether at least one upstream answers: its state is ready or draining.
-    pub fn has_available_upstream(&self) -> bool {
+    pub(crate) fn has_available_upstream(&self) -> bool {
         self.upstreams.iter().any(|upstream| matches!(upstream.state, HealthState::Ready | HealthState::Draining))
     }
 
@@ -81,7 +81,7 @@ impl Routing {
 impl Upstream {
     /// How often the proxy may redial this upstream for one client after a refusal or a close. An apiserver would fail again, but a
     /// load balancer may choose another apiserver.
-    pub fn max_redials(&self) -> u32 {
+    pub(crate) fn max_redials(&self) -> u32 {
         match Path::of(&self.sources) {
             Path::Direct => 0,
             Path::LoadBalancer => policy::MAX_LOAD_BALANCER_REDIALS,
@@ -120,7 +120,7 @@ pub struct Score {
 
 /// How an endpoint fails new connections, if it does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum FailureMode {
+pub(crate) enum FailureMode {
     /// The last probe was answered, and no traffic has failed since.
     Responds,
     /// The endpoint refuses or closes connections, or answers what no apiserver answers.
@@ -130,13 +130,13 @@ pub enum FailureMode {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Locality {
+pub(crate) enum Locality {
     Local,
     Remote,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Path {
+pub(crate) enum Path {
     Direct,
     LoadBalancer,
 }
@@ -151,7 +151,7 @@ impl Path {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Distance {
+pub(crate) enum Distance {
     /// In the latency band.
     Near,
     Far(Duration),

@@ -16,12 +16,12 @@ impl Moment {
     pub const START: Moment = Moment(0);
 
     /// The moment this many nanoseconds after the agent's start.
-    pub const fn from_nanos(nanos: u64) -> Moment {
+    pub(crate) const fn from_nanos(nanos: u64) -> Moment {
         Moment(nanos)
     }
 
     /// Nanoseconds since the agent's start.
-    pub const fn as_nanos(self) -> u64 {
+    pub(crate) const fn as_nanos(self) -> u64 {
         self.0
     }
 

@@ -5,7 +5,7 @@ use super::{DropReason, Gossip};
 use crate::metrics::{Kind, Metrics};
 
 /// Adds the metrics of gossip, with their initial values if it has not started yet. `now` is in milliseconds since 1970.
-pub fn add_metrics(metrics: &mut Metrics, gossip: Option<&Gossip>, now: u64) {
+pub(crate) fn add_metrics(metrics: &mut Metrics, gossip: Option<&Gossip>, now: u64) {
     let (stats, members) = gossip.map(|gossip| (gossip.stats(), gossip.members())).unwrap_or_default();
     let live = 1 + members.iter().filter(|member| member.alive).count();
     metrics.gauge("prismesh_gossip_members", "Live nodes that this node gossips with, itself included", live as u64);

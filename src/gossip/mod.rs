@@ -18,19 +18,19 @@
 
 mod codec;
 mod core;
-pub mod crypto;
+pub(crate) mod crypto;
 mod exchange;
 #[doc(hidden)]
-pub mod fuzz;
+pub(crate) mod fuzz;
 mod metrics;
 mod node;
 pub(crate) mod ping;
-pub mod stats;
+pub(crate) mod stats;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
-pub mod wire;
+pub(crate) mod wire;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -42,10 +42,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
-pub use self::crypto::{KeyId, Keyring, KeyringError};
+pub(crate) use self::crypto::{KeyId, Keyring};
 use self::exchange::{Exchange, ExchangeConfig};
-pub use self::metrics::add_metrics;
-pub use self::stats::{DropReason, Stats};
+pub(crate) use self::metrics::add_metrics;
+pub use self::stats::DropReason;
+pub(crate) use self::stats::Stats;
 use self::wire::{AgentInfo, Cookie, ItemError};
 use crate::engine::Event;
 use crate::engine::endpoint::{Endpoint, NodeId};
@@ -240,7 +241,7 @@ impl Gossip {
     }
 
     /// With the same keys as before, nothing is signed or sent.
-    pub fn set_keyring(&self, keyring: Keyring) {
+    pub(crate) fn set_keyring(&self, keyring: Keyring) {
         if self.state.exchange().set_keyring(Instant::now(), keyring) {
             self.signal(TaskSignal::KeysChanged);
         }

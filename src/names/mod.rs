@@ -33,11 +33,11 @@ pub use resolver::SystemResolver;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The sorted addresses of each host. Hosts without a known address are left out.
-pub type Resolved = BTreeMap<HostPort, Vec<SocketAddr>>;
+pub(crate) type Resolved = BTreeMap<HostPort, Vec<SocketAddr>>;
 
 /// Names that cannot be resolved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Unresolved {
+pub(crate) struct Unresolved {
     /// The names whose last look-up failed in an address family, and why.
     pub names: BTreeMap<String, String>,
     /// Failed look-ups since the start, one for each address family.
@@ -46,7 +46,7 @@ pub struct Unresolved {
 
 /// Keeps hosts resolved until this value is dropped.
 #[derive(Debug)]
-pub struct Names {
+pub(crate) struct Names {
     pub resolved: watch::Receiver<Resolved>,
     pub unresolved: watch::Receiver<Unresolved>,
     pub task: Arc<Supervised>,
@@ -55,7 +55,7 @@ pub struct Names {
 
 impl Names {
     /// Starts to resolve `targets`, and follows their changes. Returns at once. Must be called within a tokio runtime.
-    pub fn start(resolver: Arc<dyn Resolver>, targets: watch::Receiver<Vec<HostPort>>) -> Names {
+    pub(crate) fn start(resolver: Arc<dyn Resolver>, targets: watch::Receiver<Vec<HostPort>>) -> Names {
         let mut refresher = Refresher::new(resolver, targets);
         refresher.update_targets();
         let (resolved, unresolved) = (refresher.resolved.subscribe(), refresher.unresolved.subscribe());

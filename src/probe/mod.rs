@@ -42,7 +42,8 @@ mod verify;
 use connection::Connection;
 pub(crate) use inspection::Inspection;
 use presented::PresentedCertificate;
-pub use trust::{PreviousCa, Trust, TrustError};
+pub(crate) use trust::TrustError;
+pub use trust::{PreviousCa, Trust};
 
 /// A connection that was idle for this long is closed: its endpoint is no longer probed. The engine asks to keep a connection
 /// only if the probe interval is at most half of this time.

@@ -140,7 +140,7 @@ impl Trust {
     ///
     /// # Errors
     /// The CA file has the wrong content.
-    pub async fn with_ca(&self, store: &dyn Store, config: &Config) -> Result<Trust, TrustError> {
+    pub(crate) async fn with_ca(&self, store: &dyn Store, config: &Config) -> Result<Trust, TrustError> {
         let (ca, problem) = load_ca(store, config, &self.provider, PreviousCa::Loaded(self)).await?;
         Ok(Trust { ca, problem, ..self.clone() })
     }
@@ -199,7 +199,7 @@ impl Trust {
     }
 
     /// Whether both trusts accept the same certificates: they have the same CA and server name.
-    pub fn is_equivalent_to(&self, other: &Trust) -> bool {
+    pub(crate) fn is_equivalent_to(&self, other: &Trust) -> bool {
         let same = match (&self.ca, &other.ca) {
             (CaState::NeverConfigured, CaState::NeverConfigured) | (CaState::Unavailable(_), CaState::Unavailable(_)) => true,
             (CaState::Loaded(one), CaState::Loaded(another)) => one.certificates == another.certificates,

@@ -29,7 +29,7 @@ use self::clients::Clients;
 use self::loop_guard::LoopGuard;
 use self::replay_budget::ReplayBudget;
 use self::stats::Stats;
-pub use self::stats::{DialOutcome, ProxyStats, RejectReason, UpstreamCounts};
+pub(crate) use self::stats::{DialOutcome, ProxyStats, UpstreamCounts};
 use self::wait_queue::WaitQueue;
 use crate::engine::event::{ResetReason, UpstreamEvent};
 use crate::engine::{Endpoint, Event, Moment, Routing, policy};
@@ -38,11 +38,11 @@ use crate::world::{Clock, Listener, Net, World};
 
 mod accept;
 mod attempt;
-pub mod client_hello;
+pub(crate) mod client_hello;
 mod clients;
 mod dial;
 mod events;
-pub mod forward;
+pub(crate) mod forward;
 mod liveness;
 mod loop_guard;
 mod race;
@@ -65,7 +65,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The running proxy. Clones refer to the same proxy.
 #[derive(Clone)]
-pub struct Proxy {
+pub(crate) struct Proxy {
     shared: Arc<ProxyState>,
     health_pings: Arc<[mpsc::Sender<HealthPing>]>,
     accept_loops: TaskTracker,
@@ -92,7 +92,7 @@ impl Proxy {
     /// Starts to accept clients. While the routing is empty, clients wait in the queue.
     ///
     /// Must be called within a tokio runtime.
-    pub fn start(
+    pub(crate) fn start(
         world: &World,
         listeners: Vec<Box<dyn Listener>>,
         routing: watch::Receiver<Arc<Routing>>,
@@ -128,17 +128,17 @@ impl Proxy {
     }
 
     /// Completes when an accept loop has ended, for whatever reason, [`Proxy::stop`] included.
-    pub fn ended(&self) -> Ended {
+    pub(crate) fn ended(&self) -> Ended {
         self.ended.clone()
     }
 
     /// The task that watches the upstreams of established connections.
-    pub fn watch_task(&self) -> &Supervised {
+    pub(crate) fn watch_task(&self) -> &Supervised {
         &self.watch_task
     }
 
     /// Releases the clients that wait now, [`policy::RELEASE_BATCH`] at a time. To be called when an endpoint starts to answer.
-    pub fn release_clients(&self) {
+    pub(crate) fn release_clients(&self) {
         self.shared.wait_queue.release();
     }
 
@@ -146,7 +146,7 @@ impl Proxy {
     ///
     /// With `silent_since`, resetting stops as soon as any connection to the endpoint has received something after that moment:
     /// the endpoint then still serves established connections, even if new connections get no answer.
-    pub fn reset(&self, endpoint: Endpoint, reason: ResetReason, silent_since: Option<Moment>, over: Duration) {
+    pub(crate) fn reset(&self, endpoint: Endpoint, reason: ResetReason, silent_since: Option<Moment>, over: Duration) {
         if reason == ResetReason::TrustWithdrawn {
             self.shared.clients.distrust(endpoint);
         }
@@ -179,7 +179,7 @@ impl Proxy {
     /// 3. The proxy resets the remaining connections.
     ///
     /// Cancelling `force` ends the first two steps at once.
-    pub async fn stop(&self, drain: Duration, force: CancellationToken) {
+    pub(crate) async fn stop(&self, drain: Duration, force: CancellationToken) {
         let clients = &self.shared.clients;
         tokio::select! {
             () = sleep(drain) => {}
@@ -200,14 +200,14 @@ impl Proxy {
     }
 
     /// Closes the listeners and resets all connections, without waiting for either.
-    pub fn close_now(&self) {
+    pub(crate) fn close_now(&self) {
         self.closing.cancel();
         self.shared.clients.closing.cancel();
         self.shared.clients.reset_all.cancel();
     }
 
     /// Whether all accept loops respond within a second. A proxy that was stopped counts as responsive.
-    pub async fn is_responsive(&self) -> bool {
+    pub(crate) async fn is_responsive(&self) -> bool {
         if self.closing.is_cancelled() {
             return true;
         }
@@ -224,12 +224,12 @@ impl Proxy {
     }
 
     /// Drops the counts of an endpoint that the engine no longer knows.
-    pub fn forget(&self, endpoint: Endpoint) {
+    pub(crate) fn forget(&self, endpoint: Endpoint) {
         self.shared.clients.drop_idle_totals(|other| other == endpoint);
         self.shared.stats.count(|counts| drop(counts.upstreams.remove(&endpoint)));
     }
 
-    pub fn stats(&self) -> ProxyStats {
+    pub(crate) fn stats(&self) -> ProxyStats {
         let mut counts = self.shared.stats.snapshot();
         counts.clients = self.shared.clients.open();
         counts.clients_waiting = *self.shared.wait_queue.watch_len().borrow();

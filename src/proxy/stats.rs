@@ -11,7 +11,7 @@ use crate::metrics::{Kind, Metrics, label_values};
 use crate::mutex::Mutex;
 
 label_values! {
-    pub enum DialOutcome {
+    pub(crate) enum DialOutcome {
         /// The upstream accepted the connection.
         Connected = "connected",
         /// The upstream refused or reset the connection.
@@ -31,7 +31,7 @@ label_values! {
 
 label_values! {
     /// Why the proxy rejected a client.
-    pub enum RejectReason {
+    pub(crate) enum RejectReason {
         /// The client sent no complete ClientHello in time, or something else than TLS that no upstream answered. Its connection was
         /// closed.
         Silent = "silent",
@@ -50,7 +50,7 @@ label_values! {
 
 /// The counts at one moment. Fields whose comment says "now" are gauges, and the others are counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ProxyStats {
+pub(crate) struct ProxyStats {
     pub upstreams: BTreeMap<Endpoint, UpstreamCounts>,
     /// Client connections now, whatever their phase.
     pub clients: usize,
@@ -74,7 +74,7 @@ pub struct ProxyStats {
 
 impl ProxyStats {
     /// Adds the metrics that do not belong to one upstream.
-    pub fn add_client_metrics(&self, metrics: &mut Metrics) {
+    pub(crate) fn add_client_metrics(&self, metrics: &mut Metrics) {
         metrics.gauge("prismesh_client_connections", "Open connections of clients", self.clients as u64);
         let help = "Clients that wait because no apiserver answers";
         metrics.gauge("prismesh_clients_waiting", help, u64::from(self.clients_waiting));
@@ -95,7 +95,7 @@ impl ProxyStats {
 
 /// The counts of one upstream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UpstreamCounts {
+pub(crate) struct UpstreamCounts {
     pub dials: BTreeMap<DialOutcome, u64>,
     /// Established connections now.
     pub open: u32,

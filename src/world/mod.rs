@@ -34,8 +34,8 @@ use crate::engine::liveness::AckState;
 use crate::engine::{Endpoint, Moment};
 
 pub(crate) mod address;
-pub mod connection_error;
-pub mod real;
+pub(crate) mod connection_error;
+pub(crate) mod real;
 #[cfg(test)]
 pub(crate) mod testing;
 

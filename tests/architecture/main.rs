@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use prismesh::config::Setting;
+use prismesh::internal::config::Setting;
 
 use markdown::pages;
 use rust::SOURCES;

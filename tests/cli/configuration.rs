@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Output;
 
-use prismesh::config::Setting;
+use prismesh::internal::config::Setting;
 
 use super::{Directory, out};
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
-use prismesh::gossip::crypto::{KeyId, Keyring};
+use prismesh::internal::gossip::crypto::{KeyId, Keyring};
 
 use super::{Directory, admin, error_line, out};
 

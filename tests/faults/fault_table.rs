@@ -7,7 +7,7 @@ use lab::cluster::{Cluster, ClusterConfig};
 use lab::fault::{Fault, Target};
 use lab::request_log::Request;
 use lab::time::{allowed, millis, secs};
-use prismesh::engine::policy::SLOW_START;
+use prismesh::internal::engine::policy::SLOW_START;
 
 use crate::checks::{Checks, check_guarantee, check_guarantee_in_namespace, strict_or_ordinary};
 use crate::loaded_cluster::{LoadedCluster, NOT_LATE};

@@ -14,7 +14,7 @@ use lab::procfs::cpu;
 use lab::stats::mean;
 use lab::status::{Status, admin_page};
 use lab::time::{POLL_INTERVAL, wait_until};
-use prismesh::gossip::Keyring;
+use prismesh::internal::gossip::Keyring;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::figures::{CORE_USAGE, Figure, Measurements, Plausibility, WORKER_USAGE};

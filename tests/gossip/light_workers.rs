@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use prismesh::engine::Endpoint;
-use prismesh::engine::event::{AgentState, HealthState, LocalHealth, Observation, ProbeRequest, ProbeResult, Role};
-use prismesh::gossip::{DEAD_MEMBER_GRACE, Gossip, Keyring, LocalState, SavedState, Seeds, Settings};
-use prismesh::names::SystemResolver;
-use prismesh::world::real::{RealDatagram, RealDatagramSocket, RealNet, SystemClock};
-use prismesh::world::{BoxFuture, Clock, Prober, Store, World};
+use prismesh::internal::engine::Endpoint;
+use prismesh::internal::engine::event::{AgentState, HealthState, LocalHealth, Observation, ProbeRequest, ProbeResult, Role};
+use prismesh::internal::gossip::{DEAD_MEMBER_GRACE, Gossip, Keyring, LocalState, SavedState, Seeds, Settings};
+use prismesh::internal::names::SystemResolver;
+use prismesh::internal::world::real::{RealDatagram, RealDatagramSocket, RealNet, SystemClock};
+use prismesh::internal::world::{BoxFuture, Clock, Prober, Store, World};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, watch};
 
@@ -36,7 +36,7 @@ pub(crate) struct LightWorkers {
 impl LightWorkers {
     /// Binds the sockets of so many workers. The first node of the cluster is their seed.
     pub(crate) fn new(count: u16, cluster: &Cluster, keyring: &Keyring) -> Result<LightWorkers> {
-        prismesh::service::raise_descriptor_limit();
+        prismesh::internal::service::raise_descriptor_limit();
         let observations = cluster.apiservers.iter().map(|apiserver| Observation {
             endpoint: Endpoint::from(apiserver.listen).tag(),
             rtt: Some(Duration::from_millis(1)),

@@ -145,7 +145,7 @@ fn build_prismesh() -> Result<PathBuf> {
 
 #[expect(clippy::print_stdout, reason = "the result of the command")]
 async fn measure(options: &Options, programs: &Programs, out: &Path) -> Result<()> {
-    let descriptors = prismesh::service::raise_descriptor_limit();
+    let descriptors = prismesh::internal::service::raise_descriptor_limit();
     let mut has_measured = false;
     for suite in options.suites() {
         let mut results = Results::new(*suite, options, programs)?;

@@ -53,7 +53,7 @@ impl Engine {
     }
 
     /// The endpoints that are ignored because they are own listeners, each with a source that names it.
-    pub fn ignored_listeners(&self) -> Vec<(Endpoint, Source)> {
+    pub(crate) fn ignored_listeners(&self) -> Vec<(Endpoint, Source)> {
         let ignored = self.own_listeners.ignored.clone().into_iter();
         ignored.filter(|(endpoint, source)| *source != Source::Gossip || self.cluster.names(*endpoint)).collect()
     }

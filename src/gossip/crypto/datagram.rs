@@ -17,7 +17,7 @@ const FORMAT: u8 = 1;
 /// Format and kind.
 const HEADER: usize = 2;
 /// Bytes of a datagram beside its plaintext.
-pub const OVERHEAD: usize = HEADER + sealing::OVERHEAD;
+pub(crate) const OVERHEAD: usize = HEADER + sealing::OVERHEAD;
 /// Maximum bytes of a datagram: what passes every path of an IPv6 network (1,280) with room for tunnels.
 pub const MAX_DATAGRAM: usize = 1_200;
 /// Maximum bytes of plaintext in a datagram.

@@ -8,7 +8,11 @@ mod sealing;
 
 pub(crate) use self::cookie::Cookies;
 pub use self::cookie::{Cookie, UNSET};
-pub use self::datagram::{DatagramCipher, DatagramKind, MAX_DATAGRAM, MAX_PLAINTEXT, OVERHEAD, OpenedDatagram};
-pub use self::file::{FileError, open_file, seal_file};
-pub use self::keyring::{EditError, Edited, Key, KeyId, KeyIdError, KeyKind, Keyring, KeyringError, KeyringProblem, MAX_KEYS};
-pub use self::sealing::OpenError;
+#[cfg(test)]
+pub(crate) use self::datagram::OVERHEAD;
+pub(crate) use self::datagram::OpenedDatagram;
+pub use self::datagram::{DatagramCipher, DatagramKind, MAX_DATAGRAM, MAX_PLAINTEXT};
+pub use self::file::{open_file, seal_file};
+pub(crate) use self::keyring::{EditError, Edited};
+pub use self::keyring::{KeyId, Keyring};
+pub(crate) use self::sealing::OpenError;

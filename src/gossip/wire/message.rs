@@ -13,18 +13,18 @@ use crate::engine::policy;
 use crate::gossip::crypto::{Cookie, KeyId, MAX_PLAINTEXT, UNSET};
 
 /// Eight random bytes of a Report that its answer returns; [`UNSET`] in a push.
-pub type Echo = [u8; 8];
+pub(crate) type Echo = [u8; 8];
 
 /// Minimum bytes of a Report's plaintext. If its cookie has expired, the new cookie must fit into an answer of the same length.
 const MIN_REPORT: usize = 72;
 /// Maximum number of item tags in a message.
-pub const MAX_TAGS: usize = 24;
+pub(crate) const MAX_TAGS: usize = 24;
 /// Maximum number of unreachable core members in a Report.
 const MAX_UNREACHABLE: usize = 32;
 /// Maximum number of addresses in a sample.
 pub const MAX_SAMPLE: usize = 16;
 /// Maximum number of endpoints whose round trips an Update contains.
-pub const MAX_PRIORS: usize = 8;
+pub(crate) const MAX_PRIORS: usize = 8;
 /// Maximum number of key ids of a node.
 const MAX_KEY_IDS: usize = 8;
 

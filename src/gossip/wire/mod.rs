@@ -5,12 +5,13 @@ mod core_message;
 mod message;
 mod signed_item;
 
-pub use self::codes::{EncodedObservation, RoundTrip};
+pub use self::codes::EncodedObservation;
+pub(crate) use self::codes::RoundTrip;
 pub(crate) use self::codes::{endpoint_tag, low_bits, tag_bytes};
 pub use self::core_message::CoreMessage;
-pub use self::message::{AgentInfo, Echo, ItemTag, MAX_PRIORS, MAX_SAMPLE, MAX_TAGS, Report, Update};
-pub use self::signed_item::{
-    FORMAT, Item, ItemError, MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, Record, Removal, SignedItem, View, decode_item, is_name,
-};
+pub use self::message::{AgentInfo, MAX_SAMPLE, Report, Update};
+pub(crate) use self::message::{Echo, ItemTag, MAX_PRIORS, MAX_TAGS};
+pub use self::signed_item::{FORMAT, Item, ItemError, Record, Removal, SignedItem, View, decode_item};
+pub(crate) use self::signed_item::{MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, is_name};
 use super::codec;
 pub use super::crypto::{Cookie, UNSET};

@@ -37,9 +37,9 @@ const MAX_GOSSIP_ADDRESSES: usize = 4;
 /// Maximum number of core members in a view.
 const MAX_LIVE: usize = 32;
 /// Maximum number of endpoints in each list of a view.
-pub const MAX_VIEW_ENDPOINTS: usize = 32;
+pub(crate) const MAX_VIEW_ENDPOINTS: usize = 32;
 /// Maximum number of nodes that can report to one core member.
-pub const MAX_REPORTING_NODES: u32 = 16_384;
+pub(crate) const MAX_REPORTING_NODES: u32 = 16_384;
 
 /// What a core member says about itself. The order of the fields is the format; a later build appends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -272,7 +272,7 @@ pub fn decode_item(kind: u8, body: &[u8]) -> Option<Item> {
 }
 
 /// Whether a node may have this name: 1 to 253 printable ASCII characters.
-pub fn is_name(name: &str) -> bool {
+pub(crate) fn is_name(name: &str) -> bool {
     (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(|byte| (b' '..=b'~').contains(&byte))
 }
 

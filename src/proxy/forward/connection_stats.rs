@@ -50,7 +50,7 @@ impl ConnectionStats {
     }
 
     /// Counts bytes that were written to the upstream's socket just now.
-    pub fn count_to_upstream(&self, bytes: usize) {
+    pub(crate) fn count_to_upstream(&self, bytes: usize) {
         self.to_upstream.fetch_add(bytes as u64, Ordering::Relaxed);
         let now = self.clock.now().as_nanos();
         self.last_to_upstream.store(now, Ordering::Relaxed);
@@ -58,7 +58,7 @@ impl ConnectionStats {
     }
 
     /// Counts bytes that were read from the upstream's socket just now.
-    pub fn count_to_client(&self, bytes: usize) {
+    pub(crate) fn count_to_client(&self, bytes: usize) {
         self.to_client.fetch_add(bytes as u64, Ordering::Relaxed);
         self.last_from_upstream.store(self.clock.now().as_nanos(), Ordering::Relaxed);
         self.unanswered_since.store(0, Ordering::Relaxed);
@@ -79,32 +79,32 @@ impl ConnectionStats {
     }
 
     /// Since when the client has been waiting for an answer; [`None`] if the upstream was the last to send.
-    pub fn unanswered_since(&self) -> Option<Moment> {
+    pub(crate) fn unanswered_since(&self) -> Option<Moment> {
         Some(self.unanswered_since.load(Ordering::Relaxed)).filter(|since| *since != 0).map(Moment::from_nanos)
     }
 
     /// Whether the upstream's kernel has acked all bytes of the client, according to a check that was made after the last write.
-    pub fn is_acknowledged(&self) -> bool {
+    pub(crate) fn is_acknowledged(&self) -> bool {
         let last_sent = Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed));
         self.acks().is_some_and(|acks| acks.observed_at() > last_sent && acks.has_acknowledged_all())
     }
 
     /// Whether the client has continued to send for at least `after` without an answer. Returns true only once for each such
     /// silence.
-    pub fn newly_unanswered(&self, after: Duration) -> bool {
+    pub(crate) fn newly_unanswered(&self, after: Duration) -> bool {
         let last = Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed));
         self.unanswered_since().is_some_and(|since| last.since(since) >= after)
             && !self.is_unanswered_reported.swap(true, Ordering::Relaxed)
     }
 
     /// Requests a check of the upstream's acks, which costs a system call. The result appears in [`ConnectionStats::acks`].
-    pub fn request_ack_check(&self) {
+    pub(crate) fn request_ack_check(&self) {
         self.is_ack_check_requested.store(true, Ordering::Relaxed);
         self.requests.notify_one();
     }
 
     /// The upstream's acks as of the last check; [`None`] before the first.
-    pub fn acks(&self) -> Option<AckHistory> {
+    pub(crate) fn acks(&self) -> Option<AckHistory> {
         *self.acks.lock()
     }
 
@@ -116,23 +116,23 @@ impl ConnectionStats {
     }
 
     /// The reason given to [`ConnectionStats::request_reset`]; the outer [`None`] if no reset was requested.
-    pub fn reset_reason(&self) -> Option<Option<ResetReason>> {
+    pub(crate) fn reset_reason(&self) -> Option<Option<ResetReason>> {
         self.reset.get().copied()
     }
 
-    pub async fn reset_requested(&self) {
+    pub(crate) async fn reset_requested(&self) {
         while self.reset_reason().is_none() {
             self.requests.notified().await;
         }
     }
 
     /// For [`forward`](super::forward): completes after each request.
-    pub async fn next_request(&self) {
+    pub(crate) async fn next_request(&self) {
         self.requests.notified().await;
     }
 
     /// For [`forward`](super::forward): reads the upstream's acks from the kernel, if a check was requested.
-    pub fn check_acks_if_requested(&self, upstream: &dyn Stream) {
+    pub(crate) fn check_acks_if_requested(&self, upstream: &dyn Stream) {
         if self.is_ack_check_requested.swap(false, Ordering::Relaxed)
             && let Some(state) = upstream.ack_state()
         {

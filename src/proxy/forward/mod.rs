@@ -22,7 +22,7 @@ use tokio::task::coop::has_budget_remaining;
 
 pub use self::connection_stats::ConnectionStats;
 use self::direction::{Direction, DirectionEnd, Ends};
-pub use self::pipes::{PIPES, PipePool, PipeStats};
+pub(crate) use self::pipes::{PIPES, PipePool, PipeStats};
 use crate::world::Stream;
 
 mod connection_stats;

@@ -23,11 +23,11 @@ const MAX_IDLE: usize = 4;
 
 /// One pool for the process, because the limit of descriptors applies to the process. The pool lends nothing before
 /// [`PipePool::set_limit`].
-pub static PIPES: PipePool = PipePool::new();
+pub(crate) static PIPES: PipePool = PipePool::new();
 
 /// A bounded number of pipes, which are created when they are needed.
 #[derive(Debug)]
-pub struct PipePool(Mutex<Pool>);
+pub(crate) struct PipePool(Mutex<Pool>);
 
 #[derive(Debug)]
 struct Pool {
@@ -37,7 +37,7 @@ struct Pool {
 
 /// The counts of a [`PipePool`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PipeStats {
+pub(crate) struct PipeStats {
     /// Maximum number of pipes. The limit drops to 0 if the kernel refuses `splice`.
     pub limit: u64,
     /// Pipes that connections hold now.
@@ -67,13 +67,13 @@ impl PipePool {
     }
 
     /// Sets the maximum number of pipes. Each pipe takes two file descriptors.
-    pub fn set_limit(&self, pipes: u64) {
+    pub(crate) fn set_limit(&self, pipes: u64) {
         let mut pool = self.0.lock();
         pool.stats.limit = pipes;
         pool.idle.clear();
     }
 
-    pub fn stats(&self) -> PipeStats {
+    pub(crate) fn stats(&self) -> PipeStats {
         self.0.lock().stats
     }
 

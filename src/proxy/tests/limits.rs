@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::Behaviour::{Answers, Echoes, Panics, Refuses, Silent};
 use super::*;
 use crate::engine::{Moment, policy};
-use crate::proxy::RejectReason;
+use crate::proxy::stats::RejectReason;
 
 #[tokio::test(start_paused = true)]
 async fn at_the_connection_limit_the_oldest_silent_client_is_evicted() {

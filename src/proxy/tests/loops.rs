@@ -7,7 +7,7 @@ use super::Behaviour::{Answers, Refuses, Silent};
 use super::*;
 use crate::engine::event::HealthState::{Down, Ready};
 use crate::engine::policy;
-use crate::proxy::RejectReason;
+use crate::proxy::stats::RejectReason;
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_comes_back_is_sent_to_another_upstream() {

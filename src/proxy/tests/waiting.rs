@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use super::Behaviour::{Answers, Closes, ClosesAfter, ConnectsAfter, LocalError, Refuses, Silent};
 use super::*;
 use crate::engine::{Moment, Routing, policy};
-use crate::proxy::RejectReason;
+use crate::proxy::stats::RejectReason;
 
 #[tokio::test(start_paused = true)]
 async fn a_client_waits_while_no_upstream_answers_and_is_served_when_released() {

@@ -12,7 +12,7 @@ mod wall;
 pub use datagram::{RealDatagram, RealDatagramSocket};
 pub(crate) use net::socket_of;
 pub use net::{RealListener, RealNet};
-pub use process::ProcessStats;
+pub(crate) use process::ProcessStats;
 pub use store::Files;
 pub(crate) use store::open_regular;
 pub use wall::SystemClock;

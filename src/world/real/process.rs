@@ -7,7 +7,7 @@ use rustix::process::{Resource, getrlimit};
 
 /// What `/proc` says of this process.
 #[derive(Clone, Copy, Debug)]
-pub struct ProcessStats {
+pub(crate) struct ProcessStats {
     /// CPU time in seconds, of user and system together.
     pub cpu_seconds: f64,
     pub resident_bytes: u64,
@@ -21,7 +21,7 @@ pub struct ProcessStats {
 impl ProcessStats {
     /// Reads the current values, on a blocking thread, because counting many thousands of descriptors is slow. [`None`] if
     /// `/proc` cannot be read.
-    pub async fn read() -> Option<ProcessStats> {
+    pub(crate) async fn read() -> Option<ProcessStats> {
         #[expect(clippy::disallowed_methods, reason = "the real seam: blocking work belongs on a thread of its own")]
         let stats = tokio::task::spawn_blocking(ProcessStats::read_blocking).await;
         stats.ok()?

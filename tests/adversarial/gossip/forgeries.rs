@@ -2,10 +2,10 @@
 
 use std::net::{SocketAddr, TcpListener};
 
-use prismesh::engine::{Endpoint, NodeId};
-use prismesh::gossip::Keyring;
-use prismesh::gossip::crypto::DatagramKind;
-use prismesh::gossip::wire::{Item, Record, Report, SignedItem, UNSET, Update, View};
+use prismesh::internal::engine::{Endpoint, NodeId};
+use prismesh::internal::gossip::Keyring;
+use prismesh::internal::gossip::crypto::DatagramKind;
+use prismesh::internal::gossip::wire::{Item, Record, Report, SignedItem, UNSET, Update, View};
 use serde_json::Value;
 use tokio::net::UdpSocket;
 use tokio::time::timeout_at;

@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use lab::netns::run;
 use lab::subnet::{APISERVER_PORT, GOSSIP_PORT};
-use prismesh::engine::NodeId;
-use prismesh::engine::policy::{COUNTED_NODES_PER_ADDRESS, MAX_NODES_PER_ADDRESS};
-use prismesh::gossip::Keyring;
-use prismesh::gossip::wire::{AgentInfo, MAX_SAMPLE, Report};
+use prismesh::internal::engine::NodeId;
+use prismesh::internal::engine::policy::{COUNTED_NODES_PER_ADDRESS, MAX_NODES_PER_ADDRESS};
+use prismesh::internal::gossip::Keyring;
+use prismesh::internal::gossip::wire::{AgentInfo, MAX_SAMPLE, Report};
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use prismesh::gossip::crypto::DatagramCipher;
+use prismesh::internal::gossip::crypto::DatagramCipher;
 use serde_json::Value;
 use tokio::net::UdpSocket;
 

@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
-use prismesh::engine::event::{AgentState, ApiserverState, HealthState, Observation, Role};
-use prismesh::engine::{Endpoint, NodeId};
-use prismesh::gossip::Keyring;
-use prismesh::gossip::crypto::{DatagramCipher, DatagramKind};
-use prismesh::gossip::wire::{Item, Record, Report, UNSET, Update};
+use prismesh::internal::engine::event::{AgentState, ApiserverState, HealthState, Observation, Role};
+use prismesh::internal::engine::{Endpoint, NodeId};
+use prismesh::internal::gossip::Keyring;
+use prismesh::internal::gossip::crypto::{DatagramCipher, DatagramKind};
+use prismesh::internal::gossip::wire::{Item, Record, Report, UNSET, Update};
 use rustix::process::Signal;
 use tokio::net::UdpSocket;
 

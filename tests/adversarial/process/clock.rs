@@ -8,11 +8,11 @@ use std::time::SystemTime;
 use lab::client::Client;
 use lab::status::{Status, admin_page};
 use lab::watcher::Watcher;
-use prismesh::agent::policy_engine::{EventLogEntry, PolicyEngine, RecordingEngine};
-use prismesh::engine::event::{HealthState, Notice};
-use prismesh::engine::{Effect, Endpoint};
-use prismesh::world::WallClock;
-use prismesh::world::real::SystemClock;
+use prismesh::internal::agent::policy_engine::{EventLogEntry, PolicyEngine, RecordingEngine};
+use prismesh::internal::engine::event::{HealthState, Notice};
+use prismesh::internal::engine::{Effect, Endpoint};
+use prismesh::internal::world::WallClock;
+use prismesh::internal::world::real::SystemClock;
 use serde_json::Value;
 
 use crate::support::in_process::{InProcessAgent, write_config};

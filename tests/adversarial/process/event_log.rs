@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::bail;
-use prismesh::agent::policy_engine::EventLogEntry;
-use prismesh::engine::Engine;
+use prismesh::internal::agent::policy_engine::EventLogEntry;
+use prismesh::internal::engine::Engine;
 
 use crate::support::gossip_cluster::{GossipCluster, gossip_agent};
 use crate::support::*;

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use lab::netns;
-use prismesh::world::real::{Files, RealDatagram, RealListener};
-use prismesh::world::{Datagram as _, Listener as _, Received, Store as _};
+use prismesh::internal::world::real::{Files, RealDatagram, RealListener};
+use prismesh::internal::world::{Datagram as _, Listener as _, Received, Store as _};
 
 use crate::support::*;
 

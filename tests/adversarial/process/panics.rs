@@ -8,15 +8,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use lab::client::Client;
 use lab::status::admin_page;
 use lab::watcher::Watcher;
-use prismesh::agent::Sockets;
-use prismesh::agent::policy_engine::PolicyEngine;
-use prismesh::agent::process::{self, StartError};
-use prismesh::config::{Config, Snapshot, Sources};
-use prismesh::engine::event::{ProbeRequest, ProbeResult};
-use prismesh::engine::{Effect, Engine, Event, Moment};
-use prismesh::service::Inherited;
-use prismesh::world::real::{Files, SystemClock};
-use prismesh::world::{
+use prismesh::internal::agent::Sockets;
+use prismesh::internal::agent::policy_engine::PolicyEngine;
+use prismesh::internal::agent::process::{self, StartError};
+use prismesh::internal::config::{Config, Snapshot, Sources};
+use prismesh::internal::engine::event::{ProbeRequest, ProbeResult};
+use prismesh::internal::engine::{Effect, Engine, Event, Moment};
+use prismesh::internal::service::Inherited;
+use prismesh::internal::world::real::{Files, SystemClock};
+use prismesh::internal::world::{
     BoxFuture, DatagramSocket, Family, Listener, Lookup, LookupCallback, Prober, Received, ResolveError, Resolver, Stream, World,
 };
 

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use prismesh::engine::NodeId;
-use prismesh::engine::event::Observation;
-use prismesh::gossip::Keyring;
-use prismesh::gossip::crypto::{DatagramCipher, DatagramKind};
-use prismesh::gossip::wire::{Cookie, EncodedObservation, Report, UNSET, Update};
+use prismesh::internal::engine::NodeId;
+use prismesh::internal::engine::event::Observation;
+use prismesh::internal::gossip::Keyring;
+use prismesh::internal::gossip::crypto::{DatagramCipher, DatagramKind};
+use prismesh::internal::gossip::wire::{Cookie, EncodedObservation, Report, UNSET, Update};
 use tokio::net::UdpSocket;
 
 use crate::support::*;

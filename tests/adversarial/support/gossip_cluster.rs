@@ -1,7 +1,7 @@
 //! Agents that gossip with each other.
 
-use prismesh::engine::{Endpoint, NodeId};
-use prismesh::gossip::crypto::open_file;
+use prismesh::internal::engine::{Endpoint, NodeId};
+use prismesh::internal::gossip::crypto::open_file;
 
 use super::attacker::{CLUSTER, read_keyring};
 use crate::support::*;

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use lab::status::{Status, metric};
 use lab::subnet::{ADMIN_PORT, PROXY_PORT};
-use prismesh::agent::policy_engine::PolicyEngine;
-use prismesh::agent::{Agent, Sockets};
-use prismesh::config::{Config, Sources};
-use prismesh::engine::Engine;
-use prismesh::gossip::crypto::Keyring;
-use prismesh::names::SystemResolver;
-use prismesh::probe::{PreviousCa, TlsProber, Trust};
-use prismesh::world::real::{Files, RealDatagram, RealDatagramSocket, RealListener, RealNet};
-use prismesh::world::{Clock, Store as _, WallClock, World};
+use prismesh::internal::agent::policy_engine::PolicyEngine;
+use prismesh::internal::agent::{Agent, Sockets};
+use prismesh::internal::config::{Config, Sources};
+use prismesh::internal::engine::Engine;
+use prismesh::internal::gossip::crypto::Keyring;
+use prismesh::internal::names::SystemResolver;
+use prismesh::internal::probe::{PreviousCa, TlsProber, Trust};
+use prismesh::internal::world::real::{Files, RealDatagram, RealDatagramSocket, RealListener, RealNet};
+use prismesh::internal::world::{Clock, Store as _, WallClock, World};
 
 use crate::support::*;
 

@@ -93,7 +93,7 @@ fn changing_a_keyring_as_root_keeps_its_owner_and_mode() -> Result<()> {
         symlink(&path, &link)?;
         for (step, file) in [("add", &path), ("promote", &link)] {
             let before = fs::read(&path)?;
-            let added = prismesh::gossip::Keyring::parse(&before)?.key_ids().get(1).map(ToString::to_string);
+            let added = prismesh::internal::gossip::Keyring::parse(&before)?.key_ids().get(1).map(ToString::to_string);
             let output =
                 shared.run_as(ROOT, &[&["key", step], added.as_deref().as_slice(), &[&file.display().to_string()]].concat())?;
             ensure!(output.status.success(), "{output:?}");

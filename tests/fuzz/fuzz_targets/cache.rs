@@ -4,8 +4,8 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use prismesh::gossip::SavedState;
-use prismesh::gossip::crypto::{Keyring, open_file, seal_file};
+use prismesh::internal::gossip::SavedState;
+use prismesh::internal::gossip::crypto::{Keyring, open_file, seal_file};
 
 /// A fixed key, so that a finding can be reproduced.
 const KEY: &[u8] = b"prismesh-full-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n";
@@ -15,7 +15,7 @@ static KEYRING: LazyLock<Keyring> = LazyLock::new(|| Keyring::parse(KEY).expect(
 fuzz_target!(|bytes: &[u8]| {
     assert!(open_file::<SavedState>(bytes, &KEYRING, "fuzz").is_err(), "arbitrary bytes are not sealed");
 
-    let _ = prismesh::gossip::fuzz::cache(bytes);
+    let _ = prismesh::internal::gossip::fuzz::cache(bytes);
 
     // A valid file with one changed byte is invalid.
     if let [place, change, ..] = *bytes

@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use prismesh::proxy::client_hello::HelloParser;
+use prismesh::internal::proxy::client_hello::HelloParser;
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((piece, all)) = bytes.split_first() else { return };

@@ -7,8 +7,8 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use libfuzzer_sys::fuzz_target;
-use prismesh::config::{Config, ConfigError, Loaded, Setting, Sources};
-use prismesh::world::{BoxFuture, Store};
+use prismesh::internal::config::{Config, ConfigError, Loaded, Setting, Sources};
+use prismesh::internal::world::{BoxFuture, Store};
 
 const FILE: &str = "config.yaml";
 

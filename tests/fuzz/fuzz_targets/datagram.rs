@@ -4,8 +4,8 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use prismesh::gossip::crypto::{DatagramCipher, DatagramKind, Keyring, MAX_PLAINTEXT};
-use prismesh::gossip::fuzz::Receiver;
+use prismesh::internal::gossip::crypto::{DatagramCipher, DatagramKind, Keyring, MAX_PLAINTEXT};
+use prismesh::internal::gossip::fuzz::Receiver;
 
 /// A fixed key, so that a finding can be reproduced.
 const KEY: &[u8] = b"prismesh-full-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n";

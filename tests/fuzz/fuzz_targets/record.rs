@@ -5,9 +5,9 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use prismesh::gossip::crypto::Keyring;
-use prismesh::gossip::fuzz;
-use prismesh::gossip::wire::SignedItem;
+use prismesh::internal::gossip::crypto::Keyring;
+use prismesh::internal::gossip::fuzz;
+use prismesh::internal::gossip::wire::SignedItem;
 
 /// A fixed key, so that a finding can be reproduced.
 const KEY: &[u8] = b"prismesh-full-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n";

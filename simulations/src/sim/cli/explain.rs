@@ -48,7 +48,7 @@ impl ExplainArgs {
             }
             Some(Ok(status)) => {
                 say!("{} at {}", self.node, Span(self.at));
-                say!("{}", prismesh::cli::explanation(&status)?.trim_end());
+                say!("{}", prismesh::internal::cli::explanation(&status)?.trim_end());
                 Ok(true)
             }
             Some(Err(why)) => {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use prismesh::agent::policy_engine::EventLogEntry;
-use prismesh::engine::{Effect, Engine, Event, Moment};
+use prismesh::internal::agent::policy_engine::EventLogEntry;
+use prismesh::internal::engine::{Effect, Engine, Event, Moment};
 use serde::Serialize;
 
 use crate::sim::model::state::Ms;

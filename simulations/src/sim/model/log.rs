@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::engine::event::{ApiserverState, HealthState, MemberRecord};
-use prismesh::engine::{Endpoint, EndpointTag, NodeId, Routing};
-use prismesh::gossip::crypto::DatagramKind;
+use prismesh::internal::engine::event::{ApiserverState, HealthState, MemberRecord};
+use prismesh::internal::engine::{Endpoint, EndpointTag, NodeId, Routing};
+use prismesh::internal::gossip::crypto::DatagramKind;
 
 use super::state::{ConnId, MachineId, Ms, RunId};
 

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::net::SocketAddr;
 
-use prismesh::engine::{Effect, Event};
+use prismesh::internal::engine::{Effect, Event};
 use sha2::{Digest, Sha256};
 
 use super::log::ClientConn;

@@ -164,7 +164,7 @@ fn message(kind: u8, body: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use prismesh::proxy::client_hello::{HelloParser, HelloState};
+    use prismesh::internal::proxy::client_hello::{HelloParser, HelloState};
 
     use super::*;
 

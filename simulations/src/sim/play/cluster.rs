@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use prismesh::gossip::Keyring;
+use prismesh::internal::gossip::Keyring;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex as Turns, watch};
 use tokio::task::JoinSet;

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use prismesh::engine::Endpoint;
-use prismesh::engine::event::{AgentState, ApiserverState, HealthState, LocalHealth, Observation, Role};
-use prismesh::gossip::crypto::{DatagramCipher, DatagramKind, MAX_PLAINTEXT};
-use prismesh::gossip::{DEAD_MEMBER_GRACE, Gossip, Keyring, LocalState, Seeds, Settings};
-use prismesh::world::Datagram;
+use prismesh::internal::engine::Endpoint;
+use prismesh::internal::engine::event::{AgentState, ApiserverState, HealthState, LocalHealth, Observation, Role};
+use prismesh::internal::gossip::crypto::{DatagramCipher, DatagramKind, MAX_PLAINTEXT};
+use prismesh::internal::gossip::{DEAD_MEMBER_GRACE, Gossip, Keyring, LocalState, Seeds, Settings};
+use prismesh::internal::world::Datagram;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt};
 use tokio::sync::{mpsc, watch};

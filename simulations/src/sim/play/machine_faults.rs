@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use prismesh::gossip::Keyring;
-use prismesh::gossip::wire::{Item, Removal};
+use prismesh::internal::gossip::Keyring;
+use prismesh::internal::gossip::wire::{Item, Removal};
 
 use super::cluster::LiveCluster;
 use super::node::AgentCommand;

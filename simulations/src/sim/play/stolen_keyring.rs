@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use prismesh::engine::{Endpoint, NodeId};
-use prismesh::gossip::Keyring;
-use prismesh::gossip::crypto::{DatagramCipher, DatagramKind, MAX_DATAGRAM};
-use prismesh::gossip::wire::{Cookie, Item, Record, Report, SignedItem, UNSET, Update};
-use prismesh::world::Datagram;
+use prismesh::internal::engine::{Endpoint, NodeId};
+use prismesh::internal::gossip::Keyring;
+use prismesh::internal::gossip::crypto::{DatagramCipher, DatagramKind, MAX_DATAGRAM};
+use prismesh::internal::gossip::wire::{Cookie, Item, Record, Report, SignedItem, UNSET, Update};
+use prismesh::internal::world::Datagram;
 use tokio::time::interval;
 
 use crate::sim::model::addresses::{API_PORT, CLUSTER, GOSSIP_PORT};

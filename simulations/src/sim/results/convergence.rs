@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use prismesh::engine::Routing;
-use prismesh::engine::event::HealthState;
+use prismesh::internal::engine::Routing;
+use prismesh::internal::engine::event::HealthState;
 
 use crate::sim::judge::queries::state_in;
 use crate::sim::model::state::{Ms, State};

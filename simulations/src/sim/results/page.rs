@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use prismesh::engine::event::HealthState;
+use prismesh::internal::engine::event::HealthState;
 
 use super::outcome::Outcome;
 use crate::sim::judge::queries::state_in;

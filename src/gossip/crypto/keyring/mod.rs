@@ -30,10 +30,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-pub use self::edit::{EditError, Edited};
+pub(crate) use self::edit::{EditError, Edited};
 
 /// Maximum number of keys in a keyring. A rotation needs two; the rest allows for removals that were forgotten.
-pub const MAX_KEYS: usize = 8;
+pub(crate) const MAX_KEYS: usize = 8;
 
 const SECRET_BYTES: usize = 32;
 /// The HKDF salt of all derivations from a full key's secret.
@@ -194,17 +194,17 @@ impl Key {
 
     /// The key for one purpose in one cluster, derived from the core secret. [`None`] for a reader key.
     /// `purpose` is a constant of the caller without a NUL byte.
-    pub fn derive_core(&self, purpose: &str, cluster: &str) -> Option<Zeroizing<[u8; 32]>> {
+    pub(crate) fn derive_core(&self, purpose: &str, cluster: &str) -> Option<Zeroizing<[u8; 32]>> {
         self.0.full.as_ref().map(|full| derive(&full.core, purpose, cluster))
     }
 
     /// Verifies what this key signed. It is never a weak key.
-    pub fn verifying(&self) -> &VerifyingKey {
+    pub(crate) fn verifying(&self) -> &VerifyingKey {
         &self.0.verifying
     }
 
     /// Signs. [`None`] for a reader key.
-    pub fn signing(&self) -> Option<&SigningKey> {
+    pub(crate) fn signing(&self) -> Option<&SigningKey> {
         self.0.full.as_ref().map(|full| &full.signing)
     }
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use prismesh::engine::Source;
-use prismesh::engine::event::HealthState;
-use prismesh::gossip::DropReason;
+use prismesh::internal::engine::Source;
+use prismesh::internal::engine::event::HealthState;
+use prismesh::internal::gossip::DropReason;
 
 use super::{Endpoints, Expectations, Machines, Period, PlayedStep};
 use crate::sim::judge::queries::state_in;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use prismesh::engine::event::HealthState;
-use prismesh::engine::{Routing, Source};
+use prismesh::internal::engine::event::HealthState;
+use prismesh::internal::engine::{Routing, Source};
 
 use super::InvariantTally;
 use super::conditions::{MAX_LOSS, foreign, probe_interval};

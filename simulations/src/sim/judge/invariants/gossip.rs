@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use prismesh::engine::event::{ApiserverState, HealthState};
-use prismesh::engine::{EndpointTag, NodeId};
+use prismesh::internal::engine::event::{ApiserverState, HealthState};
+use prismesh::internal::engine::{EndpointTag, NodeId};
 
 use super::InvariantTally;
 use crate::sim::model::log::{AgentRun, GossipInput};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use prismesh::engine::band;
+use prismesh::internal::engine::band;
 
 use super::InvariantTally;
 use super::conditions::{direct, probe_interval, round_trips, run_at};

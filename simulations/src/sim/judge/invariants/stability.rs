@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use prismesh::engine::event::HealthState;
-use prismesh::engine::{Source, band};
+use prismesh::internal::engine::event::HealthState;
+use prismesh::internal::engine::{Source, band};
 
 use super::InvariantTally;
 use super::conditions::probe_interval;
@@ -88,7 +88,7 @@ type Band = BTreeSet<SocketAddr>;
 /// The latency band after each routing.
 fn bands(result: &RunResult, run: RunId) -> Vec<(Ms, Band)> {
     let routes = result.log.routings.get(&run).map_or(&[][..], Vec::as_slice);
-    let near = |routing: &prismesh::engine::Routing| {
+    let near = |routing: &prismesh::internal::engine::Routing| {
         // On a control plane its own apiserver is a group by itself, before the band.
         let others = routing.upstreams.iter().filter(|it| it.state == HealthState::Ready && !it.sources.contains(&Source::Local));
         let first = others.clone().next().map(|it| it.group);

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use prismesh::engine::event::HealthState;
-use prismesh::engine::{EndpointTag, NodeId};
-use prismesh::gossip::Keyring;
-use prismesh::gossip::wire::{Cookie, EncodedObservation, Item, ItemError, Record, SignedItem, UNSET, decode_item};
+use prismesh::internal::engine::event::HealthState;
+use prismesh::internal::engine::{EndpointTag, NodeId};
+use prismesh::internal::gossip::Keyring;
+use prismesh::internal::gossip::wire::{Cookie, EncodedObservation, Item, ItemError, Record, SignedItem, UNSET, decode_item};
 use tokio::time::Instant;
 
 use crate::sim::model::addresses::CLUSTER;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use prismesh::engine::event::{Configured, ProbeResult, UpstreamEvent};
-use prismesh::engine::{Endpoint, Event, Moment};
+use prismesh::internal::engine::event::{Configured, ProbeResult, UpstreamEvent};
+use prismesh::internal::engine::{Endpoint, Event, Moment};
 
 use crate::sim::model::world::host::DNS_TURN;
 use crate::sim::play::node::mutation::Mutator;

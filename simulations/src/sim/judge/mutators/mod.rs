@@ -7,8 +7,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use prismesh::engine::event::{HealthState, Notice, ProbeOutcome, ProbeResult, UpstreamEvent};
-use prismesh::engine::{Effect, Endpoint, Event, Moment, Routing, Source, Upstream};
+use prismesh::internal::engine::event::{HealthState, Notice, ProbeOutcome, ProbeResult, UpstreamEvent};
+use prismesh::internal::engine::{Effect, Endpoint, Event, Moment, Routing, Source, Upstream};
 
 use crate::sim::play::node::mutation::{Mutation, MutationKind, Mutator};
 use inaccurate::{ConstantRoundTrips, OneAddressPerName, UnstableRoundTrips};

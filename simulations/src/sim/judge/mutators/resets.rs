@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use prismesh::engine::event::{HealthState, Notice, ResetReason};
-use prismesh::engine::{Effect, Endpoint, Moment};
+use prismesh::internal::engine::event::{HealthState, Notice, ResetReason};
+use prismesh::internal::engine::{Effect, Endpoint, Moment};
 
 use crate::sim::play::node::mutation::Mutator;
 

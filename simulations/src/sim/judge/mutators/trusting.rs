@@ -1,7 +1,7 @@
 //! Agents that trust certificates that they cannot verify, or reject those that they have verified.
 
-use prismesh::engine::Event;
-use prismesh::engine::event::{ProbeOutcome, ProbeResult, Reverification, UnverifiedReason};
+use prismesh::internal::engine::Event;
+use prismesh::internal::engine::event::{ProbeOutcome, ProbeResult, Reverification, UnverifiedReason};
 
 pub(crate) fn trusts_unsupported_certificates(event: &mut Event) {
     accept(event, |reason| matches!(reason, UnverifiedReason::Algorithm(_)));

@@ -1,8 +1,8 @@
 //! Agents that overrate evidence: a late answer, a refusal or a dial timeout counts as a hang, and a short probe as proof that a
 //! client's ClientHello arrives.
 
-use prismesh::engine::Event;
-use prismesh::engine::event::{ProbeOutcome, ProbeResult};
+use prismesh::internal::engine::Event;
+use prismesh::internal::engine::event::{ProbeOutcome, ProbeResult};
 
 pub(crate) fn late_as_hung(event: &mut Event) {
     as_hung(event, |outcome| matches!(outcome, ProbeOutcome::AnswerTimedOut));

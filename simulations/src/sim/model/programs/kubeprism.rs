@@ -11,8 +11,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use prismesh::proxy::forward::{ConnectionStats, forward};
-use prismesh::world::Clock;
+use prismesh::internal::proxy::forward::{ConnectionStats, forward};
+use prismesh::internal::world::Clock;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::sim::model::world::host::{Host, SimListener, SimStream};

@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::proxy::forward::{ConnectionStats, forward};
-use prismesh::world::Clock;
+use prismesh::internal::proxy::forward::{ConnectionStats, forward};
+use prismesh::internal::world::Clock;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::engine::liveness::Unacknowledged;
-use prismesh::world::{Datagram, Stream as _};
+use prismesh::internal::engine::liveness::Unacknowledged;
+use prismesh::internal::world::{Datagram, Stream as _};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
-use prismesh::engine::event::{ProbeRequest, ProbeResult};
-use prismesh::engine::liveness::AckState;
-use prismesh::world::{
+use prismesh::internal::engine::event::{ProbeRequest, ProbeResult};
+use prismesh::internal::engine::liveness::AckState;
+use prismesh::internal::world::{
     BoxFuture, Clock, Datagram, DatagramSocket, Family, Listener, Lookup, LookupCallback, Net, Prober, Received, ResolveError,
     Resolver, Store, Stream, WallClock, World,
 };

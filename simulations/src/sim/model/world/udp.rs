@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::task::{Poll, Waker};
 
-use prismesh::world::Received;
+use prismesh::internal::world::Received;
 use rand::RngExt;
 
 use super::{Core, WorldEvent};

@@ -7,11 +7,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use prismesh::engine::NodeId;
-use prismesh::gossip::Keyring;
-use prismesh::gossip::crypto::{DatagramCipher, DatagramKind};
-use prismesh::gossip::wire::{Report, Update};
-use prismesh::world::{BoxFuture, Datagram, DatagramSocket, Received};
+use prismesh::internal::engine::NodeId;
+use prismesh::internal::gossip::Keyring;
+use prismesh::internal::gossip::crypto::{DatagramCipher, DatagramKind};
+use prismesh::internal::gossip::wire::{Report, Update};
+use prismesh::internal::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
 use crate::sim::model::addresses::CLUSTER;
 

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use prismesh::agent::{Agent, CaStatus, Sockets};
-use prismesh::config::{Config, ConfigError, Sources};
-use prismesh::engine::NodeId;
-use prismesh::gossip::Keyring;
-use prismesh::world::{Clock, Datagram, Net, World};
+use prismesh::internal::agent::{Agent, CaStatus, Sockets};
+use prismesh::internal::config::{Config, ConfigError, Sources};
+use prismesh::internal::engine::NodeId;
+use prismesh::internal::gossip::Keyring;
+use prismesh::internal::world::{Clock, Datagram, Net, World};
 use tokio_util::sync::CancellationToken;
 
 use crate::sim::model::log::AgentRun;

@@ -1,7 +1,7 @@
 //! A deliberate defect of simulated agents.
 
-use prismesh::engine::Moment;
-use prismesh::engine::event::{Effect, Event};
+use prismesh::internal::engine::Moment;
+use prismesh::internal::engine::event::{Effect, Event};
 
 use super::gossip_mutation::{GossipMutator, MutatedNode};
 

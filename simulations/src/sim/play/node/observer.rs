@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::agent::policy_engine::PolicyEngine;
-use prismesh::engine::event::{Effect, Event, Notice};
-use prismesh::engine::{Engine, Moment};
+use prismesh::internal::agent::policy_engine::PolicyEngine;
+use prismesh::internal::engine::event::{Effect, Event, Notice};
+use prismesh::internal::engine::{Engine, Moment};
 
 use super::mutation::Mutator;
 use super::recorder::StepWriter;

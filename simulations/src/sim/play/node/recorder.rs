@@ -6,8 +6,8 @@ use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use prismesh::agent::policy_engine::EventLogEntry;
-use prismesh::engine::{Effect, EngineSettings, Event, Moment};
+use prismesh::internal::agent::policy_engine::EventLogEntry;
+use prismesh::internal::engine::{Effect, EngineSettings, Event, Moment};
 
 use crate::sim::model::state::MachineId;
 

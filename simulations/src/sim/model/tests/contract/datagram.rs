@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use prismesh::world::{DatagramSocket, Received};
+use prismesh::internal::world::{DatagramSocket, Received};
 use tokio::time::{sleep, timeout};
 
 use super::ground::{Fixture, Side};

@@ -4,11 +4,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::engine::event::{AgentState, LocalHealth, Role};
-use prismesh::gossip::{DEAD_MEMBER_GRACE, Gossip, INTERVAL, Keyring, LocalState, Seeds, Settings};
-use prismesh::names::SystemResolver;
-use prismesh::world::real::{Files, RealDatagram, RealNet, SystemClock};
-use prismesh::world::{Clock, World};
+use prismesh::internal::engine::event::{AgentState, LocalHealth, Role};
+use prismesh::internal::gossip::{DEAD_MEMBER_GRACE, Gossip, INTERVAL, Keyring, LocalState, Seeds, Settings};
+use prismesh::internal::names::SystemResolver;
+use prismesh::internal::world::real::{Files, RealDatagram, RealNet, SystemClock};
+use prismesh::internal::world::{Clock, World};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::names::SystemResolver;
-use prismesh::world::real::{Files, RealDatagram, RealNet, SystemClock};
-use prismesh::world::{Datagram, Net, Resolver, Store, WallClock};
+use prismesh::internal::names::SystemResolver;
+use prismesh::internal::world::real::{Files, RealDatagram, RealNet, SystemClock};
+use prismesh::internal::world::{Datagram, Net, Resolver, Store, WallClock};
 use tokio::time::timeout;
 
 use crate::sim::model::tests::support;

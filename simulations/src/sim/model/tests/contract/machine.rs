@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use prismesh::world::{Family, Lookup, ResolveError};
+use prismesh::internal::world::{Family, Lookup, ResolveError};
 use tokio::time::sleep;
 
 use super::ground::{Fixture, KNOWN_NAME};

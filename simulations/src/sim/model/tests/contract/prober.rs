@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prismesh::engine::Endpoint;
-use prismesh::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult};
-use prismesh::world::{Clock, Prober};
+use prismesh::internal::engine::Endpoint;
+use prismesh::internal::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult};
+use prismesh::internal::world::{Clock, Prober};
 use tokio::time::{Instant, sleep};
 
 use super::server::Server;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lab::ca::{Ca, CertificateFiles};
-use prismesh::config::{Config, Listen, LogFormat};
-use prismesh::probe::{PreviousCa, TlsProber, Trust};
-use prismesh::world::Clock;
-use prismesh::world::real::{Files, RealNet, SystemClock};
+use prismesh::internal::config::{Config, Listen, LogFormat};
+use prismesh::internal::probe::{PreviousCa, TlsProber, Trust};
+use prismesh::internal::world::Clock;
+use prismesh::internal::world::real::{Files, RealNet, SystemClock};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};

@@ -9,8 +9,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::task::{Context, Poll, Waker};
 
-use prismesh::engine::liveness::{AckState, Unacknowledged};
-use prismesh::engine::policy::{UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES};
+use prismesh::internal::engine::liveness::{AckState, Unacknowledged};
+use prismesh::internal::engine::policy::{UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES};
 use rand::RngExt;
 
 use super::udp::listens_at;

@@ -1,0 +1,108 @@
+//! What the simulator, the tests and the fuzz targets need. Any version may change it.
+//!
+//! Everything else is `pub(crate)`, so that the compiler finds dead code.
+
+pub mod agent {
+    pub use crate::agent::{Agent, CaStatus, Sockets};
+
+    pub mod policy_engine {
+        pub use crate::agent::policy_engine::{EventLogEntry, PolicyEngine, RecordingEngine};
+    }
+
+    pub mod process {
+        pub use crate::agent::process::{Signals, StartError, run};
+    }
+}
+
+pub mod cli {
+    pub use crate::cli::explain::explanation;
+}
+
+pub mod config {
+    pub use crate::config::{Config, ConfigError, Listen, Loaded, LogFormat, Setting, Snapshot, Sources};
+}
+
+pub mod engine {
+    pub use crate::engine::{
+        Effect, Endpoint, EndpointTag, Engine, EngineSettings, Event, Moment, NodeId, Routing, Source, Upstream, band,
+    };
+
+    pub mod event {
+        pub use crate::engine::event::{
+            AgentState, ApiserverState, Configured, Effect, Event, HealthState, LocalHealth, MemberRecord, Notice, Observation,
+            ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult, ResetReason, Reverification, Role, UnverifiedReason,
+            UpstreamEvent,
+        };
+    }
+
+    pub mod liveness {
+        pub use crate::engine::liveness::{AckState, Unacknowledged};
+    }
+
+    pub mod policy {
+        pub use crate::engine::policy::{
+            CLIENT_KEEPALIVE_IDLE, COUNTED_NODES_PER_ADDRESS, MAX_DIALS_PER_PROBE, MAX_KEPT_PROBE_INTERVAL,
+            MAX_NODES_PER_ADDRESS, PROBE_CONNECTION_LIFETIME, PROBE_JITTER, REJECTED_CERTIFICATE_GRACE, SLOW_START,
+            UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
+        };
+    }
+}
+
+pub mod gossip {
+    pub use crate::gossip::{DEAD_MEMBER_GRACE, DropReason, Gossip, INTERVAL, Keyring, LocalState, SavedState, Seeds, Settings};
+
+    pub mod crypto {
+        pub use crate::gossip::crypto::{
+            DatagramCipher, DatagramKind, KeyId, Keyring, MAX_DATAGRAM, MAX_PLAINTEXT, open_file, seal_file,
+        };
+    }
+
+    pub mod fuzz {
+        pub use crate::gossip::fuzz::{Receiver, cache, item};
+    }
+
+    pub mod wire {
+        pub use crate::gossip::wire::{
+            AgentInfo, Cookie, CoreMessage, EncodedObservation, FORMAT, Item, ItemError, MAX_SAMPLE, Record, Removal, Report,
+            SignedItem, UNSET, Update, View, decode_item,
+        };
+    }
+}
+
+pub mod names {
+    pub use crate::names::SystemResolver;
+}
+
+pub mod probe {
+    pub use crate::probe::{PreviousCa, TlsProber, Trust};
+}
+
+pub mod proxy {
+
+    pub mod client_hello {
+        pub use crate::proxy::client_hello::{HelloParser, HelloState};
+    }
+
+    pub mod forward {
+        pub use crate::proxy::forward::{ConnectionStats, ForwardResult, forward};
+    }
+}
+
+pub mod service {
+    pub use crate::service::{Inherited, raise_descriptor_limit};
+}
+
+pub mod world {
+    pub use crate::world::{
+        BoxFuture, Clock, Datagram, DatagramSocket, Family, Listener, Lookup, LookupCallback, Net, Prober, Received,
+        ResolveError, Resolver, Store, Stream, WallClock, World,
+    };
+
+    pub mod connection_error {
+        pub use crate::world::connection_error::ConnectionError;
+    }
+
+    pub mod real {
+        pub use crate::world::real::{Files, RealDatagram, RealDatagramSocket, RealListener, RealNet, SystemClock};
+    }
+}
