@@ -99,7 +99,8 @@ fn modules_import_only_what_the_architecture_page_allows() {
             findings.push(format!("{}:1: add `src/{module}` to the table of modules in docs/ARCHITECTURE.md", source.path));
             continue;
         };
-        for (line, import) in source.imports("crate::").filter(|(_, import)| *import != module && !allowed.contains(import)) {
+        let is_forbidden = |import: &str| import != module && table.contains_key(import) && !allowed.contains(&import);
+        for (line, import) in source.imports("crate::").filter(|(_, import)| is_forbidden(import)) {
             let advice = "move the code, or change the table of modules in docs/ARCHITECTURE.md";
             findings.push(format!("{}:{line}: `{module}` may not import `{import}`; {advice}", source.path));
         }
