@@ -19,19 +19,22 @@ pub mod cli {
 }
 
 pub mod config {
-    pub use crate::config::{Config, ConfigError, Listen, Loaded, LogFormat, Setting, Snapshot, Sources};
+    pub use crate::config::{
+        Config, ConfigError, Listen, Loaded, LogFormat, Setting, Snapshot, Sources,
+    };
 }
 
 pub mod engine {
     pub use crate::engine::{
-        Effect, Endpoint, EndpointTag, Engine, EngineSettings, Event, Moment, NodeId, Routing, Source, Upstream, band,
+        Effect, Endpoint, EndpointTag, Engine, EngineSettings, Event, Moment, NodeId, Routing,
+        Source, Upstream, band,
     };
 
     pub mod event {
         pub use crate::engine::event::{
-            AgentState, ApiserverState, Configured, Effect, Event, HealthState, LocalHealth, MemberRecord, Notice, Observation,
-            ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult, ResetReason, Reverification, Role, UnverifiedReason,
-            UpstreamEvent,
+            AgentState, ApiserverState, Configured, Effect, Event, HealthState, LocalHealth,
+            MemberRecord, Notice, Observation, ProbeLimits, ProbeOutcome, ProbeRequest,
+            ProbeResult, ResetReason, Reverification, Role, UnverifiedReason, UpstreamEvent,
         };
     }
 
@@ -41,19 +44,24 @@ pub mod engine {
 
     pub mod policy {
         pub use crate::engine::policy::{
-            CLIENT_KEEPALIVE_IDLE, COUNTED_NODES_PER_ADDRESS, MAX_DIALS_PER_PROBE, MAX_KEPT_PROBE_INTERVAL,
-            MAX_NODES_PER_ADDRESS, PROBE_CONNECTION_LIFETIME, PROBE_JITTER, REJECTED_CERTIFICATE_GRACE, SLOW_START,
-            UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
+            CLIENT_KEEPALIVE_IDLE, COUNTED_NODES_PER_ADDRESS, MAX_DIALS_PER_PROBE,
+            MAX_KEPT_PROBE_INTERVAL, MAX_NODES_PER_ADDRESS, PROBE_CONNECTION_LIFETIME,
+            PROBE_JITTER, REJECTED_CERTIFICATE_GRACE, SLOW_START, UPSTREAM_KEEPALIVE_IDLE,
+            UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
         };
     }
 }
 
 pub mod gossip {
-    pub use crate::gossip::{DEAD_MEMBER_GRACE, DropReason, Gossip, INTERVAL, Keyring, LocalState, SavedState, Seeds, Settings};
+    pub use crate::gossip::{
+        DEAD_MEMBER_GRACE, DropReason, Gossip, INTERVAL, Keyring, LocalState, SavedState, Seeds,
+        Settings,
+    };
 
     pub mod crypto {
         pub use crate::gossip::crypto::{
-            DatagramCipher, DatagramKind, KeyId, Keyring, MAX_DATAGRAM, MAX_PLAINTEXT, open_file, seal_file,
+            DatagramCipher, DatagramKind, KeyId, Keyring, MAX_DATAGRAM, MAX_PLAINTEXT, open_file,
+            seal_file,
         };
     }
 
@@ -63,8 +71,8 @@ pub mod gossip {
 
     pub mod wire {
         pub use crate::gossip::wire::{
-            AgentInfo, Cookie, CoreMessage, EncodedObservation, FORMAT, Item, ItemError, MAX_SAMPLE, Record, Removal, Report,
-            SignedItem, UNSET, Update, View, decode_item,
+            AgentInfo, Cookie, CoreMessage, EncodedObservation, FORMAT, Item, ItemError,
+            MAX_SAMPLE, Record, Removal, Report, SignedItem, UNSET, Update, View, decode_item,
         };
     }
 }
@@ -94,8 +102,8 @@ pub mod service {
 
 pub mod world {
     pub use crate::world::{
-        BoxFuture, Clock, Datagram, DatagramSocket, Family, Listener, Lookup, LookupCallback, Net, Prober, Received,
-        ResolveError, Resolver, Store, Stream, WallClock, World,
+        BoxFuture, Clock, Datagram, DatagramSocket, Family, Listener, Lookup, LookupCallback, Net,
+        Prober, Received, ResolveError, Resolver, Store, Stream, WallClock, World,
     };
 
     pub mod connection_error {
@@ -103,6 +111,8 @@ pub mod world {
     }
 
     pub mod real {
-        pub use crate::world::real::{Files, RealDatagram, RealDatagramSocket, RealListener, RealNet, SystemClock};
+        pub use crate::world::real::{
+            Files, RealDatagram, RealDatagramSocket, RealListener, RealNet, SystemClock,
+        };
     }
 }

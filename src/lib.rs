@@ -20,7 +20,8 @@ mod service;
 mod supervise;
 mod world;
 
-/// Makes a property test store its failing cases beside its source: those of `parse.rs` in `parse.regressions`.
+/// Makes a property test store its failing cases beside its source: those of `parse.rs` in
+/// `parse.regressions`.
 #[cfg(test)]
 fn proptest_config() -> proptest::test_runner::Config {
     use proptest::test_runner::{Config, FileFailurePersistence};

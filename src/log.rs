@@ -1,10 +1,12 @@
-//! The log of the process: one thread writes lines to standard error, and no other thread ever waits for that thread.
+//! The log of the process: one thread writes lines to standard error, and no other thread ever
+//! waits for that thread.
 //!
-//! A stalled reader, a full disk or a closed pipe costs log lines and nothing else. Lines that cannot be queued or written are
-//! dropped and counted ([`dropped`]), and [`problem`] says why.
+//! A stalled reader, a full disk or a closed pipe costs log lines and nothing else. Lines that
+//! cannot be queued or written are dropped and counted ([`dropped`]), and [`problem`] says why.
 //!
-//! `tracing-appender` has the same kind of queue. That crate is not used because at exit it prints to the stream that may be
-//! stalled, and because it does not count lines that could not be written.
+//! `tracing-appender` has the same kind of queue. That crate is not used because at exit it prints
+//! to the stream that may be stalled, and because it does not count lines that could not be
+//! written.
 
 use std::io::{self, Write};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -49,7 +51,11 @@ pub(crate) fn problem() -> Option<String> {
 
 /// Joins values with commas, for a field of the log or for a message.
 pub(crate) fn list(values: impl IntoIterator<Item = impl ToString>) -> String {
-    values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(", ")
+    values
+        .into_iter()
+        .map(|value| value.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 enum Message {
@@ -87,8 +93,16 @@ impl Log {
         let (queue, messages) = sync_channel(QUEUE_CAPACITY);
         let state = Arc::new(State::default());
         let writer = stream.and_then(|stream| {
-            let writer = Writer { stream, state: Arc::clone(&state), line_incomplete: false, reported: 0 };
-            std::thread::Builder::new().name("log".to_owned()).spawn(move || writer.run(&messages)).map(drop)
+            let writer = Writer {
+                stream,
+                state: Arc::clone(&state),
+                line_incomplete: false,
+                reported: 0,
+            };
+            std::thread::Builder::new()
+                .name("log".to_owned())
+                .spawn(move || writer.run(&messages))
+                .map(drop)
         });
         if let Err(error) = writer {
             state.set(WriteState::Failed(error.to_string()));
@@ -96,7 +110,8 @@ impl Log {
         Log { queue, state }
     }
 
-    /// Queues one line, which must end with a line break. Never waits: if the queue is full, the line is dropped and counted.
+    /// Queues one line, which must end with a line break. Never waits: if the queue is full, the
+    /// line is dropped and counted.
     pub fn line(&self, line: &[u8]) {
         let mut line = line.to_vec();
         if line.len() > MAX_LINE {
@@ -108,11 +123,13 @@ impl Log {
         }
     }
 
-    /// Waits until the queued lines are written, at most half a second. Returns at once if the log cannot be written.
+    /// Waits until the queued lines are written, at most half a second. Returns at once if the log
+    /// cannot be written.
     pub fn finish(&self) {
         let (flushed, written) = sync_channel(0);
         if self.state.problem().is_none() && self.queue.try_send(Message::Flush(flushed)).is_ok() {
-            // Always an error: the time is over, or the sender was dropped because everything is written.
+            // Always an error: the time is over, or the sender was dropped because everything is
+            // written.
             let _ = written.recv_timeout(FINISH_TIMEOUT);
         }
     }
@@ -148,9 +165,13 @@ impl State {
         match &*self.write.lock() {
             WriteState::Writing(since) if since.elapsed() >= STALL_TIMEOUT => {
                 let stalled = since.elapsed().as_secs();
-                Some(format!("the log is stalled: its reader has read nothing for {stalled} s; {dropped} lines were dropped"))
+                Some(format!(
+                    "the log is stalled: its reader has read nothing for {stalled} s; {dropped} lines were dropped"
+                ))
             }
-            WriteState::Failed(error) => Some(format!("the log cannot be written: {error}; {dropped} lines were dropped")),
+            WriteState::Failed(error) => Some(format!(
+                "the log cannot be written: {error}; {dropped} lines were dropped"
+            )),
             WriteState::Idle | WriteState::Writing(_) => None,
         }
     }
@@ -204,15 +225,20 @@ impl Writer {
                     self.line_incomplete = !rest.is_empty();
                 }
                 Err(Errno::INTR) => {}
-                // Another process that shares the stream has made the stream non-blocking. This thread may wait.
-                Err(Errno::AGAIN) => drop(poll(&mut [PollFd::new(&self.stream, PollFlags::OUT)], None)?),
+                // Another process that shares the stream has made the stream non-blocking. This
+                // thread may wait.
+                Err(Errno::AGAIN) => drop(poll(
+                    &mut [PollFd::new(&self.stream, PollFlags::OUT)],
+                    None,
+                )?),
                 Err(error) => return Err(error.into()),
             }
         }
         Ok(())
     }
 
-    /// Logs the number of lines that were dropped since the last report, once the log can be written again.
+    /// Logs the number of lines that were dropped since the last report, once the log can be
+    /// written again.
     fn report_dropped_lines(&mut self) {
         let dropped = self.state.dropped();
         let failed = matches!(*self.state.write.lock(), WriteState::Failed(_));
@@ -254,7 +280,13 @@ mod tests {
         reader.read_to_string(&mut text).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 101);
-        assert!(lines.iter().take(100).enumerate().all(|(number, line)| *line == format!("line {number}")));
+        assert!(
+            lines
+                .iter()
+                .take(100)
+                .enumerate()
+                .all(|(number, line)| *line == format!("line {number}"))
+        );
         assert_eq!(lines[100].len(), MAX_LINE - 1);
     }
 
@@ -267,10 +299,21 @@ mod tests {
         for _ in 0..QUEUE_CAPACITY + 1000 {
             log.line(&line);
         }
-        assert!(log.state.dropped() > 0, "a pipe holds 64 KiB, the queue {QUEUE_CAPACITY} lines");
+        assert!(
+            log.state.dropped() > 0,
+            "a pipe holds 64 KiB, the queue {QUEUE_CAPACITY} lines"
+        );
         log.finish();
-        assert!(begun.elapsed() < lab::time::allowed(STALL_TIMEOUT), "{:?}", begun.elapsed());
-        wait_until("the stall is reported", || log.state.problem().is_some_and(|problem| problem.contains("stalled")));
+        assert!(
+            begun.elapsed() < lab::time::allowed(STALL_TIMEOUT),
+            "{:?}",
+            begun.elapsed()
+        );
+        wait_until("the stall is reported", || {
+            log.state
+                .problem()
+                .is_some_and(|problem| problem.contains("stalled"))
+        });
         let mut lines = BufReader::new(reader).lines();
         assert_eq!(lines.next().unwrap().unwrap().len(), 1023);
         std::thread::spawn(move || lines.for_each(drop));
@@ -286,7 +329,9 @@ mod tests {
         for _ in 0..10 {
             log.line(b"a line\n");
         }
-        wait_until("all dropped lines are counted", || log.state.dropped() == 10);
+        wait_until("all dropped lines are counted", || {
+            log.state.dropped() == 10
+        });
         assert!(log.state.problem().unwrap().contains("Broken pipe"));
         log.finish();
     }
@@ -298,7 +343,11 @@ mod tests {
         let log = Log::to(Ok(writer.into()));
         let line = [b'x'; 1023].into_iter().chain([b'\n']).collect::<Vec<u8>>();
         (0..200).for_each(|_| log.line(&line));
-        let received = BufReader::new(reader).lines().take(200).filter(|line| line.as_ref().unwrap().len() == 1023).count();
+        let received = BufReader::new(reader)
+            .lines()
+            .take(200)
+            .filter(|line| line.as_ref().unwrap().len() == 1023)
+            .count();
         assert_eq!((received, log.state.dropped()), (200, 0));
     }
 

@@ -1,4 +1,5 @@
-//! The `prismesh` command. Everything it does is in the library, where tests and simulations reach it too.
+//! The `prismesh` command. Everything it does is in the library, where tests and simulations reach
+//! it too.
 
 use std::process::ExitCode;
 

@@ -1,14 +1,16 @@
 //! The metrics of one scrape, and the two text formats in which they are served.
 //!
-//! Prometheus asks for OpenMetrics; other scrapers expect the classic text format. Both are written here because no library
-//! writes both. Each metric is added with its full name, so that a search for a name finds the code that counts.
+//! Prometheus asks for OpenMetrics; other scrapers expect the classic text format. Both are written
+//! here because no library writes both. Each metric is added with its full name, so that a search
+//! for a name finds the code that counts.
 
 use std::fmt::{self, Write as _};
 
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, HeaderValue};
 
-/// Declares an enum whose variants are the values of one label. `ALL` lists them, so that each has a series from the start.
+/// Declares an enum whose variants are the values of one label. `ALL` lists them, so that each has
+/// a series from the start.
 macro_rules! label_values {
     ($(#[$doc:meta])* $visibility:vis enum $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $label:literal,)+ }) => {
         $(#[$doc])*
@@ -112,9 +114,14 @@ pub(crate) struct Histogram {
 }
 
 impl Histogram {
-    /// A histogram without observations. `bounds` are the inclusive upper bounds of its buckets, ascending.
+    /// A histogram without observations. `bounds` are the inclusive upper bounds of its buckets,
+    /// ascending.
     pub(crate) fn new(bounds: &'static [f64]) -> Histogram {
-        Histogram { bounds, counts: vec![0; bounds.len() + 1], sum: 0.0 }
+        Histogram {
+            bounds,
+            counts: vec![0; bounds.len() + 1],
+            sum: 0.0,
+        }
     }
 
     pub(crate) fn observe(&mut self, value: f64) {
@@ -134,9 +141,16 @@ pub(crate) enum Format {
 impl Format {
     /// OpenMetrics if the request's `Accept` header names it, else the classic format.
     pub(crate) fn requested(headers: &HeaderMap) -> Format {
-        let names_open_metrics =
-            |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains("application/openmetrics-text"));
-        if headers.get_all(ACCEPT).iter().any(names_open_metrics) { Format::OpenMetrics } else { Format::Classic }
+        let names_open_metrics = |value: &HeaderValue| {
+            value
+                .to_str()
+                .is_ok_and(|value| value.contains("application/openmetrics-text"))
+        };
+        if headers.get_all(ACCEPT).iter().any(names_open_metrics) {
+            Format::OpenMetrics
+        } else {
+            Format::Classic
+        }
     }
 
     pub(crate) fn content_type(self) -> &'static str {
@@ -149,12 +163,22 @@ impl Format {
 
 impl Metrics {
     /// Adds a gauge without labels.
-    pub(crate) fn gauge(&mut self, name: &'static str, help: &'static str, value: impl Into<Value>) {
+    pub(crate) fn gauge(
+        &mut self,
+        name: &'static str,
+        help: &'static str,
+        value: impl Into<Value>,
+    ) {
         self.add(Kind::Gauge, name, help, [], [([], value)]);
     }
 
     /// Adds a counter without labels.
-    pub(crate) fn counter(&mut self, name: &'static str, help: &'static str, value: impl Into<Value>) {
+    pub(crate) fn counter(
+        &mut self,
+        name: &'static str,
+        help: &'static str,
+        value: impl Into<Value>,
+    ) {
         self.add(Kind::Counter, name, help, [], [([], value)]);
     }
 
@@ -167,8 +191,17 @@ impl Metrics {
         labels: [&'static str; N],
         series: impl IntoIterator<Item = ([String; N], impl Into<Value>)>,
     ) {
-        let series = series.into_iter().map(|(values, value)| (values.into(), value.into())).collect();
-        self.families.push(Family { name, kind, help, labels: labels.into(), series });
+        let series = series
+            .into_iter()
+            .map(|(values, value)| (values.into(), value.into()))
+            .collect();
+        self.families.push(Family {
+            name,
+            kind,
+            help,
+            labels: labels.into(),
+            series,
+        });
     }
 
     pub(crate) fn encode(&self, format: Format) -> String {
@@ -194,7 +227,12 @@ impl Family {
         writeln!(text, "# HELP {name} {}", self.help)?;
         writeln!(text, "# TYPE {name} {}", self.kind.as_str())?;
         for (values, value) in &self.series {
-            let labels: Vec<(&str, &str)> = self.labels.iter().copied().zip(values.iter().map(String::as_str)).collect();
+            let labels: Vec<(&str, &str)> = self
+                .labels
+                .iter()
+                .copied()
+                .zip(values.iter().map(String::as_str))
+                .collect();
             match value {
                 Value::Number(number) => write_sample(text, self.name, &labels, *number)?,
                 Value::Histogram(histogram) => self.write_histogram(text, &labels, histogram)?,
@@ -203,13 +241,26 @@ impl Family {
         Ok(())
     }
 
-    fn write_histogram(&self, text: &mut String, labels: &[(&str, &str)], histogram: &Histogram) -> fmt::Result {
+    fn write_histogram(
+        &self,
+        text: &mut String,
+        labels: &[(&str, &str)],
+        histogram: &Histogram,
+    ) -> fmt::Result {
         let mut total = 0;
         for (number, count) in histogram.counts.iter().enumerate() {
             total += count;
-            let bound = histogram.bounds.get(number).map_or_else(|| "+Inf".to_owned(), |bound| format!("{bound:?}"));
+            let bound = histogram
+                .bounds
+                .get(number)
+                .map_or_else(|| "+Inf".to_owned(), |bound| format!("{bound:?}"));
             let labels = [labels, &[("le", bound.as_str())]].concat();
-            write_sample(text, &format!("{}_bucket", self.name), &labels, total as f64)?;
+            write_sample(
+                text,
+                &format!("{}_bucket", self.name),
+                &labels,
+                total as f64,
+            )?;
         }
         write_sample(text, &format!("{}_sum", self.name), labels, histogram.sum)?;
         write_sample(text, &format!("{}_count", self.name), labels, total as f64)
@@ -220,7 +271,11 @@ fn write_sample(text: &mut String, name: &str, labels: &[(&str, &str)], value: f
     text.push_str(name);
     for (number, (label, value)) in labels.iter().enumerate() {
         // `Debug` escapes quotes, backslashes and line breaks as both formats require.
-        write!(text, "{}{label}={value:?}", if number == 0 { '{' } else { ',' })?;
+        write!(
+            text,
+            "{}{label}={value:?}",
+            if number == 0 { '{' } else { ',' }
+        )?;
     }
     writeln!(text, "{} {value}", if labels.is_empty() { "" } else { "}" })
 }

@@ -1,4 +1,5 @@
-//! What the service manager and the kernel offer a service: notifications, watchdog, inherited sockets, file descriptors.
+//! What the service manager and the kernel offer a service: notifications, watchdog, inherited
+//! sockets, file descriptors.
 //!
 //! Without a service manager these functions do nothing.
 
@@ -15,19 +16,21 @@ use sd_notify::NotifyState;
 
 use crate::mutex::Mutex;
 
-/// Maximum number of inherited sockets. An agent uses at most six: proxy, admin and gossip in both address families.
+/// Maximum number of inherited sockets. An agent uses at most six: proxy, admin and gossip in both
+/// address families.
 const MAX_INHERITED_SOCKETS: usize = 64;
 
 /// How often a notification that could not be sent is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The last state and the last status text that could not be sent, for example because the service manager's queue was full.
+/// The last state and the last status text that could not be sent, for example because the service
+/// manager's queue was full.
 static UNSENT: Mutex<[Option<String>; 2]> = Mutex::new([None, None]);
 const STATE: usize = 0;
 const STATUS: usize = 1;
 
-/// Reports that the service is ready: its listeners are bound. Services that depend on prismesh may start. Readiness does not
-/// wait for an apiserver.
+/// Reports that the service is ready: its listeners are bound. Services that depend on prismesh may
+/// start. Readiness does not wait for an apiserver.
 pub(crate) fn ready() {
     notify(STATE, &[NotifyState::Ready]);
 }
@@ -67,9 +70,12 @@ pub(crate) fn notify_watchdog() {
     let _ = send(&message(&[NotifyState::Watchdog]));
 }
 
-/// How often to call [`notify_watchdog`]: twice in the time that the service manager allows. [`None`] if there is no watchdog.
+/// How often to call [`notify_watchdog`]: twice in the time that the service manager allows.
+/// [`None`] if there is no watchdog.
 pub(crate) fn watchdog_interval() -> Option<Duration> {
-    sd_notify::watchdog_enabled().map(|allowed| allowed / 2).filter(|interval| !interval.is_zero())
+    sd_notify::watchdog_enabled()
+        .map(|allowed| allowed / 2)
+        .filter(|interval| !interval.is_zero())
 }
 
 fn notify(kind: usize, states: &[NotifyState<'_>]) {
@@ -88,7 +94,9 @@ fn message(states: &[NotifyState<'_>]) -> String {
 
 /// Sends without waiting. `sd_notify::notify` would wait for a service manager that does not read.
 fn send(message: &str) -> io::Result<()> {
-    let Some(path) = env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
+    let Some(path) = env::var_os("NOTIFY_SOCKET") else {
+        return Ok(());
+    };
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
     match path.as_encoded_bytes().strip_prefix(b"@") {
@@ -98,10 +106,11 @@ fn send(message: &str) -> io::Result<()> {
     socket.send(message.as_bytes()).map(drop)
 }
 
-/// Sockets that the service manager has bound, each with its name from `LISTEN_FDNAMES` if it has one.
+/// Sockets that the service manager has bound, each with its name from `LISTEN_FDNAMES` if it has
+/// one.
 ///
-/// The sockets outlive this process, so that no connection is refused during a restart. They are therefore closed, never shut
-/// down.
+/// The sockets outlive this process, so that no connection is refused during a restart. They are
+/// therefore closed, never shut down.
 #[derive(Debug, Default)]
 pub struct Inherited {
     pub tcp: Vec<(Option<String>, TcpListener)>,
@@ -110,44 +119,73 @@ pub struct Inherited {
     pub warnings: Vec<String>,
 }
 
-/// Takes the sockets that were passed to this process (`LISTEN_PID`). All are non-blocking and closed on exec.
+/// Takes the sockets that were passed to this process (`LISTEN_PID`). All are non-blocking and
+/// closed on exec.
 ///
-/// Call this once, at the start of `main`, before other threads exist: the function removes variables from the environment.
+/// Call this once, at the start of `main`, before other threads exist: the function removes
+/// variables from the environment.
 pub(crate) fn inherited() -> Inherited {
     let mut inherited = Inherited::default();
-    let count = env::var("LISTEN_FDS").ok().and_then(|count| count.parse::<usize>().ok()).unwrap_or(0);
-    // Without LISTEN_PID the sockets were meant for a parent process that passed its environment on.
-    if count == 0 || count > MAX_INHERITED_SOCKETS || env::var("LISTEN_PID").map_or(true, |pid| pid.is_empty()) {
+    let count = env::var("LISTEN_FDS")
+        .ok()
+        .and_then(|count| count.parse::<usize>().ok())
+        .unwrap_or(0);
+    // Without LISTEN_PID the sockets were meant for a parent process that passed its environment
+    // on.
+    if count == 0
+        || count > MAX_INHERITED_SOCKETS
+        || env::var("LISTEN_PID").map_or(true, |pid| pid.is_empty())
+    {
         return inherited;
     }
-    let names: Vec<String> = env::var("LISTEN_FDNAMES").unwrap_or_default().split(':').map(str::to_owned).collect();
+    let names: Vec<String> = env::var("LISTEN_FDNAMES")
+        .unwrap_or_default()
+        .split(':')
+        .map(str::to_owned)
+        .collect();
     let mut passed = ListenFd::from_env();
     for index in 0..passed.len() {
-        let name = names.get(index).filter(|name| !name.is_empty() && *name != "unknown").cloned();
+        let name = names
+            .get(index)
+            .filter(|name| !name.is_empty() && *name != "unknown")
+            .cloned();
         if let Err(error) = inherited.take(&mut passed, index, name) {
-            inherited.warnings.push(format!("cannot use the inherited descriptor {index}: {error}"));
+            inherited.warnings.push(format!(
+                "cannot use the inherited descriptor {index}: {error}"
+            ));
         }
     }
     inherited
 }
 
 impl Inherited {
-    fn take(&mut self, passed: &mut ListenFd, index: usize, name: Option<String>) -> io::Result<()> {
+    fn take(
+        &mut self,
+        passed: &mut ListenFd,
+        index: usize,
+        name: Option<String>,
+    ) -> io::Result<()> {
         if let Ok(Some(socket)) = passed.take_udp_socket(index) {
             socket.set_nonblocking(true)?;
             self.udp.push((name, socket));
             return Ok(());
         }
-        let Some(listener) = passed.take_tcp_listener(index)? else { return Ok(()) };
+        let Some(listener) = passed.take_tcp_listener(index)? else {
+            return Ok(());
+        };
         if !rustix::net::sockopt::socket_acceptconn(&listener)? {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the stream socket does not listen"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "the stream socket does not listen",
+            ));
         }
         listener.set_nonblocking(true)?;
         self.tcp.push((name, listener));
         Ok(())
     }
 
-    /// Removes and returns the listeners with this name, and those without a known name that are bound to one of these addresses.
+    /// Removes and returns the listeners with this name, and those without a known name that are
+    /// bound to one of these addresses.
     pub(crate) fn take_tcp(&mut self, name: &str, addrs: &[SocketAddr]) -> Vec<TcpListener> {
         take(&mut self.tcp, name, addrs, TcpListener::local_addr)
     }
@@ -161,10 +199,19 @@ impl Inherited {
     pub(crate) fn take_rest(&mut self) -> Vec<String> {
         let describe = |kind: &str, name: Option<String>, addr: io::Result<SocketAddr>| {
             let addr = addr.map_or_else(|error| error.to_string(), |addr| addr.to_string());
-            format!("{kind} {addr}{}", name.map_or_else(String::new, |name| format!(" ({name})")))
+            format!(
+                "{kind} {addr}{}",
+                name.map_or_else(String::new, |name| format!(" ({name})"))
+            )
         };
-        let tcp = self.tcp.drain(..).map(|(name, socket)| describe("listening socket", name, socket.local_addr()));
-        let udp = self.udp.drain(..).map(|(name, socket)| describe("datagram socket", name, socket.local_addr()));
+        let tcp = self
+            .tcp
+            .drain(..)
+            .map(|(name, socket)| describe("listening socket", name, socket.local_addr()));
+        let udp = self
+            .udp
+            .drain(..)
+            .map(|(name, socket)| describe("datagram socket", name, socket.local_addr()));
         tcp.chain(udp).collect()
     }
 }
@@ -187,11 +234,14 @@ fn take<S>(
         .collect()
 }
 
-/// Raises the soft limit of open file descriptors to the hard limit. Returns the limit that holds now; [`u64::MAX`] if there is
-/// none.
+/// Raises the soft limit of open file descriptors to the hard limit. Returns the limit that holds
+/// now; [`u64::MAX`] if there is none.
 pub fn raise_descriptor_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
         tracing::warn!(%error, "cannot raise the limit of open file descriptors");
     }
@@ -208,7 +258,10 @@ mod tests {
     #[test]
     fn the_descriptor_limit_is_raised_to_the_hard_limit() {
         let raised = raise_descriptor_limit();
-        assert_eq!(Some(raised), getrlimit(Resource::Nofile).maximum.or(Some(u64::MAX)));
+        assert_eq!(
+            Some(raised),
+            getrlimit(Resource::Nofile).maximum.or(Some(u64::MAX))
+        );
     }
 
     fn listener() -> TcpListener {
@@ -218,25 +271,41 @@ mod tests {
     #[test]
     fn inherited_sockets_are_matched_by_name_else_by_address() {
         let (by_address, unrelated) = (listener(), listener());
-        let (address, other) = (by_address.local_addr().unwrap(), unrelated.local_addr().unwrap());
+        let (address, other) = (
+            by_address.local_addr().unwrap(),
+            unrelated.local_addr().unwrap(),
+        );
         let mut inherited = Inherited::default();
         inherited.tcp.push((Some("admin".to_owned()), listener()));
         inherited.tcp.push((Some("proxy".to_owned()), listener()));
-        inherited.tcp.push((Some("prismesh.socket".to_owned()), by_address));
+        inherited
+            .tcp
+            .push((Some("prismesh.socket".to_owned()), by_address));
         inherited.tcp.push((None, unrelated));
         let proxies = inherited.take_tcp("proxy", &[address]);
         assert_eq!(proxies.len(), 2);
         assert_eq!(inherited.take_tcp("admin", &[address]).len(), 1);
-        assert_eq!(inherited.tcp[0].1.local_addr().unwrap(), other, "its address was not asked for");
+        assert_eq!(
+            inherited.tcp[0].1.local_addr().unwrap(),
+            other,
+            "its address was not asked for"
+        );
     }
 
-    /// Runs the test `as_a_child` in a process of its own, as a service manager would start it: with these sockets from
-    /// descriptor 3 on, and with this environment. Returns what the process printed.
+    /// Runs the test `as_a_child` in a process of its own, as a service manager would start it:
+    /// with these sockets from descriptor 3 on, and with this environment. Returns what the process
+    /// printed.
     fn run_child(listener: &TcpListener, datagrams: &UdpSocket, environment: &str) -> String {
-        let script = format!("exec 3<&0 4<&2 2>/dev/null; export {environment}; exec \"$0\" \"$@\"");
+        let script =
+            format!("exec 3<&0 4<&2 2>/dev/null; export {environment}; exec \"$0\" \"$@\"");
         let output = Command::new("sh")
             .args(["-c", &script, env::current_exe().unwrap().to_str().unwrap()])
-            .args(["--exact", "service::tests::as_a_child", "--nocapture", "--include-ignored"])
+            .args([
+                "--exact",
+                "service::tests::as_a_child",
+                "--nocapture",
+                "--include-ignored",
+            ])
             .stdin(OwnedFd::from(listener.try_clone().unwrap()))
             .stderr(OwnedFd::from(datagrams.try_clone().unwrap()))
             .output()
@@ -269,29 +338,62 @@ mod tests {
     #[test]
     fn sockets_from_the_service_manager_keep_their_names() {
         let (listener, datagrams) = sockets();
-        let output = run_child(&listener, &datagrams, "LISTEN_PID=$$ LISTEN_FDS=2 LISTEN_FDNAMES=proxy:gossip");
-        assert!(output.contains(&format!("tcp Some(\"proxy\") {}\n", listener.local_addr().unwrap())), "{output}");
-        assert!(output.contains(&format!("udp Some(\"gossip\") {}\n", datagrams.local_addr().unwrap())), "{output}");
+        let output = run_child(
+            &listener,
+            &datagrams,
+            "LISTEN_PID=$$ LISTEN_FDS=2 LISTEN_FDNAMES=proxy:gossip",
+        );
+        assert!(
+            output.contains(&format!(
+                "tcp Some(\"proxy\") {}\n",
+                listener.local_addr().unwrap()
+            )),
+            "{output}"
+        );
+        assert!(
+            output.contains(&format!(
+                "udp Some(\"gossip\") {}\n",
+                datagrams.local_addr().unwrap()
+            )),
+            "{output}"
+        );
         let output = run_child(&listener, &datagrams, "LISTEN_PID=$$ LISTEN_FDS=2");
-        assert!(output.contains("tcp None ") && output.contains("udp None "), "{output}");
+        assert!(
+            output.contains("tcp None ") && output.contains("udp None "),
+            "{output}"
+        );
     }
 
     #[test]
     fn sockets_for_another_process_are_not_taken() {
         let (listener, datagrams) = sockets();
-        for environment in
-            ["LISTEN_PID=1 LISTEN_FDS=2", "LISTEN_FDS=2", "LISTEN_PID=$$ LISTEN_FDS=many", "LISTEN_PID=$$ LISTEN_FDS=9999999999"]
-        {
+        for environment in [
+            "LISTEN_PID=1 LISTEN_FDS=2",
+            "LISTEN_FDS=2",
+            "LISTEN_PID=$$ LISTEN_FDS=many",
+            "LISTEN_PID=$$ LISTEN_FDS=9999999999",
+        ] {
             let output = run_child(&listener, &datagrams, environment);
-            assert!(!output.contains("tcp ") && !output.contains("udp "), "{environment}: {output}");
+            assert!(
+                !output.contains("tcp ") && !output.contains("udp "),
+                "{environment}: {output}"
+            );
         }
     }
 
     #[test]
     fn descriptors_that_are_no_listening_sockets_are_ignored() {
         let (listener, datagrams) = sockets();
-        let output = run_child(&listener, &datagrams, "LISTEN_PID=$$ LISTEN_FDS=4 LISTEN_FDNAMES=proxy:gossip:admin:");
-        assert_eq!(output.matches("tcp ").count() + output.matches("udp ").count(), 2, "{output}");
+        let output = run_child(
+            &listener,
+            &datagrams,
+            "LISTEN_PID=$$ LISTEN_FDS=4 LISTEN_FDNAMES=proxy:gossip:admin:",
+        );
+        assert_eq!(
+            output.matches("tcp ").count() + output.matches("udp ").count(),
+            2,
+            "{output}"
+        );
     }
 
     #[test]
@@ -300,11 +402,21 @@ mod tests {
         let path = directory.path().join("notify");
         let manager = UnixDatagram::bind(&path).unwrap();
         let (listener, datagrams) = sockets();
-        let environment = format!("NOTIFY_SOCKET={} WATCHDOG_USEC=3000000 WATCHDOG_PID=$$", path.display());
+        let environment = format!(
+            "NOTIFY_SOCKET={} WATCHDOG_USEC=3000000 WATCHDOG_PID=$$",
+            path.display()
+        );
         assert!(run_child(&listener, &datagrams, &environment).contains("watchdog Some(1.5s)\n"));
         let states: Vec<String> = (0..4).map(|_| received(&manager)).collect();
-        assert_eq!((&*states[0], &*states[2], &*states[3]), ("READY=1\n", "WATCHDOG=1\n", "STOPPING=1\n"));
-        assert!(states[1].starts_with("RELOADING=1\nMONOTONIC_USEC="), "{}", states[1]);
+        assert_eq!(
+            (&*states[0], &*states[2], &*states[3]),
+            ("READY=1\n", "WATCHDOG=1\n", "STOPPING=1\n")
+        );
+        assert!(
+            states[1].starts_with("RELOADING=1\nMONOTONIC_USEC="),
+            "{}",
+            states[1]
+        );
     }
 
     fn received(manager: &UnixDatagram) -> String {

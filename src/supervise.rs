@@ -1,4 +1,5 @@
-//! Panics: each is counted and logged, and the task that panicked is restarted, or the process ends so that it is restarted.
+//! Panics: each is counted and logged, and the task that panicked is restarted, or the process ends
+//! so that it is restarted.
 //!
 //! | task | after its end or a panic |
 //! |---|---|
@@ -24,7 +25,8 @@ use crate::mutex::Mutex;
 
 /// Backoff before the first restart. The backoff doubles with each further failure in a row.
 const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
-/// Maximum backoff. A task that ran for this long before its failure starts again with the minimum backoff.
+/// Maximum backoff. A task that ran for this long before its failure starts again with the minimum
+/// backoff.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 /// How long `status` shows a failure.
 const NOTE_LIFETIME: Duration = Duration::from_secs(600);
@@ -39,8 +41,9 @@ thread_local! {
     static CAUGHT: RefCell<Option<Panic>> = const { RefCell::new(None) };
 }
 
-/// Counts all panics of this process from now on, and writes them to the log instead of standard error, where a stalled reader
-/// would block the thread. A panic in [`catch_panic`] is not logged here: the caller of that function logs the panic.
+/// Counts all panics of this process from now on, and writes them to the log instead of standard
+/// error, where a stalled reader would block the thread. A panic in [`catch_panic`] is not logged
+/// here: the caller of that function logs the panic.
 pub(crate) fn hook_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -53,7 +56,10 @@ pub(crate) fn hook_panics() {
                 let thread = std::thread::current();
                 tracing::error!(thread = thread.name().unwrap_or_default(), "{description}");
             }
-            tracing::debug!("backtrace of the panic: {}", std::backtrace::Backtrace::capture());
+            tracing::debug!(
+                "backtrace of the panic: {}",
+                std::backtrace::Backtrace::capture()
+            );
         }));
         HOOKED.store(true, Ordering::Relaxed);
     });
@@ -61,7 +67,9 @@ pub(crate) fn hook_panics() {
 
 /// Panics of this process since [`hook_panics`]; [`None`] if that was not called.
 pub(crate) fn panics() -> Option<u64> {
-    HOOKED.load(Ordering::Relaxed).then(|| PANICS.load(Ordering::Relaxed))
+    HOOKED
+        .load(Ordering::Relaxed)
+        .then(|| PANICS.load(Ordering::Relaxed))
 }
 
 /// A panic that was caught.
@@ -75,9 +83,15 @@ pub(crate) struct Panic {
 
 impl Panic {
     fn new(payload: &(dyn Any + Send), location: Option<&Location<'_>>) -> Panic {
-        let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+        let text = payload
+            .downcast_ref::<&str>()
+            .copied()
+            .or_else(|| payload.downcast_ref::<String>().map(String::as_str));
         let location = location.map(|at| format!(" ({}:{})", at.file(), at.line()));
-        Panic { message: text.unwrap_or("without a message").to_owned(), location: location.unwrap_or_default() }
+        Panic {
+            message: text.unwrap_or("without a message").to_owned(),
+            location: location.unwrap_or_default(),
+        }
     }
 }
 
@@ -91,7 +105,9 @@ pub(crate) async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, P
         CATCHING.set(outer);
         match polled {
             Ok(polled) => polled.map(Ok),
-            Err(payload) => Poll::Ready(Err(CAUGHT.take().unwrap_or_else(|| Panic::new(&*payload, None)))),
+            Err(payload) => Poll::Ready(Err(CAUGHT
+                .take()
+                .unwrap_or_else(|| Panic::new(&*payload, None)))),
         }
     })
     .await
@@ -116,10 +132,20 @@ struct History {
 }
 
 impl Supervised {
-    /// The record of a task that starts now. The name appears in the log, in `status` and in metrics.
+    /// The record of a task that starts now. The name appears in the log, in `status` and in
+    /// metrics.
     pub fn new(name: &'static str) -> Supervised {
-        let history = Mutex::new(History { started: Instant::now(), failures: 0, last_failure: None });
-        Supervised { name, restarts: AtomicU64::new(0), panics: AtomicU64::new(0), history }
+        let history = Mutex::new(History {
+            started: Instant::now(),
+            failures: 0,
+            last_failure: None,
+        });
+        Supervised {
+            name,
+            restarts: AtomicU64::new(0),
+            panics: AtomicU64::new(0),
+            history,
+        }
     }
 
     /// Runs `work` until it returns, and again after each panic.
@@ -136,19 +162,30 @@ impl Supervised {
         self.restarted();
     }
 
-    /// Records the end of the task, and returns the backoff before its restart. Only the first of several failures in a row is
-    /// logged as an error.
+    /// Records the end of the task, and returns the backoff before its restart. Only the first of
+    /// several failures in a row is logged as an error.
     pub fn failed(&self, reason: &dyn Display) -> Duration {
         let (now, reason) = (Instant::now(), reason.to_string());
         let mut history = self.history.lock();
         if now >= history.started + MAX_RESTART_DELAY {
             history.failures = 0;
         }
-        let delay = MIN_RESTART_DELAY.saturating_mul(2_u32.saturating_pow(history.failures)).min(MAX_RESTART_DELAY);
+        let delay = MIN_RESTART_DELAY
+            .saturating_mul(2_u32.saturating_pow(history.failures))
+            .min(MAX_RESTART_DELAY);
         if history.failures == 0 {
-            tracing::error!(task = self.name, reason, "the task has ended and will restart");
+            tracing::error!(
+                task = self.name,
+                reason,
+                "the task has ended and will restart"
+            );
         } else {
-            tracing::debug!(task = self.name, reason, delay_s = delay.as_secs_f64(), "the task has ended again");
+            tracing::debug!(
+                task = self.name,
+                reason,
+                delay_s = delay.as_secs_f64(),
+                "the task has ended again"
+            );
         }
         history.failures = history.failures.saturating_add(1);
         history.last_failure = Some((now, reason));
@@ -182,13 +219,19 @@ impl Supervised {
     /// A sentence for the operator, if the task failed within the last ten minutes.
     pub fn note(&self) -> Option<String> {
         let history = self.history.lock();
-        let (at, reason) = history.last_failure.as_ref().filter(|(at, _)| at.elapsed() < NOTE_LIFETIME)?;
+        let (at, reason) = history
+            .last_failure
+            .as_ref()
+            .filter(|(at, _)| at.elapsed() < NOTE_LIFETIME)?;
         let (name, ago, restarts) = (self.name, at.elapsed().as_secs(), self.restarts());
-        Some(format!("{name} ended {ago} s ago and restarts ({restarts} restarts so far): {reason}"))
+        Some(format!(
+            "{name} ended {ago} s ago and restarts ({restarts} restarts so far): {reason}"
+        ))
     }
 }
 
-/// Runs tasks without which the agent is of no use. [`Ended`] reports the first task that ends, for whatever reason.
+/// Runs tasks without which the agent is of no use. [`Ended`] reports the first task that ends, for
+/// whatever reason.
 #[derive(Debug)]
 pub(crate) struct Essential {
     ended: watch::Sender<Option<String>>,
@@ -206,8 +249,15 @@ impl Essential {
     }
 
     /// Runs a task. `name` appears in the reported reason.
-    pub(crate) fn run<F: Future<Output = ()>>(&self, name: &'static str, work: F) -> impl Future<Output = ()> + use<F> {
-        let guard = EndGuard { name, ended: self.ended.clone() };
+    pub(crate) fn run<F: Future<Output = ()>>(
+        &self,
+        name: &'static str,
+        work: F,
+    ) -> impl Future<Output = ()> + use<F> {
+        let guard = EndGuard {
+            name,
+            ended: self.ended.clone(),
+        };
         async move {
             match catch_panic(work).await {
                 Ok(()) => guard.report("it returned"),
@@ -264,7 +314,12 @@ mod tests {
         })
         .await;
         assert_eq!((starts.get(), task.panics(), task.restarts()), (3, 2, 2));
-        assert!(task.note().is_some_and(|note| note.contains("panicking ended")), "{:?}", task.note());
+        assert!(
+            task.note()
+                .is_some_and(|note| note.contains("panicking ended")),
+            "{:?}",
+            task.note()
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -279,10 +334,17 @@ mod tests {
         }
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
         assert_eq!((task.restarts(), task.panics()), (8, 8));
-        assert!(task.note().unwrap().contains("names ended 60 s ago and restarts (8 restarts so far): panicked: why"));
+        assert!(
+            task.note()
+                .unwrap()
+                .contains("names ended 60 s ago and restarts (8 restarts so far): panicked: why")
+        );
         sleep(MAX_RESTART_DELAY).await;
         let pause = task.failed(&"the socket is gone");
-        assert_eq!(pause, MIN_RESTART_DELAY, "after a run of a minute the pauses begin with the minimum");
+        assert_eq!(
+            pause, MIN_RESTART_DELAY,
+            "after a run of a minute the pauses begin with the minimum"
+        );
         sleep(NOTE_LIFETIME).await;
         assert_eq!(task.note(), None);
     }
@@ -291,9 +353,17 @@ mod tests {
     async fn a_panic_becomes_an_error_with_its_message() {
         assert_eq!(catch_panic(async { 7 }).await, Ok(7));
         let number = 7;
-        let error = catch_panic(async { panic!("no {number}") }).await.map(|(): ()| ()).unwrap_err().to_string();
+        let error = catch_panic(async { panic!("no {number}") })
+            .await
+            .map(|(): ()| ())
+            .unwrap_err()
+            .to_string();
         assert!(error.starts_with("panicked: no 7"), "{error}");
-        let error = catch_panic(async { std::panic::panic_any(7) }).await.map(|(): ()| ()).unwrap_err().to_string();
+        let error = catch_panic(async { std::panic::panic_any(7) })
+            .await
+            .map(|(): ()| ())
+            .unwrap_err()
+            .to_string();
         assert!(error.starts_with("panicked: without a message"), "{error}");
     }
 
@@ -301,16 +371,24 @@ mod tests {
     async fn the_first_essential_task_that_ends_is_reported_with_its_reason() {
         let (essential, ended) = Essential::new();
         let driver = essential.run("the driver", std::future::pending());
-        tokio::spawn(essential.run("an accept loop", async { panic!("of a bug") })).await.unwrap();
+        tokio::spawn(essential.run("an accept loop", async { panic!("of a bug") }))
+            .await
+            .unwrap();
         drop((driver, essential));
         let reason = ended.reason().await;
-        assert!(reason.starts_with("an accept loop has ended: panicked: of a bug"), "{reason}");
+        assert!(
+            reason.starts_with("an accept loop has ended: panicked: of a bug"),
+            "{reason}"
+        );
     }
 
     #[tokio::test]
     async fn an_aborted_essential_task_is_reported() {
         let (essential, ended) = Essential::new();
         tokio::spawn(essential.run("the driver", std::future::pending())).abort();
-        assert_eq!(ended.reason().await, "the driver has ended: its task was dropped");
+        assert_eq!(
+            ended.reason().await,
+            "the driver has ended: its task was dropped"
+        );
     }
 }

@@ -10,7 +10,8 @@ use crate::sim::scenario::Scenario;
 
 /// New clients wait for an endpoint at most this long, in ms.
 pub(super) const MAX_WAIT: Ms = 8_000;
-/// Waiting clients are served this long after the apiserver is back: probes every 500 ms, then a few round trips.
+/// Waiting clients are served this long after the apiserver is back: probes every 500 ms, then a
+/// few round trips.
 const RELEASED_WITHIN: Ms = 700;
 /// Duration of a dial and a handshake, in ms.
 const HANDSHAKE: Ms = 60;
@@ -21,12 +22,17 @@ pub(super) const ONLY_ONE_DIES: Scenario = Scenario {
                   fails. Later it dies for longer than clients may wait: only those fail whose time runs out.",
     plan: |setup| {
         let cluster = setup.cluster(&[1]);
-        let dies = || Fault::Apiserver { of: named("cp-1"), mode: Mode::Refusing };
+        let dies = || Fault::Apiserver {
+            of: named("cp-1"),
+            mode: Mode::Refusing,
+        };
         let first = setup.moment("when it dies", 12_000, 15_000);
         let briefly = setup.moment("for how long", 1_000, 7_000);
         let again = setup.moment("when it dies again", 32_000, 35_000);
         let long = setup.moment("for how long then", 10_000, 20_000);
-        Plan::new(cluster, 75_000).fault(first, briefly, dies()).fault(again, long, dies())
+        Plan::new(cluster, 75_000)
+            .fault(first, briefly, dies())
+            .fault(again, long, dies())
     },
     expect: |run| {
         let (brief, long) = (run.step(0), run.step(1));
@@ -34,12 +40,15 @@ pub(super) const ONLY_ONE_DIES: Scenario = Scenario {
         let in_time = long.to + RELEASED_WITHIN - MAX_WAIT;
         // The apiserver may die during a handshake.
         let died = long.from - HANDSHAKE;
-        run.no_failures_in(0..died).no_failures_in(in_time..).failures_waited(MAX_WAIT, died..in_time);
+        run.no_failures_in(0..died)
+            .no_failures_in(in_time..)
+            .failures_waited(MAX_WAIT, died..in_time);
         for (from, back) in [(brief.from, brief.to), (in_time, long.to)] {
             run.answered_by(back + RELEASED_WITHIN, from..back);
             run.no_delay(brief.from, back + RELEASED_WITHIN..back + 10_000);
         }
-        run.others_leave_within(500, &brief).others_leave_within(500, &long);
+        run.others_leave_within(500, &brief)
+            .others_leave_within(500, &long);
         run.ready_everywhere(&long.endpoints, long.to + 5_000);
     },
     ..Scenario::QUICK
@@ -55,8 +64,13 @@ pub(super) const ROLLING_UPGRADE: Scenario = Scenario {
                   overloaded.",
     plan: |setup| {
         let planes = setup.control_planes(&[2, 3, 5]);
-        // Equal distances and many connections, so that the share of each apiserver can be measured.
-        let cluster = Cluster { fresh_every: 50, jitter: 0.0, ..setup.cluster_in_zones(planes, setup.count("workers", 4, 7), 1) };
+        // Equal distances and many connections, so that the share of each apiserver can be
+        // measured.
+        let cluster = Cluster {
+            fresh_every: 50,
+            jitter: 0.0,
+            ..setup.cluster_in_zones(planes, setup.count("workers", 4, 7), 1)
+        };
         let first = setup.moment("when", 12_000, 14_000);
         let mut plan = Plan::new(cluster, 0);
         for place in 1..=planes {
@@ -66,23 +80,41 @@ pub(super) const ROLLING_UPGRADE: Scenario = Scenario {
             plan = plan.fault(at, CLOSES_AFTER + gone, Fault::Drain { of: of() });
             plan.lasts = at + UPGRADE_INTERVAL + 10_000;
             if setup.draw.chance(&format!("cp-{place} is rebooted"), 0.5) {
-                plan = plan.fault(at + CLOSES_AFTER + 500, gone - 500, Fault::Machine { of: of() });
+                plan = plan.fault(
+                    at + CLOSES_AFTER + 500,
+                    gone - 500,
+                    Fault::Machine { of: of() },
+                );
             }
         }
         plan
     },
     expect: |run| {
         let workers = run.named("worker-*");
-        run.no_failures().no_delay(run.step(0).from, run.step(0).from..);
+        run.no_failures()
+            .no_delay(run.step(0).from, run.step(0).from..);
         for (place, step) in run.plan.steps.iter().enumerate() {
             let upgrade = run.step(place);
             if matches!(step.what, Fault::Drain { .. }) {
-                run.unused(&upgrade.endpoints, upgrade.from + 1_500..upgrade.from + CLOSES_AFTER);
+                run.unused(
+                    &upgrade.endpoints,
+                    upgrade.from + 1_500..upgrade.from + CLOSES_AFTER,
+                );
                 run.no_resets(upgrade.from..upgrade.from + CLOSES_AFTER);
             }
             // The next upgrade leaves a larger share to this one.
-            let next = run.plan.steps.iter().map(|step| step.at).find(|at| *at > upgrade.to).unwrap_or(run.ended);
-            run.at_most_equal_share(&workers, &upgrade.endpoints, upgrade.to..next.min(upgrade.to + 10_000));
+            let next = run
+                .plan
+                .steps
+                .iter()
+                .map(|step| step.at)
+                .find(|at| *at > upgrade.to)
+                .unwrap_or(run.ended);
+            run.at_most_equal_share(
+                &workers,
+                &upgrade.endpoints,
+                upgrade.to..next.min(upgrade.to + 10_000),
+            );
             run.ready_everywhere(&upgrade.endpoints, upgrade.to + 5_000);
         }
     },
@@ -99,16 +131,33 @@ pub(super) const STOPPED_IN_TURN: Scenario = Scenario {
                   no other node notices.",
     plan: |setup| {
         let cluster = setup.cluster(&[3]);
-        let mut cluster = Cluster { ipv6_only: setup.draw.chance("IPv6 only", 0.5), stagger: 500, ..cluster };
-        cluster.nodes.extend((1..=3).map(|place| Node::joining(format!("new-{place}"))));
+        let mut cluster = Cluster {
+            ipv6_only: setup.draw.chance("IPv6 only", 0.5),
+            stagger: 500,
+            ..cluster
+        };
+        cluster
+            .nodes
+            .extend((1..=3).map(|place| Node::joining(format!("new-{place}"))));
         let first = setup.moment("when", 12_000, 14_000);
         let plan = Plan::new(cluster, first + STOP_INTERVAL * 3 + 5_000);
         (1..=3).fold(plan, |plan, place| {
             let at = first + STOP_INTERVAL * (place - 1);
             let joins = at + setup.moment(&format!("new-{place} joins after"), 500, 3_000);
             let away = setup.moment(&format!("cp-{place} is away for"), 8_000, 11_000);
-            plan.fault(at, away, Fault::Machine { of: named(format!("cp-{place}")) })
-                .step(joins, Fault::Join { of: named(format!("new-{place}")) })
+            plan.fault(
+                at,
+                away,
+                Fault::Machine {
+                    of: named(format!("cp-{place}")),
+                },
+            )
+            .step(
+                joins,
+                Fault::Join {
+                    of: named(format!("new-{place}")),
+                },
+            )
         })
     },
     expect: |run| {
@@ -121,7 +170,8 @@ pub(super) const STOPPED_IN_TURN: Scenario = Scenario {
                 // A connection opened shortly before the next stop may use the next control plane.
                 let until_next = played.from + 2_000..played.from + STOP_INTERVAL - 100;
                 run.delay_of_at_most(&workers, NO_DELAY, played.from, until_next);
-                run.others_leave_within(6_000, &played).ready_everywhere(&played.endpoints, played.to + 5_000);
+                run.others_leave_within(6_000, &played)
+                    .ready_everywhere(&played.endpoints, played.to + 5_000);
             } else {
                 // A new agent knows only its seeds, and one of them is down.
                 run.served(&played.machines, played.from + 3_000..);
@@ -139,12 +189,17 @@ const TOGETHER: Ms = 4_000;
 /// An old control plane leaves this long after it began to stop, in ms.
 const CLOSED: Ms = 6_000;
 
-/// All control planes are replaced, one per `interval`. The plan ends when the last old one has left.
+/// All control planes are replaced, one per `interval`. The plan ends when the last old one has
+/// left.
 fn replaced(setup: &Setup, planes: &[usize], interval: Ms) -> Plan {
     let mut cluster = setup.cluster(planes);
     let planes = cluster.control_planes();
     let zones = cluster.zones.len();
-    let new = |place: usize| Node { control_plane: true, zone: place % zones, ..Node::joining(format!("new-{}", place + 1)) };
+    let new = |place: usize| Node {
+        control_plane: true,
+        zone: place % zones,
+        ..Node::joining(format!("new-{}", place + 1))
+    };
     cluster.nodes.extend((0..planes).map(new));
     let first = setup.moment("when", 12_000, 14_000);
     let mut plan = Plan::new(cluster, first + interval * planes as Ms + CLOSED);
@@ -152,7 +207,12 @@ fn replaced(setup: &Setup, planes: &[usize], interval: Ms) -> Plan {
         let at = first + interval * (place as Ms - 1);
         let old = || named(format!("cp-{place}"));
         plan = plan
-            .step(at, Fault::Join { of: named(format!("new-{place}")) })
+            .step(
+                at,
+                Fault::Join {
+                    of: named(format!("new-{place}")),
+                },
+            )
             .step(at + TOGETHER, Fault::Drain { of: old() })
             .step(at + TOGETHER + CLOSED, Fault::Leave { of: old() });
     }
@@ -182,20 +242,31 @@ pub(super) const REPLACED: Scenario = Scenario {
         let restarted = setup.worker(&setup.cluster(&[1, 2, 3, 5]), "who is restarted");
         let done = plan.lasts;
         plan.lasts += 22_000;
-        plan.step(done + 1_000, Fault::Join { of: named("late") }).fault(
-            done + 2_000,
-            2_000,
-            Fault::AgentKilled { of: named(restarted) },
-        )
+        plan.step(done + 1_000, Fault::Join { of: named("late") })
+            .fault(
+                done + 2_000,
+                2_000,
+                Fault::AgentKilled {
+                    of: named(restarted),
+                },
+            )
     },
     expect: |run| {
         let (workers, late, new) = (run.named("worker-*"), run.named("late"), run.named("new-*"));
         let (began, restarted) = (run.step(0).from, run.last().from);
         // Nodes that start at the end have to start first.
-        run.no_delay(began, began..restarted - 1_000).no_failures_while_running(&workers, 5_000..);
-        run.served(&(&run.all_nodes() - &run.named("cp-*")), restarted + 4_000..);
+        run.no_delay(began, began..restarted - 1_000)
+            .no_failures_while_running(&workers, 5_000..);
+        run.served(
+            &(&run.all_nodes() - &run.named("cp-*")),
+            restarted + 4_000..,
+        );
         known_in_time(run, &workers);
-        run.all_know(&(&(&workers | &late) | &new), &run.endpoints(&new, run.ended), restarted + 7_000);
+        run.all_know(
+            &(&(&workers | &late) | &new),
+            &run.endpoints(&new, run.ended),
+            restarted + 7_000,
+        );
     },
     ..Scenario::QUICK
 };
@@ -208,7 +279,13 @@ fn replaced_unseen(setup: &Setup, interval: Ms) -> Plan {
     let away = plan.lasts + 2_000 - from;
     plan.lasts += 22_000;
     if setup.draw.chance("it is restarted meanwhile", 0.5) {
-        plan = plan.fault(from + away / 2, 1_500, Fault::AgentKilled { of: named(of.clone()) });
+        plan = plan.fault(
+            from + away / 2,
+            1_500,
+            Fault::AgentKilled {
+                of: named(of.clone()),
+            },
+        );
     }
     plan.fault(from, away, cut_off(named(of)))
 }
@@ -219,7 +296,11 @@ fn finds_the_new_ones(run: &Expectations<'_>) {
     run.no_failures_while_running(&others, 5_000..);
     known_in_time(run, &others);
     run.no_failures_while_running(&cut.machines, cut.to..);
-    run.all_know(&cut.machines, &run.endpoints(&run.named("new-*"), run.ended), cut.to + 5_000);
+    run.all_know(
+        &cut.machines,
+        &run.endpoints(&run.named("new-*"), run.ended),
+        cut.to + 5_000,
+    );
 }
 
 pub(super) const REPLACED_UNSEEN: Scenario = Scenario {
@@ -261,7 +342,9 @@ pub(super) const REPLACED_WHILE_IDLE: Scenario = Scenario {
     expect: |run| {
         let workers = run.named("worker-*");
         let new = run.endpoints(&run.named("new-*"), run.ended);
-        run.no_failures().first_byte_within(HANDSHAKE, ..).uses_only(&workers, &new, run.last_step()..);
+        run.no_failures()
+            .first_byte_within(HANDSHAKE, ..)
+            .uses_only(&workers, &new, run.last_step()..);
         known_in_time(run, &workers);
         run.all_know(&workers, &new, run.ended - 1);
     },

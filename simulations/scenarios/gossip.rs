@@ -17,19 +17,40 @@ pub(super) const CORE_PARTITIONED: Scenario = Scenario {
         let mut cluster = setup.cluster(&[3, 5]);
         let mut side = setup.workers(&cluster, "who is with it", 0.5);
         side.push("cp-1".to_owned());
-        cluster.nodes.push(Node { control_plane: true, ..Node::joining("newcomer") });
+        cluster.nodes.push(Node {
+            control_plane: true,
+            ..Node::joining("newcomer")
+        });
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 20_000, 30_000);
-        let fault = Fault::Partition { from: side, to: NodeNames::default(), both: true, class: Some(Traffic::Gossip) };
-        Plan::new(cluster, 75_000).fault(at, lasts, fault).step(at + 8_000, Fault::Join { of: named("newcomer") })
+        let fault = Fault::Partition {
+            from: side,
+            to: NodeNames::default(),
+            both: true,
+            class: Some(Traffic::Gossip),
+        };
+        Plan::new(cluster, 75_000).fault(at, lasts, fault).step(
+            at + 8_000,
+            Fault::Join {
+                of: named("newcomer"),
+            },
+        )
     },
     expect: |run| {
         let (cut, newcomer) = (run.step(0), run.named("newcomer"));
         let first = &run.all_nodes() - &newcomer;
         let joined = cut.from + 8_000 + run.plan.cluster.stagger;
         run.undisturbed(&first);
-        run.all_know(&(&first - &cut.machines), &run.endpoints(&newcomer, joined), joined + 4_000);
-        run.all_know(&first, &run.endpoints(&run.all_nodes(), run.ended), cut.to + 8_000);
+        run.all_know(
+            &(&first - &cut.machines),
+            &run.endpoints(&newcomer, joined),
+            joined + 4_000,
+        );
+        run.all_know(
+            &first,
+            &run.endpoints(&run.all_nodes(), run.ended),
+            cut.to + 8_000,
+        );
     },
     ..Scenario::QUICK
 };
@@ -43,8 +64,15 @@ pub(super) const CORE_MEMBER_UNHEARD: Scenario = Scenario {
         let from = setup.workers(&cluster, "who does not hear it", 0.5);
         let at = setup.moment("when", 10_000, 13_000);
         let moves = at + setup.moment("it moves after", 6_000, 12_000);
-        let fault = Fault::Partition { from, to: named("cp-1"), both: true, class: Some(Traffic::Gossip) };
-        Plan::new(cluster, 60_000).fault(at, 60_000 - at, fault).step(moves, Fault::Readdress { of: named("cp-1") })
+        let fault = Fault::Partition {
+            from,
+            to: named("cp-1"),
+            both: true,
+            class: Some(Traffic::Gossip),
+        };
+        Plan::new(cluster, 60_000)
+            .fault(at, 60_000 - at, fault)
+            .step(moves, Fault::Readdress { of: named("cp-1") })
     },
     expect: |run| {
         let others = &run.all_nodes() - &run.named("cp-1");
@@ -60,7 +88,11 @@ fn workers_do_not_notice(run: &Expectations<'_>) {
     let (all, workers) = (run.all_nodes(), run.named("worker-*"));
     // Core members have exchanged their records, and workers have them, after 6 s.
     let known = run.last_step() + 6_000;
-    run.no_failures_while_running(&workers, 5_000..).never_down(&workers, &run.endpoints(&all, 0), 5_000..);
+    run.no_failures_while_running(&workers, 5_000..).never_down(
+        &workers,
+        &run.endpoints(&all, 0),
+        5_000..,
+    );
     run.all_know(&all, &run.endpoints(&all, known), known);
 }
 
@@ -74,7 +106,13 @@ pub(super) const CORE_RESTARTS_IN_TURN: Scenario = Scenario {
         let mut at = setup.moment("when", 12_000, 14_000);
         let mut plan = Plan::new(cluster, 45_000);
         for place in 1..=planes {
-            plan = plan.fault(at, 1_000, Fault::AgentRestart { of: named(format!("cp-{place}")) });
+            plan = plan.fault(
+                at,
+                1_000,
+                Fault::AgentRestart {
+                    of: named(format!("cp-{place}")),
+                },
+            );
             // An agent that stops serves for another 5 s.
             at += setup.moment(&format!("the next one after {place}"), 3_000, 5_000);
         }
@@ -110,20 +148,36 @@ pub(super) const NO_CORE_MEMBER: Scenario = Scenario {
         let mut cluster = setup.cluster(&[1, 2, 3]);
         let restarted = setup.worker(&cluster, "who is restarted");
         let planes = cluster.control_planes();
-        let seeds = [planes, planes + 1].map(|worker| format!("\"{}:{GOSSIP_PORT}\"", address(worker, 0)));
+        let seeds =
+            [planes, planes + 1].map(|worker| format!("\"{}:{GOSSIP_PORT}\"", address(worker, 0)));
         let config = format!("seeds: [{}]\n", seeds.join(", "));
-        cluster.nodes.push(Node { config, ..Node::joining("newcomer") });
+        cluster.nodes.push(Node {
+            config,
+            ..Node::joining("newcomer")
+        });
         let at = setup.moment("when", 12_000, 14_000);
         let then = at + setup.moment("a worker is restarted after", 4_000, 20_000);
         Plan::new(cluster, 60_000)
             .step(at, Fault::AgentKilled { of: named("cp-*") })
-            .fault(then, 1_000, Fault::AgentKilled { of: named(restarted) })
-            .step(then + 3_000, Fault::Join { of: named("newcomer") })
+            .fault(
+                then,
+                1_000,
+                Fault::AgentKilled {
+                    of: named(restarted),
+                },
+            )
+            .step(
+                then + 3_000,
+                Fault::Join {
+                    of: named("newcomer"),
+                },
+            )
     },
     expect: |run| {
         let workers = &run.named("worker-*") | &run.named("newcomer");
         let joined = run.last_step() + run.plan.cluster.stagger;
-        run.no_failures_while_running(&workers, 5_000..).served(&workers, joined + SERVES_WITHIN..);
+        run.no_failures_while_running(&workers, 5_000..)
+            .served(&workers, joined + SERVES_WITHIN..);
     },
     ..Scenario::QUICK
 };
@@ -142,11 +196,21 @@ pub(super) const REMOVED_AND_RETURNED: Scenario = Scenario {
         let removed = gone + setup.moment("removed after", 5_000, 9_000);
         let workers = setup.workers(&cluster, "who is away, and where it is removed", 1.0);
         let (away, at) = (workers[0].clone(), workers[1].clone());
-        let at = if setup.draw.chance("it is removed at a worker", 0.5) { at } else { "cp-1".to_owned() };
+        let at = if setup.draw.chance("it is removed at a worker", 0.5) {
+            at
+        } else {
+            "cp-1".to_owned()
+        };
         let returns = removed + setup.moment("returns after", 18_000, 22_000);
         Plan::new(cluster, 75_000)
             .fault(gone, returns - gone, Fault::Machine { of: named("cp-2") })
-            .step(removed, Fault::RemoveMember { of: named("cp-2"), at })
+            .step(
+                removed,
+                Fault::RemoveMember {
+                    of: named("cp-2"),
+                    at,
+                },
+            )
             .fault(removed - 2_000, 6_000, Fault::Machine { of: named(away) })
     },
     expect: |run| {
@@ -154,7 +218,10 @@ pub(super) const REMOVED_AND_RETURNED: Scenario = Scenario {
         let (all, stagger) = (run.all_nodes(), run.plan.cluster.stagger);
         let others = &all - &gone.machines;
         run.no_failures_while_running(&(&others - &away.machines), 5_000..);
-        for at in [away.to.max(removed.from) + stagger + REMOVAL_SPREAD, gone.to - 500] {
+        for at in [
+            away.to.max(removed.from) + stagger + REMOVAL_SPREAD,
+            gone.to - 500,
+        ] {
             run.forgotten_by(&others, &gone.endpoints, at);
         }
         let back = gone.to + stagger + 6_000;
@@ -169,18 +236,32 @@ pub(super) const KEYS_ROTATED: Scenario = Scenario {
                   each time in any order. No node loses contact, and a control plane that joins afterwards is known to all.",
     plan: |setup| {
         let mut cluster = setup.cluster(&[1, 2, 3]);
-        cluster.nodes.push(Node { control_plane: true, ..Node::joining("newcomer") });
+        cluster.nodes.push(Node {
+            control_plane: true,
+            ..Node::joining("newcomer")
+        });
         let names = cluster.names();
         let mut plan = Plan::new(cluster, 75_000);
         let mut at = setup.moment("when", 12_000, 15_000);
         for step in ["add", "promote", "remove"] {
             for name in &names {
                 let when = at + setup.moment(&format!("{step} at {name}"), 0, 6_000);
-                plan = plan.step(when, Fault::Keyring { of: named(name), step: step.to_owned() });
+                plan = plan.step(
+                    when,
+                    Fault::Keyring {
+                        of: named(name),
+                        step: step.to_owned(),
+                    },
+                );
             }
             at += 7_000;
         }
-        plan.step(at + 3_000, Fault::Join { of: named("newcomer") })
+        plan.step(
+            at + 3_000,
+            Fault::Join {
+                of: named("newcomer"),
+            },
+        )
     },
     expect: |run| {
         let (joined, first) = (run.last_step(), &run.all_nodes() - &run.named("newcomer"));

@@ -1,7 +1,8 @@
 //! The limits of gossip and probes in clusters of 5 to 5,000 nodes.
 //!
-//! Each scenario measures the cost of an idle cluster, and then how fast all nodes learn of one event. Its plan does not depend on
-//! the seed. Its name contains the number of nodes, so `sweep --only 'growth-200-*'` selects one size.
+//! Each scenario measures the cost of an idle cluster, and then how fast all nodes learn of one
+//! event. Its plan does not depend on the seed. Its name contains the number of nodes, so
+//! `sweep --only 'growth-200-*'` selects one size.
 
 use prismesh::internal::engine::Routing;
 use prismesh::internal::engine::event::HealthState;
@@ -31,7 +32,8 @@ macro_rules! sizes {
     };
 }
 
-/// With 5,000 nodes each run takes minutes, so only the events that burden gossip most have that size.
+/// With 5,000 nodes each run takes minutes, so only the events that burden gossip most have that
+/// size.
 pub(super) const BY_EVENT: [&[Scenario]; 7] = [
     sizes!(5 50 200 1000: "workers-join", "One worker in ten joins, all at the same moment.", workers_join, invariants_only),
     sizes!(5 50 200 1000: "apiserver-dies", "The process of an apiserver dies.", apiserver_dies, invariants_only),
@@ -48,13 +50,18 @@ const EVENT_AT: Ms = 30_000;
 /// The idle cluster is measured for this many seconds before the event.
 const IDLE_SECONDS: usize = 10;
 const IDLE_FROM: Ms = EVENT_AT - 1_000 * IDLE_SECONDS as Ms;
-/// In larger clusters workers report less often than once in [`IDLE_SECONDS`], so idle gossip cannot be measured.
+/// In larger clusters workers report less often than once in [`IDLE_SECONDS`], so idle gossip
+/// cannot be measured.
 const MAX_NODES_FOR_IDLE_GOSSIP: usize = 1_250;
 /// How long a restarted agent is away.
 const DOWNTIME: Ms = 500;
 
 fn idle_cluster(nodes: usize) -> Plan {
-    let node = |place: usize| Node { control_plane: place < CONTROL_PLANES, zone: place % 3, ..Node::default() };
+    let node = |place: usize| Node {
+        control_plane: place < CONTROL_PLANES,
+        zone: place % 3,
+        ..Node::default()
+    };
     let cluster = Cluster {
         zones: vec![vec![2, 4, 6], vec![4, 2, 4], vec![6, 4, 2]],
         nodes: (0..nodes).map(node).collect(),
@@ -68,12 +75,25 @@ fn idle_cluster(nodes: usize) -> Plan {
 fn workers_join(mut plan: Plan) -> Plan {
     let names = plan.names();
     let first = names.len() - (names.len() / 10).max(1);
-    plan.cluster.nodes[first..].iter_mut().for_each(|node| node.later = true);
-    plan.step(EVENT_AT, Fault::Join { of: names[first..].to_vec().into() })
+    plan.cluster.nodes[first..]
+        .iter_mut()
+        .for_each(|node| node.later = true);
+    plan.step(
+        EVENT_AT,
+        Fault::Join {
+            of: names[first..].to_vec().into(),
+        },
+    )
 }
 
 fn apiserver_dies(plan: Plan) -> Plan {
-    plan.step(EVENT_AT, Fault::Apiserver { of: named("cp-2"), mode: Mode::Refusing })
+    plan.step(
+        EVENT_AT,
+        Fault::Apiserver {
+            of: named("cp-2"),
+            mode: Mode::Refusing,
+        },
+    )
 }
 
 fn machine_lost(plan: Plan) -> Plan {
@@ -85,96 +105,193 @@ fn apiserver_drains(plan: Plan) -> Plan {
 }
 
 fn control_plane_joins(mut plan: Plan) -> Plan {
-    plan.cluster.nodes.push(Node { control_plane: true, ..Node::joining("cp-4") });
+    plan.cluster.nodes.push(Node {
+        control_plane: true,
+        ..Node::joining("cp-4")
+    });
     plan.step(EVENT_AT, Fault::Join { of: named("cp-4") })
 }
 
 fn core_restarts(plan: Plan) -> Plan {
     plan.fault(EVENT_AT, DOWNTIME, Fault::AgentKilled { of: named("cp-2") })
-        .step(EVENT_AT + DOWNTIME + 5_000, Fault::Drain { of: named("cp-2") })
+        .step(
+            EVENT_AT + DOWNTIME + 5_000,
+            Fault::Drain { of: named("cp-2") },
+        )
 }
 
 fn workers_restart(plan: Plan) -> Plan {
-    plan.fault(EVENT_AT, DOWNTIME, Fault::AgentKilled { of: named("worker-*") })
+    plan.fault(
+        EVENT_AT,
+        DOWNTIME,
+        Fault::AgentKilled {
+            of: named("worker-*"),
+        },
+    )
 }
 
 fn idle_costs(run: &Expectations<'_>, nodes: usize) {
     let running = run.in_service(IDLE_FROM, EVENT_AT - 1);
     if running.len() <= MAX_NODES_FOR_IDLE_GOSSIP {
         let bytes_per_second = |node: &MachineId| {
-            let seconds = (0..EVENT_AT).step_by(1_000).zip(run.log.gossip.get(node).into_iter().flatten());
-            seconds.filter(|(at, _)| *at >= IDLE_FROM).map(|(_, bytes)| *bytes as f64).sum::<f64>() / IDLE_SECONDS as f64
+            let seconds = (0..EVENT_AT)
+                .step_by(1_000)
+                .zip(run.log.gossip.get(node).into_iter().flatten());
+            seconds
+                .filter(|(at, _)| *at >= IDLE_FROM)
+                .map(|(_, bytes)| *bytes as f64)
+                .sum::<f64>()
+                / IDLE_SECONDS as f64
         };
         let busiest = running.iter().map(bytes_per_second).fold(0.0, f64::max);
-        run.figure("idle_gossip_busiest_kB_per_s", busiest / 1e3, limits::gossip(5.0, nodes as f64));
+        run.figure(
+            "idle_gossip_busiest_kB_per_s",
+            busiest / 1e3,
+            limits::gossip(5.0, nodes as f64),
+        );
         let workers = &running & &run.named("worker-*");
-        run.figure("idle_gossip_worker_B_per_s", workers.iter().map(bytes_per_second).sum::<f64>() / workers.len() as f64, 140.0);
+        run.figure(
+            "idle_gossip_worker_B_per_s",
+            workers.iter().map(bytes_per_second).sum::<f64>() / workers.len() as f64,
+            140.0,
+        );
     }
     let servers = &run.history.at(IDLE_FROM).servers;
-    let probes = run.log.probes.iter().filter(|probe| (IDLE_FROM..EVENT_AT).contains(&probe.at));
-    let by_others = probes.filter(|probe| servers.get(&probe.endpoint).is_some_and(|server| server.machine != probe.machine));
+    let probes = run
+        .log
+        .probes
+        .iter()
+        .filter(|probe| (IDLE_FROM..EVENT_AT).contains(&probe.at));
+    let by_others = probes.filter(|probe| {
+        servers
+            .get(&probe.endpoint)
+            .is_some_and(|server| server.machine != probe.machine)
+    });
     let per_second = by_others.count() as f64 / (IDLE_SECONDS * CONTROL_PLANES) as f64;
-    run.figure("idle_probes_per_apiserver_s", per_second, limits::probes(nodes).map(|max| max as f64));
+    run.figure(
+        "idle_probes_per_apiserver_s",
+        per_second,
+        limits::probes(nodes).map(|max| max as f64),
+    );
 }
 
 fn invariants_only(_: &Expectations<'_>) {}
 
 fn draining_known(run: &Expectations<'_>) {
-    let PlayedStep { from, machines, endpoints, .. } = run.last();
-    let is_known = |routing: &Routing| endpoints.iter().all(|endpoint| state_in(routing, *endpoint) != Some(HealthState::Ready));
-    let last = slowest(run, &run.in_service(from - 1, run.ended - 1), from, is_known);
+    let PlayedStep {
+        from,
+        machines,
+        endpoints,
+        ..
+    } = run.last();
+    let is_known = |routing: &Routing| {
+        endpoints
+            .iter()
+            .all(|endpoint| state_in(routing, *endpoint) != Some(HealthState::Ready))
+    };
+    let last = slowest(
+        run,
+        &run.in_service(from - 1, run.ended - 1),
+        from,
+        is_known,
+    );
     run.figure("draining_known_last_ms", last, 1_500.0);
-    run.figure("draining_known_after_own_node_ms", last - slowest(run, &machines, from, is_known), None);
+    run.figure(
+        "draining_known_after_own_node_ms",
+        last - slowest(run, &machines, from, is_known),
+        None,
+    );
 }
 
 fn newcomer_known(run: &Expectations<'_>) {
     let newcomer = run.last().machines;
-    let (started, endpoints) = (first_start(run, &newcomer), run.endpoints(&newcomer, run.ended));
+    let (started, endpoints) = (
+        first_start(run, &newcomer),
+        run.endpoints(&newcomer, run.ended),
+    );
     let others = &run.in_service(started, run.ended - 1) - &newcomer;
-    let last = slowest(run, &others, started, |routing| endpoints.iter().all(|endpoint| state_in(routing, *endpoint).is_some()));
-    // The limit holds for up to 50 nodes. In a larger cluster every node must know the newcomer by the end of the run.
-    run.figure("new_control_plane_known_last_ms", last, (others.len() <= 50).then_some(3_000.0));
+    let last = slowest(run, &others, started, |routing| {
+        endpoints
+            .iter()
+            .all(|endpoint| state_in(routing, *endpoint).is_some())
+    });
+    // The limit holds for up to 50 nodes. In a larger cluster every node must know the newcomer by
+    // the end of the run.
+    run.figure(
+        "new_control_plane_known_last_ms",
+        last,
+        (others.len() <= 50).then_some(3_000.0),
+    );
 }
 
 fn restart_known(run: &Expectations<'_>) {
     let others = &run.all_nodes() - &run.named("cp-2");
-    let last = slowest_input(run, &others, |input| matches!(input, GossipInput::Record(record) if record.name == "cp-2"));
+    let last = slowest_input(
+        run,
+        &others,
+        |input| matches!(input, GossipInput::Record(record) if record.name == "cp-2"),
+    );
     run.figure("core_restart_known_last_ms", last, 2_000.0);
     draining_known(run);
 }
 
 fn workers_answered(run: &Expectations<'_>) {
-    let last = slowest_input(run, &run.named("worker-*"), |input| matches!(input, GossipInput::ClusterSize(2..)));
+    let last = slowest_input(run, &run.named("worker-*"), |input| {
+        matches!(input, GossipInput::ClusterSize(2..))
+    });
     run.figure("restarted_workers_answered_last_ms", last, 3_000.0);
 }
 
 /// When the first agent of these machines started after the event.
 fn first_start(run: &Expectations<'_>, machines: &Machines) -> Ms {
-    let agents = run.log.runs.values().filter(|agent| agent.from >= EVENT_AT && machines.contains(&agent.machine));
+    let agents = run
+        .log
+        .runs
+        .values()
+        .filter(|agent| agent.from >= EVENT_AT && machines.contains(&agent.machine));
     agents.map(|agent| agent.from).min().unwrap_or(EVENT_AT)
 }
 
-/// The longest time from `from` until a node's routing satisfies `is_known`. A node that never gets there fails the run.
-fn slowest(run: &Expectations<'_>, nodes: &Machines, from: Ms, is_known: impl Fn(&Routing) -> bool) -> f64 {
+/// The longest time from `from` until a node's routing satisfies `is_known`. A node that never gets
+/// there fails the run.
+fn slowest(
+    run: &Expectations<'_>,
+    nodes: &Machines,
+    from: Ms,
+    is_known: impl Fn(&Routing) -> bool,
+) -> f64 {
     let mut last = from;
     for node in nodes {
         match run.first_routing(*node, from, &is_known) {
             Some(at) => last = last.max(at),
-            None => run.fail(format!("{} never learned of the change at {from} ms", run.names[*node])),
+            None => run.fail(format!(
+                "{} never learned of the change at {from} ms",
+                run.names[*node]
+            )),
         }
     }
     (last - from) as f64
 }
 
-/// The longest time from the restart until gossip gives an agent of these nodes an input that `is_awaited`. An agent that gets
-/// none counts as waiting until the end of the run.
-fn slowest_input(run: &Expectations<'_>, nodes: &Machines, is_awaited: impl Fn(&GossipInput) -> bool) -> f64 {
+/// The longest time from the restart until gossip gives an agent of these nodes an input that
+/// `is_awaited`. An agent that gets none counts as waiting until the end of the run.
+fn slowest_input(
+    run: &Expectations<'_>,
+    nodes: &Machines,
+    is_awaited: impl Fn(&GossipInput) -> bool,
+) -> f64 {
     let restarted = first_start(run, &run.step(0).machines);
-    let waits = run.running(run.ended - 1).filter(|(_, agent)| nodes.contains(&agent.machine)).map(|(id, agent)| {
-        let from = agent.from.max(restarted);
-        let mut inputs = run.log.gossip_inputs.get(&id).into_iter().flatten();
-        inputs.find(|(at, input)| *at >= from && is_awaited(input)).map_or(run.ended, |(at, _)| *at) - from
-    });
+    let waits = run
+        .running(run.ended - 1)
+        .filter(|(_, agent)| nodes.contains(&agent.machine))
+        .map(|(id, agent)| {
+            let from = agent.from.max(restarted);
+            let mut inputs = run.log.gossip_inputs.get(&id).into_iter().flatten();
+            inputs
+                .find(|(at, input)| *at >= from && is_awaited(input))
+                .map_or(run.ended, |(at, _)| *at)
+                - from
+        });
     waits.max().unwrap_or(run.ended) as f64
 }
 
@@ -186,8 +303,13 @@ mod tests {
     fn growth_plans_are_valid_and_have_the_size_in_their_name() {
         for scenario in BY_EVENT.into_iter().flatten() {
             let plan = scenario.draw(1, false);
-            let nodes = plan.cluster.nodes.len() - usize::from(scenario.name.ends_with("control-plane-joins"));
-            assert!(scenario.name.starts_with(&format!("growth-{nodes}-")), "{} has {nodes} nodes", scenario.name);
+            let nodes = plan.cluster.nodes.len()
+                - usize::from(scenario.name.ends_with("control-plane-joins"));
+            assert!(
+                scenario.name.starts_with(&format!("growth-{nodes}-")),
+                "{} has {nodes} nodes",
+                scenario.name
+            );
             assert_eq!(plan.problem(), None, "{}", scenario.name);
         }
     }

@@ -1,4 +1,5 @@
-//! The external load balancer fails or changes. Most nodes know the apiservers and do not need it; a few know nothing else.
+//! The external load balancer fails or changes. Most nodes know the apiservers and do not need it;
+//! a few know nothing else.
 
 use crate::sim::judge::expectations::{Expectations, Machines, NO_DELAY};
 use crate::sim::model::state::{Mode, Ms};
@@ -19,7 +20,12 @@ const VERIFIED_WITHIN: Ms = 3_000;
 fn only_load_balancer(setup: &Setup, cluster: &mut Cluster, config: &str) -> NodeNames {
     let of = setup.workers(cluster, "who knows only the balancer", 0.25);
     let names = cluster.names();
-    for (node, _) in cluster.nodes.iter_mut().zip(names).filter(|(_, name)| of.contains(name)) {
+    for (node, _) in cluster
+        .nodes
+        .iter_mut()
+        .zip(names)
+        .filter(|(_, name)| of.contains(name))
+    {
         node.config = config.to_owned();
     }
     of
@@ -27,38 +33,52 @@ fn only_load_balancer(setup: &Setup, cluster: &mut Cluster, config: &str) -> Nod
 
 /// The nodes that know only the load balancer, and all others.
 fn dependent_and_others(run: &Expectations<'_>) -> (Machines, Machines) {
-    run.all_nodes().into_iter().partition(|node| run.plan.cluster.nodes[*node].config.starts_with(ONLY_LOAD_BALANCER))
+    run.all_nodes().into_iter().partition(|node| {
+        run.plan.cluster.nodes[*node]
+            .config
+            .starts_with(ONLY_LOAD_BALANCER)
+    })
 }
 
 /// The load balancer fails like this while agents start, and again later.
 fn fails_twice(setup: &Setup, mode: Mode) -> Plan {
     let mut cluster = setup.cluster(&[1, 2, 3, 5]);
-    cluster.balancer = setup.draw.sample("balancer's zone", 1, cluster.zones.len()).first().copied();
+    cluster.balancer = setup
+        .draw
+        .sample("balancer's zone", 1, cluster.zones.len())
+        .first()
+        .copied();
     only_load_balancer(setup, &mut cluster, ONLY_LOAD_BALANCER);
     let early = setup.moment("first", 600, 2_500);
     let at = setup.moment("when", 25_000, 28_000);
     let lasts = setup.moment("for how long", 15_000, 25_000);
-    Plan::new(cluster, 75_000).fault(early, 12_000, Fault::Balancer { mode }).fault(at, lasts, Fault::Balancer { mode })
+    Plan::new(cluster, 75_000)
+        .fault(early, 12_000, Fault::Balancer { mode })
+        .fault(at, lasts, Fault::Balancer { mode })
 }
 
-/// Nodes that know the apiservers are not affected, and leave the load balancer within `leave` ms. Clients of the other nodes
-/// wait, and are served when the load balancer is back.
+/// Nodes that know the apiservers are not affected, and leave the load balancer within `leave` ms.
+/// Clients of the other nodes wait, and are served when the load balancer is back.
 fn only_dependent_nodes_wait(run: &Expectations<'_>, leave: Ms) {
     let (early, fault) = (run.step(0), run.step(1));
     others_do_not_notice(run, fault.from);
     run.failures_waited(MAX_WAIT, early.from..);
     for (back, next) in [(early.to, fault.from - MAX_WAIT), (fault.to, Ms::MAX)] {
         let waiting = back + VERIFIED_WITHIN - MAX_WAIT;
-        run.no_failures_in(waiting..next).answered_by(back + VERIFIED_WITHIN, waiting..back);
+        run.no_failures_in(waiting..next)
+            .answered_by(back + VERIFIED_WITHIN, waiting..back);
     }
     let (_, others) = dependent_and_others(run);
-    run.leave_within(&others, leave, &early).leave_within(&others, leave, &fault);
+    run.leave_within(&others, leave, &early)
+        .leave_within(&others, leave, &fault);
 }
 
 fn others_do_not_notice(run: &Expectations<'_>, fault: Ms) {
     let (_, others) = dependent_and_others(run);
-    run.no_failures_of(&others, ..).delay_of_at_most(&others, NO_DELAY, fault, fault..);
-    run.uses_none_of(&others, &run.load_balancer(0), STARTED..).leases_of_renewed_within(&others, 20_000);
+    run.no_failures_of(&others, ..)
+        .delay_of_at_most(&others, NO_DELAY, fault, fault..);
+    run.uses_none_of(&others, &run.load_balancer(0), STARTED..)
+        .leases_of_renewed_within(&others, 20_000);
 }
 
 pub(super) const REFUSES: Scenario = Scenario {
@@ -107,16 +127,22 @@ pub(super) const WITHOUT_HEALTH_CHECKS: Scenario = Scenario {
         let at = setup.moment("when", 15_000, 18_000);
         let crash = at + setup.moment("blind before", 500, 4_000);
         let lasts = setup.moment("for how long", 15_000, 20_000);
-        Plan::new(cluster, 60_000).fault(at, lasts + 5_000, Fault::BalancerChecksPass).fault(
-            crash,
-            lasts,
-            Fault::Apiserver { of, mode: Mode::Refusing },
-        )
+        Plan::new(cluster, 60_000)
+            .fault(at, lasts + 5_000, Fault::BalancerChecksPass)
+            .fault(
+                crash,
+                lasts,
+                Fault::Apiserver {
+                    of,
+                    mode: Mode::Refusing,
+                },
+            )
     },
     expect: |run| {
         let blind = run.step(0);
         others_do_not_notice(run, blind.from);
-        run.no_failures().delay_at_most(FAILED_ATTEMPTS, blind.from, blind.from..);
+        run.no_failures()
+            .delay_at_most(FAILED_ATTEMPTS, blind.from, blind.from..);
     },
     ..Scenario::QUICK
 };
@@ -129,10 +155,22 @@ fn fault_behind(setup: &Setup, cluster: &Cluster, lasts: Ms) -> (Fault, Ms) {
     match setup.draw.number("what", 0, 5) {
         0 => behaves(some, Mode::LateReadyz(300, 4_000)),
         1 => behaves(some, Mode::LateReadyz(60_000, 60_000)),
-        2 => (Fault::Apiserver { of: named("cp-*"), mode: Mode::EtcdFrozen }, 25_000),
+        2 => (
+            Fault::Apiserver {
+                of: named("cp-*"),
+                mode: Mode::EtcdFrozen,
+            },
+            25_000,
+        ),
         3 => behaves(some, Mode::NotReading),
         4 => behaves(one, Mode::QueueFull),
-        _ => (Fault::GracefulStop { of: one, serves_on: lasts }, lasts + 3_000),
+        _ => (
+            Fault::GracefulStop {
+                of: one,
+                serves_on: lasts,
+            },
+            lasts + 3_000,
+        ),
     }
 }
 
@@ -151,7 +189,11 @@ pub(super) const FAULTS_BEHIND_IT: Scenario = Scenario {
         let (fault, lasts) = fault_behind(setup, &cluster, lasts);
         let rotates = cluster.by_name && setup.draw.chance("the name leads to the apiservers", 0.5);
         let plan = Plan::new(cluster, 85_000).fault(at, lasts, fault);
-        if rotates { plan.fault(1, 84_000, Fault::RotatingName { of: named("cp-*") }) } else { plan }
+        if rotates {
+            plan.fault(1, 84_000, Fault::RotatingName { of: named("cp-*") })
+        } else {
+            plan
+        }
     },
     expect: |run| {
         run.no_failures().no_resets(..).exchanges_complete(..);
@@ -174,7 +216,8 @@ pub(super) const HIDES_A_SILENT_APISERVER: Scenario = Scenario {
     },
     expect: |run| {
         let others = &run.all_nodes() - &run.step(0).machines;
-        // A kubelet pings after 30 s of silence, waits 15 s for the answer, and renews its lease every 10 s.
+        // A kubelet pings after 30 s of silence, waits 15 s for the answer, and renews its lease
+        // every 10 s.
         run.leases_of_renewed_within(&others, 56_000);
     },
     ..Scenario::QUICK
@@ -191,25 +234,37 @@ pub(super) const NAME_FAILS: Scenario = Scenario {
         cluster.by_name = true;
         let only = only_load_balancer(setup, &mut cluster, ONLY_LOAD_BALANCER);
         let workers = cluster.nodes.len() - cluster.control_planes();
-        let others: Vec<String> =
-            (1..=workers).map(|number| format!("worker-{number}")).filter(|name| !only.contains(name)).collect();
-        let (one, other) = (setup.draw.choose("who restarts", &others), setup.control_plane(&cluster, "who else restarts"));
+        let others: Vec<String> = (1..=workers)
+            .map(|number| format!("worker-{number}"))
+            .filter(|name| !only.contains(name))
+            .collect();
+        let (one, other) = (
+            setup.draw.choose("who restarts", &others),
+            setup.control_plane(&cluster, "who else restarts"),
+        );
         let at = setup.moment("when", 12_000, 15_000);
         let silent = setup.draw.chance("silent", 0.5);
         let restart = at + setup.moment("restart after", 2_000, 6_000);
         Plan::new(cluster, 65_000)
             .fault(at, 36_000, Fault::Dns { silent })
             .fault(restart, 7_000, Fault::AgentRestart { of: named(one) })
-            .fault(restart + 9_000, 7_000, Fault::AgentRestart { of: named(other) })
+            .fault(
+                restart + 9_000,
+                7_000,
+                Fault::AgentRestart { of: named(other) },
+            )
     },
     expect: |run| {
         let (dns, one, other) = (run.step(0), run.step(1), run.step(2));
         run.no_failures().no_delay(dns.from, dns.from..one.to);
         // A restarted agent serves from its cache, within a second.
-        run.delay_at_most(1_000, dns.from, one.to..one.to + 1_000).no_delay(dns.from, one.to + 1_000..other.to);
-        run.delay_at_most(1_000, dns.from, other.to..other.to + 1_000).no_delay(dns.from, other.to + 1_000..);
+        run.delay_at_most(1_000, dns.from, one.to..one.to + 1_000)
+            .no_delay(dns.from, one.to + 1_000..other.to);
+        run.delay_at_most(1_000, dns.from, other.to..other.to + 1_000)
+            .no_delay(dns.from, other.to + 1_000..);
         let (dependent, _) = dependent_and_others(run);
-        run.uses_only(&dependent, &run.load_balancer(0), dns.from..dns.to).all_served(dns.to - 5_000..dns.to);
+        run.uses_only(&dependent, &run.load_balancer(0), dns.from..dns.to)
+            .all_served(dns.to - 5_000..dns.to);
     },
     ..Scenario::QUICK
 };
@@ -230,7 +285,8 @@ pub(super) const NAME_ROTATES: Scenario = Scenario {
     expect: |run| {
         let turns = run.step(0);
         let (dependent, _) = dependent_and_others(run);
-        run.no_failures().delay_of_at_most(&dependent, NO_DELAY, turns.from, turns.from..turns.to);
+        run.no_failures()
+            .delay_of_at_most(&dependent, NO_DELAY, turns.from, turns.from..turns.to);
         run.all_served(turns.from..turns.to);
     },
     ..Scenario::QUICK
@@ -248,21 +304,38 @@ pub(super) const CHANGES: Scenario = Scenario {
         let mut cluster = setup.cluster(&[1, 2, 3, 5]);
         cluster.balancer = Some(0);
         let machine = cluster.nodes.len() + 1;
-        let only = only_load_balancer(setup, &mut cluster, &format!("{ONLY_LOAD_BALANCER}load-balancers: []\n"));
-        let configure = |more: String| Fault::Configure { of: only.clone(), config: format!("{ONLY_LOAD_BALANCER}{more}\n") };
+        let only = only_load_balancer(
+            setup,
+            &mut cluster,
+            &format!("{ONLY_LOAD_BALANCER}load-balancers: []\n"),
+        );
+        let configure = |more: String| Fault::Configure {
+            of: only.clone(),
+            config: format!("{ONLY_LOAD_BALANCER}{more}\n"),
+        };
         let added = setup.moment("added", 4_000, 7_000);
         let renamed = setup.moment("by name", 18_000, 22_000);
         let removed = setup.moment("taken out", 35_000, 38_000);
         Plan::new(cluster, 60_000)
-            .step(added, configure(format!("load-balancers: [\"10.0.0.{machine}:6443\"]")))
-            .step(renamed, configure("load-balancers: [\"api.cluster.example:6443\"]".to_owned()))
-            .step(removed, configure("load-balancers: []\nstatic-endpoints: [\"10.0.0.1:6443\"]".to_owned()))
+            .step(
+                added,
+                configure(format!("load-balancers: [\"10.0.0.{machine}:6443\"]")),
+            )
+            .step(
+                renamed,
+                configure("load-balancers: [\"api.cluster.example:6443\"]".to_owned()),
+            )
+            .step(
+                removed,
+                configure("load-balancers: []\nstatic-endpoints: [\"10.0.0.1:6443\"]".to_owned()),
+            )
     },
     expect: |run| {
         let (added, renamed, removed) = (run.step(0), run.step(1), run.step(2));
         let (dependent, _) = dependent_and_others(run);
         let first = run.endpoints(&run.named("cp-1"), 0);
-        run.no_failures().answered_by(added.from + RELOADED, 0..added.from);
+        run.no_failures()
+            .answered_by(added.from + RELOADED, 0..added.from);
         run.uses_only(&dependent, &run.load_balancer(0), added.from..removed.from);
         run.uses_only(&dependent, &first, removed.from + RELOADED..);
         for changed in [added.from + RELOADED, renamed.from, removed.from] {
@@ -291,9 +364,19 @@ pub(super) const MOVES: Scenario = Scenario {
     expect: |run| {
         let moved = run.step(0);
         let (dependent, others) = dependent_and_others(run);
-        run.no_failures_of(&others, ..).delay_of_at_most(&others, NO_DELAY, moved.from, moved.from..);
+        run.no_failures_of(&others, ..).delay_of_at_most(
+            &others,
+            NO_DELAY,
+            moved.from,
+            moved.from..,
+        );
         run.no_failures_of(&dependent, moved.from + FOUND..);
-        run.uses_only(&dependent, &run.load_balancer(run.ended), moved.from + FOUND..).all_served(moved.from + FOUND..);
+        run.uses_only(
+            &dependent,
+            &run.load_balancer(run.ended),
+            moved.from + FOUND..,
+        )
+        .all_served(moved.from + FOUND..);
         run.leave_within(&dependent, 6_500, &moved);
     },
     ..Scenario::QUICK

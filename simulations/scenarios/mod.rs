@@ -1,7 +1,8 @@
 //! All scenarios, grouped by what fails.
 //!
-//! A scenario draws its cluster and its faults from a seed, and states what must hold in the run besides the invariants. The
-//! names of the scenario and of its draws are part of the seed, so a new name changes every run of the scenario.
+//! A scenario draws its cluster and its faults from a seed, and states what must hold in the run
+//! besides the invariants. The names of the scenario and of its draws are part of the seed, so a
+//! new name changes every run of the scenario.
 
 use crate::sim::scenario::Scenario;
 

@@ -1,4 +1,5 @@
-//! Packets between some nodes are blocked, lost or dropped for their length, in one direction or in both.
+//! Packets between some nodes are blocked, lost or dropped for their length, in one direction or in
+//! both.
 
 use crate::sim::judge::expectations::{Endpoints, Expectations, NO_DELAY, PlayedStep};
 use crate::sim::model::state::{Mode, Ms, Traffic};
@@ -12,32 +13,67 @@ fn no_failures_and_none_down(run: &Expectations<'_>) {
 
 /// A connection to an apiserver ends this long after its packets stopped, in ms.
 const SILENT_RESET_WITHIN: Ms = 6_500;
-/// The same if only packets to the apiserver are lost: noticed when the client sends again. A kubelet does so every 10 s.
+/// The same if only packets to the apiserver are lost: noticed when the client sends again. A
+/// kubelet does so every 10 s.
 const INBOUND_DROPPED_RESET_WITHIN: Ms = 16_500;
 
-/// TCP packets between one worker and one control plane are lost in one direction: `direction` returns the sender and the receiver.
-fn partition_of_a_pair(setup: &Setup, direction: fn(NodeNames, NodeNames) -> [NodeNames; 2]) -> Plan {
+/// TCP packets between one worker and one control plane are lost in one direction: `direction`
+/// returns the sender and the receiver.
+fn partition_of_a_pair(
+    setup: &Setup,
+    direction: fn(NodeNames, NodeNames) -> [NodeNames; 2],
+) -> Plan {
     let cluster = setup.cluster(&[2, 3, 5]);
     let worker = named(setup.worker(&cluster, "which worker"));
     let control_plane = named(setup.control_plane(&cluster, "which apiserver"));
     let at = setup.moment("when", 12_000, 15_000);
     let lasts = setup.moment("for how long", 10_000, 25_000);
     let [from, to] = direction(worker, control_plane);
-    Plan::new(cluster, 70_000).fault(at, lasts, Fault::Partition { from, to, both: false, class: Some(Traffic::Api) })
+    Plan::new(cluster, 70_000).fault(
+        at,
+        lasts,
+        Fault::Partition {
+            from,
+            to,
+            both: false,
+            class: Some(Traffic::Api),
+        },
+    )
 }
 
 /// The expectation for such a partition: only that worker leaves that apiserver.
 fn only_that_worker_leaves(run: &Expectations<'_>) {
-    let Some(Fault::Partition { from, to, .. }) = run.fault(0) else { return };
+    let Some(Fault::Partition { from, to, .. }) = run.fault(0) else {
+        return;
+    };
     let cut = run.step(0);
     let ends = &cut.machines | &run.machines(to);
     run.no_failures_while_running(&run.all_nodes(), 5_000..);
-    run.never_down(&(&run.all_nodes() - &ends), &run.endpoints(&run.all_nodes(), 0), 5_000..);
+    run.never_down(
+        &(&run.all_nodes() - &ends),
+        &run.endpoints(&run.all_nodes(), 0),
+        5_000..,
+    );
     let (worker, control_plane) = (&ends & &run.named("worker-*"), &ends & &run.named("cp-*"));
-    let cut = PlayedStep { endpoints: run.endpoints(&control_plane, 0), ..cut };
+    let cut = PlayedStep {
+        endpoints: run.endpoints(&control_plane, 0),
+        ..cut
+    };
     let deaf = run.machines(from) == worker;
-    run.leave_within(&worker, if deaf { INBOUND_DROPPED_RESET_WITHIN } else { SILENT_RESET_WITHIN }, &cut);
-    run.uses_none_of(&worker, &cut.endpoints, cut.from + SILENT_RESET_WITHIN..cut.to);
+    run.leave_within(
+        &worker,
+        if deaf {
+            INBOUND_DROPPED_RESET_WITHIN
+        } else {
+            SILENT_RESET_WITHIN
+        },
+        &cut,
+    );
+    run.uses_none_of(
+        &worker,
+        &cut.endpoints,
+        cut.from + SILENT_RESET_WITHIN..cut.to,
+    );
 }
 
 pub(super) const WORKER_TO_APISERVER: Scenario = Scenario {
@@ -87,7 +123,12 @@ pub(super) const GOSSIP_ONLY: Scenario = Scenario {
         let from = setup.workers(&cluster, "who is cut off", 0.5);
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 15_000, 35_000);
-        let fault = Fault::Partition { from, to: NodeNames::default(), both: true, class: Some(Traffic::Gossip) };
+        let fault = Fault::Partition {
+            from,
+            to: NodeNames::default(),
+            both: true,
+            class: Some(Traffic::Gossip),
+        };
         Plan::new(cluster, 75_000).fault(at, lasts, fault)
     },
     expect: no_failures_and_none_down,
@@ -106,7 +147,12 @@ pub(super) const GOSSIP_ONE_WAY: Scenario = Scenario {
         }
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 15_000, 35_000);
-        let fault = Fault::Partition { from, to: NodeNames::default(), both: false, class: Some(Traffic::Gossip) };
+        let fault = Fault::Partition {
+            from,
+            to: NodeNames::default(),
+            both: false,
+            class: Some(Traffic::Gossip),
+        };
         Plan::new(cluster, 75_000).fault(at, lasts, fault)
     },
     expect: no_failures_and_none_down,
@@ -122,7 +168,12 @@ pub(super) const API_ONLY: Scenario = Scenario {
         let from = setup.workers(&cluster, "who is cut off", 0.4);
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 5_000, 25_000);
-        let fault = Fault::Partition { from, to: named("cp-*"), both: true, class: Some(Traffic::Api) };
+        let fault = Fault::Partition {
+            from,
+            to: named("cp-*"),
+            both: true,
+            class: Some(Traffic::Api),
+        };
         Plan::new(cluster, 70_000).fault(at, lasts, fault)
     },
     expect: |run| {
@@ -142,14 +193,33 @@ pub(super) const ONE_WAY: Scenario = Scenario {
     plan: |setup| {
         let cluster = setup.cluster(&[2, 3, 5]);
         let one = setup.any_node(&cluster, "who");
-        let others = cluster.names().into_iter().filter(|name| *name != one).collect();
-        let (from, to) = if setup.draw.chance("it is not heard", 0.5) { (named(one), others) } else { (others, named(one)) };
+        let others = cluster
+            .names()
+            .into_iter()
+            .filter(|name| *name != one)
+            .collect();
+        let (from, to) = if setup.draw.chance("it is not heard", 0.5) {
+            (named(one), others)
+        } else {
+            (others, named(one))
+        };
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 10_000, 25_000);
-        Plan::new(cluster, 70_000).fault(at, lasts, Fault::Partition { from, to, both: false, class: None })
+        Plan::new(cluster, 70_000).fault(
+            at,
+            lasts,
+            Fault::Partition {
+                from,
+                to,
+                both: false,
+                class: None,
+            },
+        )
     },
     expect: |run| {
-        let Some(Fault::Partition { from, to, .. }) = run.fault(0) else { return };
+        let Some(Fault::Partition { from, to, .. }) = run.fault(0) else {
+            return;
+        };
         let others = run.machines(if from.len() == 1 { to } else { from });
         run.undisturbed(&others);
         run.served(&run.all_nodes(), run.last_step() + 2_000..);
@@ -164,19 +234,43 @@ pub(super) const FAMILY_DEAD: Scenario = Scenario {
                   wait.",
     plan: |setup| {
         let mut cluster = setup.cluster(&[1, 2, 3]);
-        cluster.nodes.iter_mut().for_each(|node| node.dual_stack = true);
-        let of = if setup.draw.chance("of all", 0.5) { "cp-*".to_owned() } else { setup.control_plane(&cluster, "of whom") };
+        cluster
+            .nodes
+            .iter_mut()
+            .for_each(|node| node.dual_stack = true);
+        let of = if setup.draw.chance("of all", 0.5) {
+            "cp-*".to_owned()
+        } else {
+            setup.control_plane(&cluster, "of whom")
+        };
         let ipv6 = setup.draw.chance("IPv6", 0.5);
         let at = setup.moment("when", 15_000, 18_000);
         let lasts = setup.moment("for how long", 12_000, 25_000);
-        Plan::new(cluster, 65_000).fault(at, lasts, Fault::Family { of: named(of), ipv6 })
+        Plan::new(cluster, 65_000).fault(
+            at,
+            lasts,
+            Fault::Family {
+                of: named(of),
+                ipv6,
+            },
+        )
     },
     expect: |run| {
-        let Some(Fault::Family { ipv6, .. }) = run.fault(0) else { return };
+        let Some(Fault::Family { ipv6, .. }) = run.fault(0) else {
+            return;
+        };
         let fault = run.step(0);
-        let (dead, alive): (Endpoints, Endpoints) = fault.endpoints.iter().partition(|endpoint| endpoint.is_ipv6() == *ipv6);
-        let dead = PlayedStep { endpoints: dead, ..fault };
-        run.no_failures().brief_delay(300, 2_000, &dead).others_leave_within(6_000, &dead);
+        let (dead, alive): (Endpoints, Endpoints) = fault
+            .endpoints
+            .iter()
+            .partition(|endpoint| endpoint.is_ipv6() == *ipv6);
+        let dead = PlayedStep {
+            endpoints: dead,
+            ..fault
+        };
+        run.no_failures()
+            .brief_delay(300, 2_000, &dead)
+            .others_leave_within(6_000, &dead);
         // A control-plane node knows its own apiserver by one address, which stands for both.
         let others = &run.all_nodes() - &dead.machines;
         for at in [STARTED, dead.from + 3_000, dead.to - 1, run.ended - 1] {
@@ -198,26 +292,42 @@ pub(super) const UNREACHABLE_CONTROL_PLANE: Scenario = Scenario {
     plan: |setup| {
         let cluster = setup.cluster(&[2, 3, 5]);
         let of = setup.control_plane(&cluster, "who is out of reach");
-        let others: Vec<String> = cluster.names().into_iter().filter(|name| *name != of).collect();
+        let others: Vec<String> = cluster
+            .names()
+            .into_iter()
+            .filter(|name| *name != of)
+            .collect();
         let from = if setup.draw.chance("for nobody", 0.5) {
             others.into()
         } else {
-            let half = setup.draw.sample("for half of them", others.len() / 2, others.len());
-            half.into_iter().map(|place| others[place].clone()).collect()
+            let half = setup
+                .draw
+                .sample("for half of them", others.len() / 2, others.len());
+            half.into_iter()
+                .map(|place| others[place].clone())
+                .collect()
         };
         let opened = setup.moment("when it is opened", 22_000, 28_000);
         Plan::new(cluster, 75_000).fault(
             0,
             opened,
-            Fault::Partition { from, to: named(of), both: true, class: Some(Traffic::Api) },
+            Fault::Partition {
+                from,
+                to: named(of),
+                both: true,
+                class: Some(Traffic::Api),
+            },
         )
     },
     expect: |run| {
-        let Some(Fault::Partition { to, .. }) = run.fault(0) else { return };
+        let Some(Fault::Partition { to, .. }) = run.fault(0) else {
+            return;
+        };
         let (cut, own) = (run.step(0), run.machines(to));
         let unreachable = run.endpoints(&own, 0);
         run.no_failures().no_delay(STARTED, STARTED..);
-        run.no_client_data_from(&cut.machines, &unreachable, 0..cut.to).uses_only(&own, &unreachable, STARTED..);
+        run.no_client_data_from(&cut.machines, &unreachable, 0..cut.to)
+            .uses_only(&own, &unreachable, STARTED..);
         run.all_know(&(&run.all_nodes() - &cut.machines), &unreachable, STARTED);
         // An endpoint that was never verified is probed at intervals that double.
         run.all_know(&run.all_nodes(), &unreachable, 2 * cut.to + 10_000);
@@ -230,7 +340,14 @@ fn lossy(setup: &Setup, share: f64) -> Plan {
     let cluster = setup.cluster(&[1, 2, 3, 5]);
     let at = setup.moment("when", 10_000, 13_000);
     let lasts = setup.moment("for how long", 15_000, 25_000);
-    Plan::new(cluster, 75_000).fault(at, lasts, Fault::Loss { of: named("*"), share })
+    Plan::new(cluster, 75_000).fault(
+        at,
+        lasts,
+        Fault::Loss {
+            of: named("*"),
+            share,
+        },
+    )
 }
 
 fn served_afterwards(run: &Expectations<'_>) {
@@ -286,15 +403,33 @@ pub(super) const FIRST_PUSHES_LOST: Scenario = Scenario {
         let of = named(setup.control_plane(&cluster, "which apiserver"));
         let at = setup.moment("when", 10_000, 12_000);
         // Workers that see a change themselves report at once, and learn the rest from the answer.
-        let unreached = Fault::Partition { from: named("worker-*"), to: of.clone(), both: true, class: Some(Traffic::Api) };
-        let lost = Fault::Partition { from: named("cp-*"), to: named("worker-*"), both: false, class: Some(Traffic::Gossip) };
+        let unreached = Fault::Partition {
+            from: named("worker-*"),
+            to: of.clone(),
+            both: true,
+            class: Some(Traffic::Api),
+        };
+        let lost = Fault::Partition {
+            from: named("cp-*"),
+            to: named("worker-*"),
+            both: false,
+            class: Some(Traffic::Gossip),
+        };
         let plan = Plan::new(cluster, 60_000).fault(at, 40_000, unreached);
         (0..4).fold(plan, |plan, turn| {
-            let from = at + 8_000 + 8_000 * turn + setup.moment(&format!("not ready {turn}"), 0, 1_000);
+            let from =
+                at + 8_000 + 8_000 * turn + setup.moment(&format!("not ready {turn}"), 0, 1_000);
             let to = from + setup.moment(&format!("ready {turn}"), 3_500, 4_500);
-            plan.fault(from, to - from, Fault::Apiserver { of: of.clone(), mode: Mode::Draining })
-                .fault(from, REPORTED_WITHIN, lost.clone())
-                .fault(to, REPORTED_WITHIN, lost.clone())
+            plan.fault(
+                from,
+                to - from,
+                Fault::Apiserver {
+                    of: of.clone(),
+                    mode: Mode::Draining,
+                },
+            )
+            .fault(from, REPORTED_WITHIN, lost.clone())
+            .fault(to, REPORTED_WITHIN, lost.clone())
         })
     },
     expect: |run| {
@@ -327,10 +462,22 @@ pub(super) const PATH_MTU_BLACK_HOLE: Scenario = Scenario {
     plan: |setup| {
         let cluster = setup.cluster_with_exchanges(&[2, 3, 5]);
         let of = setup.control_plane(&cluster, "who");
-        let from = cluster.names().into_iter().filter(|name| *name != of).collect();
+        let from = cluster
+            .names()
+            .into_iter()
+            .filter(|name| *name != of)
+            .collect();
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 20_000, 35_000);
-        Plan::new(cluster, 85_000).fault(at, lasts, Fault::SegmentHole { from, to: named(of), bytes: 1_400 })
+        Plan::new(cluster, 85_000).fault(
+            at,
+            lasts,
+            Fault::SegmentHole {
+                from,
+                to: named(of),
+                bytes: 1_400,
+            },
+        )
     },
     expect: |run| {
         let hole = run.step(0);
@@ -353,16 +500,35 @@ pub(super) const BEHIND_A_NAT: Scenario = Scenario {
         for (place, node) in cluster.nodes.iter_mut().enumerate().skip(planes) {
             node.nat = place % 2 == 0;
         }
-        cluster.nodes.push(Node { control_plane: true, ..Node::joining("newcomer") });
+        cluster.nodes.push(Node {
+            control_plane: true,
+            ..Node::joining("newcomer")
+        });
         let joins = setup.moment("when", 40_000, 45_000);
         Plan::new(cluster, 75_000)
-            .fault(setup.moment("an agent is killed", 12_000, 20_000), 6_000, Fault::AgentKilled { of: named("cp-1") })
-            .step(joins, Fault::Join { of: named("newcomer") })
+            .fault(
+                setup.moment("an agent is killed", 12_000, 20_000),
+                6_000,
+                Fault::AgentKilled { of: named("cp-1") },
+            )
+            .step(
+                joins,
+                Fault::Join {
+                    of: named("newcomer"),
+                },
+            )
     },
     expect: |run| {
-        let (workers, first) = (run.named("worker-*"), &run.all_nodes() - &run.named("newcomer"));
+        let (workers, first) = (
+            run.named("worker-*"),
+            &run.all_nodes() - &run.named("newcomer"),
+        );
         let known = run.last_step() + run.plan.cluster.stagger + 3_000;
-        run.no_failures_while_running(&workers, 5_000..).never_down(&first, &run.endpoints(&first, 0), 5_000..);
+        run.no_failures_while_running(&workers, 5_000..).never_down(
+            &first,
+            &run.endpoints(&first, 0),
+            5_000..,
+        );
         run.all_know(&workers, &run.endpoints(&run.all_nodes(), known), known);
     },
     ..Scenario::QUICK

@@ -14,7 +14,8 @@ use crate::sim::scenario::Scenario;
 /// All nodes are served and know all apiservers again.
 fn all_back(run: &Expectations<'_>) {
     let (all, back) = (run.all_nodes(), run.last_step());
-    run.served(&all, back + 8_000..).all_know(&all, &run.endpoints(&all, run.ended), back + 20_000);
+    run.served(&all, back + 8_000..)
+        .all_know(&all, &run.endpoints(&all, run.ended), back + 20_000);
 }
 
 pub(super) const RESTARTS: Scenario = Scenario {
@@ -51,15 +52,23 @@ pub(super) const RESTARTS_ELSEWHERE_AFTER_ANOTHER_DIED: Scenario = Scenario {
                   that one there within 5 s, although the first one last reported it at the old address.",
     plan: |setup| {
         let cluster = setup.cluster(&[3, 5]);
-        let two = setup.draw.sample("which control planes", 2, cluster.control_planes());
+        let two = setup
+            .draw
+            .sample("which control planes", 2, cluster.control_planes());
         let [dies, moves] = [0, 1].map(|place| named(format!("cp-{}", two[place] + 1)));
         let died = setup.moment("when", 12_000, 15_000);
         let moved = died + setup.moment("the other one moves after", 4_000, 6_000);
-        Plan::new(cluster, 50_000).fault(died, 20_000, Fault::Machine { of: dies }).step(moved, Fault::Readdress { of: moves })
+        Plan::new(cluster, 50_000)
+            .fault(died, 20_000, Fault::Machine { of: dies })
+            .step(moved, Fault::Readdress { of: moves })
     },
     expect: |run| {
         let (dies, moves) = (run.step(0), run.step(1));
-        run.all_know(&(&run.all_nodes() - &dies.machines), &run.endpoints(&moves.machines, run.ended), moves.from + 5_000);
+        run.all_know(
+            &(&run.all_nodes() - &dies.machines),
+            &run.endpoints(&moves.machines, run.ended),
+            moves.from + 5_000,
+        );
         run.served(&run.all_nodes(), run.last_step() + 8_000..);
     },
     ..Scenario::QUICK
@@ -75,7 +84,13 @@ pub(super) const AGENTS_RESTART: Scenario = Scenario {
         let mut plan = Plan::new(cluster, 85_000);
         let mut at = setup.moment("when", 12_000, 15_000);
         for place in setup.draw.sample("order", names.len(), names.len()) {
-            plan = plan.fault(at, 500, Fault::AgentRestart { of: named(names[place].clone()) });
+            plan = plan.fault(
+                at,
+                500,
+                Fault::AgentRestart {
+                    of: named(names[place].clone()),
+                },
+            );
             // The next one begins when this one has drained, or a little later.
             at += setup.moment(&format!("after {}", names[place]), 2_500, 4_500);
         }
@@ -94,12 +109,27 @@ pub(super) const AGENTS_RESTART_WITH_LOAD_BALANCER: Scenario = Scenario {
     description: "The agents of all workers restart again and again. They know a load balancer, and have to verify the cached \
                   apiservers first. No connection goes through the load balancer, where it would stay.",
     plan: |setup| {
-        let plan = Plan::new(Cluster { balancer: Some(0), ..setup.cluster(&[1, 3]) }, 70_000);
+        let plan = Plan::new(
+            Cluster {
+                balancer: Some(0),
+                ..setup.cluster(&[1, 3])
+            },
+            70_000,
+        );
         let first = setup.moment("when", 12_000, 15_000);
-        (0..5).fold(plan, |plan, round| plan.fault(first + round * 9_000, 500, Fault::AgentRestart { of: named("worker-*") }))
+        (0..5).fold(plan, |plan, round| {
+            plan.fault(
+                first + round * 9_000,
+                500,
+                Fault::AgentRestart {
+                    of: named("worker-*"),
+                },
+            )
+        })
     },
     expect: |run| {
-        run.unused(&run.load_balancer(0), 5_000..).no_failures_while_running(&run.all_nodes(), 5_000..);
+        run.unused(&run.load_balancer(0), 5_000..)
+            .no_failures_while_running(&run.all_nodes(), 5_000..);
     },
     ..Scenario::QUICK
 };
@@ -116,7 +146,10 @@ pub(super) const AGENTS_UPGRADED: Scenario = Scenario {
         let mut cluster = setup.cluster(&[1, 2, 3]);
         let mut upgraded = setup.workers(&cluster, "who is upgraded", 0.4);
         upgraded.push(setup.control_plane(&cluster, "which control plane"));
-        cluster.nodes.push(Node { control_plane: true, ..Node::joining("newcomer") });
+        cluster.nodes.push(Node {
+            control_plane: true,
+            ..Node::joining("newcomer")
+        });
         let back = setup.moment("all are put back", 52_000, 56_000);
         let mut plan = Plan::new(cluster, 85_000);
         let mut at = setup.moment("when", 12_000, 15_000);
@@ -124,22 +157,43 @@ pub(super) const AGENTS_UPGRADED: Scenario = Scenario {
             plan = plan.fault(at, back - at, Fault::LaterBuild { of: named(name) });
             at += setup.moment(&format!("after {name}"), 2_500, 4_500);
         }
-        plan.fault(at, back - at, Fault::LaterBuild { of: named("newcomer") }).step(at + 1, Fault::Join { of: named("newcomer") })
+        plan.fault(
+            at,
+            back - at,
+            Fault::LaterBuild {
+                of: named("newcomer"),
+            },
+        )
+        .step(
+            at + 1,
+            Fault::Join {
+                of: named("newcomer"),
+            },
+        )
     },
     expect: |run| {
         let (newcomer, old_build_again) = (run.named("newcomer"), run.last_step());
         let joined = run.last().from;
         let first = &run.all_nodes() - &newcomer;
-        let (known, unknown) = (run.endpoints(&first, 0), run.endpoints(&newcomer, joined + 1));
-        run.no_failures_of(&first, ..).no_client_data_from(&first, &unknown, 0..old_build_again);
-        run.never_down(&first, &known, 5_000..).all_know(&first, &known, old_build_again - 1);
+        let (known, unknown) = (
+            run.endpoints(&first, 0),
+            run.endpoints(&newcomer, joined + 1),
+        );
+        run.no_failures_of(&first, ..)
+            .no_client_data_from(&first, &unknown, 0..old_build_again);
+        run.never_down(&first, &known, 5_000..)
+            .all_know(&first, &known, old_build_again - 1);
         let upgraded = run.plan.steps.iter().filter_map(|step| match &step.what {
             Fault::LaterBuild { of } => Some(run.machines(of)),
             _ => None,
         });
         let upgraded: Machines = upgraded.flatten().collect();
         run.dropped_gossip(&(&first - &upgraded), DropReason::FutureRecord);
-        run.all_know(&run.all_nodes(), &(&known | &unknown), old_build_again + REJOINED);
+        run.all_know(
+            &run.all_nodes(),
+            &(&known | &unknown),
+            old_build_again + REJOINED,
+        );
         run.served(&run.all_nodes(), old_build_again + REJOINED..);
     },
     ..Scenario::QUICK
@@ -158,8 +212,13 @@ pub(super) const AGENT_STALLS: Scenario = Scenario {
     expect: |run| {
         let all = run.all_nodes();
         run.no_failures_while_running(&all, 5_000..);
-        // The stalled agent gets no answers while its clock continues, so every endpoint may look down to it.
-        run.never_down(&(&all - &run.step(0).machines), &run.endpoints(&all, 0), 5_000..);
+        // The stalled agent gets no answers while its clock continues, so every endpoint may look
+        // down to it.
+        run.never_down(
+            &(&all - &run.step(0).machines),
+            &run.endpoints(&all, 0),
+            5_000..,
+        );
         run.served(&all, run.last_step() + 3_000..);
     },
     ..Scenario::QUICK
@@ -172,7 +231,10 @@ pub(super) const SUSPENDED: Scenario = Scenario {
     description: "A machine is suspended for an hour: its processes stand still, no packet passes, and its clock is set \
                   afterwards. When it resumes, its clients are served within seconds, and it knows all nodes again.",
     plan: |setup| {
-        let cluster = Cluster { fresh_every: 2_000, ..setup.cluster(&[1, 2, 3]) };
+        let cluster = Cluster {
+            fresh_every: 2_000,
+            ..setup.cluster(&[1, 2, 3])
+        };
         let of = named(setup.worker(&cluster, "who sleeps"));
         let at = setup.moment("when", 12_000, 15_000);
         Plan::new(cluster, at + HOUR + 90_000)
@@ -183,7 +245,11 @@ pub(super) const SUSPENDED: Scenario = Scenario {
     },
     expect: |run| {
         let (all, awake) = (run.all_nodes(), run.last_step());
-        run.served(&all, awake + 3_000..).all_know(&all, &run.endpoints(&all, run.ended), awake + 30_000);
+        run.served(&all, awake + 3_000..).all_know(
+            &all,
+            &run.endpoints(&all, run.ended),
+            awake + 30_000,
+        );
     },
     ..Scenario::LONG
 };
@@ -198,21 +264,37 @@ pub(super) const CLOCKS_JUMP: Scenario = Scenario {
     plan: |setup| {
         let cluster = setup.cluster(&[1, 2, 3, 5]);
         let names = cluster.names();
-        names.into_iter().enumerate().fold(Plan::new(cluster, 70_000), |plan, (place, name)| {
-            let at = setup.moment(&format!("when at {name}"), 12_000, 30_000);
-            let jump = |by| Fault::ClockJump { of: named(&name), by };
-            let plan = match setup.draw.number(&format!("how at {name}"), 0, 3) + u64::from(place == 0) {
-                0 => plan,
-                1 => plan.step(at, jump(CLOCK_JUMP)),
-                2 => plan.step(at, jump(-CLOCK_JUMP)),
-                _ => plan.fault(at, 10_000, jump(if place % 2 == 0 { CLOCK_JUMP } else { -CLOCK_JUMP })),
-            };
-            if setup.draw.chance(&format!("{name} restarts after it"), 0.3) {
-                plan.fault(at + 3_000, 500, Fault::AgentKilled { of: named(&name) })
-            } else {
-                plan
-            }
-        })
+        names
+            .into_iter()
+            .enumerate()
+            .fold(Plan::new(cluster, 70_000), |plan, (place, name)| {
+                let at = setup.moment(&format!("when at {name}"), 12_000, 30_000);
+                let jump = |by| Fault::ClockJump {
+                    of: named(&name),
+                    by,
+                };
+                let plan = match setup.draw.number(&format!("how at {name}"), 0, 3)
+                    + u64::from(place == 0)
+                {
+                    0 => plan,
+                    1 => plan.step(at, jump(CLOCK_JUMP)),
+                    2 => plan.step(at, jump(-CLOCK_JUMP)),
+                    _ => plan.fault(
+                        at,
+                        10_000,
+                        jump(if place % 2 == 0 {
+                            CLOCK_JUMP
+                        } else {
+                            -CLOCK_JUMP
+                        }),
+                    ),
+                };
+                if setup.draw.chance(&format!("{name} restarts after it"), 0.3) {
+                    plan.fault(at + 3_000, 500, Fault::AgentKilled { of: named(&name) })
+                } else {
+                    plan
+                }
+            })
     },
     expect: |run| {
         run.undisturbed(&run.all_nodes());
@@ -231,7 +313,9 @@ fn both_report(run: &Expectations<'_>, name: &str, other: &str) {
         let Some(addr) = addr else { continue };
         let error = format!("two machines have the name {name}: this one at {addr}:");
         if !run.errors.iter().any(|logged| logged.contains(&error)) {
-            run.fail(format!("the machine at {addr} did not log that another one has the name {name}"));
+            run.fail(format!(
+                "the machine at {addr} did not log that another one has the name {name}"
+            ));
         }
     }
 }
@@ -245,13 +329,21 @@ pub(super) const CLONED: Scenario = Scenario {
         let from = setup.worker(&cluster, "the original");
         let others = cluster.nodes.len() - cluster.control_planes();
         let first = u64::from(from == "worker-1");
-        let of = format!("worker-{}", 1 + setup.draw.number("the copy", first, others as u64 - 1));
-        let of = if of == from { "worker-1".to_owned() } else { of };
+        let of = format!(
+            "worker-{}",
+            1 + setup.draw.number("the copy", first, others as u64 - 1)
+        );
+        let of = if of == from {
+            "worker-1".to_owned()
+        } else {
+            of
+        };
         let at = setup.moment("when", 15_000, 18_000);
         Plan::new(cluster, 80_000).step(at, Fault::Cloned { of, from })
     },
     expect: |run| {
-        run.no_failures_while_running(&run.all_nodes(), 5_000..).served(&run.all_nodes(), run.last_step() + 8_000..);
+        run.no_failures_while_running(&run.all_nodes(), 5_000..)
+            .served(&run.all_nodes(), run.last_step() + 8_000..);
         if let Some(Fault::Cloned { of, from }) = run.fault(0) {
             both_report(run, from, of);
         }
@@ -267,12 +359,22 @@ pub(super) const SAME_NAME_TWICE: Scenario = Scenario {
     plan: |setup| {
         let mut cluster = setup.cluster(&[1, 2, 3]);
         let config = format!("node: {}\n", setup.worker(&cluster, "whose name"));
-        cluster.nodes.push(Node { name: "namesake".to_owned(), config, ..Node::default() });
+        cluster.nodes.push(Node {
+            name: "namesake".to_owned(),
+            config,
+            ..Node::default()
+        });
         Plan::new(cluster, 75_000)
     },
     expect: |run| {
-        run.no_failures_while_running(&run.all_nodes(), 8_000..).served(&run.all_nodes(), 8_000..);
-        let config = run.plan.cluster.nodes.last().map_or("", |node| node.config.trim());
+        run.no_failures_while_running(&run.all_nodes(), 8_000..)
+            .served(&run.all_nodes(), 8_000..);
+        let config = run
+            .plan
+            .cluster
+            .nodes
+            .last()
+            .map_or("", |node| node.config.trim());
         both_report(run, config.trim_start_matches("node: "), "namesake");
     },
     errors: SAME_NAME,
@@ -292,16 +394,30 @@ pub(super) const SNAPSHOT_RESTORED: Scenario = Scenario {
         let plan = Plan::new(cluster, 75_000)
             .fault(first, 500, Fault::AgentKilled { of: of.clone() })
             .fault(second, 2_000, Fault::Machine { of: of.clone() })
-            .step(second + 1_000, Fault::StateRestored { of: of.clone(), from });
+            .step(
+                second + 1_000,
+                Fault::StateRestored {
+                    of: of.clone(),
+                    from,
+                },
+            );
         if !setup.draw.chance("the clock is behind too", 0.7) {
             return plan;
         }
-        plan.fault(second + 1_000, 40_000, Fault::ClockJump { of, by: -3_600_000 })
+        plan.fault(
+            second + 1_000,
+            40_000,
+            Fault::ClockJump { of, by: -3_600_000 },
+        )
     },
     expect: |run| {
         let (all, back) = (run.all_nodes(), run.step(1).to);
         run.no_failures_while_running(&(&all - &run.step(1).machines), 5_000..);
-        run.served(&all, back + 8_000..).all_know(&all, &run.endpoints(&all, run.ended), back + 20_000);
+        run.served(&all, back + 8_000..).all_know(
+            &all,
+            &run.endpoints(&all, run.ended),
+            back + 20_000,
+        );
     },
     ..Scenario::QUICK
 };
@@ -322,14 +438,34 @@ pub(super) const ONLY_CONTROL_PLANE_RESTORED: Scenario = Scenario {
         Plan::new(cluster, 85_000)
             .fault(restart, 500, Fault::AgentKilled { of: of() })
             .fault(restored, 2_000, Fault::Machine { of: of() })
-            .step(restored + 1_000, Fault::StateRestored { of: of(), from: snapshot })
-            .step(restored + 1_000, Fault::ClockJump { of: of(), by: -3_600_000 })
-            .fault(not_ready, 8_000, Fault::Apiserver { of: of(), mode: Mode::Draining })
+            .step(
+                restored + 1_000,
+                Fault::StateRestored {
+                    of: of(),
+                    from: snapshot,
+                },
+            )
+            .step(
+                restored + 1_000,
+                Fault::ClockJump {
+                    of: of(),
+                    by: -3_600_000,
+                },
+            )
+            .fault(
+                not_ready,
+                8_000,
+                Fault::Apiserver {
+                    of: of(),
+                    mode: Mode::Draining,
+                },
+            )
     },
     expect: |run| {
         let (all, back) = (run.all_nodes(), run.step(1).to);
         run.no_failures_while_running(&run.named("worker-*"), 5_000..);
-        run.served(&all, back + 8_000..).all_know(&all, &run.endpoints(&all, back), back + 20_000);
+        run.served(&all, back + 8_000..)
+            .all_know(&all, &run.endpoints(&all, back), back + 20_000);
     },
     ..Scenario::QUICK
 };
@@ -354,14 +490,20 @@ pub(super) const STATE_LOST: Scenario = Scenario {
     expect: |run| {
         let (all, down) = (run.all_nodes(), run.step(0));
         run.no_failures_while_running(&(&all - &down.machines), 5_000..);
-        run.served(&all, down.to + 4_000..).all_know(&all, &run.endpoints(&all, run.ended), down.to + 20_000);
+        run.served(&all, down.to + 4_000..).all_know(
+            &all,
+            &run.endpoints(&all, run.ended),
+            down.to + 20_000,
+        );
     },
     ..Scenario::QUICK
 };
 
 /// The nodes that a step of the plan concerns.
 fn disturbed(run: &Expectations<'_>) -> Machines {
-    (0..run.plan.steps.len()).flat_map(|place| run.step(place).machines).collect()
+    (0..run.plan.steps.len())
+        .flat_map(|place| run.step(place).machines)
+        .collect()
 }
 
 pub(super) const CHURN: Scenario = Scenario {
@@ -375,7 +517,9 @@ pub(super) const CHURN: Scenario = Scenario {
         for name in restless.iter() {
             let mut at = setup.moment(&format!("{name} first goes"), 10_000, 15_000);
             for round in 0..4 {
-                let draw = |what: &str, from, to| setup.moment(&format!("{name} {what} {round}"), from, to);
+                let draw = |what: &str, from, to| {
+                    setup.moment(&format!("{name} {what} {round}"), from, to)
+                };
                 let of = named(name);
                 let fault = match draw("goes how", 0, 2) {
                     0 => Fault::Machine { of },
@@ -398,7 +542,13 @@ pub(super) const CHURN: Scenario = Scenario {
 };
 
 /// The agents of these nodes crash this often, each time after a run of `runs` ms.
-pub(super) fn crash_loops(setup: &Setup, mut plan: Plan, of: &NodeNames, crashes: usize, runs: (Ms, Ms)) -> Plan {
+pub(super) fn crash_loops(
+    setup: &Setup,
+    mut plan: Plan,
+    of: &NodeNames,
+    crashes: usize,
+    runs: (Ms, Ms),
+) -> Plan {
     for name in of.iter() {
         let mut at = setup.moment(&format!("{name} first crashes"), 10_000, 12_000);
         for crash in 0..crashes {
@@ -412,7 +562,11 @@ pub(super) fn crash_loops(setup: &Setup, mut plan: Plan, of: &NodeNames, crashes
 
 pub(super) fn others_do_not_notice(run: &Expectations<'_>) {
     run.no_failures_while_running(&(&run.all_nodes() - &disturbed(run)), 5_000..);
-    let first = run.all_nodes().into_iter().filter(|node| !run.plan.cluster.nodes[*node].later).collect();
+    let first = run
+        .all_nodes()
+        .into_iter()
+        .filter(|node| !run.plan.cluster.nodes[*node].later)
+        .collect();
     run.served(&first, run.last_step() + 3_000..);
 }
 
@@ -435,7 +589,11 @@ pub(super) const CRASH_LOOPS_NEARLY_EVERYWHERE: Scenario = Scenario {
                   restarted at once: hundreds of members for gossip. No agent panics, and the two stable nodes do not notice.",
     plan: |setup| {
         let cluster = setup.cluster(&[1, 2, 3, 5]);
-        let of = cluster.names().into_iter().filter(|name| name != "cp-1" && name != "worker-1").collect();
+        let of = cluster
+            .names()
+            .into_iter()
+            .filter(|name| name != "cp-1" && name != "worker-1")
+            .collect();
         crash_loops(setup, Plan::new(cluster, 85_000), &of, 55, (400, 900))
     },
     expect: others_do_not_notice,

@@ -1,4 +1,5 @@
-//! CAs and certificates change, and programs with the gossip key or a stolen keyring attack the cluster.
+//! CAs and certificates change, and programs with the gossip key or a stolen keyring attack the
+//! cluster.
 
 use prismesh::internal::gossip::DropReason;
 
@@ -20,25 +21,49 @@ pub(super) const CA_ROTATED: Scenario = Scenario {
     plan: |setup| {
         let cluster = setup.cluster(&[1, 2, 3, 5]);
         let names = cluster.names();
-        let silent = Fault::Apiserver { of: named(setup.control_plane(&cluster, "which is silent")), mode: Mode::Dropping };
+        let silent = Fault::Apiserver {
+            of: named(setup.control_plane(&cluster, "which is silent")),
+            mode: Mode::Dropping,
+        };
         let is_silent = cluster.control_planes() > 1 && setup.draw.chance("one is silent", 0.5);
         let rotated = setup.moment("when", 12_000, 15_000);
-        let plan = names.into_iter().fold(Plan::new(cluster, 75_000).step(rotated, Fault::NewCa), |plan, name| {
-            let given = rotated + setup.moment(&format!("the file reaches {name}"), 3_000, 20_000);
-            plan.step(given, Fault::GiveCa { of: named(name), old_too: false })
-        });
-        if is_silent { plan.fault(rotated, 22_000, silent) } else { plan }
+        let plan = names.into_iter().fold(
+            Plan::new(cluster, 75_000).step(rotated, Fault::NewCa),
+            |plan, name| {
+                let given =
+                    rotated + setup.moment(&format!("the file reaches {name}"), 3_000, 20_000);
+                plan.step(
+                    given,
+                    Fault::GiveCa {
+                        of: named(name),
+                        old_too: false,
+                    },
+                )
+            },
+        );
+        if is_silent {
+            plan.fault(rotated, 22_000, silent)
+        } else {
+            plan
+        }
     },
     expect: |run| {
         let (all, over, rotated) = (run.all_nodes(), run.last_step(), run.step(0).from);
         for step in &run.plan.steps {
-            let Fault::GiveCa { of, .. } = &step.what else { continue };
+            let Fault::GiveCa { of, .. } = &step.what else {
+                continue;
+            };
             let node = run.machines(of);
             // A dial and a handshake may be under way, and each node probes every 500 ms.
             run.no_answers(&node, rotated + 1_500..step.at);
-            run.no_failures_of(&node, step.at..).first_byte_of_within(&node, 1_000, step.at..);
+            run.no_failures_of(&node, step.at..)
+                .first_byte_of_within(&node, 1_000, step.at..);
         }
-        run.served(&all, over + 3_000..).all_know(&all, &run.endpoints(&all, run.ended), over + 10_000);
+        run.served(&all, over + 3_000..).all_know(
+            &all,
+            &run.endpoints(&all, run.ended),
+            over + 10_000,
+        );
     },
     ..Scenario::QUICK
 };
@@ -54,8 +79,16 @@ pub(super) const CA_ROTATED_IN_THREE_STEPS: Scenario = Scenario {
         let mut plan = Plan::new(cluster, 85_000).step(begins, Fault::NextCa);
         for (turn, old_too) in [(0, true), (2, false)] {
             for name in &names {
-                let at = begins + turn * 20_000 + setup.moment(&format!("file {turn} reaches {name}"), 0, 12_000);
-                plan = plan.step(at, Fault::GiveCa { of: named(name), old_too });
+                let at = begins
+                    + turn * 20_000
+                    + setup.moment(&format!("file {turn} reaches {name}"), 0, 12_000);
+                plan = plan.step(
+                    at,
+                    Fault::GiveCa {
+                        of: named(name),
+                        old_too,
+                    },
+                );
             }
         }
         for name in &names[..planes] {
@@ -66,7 +99,11 @@ pub(super) const CA_ROTATED_IN_THREE_STEPS: Scenario = Scenario {
     },
     expect: |run| {
         let begins = run.step(0).from;
-        run.no_failures().no_resets(..).exchanges_complete(..).leases_renewed_within(15_000).no_delay(begins, begins..);
+        run.no_failures()
+            .no_resets(..)
+            .exchanges_complete(..)
+            .leases_renewed_within(15_000)
+            .no_delay(begins, begins..);
     },
     ..Scenario::QUICK
 };
@@ -84,15 +121,34 @@ pub(super) const CA_FILE_LOST: Scenario = Scenario {
         let restart = lost + setup.moment("until the restart", 4_000, 8_000);
         let back = restart + setup.moment("for how long", 15_000, 25_000);
         Plan::new(cluster, 65_000)
-            .step(lost, Fault::LoseCa { of: named("worker-*") })
-            .fault(restart, 1_000, Fault::AgentKilled { of: named("worker-*") })
-            .step(back, Fault::GiveCa { of: named("worker-*"), old_too: false })
+            .step(
+                lost,
+                Fault::LoseCa {
+                    of: named("worker-*"),
+                },
+            )
+            .fault(
+                restart,
+                1_000,
+                Fault::AgentKilled {
+                    of: named("worker-*"),
+                },
+            )
+            .step(
+                back,
+                Fault::GiveCa {
+                    of: named("worker-*"),
+                    old_too: false,
+                },
+            )
     },
     expect: |run| {
         let (lost, restart, back) = (run.step(0), run.step(1), run.step(2));
         let apiservers = run.endpoints(&run.named("cp-*"), lost.from);
-        run.no_failures_in(0..restart.from - 1_000).no_failures_in(restart.to + 1_000..);
-        run.no_resets(lost.from..restart.from).leases_renewed_within(20_000);
+        run.no_failures_in(0..restart.from - 1_000)
+            .no_failures_in(restart.to + 1_000..);
+        run.no_resets(lost.from..restart.from)
+            .leases_renewed_within(20_000);
         run.no_client_data_from(&lost.machines, &apiservers, restart.to..back.from);
         run.ready_everywhere(&apiservers, back.from + 5_000);
     },
@@ -108,7 +164,10 @@ pub(super) const CERTIFICATE_EXPIRED: Scenario = Scenario {
     plan: |setup| {
         let cluster = setup.cluster(&[1, 2, 3, 5]);
         let of = named(setup.control_plane(&cluster, "whose"));
-        let restarts = || Fault::Apiserver { of: of.clone(), mode: Mode::Refusing };
+        let restarts = || Fault::Apiserver {
+            of: of.clone(),
+            mode: Mode::Refusing,
+        };
         let at = setup.moment("when", 12_000, 15_000);
         let restarted = at + setup.moment("restarted after", 3_000, 8_000);
         let renewed = restarted + setup.moment("renewed after", 12_000, 20_000);
@@ -121,11 +180,15 @@ pub(super) const CERTIFICATE_EXPIRED: Scenario = Scenario {
         let (expired, restart, renewal) = (run.step(0), run.step(1), run.step(2));
         // All nodes have probed the apiserver that is back.
         let noticed = restart.to + 4_000;
-        run.no_failures().no_resets(expired.from..restart.from).no_resets(restart.to..renewal.from);
+        run.no_failures()
+            .no_resets(expired.from..restart.from)
+            .no_resets(restart.to..renewal.from);
         run.eligible_everywhere(&expired.endpoints, restart.from - 1);
-        run.draining_everywhere(&expired.endpoints, noticed).leases_renewed_within(20_000);
+        run.draining_everywhere(&expired.endpoints, noticed)
+            .leases_renewed_within(20_000);
         if run.plan.cluster.control_planes() > 1 {
-            run.no_delay(expired.from, expired.from..).unused(&expired.endpoints, noticed..renewal.from);
+            run.no_delay(expired.from, expired.from..)
+                .unused(&expired.endpoints, noticed..renewal.from);
         }
         run.ready_everywhere(&expired.endpoints, renewal.to + 5_000);
     },
@@ -145,12 +208,16 @@ pub(super) const CERTIFICATE_UNSUPPORTED: Scenario = Scenario {
         }
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 20_000, 30_000);
-        let fault = Fault::Apiserver { of, mode: Mode::UnsupportedCertificate };
+        let fault = Fault::Apiserver {
+            of,
+            mode: Mode::UnsupportedCertificate,
+        };
         Plan::new(cluster, 65_000).fault(at, lasts, fault)
     },
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures_in(fault.from + PROBED..).leases_renewed_within(20_000);
+        run.no_failures_in(fault.from + PROBED..)
+            .leases_renewed_within(20_000);
         run.unused_by_others(&fault, fault.from + PROBED..fault.to);
         run.ready_everywhere(&fault.endpoints, fault.to + 5_000);
     },
@@ -173,22 +240,59 @@ pub(super) const ALLOWED_NETWORKS_NARROWED: Scenario = Scenario {
         let widened = restart + setup.moment("for how long", 12_000, 18_000);
         let config = format!("allow-cidrs: [\"{}/32\"]\n", address(stays, 0));
         Plan::new(cluster, 65_000)
-            .step(narrowed, Fault::Configure { of: named("worker-*"), config })
-            .fault(restart, 1_000, Fault::AgentKilled { of: named("worker-*") })
-            .step(widened, Fault::Configure { of: named("worker-*"), config: String::new() })
+            .step(
+                narrowed,
+                Fault::Configure {
+                    of: named("worker-*"),
+                    config,
+                },
+            )
+            .fault(
+                restart,
+                1_000,
+                Fault::AgentKilled {
+                    of: named("worker-*"),
+                },
+            )
+            .step(
+                widened,
+                Fault::Configure {
+                    of: named("worker-*"),
+                    config: String::new(),
+                },
+            )
     },
     expect: |run| {
         let (narrowed, restart, widened) = (run.step(0), run.step(1), run.step(2));
         let state = run.history.at(narrowed.from + RELOADED);
         let allows = |endpoint: &std::net::SocketAddr| {
-            narrowed.machines.iter().all(|worker| state.machines[*worker].allows.iter().any(|net| net.contains(&endpoint.ip())))
+            narrowed.machines.iter().all(|worker| {
+                state.machines[*worker]
+                    .allows
+                    .iter()
+                    .any(|net| net.contains(&endpoint.ip()))
+            })
         };
         let all: Endpoints = state.servers.keys().copied().collect();
-        let outside: Endpoints = all.iter().copied().filter(|endpoint| !allows(endpoint)).collect();
-        run.no_failures_in(0..restart.from - 1_000).no_failures_in(restart.to + 1_000..).leases_renewed_within(20_000);
-        run.no_client_data_from(&narrowed.machines, &outside, narrowed.from + RELOADED..widened.from);
-        let narrowed = PlayedStep { endpoints: outside, ..narrowed };
-        run.leave_within(&narrowed.machines, RELOADED, &narrowed).ready_everywhere(&all, widened.from + 5_000);
+        let outside: Endpoints = all
+            .iter()
+            .copied()
+            .filter(|endpoint| !allows(endpoint))
+            .collect();
+        run.no_failures_in(0..restart.from - 1_000)
+            .no_failures_in(restart.to + 1_000..)
+            .leases_renewed_within(20_000);
+        run.no_client_data_from(
+            &narrowed.machines,
+            &outside,
+            narrowed.from + RELOADED..widened.from,
+        );
+        let narrowed = PlayedStep {
+            endpoints: outside,
+            ..narrowed
+        };
+        run.leave_within(&narrowed.machines, RELOADED, &narrowed)
+            .ready_everywhere(&all, widened.from + 5_000);
     },
     ..Scenario::QUICK
 };
@@ -202,14 +306,25 @@ pub(super) fn intruder(setup: &Setup, act: Hostility) -> Plan {
     cluster.nodes.push(Node::joining(INTRUDER));
     let at = setup.moment("when", 12_000, 15_000);
     let lasts = setup.moment("for how long", 20_000, 30_000);
-    Plan::new(cluster, 60_000).fault(at, lasts, Fault::Hostile { node: INTRUDER.to_owned(), act })
+    Plan::new(cluster, 60_000).fault(
+        at,
+        lasts,
+        Fault::Hostile {
+            node: INTRUDER.to_owned(),
+            act,
+        },
+    )
 }
 
-/// No client fails, waits or loses its connection, all apiservers stay in use, and no client data goes to the intruder.
+/// No client fails, waits or loses its connection, all apiservers stay in use, and no client data
+/// goes to the intruder.
 fn no_harm(run: &Expectations<'_>) {
     let attack = run.step(0);
     let forged = run.endpoints(&attack.machines, attack.from + 1_000);
-    run.no_failures().no_resets(..).no_delay(attack.from, attack.from..).leases_renewed_within(15_000);
+    run.no_failures()
+        .no_resets(..)
+        .no_delay(attack.from, attack.from..)
+        .leases_renewed_within(15_000);
     run.no_client_data_to(&forged, ..);
     let apiservers = run.endpoints(&run.named("cp-*"), attack.from);
     for after in [5_000, 10_000, 15_000] {
@@ -242,12 +357,24 @@ pub(super) const RECORD_STORM: Scenario = Scenario {
     plan: |setup| intruder(setup, Hostility::RecordStorm),
     expect: |run| {
         no_harm(run);
-        let max = 2e3 * gossip(run.plan.cluster.control_planes() as f64, run.names.len() as f64);
+        let max = 2e3
+            * gossip(
+                run.plan.cluster.control_planes() as f64,
+                run.names.len() as f64,
+            );
         let intruder = run.named(INTRUDER);
-        for (machine, seconds) in run.log.gossip.iter().filter(|(machine, _)| !intruder.contains(*machine)) {
+        for (machine, seconds) in run
+            .log
+            .gossip
+            .iter()
+            .filter(|(machine, _)| !intruder.contains(*machine))
+        {
             let mean = seconds.iter().sum::<u64>() as f64 / seconds.len().max(1) as f64;
             if mean > max {
-                run.fail(format!("{} sent {mean:.0} B/s of gossip, more than {max:.0}", run.names[*machine]));
+                run.fail(format!(
+                    "{} sent {mean:.0} B/s of gossip, more than {max:.0}",
+                    run.names[*machine]
+                ));
             }
         }
     },
@@ -261,7 +388,10 @@ pub(super) const OVERSIZE: Scenario = Scenario {
     plan: |setup| intruder(setup, Hostility::Oversize),
     expect: |run| {
         no_harm(run);
-        run.dropped_gossip(&(&run.all_nodes() - &run.named(INTRUDER)), DropReason::Oversized);
+        run.dropped_gossip(
+            &(&run.all_nodes() - &run.named(INTRUDER)),
+            DropReason::Oversized,
+        );
     },
     ..Scenario::QUICK
 };
@@ -271,7 +401,10 @@ const ATTACK: Ms = 35_000;
 
 fn stolen_keyring(cluster: &mut Cluster) -> Fault {
     cluster.nodes.push(Node::joining(INTRUDER));
-    Fault::Hostile { node: INTRUDER.to_owned(), act: Hostility::StolenWorkerKeyring }
+    Fault::Hostile {
+        node: INTRUDER.to_owned(),
+        act: Hostility::StolenWorkerKeyring,
+    }
 }
 
 pub(super) const STOLEN_KEYRING: Scenario = Scenario {
@@ -282,22 +415,40 @@ pub(super) const STOLEN_KEYRING: Scenario = Scenario {
     plan: |setup| {
         let mut cluster = setup.cluster(&[2, 3, 5]);
         let cut = setup.workers(&cluster, "which workers are cut off", 0.5);
-        let two = setup.draw.sample("which control planes", 2, cluster.control_planes());
+        let two = setup
+            .draw
+            .sample("which control planes", 2, cluster.control_planes());
         let [moves, not_ready] = [0, 1].map(|place| named(format!("cp-{}", two[place] + 1)));
         let attack = stolen_keyring(&mut cluster);
         let at = setup.moment("when", 8_000, 10_000);
         let cut_at = at + setup.moment("the workers are cut off after", 5_000, 8_000);
-        let partition = Fault::Partition { from: cut, to: named("cp-*"), both: true, class: Some(Traffic::Gossip) };
+        let partition = Fault::Partition {
+            from: cut,
+            to: named("cp-*"),
+            both: true,
+            class: Some(Traffic::Gossip),
+        };
         Plan::new(cluster, 65_000)
             .fault(at, ATTACK, attack)
             .fault(cut_at, 9_000, partition)
-            .fault(cut_at + 3_000, 4_000, Fault::Apiserver { of: not_ready, mode: Mode::Draining })
+            .fault(
+                cut_at + 3_000,
+                4_000,
+                Fault::Apiserver {
+                    of: not_ready,
+                    mode: Mode::Draining,
+                },
+            )
             .step(cut_at + 12_000, Fault::Readdress { of: moves })
     },
     expect: |run| {
         let (workers, planes) = (run.named("worker-*"), run.named("cp-*"));
         run.no_failures_while_running(&workers, 5_000..);
-        run.all_know(&workers, &run.endpoints(&planes, run.ended), run.last_step() + 10_000);
+        run.all_know(
+            &workers,
+            &run.endpoints(&planes, run.ended),
+            run.last_step() + 10_000,
+        );
         // The records of the program reached them.
         run.dropped_gossip(&workers, DropReason::Forged);
     },
@@ -318,7 +469,13 @@ pub(super) const REMOVED_AND_REPLAYED: Scenario = Scenario {
         Plan::new(cluster, 60_000)
             .fault(begins, ATTACK, attack)
             .step(gone, Fault::Machine { of: named("cp-2") })
-            .step(removed, Fault::RemoveMember { of: named("cp-2"), at })
+            .step(
+                removed,
+                Fault::RemoveMember {
+                    of: named("cp-2"),
+                    at,
+                },
+            )
     },
     expect: |run| {
         let (removed, endpoints) = (run.step(2).from, run.endpoints(&run.named("cp-2"), 0));

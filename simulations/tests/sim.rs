@@ -20,11 +20,16 @@ steps:
 lasts: 9s
 ";
 
-/// Runs the simulator in `dir` with these words as arguments, checks its exit code, and returns what it printed.
+/// Runs the simulator in `dir` with these words as arguments, checks its exit code, and returns
+/// what it printed.
 #[track_caller]
 fn simulate_in(dir: &TempDir, arguments: &str, code: i32) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_simulations"));
-    let output = command.current_dir(dir).args(arguments.split_whitespace()).output().expect("it starts");
+    let output = command
+        .current_dir(dir)
+        .args(arguments.split_whitespace())
+        .output()
+        .expect("it starts");
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert_eq!(output.status.code(), Some(code), "{arguments}: {printed}");
     printed
@@ -58,14 +63,18 @@ fn assert_contains(text: &str, parts: &[&str]) {
 }
 
 fn hash_in(text: &str) -> &str {
-    let hash = text.split("hash ").nth(1).and_then(|rest| rest.split_whitespace().next());
+    let hash = text
+        .split("hash ")
+        .nth(1)
+        .and_then(|rest| rest.split_whitespace().next());
     hash.unwrap_or_else(|| panic!("no hash in: {text}"))
 }
 
 #[test]
 fn a_run_depends_only_on_its_seed() {
     let dir = with_plan(FIFTY);
-    let [first, again, other] = [1, 1, 2].map(|seed| simulate_in(&dir, &format!("run --cluster plan.yaml --seed {seed}"), 0));
+    let [first, again, other] = [1, 1, 2]
+        .map(|seed| simulate_in(&dir, &format!("run --cluster plan.yaml --seed {seed}"), 0));
     assert_eq!(hash_in(&first), hash_in(&again));
     assert_ne!(hash_in(&first), hash_in(&other));
 }
@@ -86,21 +95,40 @@ const SCENARIOS: [&str; 10] = [
 
 #[test]
 fn a_scenario_of_each_subject_passes_in_its_smallest_cluster() {
-    simulate(&format!("sweep --seeds 1 --smallest --timeout 600 --only {}", SCENARIOS.join(" ")), 0);
+    simulate(
+        &format!(
+            "sweep --seeds 1 --smallest --timeout 600 --only {}",
+            SCENARIOS.join(" ")
+        ),
+        0,
+    );
 }
 
 #[test]
 fn a_run_that_fails_prints_the_command_that_repeats_it() {
-    let first = simulate("run no-faults --smallest --seed 3 --mutator one-connection", 1);
+    let first = simulate(
+        "run no-faults --smallest --seed 3 --mutator one-connection",
+        1,
+    );
     assert_contains(&first, &["invariant 1, no needless error"]);
-    let again = first.split("repeat:").nth(1).and_then(|rest| rest.split(" -- ").nth(1)).expect("a command");
+    let again = first
+        .split("repeat:")
+        .nth(1)
+        .and_then(|rest| rest.split(" -- ").nth(1))
+        .expect("a command");
     assert_eq!(hash_in(&simulate(again, 1)), hash_in(&first));
 }
 
 #[test]
 fn a_run_that_exceeds_its_timeout_has_failed() {
-    for arguments in ["sweep --only no-faults --seeds 1 --timeout 0", "run no-faults --timeout 0"] {
-        assert_contains(&simulate(arguments, 1), &["not finished after 0 s", "repeat:"]);
+    for arguments in [
+        "sweep --only no-faults --seeds 1 --timeout 0",
+        "run no-faults --timeout 0",
+    ] {
+        assert_contains(
+            &simulate(arguments, 1),
+            &["not finished after 0 s", "repeat:"],
+        );
     }
 }
 
@@ -109,13 +137,20 @@ fn a_recorded_event_log_can_be_replayed() {
     let dir = with_plan("");
     simulate_in(&dir, "run apiserver-crashes --smallest --record .", 0);
     simulate_in(&dir, "replay cp-1.jsonl", 0);
-    write(&dir, "changed.jsonl", &read(&dir, "cp-1.jsonl").replace("\"state\":\"ready\"", "\"state\":\"draining\""));
+    write(
+        &dir,
+        "changed.jsonl",
+        &read(&dir, "cp-1.jsonl").replace("\"state\":\"ready\"", "\"state\":\"draining\""),
+    );
     simulate_in(&dir, "replay changed.jsonl", 1);
 }
 
 #[test]
 fn a_node_can_be_explained_at_any_time() {
-    assert_contains(&simulate("explain no-faults --smallest --node worker-1 --at 20s", 0), &["ready"]);
+    assert_contains(
+        &simulate("explain no-faults --smallest --node worker-1 --at 20s", 0),
+        &["ready"],
+    );
     simulate("explain no-faults --smallest --node nobody --at 20s", 2);
 }
 
@@ -123,20 +158,41 @@ fn a_node_can_be_explained_at_any_time() {
 fn a_sweep_is_checked_against_a_baseline() {
     let dir = with_plan("");
     let sweep = |more: &str, code| {
-        simulate_in(&dir, &format!("sweep --seeds 2 --smallest --only no-faults apiserver-crashes {more}"), code)
+        simulate_in(
+            &dir,
+            &format!("sweep --seeds 2 --smallest --only no-faults apiserver-crashes {more}"),
+            code,
+        )
     };
     sweep("--write-baseline baseline.json", 0);
-    assert_contains(&sweep("--baseline baseline.json", 0), &["not worse than the baseline in 2 scenarios"]);
+    assert_contains(
+        &sweep("--baseline baseline.json", 0),
+        &["not worse than the baseline in 2 scenarios"],
+    );
 
     let mut better: Value = serde_json::from_str(&read(&dir, "baseline.json")).expect("JSON");
-    better["scenarios"]["no-faults"]["figures"]["engine_steps_per_s"] = json!({"p50": 1.0, "max": 1.0});
-    better["scenarios"].as_object_mut().expect("scenarios").remove("apiserver-crashes");
+    better["scenarios"]["no-faults"]["figures"]["engine_steps_per_s"] =
+        json!({"p50": 1.0, "max": 1.0});
+    better["scenarios"]
+        .as_object_mut()
+        .expect("scenarios")
+        .remove("apiserver-crashes");
     write(&dir, "better.json", &better.to_string());
-    let expected = ["no-faults: engine_steps_per_s, p50", "apiserver-crashes is not in the baseline"];
+    let expected = [
+        "no-faults: engine_steps_per_s, p50",
+        "apiserver-crashes is not in the baseline",
+    ];
     assert_contains(&sweep("--baseline better.json", 1), &expected);
 
-    write(&dir, "other.json", r#"{"seeds": [7], "smallest": true, "scenarios": {}}"#);
-    assert_contains(&sweep("--baseline other.json", 2), &["the baseline has seeds"]);
+    write(
+        &dir,
+        "other.json",
+        r#"{"seeds": [7], "smallest": true, "scenarios": {}}"#,
+    );
+    assert_contains(
+        &sweep("--baseline other.json", 2),
+        &["the baseline has seeds"],
+    );
 }
 
 /// One of two apiservers hangs. Its node's name is HTML.
@@ -154,28 +210,46 @@ lasts: 12s
 #[test]
 fn a_cluster_file_runs_with_several_seeds_and_without_prismesh() {
     let dir = with_plan(HANG);
-    assert_contains(&simulate_in(&dir, "sweep --cluster plan.yaml --seeds 2", 0), &["2 runs", "none failed"]);
+    assert_contains(
+        &simulate_in(&dir, "sweep --cluster plan.yaml --seeds 2", 0),
+        &["2 runs", "none failed"],
+    );
     let printed = simulate_in(&dir, "run --cluster plan.yaml --baselines", 0);
     for forwarder in ["prismesh ", "balancer ", "kubeprism-model "] {
-        assert!(printed.lines().any(|line| line.starts_with(forwarder) && line.contains(" ms")), "{printed}");
+        assert!(
+            printed
+                .lines()
+                .any(|line| line.starts_with(forwarder) && line.contains(" ms")),
+            "{printed}"
+        );
     }
 }
 
 #[test]
 fn the_page_shows_faults_and_failures_and_escapes_names() {
     let dir = with_plan(HANG);
-    simulate_in(&dir, "run --cluster plan.yaml --expect connections<=0 --html page.html", 1);
+    simulate_in(
+        &dir,
+        "run --cluster plan.yaml --expect connections<=0 --html page.html",
+        1,
+    );
     let page = read(&dir, "page.html");
     assert_contains(
         &page,
-        &["apiserver of &lt;b&gt;&amp; hangs", "expected connections&lt;=0", "class=suspect d='M", "-- run --seed 1"],
+        &[
+            "apiserver of &lt;b&gt;&amp; hangs",
+            "expected connections&lt;=0",
+            "class=suspect d='M",
+            "-- run --seed 1",
+        ],
     );
     for forbidden in ["<b>&", "://", "src=", "@import", "url(", "<script"] {
         assert!(!page.contains(forbidden), "the page has {forbidden}");
     }
 }
 
-/// The only apiserver is down for a while, so clients wait. Two other faults have no effect on that.
+/// The only apiserver is down for a while, so clients wait. Two other faults have no effect on
+/// that.
 const TOO_MUCH: &str = "
 cluster:
   nodes:
@@ -192,14 +266,25 @@ lasts: 20s
 #[test]
 fn shrink_removes_faults_that_are_not_needed_for_the_failure() {
     let dir = with_plan(TOO_MUCH);
-    simulate_in(&dir, "shrink --cluster plan.yaml --expect first_byte_slowest_ms<=3000 --out small.yaml", 0);
+    simulate_in(
+        &dir,
+        "shrink --cluster plan.yaml --expect first_byte_slowest_ms<=3000 --out small.yaml",
+        0,
+    );
     let text = read(&dir, "small.yaml");
-    assert!(text.contains("refusing") && !text.contains("latency") && !text.contains("clock-jump"), "{text}");
+    assert!(
+        text.contains("refusing") && !text.contains("latency") && !text.contains("clock-jump"),
+        "{text}"
+    );
 }
 
 #[test]
 fn an_unknown_scenario_or_file_is_a_usage_error() {
-    for arguments in ["run no-such-scenario", "run --cluster no-such.yaml", "sweep --cluster no-such.yaml"] {
+    for arguments in [
+        "run no-such-scenario",
+        "run --cluster no-such.yaml",
+        "sweep --cluster no-such.yaml",
+    ] {
         simulate(arguments, 2);
     }
 }

@@ -1,7 +1,8 @@
 //! The connections of the admin port: a bounded number, with eviction of the oldest.
 //!
-//! When the port is full, a new connection evicts the oldest connection that is not in the middle of a liveness check. So neither
-//! idle clients nor clients that send requests without end can block others, and accepting never waits.
+//! When the port is full, a new connection evicts the oldest connection that is not in the middle
+//! of a liveness check. So neither idle clients nor clients that send requests without end can
+//! block others, and accepting never waits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +36,8 @@ pub(super) struct Permit {
 }
 
 impl Connections {
-    /// [`None`] if every open connection is a liveness check that is being answered. Counts that case, and evictions.
+    /// [`None`] if every open connection is a liveness check that is being answered. Counts that
+    /// case, and evictions.
     pub(super) fn admit(self: &Arc<Connections>, rejections: &Rejections) -> Option<Permit> {
         let mut table = self.table.lock();
         if table.open < MAX_CONNECTIONS {
@@ -48,7 +50,11 @@ impl Connections {
             return None;
         }
         table.next_id += 1;
-        let permit = Permit { connections: self.clone(), id: table.next_id, evicted: CancellationToken::new() };
+        let permit = Permit {
+            connections: self.clone(),
+            id: table.next_id,
+            evicted: CancellationToken::new(),
+        };
         table.evictable.insert(permit.id, permit.evicted.clone());
         Some(permit)
     }
@@ -58,7 +64,8 @@ impl Permit {
     /// Allows new connections to evict this connection.
     pub(super) fn allow_eviction(&self) {
         let mut table = self.connections.table.lock();
-        // `admit` cancels tokens only under this lock, so an evicted connection cannot be listed again.
+        // `admit` cancels tokens only under this lock, so an evicted connection cannot be listed
+        // again.
         if !self.evicted.is_cancelled() {
             table.evictable.insert(self.id, self.evicted.clone());
         }

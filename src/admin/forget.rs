@@ -1,7 +1,8 @@
 //! `POST /forget`: takes the removal of a node, signed with the cluster's signing key.
 //!
-//! The signature authorises the request, and gossip verifies the signature. Sending a removal again changes nothing. The content
-//! type is required because a web page in a browser cannot send this content type to another site without that site's consent.
+//! The signature authorises the request, and gossip verifies the signature. Sending a removal again
+//! changes nothing. The content type is required because a web page in a browser cannot send this
+//! content type to another site without that site's consent.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -35,31 +36,57 @@ pub(super) async fn answer(request: Request<Incoming>, server: &Server) -> Answe
     if let Some(rejection) = server.check_host(&request) {
         return rejection;
     }
-    if request.headers().get(CONTENT_TYPE).is_none_or(|kind| kind != "application/octet-stream") {
-        return text(StatusCode::UNSUPPORTED_MEDIA_TYPE, "the body must be application/octet-stream\n");
+    if request
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_none_or(|kind| kind != "application/octet-stream")
+    {
+        return text(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "the body must be application/octet-stream\n",
+        );
     }
     if request.body().size_hint().lower() > MAX_BODY as u64 {
         return too_large();
     }
-    let removal = match timeout(TIMEOUT, Limited::new(request.into_body(), MAX_BODY).collect()).await {
+    let removal = match timeout(
+        TIMEOUT,
+        Limited::new(request.into_body(), MAX_BODY).collect(),
+    )
+    .await
+    {
         Ok(Ok(body)) => body.to_bytes(),
         Ok(Err(error)) if error.is::<LengthLimitError>() => return too_large(),
         Ok(Err(_)) => return text(StatusCode::BAD_REQUEST, "the body is incomplete\n"),
-        Err(_) => return text(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time\n"),
+        Err(_) => {
+            return text(
+                StatusCode::REQUEST_TIMEOUT,
+                "the body did not arrive in time\n",
+            );
+        }
     };
     // The semaphore is never closed.
     let _permit = server.expensive_requests.acquire().await;
     let result = timeout(TIMEOUT, server.backend.forget(removal.to_vec())).await;
-    match result.unwrap_or_else(|_| Err(RemovalError::Unavailable("gossip does not answer".to_owned()))) {
+    match result.unwrap_or_else(|_| {
+        Err(RemovalError::Unavailable(
+            "gossip does not answer".to_owned(),
+        ))
+    }) {
         Ok(done) => text(StatusCode::OK, format!("{done}\n")),
         Err(RemovalError::Rejected(reason)) => {
             server.rejections.removal.fetch_add(1, Ordering::Relaxed);
             text(StatusCode::FORBIDDEN, format!("{reason}\n"))
         }
-        Err(RemovalError::Unavailable(reason)) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+        Err(RemovalError::Unavailable(reason)) => {
+            text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"))
+        }
     }
 }
 
 fn too_large() -> Answer {
-    text(StatusCode::PAYLOAD_TOO_LARGE, format!("the body has more than {MAX_BODY} bytes\n"))
+    text(
+        StatusCode::PAYLOAD_TOO_LARGE,
+        format!("the body has more than {MAX_BODY} bytes\n"),
+    )
 }

@@ -1,8 +1,9 @@
 //! Protection against DNS rebinding: whether a request's `Host` header names this agent.
 //!
-//! A web page that is open in a browser on this node can make its own domain name resolve to this node's address. The browser
-//! then lets the page's script read what the admin port serves. Such a request has the page's domain name in `Host`. So cluster
-//! data is served only to requests that name this agent.
+//! A web page that is open in a browser on this node can make its own domain name resolve to this
+//! node's address. The browser then lets the page's script read what the admin port serves. Such a
+//! request has the page's domain name in `Host`. So cluster data is served only to requests that
+//! name this agent.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,26 +13,44 @@ use hyper::http::uri::Authority;
 
 use super::Backend;
 
-/// Whether each name in the request's line and in its `Host` headers names this agent: an address of this machine, `localhost` or
-/// the node's name. `listener` is where the admin port listens. Ports are ignored, because they may have been forwarded. A
-/// request without any name passes: HTTP/1.0 allows such a request, and no browser sends it.
-pub(super) fn names_this_agent<B>(request: &Request<B>, listener: SocketAddr, backend: &dyn Backend) -> bool {
+/// Whether each name in the request's line and in its `Host` headers names this agent: an address
+/// of this machine, `localhost` or the node's name. `listener` is where the admin port listens.
+/// Ports are ignored, because they may have been forwarded. A request without any name passes:
+/// HTTP/1.0 allows such a request, and no browser sends it.
+pub(super) fn names_this_agent<B>(
+    request: &Request<B>,
+    listener: SocketAddr,
+    backend: &dyn Backend,
+) -> bool {
     let is_own = |host: &str| is_own_host(host, listener, backend);
-    let in_line = request.uri().authority().map(|authority| is_own(authority.host()));
+    let in_line = request
+        .uri()
+        .authority()
+        .map(|authority| is_own(authority.host()));
     let in_headers = request.headers().get_all(HOST).iter().map(|host| {
-        let authority = host.to_str().ok().and_then(|host| host.parse::<Authority>().ok());
+        let authority = host
+            .to_str()
+            .ok()
+            .and_then(|host| host.parse::<Authority>().ok());
         // `Host` has no user part.
-        authority.is_some_and(|authority| !authority.as_str().contains('@') && is_own(authority.host()))
+        authority
+            .is_some_and(|authority| !authority.as_str().contains('@') && is_own(authority.host()))
     });
     in_line.into_iter().chain(in_headers).all(|own| own)
 }
 
 fn is_own_host(host: &str, listener: SocketAddr, backend: &dyn Backend) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
-    let literal = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let literal = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host);
     match literal.parse::<IpAddr>() {
         Ok(ip) => is_own_address(ip.to_canonical(), listener.ip().to_canonical(), backend),
-        Err(_) => host.eq_ignore_ascii_case("localhost") || host.eq_ignore_ascii_case(&backend.node_name()),
+        Err(_) => {
+            host.eq_ignore_ascii_case("localhost")
+                || host.eq_ignore_ascii_case(&backend.node_name())
+        }
     }
 }
 

@@ -8,9 +8,10 @@
 //! | `/status` | JSON, for the command line |
 //! | `POST /forget` | takes the signed removal of a node, the only request that changes something |
 //!
-//! The port shares a process with the data path, so its costs are bounded: the number of connections, their lifetime, the time
-//! for a request's head and the size of a request. A liveness check is answered whatever other clients do, because the agent is
-//! restarted otherwise (see `connections`).
+//! The port shares a process with the data path, so its costs are bounded: the number of
+//! connections, their lifetime, the time for a request's head and the size of a request. A liveness
+//! check is answered whatever other clients do, because the agent is restarted otherwise (see
+//! `connections`).
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -48,7 +49,8 @@ pub(crate) use status::{PeerStatus, Status};
 
 /// Maximum number of connections. A further connection evicts the oldest connection.
 const MAX_CONNECTIONS: usize = 64;
-/// Maximum number of expensive answers that are made at the same time, so that they cannot crowd out a liveness check.
+/// Maximum number of expensive answers that are made at the same time, so that they cannot crowd
+/// out a liveness check.
 const MAX_EXPENSIVE_REQUESTS: usize = 2;
 /// Time limit for a request's head. This limit also ends idle connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -110,8 +112,13 @@ pub(crate) struct Rejections {
 
 impl Rejections {
     pub(crate) fn counts(&self) -> [(&'static str, u64); 4] {
-        [("evicted", &self.evicted), ("full", &self.full), ("wrong_host", &self.wrong_host), ("removal", &self.removal)]
-            .map(|(reason, count)| (reason, count.load(Ordering::Relaxed)))
+        [
+            ("evicted", &self.evicted),
+            ("full", &self.full),
+            ("wrong_host", &self.wrong_host),
+            ("removal", &self.removal),
+        ]
+        .map(|(reason, count)| (reason, count.load(Ordering::Relaxed)))
     }
 }
 
@@ -123,8 +130,8 @@ struct Server {
     expensive_requests: Arc<Semaphore>,
 }
 
-/// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted. Open connections end with the
-/// task. The server restarts after a panic.
+/// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted.
+/// Open connections end with the task. The server restarts after a panic.
 pub(crate) fn serve(
     listener: Box<dyn Listener>,
     address: SocketAddr,
@@ -132,8 +139,12 @@ pub(crate) fn serve(
     rejections: Arc<Rejections>,
     task: Arc<Supervised>,
 ) -> JoinHandle<()> {
-    let server =
-        Arc::new(Server { backend, address, rejections, expensive_requests: Arc::new(Semaphore::new(MAX_EXPENSIVE_REQUESTS)) });
+    let server = Arc::new(Server {
+        backend,
+        address,
+        rejections,
+        expensive_requests: Arc::new(Semaphore::new(MAX_EXPENSIVE_REQUESTS)),
+    });
     tokio::spawn(async move { task.run(|| accept(&*listener, &server)).await })
 }
 
@@ -155,7 +166,8 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
             continue;
         };
         tasks.spawn(serve_connection(stream, permit, server.clone()));
-        // Let the new task read a request that has already arrived, before the next accept can evict its connection.
+        // Let the new task read a request that has already arrived, before the next accept can
+        // evict its connection.
         yield_now().await;
     }
 }
@@ -169,7 +181,11 @@ async fn serve_connection(stream: Box<dyn Stream>, permit: Permit, server: Arc<S
     }
 }
 
-async fn serve_requests(stream: Box<dyn Stream>, permit: &Permit, server: &Server) -> hyper::Result<()> {
+async fn serve_requests(
+    stream: Box<dyn Stream>,
+    permit: &Permit,
+    server: &Server,
+) -> hyper::Result<()> {
     let service = service_fn(|request: Request<Incoming>| async move {
         if request.uri().path() == "/healthz" {
             permit.forbid_eviction();
@@ -189,7 +205,8 @@ async fn serve_requests(stream: Box<dyn Stream>, permit: &Permit, server: &Serve
 type Answer = Response<Full<Bytes>>;
 
 impl Server {
-    /// The answer to a request whose `Host` does not name this agent; [`None`] for an acceptable `Host`.
+    /// The answer to a request whose `Host` does not name this agent; [`None`] for an acceptable
+    /// `Host`.
     fn check_host(&self, request: &Request<Incoming>) -> Option<Answer> {
         if host::names_this_agent(request, self.address, &*self.backend) {
             return None;
@@ -202,8 +219,7 @@ impl Server {
 const HELP: &str = "prismesh: /healthz (the agent works), /readyz (an apiserver answers), /metrics (Prometheus), \
     /status (JSON); POST /forget takes a signed removal\n";
 
-const WRONG_HOST: &str =
-    "the request's Host does not name this agent: use an address of this machine, localhost or the node's name\n";
+const WRONG_HOST: &str = "the request's Host does not name this agent: use an address of this machine, localhost or the node's name\n";
 
 async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
     let backend = &*server.backend;
@@ -223,19 +239,26 @@ async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
         return rejection;
     }
     match path {
-        "/healthz" => check(timeout(HEALTH_TIMEOUT, backend.healthy()).await.unwrap_or(Err(Unavailable::HealthTimedOut))),
+        "/healthz" => check(
+            timeout(HEALTH_TIMEOUT, backend.healthy())
+                .await
+                .unwrap_or(Err(Unavailable::HealthTimedOut)),
+        ),
         "/readyz" => check(backend.ready()),
         "/metrics" | "/status" => {
             // The semaphore is never closed.
             let permit = server.expensive_requests.clone().acquire_owned().await;
             let begin = Instant::now();
             let answer = if path == "/metrics" {
-                backend.metrics().await.map(|metrics| scrape(&metrics, Format::requested(request.headers())))
+                backend
+                    .metrics()
+                    .await
+                    .map(|metrics| scrape(&metrics, Format::requested(request.headers())))
             } else {
                 backend.status().await.map(|status| json(&status))
             };
-            // The permit is held for as long again as this answer took. A client that scrapes in a loop therefore leaves half of
-            // the time for liveness checks and traffic.
+            // The permit is held for as long again as this answer took. A client that scrapes in a
+            // loop therefore leaves half of the time for liveness checks and traffic.
             let pause = begin.elapsed();
             tokio::spawn(async move {
                 sleep(pause).await;
@@ -249,7 +272,9 @@ async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
 
 fn method_not_allowed(allowed: &'static str) -> Answer {
     let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, format!("only {allowed}\n"));
-    answer.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+    answer
+        .headers_mut()
+        .insert(ALLOW, HeaderValue::from_static(allowed));
     answer
 }
 
@@ -262,13 +287,20 @@ fn check(result: Result<(), Unavailable>) -> Answer {
 }
 
 fn scrape(metrics: &Metrics, format: Format) -> Answer {
-    respond(StatusCode::OK, format.content_type(), metrics.encode(format))
+    respond(
+        StatusCode::OK,
+        format.content_type(),
+        metrics.encode(format),
+    )
 }
 
 fn json(content: &impl Serialize) -> Answer {
     match serde_json::to_vec_pretty(content) {
         Ok(encoded) => respond(StatusCode::OK, "application/json", encoded),
-        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot encode the answer: {error}\n")),
+        Err(error) => text(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            format!("cannot encode the answer: {error}\n"),
+        ),
     }
 }
 
@@ -279,6 +311,8 @@ fn text(status: StatusCode, body: impl Into<Bytes>) -> Answer {
 fn respond(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Answer {
     let mut answer = Response::new(Full::new(body.into()));
     *answer.status_mut() = status;
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    answer
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     answer
 }

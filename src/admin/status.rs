@@ -50,9 +50,12 @@ impl Status {
 
     /// An endpoint of this peer that answers probes.
     pub(crate) fn answering_endpoint(&self, peer: &PeerStatus) -> Option<Endpoint> {
-        let answering =
-            self.upstreams.iter().filter(|upstream| matches!(upstream.state, HealthState::Ready | HealthState::Draining));
-        answering.map(|upstream| upstream.endpoint).find(|endpoint| peer.endpoints.contains(endpoint))
+        let answering = self.upstreams.iter().filter(|upstream| {
+            matches!(upstream.state, HealthState::Ready | HealthState::Draining)
+        });
+        answering
+            .map(|upstream| upstream.endpoint)
+            .find(|endpoint| peer.endpoints.contains(endpoint))
     }
 }
 
@@ -97,7 +100,8 @@ pub(crate) struct PeerStatus {
     pub core: bool,
     /// Whether the node's agent runs or is about to stop.
     pub agent: AgentState,
-    /// What the node reports of its own apiserver; [`None`] for a worker, and for a node that is not live.
+    /// What the node reports of its own apiserver; [`None`] for a worker, and for a node that is
+    /// not live.
     pub apiserver: Option<ApiserverState>,
     /// The address of the node's gossip.
     pub address: SocketAddr,

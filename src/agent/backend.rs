@@ -1,4 +1,5 @@
-//! What the admin port serves: the state of all parts of the agent, read when a request asks for it.
+//! What the admin port serves: the state of all parts of the agent, read when a request asks for
+//! it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -55,8 +56,16 @@ pub(super) struct Conditions {
 impl Conditions {
     /// The conditions before anything was reported.
     pub(super) fn new(config: &Config) -> Conditions {
-        let ca = CaStatus { in_force: config.ca.is_some(), problem: None };
-        Conditions { ca, reload_failures: 0, reload_error: None, waiting: BTreeMap::new() }
+        let ca = CaStatus {
+            in_force: config.ca.is_some(),
+            problem: None,
+        };
+        Conditions {
+            ca,
+            reload_failures: 0,
+            reload_error: None,
+            waiting: BTreeMap::new(),
+        }
     }
 }
 
@@ -96,12 +105,25 @@ impl AdminBackend {
 
     /// A sentence for each address that this machine does not have now.
     fn missing_addresses(&self) -> impl Iterator<Item = String> {
-        let Addresses { proxy, admin, gossip } = &self.addresses;
+        let Addresses {
+            proxy,
+            admin,
+            gossip,
+        } = &self.addresses;
         let all = proxy.iter().chain([admin]).chain(gossip);
-        // The loopback interface answers at all of 127.0.0.0/8, although the source address is always 127.0.0.1.
-        let has = |ip: IpAddr| ip.is_unspecified() || (ip.is_ipv4() && ip.is_loopback()) || admin::Backend::has_address(self, ip);
+        // The loopback interface answers at all of 127.0.0.0/8, although the source address is
+        // always 127.0.0.1.
+        let has = |ip: IpAddr| {
+            ip.is_unspecified()
+                || (ip.is_ipv4() && ip.is_loopback())
+                || admin::Backend::has_address(self, ip)
+        };
         let missing = all.filter(move |addr| !has(addr.ip()));
-        missing.map(|addr| format!("this machine does not have the listen address {addr}: it is served once it does"))
+        missing.map(|addr| {
+            format!(
+                "this machine does not have the listen address {addr}: it is served once it does"
+            )
+        })
     }
 
     /// The tasks that restart after a panic.
@@ -135,7 +157,11 @@ impl AdminBackend {
             ));
         }
         let names: &BTreeMap<String, String> = &self.unresolved.borrow().names;
-        notes.extend(names.iter().map(|(name, reason)| format!("{name} cannot be resolved: {reason}")));
+        notes.extend(
+            names
+                .iter()
+                .map(|(name, reason)| format!("{name} cannot be resolved: {reason}")),
+        );
         notes.extend(conditions.ca.note());
         notes
     }
@@ -145,12 +171,20 @@ impl admin::Backend for AdminBackend {
     fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>> {
         Box::pin(async {
             self.engine_status().await?;
-            if self.proxy.is_responsive().await { Ok(()) } else { Err(Unavailable::AcceptLoopStuck) }
+            if self.proxy.is_responsive().await {
+                Ok(())
+            } else {
+                Err(Unavailable::AcceptLoopStuck)
+            }
         })
     }
 
     fn ready(&self) -> Result<(), Unavailable> {
-        if self.routing.borrow().has_available_upstream() { Ok(()) } else { Err(Unavailable::NoUpstream) }
+        if self.routing.borrow().has_available_upstream() {
+            Ok(())
+        } else {
+            Err(Unavailable::NoUpstream)
+        }
     }
 
     fn status(&self) -> BoxFuture<'_, Result<Status, Unavailable>> {
@@ -169,13 +203,41 @@ impl admin::Backend for AdminBackend {
                 listen: self.addresses.proxy.clone(),
                 server_name: config.server_name.clone(),
                 admin: self.addresses.admin,
-                gossip: self.gossip.get().and_then(Gossip::advertised).or(self.addresses.gossip),
-                seeds: config.gossip.iter().flat_map(|gossip| &gossip.seeds).map(ToString::to_string).collect(),
-                keys: self.gossip.get().into_iter().flat_map(Gossip::key_ids).map(|id| id.to_string()).collect(),
-                isolated: self.gossip.get().is_some_and(|gossip| gossip.stats().isolated.get() > 0),
+                gossip: self
+                    .gossip
+                    .get()
+                    .and_then(Gossip::advertised)
+                    .or(self.addresses.gossip),
+                seeds: config
+                    .gossip
+                    .iter()
+                    .flat_map(|gossip| &gossip.seeds)
+                    .map(ToString::to_string)
+                    .collect(),
+                keys: self
+                    .gossip
+                    .get()
+                    .into_iter()
+                    .flat_map(Gossip::key_ids)
+                    .map(|id| id.to_string())
+                    .collect(),
+                isolated: self
+                    .gossip
+                    .get()
+                    .is_some_and(|gossip| gossip.stats().isolated.get() > 0),
                 started_s_ago: self.world.clock.now().since(Moment::START).as_secs_f64(),
-                upstreams: engine.endpoints.into_iter().map(|upstream| upstream_status(upstream, &*self.world.prober)).collect(),
-                peers: self.gossip.get().into_iter().flat_map(Gossip::members).map(peer_status).collect(),
+                upstreams: engine
+                    .endpoints
+                    .into_iter()
+                    .map(|upstream| upstream_status(upstream, &*self.world.prober))
+                    .collect(),
+                peers: self
+                    .gossip
+                    .get()
+                    .into_iter()
+                    .flat_map(Gossip::members)
+                    .map(peer_status)
+                    .collect(),
                 notes,
             })
         })
@@ -183,22 +245,33 @@ impl admin::Backend for AdminBackend {
 
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>> {
         Box::pin(async {
-            // The panic hook is installed only if the agent has the process to itself. In a simulation many agents share a
-            // process, and its statistics would mislead.
-            let process = if supervise::panics().is_some() { ProcessStats::read().await } else { None };
+            // The panic hook is installed only if the agent has the process to itself. In a
+            // simulation many agents share a process, and its statistics would mislead.
+            let process = if supervise::panics().is_some() {
+                ProcessStats::read().await
+            } else {
+                None
+            };
             Ok(self.collect(&self.engine_status().await?, process))
         })
     }
 
     fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, RemovalError>> {
         Box::pin(async move {
-            let gossip = self.gossip.get().ok_or_else(|| RemovalError::Unavailable(ForgetError::NotRunning.to_string()))?;
+            let gossip = self
+                .gossip
+                .get()
+                .ok_or_else(|| RemovalError::Unavailable(ForgetError::NotRunning.to_string()))?;
             match gossip.forget(&removal) {
-                Ok(AcceptedRemoval { name, generation, is_new: true }) => {
-                    Ok(format!("{name} is removed up to generation {generation}"))
-                }
+                Ok(AcceptedRemoval {
+                    name,
+                    generation,
+                    is_new: true,
+                }) => Ok(format!("{name} is removed up to generation {generation}")),
                 Ok(AcceptedRemoval { name, .. }) => Ok(format!("{name} was removed already")),
-                Err(error @ ForgetError::NotRunning) => Err(RemovalError::Unavailable(error.to_string())),
+                Err(error @ ForgetError::NotRunning) => {
+                    Err(RemovalError::Unavailable(error.to_string()))
+                }
                 Err(error) => Err(RemovalError::Rejected(error.to_string())),
             }
         })
@@ -209,8 +282,12 @@ impl admin::Backend for AdminBackend {
     }
 
     fn has_address(&self, ip: IpAddr) -> bool {
-        // The kernel uses an address as the source for that same destination only if the address is local. Any port will do.
-        self.world.datagram.source_address_for(SocketAddr::new(ip, 9)).is_ok_and(|source| source == ip)
+        // The kernel uses an address as the source for that same destination only if the address is
+        // local. Any port will do.
+        self.world
+            .datagram
+            .source_address_for(SocketAddr::new(ip, 9))
+            .is_ok_and(|source| source == ip)
     }
 }
 
@@ -251,7 +328,12 @@ fn peer_status(member: MemberStatus) -> PeerStatus {
         generation: member.generation,
         endpoints: member.endpoints,
         version: member.info.as_ref().map(|info| info.version.clone()),
-        keys: member.info.iter().flat_map(|info| &info.keys).map(ToString::to_string).collect(),
+        keys: member
+            .info
+            .iter()
+            .flat_map(|info| &info.keys)
+            .map(ToString::to_string)
+            .collect(),
         full_keyring: member.info.as_ref().map(|info| info.full_keyring),
         connections: member.connections,
         away_s: member.last_heard_s.filter(|_| !member.alive),

@@ -1,8 +1,8 @@
 //! The state of the cluster's CA, and a marker on disk that a CA was in force.
 //!
-//! Without a CA an agent trusts every server that speaks TLS. So the agent must not mistake an unreadable CA file for a CA that
-//! was never configured, not even after a restart. The marker in the state directory tells the two apart. To run without a CA
-//! again, delete the marker.
+//! Without a CA an agent trusts every server that speaks TLS. So the agent must not mistake an
+//! unreadable CA file for a CA that was never configured, not even after a restart. The marker in
+//! the state directory tells the two apart. To run without a CA again, delete the marker.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -33,13 +33,18 @@ pub struct CaStatus {
 impl CaStatus {
     /// The state of the CA that probes use.
     pub fn of(trust: &Trust) -> CaStatus {
-        CaStatus { in_force: trust.has_ca(), problem: trust.problem().map(str::to_owned) }
+        CaStatus {
+            in_force: trust.has_ca(),
+            problem: trust.problem().map(str::to_owned),
+        }
     }
 
     /// A sentence for the operator, if there is a problem.
     pub(super) fn note(&self) -> Option<String> {
         match (&self.problem, self.in_force) {
-            (Some(problem), true) => Some(format!("{problem}; the CA that was read before stays in force")),
+            (Some(problem), true) => Some(format!(
+                "{problem}; the CA that was read before stays in force"
+            )),
             (Some(problem), false) => Some(format!(
                 "{problem}; nothing can be verified: only configured endpoints receive connections, and probes send no token"
             )),
@@ -53,9 +58,14 @@ impl CaStatus {
         match &self.problem {
             Some(_) if self.problem != before.problem => {
                 let note = self.note().unwrap_or_default();
-                error!(retry_s = RETRY_INTERVAL.as_secs(), "{note}; prismesh tries again until the file can be read");
+                error!(
+                    retry_s = RETRY_INTERVAL.as_secs(),
+                    "{note}; prismesh tries again until the file can be read"
+                );
             }
-            None if before.problem.is_some() && self.in_force => info!("the CA was read and is in force"),
+            None if before.problem.is_some() && self.in_force => {
+                info!("the CA was read and is in force")
+            }
             _ => {}
         }
     }
@@ -80,8 +90,7 @@ pub(super) async fn remember(store: &dyn Store, config: &Config, trust: &Trust) 
     if !trust.has_ca() || store.read(&path, MAX_MARKER).await.is_ok() {
         return;
     }
-    let text =
-        "A CA was in force here. While this file exists, an agent that cannot read its CA trusts configured endpoints only.\n";
+    let text = "A CA was in force here. While this file exists, an agent that cannot read its CA trusts configured endpoints only.\n";
     if let Err(error) = store.write(&path, text.as_bytes()).await {
         warn!(
             path = %path.display(), %error,

@@ -1,8 +1,10 @@
-//! The peer cache: a sealed file with what a node needs in order to find its cluster again when no seed answers.
+//! The peer cache: a sealed file with what a node needs in order to find its cluster again when no
+//! seed answers.
 //!
-//! The engine contributes the verified endpoints and the size of the cluster, and gossip its [`SavedState`]. A task of its own
-//! reads and writes the file, so a slow disk delays nothing else. A cache that cannot be read is logged and treated as empty. The
-//! cause may be a wrong keyring, so such a file stays until there is something to store, and is read again with each new keyring.
+//! The engine contributes the verified endpoints and the size of the cluster, and gossip its
+//! [`SavedState`]. A task of its own reads and writes the file, so a slow disk delays nothing else.
+//! A cache that cannot be read is logged and treated as empty. The cause may be a wrong keyring, so
+//! such a file stays until there is something to store, and is read again with each new keyring.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -66,7 +68,12 @@ pub(super) struct PeerCache {
 }
 
 impl PeerCache {
-    pub(super) fn new(store: Arc<dyn Store>, wall: Arc<dyn WallClock>, state_dir: &Path, cluster: &str) -> PeerCache {
+    pub(super) fn new(
+        store: Arc<dyn Store>,
+        wall: Arc<dyn WallClock>,
+        state_dir: &Path,
+        cluster: &str,
+    ) -> PeerCache {
         PeerCache {
             store,
             wall,
@@ -81,15 +88,24 @@ impl PeerCache {
 
     /// The file is read with the first keyring, and sealed again at once with each later keyring.
     pub(super) fn set_keyring(&self, keyring: Keyring) {
-        self.inputs.send_modify(|inputs| inputs.keyring = Some(keyring));
+        self.inputs
+            .send_modify(|inputs| inputs.keyring = Some(keyring));
     }
 
     /// An empty list does not replace the stored endpoints, because the next start may need them.
     pub(super) fn save_endpoints(&self, endpoints: &[CachedEndpoint], cluster_size: u32) {
         let now = self.wall.unix_millis();
-        let stored = |&CachedEndpoint { endpoint, node, age }: &CachedEndpoint| {
+        let stored = |&CachedEndpoint {
+                          endpoint,
+                          node,
+                          age,
+                      }: &CachedEndpoint| {
             let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-            StoredEndpoint { endpoint, node, verified: now.saturating_sub(age) }
+            StoredEndpoint {
+                endpoint,
+                node,
+                verified: now.saturating_sub(age),
+            }
         };
         self.inputs.send_modify(|inputs| {
             inputs.cluster_size = Some(cluster_size);
@@ -113,24 +129,31 @@ impl PeerCache {
         self.closed.cancel();
     }
 
-    /// Reads the file, and then keeps it up to date. [`Event::Cached`] is sent before gossip can send any event, unless
-    /// the disk is slow.
+    /// Reads the file, and then keeps it up to date. [`Event::Cached`] is sent before gossip can
+    /// send any event, unless the disk is slow.
     pub(super) async fn run(self: Arc<Self>, events: mpsc::Sender<Event>) {
         let work = || async {
-            if let Some(Some((content, keyring))) = self.closed.run_until_cancelled(self.load(&events)).await {
+            if let Some(Some((content, keyring))) =
+                self.closed.run_until_cancelled(self.load(&events)).await
+            {
                 self.keep_written(content, keyring).await;
             }
         };
         self.task.run(work).await;
     }
 
-    /// Passes the content of the file to the engine and to gossip. Returns that content and its keyring as soon as the file may
-    /// be overwritten.
+    /// Passes the content of the file to the engine and to gossip. Returns that content and its
+    /// keyring as soon as the file may be overwritten.
     async fn load(&self, events: &mpsc::Sender<Event>) -> Option<(Content, Keyring)> {
         let (mut inputs, mut gossip) = (self.inputs.subscribe(), self.gossip.subscribe());
         let is_first_run = gossip.borrow().is_none();
         loop {
-            let keyring = inputs.wait_for(|inputs| inputs.keyring.is_some()).await.ok()?.keyring.clone()?;
+            let keyring = inputs
+                .wait_for(|inputs| inputs.keyring.is_some())
+                .await
+                .ok()?
+                .keyring
+                .clone()?;
             let read = self.read(&keyring).await;
             let (is_readable, content) = (read.is_some(), read.unwrap_or_default());
             if is_first_run {
@@ -138,8 +161,14 @@ impl PeerCache {
                 let _ = events.send(self.event(&content)).await;
                 self.release_gossip(content.gossip.clone());
             }
-            let has_other_keys = |inputs: &Inputs| inputs.keyring.as_ref().is_some_and(|new| new.key_ids() != keyring.key_ids());
-            // An unreadable file is kept until there are endpoints or signed items to store. A new keyring repeats the loop.
+            let has_other_keys = |inputs: &Inputs| {
+                inputs
+                    .keyring
+                    .as_ref()
+                    .is_some_and(|new| new.key_ids() != keyring.key_ids())
+            };
+            // An unreadable file is kept until there are endpoints or signed items to store. A new
+            // keyring repeats the loop.
             let may_replace = is_readable
                 || tokio::select! {
                     biased;
@@ -175,7 +204,9 @@ impl PeerCache {
                 Ok(content) => return Some(content),
                 Err(error) => error.to_string(),
             },
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Some(Content::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Some(Content::default());
+            }
             Err(error) => error.to_string(),
         };
         warn!(path = %self.file.display(), reason, "the peer cache is ignored");
@@ -184,11 +215,22 @@ impl PeerCache {
 
     fn event(&self, content: &Content) -> Event {
         let now = self.wall.unix_millis();
-        let cached = |&StoredEndpoint { endpoint, node, verified }: &StoredEndpoint| {
+        let cached = |&StoredEndpoint {
+                          endpoint,
+                          node,
+                          verified,
+                      }: &StoredEndpoint| {
             // If the clock went back, the endpoint was verified just now.
-            CachedEndpoint { endpoint, node, age: Duration::from_millis(now.saturating_sub(verified)) }
+            CachedEndpoint {
+                endpoint,
+                node,
+                age: Duration::from_millis(now.saturating_sub(verified)),
+            }
         };
-        Event::Cached { endpoints: content.endpoints.iter().map(cached).collect(), cluster_size: content.gossip.cluster_size }
+        Event::Cached {
+            endpoints: content.endpoints.iter().map(cached).collect(),
+            cluster_size: content.gossip.cluster_size,
+        }
     }
 
     async fn keep_written(&self, mut written: Content, mut sealed_with: Keyring) {
@@ -196,19 +238,37 @@ impl PeerCache {
         let mut next_write = Instant::now();
         loop {
             let is_last = self.closed.is_cancelled();
-            let Inputs { keyring, endpoints, cluster_size } = inputs.borrow_and_update().clone();
+            let Inputs {
+                keyring,
+                endpoints,
+                cluster_size,
+            } = inputs.borrow_and_update().clone();
             let keyring = keyring.unwrap_or_else(|| sealed_with.clone());
             let cluster_size = cluster_size.unwrap_or(written.gossip.cluster_size);
             let latest = Content {
                 endpoints: endpoints.unwrap_or_else(|| written.endpoints.clone()),
-                gossip: SavedState { cluster_size, ..gossip.borrow_and_update().clone().unwrap_or_default() },
+                gossip: SavedState {
+                    cluster_size,
+                    ..gossip.borrow_and_update().clone().unwrap_or_default()
+                },
             };
-            let names = |content: &Content| content.endpoints.iter().map(|one| (one.endpoint, one.node)).collect::<Vec<_>>();
-            let is_urgent = keyring.key_ids() != sealed_with.key_ids() || names(&latest) != names(&written);
+            let names = |content: &Content| {
+                content
+                    .endpoints
+                    .iter()
+                    .map(|one| (one.endpoint, one.node))
+                    .collect::<Vec<_>>()
+            };
+            let is_urgent =
+                keyring.key_ids() != sealed_with.key_ids() || names(&latest) != names(&written);
             if is_urgent || latest != written && (is_last || Instant::now() >= next_write) {
                 // The store reports and repeats a failed write.
-                let _ = self.store.write(&self.file, &seal_file(&latest, &keyring, &self.cluster)).await;
-                (written, sealed_with, next_write) = (latest.clone(), keyring, Instant::now() + WRITE_INTERVAL);
+                let _ = self
+                    .store
+                    .write(&self.file, &seal_file(&latest, &keyring, &self.cluster))
+                    .await;
+                (written, sealed_with, next_write) =
+                    (latest.clone(), keyring, Instant::now() + WRITE_INTERVAL);
             }
             if is_last {
                 return;
@@ -246,12 +306,21 @@ mod tests {
 
     impl Machine {
         fn new() -> Machine {
-            Machine { disk: Arc::default(), wall: Arc::default(), keyring: Keyring::random() }
+            Machine {
+                disk: Arc::default(),
+                wall: Arc::default(),
+                keyring: Keyring::random(),
+            }
         }
 
         /// A running cache, its task, and what it has read.
         async fn start(&self) -> (Arc<PeerCache>, JoinHandle<()>, Event) {
-            let cache = Arc::new(PeerCache::new(self.disk.clone(), self.wall.clone(), Path::new("/state"), CLUSTER));
+            let cache = Arc::new(PeerCache::new(
+                self.disk.clone(),
+                self.wall.clone(),
+                Path::new("/state"),
+                CLUSTER,
+            ));
             let (sender, mut events) = mpsc::channel(1);
             let task = tokio::spawn(cache.clone().run(sender));
             cache.set_keyring(self.keyring.clone());
@@ -266,12 +335,19 @@ mod tests {
         async fn save(&self, cache: &PeerCache, port: u16) -> u16 {
             cache.save_endpoints(&[endpoint(port)], 3);
             sleep(SECOND / 10).await;
-            self.on_disk(&self.keyring).unwrap().endpoints[0].endpoint.addr().port()
+            self.on_disk(&self.keyring).unwrap().endpoints[0]
+                .endpoint
+                .addr()
+                .port()
         }
     }
 
     fn endpoint(port: u16) -> CachedEndpoint {
-        CachedEndpoint { endpoint: SocketAddr::from(([10, 0, 0, 1], port)).into(), node: Some(NodeId::of("cp")), age: SECOND }
+        CachedEndpoint {
+            endpoint: SocketAddr::from(([10, 0, 0, 1], port)).into(),
+            node: Some(NodeId::of("cp")),
+            age: SECOND,
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -280,14 +356,32 @@ mod tests {
         let (cache, task, _) = machine.start().await;
         machine.save(&cache, 1).await;
         cache.save_endpoints(&[endpoint(1)], 4);
-        let saved = SavedState { items: vec![b"signed".to_vec()], ..SavedState::default() };
+        let saved = SavedState {
+            items: vec![b"signed".to_vec()],
+            ..SavedState::default()
+        };
         cache.gossip.send_replace(Some(saved.clone()));
         cache.close();
         task.await.unwrap();
         sleep(10 * SECOND).await;
         let (cache, _task, event) = machine.start().await;
-        assert_eq!(event, Event::Cached { endpoints: vec![CachedEndpoint { age: 11 * SECOND, ..endpoint(1) }], cluster_size: 4 });
-        assert_eq!(*cache.gossip.borrow(), Some(SavedState { cluster_size: 4, ..saved }));
+        assert_eq!(
+            event,
+            Event::Cached {
+                endpoints: vec![CachedEndpoint {
+                    age: 11 * SECOND,
+                    ..endpoint(1)
+                }],
+                cluster_size: 4
+            }
+        );
+        assert_eq!(
+            *cache.gossip.borrow(),
+            Some(SavedState {
+                cluster_size: 4,
+                ..saved
+            })
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -302,7 +396,11 @@ mod tests {
         assert_eq!(machine.save(&cache, 2).await, 2);
         cache.save_endpoints(&[], 3);
         sleep(10 * SECOND).await;
-        assert_eq!(machine.on_disk(&machine.keyring).unwrap().endpoints.len(), 1, "an empty list replaces nothing");
+        assert_eq!(
+            machine.on_disk(&machine.keyring).unwrap().endpoints.len(),
+            1,
+            "an empty list replaces nothing"
+        );
         cache.forget(endpoint(2).endpoint);
         sleep(SECOND / 10).await;
         assert_eq!(
@@ -320,7 +418,11 @@ mod tests {
         *machine.disk.read_time.lock().unwrap() = 2 * DISK_TIMEOUT;
         let (cache, _task, event) = machine.start().await;
         assert!(matches!(event, Event::Cached { endpoints, .. } if endpoints.len() == 1));
-        assert_eq!(*cache.gossip.borrow(), Some(SavedState::default()), "gossip has started without the file");
+        assert_eq!(
+            *cache.gossip.borrow(),
+            Some(SavedState::default()),
+            "gossip has started without the file"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -348,20 +450,34 @@ mod tests {
     async fn a_wrong_keyring_destroys_nothing_until_there_is_something_to_store() {
         let machine = Machine::new();
         machine.save(&machine.start().await.0, 1).await;
-        let wrong = Machine { keyring: Keyring::random(), disk: machine.disk.clone(), wall: machine.wall.clone() };
+        let wrong = Machine {
+            keyring: Keyring::random(),
+            disk: machine.disk.clone(),
+            wall: machine.wall.clone(),
+        };
         let (cache, ..) = wrong.start().await;
         cache.save_endpoints(&[], 1);
         sleep(10 * SECOND).await;
-        assert_eq!(machine.on_disk(&machine.keyring).unwrap().endpoints.len(), 1);
+        assert_eq!(
+            machine.on_disk(&machine.keyring).unwrap().endpoints.len(),
+            1
+        );
         assert_eq!(wrong.save(&cache, 2).await, 2);
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_unreadable_cache_is_treated_as_empty() {
         let machine = Machine::new();
-        let content = Content { gossip: SavedState { cluster_size: 9, ..SavedState::default() }, ..Content::default() };
+        let content = Content {
+            gossip: SavedState {
+                cluster_size: 9,
+                ..SavedState::default()
+            },
+            ..Content::default()
+        };
         let good = seal_file(&content, &machine.keyring, CLUSTER);
-        let changed = |place: usize| [&good[..place], &[good[place] ^ 3], &good[place + 1..]].concat();
+        let changed =
+            |place: usize| [&good[..place], &[good[place] ^ 3], &good[place + 1..]].concat();
         let files = [
             ("intact", good.clone(), 9),
             ("truncated", good[..good.len() - 1].to_vec(), 0),
@@ -370,12 +486,27 @@ mod tests {
             ("corrupt", changed(50), 0),
             ("later format", changed(8), 0),
             ("zeros", vec![0; 1_000_000], 0),
-            ("other cluster", seal_file(&content, &machine.keyring, "another"), 0),
-            ("other key", seal_file(&content, &Keyring::random(), CLUSTER), 0),
+            (
+                "other cluster",
+                seal_file(&content, &machine.keyring, "another"),
+                0,
+            ),
+            (
+                "other key",
+                seal_file(&content, &Keyring::random(), CLUSTER),
+                0,
+            ),
         ];
         for (what, file, cluster_size) in files {
             machine.disk.put(FILE, file);
-            assert_eq!(machine.start().await.2, Event::Cached { endpoints: Vec::new(), cluster_size }, "{what}");
+            assert_eq!(
+                machine.start().await.2,
+                Event::Cached {
+                    endpoints: Vec::new(),
+                    cluster_size
+                },
+                "{what}"
+            );
         }
     }
 
@@ -387,9 +518,16 @@ mod tests {
             let addr = SocketAddr::from((Ipv4Addr::from_bits(0x0a00_0000 + number), 7447));
             (NodeId::of(&format!("node-{number}")), addr, key)
         });
-        let content =
-            Content { gossip: SavedState { workers: workers.collect(), ..SavedState::default() }, ..Content::default() };
-        assert!(open_file(&seal_file(&content, &keyring, CLUSTER), &keyring, CLUSTER) == Ok(content));
+        let content = Content {
+            gossip: SavedState {
+                workers: workers.collect(),
+                ..SavedState::default()
+            },
+            ..Content::default()
+        };
+        assert!(
+            open_file(&seal_file(&content, &keyring, CLUSTER), &keyring, CLUSTER) == Ok(content)
+        );
     }
 
     #[test]
@@ -402,7 +540,11 @@ mod tests {
                 (endpoints[0].endpoint.to_string(), endpoints[0].node),
                 ("10.0.0.11:6443".into(), Some(NodeId::of("cp-1")))
             );
-            assert_eq!((gossip.cluster_size, gossip.items.len()), (3, 2), "a record and a removal");
+            assert_eq!(
+                (gossip.cluster_size, gossip.items.len()),
+                (3, 2),
+                "a record and a removal"
+            );
         }
     }
 

@@ -10,7 +10,9 @@ use crate::metrics::Histogram;
 use crate::mutex::Mutex;
 
 /// Upper bounds of the buckets for the duration of dials, in seconds.
-const DIAL_DURATIONS: [f64; 14] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+const DIAL_DURATIONS: [f64; 14] = [
+    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+];
 
 /// All values of [`probe_outcome`].
 const PROBE_OUTCOMES: [&str; 18] = [
@@ -54,13 +56,23 @@ pub(super) struct UpstreamCounters {
 impl Default for UpstreamCounters {
     fn default() -> UpstreamCounters {
         let probes = PROBE_OUTCOMES.map(|outcome| (outcome, 0)).into();
-        UpstreamCounters { probes, dial_durations: Histogram::new(&DIAL_DURATIONS) }
+        UpstreamCounters {
+            probes,
+            dial_durations: Histogram::new(&DIAL_DURATIONS),
+        }
     }
 }
 
 impl Counters {
     pub(super) fn count_probe(&self, endpoint: Endpoint, outcome: &ProbeOutcome) {
-        *self.upstreams.lock().entry(endpoint).or_default().probes.entry(probe_outcome(outcome)).or_default() += 1;
+        *self
+            .upstreams
+            .lock()
+            .entry(endpoint)
+            .or_default()
+            .probes
+            .entry(probe_outcome(outcome))
+            .or_default() += 1;
     }
 
     /// Counts a panic of a probe and logs the 1st, 2nd, 4th, 8th and so on.
@@ -73,12 +85,19 @@ impl Counters {
 
     /// Counts a dial of a client's connection that connected.
     pub(super) fn count_dial(&self, endpoint: Endpoint, duration: Duration) {
-        self.upstreams.lock().entry(endpoint).or_default().dial_durations.observe(duration.as_secs_f64());
+        self.upstreams
+            .lock()
+            .entry(endpoint)
+            .or_default()
+            .dial_durations
+            .observe(duration.as_secs_f64());
     }
 
     /// Drops the counts of all endpoints except the `known` ones.
     pub(super) fn retain(&self, known: &[Explanation]) {
-        self.upstreams.lock().retain(|endpoint, _| known.iter().any(|known| known.endpoint == *endpoint));
+        self.upstreams
+            .lock()
+            .retain(|endpoint, _| known.iter().any(|known| known.endpoint == *endpoint));
     }
 
     pub(super) fn forget(&self, endpoint: Endpoint) {
@@ -86,7 +105,11 @@ impl Counters {
     }
 
     pub(super) fn upstream(&self, endpoint: Endpoint) -> UpstreamCounters {
-        self.upstreams.lock().get(&endpoint).cloned().unwrap_or_default()
+        self.upstreams
+            .lock()
+            .get(&endpoint)
+            .cloned()
+            .unwrap_or_default()
     }
 }
 
@@ -94,11 +117,22 @@ impl Counters {
 fn probe_outcome(outcome: &ProbeOutcome) -> &'static str {
     match outcome {
         ProbeOutcome::Status { code: 200, .. } => "ready",
-        ProbeOutcome::Status { code: 401 | 403, .. } => "readiness_unknown",
-        ProbeOutcome::Status { code: 429 | 500 | 503, .. } => "draining",
+        ProbeOutcome::Status {
+            code: 401 | 403, ..
+        } => "readiness_unknown",
+        ProbeOutcome::Status {
+            code: 429 | 500 | 503,
+            ..
+        } => "draining",
         ProbeOutcome::Status { .. } => "other_status",
-        ProbeOutcome::Unverified { reason: UnverifiedReason::Algorithm(_), .. } => "unsupported_algorithm",
-        ProbeOutcome::Unverified { reason: UnverifiedReason::Ca(_), .. } => "unverified",
+        ProbeOutcome::Unverified {
+            reason: UnverifiedReason::Algorithm(_),
+            ..
+        } => "unsupported_algorithm",
+        ProbeOutcome::Unverified {
+            reason: UnverifiedReason::Ca(_),
+            ..
+        } => "unverified",
         ProbeOutcome::NotHttp => "not_http",
         ProbeOutcome::Refused => "refused",
         ProbeOutcome::DialTimedOut => "dial_timed_out",

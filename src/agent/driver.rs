@@ -1,4 +1,5 @@
-//! The driver: the one task that owns the policy engine, feeds it events in order and carries out its effects.
+//! The driver: the one task that owns the policy engine, feeds it events in order and carries out
+//! its effects.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -16,7 +17,8 @@ use super::own_listeners::OwnListeners;
 use super::policy_engine::PolicyEngine;
 use crate::config::Config;
 use crate::engine::event::{
-    HealthState, LocalHealth, Notice, ProbeOutcome, ProbeRequest, ProbeResult, Reverification, UpstreamEvent,
+    HealthState, LocalHealth, Notice, ProbeOutcome, ProbeRequest, ProbeResult, Reverification,
+    UpstreamEvent,
 };
 use crate::engine::policy;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
@@ -27,7 +29,8 @@ use crate::proxy::Proxy;
 use crate::supervise::catch_panic;
 use crate::world::{DatagramSocket, Prober, World};
 
-/// How often the driver checks which addresses this machine has, if the proxy has a wildcard listener.
+/// How often the driver checks which addresses this machine has, if the proxy has a wildcard
+/// listener.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What other tasks ask of the driver.
@@ -36,7 +39,8 @@ pub(super) enum Command {
     Explain(oneshot::Sender<EngineStatus>),
     /// Apply a new configuration, and the keys of gossip from the same reload.
     Configure(Arc<Config>, Option<Keyring>),
-    /// Probes use another CA. For each endpoint: whether the endpoint's last certificate is valid under that CA.
+    /// Probes use another CA. For each endpoint: whether the endpoint's last certificate is valid
+    /// under that CA.
     TrustChanged(BTreeMap<Endpoint, Reverification>),
     /// Start gossip, which could not start with the agent.
     StartGossip(Arc<dyn DatagramSocket>, Keyring),
@@ -90,7 +94,10 @@ impl Driver {
         self.inputs.resolved.mark_unchanged();
         self.configure_endpoints();
         loop {
-            let deadline = self.engine.next_deadline().map(|at| self.world.clock.instant(at));
+            let deadline = self
+                .engine
+                .next_deadline()
+                .map(|at| self.world.clock.instant(at));
             let event = tokio::select! {
                 Some(result) = self.inputs.probe_results.recv() => {
                     self.counters.count_probe(result.endpoint, &result.outcome);
@@ -127,9 +134,14 @@ impl Driver {
             Command::Explain(reply) => {
                 let endpoints = self.engine.inner().explain(self.world.clock.now());
                 self.counters.retain(&endpoints);
-                let (cluster_size, notes) = (self.engine.inner().cluster_size(), self.ignored_endpoints());
+                let (cluster_size, notes) =
+                    (self.engine.inner().cluster_size(), self.ignored_endpoints());
                 // The caller may have stopped waiting.
-                let _ = reply.send(EngineStatus { endpoints, cluster_size, notes });
+                let _ = reply.send(EngineStatus {
+                    endpoints,
+                    cluster_size,
+                    notes,
+                });
             }
             Command::TrustChanged(reverified) => self.dispatch(Event::TrustChanged(reverified)),
             Command::Configure(config, keyring) => {
@@ -165,13 +177,22 @@ impl Driver {
                 apiservers: config.apiservers.clone(),
                 keyring,
                 seeds: self.seeds.subscribe(),
-                allow_reports: given.map(|gossip| gossip.allow_cidrs.clone()).unwrap_or_default(),
-                names_per_address: given.map_or(policy::COUNTED_NODES_PER_ADDRESS, |gossip| gossip.names_per_address),
+                allow_reports: given
+                    .map(|gossip| gossip.allow_cidrs.clone())
+                    .unwrap_or_default(),
+                names_per_address: given.map_or(policy::COUNTED_NODES_PER_ADDRESS, |gossip| {
+                    gossip.names_per_address
+                }),
                 dead_member_grace: gossip::DEAD_MEMBER_GRACE,
                 state_dir: config.state_dir.clone(),
                 saved: self.cache.gossip.clone(),
             };
-            Gossip::start(&self.world, settings, self.published.clone(), self.gossip_events.clone())
+            Gossip::start(
+                &self.world,
+                settings,
+                self.published.clone(),
+                self.gossip_events.clone(),
+            )
         });
     }
 
@@ -179,27 +200,54 @@ impl Driver {
     fn configure_endpoints(&mut self) {
         let resolved = self.inputs.resolved.borrow().clone();
         let names = self.config.gossip.iter().flat_map(|gossip| &gossip.seeds);
-        let addrs = names.clone().filter_map(|seed| resolved.get(seed)).flatten().copied().collect();
-        let seeds = gossip::Seeds { configured: names.count() > 0, addrs };
+        let addrs = names
+            .clone()
+            .filter_map(|seed| resolved.get(seed))
+            .flatten()
+            .copied()
+            .collect();
+        let seeds = gossip::Seeds {
+            configured: names.count() > 0,
+            addrs,
+        };
         self.seeds.send_if_modified(|before| {
             let changed = *before != seeds;
             *before = seeds;
             changed
         });
-        self.dispatch(Event::Configured(endpoints::configured(&self.config, &resolved)));
+        self.dispatch(Event::Configured(endpoints::configured(
+            &self.config,
+            &resolved,
+        )));
     }
 
-    /// A sentence for each endpoint that was left out because it is one of this agent's own listeners.
+    /// A sentence for each endpoint that was left out because it is one of this agent's own
+    /// listeners.
     fn ignored_endpoints(&self) -> Vec<String> {
         let resolved = self.inputs.resolved.borrow();
-        let explain = |(endpoint, source): (Endpoint, Source)| match endpoints::name_of(endpoint, &self.config, &resolved) {
-            Some(name) => format!("{name} is left out: it resolves to this agent's own listener {endpoint}"),
-            None => format!("{endpoint} ({}) is left out: it is this agent's own listener", source.as_str()),
+        let explain = |(endpoint, source): (Endpoint, Source)| match endpoints::name_of(
+            endpoint,
+            &self.config,
+            &resolved,
+        ) {
+            Some(name) => {
+                format!("{name} is left out: it resolves to this agent's own listener {endpoint}")
+            }
+            None => format!(
+                "{endpoint} ({}) is left out: it is this agent's own listener",
+                source.as_str()
+            ),
         };
-        self.engine.inner().ignored_listeners().into_iter().map(explain).collect()
+        self.engine
+            .inner()
+            .ignored_listeners()
+            .into_iter()
+            .map(explain)
+            .collect()
     }
 
-    /// Checks again which endpoints lead to this agent: the machine may have gained or lost an address since.
+    /// Checks again which endpoints lead to this agent: the machine may have gained or lost an
+    /// address since.
     fn refresh_own_listeners(&mut self) {
         let known = self.engine.inner().explain(self.world.clock.now());
         let known = known.into_iter().map(|known| known.endpoint);
@@ -209,7 +257,8 @@ impl Driver {
         }
     }
 
-    /// Passes an event to the engine, after telling the engine which of the event's endpoints are this agent's own listeners.
+    /// Passes an event to the engine, after telling the engine which of the event's endpoints are
+    /// this agent's own listeners.
     fn dispatch(&mut self, event: Event) {
         let endpoints = endpoints::named_by(&event);
         if !endpoints.is_empty()
@@ -233,10 +282,18 @@ impl Driver {
             Effect::UpdateRouting(routing) => {
                 self.routing.send_replace(Arc::new(routing));
             }
-            Effect::Reset { endpoint, reason, silent_since, spread } => self.proxy.reset(endpoint, reason, silent_since, spread),
+            Effect::Reset {
+                endpoint,
+                reason,
+                silent_since,
+                spread,
+            } => self.proxy.reset(endpoint, reason, silent_since, spread),
             Effect::ReleaseClients => self.proxy.release_clients(),
             Effect::Publish { health, urgent } => self.publish(health, urgent),
-            Effect::SaveEndpoints { endpoints, cluster_size } => self.cache.save_endpoints(&endpoints, cluster_size),
+            Effect::SaveEndpoints {
+                endpoints,
+                cluster_size,
+            } => self.cache.save_endpoints(&endpoints, cluster_size),
             Effect::ForgetEndpoint(endpoint) => {
                 self.counters.forget(endpoint);
                 self.proxy.forget(endpoint);
@@ -247,18 +304,33 @@ impl Driver {
         }
     }
 
-    /// Starts a probe. The engine gets a result in any case, because the engine sends no further probe to the endpoint while this
-    /// probe is pending. A panic counts as an error of this node.
+    /// Starts a probe. The engine gets a result in any case, because the engine sends no further
+    /// probe to the endpoint while this probe is pending. A panic counts as an error of this node.
     fn probe(&self, request: ProbeRequest) {
-        let (prober, counters, results) = (self.world.prober.clone(), self.counters.clone(), self.probe_results.clone());
+        let (prober, counters, results) = (
+            self.world.prober.clone(),
+            self.counters.clone(),
+            self.probe_results.clone(),
+        );
         let (id, endpoint, sent) = (request.id, request.endpoint, self.world.clock.now());
         tokio::spawn(async move {
-            let result = catch_panic(prober.probe(request)).await.unwrap_or_else(|panic| {
-                let reason = panic.to_string();
-                counters.count_probe_panic(endpoint, &reason);
-                let outcome = ProbeOutcome::LocalError(reason);
-                ProbeResult { id, endpoint, sent, fresh: true, rtt: None, handshake: None, hello_bytes: 0, outcome }
-            });
+            let result = catch_panic(prober.probe(request))
+                .await
+                .unwrap_or_else(|panic| {
+                    let reason = panic.to_string();
+                    counters.count_probe_panic(endpoint, &reason);
+                    let outcome = ProbeOutcome::LocalError(reason);
+                    ProbeResult {
+                        id,
+                        endpoint,
+                        sent,
+                        fresh: true,
+                        rtt: None,
+                        handshake: None,
+                        hello_bytes: 0,
+                        outcome,
+                    }
+                });
             // The driver may have ended.
             let _ = results.send(result).await;
         });
@@ -274,35 +346,76 @@ impl Driver {
 
 fn log(notice: &Notice, prober: &dyn Prober) {
     match notice {
-        Notice::EndpointAdded { endpoint, source } => info!(%endpoint, source = source.as_str(), "endpoint added"),
-        Notice::EndpointRemoved { endpoint, reason } => info!(%endpoint, reason = reason.to_string(), "endpoint removed"),
-        Notice::HealthChanged { endpoint, from, to: to @ HealthState::Down, reason } => {
+        Notice::EndpointAdded { endpoint, source } => {
+            info!(%endpoint, source = source.as_str(), "endpoint added")
+        }
+        Notice::EndpointRemoved { endpoint, reason } => {
+            info!(%endpoint, reason = reason.to_string(), "endpoint removed")
+        }
+        Notice::HealthChanged {
+            endpoint,
+            from,
+            to: to @ HealthState::Down,
+            reason,
+        } => {
             warn!(%endpoint, from = from.as_str(), to = to.as_str(), reason = reason.to_string(), "health state changed");
         }
-        Notice::HealthChanged { endpoint, from, to, reason } => {
+        Notice::HealthChanged {
+            endpoint,
+            from,
+            to,
+            reason,
+        } => {
             info!(%endpoint, from = from.as_str(), to = to.as_str(), reason = reason.to_string(), "health state changed");
         }
         Notice::BestChanged { score: None, .. } => {
-            warn!(reason = "no endpoint is eligible", "no endpoint may receive connections");
+            warn!(
+                reason = "no endpoint is eligible",
+                "no endpoint may receive connections"
+            );
         }
-        Notice::BestChanged { endpoints, score: Some(score) } => {
+        Notice::BestChanged {
+            endpoints,
+            score: Some(score),
+        } => {
             let best: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
-            info!(best = best.join(" "), reason = score.to_string(), "best upstream changed");
+            info!(
+                best = best.join(" "),
+                reason = score.to_string(),
+                "best upstream changed"
+            );
         }
         Notice::OwnListenerIgnored { endpoint, source } => {
             warn!(%endpoint, source = source.as_str(), "endpoint left out: it is this agent's own listener");
         }
         Notice::OutageBegan(endpoints) => {
-            let reasons: Vec<String> = endpoints.iter().map(|(endpoint, reason)| format!("{endpoint}: {reason}")).collect();
-            let reason = if reasons.is_empty() { "no endpoint is known".into() } else { reasons.join("; ") };
-            error!(reason, "no apiserver can be reached: clients on this node fail");
+            let reasons: Vec<String> = endpoints
+                .iter()
+                .map(|(endpoint, reason)| format!("{endpoint}: {reason}"))
+                .collect();
+            let reason = if reasons.is_empty() {
+                "no endpoint is known".into()
+            } else {
+                reasons.join("; ")
+            };
+            error!(
+                reason,
+                "no apiserver can be reached: clients on this node fail"
+            );
         }
-        Notice::OutageEnded(lasted) => info!(outage_s = lasted.as_secs(), "an apiserver can be reached again"),
+        Notice::OutageEnded(lasted) => info!(
+            outage_s = lasted.as_secs(),
+            "an apiserver can be reached again"
+        ),
         Notice::CertificateExpired(endpoint) => {
             let reason = prober.validity_problem(*endpoint);
             warn!(%endpoint, reason, "the certificate is outside its validity period: the endpoint is used only if no other answers");
         }
-        Notice::UnsupportedAlgorithm { endpoint, algorithm, eligible } => {
+        Notice::UnsupportedAlgorithm {
+            endpoint,
+            algorithm,
+            eligible,
+        } => {
             let consequence = if *eligible {
                 "the endpoint receives connections nevertheless, because it is configured"
             } else {

@@ -9,9 +9,17 @@ use crate::names::Resolved;
 pub(super) fn configured(config: &Config, resolved: &Resolved) -> Vec<Configured> {
     let mut configured = Vec::new();
     if let Some(local) = config.local_apiserver {
-        configured.push(Configured { endpoint: local.into(), source: Source::Local, by_name: false, server_name: None });
+        configured.push(Configured {
+            endpoint: local.into(),
+            source: Source::Local,
+            by_name: false,
+            server_name: None,
+        });
     }
-    for (source, targets) in [(Source::Static, &config.static_endpoints), (Source::LoadBalancer, &config.load_balancers)] {
+    for (source, targets) in [
+        (Source::Static, &config.static_endpoints),
+        (Source::LoadBalancer, &config.load_balancers),
+    ] {
         for target in targets {
             add(&mut configured, source, target, resolved);
         }
@@ -19,14 +27,27 @@ pub(super) fn configured(config: &Config, resolved: &Resolved) -> Vec<Configured
     configured
 }
 
-fn add(configured: &mut Vec<Configured>, source: Source, target: &ConfiguredEndpoint, resolved: &Resolved) {
+fn add(
+    configured: &mut Vec<Configured>,
+    source: Source,
+    target: &ConfiguredEndpoint,
+    resolved: &Resolved,
+) {
     for addr in resolved.get(&target.address).into_iter().flatten() {
         let endpoint = Endpoint::from(*addr);
-        if configured.iter().any(|known| known.endpoint == endpoint && known.source == source) {
+        if configured
+            .iter()
+            .any(|known| known.endpoint == endpoint && known.source == source)
+        {
             continue;
         }
         let by_name = matches!(target.address.host, Host::Name(_));
-        configured.push(Configured { endpoint, source, by_name, server_name: target.server_name.clone() });
+        configured.push(Configured {
+            endpoint,
+            source,
+            by_name,
+            server_name: target.server_name.clone(),
+        });
     }
 }
 
@@ -36,7 +57,12 @@ pub(super) fn name_of(endpoint: Endpoint, config: &Config, resolved: &Resolved) 
         let addrs = resolved.get(&target.address);
         addrs.is_some_and(|addrs| addrs.iter().any(|addr| Endpoint::from(*addr) == endpoint))
     };
-    config.static_endpoints.iter().chain(&config.load_balancers).find(stands_for).map(|target| target.address.to_string())
+    config
+        .static_endpoints
+        .iter()
+        .chain(&config.load_balancers)
+        .find(stands_for)
+        .map(|target| target.address.to_string())
 }
 
 /// The endpoints that an event makes known to the engine.

@@ -1,8 +1,9 @@
-//! Collects the metrics of a scrape. The proxy and gossip add their own metrics. This file adds the metrics of the agent, and the
-//! metrics of endpoints, whose labels only the engine knows.
+//! Collects the metrics of a scrape. The proxy and gossip add their own metrics. This file adds the
+//! metrics of the agent, and the metrics of endpoints, whose labels only the engine knows.
 //!
-//! Nothing on the data path waits for a scrape, and the series of an endpoint end when the engine no longer knows the endpoint.
-//! `docs/METRICS.md` lists the metrics; a test compares the page with a scrape.
+//! Nothing on the data path waits for a scrape, and the series of an endpoint end when the engine
+//! no longer knows the endpoint. `docs/METRICS.md` lists the metrics; a test compares the page with
+//! a scrape.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -22,8 +23,13 @@ use crate::proxy::{DialOutcome, ProxyStats, UpstreamCounts};
 use crate::supervise::{self, Supervised};
 use crate::world::real::ProcessStats;
 
-const HEALTH_STATES: [HealthState; 5] =
-    [HealthState::Ready, HealthState::Draining, HealthState::Unverified, HealthState::Suspect, HealthState::Down];
+const HEALTH_STATES: [HealthState; 5] = [
+    HealthState::Ready,
+    HealthState::Draining,
+    HealthState::Unverified,
+    HealthState::Suspect,
+    HealthState::Down,
+];
 
 impl AdminBackend {
     /// All metrics; those of the process only where `process` is given.
@@ -34,9 +40,19 @@ impl AdminBackend {
         self.add_faults(&mut metrics, &proxy);
         proxy.add_client_metrics(&mut metrics);
         let expiry = self.world.prober.certificate_expiry();
-        add_upstreams(&mut metrics, &engine.endpoints, &proxy, &self.counters, &expiry);
+        add_upstreams(
+            &mut metrics,
+            &engine.endpoints,
+            &proxy,
+            &self.counters,
+            &expiry,
+        );
         if self.config.load().gossip.is_some() {
-            gossip::add_metrics(&mut metrics, self.gossip.get(), self.world.wall.unix_millis());
+            gossip::add_metrics(
+                &mut metrics,
+                self.gossip.get(),
+                self.world.wall.unix_millis(),
+            );
         }
         if let Some(process) = process {
             add_process(&mut metrics, &process);
@@ -54,15 +70,33 @@ impl AdminBackend {
             ["version"],
             [(version, 1.0)],
         );
-        metrics.gauge("prismesh_ready", "1 if an endpoint is ready or draining, else 0", self.ready().is_ok());
+        metrics.gauge(
+            "prismesh_ready",
+            "1 if an endpoint is ready or draining, else 0",
+            self.ready().is_ok(),
+        );
         let help = "Nodes in the cluster, this one included, as far as this node knows";
-        metrics.gauge("prismesh_cluster_size", help, u64::from(engine.cluster_size));
+        metrics.gauge(
+            "prismesh_cluster_size",
+            help,
+            u64::from(engine.cluster_size),
+        );
         let conditions = self.conditions.lock();
         let help = "1 if no CA is in force, so that apiservers cannot be verified, else 0";
         metrics.gauge("prismesh_ca_missing", help, !conditions.ca.in_force);
-        let help = "1 if the file of a CA that is configured, or was in force, cannot be read, else 0";
-        metrics.gauge("prismesh_ca_unreadable", help, conditions.ca.problem.is_some());
-        let waiting = WaitingFor::ALL.map(|what| ([what.as_str().to_owned()], conditions.waiting.contains_key(&what)));
+        let help =
+            "1 if the file of a CA that is configured, or was in force, cannot be read, else 0";
+        metrics.gauge(
+            "prismesh_ca_unreadable",
+            help,
+            conditions.ca.problem.is_some(),
+        );
+        let waiting = WaitingFor::ALL.map(|what| {
+            (
+                [what.as_str().to_owned()],
+                conditions.waiting.contains_key(&what),
+            )
+        });
         metrics.add(
             Kind::Gauge,
             "prismesh_waiting",
@@ -71,10 +105,18 @@ impl AdminBackend {
             waiting,
         );
         let help = "Reloads of the configuration that failed";
-        metrics.counter("prismesh_reload_failures_total", help, conditions.reload_failures);
+        metrics.counter(
+            "prismesh_reload_failures_total",
+            help,
+            conditions.reload_failures,
+        );
         let unresolved = self.unresolved.borrow();
         let help = "Names whose last look-up failed in an address family. Their last known addresses stay in use";
-        metrics.gauge("prismesh_names_unresolved", help, unresolved.names.len() as u64);
+        metrics.gauge(
+            "prismesh_names_unresolved",
+            help,
+            unresolved.names.len() as u64,
+        );
         metrics.counter(
             "prismesh_name_lookup_failures_total",
             "Failed look-ups, one for each address family",
@@ -84,15 +126,38 @@ impl AdminBackend {
 
     fn add_faults(&self, metrics: &mut Metrics, proxy: &ProxyStats) {
         let help = "1 if the last write of a file in the state directory failed, else 0";
-        metrics.gauge("prismesh_state_write_failing", help, self.store.is_failing());
-        metrics.counter("prismesh_state_write_failures_total", "Failed writes to the state directory", self.store.failures());
+        metrics.gauge(
+            "prismesh_state_write_failing",
+            help,
+            self.store.is_failing(),
+        );
+        metrics.counter(
+            "prismesh_state_write_failures_total",
+            "Failed writes to the state directory",
+            self.store.failures(),
+        );
         let events = self.counters.engine_events.load(Ordering::Relaxed);
-        metrics.counter("prismesh_engine_events_total", "Events that the policy engine has handled", events);
+        metrics.counter(
+            "prismesh_engine_events_total",
+            "Events that the policy engine has handled",
+            events,
+        );
         let help = "Events of the proxy that were dropped because the policy engine was busy";
         metrics.counter("prismesh_events_dropped_total", help, proxy.events_dropped);
-        metrics.counter("prismesh_panics_total", "Panics of the agent's tasks", self.panics(proxy));
-        let not_started = self.gossip.get().is_none().then(|| (["gossip".to_owned()], 0));
-        let restarts = self.supervised().map(|task| ([task.name().to_owned()], task.restarts())).chain(not_started);
+        metrics.counter(
+            "prismesh_panics_total",
+            "Panics of the agent's tasks",
+            self.panics(proxy),
+        );
+        let not_started = self
+            .gossip
+            .get()
+            .is_none()
+            .then(|| (["gossip".to_owned()], 0));
+        let restarts = self
+            .supervised()
+            .map(|task| ([task.name().to_owned()], task.restarts()))
+            .chain(not_started);
         metrics.add(
             Kind::Counter,
             "prismesh_task_restarts_total",
@@ -100,16 +165,32 @@ impl AdminBackend {
             ["task"],
             restarts,
         );
-        metrics.counter("prismesh_log_lines_dropped_total", "Log lines that could not be queued or written", log::dropped());
-        let rejections = self.rejections.counts().map(|(reason, count)| ([reason.to_owned()], count));
+        metrics.counter(
+            "prismesh_log_lines_dropped_total",
+            "Log lines that could not be queued or written",
+            log::dropped(),
+        );
+        let rejections = self
+            .rejections
+            .counts()
+            .map(|(reason, count)| ([reason.to_owned()], count));
         let help = "Connections and requests that the admin port rejected";
-        metrics.add(Kind::Counter, "prismesh_admin_rejections_total", help, ["reason"], rejections);
+        metrics.add(
+            Kind::Counter,
+            "prismesh_admin_rejections_total",
+            help,
+            ["reason"],
+            rejections,
+        );
     }
 
-    /// The panics of the process; where agents share a process, as in simulations, those of this agent's tasks.
+    /// The panics of the process; where agents share a process, as in simulations, those of this
+    /// agent's tasks.
     fn panics(&self, proxy: &ProxyStats) -> u64 {
         let of_tasks = || self.supervised().map(Supervised::panics).sum::<u64>();
-        supervise::panics().unwrap_or_else(|| proxy.panics + of_tasks() + self.counters.probe_panics.load(Ordering::Relaxed))
+        supervise::panics().unwrap_or_else(|| {
+            proxy.panics + of_tasks() + self.counters.probe_panics.load(Ordering::Relaxed)
+        })
     }
 }
 
@@ -125,24 +206,72 @@ fn add_upstreams(
     let counts = |upstream: &Explanation| proxy.upstreams.get(&upstream.endpoint).unwrap_or(&none);
 
     let help = "1 for the endpoint's health state, 0 for the other states";
-    let states = series_of(upstreams, |upstream| HEALTH_STATES.map(|state| (state.as_str(), upstream.state == state)));
-    metrics.add(Kind::Gauge, "prismesh_upstream_state", help, ["endpoint", "source", "state"], states);
-    let best = upstreams.iter().map(|upstream| (labels(upstream), upstream.best));
-    let help = "1 for each endpoint of the best-ranked group, which gets the new connections, else 0";
+    let states = series_of(upstreams, |upstream| {
+        HEALTH_STATES.map(|state| (state.as_str(), upstream.state == state))
+    });
+    metrics.add(
+        Kind::Gauge,
+        "prismesh_upstream_state",
+        help,
+        ["endpoint", "source", "state"],
+        states,
+    );
+    let best = upstreams
+        .iter()
+        .map(|upstream| (labels(upstream), upstream.best));
+    let help =
+        "1 for each endpoint of the best-ranked group, which gets the new connections, else 0";
     metrics.add(Kind::Gauge, "prismesh_upstream_best", help, LABELS, best);
-    let open = upstreams.iter().map(|upstream| (labels(upstream), u64::from(counts(upstream).open)));
-    metrics.add(Kind::Gauge, "prismesh_upstream_connections", "Established connections of this node", LABELS, open);
-    let all = upstreams.iter().filter_map(|upstream| Some((labels(upstream), u64::from(upstream.cluster_connections?))));
+    let open = upstreams
+        .iter()
+        .map(|upstream| (labels(upstream), u64::from(counts(upstream).open)));
+    metrics.add(
+        Kind::Gauge,
+        "prismesh_upstream_connections",
+        "Established connections of this node",
+        LABELS,
+        open,
+    );
+    let all = upstreams
+        .iter()
+        .filter_map(|upstream| Some((labels(upstream), u64::from(upstream.cluster_connections?))));
     let help = "Established connections of all nodes, as they report them";
-    metrics.add(Kind::Gauge, "prismesh_upstream_cluster_connections", help, LABELS, all);
-    let round_trips = upstreams.iter().filter_map(|upstream| Some((labels(upstream), upstream.rtt?.as_secs_f64())));
-    metrics.add(Kind::Gauge, "prismesh_upstream_round_trip_seconds", "Estimated round trip", LABELS, round_trips);
-    let expiry = upstreams.iter().filter_map(|one| Some((labels(one), *certificate_expiry.get(&one.endpoint)? as f64)));
+    metrics.add(
+        Kind::Gauge,
+        "prismesh_upstream_cluster_connections",
+        help,
+        LABELS,
+        all,
+    );
+    let round_trips = upstreams
+        .iter()
+        .filter_map(|upstream| Some((labels(upstream), upstream.rtt?.as_secs_f64())));
+    metrics.add(
+        Kind::Gauge,
+        "prismesh_upstream_round_trip_seconds",
+        "Estimated round trip",
+        LABELS,
+        round_trips,
+    );
+    let expiry = upstreams
+        .iter()
+        .filter_map(|one| Some((labels(one), *certificate_expiry.get(&one.endpoint)? as f64)));
     let help = "When the certificate that the endpoint showed last expires, in seconds since 1970";
-    metrics.add(Kind::Gauge, "prismesh_upstream_certificate_expiry_timestamp_seconds", help, LABELS, expiry);
+    metrics.add(
+        Kind::Gauge,
+        "prismesh_upstream_certificate_expiry_timestamp_seconds",
+        help,
+        LABELS,
+        expiry,
+    );
 
     let dials = series_of(upstreams, |upstream| {
-        DialOutcome::ALL.map(|outcome| (outcome.as_str(), counts(upstream).dials.get(&outcome).copied().unwrap_or(0)))
+        DialOutcome::ALL.map(|outcome| {
+            (
+                outcome.as_str(),
+                counts(upstream).dials.get(&outcome).copied().unwrap_or(0),
+            )
+        })
     });
     metrics.add(
         Kind::Counter,
@@ -151,13 +280,34 @@ fn add_upstreams(
         ["endpoint", "source", "outcome"],
         dials,
     );
-    let failures = series_of(upstreams, |one| [("timed_out", counts(one).no_first_byte), ("closed", counts(one).closed_early)]);
+    let failures = series_of(upstreams, |one| {
+        [
+            ("timed_out", counts(one).no_first_byte),
+            ("closed", counts(one).closed_early),
+        ]
+    });
     let help = "Connection attempts that connected and got no answer";
-    metrics.add(Kind::Counter, "prismesh_upstream_first_byte_failures_total", help, ["endpoint", "source", "reason"], failures);
-    let durations = upstreams.iter().map(|one| (labels(one), counters.upstream(one.endpoint).dial_durations));
+    metrics.add(
+        Kind::Counter,
+        "prismesh_upstream_first_byte_failures_total",
+        help,
+        ["endpoint", "source", "reason"],
+        failures,
+    );
+    let durations = upstreams
+        .iter()
+        .map(|one| (labels(one), counters.upstream(one.endpoint).dial_durations));
     let help = "Time in which connection attempts for clients connected";
-    metrics.add(Kind::Histogram, "prismesh_upstream_dial_duration_seconds", help, LABELS, durations);
-    let probes = series_of(upstreams, |upstream| counters.upstream(upstream.endpoint).probes);
+    metrics.add(
+        Kind::Histogram,
+        "prismesh_upstream_dial_duration_seconds",
+        help,
+        LABELS,
+        durations,
+    );
+    let probes = series_of(upstreams, |upstream| {
+        counters.upstream(upstream.endpoint).probes
+    });
     metrics.add(
         Kind::Counter,
         "prismesh_upstream_probes_total",
@@ -166,19 +316,46 @@ fn add_upstreams(
         probes,
     );
     let bytes = series_of(upstreams, |upstream| {
-        [("to_upstream", counts(upstream).to_upstream), ("to_client", counts(upstream).to_client)]
+        [
+            ("to_upstream", counts(upstream).to_upstream),
+            ("to_client", counts(upstream).to_client),
+        ]
     });
-    metrics.add(Kind::Counter, "prismesh_upstream_bytes_total", "Bytes forwarded", ["endpoint", "source", "direction"], bytes);
+    metrics.add(
+        Kind::Counter,
+        "prismesh_upstream_bytes_total",
+        "Bytes forwarded",
+        ["endpoint", "source", "direction"],
+        bytes,
+    );
     let resets = series_of(upstreams, |upstream| {
-        ResetReason::ALL.map(|reason| (reason.as_str(), counts(upstream).resets.get(&reason).copied().unwrap_or(0)))
+        ResetReason::ALL.map(|reason| {
+            (
+                reason.as_str(),
+                counts(upstream).resets.get(&reason).copied().unwrap_or(0),
+            )
+        })
     });
     let help = "Established connections that the agent reset";
-    metrics.add(Kind::Counter, "prismesh_upstream_resets_total", help, ["endpoint", "source", "reason"], resets);
+    metrics.add(
+        Kind::Counter,
+        "prismesh_upstream_resets_total",
+        help,
+        ["endpoint", "source", "reason"],
+        resets,
+    );
 }
 
 /// The values of the labels `endpoint` and `source`.
 fn labels(upstream: &Explanation) -> [String; 2] {
-    [upstream.endpoint.to_string(), upstream.sources.first().map_or("", |source| source.as_str()).to_owned()]
+    [
+        upstream.endpoint.to_string(),
+        upstream
+            .sources
+            .first()
+            .map_or("", |source| source.as_str())
+            .to_owned(),
+    ]
 }
 
 /// For each upstream one series for each value of a third label.
@@ -188,18 +365,40 @@ fn series_of<'a, V, S: IntoIterator<Item = (&'static str, V)>>(
 ) -> impl Iterator<Item = ([String; 3], V)> {
     upstreams.iter().flat_map(move |upstream| {
         let [endpoint, source] = labels(upstream);
-        values(upstream).into_iter().map(move |(label, value)| ([endpoint.clone(), source.clone(), label.to_owned()], value))
+        values(upstream).into_iter().map(move |(label, value)| {
+            ([endpoint.clone(), source.clone(), label.to_owned()], value)
+        })
     })
 }
 
 /// The metrics that Prometheus' client libraries export for each process, under their usual names.
 fn add_process(metrics: &mut Metrics, process: &ProcessStats) {
-    metrics.counter("process_cpu_seconds_total", "CPU time of user and system in seconds", process.cpu_seconds);
-    metrics.gauge("process_resident_memory_bytes", "Resident memory in bytes", process.resident_bytes);
-    metrics.gauge("process_open_fds", "Open file descriptors", process.open_fds);
-    metrics.gauge("process_max_fds", "Limit of open file descriptors", process.max_fds);
+    metrics.counter(
+        "process_cpu_seconds_total",
+        "CPU time of user and system in seconds",
+        process.cpu_seconds,
+    );
+    metrics.gauge(
+        "process_resident_memory_bytes",
+        "Resident memory in bytes",
+        process.resident_bytes,
+    );
+    metrics.gauge(
+        "process_open_fds",
+        "Open file descriptors",
+        process.open_fds,
+    );
+    metrics.gauge(
+        "process_max_fds",
+        "Limit of open file descriptors",
+        process.max_fds,
+    );
     let help = "When the process started, in seconds since 1970";
-    metrics.gauge("process_start_time_seconds", help, process.start_time_seconds);
+    metrics.gauge(
+        "process_start_time_seconds",
+        help,
+        process.start_time_seconds,
+    );
 }
 
 fn add_pipes(metrics: &mut Metrics, pipes: PipeStats) {
@@ -208,8 +407,16 @@ fn add_pipes(metrics: &mut Metrics, pipes: PipeStats) {
         "Bytes that were forwarded through pipes, without a copy",
         pipes.spliced_bytes,
     );
-    metrics.gauge("prismesh_pipes_in_use", "Pipes that hold bytes for a slow receiver", pipes.in_use);
-    metrics.gauge("prismesh_max_pipes", "Limit of pipes. While all are in use, large transfers are copied", pipes.limit);
+    metrics.gauge(
+        "prismesh_pipes_in_use",
+        "Pipes that hold bytes for a slow receiver",
+        pipes.in_use,
+    );
+    metrics.gauge(
+        "prismesh_max_pipes",
+        "Limit of pipes. While all are in use, large transfers are copied",
+        pipes.limit,
+    );
 }
 
 #[cfg(test)]
@@ -274,8 +481,19 @@ pub(super) mod tests {
         for (setting, value) in settings {
             flags.set(setting, &Origin::Flag(setting), [value]);
         }
-        let config = Config::load(&Sources { flags, ..Sources::default() }, &Unused).await.unwrap().config;
-        let keyring = Keyring::parse(b"prismesh-full-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n").unwrap();
+        let config = Config::load(
+            &Sources {
+                flags,
+                ..Sources::default()
+            },
+            &Unused,
+        )
+        .await
+        .unwrap()
+        .config;
+        let keyring =
+            Keyring::parse(b"prismesh-full-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n")
+                .unwrap();
         let world = World {
             datagram: Arc::new(Unused),
             net: Arc::new(Unused),
@@ -286,39 +504,85 @@ pub(super) mod tests {
             clock: Clock::start(),
         };
         let gossip: Box<dyn DatagramSocket> = Box::new(IdleSocket);
-        let sockets = Sockets { proxy: vec![Box::new(IdleSocket)], admin: Box::new(IdleSocket), gossip: Some((gossip, keyring)) };
+        let sockets = Sockets {
+            proxy: vec![Box::new(IdleSocket)],
+            admin: Box::new(IdleSocket),
+            gossip: Some((gossip, keyring)),
+        };
         Agent::start(config, &world, sockets, 10, |engine| Box::new(engine)).unwrap()
     }
 
     pub(in crate::agent) async fn scrape(agent: &Agent) -> Metrics {
-        agent.backend.collect(&agent.backend.engine_status().await.unwrap(), ProcessStats::read().await)
+        agent.backend.collect(
+            &agent.backend.engine_status().await.unwrap(),
+            ProcessStats::read().await,
+        )
     }
 
     #[tokio::test]
     async fn the_page_lists_the_metrics_that_an_agent_exports() {
-        let row = |Family { name, kind, labels, help, .. }: &Family| {
+        let row = |Family {
+                       name,
+                       kind,
+                       labels,
+                       help,
+                       ..
+                   }: &Family| {
             let labels: Vec<String> = labels.iter().map(|label| format!("`{label}`")).collect();
-            format!("| `{name}` | {} | {} | {help} |", kind.as_str(), labels.join(", ")).replace("|  |", "| |")
+            format!(
+                "| `{name}` | {} | {} | {help} |",
+                kind.as_str(),
+                labels.join(", ")
+            )
+            .replace("|  |", "| |")
         };
-        let exported: Vec<String> = scrape(&agent().await).await.families.iter().map(row).collect();
-        let is_metric = |line: &&str| line.starts_with("| `prismesh_") || line.starts_with("| `process_");
+        let exported: Vec<String> = scrape(&agent().await)
+            .await
+            .families
+            .iter()
+            .map(row)
+            .collect();
+        let is_metric =
+            |line: &&str| line.starts_with("| `prismesh_") || line.starts_with("| `process_");
         let listed: Vec<&str> = PAGE.lines().filter(is_metric).collect();
-        assert_eq!(exported, listed, "left: the rows that docs/METRICS.md should have; right: those that it has");
+        assert_eq!(
+            exported, listed,
+            "left: the rows that docs/METRICS.md should have; right: those that it has"
+        );
     }
 
     #[tokio::test]
     async fn the_page_explains_the_values_of_each_label_that_an_agent_exports() {
         // Their values are addresses, sources and versions.
         const OTHERS: [&str; 3] = ["endpoint", "source", "version"];
-        for Family { name, labels, series, .. } in scrape(&agent().await).await.families {
-            for (place, label) in labels.iter().enumerate().filter(|(_, label)| !OTHERS.contains(label)) {
-                let exported: BTreeSet<&str> = series.iter().map(|(values, _)| values[place].as_str()).collect();
+        for Family {
+            name,
+            labels,
+            series,
+            ..
+        } in scrape(&agent().await).await.families
+        {
+            for (place, label) in labels
+                .iter()
+                .enumerate()
+                .filter(|(_, label)| !OTHERS.contains(label))
+            {
+                let exported: BTreeSet<&str> = series
+                    .iter()
+                    .map(|(values, _)| values[place].as_str())
+                    .collect();
                 let (_, section) = PAGE.split_once(&format!("\n### `{label}` of `{name}`\n")).unwrap_or_else(|| {
                     panic!("docs/METRICS.md has no section \"`{label}` of `{name}`\", with {exported:?}");
                 });
                 let section = section.split("\n#").next().unwrap_or_default();
-                let explained = section.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
-                assert_eq!(exported, explained, "{name}: left: the values of {label}; right: those in docs/METRICS.md");
+                let explained = section
+                    .lines()
+                    .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
+                    .collect();
+                assert_eq!(
+                    exported, explained,
+                    "{name}: left: the values of {label}; right: those in docs/METRICS.md"
+                );
             }
         }
     }
@@ -327,11 +591,28 @@ pub(super) mod tests {
     async fn the_conditions_of_an_agent_are_in_its_metrics() {
         let agent = agent().await;
         agent.reload_failed("a test".to_owned(), true);
-        agent.trust_changed(CaStatus { in_force: false, problem: Some("a test".to_owned()) }, None).await;
-        agent.backend.conditions.lock().waiting.insert(WaitingFor::NodeName, "a test".to_owned());
+        agent
+            .trust_changed(
+                CaStatus {
+                    in_force: false,
+                    problem: Some("a test".to_owned()),
+                },
+                None,
+            )
+            .await;
+        agent
+            .backend
+            .conditions
+            .lock()
+            .waiting
+            .insert(WaitingFor::NodeName, "a test".to_owned());
         let text = scrape(&agent).await.encode(Format::Classic);
         for line in [
-            concat!("prismesh_build_info{version=\"", env!("CARGO_PKG_VERSION"), "\"} 1"),
+            concat!(
+                "prismesh_build_info{version=\"",
+                env!("CARGO_PKG_VERSION"),
+                "\"} 1"
+            ),
             "prismesh_ready 0",
             "prismesh_ca_missing 1",
             "prismesh_ca_unreadable 1",
@@ -344,7 +625,10 @@ pub(super) mod tests {
             "prismesh_gossip_members 1",
             "prismesh_gossip_last_received_timestamp_seconds 0",
         ] {
-            assert!(text.lines().any(|found| found == line), "{line} is missing in\n{text}");
+            assert!(
+                text.lines().any(|found| found == line),
+                "{line} is missing in\n{text}"
+            );
         }
     }
 
@@ -364,12 +648,25 @@ pub(super) mod tests {
             unreachable: false,
             reasons: Vec::new(),
         };
-        let counts = UpstreamCounts { dials: [(DialOutcome::Connected, 7)].into(), to_client: 12, ..UpstreamCounts::default() };
-        let proxy = ProxyStats { upstreams: [(endpoint, counts)].into(), ..ProxyStats::default() };
+        let counts = UpstreamCounts {
+            dials: [(DialOutcome::Connected, 7)].into(),
+            to_client: 12,
+            ..UpstreamCounts::default()
+        };
+        let proxy = ProxyStats {
+            upstreams: [(endpoint, counts)].into(),
+            ..ProxyStats::default()
+        };
         let counters = Counters::default();
         counters.count_dial(endpoint, Duration::from_millis(2));
         let mut metrics = Metrics::default();
-        add_upstreams(&mut metrics, &[upstream], &proxy, &counters, &[(endpoint, 1_900_000_000)].into());
+        add_upstreams(
+            &mut metrics,
+            &[upstream],
+            &proxy,
+            &counters,
+            &[(endpoint, 1_900_000_000)].into(),
+        );
         let text = metrics.encode(Format::Classic);
         for (metric, labels, value) in [
             ("connections", "", "0"),
@@ -384,9 +681,17 @@ pub(super) mod tests {
             ("state", ",state=\"ready\"", "0"),
             ("certificate_expiry_timestamp_seconds", "", "1900000000"),
         ] {
-            let line = format!("prismesh_upstream_{metric}{{endpoint=\"10.0.0.1:6443\",source=\"static\"{labels}}} {value}");
-            assert!(text.lines().any(|found| found == line), "{line} is missing in\n{text}");
+            let line = format!(
+                "prismesh_upstream_{metric}{{endpoint=\"10.0.0.1:6443\",source=\"static\"{labels}}} {value}"
+            );
+            assert!(
+                text.lines().any(|found| found == line),
+                "{line} is missing in\n{text}"
+            );
         }
-        assert!(!text.contains("prismesh_upstream_cluster_connections{"), "gossip is off:\n{text}");
+        assert!(
+            !text.contains("prismesh_upstream_cluster_connections{"),
+            "gossip is off:\n{text}"
+        );
     }
 }

@@ -1,8 +1,10 @@
-//! The agent: connects the policy engine to the proxy, gossip, probes, name resolution and the admin port.
+//! The agent: connects the policy engine to the proxy, gossip, probes, name resolution and the
+//! admin port.
 //!
-//! [`Agent`] runs over any [`World`], a real or a simulated one. [`process`] adds what belongs to a real process: sockets,
-//! signals, systemd and files that change. One task, the `driver`, owns the engine. The driver feeds the engine events and
-//! carries out its effects. Nothing here makes policy decisions: those belong in `src/engine`.
+//! [`Agent`] runs over any [`World`], a real or a simulated one. [`process`] adds what belongs to a
+//! real process: sockets, signals, systemd and files that change. One task, the `driver`, owns the
+//! engine. The driver feeds the engine events and carries out its effects. Nothing here makes
+//! policy decisions: those belong in `src/engine`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -52,13 +54,14 @@ use own_listeners::{BoundListener, OwnListeners};
 use policy_engine::PolicyEngine;
 use retrying_store::RetryingStore;
 
-/// Capacity of each queue to the driver. While a queue is full, gossip waits, and the proxy drops observations.
+/// Capacity of each queue to the driver. While a queue is full, gossip waits, and the proxy drops
+/// observations.
 const QUEUE_CAPACITY: usize = 1024;
 
 /// A running agent.
 ///
-/// Dropping the agent is like a crash: the drop resets all connections, tells no other node, and ends the agent's tasks within
-/// seconds. Use [`Agent::stop`] to stop in an orderly way.
+/// Dropping the agent is like a crash: the drop resets all connections, tells no other node, and
+/// ends the agent's tasks within seconds. Use [`Agent::stop`] to stop in an orderly way.
 pub struct Agent {
     resolved_hosts: watch::Sender<Vec<HostPort>>,
     backend: Arc<AdminBackend>,
@@ -68,7 +71,8 @@ pub struct Agent {
     _tasks: [AbortOnDropHandle<()>; 3],
 }
 
-/// The sockets that an agent serves. The sockets are already bound, so that no address can fail after the start.
+/// The sockets that an agent serves. The sockets are already bound, so that no address can fail
+/// after the start.
 pub struct Sockets {
     pub proxy: Vec<Box<dyn Listener>>,
     pub admin: Box<dyn Listener>,
@@ -88,8 +92,9 @@ label_values! {
 impl Agent {
     /// Starts an agent. The agent serves at once, with the endpoints that are already known.
     ///
-    /// The proxy accepts at most `max_connections` clients. `wrap_engine` may decorate the policy engine, for example to record
-    /// its events or to inject faults; use `|engine| Box::new(engine)` for none.
+    /// The proxy accepts at most `max_connections` clients. `wrap_engine` may decorate the policy
+    /// engine, for example to record its events or to inject faults; use
+    /// `|engine| Box::new(engine)` for none.
     ///
     /// # Errors
     /// A socket does not know its own address. Nothing was started.
@@ -100,10 +105,17 @@ impl Agent {
         max_connections: usize,
         wrap_engine: impl FnOnce(Engine) -> Box<dyn PolicyEngine>,
     ) -> std::io::Result<Agent> {
-        let listeners = sockets.proxy.iter().map(|listener| BoundListener::of(&**listener)).collect::<Result<Vec<_>, _>>()?;
+        let listeners = sockets
+            .proxy
+            .iter()
+            .map(|listener| BoundListener::of(&**listener))
+            .collect::<Result<Vec<_>, _>>()?;
         let addresses = addresses(&sockets, &listeners)?;
         let store = Arc::new(RetryingStore::new(world.store.clone()));
-        let world = &World { store: store.clone(), ..world.clone() };
+        let world = &World {
+            store: store.clone(),
+            ..world.clone()
+        };
         let retrying = AbortOnDropHandle::new(tokio::spawn(store.clone().keep_retrying()));
         let (routing, routing_updates) = watch::channel(Arc::new(Routing::default()));
         let (proxy_events_in, proxy_events) = mpsc::channel(QUEUE_CAPACITY);
@@ -112,13 +124,30 @@ impl Agent {
         let (probe_results_in, probe_results) = mpsc::channel(policy::MAX_ENDPOINTS);
         let (resolved_hosts, targets) = watch::channel(hosts_to_resolve(&config));
         let names = Names::start(world.resolver.clone(), targets);
-        let inputs =
-            Inputs { probe_results, gossip_events, proxy_events, resolved: names.resolved.clone(), commands: commands_out };
+        let inputs = Inputs {
+            probe_results,
+            gossip_events,
+            proxy_events,
+            resolved: names.resolved.clone(),
+            commands: commands_out,
+        };
 
-        let proxy = Proxy::start(world, sockets.proxy, routing_updates.clone(), max_connections, proxy_events_in);
+        let proxy = Proxy::start(
+            world,
+            sockets.proxy,
+            routing_updates.clone(),
+            max_connections,
+            proxy_events_in,
+        );
         let (gossip, counters) = (Arc::new(OnceLock::new()), Arc::new(Counters::default()));
-        let cache = Arc::new(PeerCache::new(store.clone(), world.wall.clone(), &config.state_dir, &config.cluster));
-        let cache_task = AbortOnDropHandle::new(tokio::spawn(cache.clone().run(gossip_events_in.clone())));
+        let cache = Arc::new(PeerCache::new(
+            store.clone(),
+            world.wall.clone(),
+            &config.state_dir,
+            &config.cluster,
+        ));
+        let cache_task =
+            AbortOnDropHandle::new(tokio::spawn(cache.clone().run(gossip_events_in.clone())));
         let config = Arc::new(config);
         let mut driver = Driver {
             engine: wrap_engine(Engine::new(engine_settings(&config))),
@@ -140,7 +169,9 @@ impl Agent {
             driver.start_gossip(socket.into(), keyring);
         }
         let (essential, driver_ended) = Essential::new();
-        let driver = AbortOnDropHandle::new(tokio::spawn(essential.run("the engine's driver", driver.run())));
+        let driver = AbortOnDropHandle::new(tokio::spawn(
+            essential.run("the engine's driver", driver.run()),
+        ));
         log_start(&config, &addresses);
         let backend = Arc::new(AdminBackend {
             addresses,
@@ -160,10 +191,18 @@ impl Agent {
             admin_task: Arc::new(Supervised::new("admin")),
         });
         let _tasks = [serve_admin(sockets.admin, &backend), driver, retrying];
-        Ok(Agent { resolved_hosts, backend, driver_ended, cache_task, _names: names, _tasks })
+        Ok(Agent {
+            resolved_hosts,
+            backend,
+            driver_ended,
+            cache_task,
+            _names: names,
+            _tasks,
+        })
     }
 
-    /// Applies a new configuration, except for settings that need a restart. Established connections are not affected.
+    /// Applies a new configuration, except for settings that need a restart. Established
+    /// connections are not affected.
     pub async fn reload(&self, config: Config, keyring: Option<Keyring>) {
         self.backend.conditions.lock().reload_error = None;
         self.resolved_hosts.send_replace(hosts_to_resolve(&config));
@@ -172,9 +211,14 @@ impl Agent {
         self.command(Command::Configure(config, keyring)).await;
     }
 
-    /// Tells the agent which CA the prober uses, at the start and after each reload. If the CA has changed, `reverified` holds
-    /// for each endpoint whether the endpoint's last certificate is valid under the new CA.
-    pub async fn trust_changed(&self, ca: CaStatus, reverified: Option<BTreeMap<Endpoint, Reverification>>) {
+    /// Tells the agent which CA the prober uses, at the start and after each reload. If the CA has
+    /// changed, `reverified` holds for each endpoint whether the endpoint's last certificate is
+    /// valid under the new CA.
+    pub async fn trust_changed(
+        &self,
+        ca: CaStatus,
+        reverified: Option<BTreeMap<Endpoint, Reverification>>,
+    ) {
         let before = std::mem::replace(&mut self.backend.conditions.lock().ca, ca.clone());
         ca.log_change(&before);
         if let Some(reverified) = reverified {
@@ -182,7 +226,8 @@ impl Agent {
         }
     }
 
-    /// Takes a removal that an administrator has signed, as `POST /forget` does. Returns what was done, as a sentence.
+    /// Takes a removal that an administrator has signed, as `POST /forget` does. Returns what was
+    /// done, as a sentence.
     ///
     /// # Errors
     /// The removal is invalid, or gossip does not run.
@@ -190,9 +235,11 @@ impl Agent {
         self.backend.forget(removal).await
     }
 
-    /// Starts gossip that could not start with the agent, because its keys or this node's name were missing.
+    /// Starts gossip that could not start with the agent, because its keys or this node's name were
+    /// missing.
     async fn start_gossip(&self, socket: Box<dyn DatagramSocket>, keyring: Keyring) {
-        self.command(Command::StartGossip(socket.into(), keyring)).await;
+        self.command(Command::StartGossip(socket.into(), keyring))
+            .await;
     }
 
     async fn command(&self, command: Command) {
@@ -200,7 +247,8 @@ impl Agent {
         let _ = self.backend.commands.send(command).await;
     }
 
-    /// Counts and logs the error of a reload once, and again if the error differs or a file has `changed`.
+    /// Counts and logs the error of a reload once, and again if the error differs or a file has
+    /// `changed`.
     fn reload_failed(&self, reason: String, changed: bool) {
         let mut conditions = self.backend.conditions.lock();
         if changed || conditions.reload_error.as_ref() != Some(&reason) {
@@ -223,8 +271,9 @@ impl Agent {
         self.backend.healthy().await
     }
 
-    /// Completes when the engine's driver or an accept loop has ended, and returns the task's name and the reason. The agent is
-    /// of no use without these tasks, so the process should exit and be restarted.
+    /// Completes when the engine's driver or an accept loop has ended, and returns the task's name
+    /// and the reason. The agent is of no use without these tasks, so the process should exit and
+    /// be restarted.
     pub async fn ended(&self) -> String {
         tokio::select! {
             reason = self.driver_ended.clone().reason() => reason,
@@ -232,8 +281,8 @@ impl Agent {
         }
     }
 
-    /// Stops in an orderly way: tells the other nodes, serves until the drain ends, then closes. Cancelling `force` ends the
-    /// drain at once.
+    /// Stops in an orderly way: tells the other nodes, serves until the drain ends, then closes.
+    /// Cancelling `force` ends the drain at once.
     pub async fn stop(mut self, force: CancellationToken) {
         let leave = async {
             if let Some(gossip) = self.backend.gossip.get() {
@@ -243,9 +292,19 @@ impl Agent {
                 }
             }
         };
-        tokio::join!(self.backend.proxy.stop(policy::DRAIN_TIMEOUT, force.clone()), leave);
+        tokio::join!(
+            self.backend
+                .proxy
+                .stop(policy::DRAIN_TIMEOUT, force.clone()),
+            leave
+        );
         self.backend.cache.close();
-        force.run_until_cancelled(tokio::time::timeout(cache::DISK_TIMEOUT, &mut self.cache_task)).await;
+        force
+            .run_until_cancelled(tokio::time::timeout(
+                cache::DISK_TIMEOUT,
+                &mut self.cache_task,
+            ))
+            .await;
     }
 }
 
@@ -259,7 +318,11 @@ fn addresses(sockets: &Sockets, listeners: &[BoundListener]) -> std::io::Result<
     Ok(Addresses {
         proxy: listeners.iter().map(|listener| listener.addr).collect(),
         admin: sockets.admin.local_addr()?,
-        gossip: sockets.gossip.as_ref().map(|(socket, _)| socket.local_addr()).transpose()?,
+        gossip: sockets
+            .gossip
+            .as_ref()
+            .map(|(socket, _)| socket.local_addr())
+            .transpose()?,
     })
 }
 
@@ -273,18 +336,33 @@ fn log_start(config: &Config, addresses: &Addresses) {
 
 fn serve_admin(listener: Box<dyn Listener>, backend: &Arc<AdminBackend>) -> AbortOnDropHandle<()> {
     let (rejections, task) = (backend.rejections.clone(), backend.admin_task.clone());
-    AbortOnDropHandle::new(admin::serve(listener, backend.addresses.admin, backend.clone(), rejections, task))
+    AbortOnDropHandle::new(admin::serve(
+        listener,
+        backend.addresses.admin,
+        backend.clone(),
+        rejections,
+        task,
+    ))
 }
 
 fn role(config: &Config) -> Role {
-    if config.apiservers.is_empty() { Role::Worker } else { Role::ControlPlane }
+    if config.apiservers.is_empty() {
+        Role::Worker
+    } else {
+        Role::ControlPlane
+    }
 }
 
 /// The settings of this node's engine. The seed differs at each start.
 fn engine_settings(config: &Config) -> EngineSettings {
     EngineSettings {
         name: config.node.clone(),
-        advertised: config.apiservers.iter().copied().map(Endpoint::from).collect(),
+        advertised: config
+            .apiservers
+            .iter()
+            .copied()
+            .map(Endpoint::from)
+            .collect(),
         has_gossip: config.gossip.is_some(),
         seed: rand::random(),
     }
@@ -303,6 +381,10 @@ fn first_publication(config: &Config) -> LocalState {
 /// The hosts of all configured seeds and endpoints.
 fn hosts_to_resolve(config: &Config) -> Vec<HostPort> {
     let seeds = config.gossip.iter().flat_map(|gossip| &gossip.seeds);
-    let endpoints = config.load_balancers.iter().chain(&config.static_endpoints).map(|target| &target.address);
+    let endpoints = config
+        .load_balancers
+        .iter()
+        .chain(&config.static_endpoints)
+        .map(|target| &target.address);
     seeds.chain(endpoints).cloned().collect()
 }

@@ -1,5 +1,5 @@
-//! Which endpoints lead to this agent's own listeners. The proxy must not use these endpoints, because its connections would come
-//! back to the proxy.
+//! Which endpoints lead to this agent's own listeners. The proxy must not use these endpoints,
+//! because its connections would come back to the proxy.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,26 +19,35 @@ impl BoundListener {
     pub(super) fn of(listener: &dyn Listener) -> std::io::Result<BoundListener> {
         let addr = listener.local_addr()?;
         let addr = SocketAddr::new(addr.ip().to_canonical(), addr.port());
-        Ok(BoundListener { addr, dual_stack: listener.is_dual_stack() })
+        Ok(BoundListener {
+            addr,
+            dual_stack: listener.is_dual_stack(),
+        })
     }
 
     fn is_wildcard(&self) -> bool {
         self.addr.ip().is_unspecified()
     }
 
-    /// Whether a dial to `to` arrives here. A wildcard listener accepts at every address of this machine. An address belongs to
-    /// the machine if the machine would use it as the source address for packets to that very address.
+    /// Whether a dial to `to` arrives here. A wildcard listener accepts at every address of this
+    /// machine. An address belongs to the machine if the machine would use it as the source address
+    /// for packets to that very address.
     fn accepts(&self, to: SocketAddr, datagram: &dyn Datagram) -> bool {
         let (to, ip) = (dialable(to), dialable(to).ip());
-        let of_this_machine =
-            || ip.is_loopback() || datagram.source_address_for(to).is_ok_and(|source| source.to_canonical() == ip);
+        let of_this_machine = || {
+            ip.is_loopback()
+                || datagram
+                    .source_address_for(to)
+                    .is_ok_and(|source| source.to_canonical() == ip)
+        };
         let family = self.dual_stack || self.addr.is_ipv4() == ip.is_ipv4();
-        self.addr.port() == to.port() && (self.addr.ip() == ip || (self.is_wildcard() && family && of_this_machine()))
+        self.addr.port() == to.port()
+            && (self.addr.ip() == ip || (self.is_wildcard() && family && of_this_machine()))
     }
 }
 
-/// The endpoints that lead to this agent. A listener at a specific address is always listed. For a wildcard listener, only the
-/// endpoints that were passed to [`OwnListeners::update`] are listed.
+/// The endpoints that lead to this agent. A listener at a specific address is always listed. For a
+/// wildcard listener, only the endpoints that were passed to [`OwnListeners::update`] are listed.
 #[derive(Debug)]
 pub(super) struct OwnListeners {
     bound: Vec<BoundListener>,
@@ -48,7 +57,10 @@ pub(super) struct OwnListeners {
 
 impl OwnListeners {
     pub(super) fn new(bound: Vec<BoundListener>) -> OwnListeners {
-        OwnListeners { bound, endpoints: None }
+        OwnListeners {
+            bound,
+            endpoints: None,
+        }
     }
 
     /// Whether the endpoints depend on the addresses that this machine has, which can change.
@@ -56,17 +68,27 @@ impl OwnListeners {
         self.bound.iter().any(BoundListener::is_wildcard)
     }
 
-    /// Checks these endpoints, and again those that led to this agent before. Returns all endpoints that lead here now, if they
-    /// have changed.
+    /// Checks these endpoints, and again those that led to this agent before. Returns all endpoints
+    /// that lead here now, if they have changed.
     pub(super) fn update(
         &mut self,
         endpoints: impl IntoIterator<Item = Endpoint>,
         datagram: &dyn Datagram,
     ) -> Option<BTreeSet<Endpoint>> {
-        let specific = self.bound.iter().filter(|bound| !bound.is_wildcard()).map(|bound| Endpoint::from(bound.addr));
-        let leads_here = |endpoint: &Endpoint| self.bound.iter().any(|bound| bound.accepts(endpoint.addr(), datagram));
+        let specific = self
+            .bound
+            .iter()
+            .filter(|bound| !bound.is_wildcard())
+            .map(|bound| Endpoint::from(bound.addr));
+        let leads_here = |endpoint: &Endpoint| {
+            self.bound
+                .iter()
+                .any(|bound| bound.accepts(endpoint.addr(), datagram))
+        };
         let before = self.endpoints.iter().flatten().copied();
-        let now: BTreeSet<Endpoint> = specific.chain(endpoints.into_iter().chain(before).filter(leads_here)).collect();
+        let now: BTreeSet<Endpoint> = specific
+            .chain(endpoints.into_iter().chain(before).filter(leads_here))
+            .collect();
         if self.endpoints.as_ref() == Some(&now) {
             return None;
         }
@@ -94,16 +116,28 @@ mod tests {
 
         fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr> {
             let own = self.0.lock().expect("whole");
-            own.iter().find(|ip| **ip == to.ip()).or(own.first()).copied().ok_or(io::ErrorKind::NetworkUnreachable.into())
+            own.iter()
+                .find(|ip| **ip == to.ip())
+                .or(own.first())
+                .copied()
+                .ok_or(io::ErrorKind::NetworkUnreachable.into())
         }
     }
 
     fn machine(addresses: &[&str]) -> Machine {
-        Machine(Mutex::new(addresses.iter().map(|ip| ip.parse().expect("an address")).collect()))
+        Machine(Mutex::new(
+            addresses
+                .iter()
+                .map(|ip| ip.parse().expect("an address"))
+                .collect(),
+        ))
     }
 
     fn bound(addr: &str, dual_stack: bool) -> BoundListener {
-        BoundListener { addr: addr.parse().expect("an address"), dual_stack }
+        BoundListener {
+            addr: addr.parse().expect("an address"),
+            dual_stack,
+        }
     }
 
     fn endpoint(addr: &str) -> Endpoint {
@@ -133,7 +167,8 @@ mod tests {
             ("[::]:7445", true, "10.0.0.2:7445", false),
         ];
         for (listener, dual_stack, to, reached) in cases {
-            let found = bound(listener, dual_stack).accepts(to.parse().expect("an address"), &machine);
+            let found =
+                bound(listener, dual_stack).accepts(to.parse().expect("an address"), &machine);
             assert_eq!(found, reached, "{to} at {listener}");
         }
     }
@@ -141,14 +176,34 @@ mod tests {
     #[test]
     fn endpoints_of_wildcard_listeners_follow_the_machines_addresses() {
         let machine = machine(&["10.0.0.1"]);
-        let mut own = OwnListeners::new(vec![bound("0.0.0.0:7445", false), bound("10.0.0.1:7000", false)]);
+        let mut own = OwnListeners::new(vec![
+            bound("0.0.0.0:7445", false),
+            bound("10.0.0.1:7000", false),
+        ]);
         let virtual_ip = endpoint("10.0.0.100:7445");
-        assert_eq!(own.update([virtual_ip], &machine), Some([endpoint("10.0.0.1:7000")].into()));
+        assert_eq!(
+            own.update([virtual_ip], &machine),
+            Some([endpoint("10.0.0.1:7000")].into())
+        );
         assert_eq!(own.update([virtual_ip], &machine), None);
-        machine.0.lock().expect("whole").push("10.0.0.100".parse().expect("an address"));
-        assert_eq!(own.update([virtual_ip], &machine), Some([endpoint("10.0.0.1:7000"), virtual_ip].into()));
-        assert_eq!(own.update([], &machine), None, "an address that was asked about before is checked again");
+        machine
+            .0
+            .lock()
+            .expect("whole")
+            .push("10.0.0.100".parse().expect("an address"));
+        assert_eq!(
+            own.update([virtual_ip], &machine),
+            Some([endpoint("10.0.0.1:7000"), virtual_ip].into())
+        );
+        assert_eq!(
+            own.update([], &machine),
+            None,
+            "an address that was asked about before is checked again"
+        );
         machine.0.lock().expect("whole").pop();
-        assert_eq!(own.update([], &machine), Some([endpoint("10.0.0.1:7000")].into()));
+        assert_eq!(
+            own.update([], &machine),
+            Some([endpoint("10.0.0.1:7000")].into())
+        );
     }
 }

@@ -1,7 +1,9 @@
-//! The policy engine as its driver sees it, and decorators that stand between the engine and the driver.
+//! The policy engine as its driver sees it, and decorators that stand between the engine and the
+//! driver.
 //!
-//! Everything that an agent decides passes through [`PolicyEngine::handle`] as data. A decorator can record that data
-//! ([`RecordingEngine`]), observe it, or inject faults in a simulation. Neither the engine nor the driver notices.
+//! Everything that an agent decides passes through [`PolicyEngine::handle`] as data. A decorator
+//! can record that data ([`RecordingEngine`]), observe it, or inject faults in a simulation.
+//! Neither the engine nor the driver notices.
 
 use serde::{Deserialize, Serialize};
 
@@ -43,8 +45,8 @@ pub enum EventLogEntry {
     },
 }
 
-/// An engine that records all events and effects. Another engine with the same settings returns the same effects for the same
-/// events.
+/// An engine that records all events and effects. Another engine with the same settings returns the
+/// same effects for the same events.
 pub struct RecordingEngine<W> {
     engine: Engine,
     write: W,
@@ -61,7 +63,11 @@ impl<W: FnMut(&EventLogEntry) + Send> RecordingEngine<W> {
 impl<W: FnMut(&EventLogEntry) + Send> PolicyEngine for RecordingEngine<W> {
     fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect> {
         let effects = self.engine.handle(now, event.clone());
-        (self.write)(&EventLogEntry::Step { at: now, event, effects: effects.clone() });
+        (self.write)(&EventLogEntry::Step {
+            at: now,
+            event,
+            effects: effects.clone(),
+        });
         effects
     }
 

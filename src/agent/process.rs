@@ -1,6 +1,8 @@
-//! The agent as a process of a real machine: sockets, signals, systemd, and files that change while it runs.
+//! The agent as a process of a real machine: sockets, signals, systemd, and files that change while
+//! it runs.
 //!
-//! Signals, files and the watchdog are followed side by side, so that a file system that hangs does not look like a hung agent.
+//! Signals, files and the watchdog are followed side by side, so that a file system that hangs does
+//! not look like a hung agent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,8 +33,8 @@ use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 const FILE_CHECK_INTERVAL: Duration = ca::RETRY_INTERVAL;
 /// The shorter interval that applies while a file is missing.
 const MISSING_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// File descriptors that connections may not use: 64 for probes, gossip, cache and admin port, the others for connection
-/// attempts.
+/// File descriptors that connections may not use: 64 for probes, gossip, cache and admin port, the
+/// others for connection attempts.
 const RESERVED_DESCRIPTORS: u64 = 256;
 /// Maximum number of pipes for large transfers. Each pipe needs two file descriptors.
 const MAX_PIPES: u64 = 128;
@@ -58,9 +60,10 @@ pub enum StartError {
 
 /// Runs an agent until SIGTERM or SIGINT.
 ///
-/// `loaded` is the configuration, and `files` the snapshot through which it was loaded. `sources` are loaded again on SIGHUP and
-/// when a file has changed. `inherited` are sockets from the service manager. `wrap_engine` is passed to [`Agent::start`]. A
-/// signal during the start takes effect when the start is complete.
+/// `loaded` is the configuration, and `files` the snapshot through which it was loaded. `sources`
+/// are loaded again on SIGHUP and when a file has changed. `inherited` are sockets from the service
+/// manager. `wrap_engine` is passed to [`Agent::start`]. A signal during the start takes effect
+/// when the start is complete.
 ///
 /// # Errors
 /// See [`StartError`].
@@ -79,10 +82,22 @@ pub async fn run(
     let clock = Clock::start();
     let previous_ca = ca::previous(&*store, &loaded.config).await;
     let secrets = Secrets::load(&loaded, files.clone(), wall.clone(), previous_ca).await?;
-    for warning in loaded.warnings.iter().chain(&secrets.warning(&loaded.config)) {
+    for warning in loaded
+        .warnings
+        .iter()
+        .chain(&secrets.warning(&loaded.config))
+    {
         warn!("{warning}");
     }
-    let (Secrets { trust, keyring }, Loaded { config, missing, effective: settings, .. }) = (secrets, loaded);
+    let (
+        Secrets { trust, keyring },
+        Loaded {
+            config,
+            missing,
+            effective: settings,
+            ..
+        },
+    ) = (secrets, loaded);
     let key_ids = describe(keyring.as_ref());
     let fingerprint = config.fingerprint(&*files).await;
     files.release().await;
@@ -103,12 +118,29 @@ pub async fn run(
     PIPES.set_limit(max_pipes(descriptors));
     let max_connections = max_connections(config.max_connections, descriptors);
     let agent = Agent::start(config, &world, sockets, max_connections, wrap_engine)?;
-    agent.trust_changed(CaStatus::of(&prober.trust()), None).await;
+    agent
+        .trust_changed(CaStatus::of(&prober.trust()), None)
+        .await;
     service::ready();
-    let process = Process { agent: &agent, world: &world, prober: &prober, reload_requested: Notify::new() };
-    let files = FileState { sources, settings, key_ids, fingerprint, missing, gossip };
+    let process = Process {
+        agent: &agent,
+        world: &world,
+        prober: &prober,
+        reload_requested: Notify::new(),
+    };
+    let files = FileState {
+        sources,
+        settings,
+        key_ids,
+        fingerprint,
+        missing,
+        gossip,
+    };
     process.report_missing(&files);
-    process.serve(&mut signals, files).await.inspect_err(|reason| error!(%reason, "prismesh ends and should be restarted"))?;
+    process
+        .serve(&mut signals, files)
+        .await
+        .inspect_err(|reason| error!(%reason, "prismesh ends and should be restarted"))?;
     stop(agent, signals).await;
     Ok(())
 }
@@ -149,7 +181,8 @@ struct FileState {
 }
 
 impl FileState {
-    /// Stores the settings and key IDs that a reload has read. Logs each change, and returns the names of the changed settings.
+    /// Stores the settings and key IDs that a reload has read. Logs each change, and returns the
+    /// names of the changed settings.
     fn log_changes(&mut self, settings: Layer, keyring: Option<&Keyring>) -> Vec<&'static str> {
         let mut changed = Vec::new();
         for (setting, from, to) in self.settings.changes(&settings) {
@@ -168,12 +201,19 @@ impl FileState {
 
 /// The IDs of the keys and their kind.
 fn describe(keyring: Option<&Keyring>) -> String {
-    let Some(keyring) = keyring else { return "none".to_owned() };
-    format!("{} ({})", list(keyring.key_ids()), if keyring.is_full() { "full" } else { "reader" })
+    let Some(keyring) = keyring else {
+        return "none".to_owned();
+    };
+    format!(
+        "{} ({})",
+        list(keyring.key_ids()),
+        if keyring.is_full() { "full" } else { "reader" }
+    )
 }
 
 impl Process<'_> {
-    /// Serves until a signal asks to stop, or a task without which the agent is of no use has ended.
+    /// Serves until a signal asks to stop, or a task without which the agent is of no use has
+    /// ended.
     async fn serve(&self, signals: &mut Signals, files: FileState) -> Result<(), StartError> {
         tokio::select! {
             () = self.follow_signals(signals) => Ok(()),
@@ -193,14 +233,18 @@ impl Process<'_> {
 
     /// Notifies the watchdog while the agent is healthy. Never completes.
     async fn feed_watchdog(&self) {
-        let Some(allowed) = service::watchdog_interval() else { return std::future::pending().await };
+        let Some(allowed) = service::watchdog_interval() else {
+            return std::future::pending().await;
+        };
         let mut ticks = interval(allowed);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             match self.agent.healthy().await {
                 Ok(()) => service::notify_watchdog(),
-                Err(reason) => error!(%reason, "the agent is not healthy: the watchdog is not notified"),
+                Err(reason) => {
+                    error!(%reason, "the agent is not healthy: the watchdog is not notified")
+                }
             }
         }
     }
@@ -210,8 +254,14 @@ impl Process<'_> {
         self.remember_ca().await;
         loop {
             let is_waiting = !self.agent.backend.conditions.lock().waiting.is_empty();
-            let pause = if is_waiting { MISSING_FILE_CHECK_INTERVAL } else { FILE_CHECK_INTERVAL };
-            let requested = timeout(pause, self.reload_requested.notified()).await.is_ok();
+            let pause = if is_waiting {
+                MISSING_FILE_CHECK_INTERVAL
+            } else {
+                FILE_CHECK_INTERVAL
+            };
+            let requested = timeout(pause, self.reload_requested.notified())
+                .await
+                .is_ok();
             state.sources.refresh_hostname();
             let config = self.agent.config();
             let files = Arc::new(Snapshot::new(self.world.store.clone()));
@@ -221,9 +271,10 @@ impl Process<'_> {
             let has_failed = self.agent.backend.conditions.lock().reload_error.is_some();
             // The machine has just got a hostname, for which gossip has been waiting.
             let named = config.is_unnamed() && state.sources.has_hostname() && !has_failed;
-            let changed = requested || named || config.fingerprint(&*files).await != state.fingerprint;
-            // The cause of a failed reload may be gone although no watched file has changed: a mode, an owner, or a file that
-            // only the new configuration names.
+            let changed =
+                requested || named || config.fingerprint(&*files).await != state.fingerprint;
+            // The cause of a failed reload may be gone although no watched file has changed: a
+            // mode, an owner, or a file that only the new configuration names.
             if changed || has_failed {
                 state.fingerprint = self.reload(&mut state, &files, changed).await;
             }
@@ -233,17 +284,33 @@ impl Process<'_> {
         }
     }
 
-    /// Loads the configuration and its files, and applies them if all are valid. Otherwise the agent keeps its configuration and
-    /// tries again at the next check. Returns the fingerprint of the files that were read.
-    async fn reload(&self, state: &mut FileState, files: &Arc<Snapshot>, changed: bool) -> [u8; 32] {
+    /// Loads the configuration and its files, and applies them if all are valid. Otherwise the
+    /// agent keeps its configuration and tries again at the next check. Returns the fingerprint of
+    /// the files that were read.
+    async fn reload(
+        &self,
+        state: &mut FileState,
+        files: &Arc<Snapshot>,
+        changed: bool,
+    ) -> [u8; 32] {
         let before = self.agent.config();
         match self.load(state, &before, files).await {
-            Ok((reload, Loaded { missing, effective, .. }, Secrets { trust, keyring })) => {
+            Ok((
+                reload,
+                Loaded {
+                    missing, effective, ..
+                },
+                Secrets { trust, keyring },
+            )) => {
                 let mut changed = state.log_changes(effective, keyring.as_ref());
                 for setting in reload.needs_restart {
-                    warn!(setting, "the setting has changed, and takes effect after a restart");
+                    warn!(
+                        setting,
+                        "the setting has changed, and takes effect after a restart"
+                    );
                 }
-                // The fingerprint comes from the snapshot, so that a file that changed during the load causes another reload.
+                // The fingerprint comes from the snapshot, so that a file that changed during the
+                // load causes another reload.
                 let fingerprint = reload.config.fingerprint(&**files).await;
                 files.release().await;
                 let named = !reload.config.is_unnamed();
@@ -252,7 +319,14 @@ impl Process<'_> {
                 self.agent.reload(reload.config, keyring.clone()).await;
                 self.agent.trust_changed(ca, reverified).await;
                 self.remember_ca().await;
-                info!(changed = if changed.is_empty() { "no setting".into() } else { list(changed) }, "configuration reloaded");
+                info!(
+                    changed = if changed.is_empty() {
+                        "no setting".into()
+                    } else {
+                        list(changed)
+                    },
+                    "configuration reloaded"
+                );
                 if let Some(keyring) = keyring.filter(|_| named)
                     && let Some(socket) = state.gossip.take()
                 {
@@ -272,11 +346,14 @@ impl Process<'_> {
         }
     }
 
-    /// Reloads the CA alone. A new CA must take effect even if another file is wrong, because the old CA will soon verify no
-    /// apiserver.
+    /// Reloads the CA alone. A new CA must take effect even if another file is wrong, because the
+    /// old CA will soon verify no apiserver.
     async fn reload_ca(&self, config: &Config, files: &Arc<Snapshot>) {
         let before = self.prober.trust();
-        let trust = match before.with_ca(&**files, &config.with_default_ca(&**files).await).await {
+        let trust = match before
+            .with_ca(&**files, &config.with_default_ca(&**files).await)
+            .await
+        {
             Ok(trust) => trust,
             Err(error) => return error!(%error, "the CA stays as it was too"),
         };
@@ -293,10 +370,16 @@ impl Process<'_> {
     }
 
     async fn remember_ca(&self) {
-        ca::remember(&*self.agent.backend.store, &self.agent.config(), &self.prober.trust()).await;
+        ca::remember(
+            &*self.agent.backend.store,
+            &self.agent.config(),
+            &self.prober.trust(),
+        )
+        .await;
     }
 
-    /// Loads configuration, trust and keyring. A file that was there at the last load must still be there.
+    /// Loads configuration, trust and keyring. A file that was there at the last load must still be
+    /// there.
     async fn load(
         &self,
         state: &FileState,
@@ -304,40 +387,66 @@ impl Process<'_> {
         files: &Arc<Snapshot>,
     ) -> Result<(Reload, Loaded, Secrets), LoadError> {
         let mut loaded = Config::load(&state.sources, &**files).await?;
-        let was_missing = |one: &&MissingFile| state.missing.iter().any(|before| before.setting == one.setting);
+        let was_missing = |one: &&MissingFile| {
+            state
+                .missing
+                .iter()
+                .any(|before| before.setting == one.setting)
+        };
         if let Some(gone) = loaded.missing.iter().find(|one| !was_missing(one)) {
             return Err(gone.error.clone().into());
         }
         let reload = before.reload(loaded.config);
         loaded.config = reload.config.clone();
         let trust = self.prober.trust();
-        let secrets = Secrets::load(&loaded, files.clone(), self.world.wall.clone(), PreviousCa::Loaded(&trust)).await?;
+        let secrets = Secrets::load(
+            &loaded,
+            files.clone(),
+            self.world.wall.clone(),
+            PreviousCa::Loaded(&trust),
+        )
+        .await?;
         if let Some(warning) = secrets.warning(&loaded.config) {
             warn!("{warning}");
         }
         Ok((reload, loaded, secrets))
     }
 
-    /// Reports what the agent waits for: once in the log, and in `status` and the metrics for as long as the wait lasts.
+    /// Reports what the agent waits for: once in the log, and in `status` and the metrics for as
+    /// long as the wait lasts.
     fn report_missing(&self, state: &FileState) {
         let mut waiting = BTreeMap::new();
         for MissingFile { setting, error } in &state.missing {
             match setting {
-                Setting::Keyring => waiting.insert(WaitingFor::Keyring, format!("gossip waits for its keyring: {error}")),
-                _ => waiting.insert(WaitingFor::ProbeCredentials, format!("probes are sent without credentials: {error}")),
+                Setting::Keyring => waiting.insert(
+                    WaitingFor::Keyring,
+                    format!("gossip waits for its keyring: {error}"),
+                ),
+                _ => waiting.insert(
+                    WaitingFor::ProbeCredentials,
+                    format!("probes are sent without credentials: {error}"),
+                ),
             };
         }
         if state.gossip.is_some() && self.agent.config().is_unnamed() {
             let name = &self.agent.config().node;
-            let note =
-                format!("gossip waits for this node's name: the hostname is still {name:?}. Set the hostname, or give --node");
+            let note = format!(
+                "gossip waits for this node's name: the hostname is still {name:?}. Set the hostname, or give --node"
+            );
             waiting.insert(WaitingFor::NodeName, note);
         }
-        let before = std::mem::replace(&mut self.agent.backend.conditions.lock().waiting, waiting.clone());
+        let before = std::mem::replace(
+            &mut self.agent.backend.conditions.lock().waiting,
+            waiting.clone(),
+        );
         if waiting == before {
             return;
         }
-        for note in waiting.iter().filter(|(what, _)| !before.contains_key(what)).map(|(_, note)| note) {
+        for note in waiting
+            .iter()
+            .filter(|(what, _)| !before.contains_key(what))
+            .map(|(_, note)| note)
+        {
             warn!("{note}");
         }
         for what in before.keys().filter(|what| !waiting.contains_key(what)) {
@@ -348,13 +457,18 @@ impl Process<'_> {
     }
 }
 
-/// Binds all sockets. The socket of gossip is returned separately if gossip has to wait for its keys or for this node's name.
+/// Binds all sockets. The socket of gossip is returned separately if gossip has to wait for its
+/// keys or for this node's name.
 fn bind(
     config: &Config,
     keyring: Option<Keyring>,
     inherited: &mut Inherited,
 ) -> Result<(Sockets, Option<Box<dyn DatagramSocket>>), SocketError> {
-    let mut gossip = config.gossip.as_ref().map(|gossip| sockets::gossip(gossip.listen, inherited)).transpose()?;
+    let mut gossip = config
+        .gossip
+        .as_ref()
+        .map(|gossip| sockets::gossip(gossip.listen, inherited))
+        .transpose()?;
     let keyring = keyring.filter(|_| !config.is_unnamed());
     let sockets = Sockets {
         proxy: sockets::proxy(config, inherited)?,
@@ -364,20 +478,25 @@ fn bind(
     Ok((sockets, gossip))
 }
 
-/// Connections matter more than pipes, so pipes get only a 32nd of the file descriptors beyond the first 1,024.
+/// Connections matter more than pipes, so pipes get only a 32nd of the file descriptors beyond the
+/// first 1,024.
 fn max_pipes(descriptors: u64) -> u64 {
     (descriptors.saturating_sub(1024) / 64).min(MAX_PIPES)
 }
 
-/// The maximum number of connections: as configured, but no more than the limit of file descriptors allows. Probes and the
-/// admin port must still get descriptors when all connections are in use.
+/// The maximum number of connections: as configured, but no more than the limit of file descriptors
+/// allows. Probes and the admin port must still get descriptors when all connections are in use.
 fn max_connections(configured: Option<usize>, descriptors: u64) -> usize {
     let reserved = RESERVED_DESCRIPTORS + 2 * max_pipes(descriptors);
-    let allowed = usize::try_from(descriptors.saturating_sub(reserved) / 2).unwrap_or(usize::MAX).max(1);
+    let allowed = usize::try_from(descriptors.saturating_sub(reserved) / 2)
+        .unwrap_or(usize::MAX)
+        .max(1);
     if let Some(configured) = configured.filter(|configured| *configured > allowed) {
         warn!(
             configured,
-            allowed, descriptors, "max-connections lowered: the limit of file descriptors (`ulimit -n`) allows no more"
+            allowed,
+            descriptors,
+            "max-connections lowered: the limit of file descriptors (`ulimit -n`) allows no more"
         );
     }
     configured.unwrap_or(DEFAULT_MAX_CONNECTIONS).min(allowed)

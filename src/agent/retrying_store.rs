@@ -1,4 +1,5 @@
-//! A store that repeats failed writes until they succeed, so that a full disk loses nothing that must survive a restart.
+//! A store that repeats failed writes until they succeed, so that a full disk loses nothing that
+//! must survive a restart.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +19,8 @@ use crate::world::{Access, BoxFuture, Store};
 /// The interval between retries of failed writes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Passes all calls on to another store, and remembers failed writes. All files that an agent writes go through this store.
+/// Passes all calls on to another store, and remembers failed writes. All files that an agent
+/// writes go through this store.
 pub(super) struct RetryingStore {
     store: Arc<dyn Store>,
     /// Files whose last write failed.
@@ -69,7 +71,14 @@ impl RetryingStore {
         for path in paths {
             let _writing = self.writing.lock().await;
             // A newer write may have succeeded meanwhile.
-            let Some(content) = self.failed.lock().get(&path).map(|failed| failed.content.clone()) else { continue };
+            let Some(content) = self
+                .failed
+                .lock()
+                .get(&path)
+                .map(|failed| failed.content.clone())
+            else {
+                continue;
+            };
             self.record(&path, &content, &self.store.write(&path, &content).await);
         }
     }
@@ -105,7 +114,13 @@ impl RetryingStore {
                 if !was_failing {
                     warn!(path = %path.display(), %reason, "cannot write a file; trying again");
                 }
-                failed.insert(path.to_owned(), FailedWrite { reason: reason.to_string(), content: content.to_owned() });
+                failed.insert(
+                    path.to_owned(),
+                    FailedWrite {
+                        reason: reason.to_string(),
+                        content: content.to_owned(),
+                    },
+                );
                 self.failures.fetch_add(1, Ordering::Relaxed);
                 self.failure.notify_one();
             }
@@ -120,7 +135,12 @@ impl Store for RetryingStore {
 
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            let mut pending = PendingWrite { store: self, path, bytes, ended: false };
+            let mut pending = PendingWrite {
+                store: self,
+                path,
+                bytes,
+                ended: false,
+            };
             let _writing = self.writing.lock().await;
             let result = self.store.write(path, bytes).await;
             pending.ended = true;
@@ -138,7 +158,8 @@ impl Store for RetryingStore {
     }
 }
 
-/// A write under way. If the caller cancels the write, for example after a timeout, the write counts as failed and is retried.
+/// A write under way. If the caller cancels the write, for example after a timeout, the write
+/// counts as failed and is retried.
 struct PendingWrite<'a> {
     store: &'a RetryingStore,
     path: &'a Path,
@@ -149,7 +170,11 @@ struct PendingWrite<'a> {
 impl Drop for PendingWrite<'_> {
     fn drop(&mut self) {
         if !self.ended {
-            self.store.record(self.path, self.bytes, &Err(io::Error::other("it took too long")));
+            self.store.record(
+                self.path,
+                self.bytes,
+                &Err(io::Error::other("it took too long")),
+            );
         }
     }
 }
@@ -194,7 +219,11 @@ mod tests {
         store.write(peers, b"old").await.unwrap_err();
         store.write(generation, b"7").await.unwrap_err();
         assert_eq!((store.failures(), store.notes().len()), (2, 2));
-        assert!(store.notes()[1].contains("/state/peers"), "{:?}", store.notes());
+        assert!(
+            store.notes()[1].contains("/state/peers"),
+            "{:?}",
+            store.notes()
+        );
         sleep(3 * RETRY_INTERVAL).await;
         assert!(store.is_failing() && store.failures() > 2);
         disk.full.store(false, Ordering::SeqCst);
@@ -202,7 +231,11 @@ mod tests {
         assert!(store.is_failing(), "the other file is not written yet");
         sleep(2 * RETRY_INTERVAL).await;
         assert!(!store.is_failing());
-        assert_eq!(store.read(peers, 9).await.unwrap(), b"new", "the repeated write does not replace newer content");
+        assert_eq!(
+            store.read(peers, 9).await.unwrap(),
+            b"new",
+            "the repeated write does not replace newer content"
+        );
         assert_eq!(store.read(generation, 9).await.unwrap(), b"7");
         retrying.abort();
     }
@@ -211,9 +244,14 @@ mod tests {
     async fn a_write_that_its_caller_cancels_counts_as_failed() {
         let store = RetryingStore::new(Arc::new(Disk::default()));
         let writing = store.writing.lock().await;
-        let cancelled = tokio::time::timeout(RETRY_INTERVAL, store.write(Path::new("/state/peers"), b"x"));
+        let cancelled =
+            tokio::time::timeout(RETRY_INTERVAL, store.write(Path::new("/state/peers"), b"x"));
         assert!(cancelled.await.is_err());
         drop(writing);
-        assert!(store.notes()[0].contains("took too long"), "{:?}", store.notes());
+        assert!(
+            store.notes()[0].contains("took too long"),
+            "{:?}",
+            store.notes()
+        );
     }
 }

@@ -33,22 +33,55 @@ impl Secrets {
         wall: Arc<dyn WallClock>,
         previous_ca: PreviousCa<'_>,
     ) -> Result<Secrets, LoadError> {
-        let Loaded { config, missing, effective, .. } = loaded;
+        let Loaded {
+            config,
+            missing,
+            effective,
+            ..
+        } = loaded;
         let lacks = |setting| missing.iter().any(|one| one.setting == setting);
-        let credentials = [Setting::ProbeCert, Setting::ProbeKey, Setting::ProbeTokenFile];
-        let probe_credentials = config.probe_credentials.clone().filter(|_| !credentials.into_iter().any(lacks));
-        let trusting = Config { probe_credentials, ..config.clone() };
+        let credentials = [
+            Setting::ProbeCert,
+            Setting::ProbeKey,
+            Setting::ProbeTokenFile,
+        ];
+        let probe_credentials = config
+            .probe_credentials
+            .clone()
+            .filter(|_| !credentials.into_iter().any(lacks));
+        let trusting = Config {
+            probe_credentials,
+            ..config.clone()
+        };
         let trust = Trust::load(store.clone(), wall, &trusting, previous_ca).await?;
         let Some(gossip) = config.gossip.as_ref().filter(|_| !lacks(Setting::Keyring)) else {
-            return Ok(Secrets { trust, keyring: None });
+            return Ok(Secrets {
+                trust,
+                keyring: None,
+            });
         };
         let wrong = |error: &dyn std::error::Error| {
-            let problem = format!("{} is not a keyring that this node can use: {error}", gossip.keyring.display());
-            effective.error(Setting::Keyring, problem, "copy it from another node with the same role")
+            let problem = format!(
+                "{} is not a keyring that this node can use: {error}",
+                gossip.keyring.display()
+            );
+            effective.error(
+                Setting::Keyring,
+                problem,
+                "copy it from another node with the same role",
+            )
         };
-        let text = Zeroizing::new(store.read(&gossip.keyring, MAX_FILE_BYTES).await.map_err(|error| wrong(&error))?);
+        let text = Zeroizing::new(
+            store
+                .read(&gossip.keyring, MAX_FILE_BYTES)
+                .await
+                .map_err(|error| wrong(&error))?,
+        );
         let keyring = Keyring::parse_for(&text, gossip.is_core).map_err(|error| wrong(&error))?;
-        Ok(Secrets { trust, keyring: Some(keyring) })
+        Ok(Secrets {
+            trust,
+            keyring: Some(keyring),
+        })
     }
 
     /// A message for the operator if a worker has the full keyring.

@@ -1,7 +1,8 @@
 //! The sockets of a real agent: inherited from the service manager, else bound.
 //!
-//! Inherited sockets are matched by name, else by address. A configured address that this machine does not have yet is bound all
-//! the same, and served once the machine has the address. A default address whose family this machine lacks is skipped.
+//! Inherited sockets are matched by name, else by address. A configured address that this machine
+//! does not have yet is bound all the same, and served once the machine has the address. A default
+//! address whose family this machine lacks is skipped.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -28,11 +29,22 @@ impl SocketError {
         if self.reason.kind() != ErrorKind::AddrInUse {
             return String::new();
         }
-        let protocol = if self.setting == GOSSIP { Protocol::Udp } else { Protocol::Tcp };
-        match listeners(protocol, self.addr).and_then(|holders| holders.into_iter().max_by_key(|holder| holder.pid)) {
+        let protocol = if self.setting == GOSSIP {
+            Protocol::Udp
+        } else {
+            Protocol::Tcp
+        };
+        match listeners(protocol, self.addr)
+            .and_then(|holders| holders.into_iter().max_by_key(|holder| holder.pid))
+        {
             Some(holder) if holder.pid == std::process::id() => "two settings name it; ".into(),
-            Some(holder) if holder.is_prismesh() => format!("another prismesh is running (pid {}): stop it, or ", holder.pid),
-            Some(holder) if holder.pid == 1 => format!("{holder} has it: stop prismesh.socket, or "),
+            Some(holder) if holder.is_prismesh() => format!(
+                "another prismesh is running (pid {}): stop it, or ",
+                holder.pid
+            ),
+            Some(holder) if holder.pid == 1 => {
+                format!("{holder} has it: stop prismesh.socket, or ")
+            }
             Some(holder) => format!("{holder} has it: stop that, or "),
             None => "check whether another prismesh is running, or ".into(),
         }
@@ -44,21 +56,37 @@ const ADMIN: &str = "--admin (PRISMESH_ADMIN, `admin:`)";
 const GOSSIP: &str = "--gossip-listen (PRISMESH_GOSSIP_LISTEN, `gossip-listen:`)";
 
 /// The proxy's listeners. Inherited sockets replace all configured addresses.
-pub(super) fn proxy(config: &Config, inherited: &mut Inherited) -> Result<Vec<Box<dyn Listener>>, SocketError> {
+pub(super) fn proxy(
+    config: &Config,
+    inherited: &mut Inherited,
+) -> Result<Vec<Box<dyn Listener>>, SocketError> {
     let configured: Vec<SocketAddr> = config.listen.iter().map(|listen| listen.addr).collect();
     let sockets = inherited.take_tcp("proxy", &configured);
     if !sockets.is_empty() {
-        let bound: Vec<SocketAddr> = sockets.iter().filter_map(|listener| listener.local_addr().ok()).collect();
+        let bound: Vec<SocketAddr> = sockets
+            .iter()
+            .filter_map(|listener| listener.local_addr().ok())
+            .collect();
         let is_served = |addr: SocketAddr| bound.iter().any(|bound| covers(*bound, addr));
-        for listen in config.listen.iter().filter(|listen| listen.is_explicit && !is_served(listen.addr)) {
+        for listen in config
+            .listen
+            .iter()
+            .filter(|listen| listen.is_explicit && !is_served(listen.addr))
+        {
             tracing::warn!(addr = %listen.addr, "the listen address is not used: inherited sockets replace it");
         }
-        return sockets.into_iter().map(|socket| listener(RealListener::from_std(socket), configured[0], PROXY)).collect();
+        return sockets
+            .into_iter()
+            .map(|socket| listener(RealListener::from_std(socket), configured[0], PROXY))
+            .collect();
     }
     let mut listeners = Vec::new();
     for &Listen { addr, is_explicit } in &config.listen {
-        let bound =
-            if is_explicit { bind_even_if_missing(addr, PROXY, RealListener::bind_with) } else { RealListener::bind(addr) };
+        let bound = if is_explicit {
+            bind_even_if_missing(addr, PROXY, RealListener::bind_with)
+        } else {
+            RealListener::bind(addr)
+        };
         match bound {
             Err(reason) if !is_explicit && lacks_family(&reason) => {
                 tracing::info!(%addr, %reason, "default listen address skipped: this machine lacks its family");
@@ -68,12 +96,19 @@ pub(super) fn proxy(config: &Config, inherited: &mut Inherited) -> Result<Vec<Bo
     }
     if listeners.is_empty() {
         // All default addresses were skipped, so the first one is treated as if it were configured.
-        listeners.push(listener(bind_even_if_missing(configured[0], PROXY, RealListener::bind_with), configured[0], PROXY)?);
+        listeners.push(listener(
+            bind_even_if_missing(configured[0], PROXY, RealListener::bind_with),
+            configured[0],
+            PROXY,
+        )?);
     }
     Ok(listeners)
 }
 
-pub(super) fn admin(addr: SocketAddr, inherited: &mut Inherited) -> Result<Box<dyn Listener>, SocketError> {
+pub(super) fn admin(
+    addr: SocketAddr,
+    inherited: &mut Inherited,
+) -> Result<Box<dyn Listener>, SocketError> {
     let bound = match inherited.take_tcp("admin", &[addr]).into_iter().next() {
         Some(socket) => RealListener::from_std(socket),
         None => bind_even_if_missing(addr, ADMIN, RealListener::bind_with),
@@ -82,11 +117,16 @@ pub(super) fn admin(addr: SocketAddr, inherited: &mut Inherited) -> Result<Box<d
 }
 
 /// The default address falls back to IPv4 on a machine without IPv6.
-pub(super) fn gossip(listen: Listen, inherited: &mut Inherited) -> Result<Box<dyn DatagramSocket>, SocketError> {
+pub(super) fn gossip(
+    listen: Listen,
+    inherited: &mut Inherited,
+) -> Result<Box<dyn DatagramSocket>, SocketError> {
     let mut addr = listen.addr;
     let mut bound = match inherited.take_udp("gossip", &[addr]).into_iter().next() {
         Some(socket) => RealDatagramSocket::from_std(socket),
-        None if listen.is_explicit => bind_even_if_missing(addr, GOSSIP, RealDatagramSocket::bind_with),
+        None if listen.is_explicit => {
+            bind_even_if_missing(addr, GOSSIP, RealDatagramSocket::bind_with)
+        }
         None => RealDatagramSocket::bind(addr),
     };
     if !listen.is_explicit && bound.as_ref().is_err_and(lacks_family) {
@@ -94,11 +134,20 @@ pub(super) fn gossip(listen: Listen, inherited: &mut Inherited) -> Result<Box<dy
         tracing::info!(%addr, "this machine has no IPv6: gossip uses IPv4 only");
         bound = RealDatagramSocket::bind(addr);
     }
-    Ok(Box::new(bound.map_err(|reason| SocketError { addr, reason, setting: GOSSIP })?))
+    Ok(Box::new(bound.map_err(|reason| SocketError {
+        addr,
+        reason,
+        setting: GOSSIP,
+    })?))
 }
 
-/// Binds an address, also one that this machine does not have yet. The second argument of `bind` allows such an address.
-fn bind_even_if_missing<S>(addr: SocketAddr, setting: &str, bind: fn(SocketAddr, bool) -> io::Result<S>) -> io::Result<S> {
+/// Binds an address, also one that this machine does not have yet. The second argument of `bind`
+/// allows such an address.
+fn bind_even_if_missing<S>(
+    addr: SocketAddr,
+    setting: &str,
+    bind: fn(SocketAddr, bool) -> io::Result<S>,
+) -> io::Result<S> {
     match bind(addr, false) {
         Err(reason) if reason.kind() == ErrorKind::AddrNotAvailable => {
             tracing::warn!(%addr, setting, "this machine does not have this address: it is served once it does");
@@ -108,11 +157,20 @@ fn bind_even_if_missing<S>(addr: SocketAddr, setting: &str, bind: fn(SocketAddr,
     }
 }
 
-fn listener(bound: io::Result<RealListener>, addr: SocketAddr, setting: &'static str) -> Result<Box<dyn Listener>, SocketError> {
-    Ok(Box::new(bound.map_err(|reason| SocketError { addr, reason, setting })?))
+fn listener(
+    bound: io::Result<RealListener>,
+    addr: SocketAddr,
+    setting: &'static str,
+) -> Result<Box<dyn Listener>, SocketError> {
+    Ok(Box::new(bound.map_err(|reason| SocketError {
+        addr,
+        reason,
+        setting,
+    })?))
 }
 
 /// Whether the error means that this machine has no address of the family.
 fn lacks_family(error: &io::Error) -> bool {
-    error.kind() == ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
+    error.kind() == ErrorKind::AddrNotAvailable
+        || error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
 }

@@ -29,11 +29,13 @@ const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
 /// Options that select the agent.
 #[derive(Debug, Args)]
 pub(super) struct AgentOptions {
-    /// The agent's admin address [default: as configured, else 127.0.0.1:7446] [env: PRISMESH_ADMIN]
+    /// The agent's admin address [default: as configured, else 127.0.0.1:7446] [env:
+    /// PRISMESH_ADMIN]
     #[arg(long, value_name = "IP:PORT")]
     admin: Option<String>,
 
-    /// The agent's configuration file [default: /etc/prismesh/config.yaml if it exists] [env: PRISMESH_CONFIG]
+    /// The agent's configuration file [default: /etc/prismesh/config.yaml if it exists] [env:
+    /// PRISMESH_CONFIG]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -71,7 +73,11 @@ impl AgentOptions {
     pub(super) fn client(&self) -> AdminClient {
         let mut flags = Layer::default();
         if let Some(admin) = &self.admin {
-            flags.set(Setting::Admin, &Origin::Flag(Setting::Admin), [admin.as_str()]);
+            flags.set(
+                Setting::Admin,
+                &Origin::Flag(Setting::Admin),
+                [admin.as_str()],
+            );
         }
         AdminClient(Sources::from_process(self.config.clone(), flags))
     }
@@ -82,13 +88,19 @@ pub(super) struct AdminClient(pub(super) Sources);
 
 impl AdminClient {
     pub(super) async fn status(&self) -> Result<ParsedResponse<Status>, Failure> {
-        let request = Request::get("/status").body(Full::default()).context("cannot build the request")?;
+        let request = Request::get("/status")
+            .body(Full::default())
+            .context("cannot build the request")?;
         let (admin, body) = self.send(request, "did not return its status").await?;
-        Ok(parse(&body).with_context(|| format!("the server at {admin} is not a prismesh agent of a compatible version"))?)
+        Ok(parse(&body).with_context(|| {
+            format!("the server at {admin} is not a prismesh agent of a compatible version")
+        })?)
     }
 
     pub(super) async fn metrics(&self) -> Result<String, Failure> {
-        let request = Request::get("/metrics").body(Full::default()).context("cannot build the request")?;
+        let request = Request::get("/metrics")
+            .body(Full::default())
+            .context("cannot build the request")?;
         let (_, body) = self.send(request, "did not return its metrics").await?;
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
@@ -96,32 +108,64 @@ impl AdminClient {
     /// Hands the agent a signed removal.
     pub(super) async fn forget(&self, removal: &[u8]) -> Result<(), Failure> {
         let request = Request::post("/forget").header(CONTENT_TYPE, "application/octet-stream");
-        let request = request.body(Full::from(removal.to_vec())).context("cannot build the request")?;
+        let request = request
+            .body(Full::from(removal.to_vec()))
+            .context("cannot build the request")?;
         self.send(request, "rejected the removal").await?;
         Ok(())
     }
 
-    /// As [`send_to`]. An agent keeps running after a mistake in its configuration file, so the address without that file is tried too.
-    async fn send(&self, request: Request<Full<Bytes>>, failed: &str) -> Result<(SocketAddr, Bytes), Failure> {
+    /// As [`send_to`]. An agent keeps running after a mistake in its configuration file, so the
+    /// address without that file is tried too.
+    async fn send(
+        &self,
+        request: Request<Full<Bytes>>,
+        failed: &str,
+    ) -> Result<(SocketAddr, Bytes), Failure> {
         static WARNING: Once = Once::new();
         let error = match Config::admin_of(&self.0, &real::Files).await {
             Err(error) if self.0.file.as_ref().is_some_and(|file| file.exists()) => error,
             admin => return send_to(dialable(admin?), request, failed).await,
         };
-        let admin = dialable(Config::admin_of(&Sources { file: None, ..self.0.clone() }, &real::Files).await?);
+        let admin = dialable(
+            Config::admin_of(
+                &Sources {
+                    file: None,
+                    ..self.0.clone()
+                },
+                &real::Files,
+            )
+            .await?,
+        );
         // Silence at a guessed address does not show that no agent runs.
-        let Ok(answer) = send_to(admin, request, failed).await else { return Err(error.into()) };
-        WARNING.call_once(|| print_error(&printable(&format!("warning: using the agent at {admin}, in spite of {error}"))));
+        let Ok(answer) = send_to(admin, request, failed).await else {
+            return Err(error.into());
+        };
+        WARNING.call_once(|| {
+            print_error(&printable(&format!(
+                "warning: using the agent at {admin}, in spite of {error}"
+            )))
+        });
         Ok(answer)
     }
 }
 
-/// Returns the address of the agent and the body of its answer. `failed` completes the sentence "the agent at ADDRESS ..." for a
-/// status other than 200.
-async fn send_to(admin: SocketAddr, request: Request<Full<Bytes>>, failed: &str) -> Result<(SocketAddr, Bytes), Failure> {
+/// Returns the address of the agent and the body of its answer. `failed` completes the sentence
+/// "the agent at ADDRESS ..." for a status other than 200.
+async fn send_to(
+    admin: SocketAddr,
+    request: Request<Full<Bytes>>,
+    failed: &str,
+) -> Result<(SocketAddr, Bytes), Failure> {
     let (code, body) = match tokio::time::timeout(ANSWER_TIMEOUT, exchange(admin, request)).await {
         Ok(answer) => answer.with_context(|| format!("cannot connect to the agent at {admin}"))?,
-        Err(_) => return Err(anyhow!("the agent at {admin} did not answer within {} s", ANSWER_TIMEOUT.as_secs()).into()),
+        Err(_) => {
+            return Err(anyhow!(
+                "the agent at {admin} did not answer within {} s",
+                ANSWER_TIMEOUT.as_secs()
+            )
+            .into());
+        }
     };
     if code != StatusCode::OK {
         let reason = printable(String::from_utf8_lossy(&body).trim());
@@ -130,24 +174,35 @@ async fn send_to(admin: SocketAddr, request: Request<Full<Bytes>>, failed: &str)
     Ok((admin, body))
 }
 
-async fn exchange(admin: SocketAddr, mut request: Request<Full<Bytes>>) -> anyhow::Result<(StatusCode, Bytes)> {
-    let stream = TcpStream::connect(admin)
-        .await
-        .map_err(|error| anyhow!("{error}; is it running, and is this its admin port (--admin)?"))?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+async fn exchange(
+    admin: SocketAddr,
+    mut request: Request<Full<Bytes>>,
+) -> anyhow::Result<(StatusCode, Bytes)> {
+    let stream = TcpStream::connect(admin).await.map_err(|error| {
+        anyhow!("{error}; is it running, and is this its admin port (--admin)?")
+    })?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let driver = tokio::spawn(connection);
-    request.headers_mut().insert(HOST, admin.to_string().parse()?);
+    request
+        .headers_mut()
+        .insert(HOST, admin.to_string().parse()?);
     let answer = sender.send_request(request).await?;
     let code = answer.status();
-    let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES).collect().await;
+    let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES)
+        .collect()
+        .await;
     driver.abort();
     Ok((code, body.map_err(|error| anyhow!(error))?.to_bytes()))
 }
 
-/// A runtime with one thread, also for the agent: one thread forwards more than a node needs, and waking a second thread costs CPU
-/// (docs/decisions/0010-data-path.md).
+/// A runtime with one thread, also for the agent: one thread forwards more than a node needs, and
+/// waking a second thread costs CPU (docs/decisions/0010-data-path.md).
 pub(super) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")
 }
 
 #[cfg(test)]

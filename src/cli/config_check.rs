@@ -1,4 +1,5 @@
-//! `prismesh config check`: validates the configuration as `run` does, and prints it with the origin of each value.
+//! `prismesh config check`: validates the configuration as `run` does, and prints it with the
+//! origin of each value.
 
 use std::sync::Arc;
 
@@ -17,20 +18,34 @@ pub(super) fn check(settings: Settings) -> Result<(), Failure> {
     let runtime = runtime()?;
     let user = runtime.block_on(ServiceUser::assume(&sources))?;
     if let Some(user) = &user {
-        print_error(&format!("note: checking as user {}, which runs the service", user.name));
+        print_error(&format!(
+            "note: checking as user {}, which runs the service",
+            user.name
+        ));
     }
     let loaded = runtime.block_on(Config::load(&sources, &real::Files))?;
     // `run` waits for a missing file; here it is an error.
     if let Some(missing) = loaded.missing.first() {
         return Err(missing.error.clone().into());
     }
-    let secrets = runtime.block_on(Secrets::load(&loaded, Arc::new(real::Files), Arc::new(real::SystemClock), PreviousCa::Never));
+    let secrets = runtime.block_on(Secrets::load(
+        &loaded,
+        Arc::new(real::Files),
+        Arc::new(real::SystemClock),
+        PreviousCa::Never,
+    ));
     let secrets = secrets.map_err(StartError::Load)?;
-    for warning in loaded.warnings.iter().chain(&secrets.warning(&loaded.config)) {
+    for warning in loaded
+        .warnings
+        .iter()
+        .chain(&secrets.warning(&loaded.config))
+    {
         print_error(&format!("warning: {warning}"));
     }
     if let Some(problem) = secrets.trust.problem() {
-        print_error(&format!("warning: {problem}; no certificate would be verified"));
+        print_error(&format!(
+            "warning: {problem}; no certificate would be verified"
+        ));
     }
     print(&loaded.effective.to_yaml())
 }

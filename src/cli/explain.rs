@@ -42,8 +42,18 @@ fn text(status: &Status) -> String {
     }
     for (rank, upstream) in (1..).zip(&status.upstreams) {
         let best = if upstream.best { ", best" } else { "" };
-        let _ = writeln!(text, "{rank}. {}  {}{best}", upstream.endpoint, upstream.state.as_str());
-        let _ = writeln!(text, "     known from {}, round trip {}", sources(upstream, ", "), milliseconds(upstream.rtt_ms));
+        let _ = writeln!(
+            text,
+            "{rank}. {}  {}{best}",
+            upstream.endpoint,
+            upstream.state.as_str()
+        );
+        let _ = writeln!(
+            text,
+            "     known from {}, round trip {}",
+            sources(upstream, ", "),
+            milliseconds(upstream.rtt_ms)
+        );
         for reason in &upstream.reasons {
             let _ = writeln!(text, "   - {}", printable(reason));
         }

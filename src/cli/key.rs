@@ -1,7 +1,9 @@
-//! `prismesh key`: prints the reader keyring and key IDs, and rotates the keys of a running cluster.
+//! `prismesh key`: prints the reader keyring and key IDs, and rotates the keys of a running
+//! cluster.
 //!
-//! A rotation has three steps: add, promote, remove. Each step is completed on all nodes before the next. So every node has the
-//! new key before any node uses that key, and the old key is removed after its last use.
+//! A rotation has three steps: add, promote, remove. Each step is completed on all nodes before the
+//! next. So every node has the new key before any node uses that key, and the old key is removed
+//! after its last use.
 
 use std::path::{Path, PathBuf};
 
@@ -67,27 +69,65 @@ impl Key {
             Key::List(KeyringFile { file }) => {
                 let keyring = read(&file)?;
                 let kind = if keyring.is_full() { "full" } else { "reader" };
-                print(&keyring.key_ids().iter().map(|id| format!("{id} {kind}\n")).collect::<String>())
+                print(
+                    &keyring
+                        .key_ids()
+                        .iter()
+                        .map(|id| format!("{id} {kind}\n"))
+                        .collect::<String>(),
+                )
             }
             Key::Add(KeyringFile { file }) => {
                 let Edited { key, left, .. } = rewrite(&file, Keyring::append)?;
-                let then = format!("When all nodes have it: prismesh key promote {key} {}", file.display());
-                report(&file, &format!("has the new key {key}, which is accepted but not used yet"), &left, &then)
+                let then = format!(
+                    "When all nodes have it: prismesh key promote {key} {}",
+                    file.display()
+                );
+                report(
+                    &file,
+                    &format!("has the new key {key}, which is accepted but not used yet"),
+                    &left,
+                    &then,
+                )
             }
-            Key::Promote(RotationStep { id, file, readiness }) => {
-                readiness.check(&format!("do not have the key {id} yet"), |keys| keys.contains(&id.to_string()))?;
-                let Edited { key, left, .. } = rewrite(&file, |old| Keyring::promote(old, Some(id)))?;
+            Key::Promote(RotationStep {
+                id,
+                file,
+                readiness,
+            }) => {
+                readiness.check(&format!("do not have the key {id} yet"), |keys| {
+                    keys.contains(&id.to_string())
+                })?;
+                let Edited { key, left, .. } =
+                    rewrite(&file, |old| Keyring::promote(old, Some(id)))?;
                 // The previous first key is second now, unless the promoted key was first already.
                 let then = left.get(1).map_or_else(String::new, |old| {
-                    format!("When all nodes have it: prismesh key remove {old} {}", file.display())
+                    format!(
+                        "When all nodes have it: prismesh key remove {old} {}",
+                        file.display()
+                    )
                 });
-                report(&file, &format!("uses the key {key}; the others are still accepted"), &left, &then)
+                report(
+                    &file,
+                    &format!("uses the key {key}; the others are still accepted"),
+                    &left,
+                    &then,
+                )
             }
-            Key::Remove(RotationStep { id, file, readiness }) => {
-                let other = |keys: &[String]| keys.first().is_some_and(|first| *first != id.to_string());
+            Key::Remove(RotationStep {
+                id,
+                file,
+                readiness,
+            }) => {
+                let other =
+                    |keys: &[String]| keys.first().is_some_and(|first| *first != id.to_string());
                 readiness.check(&format!("still use the key {id}"), other)?;
                 let Edited { key, left, .. } = rewrite(&file, |old| Keyring::remove(old, id))?;
-                let then = if left.len() == 1 { "When all nodes have it, the rotation is complete." } else { "" };
+                let then = if left.len() == 1 {
+                    "When all nodes have it, the rotation is complete."
+                } else {
+                    ""
+                };
                 report(&file, &format!("no longer has the key {key}"), &left, then)
             }
         }
@@ -95,8 +135,8 @@ impl Key {
 }
 
 impl Readiness {
-    /// Asks the local agent whether all live nodes are `ready`. `problem` says what the others lack. If no agent
-    /// answers, the check is skipped with a message.
+    /// Asks the local agent whether all live nodes are `ready`. `problem` says what the others
+    /// lack. If no agent answers, the check is skipped with a message.
     fn check(&self, problem: &str, ready: impl Fn(&[String]) -> bool) -> Result<(), Failure> {
         if self.force {
             return Ok(());
@@ -105,17 +145,25 @@ impl Readiness {
         let status = match runtime.block_on(self.agent.client().status()) {
             Ok(status) => status.parsed,
             Err(Failure::Runtime(error)) => {
-                print_error(&format!("not checked whether all nodes are ready: {error:#}"));
+                print_error(&format!(
+                    "not checked whether all nodes are ready: {error:#}"
+                ));
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
         if status.gossip.is_none() {
-            print_error("not checked whether all nodes are ready: gossip does not run on this node");
+            print_error(
+                "not checked whether all nodes are ready: gossip does not run on this node",
+            );
             return Ok(());
         }
-        let refuse =
-            |reason: String| Err(anyhow!("the keyring was not changed: {reason}; use --force to change it anyway").into());
+        let refuse = |reason: String| {
+            Err(
+                anyhow!("the keyring was not changed: {reason}; use --force to change it anyway")
+                    .into(),
+            )
+        };
         if !status.core {
             return refuse("a worker does not know the keys of other nodes, so run this on a control-plane node".to_owned());
         }
@@ -126,23 +174,43 @@ impl Readiness {
 /// Describes the live nodes that are not ready, if there are any.
 fn not_ready(status: &Status, problem: &str, ready: impl Fn(&[String]) -> bool) -> Option<String> {
     if status.isolated {
-        return Some("this node is isolated, so it does not know the keys of other nodes".to_owned());
+        return Some(
+            "this node is isolated, so it does not know the keys of other nodes".to_owned(),
+        );
     }
     let own = (!status.keys.is_empty() && !ready(&status.keys)).then_some(status.node.as_str());
     // A rotation removes the endpoints of a control-plane node that misses a step.
-    let is_behind = |peer: &&PeerStatus| (peer.alive || status.answering_endpoint(peer).is_some()) && !ready(&peer.keys);
-    let behind: Vec<&str> = status.peers.iter().filter(is_behind).map(|peer| peer.name.as_str()).chain(own).collect();
+    let is_behind = |peer: &&PeerStatus| {
+        (peer.alive || status.answering_endpoint(peer).is_some()) && !ready(&peer.keys)
+    };
+    let behind: Vec<&str> = status
+        .peers
+        .iter()
+        .filter(is_behind)
+        .map(|peer| peer.name.as_str())
+        .chain(own)
+        .collect();
     let (named, more) = behind.split_at(behind.len().min(MAX_NAMED_NODES));
     let named = printable(&named.join(", "));
-    let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+    let more = if more.is_empty() {
+        String::new()
+    } else {
+        format!(" and {} more", more.len())
+    };
     let (count, all) = (behind.len(), 1 + status.peers.len());
-    (count > 0).then(|| format!("{count} of {all} nodes {problem}, or have not reported their keys: {named}{more}"))
+    (count > 0).then(|| {
+        format!("{count} of {all} nodes {problem}, or have not reported their keys: {named}{more}")
+    })
 }
 
 /// Prints what was done to a keyring, its keys and the next steps.
 fn report(path: &Path, done: &str, left: &[KeyId], then: &str) -> Result<(), Failure> {
     let keys = crate::log::list(left);
-    let then = if then.is_empty() { String::new() } else { format!("{then}\n") };
+    let then = if then.is_empty() {
+        String::new()
+    } else {
+        format!("{then}\n")
+    };
     print(&format!(
         "{} {done}.\n\
          Its keys, the one in use first: {keys}\n\
@@ -162,14 +230,25 @@ fn read(path: &Path) -> anyhow::Result<Keyring> {
 }
 
 /// Replaces the content of a file. After an error the old content is still there.
-fn rewrite(path: &Path, change: impl FnOnce(&[u8]) -> Result<Edited, EditError>) -> anyhow::Result<Edited> {
-    // A write renames a new file into place. Resolve symbolic links first, so that the link itself is not replaced.
-    let target = std::fs::canonicalize(path).with_context(|| format!("cannot read {}", path.display()))?;
+fn rewrite(
+    path: &Path,
+    change: impl FnOnce(&[u8]) -> Result<Edited, EditError>,
+) -> anyhow::Result<Edited> {
+    // A write renames a new file into place. Resolve symbolic links first, so that the link itself
+    // is not replaced.
+    let target =
+        std::fs::canonicalize(path).with_context(|| format!("cannot read {}", path.display()))?;
     let store = real::Files;
     runtime()?.block_on(async {
-        let old = store.read(&target, MAX_FILE_BYTES).await.with_context(|| format!("cannot read {}", path.display()))?;
+        let old = store
+            .read(&target, MAX_FILE_BYTES)
+            .await
+            .with_context(|| format!("cannot read {}", path.display()))?;
         let new = change(&old).with_context(|| format!("{} was not changed", path.display()))?;
-        store.replace(&target, new.text.as_bytes()).await.with_context(|| format!("cannot write {}", path.display()))?;
+        store
+            .replace(&target, new.text.as_bytes())
+            .await
+            .with_context(|| format!("cannot write {}", path.display()))?;
         Ok(new)
     })
 }
@@ -192,16 +271,52 @@ mod tests {
     #[test]
     fn nodes_that_lack_a_key_or_still_use_it_are_named() {
         let has = |keys: &[String]| keys.iter().any(|key| key == "new");
-        let all = [("a", true, &["old", "new"][..]), ("b", true, &["new"]), ("c", false, &["old"])];
-        assert_eq!(not_ready(&status(&all), "lack it", has), None, "a node that is away is not asked");
-        let some = [("a", true, &["old"][..]), ("b", true, &["old", "new"]), ("c", true, &[])];
+        let all = [
+            ("a", true, &["old", "new"][..]),
+            ("b", true, &["new"]),
+            ("c", false, &["old"]),
+        ];
+        assert_eq!(
+            not_ready(&status(&all), "lack it", has),
+            None,
+            "a node that is away is not asked"
+        );
+        let some = [
+            ("a", true, &["old"][..]),
+            ("b", true, &["old", "new"]),
+            ("c", true, &[]),
+        ];
         let reason = not_ready(&status(&some), "lack it", has).unwrap();
-        assert_eq!(reason, "2 of 4 nodes lack it, or have not reported their keys: a, c");
-        let own = Status { keys: vec!["old".to_owned()], ..status(&all) };
+        assert_eq!(
+            reason,
+            "2 of 4 nodes lack it, or have not reported their keys: a, c"
+        );
+        let own = Status {
+            keys: vec!["old".to_owned()],
+            ..status(&all)
+        };
         assert!(not_ready(&own, "lack it", has).unwrap().ends_with(": me"));
-        assert!(not_ready(&Status { isolated: true, ..status(&[]) }, "lack it", has).unwrap().contains("isolated"));
+        assert!(
+            not_ready(
+                &Status {
+                    isolated: true,
+                    ..status(&[])
+                },
+                "lack it",
+                has
+            )
+            .unwrap()
+            .contains("isolated")
+        );
         let many: Vec<(String, bool)> = (0..9).map(|n| (format!("n{n}"), true)).collect();
-        let many: Vec<(&str, bool, &[&str])> = many.iter().map(|(name, alive)| (name.as_str(), *alive, &[][..])).collect();
-        assert!(not_ready(&status(&many), "lack it", has).unwrap().ends_with("n4 and 4 more"));
+        let many: Vec<(&str, bool, &[&str])> = many
+            .iter()
+            .map(|(name, alive)| (name.as_str(), *alive, &[][..]))
+            .collect();
+        assert!(
+            not_ready(&status(&many), "lack it", has)
+                .unwrap()
+                .ends_with("n4 and 4 more")
+        );
     }
 }

@@ -14,14 +14,17 @@ use crate::world::real;
 
 #[derive(Debug, Args)]
 pub(super) struct Keygen {
-    /// The file to create, with mode 0600; an existing file is not overwritten. Without it the keyring goes to standard output
+    /// The file to create, with mode 0600; an existing file is not overwritten. Without it the
+    /// keyring goes to standard output
     file: Option<PathBuf>,
 }
 
 impl Keygen {
     pub(super) fn execute(self) -> Result<(), Failure> {
         let text = Keyring::generate();
-        let Some(path) = self.file else { return print(&text) };
+        let Some(path) = self.file else {
+            return print(&text);
+        };
         create(&path, &text)?;
         print(&format!(
             "{path} holds a new full keyring, readable by its owner only.\n\
@@ -41,18 +44,28 @@ impl Keygen {
 }
 
 fn create(path: &Path, text: &str) -> anyhow::Result<()> {
-    // The directory gets the usual permissions, because the agent may run as another user. Only the keyring itself is secret.
+    // The directory gets the usual permissions, because the agent may run as another user. Only the
+    // keyring itself is secret.
     if let Some(directory) = path.parent() {
-        std::fs::create_dir_all(directory).with_context(|| format!("cannot create the directory {}", directory.display()))?;
+        std::fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create the directory {}", directory.display()))?;
     }
     runtime()?.block_on(async {
         match real::Files.access(path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error).with_context(|| format!("cannot access {}", path.display())),
+            Err(error) => {
+                return Err(error).with_context(|| format!("cannot access {}", path.display()));
+            }
             Ok(_) => {
-                return Err(anyhow!("{0} exists and was not changed; to change its keys: prismesh key add {0}", path.display()));
+                return Err(anyhow!(
+                    "{0} exists and was not changed; to change its keys: prismesh key add {0}",
+                    path.display()
+                ));
             }
         }
-        real::Files.write(path, text.as_bytes()).await.with_context(|| format!("cannot write {}", path.display()))
+        real::Files
+            .write(path, text.as_bytes())
+            .await
+            .with_context(|| format!("cannot write {}", path.display()))
     })
 }

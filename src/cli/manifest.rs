@@ -47,12 +47,22 @@ pub(super) struct Image {
 impl Manifest {
     pub(super) fn execute(self) -> Result<(), Failure> {
         let text = match self {
-            Manifest::Systemd { file: SystemdFile::Service } => include_str!("../../docs/deploy/systemd/prismesh.service"),
-            Manifest::Systemd { file: SystemdFile::Socket } => include_str!("../../docs/deploy/systemd/prismesh.socket"),
-            Manifest::Systemd { file: SystemdFile::Sysusers } => include_str!("../../docs/deploy/systemd/sysusers.conf"),
+            Manifest::Systemd {
+                file: SystemdFile::Service,
+            } => include_str!("../../docs/deploy/systemd/prismesh.service"),
+            Manifest::Systemd {
+                file: SystemdFile::Socket,
+            } => include_str!("../../docs/deploy/systemd/prismesh.socket"),
+            Manifest::Systemd {
+                file: SystemdFile::Sysusers,
+            } => include_str!("../../docs/deploy/systemd/sysusers.conf"),
             Manifest::Config => include_str!("../../docs/deploy/config.yaml"),
-            Manifest::StaticPod(Image { image }) => &include_str!("../../docs/deploy/static-pod.yaml").replace(IMAGE, &image),
-            Manifest::Daemonset(Image { image }) => &include_str!("../../docs/deploy/daemonset.yaml").replace(IMAGE, &image),
+            Manifest::StaticPod(Image { image }) => {
+                &include_str!("../../docs/deploy/static-pod.yaml").replace(IMAGE, &image)
+            }
+            Manifest::Daemonset(Image { image }) => {
+                &include_str!("../../docs/deploy/daemonset.yaml").replace(IMAGE, &image)
+            }
             Manifest::Rules => include_str!("../../docs/deploy/chart/files/rules.yaml"),
             Manifest::Dashboard => include_str!("../../docs/deploy/chart/files/dashboard.json"),
         };

@@ -1,6 +1,8 @@
-//! The command line, one file for each subcommand. The files parse options and print; the work is done elsewhere in the library.
+//! The command line, one file for each subcommand. The files parse options and print; the work is
+//! done elsewhere in the library.
 //!
-//! Exit codes: 0 success, 1 failure while running, 2 wrong usage or configuration, in which case nothing was started.
+//! Exit codes: 0 success, 1 failure while running, 2 wrong usage or configuration, in which case
+//! nothing was started.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -52,19 +54,21 @@ enum CliCommand {
     Run(Box<run::Run>),
     /// Show this node's agent and the endpoints that it knows, best first.
     ///
-    /// `*` marks the endpoints that get new connections first. CONNECTIONS counts the connections from this node,
-    /// CLUSTER those from all nodes. Exits with 1 if no endpoint can take connections.
+    /// `*` marks the endpoints that get new connections first. CONNECTIONS counts the connections
+    /// from this node, CLUSTER those from all nodes. Exits with 1 if no endpoint can take
+    /// connections.
     Status(status::Status),
     /// Show the other nodes.
     ///
-    /// The agent of a control-plane node knows all nodes. That of a worker knows the control-plane nodes only, and asks
-    /// one of them for the others if --all is given.
+    /// The agent of a control-plane node knows all nodes. That of a worker knows the control-plane
+    /// nodes only, and asks one of them for the others if --all is given.
     Peers(peers::Peers),
     /// Show why each endpoint has its state and rank.
     Explain(explain::Explain),
     /// Check this node's configuration, network, certificates and clients.
     ///
-    /// Changes nothing. Run it as root, with the settings of the agent. Exits with 1 if a check fails; warnings do not count.
+    /// Changes nothing. Run it as root, with the settings of the agent. Exits with 1 if a check
+    /// fails; warnings do not count.
     Doctor(Box<doctor::Doctor>),
     /// Point kubelet and kube-proxy at the agent, or back.
     #[command(subcommand)]
@@ -101,7 +105,8 @@ enum ConfigCommand {
 
 /// Runs the command line `args`, which starts with the program's name, and returns the exit code.
 ///
-/// Writes to standard output and standard error. Starts a runtime, and therefore must not be called from async code.
+/// Writes to standard output and standard error. Starts a runtime, and therefore must not be called
+/// from async code.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let command = match Cli::try_parse_from(args) {
         Ok(cli) => cli.command,
@@ -124,7 +129,9 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
         CliCommand::Kubeconfig(kubeconfig) => kubeconfig.execute(),
         CliCommand::Manifest(manifest) => manifest.execute(),
         CliCommand::Bundle(bundle) => bundle.execute(),
-        CliCommand::Man { directory } => Ok(clap_mangen::generate_to(Cli::command(), directory).map_err(anyhow::Error::from)?),
+        CliCommand::Man { directory } => {
+            Ok(clap_mangen::generate_to(Cli::command(), directory).map_err(anyhow::Error::from)?)
+        }
         CliCommand::Forget(forget) => forget.execute(),
         CliCommand::Keygen(keygen) => keygen.execute(),
         CliCommand::Key(key) => key.execute(),
@@ -150,10 +157,19 @@ mod tests {
         let mut command = Cli::command();
         command.build();
         let run = command.find_subcommand_mut("run").unwrap();
-        let help = run.render_long_help().to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+        let help = run
+            .render_long_help()
+            .to_string()
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
         for setting in Setting::ALL {
             let about = setting.about();
-            let default = if about.default == DefaultValue::None { String::new() } else { about.default.to_string() };
+            let default = if about.default == DefaultValue::None {
+                String::new()
+            } else {
+                about.default.to_string()
+            };
             for part in [format!("--{}", about.flag), setting.variable(), default] {
                 assert!(help.contains(&part), "{part} is missing in:\n{help}");
             }

@@ -18,7 +18,8 @@ pub(super) enum Failure {
     /// The command failed while running.
     #[error("{0:#}")]
     Runtime(#[from] anyhow::Error),
-    /// The reader of the output has closed it, as in `prismesh status | head -1`. This is not an error.
+    /// The reader of the output has closed it, as in `prismesh status | head -1`. This is not an
+    /// error.
     #[error("the output was closed")]
     Closed,
     /// The failure was reported already; the process ends with this code.
@@ -42,7 +43,9 @@ pub(super) fn print(text: &str) -> Result<(), Failure> {
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::Closed),
-        Err(error) => Err(anyhow::Error::new(error).context("cannot write to standard output").into()),
+        Err(error) => Err(anyhow::Error::new(error)
+            .context("cannot write to standard output")
+            .into()),
     }
 }
 
@@ -53,7 +56,9 @@ pub(super) fn print_error(line: &str) {
 
 /// Reports a failure and returns the exit code of the process.
 pub(super) fn finish(result: Result<(), Failure>) -> ExitCode {
-    let Err(failure) = result else { return ExitCode::SUCCESS };
+    let Err(failure) = result else {
+        return ExitCode::SUCCESS;
+    };
     if !matches!(failure, Failure::Closed | Failure::Reported(_)) {
         print_error(&failure.to_string());
     }

@@ -24,9 +24,16 @@ impl Peers {
         let answer = self.options.status()?;
         let (json, status) = (&answer.json["peers"], &answer.parsed);
         if self.all && status.gossip.is_some() && !status.core {
-            return Err(anyhow!("a worker does not know all nodes; run this on a control-plane node").into());
+            return Err(anyhow!(
+                "a worker does not know all nodes; run this on a control-plane node"
+            )
+            .into());
         }
-        print(&if self.options.json { format!("{json:#}\n") } else { text(status) + &more_nodes(status) })
+        print(&if self.options.json {
+            format!("{json:#}\n")
+        } else {
+            text(status) + &more_nodes(status)
+        })
     }
 }
 
@@ -36,29 +43,65 @@ fn more_nodes(status: &Status) -> String {
     if status.core || u64::from(status.cluster_size) <= known {
         return String::new();
     }
-    format!("The cluster has about {} nodes. Run this on a control-plane node to see all.\n", status.cluster_size)
+    format!(
+        "The cluster has about {} nodes. Run this on a control-plane node to see all.\n",
+        status.cluster_size
+    )
 }
 
 fn text(status: &Status) -> String {
     if status.peers.is_empty() {
-        let text = if status.gossip.is_some() { "No other node has answered.\n" } else { "Gossip is off.\n" };
+        let text = if status.gossip.is_some() {
+            "No other node has answered.\n"
+        } else {
+            "Gossip is off.\n"
+        };
         return text.to_owned();
     }
     let rows: Vec<_> = status.peers.iter().map(row).collect();
-    table(["NAME", "ROLE", "ADDRESS", "STATE", "VERSION", "KEYS", "RTT", "HEARD", "CONNECTIONS"], &rows)
+    table(
+        [
+            "NAME",
+            "ROLE",
+            "ADDRESS",
+            "STATE",
+            "VERSION",
+            "KEYS",
+            "RTT",
+            "HEARD",
+            "CONNECTIONS",
+        ],
+        &rows,
+    )
 }
 
 fn row(peer: &PeerStatus) -> [String; 9] {
-    let keys = if peer.keys.is_empty() { NONE.to_owned() } else { peer.keys.join(",") };
+    let keys = if peer.keys.is_empty() {
+        NONE.to_owned()
+    } else {
+        peer.keys.join(",")
+    };
     [
         peer.name.clone(),
-        if peer.core && peer.role == Role::Worker { "core" } else { peer.role.as_str() }.to_owned(),
+        if peer.core && peer.role == Role::Worker {
+            "core"
+        } else {
+            peer.role.as_str()
+        }
+        .to_owned(),
         peer.address.to_string(),
         state(peer),
         optional(peer.version.as_ref()),
-        keys + if peer.full_keyring == Some(true) { " full" } else { "" },
+        keys + if peer.full_keyring == Some(true) {
+            " full"
+        } else {
+            ""
+        },
         milliseconds(peer.rtt_ms),
-        optional(peer.last_heard_s.map(|seconds| format!("{} ago", duration(seconds)))),
+        optional(
+            peer.last_heard_s
+                .map(|seconds| format!("{} ago", duration(seconds))),
+        ),
         optional(peer.connections),
     ]
 }
@@ -69,7 +112,10 @@ fn state(peer: &PeerStatus) -> String {
     match peer.apiserver {
         _ if !peer.alive => {
             let gone = if is_leaving { "left" } else { "away" };
-            peer.away_s.map_or_else(|| gone.to_owned(), |seconds| format!("{gone} {}", duration(seconds)))
+            peer.away_s.map_or_else(
+                || gone.to_owned(),
+                |seconds| format!("{gone} {}", duration(seconds)),
+            )
         }
         _ if is_leaving => "leaving".to_owned(),
         Some(ApiserverState::Ready) => "ready".to_owned(),
@@ -81,7 +127,11 @@ fn state(peer: &PeerStatus) -> String {
 
 /// A duration in its largest suitable unit.
 fn duration(seconds: f64) -> String {
-    const UNITS: [(f64, f64, &str); 3] = [(120.0, 1.0, "s"), (7_200.0, 60.0, "min"), (172_800.0, 3_600.0, "h")];
+    const UNITS: [(f64, f64, &str); 3] = [
+        (120.0, 1.0, "s"),
+        (7_200.0, 60.0, "min"),
+        (172_800.0, 3_600.0, "h"),
+    ];
     match UNITS.iter().find(|(limit, ..)| seconds < *limit) {
         Some((_, length, unit)) => format!("{:.0} {unit}", seconds / length),
         None => format!("{:.0} d", seconds / 86_400.0),
@@ -96,14 +146,37 @@ mod tests {
     #[test]
     fn a_node_that_is_gone_is_away_or_left_with_the_time_since() {
         let core = || testing::peer("cp", Role::ControlPlane);
-        let away = PeerStatus { alive: false, away_s: Some(300.0), ..core() };
+        let away = PeerStatus {
+            alive: false,
+            away_s: Some(300.0),
+            ..core()
+        };
         assert_eq!(state(&away), "away 5 min");
-        let left = PeerStatus { agent: AgentState::Leaving, away_s: Some(5_000_000.0), ..away };
+        let left = PeerStatus {
+            agent: AgentState::Leaving,
+            away_s: Some(5_000_000.0),
+            ..away
+        };
         assert_eq!(state(&left), "left 58 d");
-        assert_eq!(state(&PeerStatus { away_s: None, ..left }), "left");
-        let ready = PeerStatus { apiserver: Some(ApiserverState::Ready), ..core() };
+        assert_eq!(
+            state(&PeerStatus {
+                away_s: None,
+                ..left
+            }),
+            "left"
+        );
+        let ready = PeerStatus {
+            apiserver: Some(ApiserverState::Ready),
+            ..core()
+        };
         assert_eq!(state(&ready), "ready");
-        assert_eq!(state(&PeerStatus { agent: AgentState::Leaving, ..ready }), "leaving");
+        assert_eq!(
+            state(&PeerStatus {
+                agent: AgentState::Leaving,
+                ..ready
+            }),
+            "leaving"
+        );
         assert_eq!(state(&testing::peer("w", Role::Worker)), "live");
     }
 
@@ -117,8 +190,11 @@ mod tests {
             last_heard_s: Some(3.2),
             ..testing::peer("w", Role::Worker)
         };
-        let core =
-            PeerStatus { rtt_ms: Some(0.5), apiserver: Some(ApiserverState::Ready), ..testing::peer("cp", Role::ControlPlane) };
+        let core = PeerStatus {
+            rtt_ms: Some(0.5),
+            apiserver: Some(ApiserverState::Ready),
+            ..testing::peer("cp", Role::ControlPlane)
+        };
         assert_eq!(
             text(&testing::status(vec![core, worker])),
             "NAME  ROLE           ADDRESS        STATE  VERSION  KEYS                    RTT      HEARD    CONNECTIONS\n\

@@ -1,7 +1,8 @@
 //! The event log of `run --record`.
 //!
-//! The engine's driver must not wait for a disk, so a separate thread writes. A log with a gap cannot be replayed, so
-//! recording ends when the disk cannot keep up. If the process is killed, the last line may be incomplete.
+//! The engine's driver must not wait for a disk, so a separate thread writes. A log with a gap
+//! cannot be replayed, so recording ends when the disk cannot keep up. If the process is killed,
+//! the last line may be incomplete.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -24,7 +25,8 @@ use crate::config::ConfigError;
 const MAX_QUEUED_ENTRIES: usize = 4096;
 /// How long opening the file may take before the disk counts as hung.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// At exit the process waits for queued entries, for as long as the disk accepts at least one entry in each such interval.
+/// At exit the process waits for queued entries, for as long as the disk accepts at least one entry
+/// in each such interval.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of these intervals.
 const MAX_FLUSH_INTERVALS: usize = 20;
@@ -43,30 +45,49 @@ impl Recording {
     pub(super) async fn create(path: &Path) -> Result<Recording, Failure> {
         let cannot_write = |error: io::Error| {
             let problem = format!("cannot write {}: {error}", path.display());
-            ConfigError::new("flag --record", problem, "name a file in an existing directory")
+            ConfigError::new(
+                "flag --record",
+                problem,
+                "name a file in an existing directory",
+            )
         };
         let (lines, queue) = sync_channel(MAX_QUEUED_ENTRIES);
         let (ending, ended) = sync_channel(0);
         let (opening, opened) = oneshot::channel();
         let written = Arc::new(AtomicU64::new(0));
         let (path, count) = (path.to_owned(), written.clone());
-        let thread = std::thread::Builder::new().name("record".to_owned()).spawn(move || {
-            let file = match open(&path) {
-                Ok(file) => file,
-                // Fails only when the caller no longer waits.
-                Err(error) => return drop(opening.send(Err(error))),
-            };
-            let _ = opening.send(Ok(()));
-            if let Err(error) = write_all(BufWriter::new(file), &queue, &count) {
-                tracing::error!(%error, "the event log has ended: its file cannot be written");
-            }
-            drop(ending);
-        });
+        let thread = std::thread::Builder::new()
+            .name("record".to_owned())
+            .spawn(move || {
+                let file = match open(&path) {
+                    Ok(file) => file,
+                    // Fails only when the caller no longer waits.
+                    Err(error) => return drop(opening.send(Err(error))),
+                };
+                let _ = opening.send(Ok(()));
+                if let Err(error) = write_all(BufWriter::new(file), &queue, &count) {
+                    tracing::error!(%error, "the event log has ended: its file cannot be written");
+                }
+                drop(ending);
+            });
         thread.context("cannot start a thread")?;
-        let hangs = || Ok(Err(io::Error::new(io::ErrorKind::TimedOut, "the file system does not respond")));
+        let hangs = || {
+            Ok(Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the file system does not respond",
+            )))
+        };
         let ended_early = |_| Err(io::Error::other("the thread that writes it has ended"));
-        timeout(OPEN_TIMEOUT, opened).await.unwrap_or_else(|_| hangs()).unwrap_or_else(ended_early).map_err(cannot_write)?;
-        Ok(Recording { lines: Some(lines), ended, written })
+        timeout(OPEN_TIMEOUT, opened)
+            .await
+            .unwrap_or_else(|_| hangs())
+            .unwrap_or_else(ended_early)
+            .map_err(cannot_write)?;
+        Ok(Recording {
+            lines: Some(lines),
+            ended,
+            written,
+        })
     }
 
     /// Queues an entry.
@@ -105,11 +126,21 @@ impl Drop for Recording {
 
 /// Opens the file. NONBLOCK avoids waiting for the reader of a FIFO.
 fn open(path: &Path) -> io::Result<File> {
-    File::options().write(true).create(true).truncate(true).mode(0o600).custom_flags(libc::O_NONBLOCK).open(path)
+    File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(path)
 }
 
 /// Writes until the queue is closed, and flushes whenever it is empty.
-fn write_all(mut file: impl Write, queue: &Receiver<Vec<u8>>, written: &AtomicU64) -> io::Result<()> {
+fn write_all(
+    mut file: impl Write,
+    queue: &Receiver<Vec<u8>>,
+    written: &AtomicU64,
+) -> io::Result<()> {
     while let Ok(first) = queue.recv() {
         for line in [first].into_iter().chain(queue.try_iter()) {
             written.fetch_add(1, Ordering::Relaxed);

@@ -14,6 +14,13 @@ pub(super) async fn resolve(HostPort { host, port }: &HostPort) -> Vec<SocketAdd
         Host::Name(name) => name,
     };
     let (sender, answers) = mpsc::channel();
-    let _ = SystemResolver::default().lookup(name, &|_, answer| drop(sender.send(answer))).await;
-    answers.try_iter().flatten().flat_map(|answer| answer.addrs).map(|ip| SocketAddr::new(ip, *port)).collect()
+    let _ = SystemResolver::default()
+        .lookup(name, &|_, answer| drop(sender.send(answer)))
+        .await;
+    answers
+        .try_iter()
+        .flatten()
+        .flat_map(|answer| answer.addrs)
+        .map(|ip| SocketAddr::new(ip, *port))
+        .collect()
 }

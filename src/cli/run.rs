@@ -31,14 +31,15 @@ pub(super) struct Run {
     #[command(flatten)]
     settings: Settings,
 
-    /// Write all events and effects of the engine to this file as JSON lines, so that its decisions can be replayed.
-    /// About 1 MB a minute in a small cluster; contains names and addresses of nodes
+    /// Write all events and effects of the engine to this file as JSON lines, so that its decisions
+    /// can be replayed. About 1 MB a minute in a small cluster; contains names and addresses of
+    /// nodes
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
 }
 
-/// Runs the agent. Only the thread of the log writes to standard error, so that a blocked terminal or pipe cannot block
-/// the agent.
+/// Runs the agent. Only the thread of the log writes to standard error, so that a blocked terminal
+/// or pipe cannot block the agent.
 pub(super) fn run(run: Run) -> Result<(), Failure> {
     // This call changes the environment, so it must run before other threads exist.
     let inherited = service::inherited();
@@ -47,7 +48,9 @@ pub(super) fn run(run: Run) -> Result<(), Failure> {
     supervise::hook_panics();
     let ended = runtime().map_err(Failure::from).and_then(|runtime| {
         let agent = serve(sources, inherited, run.record.as_deref(), log);
-        let ended = runtime.block_on(catch_panic(agent)).unwrap_or_else(|panic| Err(StartError::Ended(panic.to_string()).into()));
+        let ended = runtime
+            .block_on(catch_panic(agent))
+            .unwrap_or_else(|panic| Err(StartError::Ended(panic.to_string()).into()));
         // Does not wait for blocking calls, which never return on a file system that hangs.
         runtime.shutdown_background();
         ended
@@ -60,9 +63,16 @@ pub(super) fn run(run: Run) -> Result<(), Failure> {
     ended
 }
 
-async fn serve(mut sources: Sources, inherited: Inherited, record: Option<&Path>, log: &'static Log) -> Result<(), Failure> {
-    // Without a handler this signal ends the process when a file reaches its size limit. With a handler, the write fails instead.
-    let _file_too_large = signal(SignalKind::from_raw(libc::SIGXFSZ)).context("cannot handle signals")?;
+async fn serve(
+    mut sources: Sources,
+    inherited: Inherited,
+    record: Option<&Path>,
+    log: &'static Log,
+) -> Result<(), Failure> {
+    // Without a handler this signal ends the process when a file reaches its size limit. With a
+    // handler, the write fails instead.
+    let _file_too_large =
+        signal(SignalKind::from_raw(libc::SIGXFSZ)).context("cannot handle signals")?;
     // Before any wait: process 1 of a container receives only the signals that it handles.
     let mut signals = Signals::new().context("cannot handle signals")?;
     let (loaded, files) = tokio::select! {
@@ -80,14 +90,20 @@ async fn serve(mut sources: Sources, inherited: Inherited, record: Option<&Path>
     let wrap = |engine| -> Box<dyn PolicyEngine> {
         match recording {
             None => Box::new(engine),
-            Some(mut recording) => Box::new(RecordingEngine::new(engine, move |entry| recording.write(entry))),
+            Some(mut recording) => Box::new(RecordingEngine::new(engine, move |entry| {
+                recording.write(entry)
+            })),
         }
     };
     Ok(process::run(loaded, files, sources, inherited, signals, wrap).await?)
 }
 
-/// Loads the configuration, and waits for a file that is missing or cannot be read at the moment. Other errors are returned.
-async fn wait_for_configuration(sources: &mut Sources, log: &'static Log) -> Result<(Loaded, Arc<Snapshot>), Failure> {
+/// Loads the configuration, and waits for a file that is missing or cannot be read at the moment.
+/// Other errors are returned.
+async fn wait_for_configuration(
+    sources: &mut Sources,
+    log: &'static Log,
+) -> Result<(Loaded, Arc<Snapshot>), Failure> {
     // SIGHUP retries at once.
     let mut hangup = signal(SignalKind::hangup()).context("cannot handle signals")?;
     let mut is_reported = false;
@@ -103,15 +119,23 @@ async fn wait_for_configuration(sources: &mut Sources, log: &'static Log) -> Res
                 let _ = timeout(MISSING_FILE_INTERVAL, hangup.recv()).await;
                 sources.refresh_hostname();
             }
-            // An operator who starts a second agent as root fails at the owner of the service's state directory. If the service
-            // runs, say that instead.
+            // An operator who starts a second agent as root fails at the owner of the service's
+            // state directory. If the service runs, say that instead.
             Err(error) if error.place.ends_with(Setting::StateDir.key()) => {
                 let admin = Config::admin_of(sources, &*files).await?;
                 let mut holders = listeners(Protocol::Tcp, admin).into_iter().flatten();
-                return Err(match holders.find(|holder| holder.is_prismesh() && holder.pid != std::process::id()) {
-                    Some(other) => anyhow!("another prismesh is running (pid {}): see `prismesh status`", other.pid).into(),
-                    None => error.into(),
-                });
+                return Err(
+                    match holders
+                        .find(|holder| holder.is_prismesh() && holder.pid != std::process::id())
+                    {
+                        Some(other) => anyhow!(
+                            "another prismesh is running (pid {}): see `prismesh status`",
+                            other.pid
+                        )
+                        .into(),
+                        None => error.into(),
+                    },
+                );
             }
             loaded => {
                 if is_reported {

@@ -14,7 +14,8 @@ use crate::config::{DefaultValue, Layer, Origin, Setting, Sources};
                   Lists in the environment are separated by spaces."
 )]
 pub(super) struct Settings {
-    /// A YAML file with settings [default: /etc/prismesh/config.yaml if it exists and no cluster is given] [env: PRISMESH_CONFIG]
+    /// A YAML file with settings [default: /etc/prismesh/config.yaml if it exists and no cluster is
+    /// given] [env: PRISMESH_CONFIG]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 
@@ -63,13 +64,24 @@ impl FromArgMatches for Flags {
 
 fn argument(setting: Setting) -> Arg {
     let about = setting.about();
-    let default = if about.default == DefaultValue::None { String::new() } else { format!(" [default: {}]", about.default) };
+    let default = if about.default == DefaultValue::None {
+        String::new()
+    } else {
+        format!(" [default: {}]", about.default)
+    };
     let help = about.help.trim_end_matches('.');
     let repeatable = if about.is_list { "; repeatable" } else { "" };
     Arg::new(about.key)
         .long(about.flag)
         .value_name(about.value)
-        .help(format!("{help}{repeatable}{default} [env: {}]", setting.variable()))
+        .help(format!(
+            "{help}{repeatable}{default} [env: {}]",
+            setting.variable()
+        ))
         .help_heading(about.section)
-        .action(if about.is_list { ArgAction::Append } else { ArgAction::Set })
+        .action(if about.is_list {
+            ArgAction::Append
+        } else {
+            ArgAction::Set
+        })
 }

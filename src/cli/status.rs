@@ -30,20 +30,31 @@ impl Status {
             return self.watch();
         }
         let answer = self.options.status()?;
-        let printed = print(&if self.options.json { format!("{:#}\n", answer.json) } else { text(&answer.parsed) });
-        if answer.parsed.can_serve() { printed } else { Err(anyhow!("no endpoint can take connections").into()) }
+        let printed = print(&if self.options.json {
+            format!("{:#}\n", answer.json)
+        } else {
+            text(&answer.parsed)
+        });
+        if answer.parsed.can_serve() {
+            printed
+        } else {
+            Err(anyhow!("no endpoint can take connections").into())
+        }
     }
 
     /// Continues while the agent does not answer, so that a restart can be watched.
     fn watch(&self) -> Result<(), Failure> {
         const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
-        let can_clear = std::io::stdout().is_terminal() && std::env::var_os("TERM").is_some_and(|name| name != "dumb");
+        let can_clear = std::io::stdout().is_terminal()
+            && std::env::var_os("TERM").is_some_and(|name| name != "dumb");
         let separator = if can_clear { CLEAR_SCREEN } else { "\n" };
         loop {
             print(&match self.options.status() {
                 Err(error @ Failure::Config(_)) => return Err(error),
                 Ok(answer) if self.options.json => format!("{}\n", answer.json),
-                Err(error) if self.options.json => format!("{}\n", serde_json::json!({"error": error.to_string()})),
+                Err(error) if self.options.json => {
+                    format!("{}\n", serde_json::json!({"error": error.to_string()}))
+                }
                 Ok(answer) => format!("{separator}{}", text(&answer.parsed)),
                 Err(error) => format!("{separator}{error}\n"),
             })?;
@@ -53,17 +64,37 @@ impl Status {
 }
 
 fn text(status: &admin::Status) -> String {
-    let nodes = if status.cluster_size == 1 { "node" } else { "nodes" };
-    let gossip = status.gossip.map_or_else(|| "off".to_owned(), |gossip| gossip.to_string());
+    let nodes = if status.cluster_size == 1 {
+        "node"
+    } else {
+        "nodes"
+    };
+    let gossip = status
+        .gossip
+        .map_or_else(|| "off".to_owned(), |gossip| gossip.to_string());
     let mut head = vec![
-        ("node", format!("{} ({}), prismesh {}", status.node, status.role.as_str(), status.version)),
-        ("cluster", format!("{}, {} {nodes}", status.cluster, status.cluster_size)),
+        (
+            "node",
+            format!(
+                "{} ({}), prismesh {}",
+                status.node,
+                status.role.as_str(),
+                status.version
+            ),
+        ),
+        (
+            "cluster",
+            format!("{}, {} {nodes}", status.cluster, status.cluster_size),
+        ),
         ("listen", list(&status.listen)),
         ("admin", status.admin.to_string()),
         ("gossip", gossip),
     ];
     head.extend(status.notes.iter().map(|note| ("note", note.clone())));
-    let head: String = head.iter().map(|(name, value)| format!("{name:8} {}\n", printable(value))).collect();
+    let head: String = head
+        .iter()
+        .map(|(name, value)| format!("{name:8} {}\n", printable(value)))
+        .collect();
     if status.upstreams.is_empty() {
         return format!("{head}\n{}", no_endpoint(status));
     }
@@ -79,15 +110,39 @@ fn text(status: &admin::Status) -> String {
                 milliseconds(upstream.rtt_ms),
                 upstream.connections.to_string(),
                 optional(upstream.cluster_connections),
-                optional((upstream.state != HealthState::Ready || upstream.unreachable).then_some(&upstream.reason)),
+                optional(
+                    (upstream.state != HealthState::Ready || upstream.unreachable)
+                        .then_some(&upstream.reason),
+                ),
             ]
         })
         .collect();
-    format!("{head}\n{}", table(["", "ENDPOINT", "STATE", "SOURCE", "RTT", "CONNECTIONS", "CLUSTER", "REASON"], &rows))
+    format!(
+        "{head}\n{}",
+        table(
+            [
+                "",
+                "ENDPOINT",
+                "STATE",
+                "SOURCE",
+                "RTT",
+                "CONNECTIONS",
+                "CLUSTER",
+                "REASON"
+            ],
+            &rows
+        )
+    )
 }
 
 pub(super) fn sources(upstream: &admin::status::UpstreamStatus, separator: &str) -> String {
-    upstream.sources.iter().copied().map(Source::as_str).collect::<Vec<_>>().join(separator)
+    upstream
+        .sources
+        .iter()
+        .copied()
+        .map(Source::as_str)
+        .collect::<Vec<_>>()
+        .join(separator)
 }
 
 /// What is printed instead of endpoints if none is known.

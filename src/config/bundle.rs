@@ -1,7 +1,8 @@
 //! Parser of CA bundles that skips certificates it cannot use.
 //!
-//! Bundles are often concatenated by scripts. A node that rejected a whole bundle because of one bad certificate would trust no
-//! apiserver. Skipped certificates are returned, so that the caller can log them.
+//! Bundles are often concatenated by scripts. A node that rejected a whole bundle because of one
+//! bad certificate would trust no apiserver. Skipped certificates are returned, so that the caller
+//! can log them.
 
 use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
@@ -25,7 +26,11 @@ pub(crate) enum BundleError {
     Empty,
     /// `number` counts from 1.
     #[error("certificate {number} of {count} cannot be used: {reason}")]
-    Unusable { number: usize, count: usize, reason: CertificateError },
+    Unusable {
+        number: usize,
+        count: usize,
+        reason: CertificateError,
+    },
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -39,16 +44,28 @@ pub(crate) enum CertificateError {
 impl Bundle {
     /// Parses a PEM file. Fails unless at least one certificate can be used.
     pub(crate) fn parse(pem: &[u8]) -> Result<Bundle, BundleError> {
-        let mut bundle = Bundle { roots: RootCertStore::empty(), certificates: Vec::new(), skipped: Vec::new() };
+        let mut bundle = Bundle {
+            roots: RootCertStore::empty(),
+            certificates: Vec::new(),
+            skipped: Vec::new(),
+        };
         let blocks = blocks(pem);
         for (number, block) in (1..).zip(&blocks) {
             match usable(block, &mut bundle.roots) {
                 Ok(certificate) => bundle.certificates.push(certificate),
-                Err(reason) => bundle.skipped.push(BundleError::Unusable { number, count: blocks.len(), reason }),
+                Err(reason) => bundle.skipped.push(BundleError::Unusable {
+                    number,
+                    count: blocks.len(),
+                    reason,
+                }),
             }
         }
         if bundle.certificates.is_empty() {
-            return Err(bundle.skipped.into_iter().next().unwrap_or(BundleError::Empty));
+            return Err(bundle
+                .skipped
+                .into_iter()
+                .next()
+                .unwrap_or(BundleError::Empty));
         }
         Ok(bundle)
     }
@@ -56,17 +73,29 @@ impl Bundle {
 
 /// Whether a PEM file holds a certificate, usable as a trust anchor or not.
 pub(super) fn holds_a_certificate(pem: &[u8]) -> bool {
-    blocks(pem).into_iter().any(|block| CertificateDer::from_pem_slice(block).is_ok())
+    blocks(pem)
+        .into_iter()
+        .any(|block| CertificateDer::from_pem_slice(block).is_ok())
 }
 
-/// Splits a file where certificates begin, so that a certificate without an end marker does not swallow the next certificate.
+/// Splits a file where certificates begin, so that a certificate without an end marker does not
+/// swallow the next certificate.
 fn blocks(pem: &[u8]) -> Vec<&[u8]> {
-    let begins: Vec<usize> = (0..pem.len()).filter(|at| pem[*at..].starts_with(BEGIN)).collect();
+    let begins: Vec<usize> = (0..pem.len())
+        .filter(|at| pem[*at..].starts_with(BEGIN))
+        .collect();
     let ends = begins.iter().skip(1).copied().chain([pem.len()]);
-    begins.iter().zip(ends).map(|(begin, end)| &pem[*begin..end]).collect()
+    begins
+        .iter()
+        .zip(ends)
+        .map(|(begin, end)| &pem[*begin..end])
+        .collect()
 }
 
-fn usable(block: &[u8], roots: &mut RootCertStore) -> Result<CertificateDer<'static>, CertificateError> {
+fn usable(
+    block: &[u8],
+    roots: &mut RootCertStore,
+) -> Result<CertificateDer<'static>, CertificateError> {
     let certificate = CertificateDer::from_pem_slice(block)?;
     roots.add(certificate.clone())?;
     Ok(certificate)
@@ -77,7 +106,9 @@ fn describe(error: &Error) -> String {
     match error {
         Error::MissingSectionEnd { .. } => "it has no end".to_owned(),
         Error::Base64Decode(_) => "it is not base64".to_owned(),
-        Error::IllegalSectionStart { .. } | Error::NoItemsFound => "it does not begin as a certificate in PEM does".to_owned(),
+        Error::IllegalSectionStart { .. } | Error::NoItemsFound => {
+            "it does not begin as a certificate in PEM does".to_owned()
+        }
         other => other.to_string(),
     }
 }
@@ -87,7 +118,10 @@ mod tests {
     use super::*;
 
     fn ca() -> String {
-        rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap().cert.pem()
+        rcgen::generate_simple_self_signed(["ca".to_owned()])
+            .unwrap()
+            .cert
+            .pem()
     }
 
     #[test]
@@ -98,15 +132,37 @@ mod tests {
         let without_end = "-----BEGIN CERTIFICATE-----\nAAAA\n";
         for bad in [not_der, not_base64, without_end] {
             let bundle = Bundle::parse(format!("# old\n{one}{bad}{other}").as_bytes()).unwrap();
-            assert_eq!((bundle.roots.len(), bundle.certificates.len(), bundle.skipped.len()), (2, 2, 1), "{bad}");
-            assert!(bundle.skipped[0].to_string().starts_with("certificate 2 of 3 cannot be used: "), "{:?}", bundle.skipped);
+            assert_eq!(
+                (
+                    bundle.roots.len(),
+                    bundle.certificates.len(),
+                    bundle.skipped.len()
+                ),
+                (2, 2, 1),
+                "{bad}"
+            );
+            assert!(
+                bundle.skipped[0]
+                    .to_string()
+                    .starts_with("certificate 2 of 3 cannot be used: "),
+                "{:?}",
+                bundle.skipped
+            );
         }
     }
 
     #[test]
     fn a_file_without_a_usable_certificate_is_an_error() {
-        assert_eq!(Bundle::parse(b"hello").unwrap_err().to_string(), "holds no certificate in PEM");
+        assert_eq!(
+            Bundle::parse(b"hello").unwrap_err().to_string(),
+            "holds no certificate in PEM"
+        );
         let cut_off = &ca()[..200];
-        assert!(Bundle::parse(cut_off.as_bytes()).unwrap_err().to_string().starts_with("certificate 1 of 1 cannot be used: "));
+        assert!(
+            Bundle::parse(cut_off.as_bytes())
+                .unwrap_err()
+                .to_string()
+                .starts_with("certificate 1 of 1 cannot be used: ")
+        );
     }
 }

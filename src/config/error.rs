@@ -18,7 +18,11 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    pub(crate) fn new(place: impl fmt::Display, problem: impl Into<String>, fix: impl Into<String>) -> ConfigError {
+    pub(crate) fn new(
+        place: impl fmt::Display,
+        problem: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> ConfigError {
         ConfigError {
             place: one_line(&place.to_string()),
             problem: one_line(&problem.into()),
@@ -27,16 +31,26 @@ impl ConfigError {
         }
     }
 
-    /// Sets [`ConfigError::is_missing_file`], unless `error` shows that waiting for the file cannot help.
+    /// Sets [`ConfigError::is_missing_file`], unless `error` shows that waiting for the file cannot
+    /// help.
     #[must_use]
     pub(super) fn unreadable(self, error: &io::Error) -> ConfigError {
-        use io::ErrorKind::{FileTooLarge, InvalidFilename, InvalidInput, IsADirectory, NotADirectory};
-        let is_permanent = matches!(error.kind(), FileTooLarge | InvalidFilename | InvalidInput | IsADirectory | NotADirectory);
-        ConfigError { is_missing_file: !is_permanent, ..self }
+        use io::ErrorKind::{
+            FileTooLarge, InvalidFilename, InvalidInput, IsADirectory, NotADirectory,
+        };
+        let is_permanent = matches!(
+            error.kind(),
+            FileTooLarge | InvalidFilename | InvalidInput | IsADirectory | NotADirectory
+        );
+        ConfigError {
+            is_missing_file: !is_permanent,
+            ..self
+        }
     }
 }
 
-/// A value that cannot be parsed. The caller knows the value's origin, and turns this error into a [`ConfigError`].
+/// A value that cannot be parsed. The caller knows the value's origin, and turns this error into a
+/// [`ConfigError`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{problem}; {fix}")]
 pub struct InvalidValue {
@@ -46,7 +60,10 @@ pub struct InvalidValue {
 
 impl InvalidValue {
     pub(crate) fn new(problem: impl Into<String>, fix: impl Into<String>) -> InvalidValue {
-        InvalidValue { problem: problem.into(), fix: fix.into() }
+        InvalidValue {
+            problem: problem.into(),
+            fix: fix.into(),
+        }
     }
 }
 
@@ -60,7 +77,13 @@ pub(crate) fn quoted(text: &str) -> String {
 
 /// Escapes line breaks and other control characters.
 fn one_line(text: &str) -> String {
-    let escape = |character: char| if character.is_control() { character.escape_default().to_string() } else { character.into() };
+    let escape = |character: char| {
+        if character.is_control() {
+            character.escape_default().to_string()
+        } else {
+            character.into()
+        }
+    };
     text.chars().map(escape).collect()
 }
 

@@ -1,4 +1,5 @@
-//! Checks of the files that a configuration names: they exist, and secrets are not readable by others.
+//! Checks of the files that a configuration names: they exist, and secrets are not readable by
+//! others.
 //!
 //! Secrets are not parsed here, but once, when the agent loads them.
 
@@ -16,23 +17,43 @@ use crate::world::Store;
 /// Why a file cannot be read, and how to fix it.
 pub(super) fn reason(error: &io::Error) -> (String, &'static str) {
     match error.kind() {
-        io::ErrorKind::NotFound => ("does not exist".to_owned(), "write the path of an existing file"),
-        io::ErrorKind::PermissionDenied => {
-            ("cannot be read: permission denied".to_owned(), "make it readable for the user that runs prismesh")
-        }
-        io::ErrorKind::FileTooLarge => (format!("is longer than {MAX_FILE_BYTES} bytes"), "write the path of the right file"),
+        io::ErrorKind::NotFound => (
+            "does not exist".to_owned(),
+            "write the path of an existing file",
+        ),
+        io::ErrorKind::PermissionDenied => (
+            "cannot be read: permission denied".to_owned(),
+            "make it readable for the user that runs prismesh",
+        ),
+        io::ErrorKind::FileTooLarge => (
+            format!("is longer than {MAX_FILE_BYTES} bytes"),
+            "write the path of the right file",
+        ),
         io::ErrorKind::IsADirectory => ("is a directory".to_owned(), "write the path of a file"),
-        _ => (format!("cannot be read: {error}"), "write the path of a file that can be read"),
+        _ => (
+            format!("cannot be read: {error}"),
+            "write the path of a file that can be read",
+        ),
     }
 }
 
-/// Checks the files that a configuration names, and returns those that are missing or cannot be read at the moment.
-pub(super) async fn check(config: &Config, given: &Layer, store: &dyn Store) -> Result<Vec<MissingFile>, ConfigError> {
-    let mut files = Files { given, store, missing: Vec::new() };
+/// Checks the files that a configuration names, and returns those that are missing or cannot be
+/// read at the moment.
+pub(super) async fn check(
+    config: &Config,
+    given: &Layer,
+    store: &dyn Store,
+) -> Result<Vec<MissingFile>, ConfigError> {
+    let mut files = Files {
+        given,
+        store,
+        missing: Vec::new(),
+    };
     if let Some(gossip) = &config.gossip {
         files.check_keyring(&gossip.keyring).await?;
     }
-    // A missing directory is created; a directory that cannot be examined causes an error at the first write.
+    // A missing directory is created; a directory that cannot be examined causes an error at the
+    // first write.
     if let Ok(access) = store.access(&config.state_dir).await {
         let checked = access::state_directory(&config.state_dir, &access, store.user());
         checked.map_err(|invalid| given.error(Setting::StateDir, invalid.problem, invalid.fix))?;
@@ -59,11 +80,17 @@ struct Files<'a> {
 
 impl Files<'_> {
     fn error(&self, setting: Setting, path: &Path, problem: &str, fix: &str) -> ConfigError {
-        self.given.error(setting, format!("{} {problem}", path.display()), fix)
+        self.given
+            .error(setting, format!("{} {problem}", path.display()), fix)
     }
 
     /// Records a file that may appear later; any other error is returned.
-    fn note_missing(&mut self, setting: Setting, path: &Path, error: &io::Error) -> Result<(), ConfigError> {
+    fn note_missing(
+        &mut self,
+        setting: Setting,
+        path: &Path,
+        error: &io::Error,
+    ) -> Result<(), ConfigError> {
         let (problem, fix) = reason(error);
         let error = self.error(setting, path, &problem, fix).unreadable(error);
         if !error.is_missing_file {
@@ -74,18 +101,30 @@ impl Files<'_> {
     }
 
     async fn read(&mut self, setting: Setting, path: &Path) -> Result<(), ConfigError> {
-        self.store.read(path, MAX_FILE_BYTES).await.map(drop).or_else(|error| self.note_missing(setting, path, &error))
+        self.store
+            .read(path, MAX_FILE_BYTES)
+            .await
+            .map(drop)
+            .or_else(|error| self.note_missing(setting, path, &error))
     }
 
     /// Reports a missing file first, then wrong permissions, then an empty file.
     async fn check_keyring(&mut self, path: &Path) -> Result<(), ConfigError> {
-        let read = async { io::Result::Ok((self.store.read(path, MAX_FILE_BYTES).await?, self.store.access(path).await?)) };
+        let read = async {
+            io::Result::Ok((
+                self.store.read(path, MAX_FILE_BYTES).await?,
+                self.store.access(path).await?,
+            ))
+        };
         let (bytes, access) = match read.await {
             Ok(read) => read,
             Err(error) => return self.note_missing(Setting::Keyring, path, &error),
         };
         let checked = access::secret(path, &access, self.store.user());
-        checked.map_err(|invalid| self.given.error(Setting::Keyring, invalid.problem, invalid.fix))?;
+        checked.map_err(|invalid| {
+            self.given
+                .error(Setting::Keyring, invalid.problem, invalid.fix)
+        })?;
         if bytes.trim_ascii().is_empty() {
             return Err(self.error(
                 Setting::Keyring,
@@ -97,14 +136,19 @@ impl Files<'_> {
         Ok(())
     }
 
-    /// A CA that cannot be read is no error: the agent keeps looking for the file, and trusts only configured endpoints until
-    /// then.
+    /// A CA that cannot be read is no error: the agent keeps looking for the file, and trusts only
+    /// configured endpoints until then.
     async fn check_ca(&mut self, path: &Path) -> Result<(), ConfigError> {
         match self.store.read(path, MAX_FILE_BYTES).await {
-            Ok(bytes) if !holds_a_certificate(&bytes) => {
-                Err(self.error(Setting::Ca, path, "holds no certificate in PEM", "it begins with -----BEGIN CERTIFICATE-----"))
+            Ok(bytes) if !holds_a_certificate(&bytes) => Err(self.error(
+                Setting::Ca,
+                path,
+                "holds no certificate in PEM",
+                "it begins with -----BEGIN CERTIFICATE-----",
+            )),
+            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
+                self.note_missing(Setting::Ca, path, &error)
             }
-            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => self.note_missing(Setting::Ca, path, &error),
             _ => Ok(()),
         }
     }

@@ -1,7 +1,8 @@
 //! Values as text, before they are parsed, each with its origin.
 //!
-//! Each source is one [`Layer`]: defaults, file, environment, flags. A higher layer replaces a lower layer setting by setting.
-//! Lists are replaced as a whole, so that a list in the file and a list on the command line are never mixed.
+//! Each source is one [`Layer`]: defaults, file, environment, flags. A higher layer replaces a
+//! lower layer setting by setting. Lists are replaced as a whole, so that a list in the file and a
+//! list on the command line are never mixed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -74,9 +75,26 @@ impl Layer {
     }
 
     /// Sets a setting to values that all have the same origin.
-    pub fn set<T: Into<String>>(&mut self, setting: Setting, origin: &Origin, texts: impl IntoIterator<Item = T>) {
-        let values = texts.into_iter().map(|text| Value { text: text.into(), origin: origin.clone() }).collect();
-        self.insert(setting, Entry { origin: origin.clone(), values });
+    pub fn set<T: Into<String>>(
+        &mut self,
+        setting: Setting,
+        origin: &Origin,
+        texts: impl IntoIterator<Item = T>,
+    ) {
+        let values = texts
+            .into_iter()
+            .map(|text| Value {
+                text: text.into(),
+                origin: origin.clone(),
+            })
+            .collect();
+        self.insert(
+            setting,
+            Entry {
+                origin: origin.clone(),
+                values,
+            },
+        );
     }
 
     pub fn get(&self, setting: Setting) -> Option<&Entry> {
@@ -95,19 +113,36 @@ impl Layer {
 
     /// Whether a setting was set by the user, not by the defaults.
     pub fn is_explicit(&self, setting: Setting) -> bool {
-        self.get(setting).is_some_and(|entry| entry.origin != Origin::Default)
+        self.get(setting)
+            .is_some_and(|entry| entry.origin != Origin::Default)
     }
 
     /// An error in the value of a setting, at the place where it was set.
-    pub fn error(&self, setting: Setting, problem: impl Into<String>, fix: impl Into<String>) -> ConfigError {
+    pub fn error(
+        &self,
+        setting: Setting,
+        problem: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> ConfigError {
         let invalid = InvalidValue::new(problem, fix);
-        self.get(setting).map_or(&Origin::Default, |entry| &entry.origin).error(setting, invalid)
+        self.get(setting)
+            .map_or(&Origin::Default, |entry| &entry.origin)
+            .error(setting, invalid)
     }
 
     /// Each setting whose values differ in `new`, with its old and its new values.
     pub(crate) fn changes(&self, new: &Layer) -> Vec<(Setting, String, String)> {
-        let text = |layer: &Layer, setting| layer.values(setting).iter().map(|value| &*value.text).collect::<Vec<_>>().join(" ");
-        let all = Setting::ALL.into_iter().map(|setting| (setting, text(self, setting), text(new, setting)));
+        let text = |layer: &Layer, setting| {
+            layer
+                .values(setting)
+                .iter()
+                .map(|value| &*value.text)
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        let all = Setting::ALL
+            .into_iter()
+            .map(|setting| (setting, text(self, setting), text(new, setting)));
         all.filter(|(_, old, new)| old != new).collect()
     }
 
@@ -131,7 +166,13 @@ mod tests {
         let mut high = Layer::default();
         high.set(Setting::Seeds, &Origin::Flag(Setting::Seeds), ["c:3"]);
         let merged = low.overlay(high);
-        let texts = |setting| merged.values(setting).iter().map(|value| value.text.as_str()).collect::<Vec<_>>();
+        let texts = |setting| {
+            merged
+                .values(setting)
+                .iter()
+                .map(|value| value.text.as_str())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(texts(Setting::Seeds), ["c:3"]);
         assert_eq!(texts(Setting::LogLevel), ["info"]);
     }

@@ -1,10 +1,12 @@
 //! The configuration of an agent.
 //!
-//! Values come as text from four [`Sources`]: flags, environment, file and defaults. The sources are merged setting by setting
-//! and then parsed once into a [`Config`]. Its types are valid by construction, so no other module checks the values again. An
-//! error is reported before any port is bound, as one line with the place, the problem and how to fix it.
+//! Values come as text from four [`Sources`]: flags, environment, file and defaults. The sources
+//! are merged setting by setting and then parsed once into a [`Config`]. Its types are valid by
+//! construction, so no other module checks the values again. An error is reported before any port
+//! is bound, as one line with the place, the problem and how to fix it.
 //!
-//! A running agent loads the same sources again; [`Config::reload`] says which changes the agent can apply.
+//! A running agent loads the same sources again; [`Config::reload`] says which changes the agent
+//! can apply.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -101,7 +103,8 @@ pub struct MissingFile {
 }
 
 impl Config {
-    /// Reads, merges and checks all sources and the files that they name. Writes nothing and binds no port.
+    /// Reads, merges and checks all sources and the files that they name. Writes nothing and binds
+    /// no port.
     ///
     /// # Errors
     ///
@@ -116,7 +119,12 @@ impl Config {
                  give --ca, or make {DEFAULT_CA} readable. This is normal until the node has joined"
             ));
         }
-        Ok(Loaded { config, effective, warnings, missing })
+        Ok(Loaded {
+            config,
+            effective,
+            warnings,
+            missing,
+        })
     }
 
     /// Parses the merged settings of `sources`, without a look at the files that they name.
@@ -124,12 +132,16 @@ impl Config {
         validate::config(settings, sources.file.clone())
     }
 
-    /// Whether this node is a core member of gossip, which signs a record of its own. Control-plane nodes always are.
+    /// Whether this node is a core member of gossip, which signs a record of its own. Control-plane
+    /// nodes always are.
     pub fn is_core(&self) -> bool {
-        self.gossip.as_ref().map_or(!self.apiservers.is_empty(), |gossip| gossip.is_core)
+        self.gossip
+            .as_ref()
+            .map_or(!self.apiservers.is_empty(), |gossip| gossip.is_core)
     }
 
-    /// Whether the machine has no name yet and none is configured, so that this node cannot be told from others.
+    /// Whether the machine has no name yet and none is configured, so that this node cannot be told
+    /// from others.
     pub(crate) fn is_unnamed(&self) -> bool {
         parse::is_placeholder(&self.node)
     }
@@ -139,7 +151,10 @@ impl Config {
     /// # Errors
     ///
     /// A source cannot be read, or the address is invalid.
-    pub(crate) async fn admin_of(sources: &Sources, store: &dyn Store) -> Result<SocketAddr, ConfigError> {
+    pub(crate) async fn admin_of(
+        sources: &Sources,
+        store: &dyn Store,
+    ) -> Result<SocketAddr, ConfigError> {
         let (effective, _) = sources.merge(store).await?;
         validate::admin_addr(&effective)
     }
@@ -149,8 +164,8 @@ impl Config {
 pub struct Listen {
     /// Port 0 takes a free port.
     pub addr: SocketAddr,
-    /// The address was configured, so failing to bind it is an error. A default address is skipped if the machine lacks
-    /// its family.
+    /// The address was configured, so failing to bind it is an error. A default address is skipped
+    /// if the machine lacks its family.
     pub is_explicit: bool,
 }
 

@@ -24,36 +24,59 @@ pub(super) fn cluster(text: &str) -> Result<String, InvalidValue> {
         _ if text.chars().any(char::is_control) => "has control characters".to_owned(),
         _ => return Ok(text.to_owned()),
     };
-    let fix = format!("give the cluster an ID of 1 to {MAX_CLUSTER_LENGTH} bytes, the same on all its nodes");
-    Err(InvalidValue::new(format!("the cluster's ID {problem}"), fix))
+    let fix = format!(
+        "give the cluster an ID of 1 to {MAX_CLUSTER_LENGTH} bytes, the same on all its nodes"
+    );
+    Err(InvalidValue::new(
+        format!("the cluster's ID {problem}"),
+        fix,
+    ))
 }
 
 pub(super) fn node(text: &str) -> Result<String, InvalidValue> {
-    if (1..=MAX_NODE_LENGTH).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic()) {
+    if (1..=MAX_NODE_LENGTH).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_graphic())
+    {
         return Ok(text.to_owned());
     }
-    let fix = format!("name the node with 1 to {MAX_NODE_LENGTH} printable ASCII characters and no spaces");
-    Err(InvalidValue::new(format!("{} is not a node name", quoted(text)), fix))
+    let fix = format!(
+        "name the node with 1 to {MAX_NODE_LENGTH} printable ASCII characters and no spaces"
+    );
+    Err(InvalidValue::new(
+        format!("{} is not a node name", quoted(text)),
+        fix,
+    ))
 }
 
 /// Whether a hostname is a placeholder that machines have before they are given a name.
 pub(super) fn is_placeholder(name: &str) -> bool {
     let first = name.split('.').next().unwrap_or_default();
-    ["", "(none)", "localhost", "localhost4", "localhost6"].iter().any(|placeholder| first.eq_ignore_ascii_case(placeholder))
+    ["", "(none)", "localhost", "localhost4", "localhost6"]
+        .iter()
+        .any(|placeholder| first.eq_ignore_ascii_case(placeholder))
 }
 
 /// An address to listen on. Port 0 is allowed.
 pub(super) fn listen(text: &str) -> Result<SocketAddr, InvalidValue> {
-    let addr = socket_addr(text, "write IP:PORT, such as 127.0.0.1:7445 or [::1]:7445; port 0 takes a free port")?;
+    let addr = socket_addr(
+        text,
+        "write IP:PORT, such as 127.0.0.1:7445 or [::1]:7445; port 0 takes a free port",
+    )?;
     if addr.ip().is_multicast() {
-        return Err(InvalidValue::new(format!("{addr} is a multicast address"), "write an address of this machine"));
+        return Err(InvalidValue::new(
+            format!("{addr} is a multicast address"),
+            "write an address of this machine",
+        ));
     }
     Ok(addr)
 }
 
 /// An address to dial, which has a port and belongs to one host.
 pub(super) fn destination(text: &str) -> Result<SocketAddr, InvalidValue> {
-    let addr = socket_addr(text, "write IP:PORT, such as 10.0.0.11:6443 or [fd00::11]:6443")?;
+    let addr = socket_addr(
+        text,
+        "write IP:PORT, such as 10.0.0.11:6443 or [fd00::11]:6443",
+    )?;
     check_destination(Some(addr.ip()), addr.port())?;
     Ok(addr)
 }
@@ -63,10 +86,15 @@ fn check_destination(ip: Option<IpAddr>, port: u16) -> Result<(), InvalidValue> 
     let problem = match ip {
         _ if port == 0 => "port 0 cannot be dialled".to_owned(),
         Some(ip) if ip.is_unspecified() => format!("{ip} means any address and cannot be dialled"),
-        Some(ip) if ip.is_multicast() || ip == Ipv4Addr::BROADCAST => format!("{ip} is not the address of one host"),
+        Some(ip) if ip.is_multicast() || ip == Ipv4Addr::BROADCAST => {
+            format!("{ip} is not the address of one host")
+        }
         _ => return Ok(()),
     };
-    Err(InvalidValue::new(problem, "write the address of one host and the port that it listens on, 1 to 65535"))
+    Err(InvalidValue::new(
+        problem,
+        "write the address of one host and the port that it listens on, 1 to 65535",
+    ))
 }
 
 /// An address in canonical form: an IPv4 address is never mapped into IPv6.
@@ -78,40 +106,68 @@ fn socket_addr(text: &str, fix: &str) -> Result<SocketAddr, InvalidValue> {
         return Ok(SocketAddrV6::new(*six.ip(), six.port(), 0, six.scope_id()).into());
     }
     let (host, port) = host_and_port(text, fix)?;
-    let ip = literal(host).ok_or_else(|| InvalidValue::new(format!("{} is not an IP address", quoted(host)), fix))?;
+    let ip = literal(host)
+        .ok_or_else(|| InvalidValue::new(format!("{} is not an IP address", quoted(host)), fix))?;
     Ok(SocketAddr::new(ip, port))
 }
 
 /// Splits at the last colon. The host is not empty and contains a colon only inside brackets.
 fn host_and_port<'a>(text: &'a str, fix: &str) -> Result<(&'a str, u16), InvalidValue> {
     check_single(text)?;
-    if let Some((scheme, _)) = text.split_once("://").filter(|(scheme, _)| scheme.len() <= "https".len()) {
-        return Err(InvalidValue::new(format!("{} is a URL", quoted(text)), format!("leave out {scheme}:// and {fix}")));
+    if let Some((scheme, _)) = text
+        .split_once("://")
+        .filter(|(scheme, _)| scheme.len() <= "https".len())
+    {
+        return Err(InvalidValue::new(
+            format!("{} is a URL", quoted(text)),
+            format!("leave out {scheme}:// and {fix}"),
+        ));
     }
     let invalid = |problem: &str| InvalidValue::new(format!("{} {problem}", quoted(text)), fix);
     let (host, port) = match text.rsplit_once(':') {
         _ if text.is_empty() => return Err(InvalidValue::new("the address is empty", fix)),
-        _ if Ipv6Addr::from_str(text).is_ok() => return Err(invalid("has no port, or no brackets around its IPv6 address")),
+        _ if Ipv6Addr::from_str(text).is_ok() => {
+            return Err(invalid(
+                "has no port, or no brackets around its IPv6 address",
+            ));
+        }
         None => return Err(invalid("has no port")),
         // The last colon is inside the brackets, as in `[::1]`.
         Some((_, port)) if port.contains(']') => return Err(invalid("has no port")),
         Some(("", _)) => return Err(invalid("has no host")),
         Some((host, _)) if host.contains(':') && !host.starts_with('[') => {
-            return Err(invalid("has more than one colon, and no brackets around an IPv6 address"));
+            return Err(invalid(
+                "has more than one colon, and no brackets around an IPv6 address",
+            ));
         }
         Some(parts) => parts,
     };
     let number = digits(port).and_then(|port| port.parse().ok());
-    let number = number.ok_or_else(|| InvalidValue::new(format!("{} is not a port, which is 0 to 65535", quoted(port)), fix))?;
+    let number = number.ok_or_else(|| {
+        InvalidValue::new(
+            format!("{} is not a port, which is 0 to 65535", quoted(port)),
+            fix,
+        )
+    })?;
     Ok((host, number))
 }
 
 /// Rejects several values that were written as one.
 fn check_single(text: &str) -> Result<(), InvalidValue> {
     const FIX: &str = "for a list, repeat the flag, write a YAML list in the file, or use spaces in an environment variable";
-    // Only parts that look like an address count. `server-name=NAME` is an option of the same value.
-    let values = text.split([',', ';', ' ']).filter(|value| value.contains([':', '/', '.']) && !value.contains('='));
-    if values.count() > 1 { Err(InvalidValue::new(format!("{} has several values", quoted(text)), FIX)) } else { Ok(()) }
+    // Only parts that look like an address count. `server-name=NAME` is an option of the same
+    // value.
+    let values = text
+        .split([',', ';', ' '])
+        .filter(|value| value.contains([':', '/', '.']) && !value.contains('='));
+    if values.count() > 1 {
+        Err(InvalidValue::new(
+            format!("{} has several values", quoted(text)),
+            FIX,
+        ))
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the text if it consists only of digits. `str::parse` alone would accept `+1`.
@@ -120,8 +176,13 @@ fn digits(text: &str) -> Option<&str> {
 }
 
 fn literal(host: &str) -> Option<IpAddr> {
-    match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        Some(six) => Ipv6Addr::from_str(six).ok().map(|six| IpAddr::V6(six).to_canonical()),
+    match host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+    {
+        Some(six) => Ipv6Addr::from_str(six)
+            .ok()
+            .map(|six| IpAddr::V6(six).to_canonical()),
         None => host.parse().ok().filter(IpAddr::is_ipv4),
     }
 }
@@ -129,11 +190,10 @@ fn literal(host: &str) -> Option<IpAddr> {
 impl FromStr for HostPort {
     type Err = InvalidValue;
 
-    /// Parses `name:port`, `1.2.3.4:port` or `[::1]:port`. Names become lower case; a final dot, which disables search
-    /// domains, is kept.
+    /// Parses `name:port`, `1.2.3.4:port` or `[::1]:port`. Names become lower case; a final dot,
+    /// which disables search domains, is kept.
     fn from_str(text: &str) -> Result<HostPort, InvalidValue> {
-        const FIX: &str =
-            "write HOST:PORT, such as cp1.example:6443, 10.0.0.11:6443 or [fd00::11]:6443 (seeds usually have the port 7447)";
+        const FIX: &str = "write HOST:PORT, such as cp1.example:6443, 10.0.0.11:6443 or [fd00::11]:6443 (seeds usually have the port 7447)";
         let (host, port) = host_and_port(text, FIX)?;
         let ip = literal(host);
         check_destination(ip, port)?;
@@ -141,9 +201,18 @@ impl FromStr for HostPort {
             Some(ip) => Host::Ip(ip),
             None if DnsName::try_from(host).is_ok() => Host::Name(host.to_ascii_lowercase()),
             None => {
-                let numeric = host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-                let problem = if numeric { "is not an IP address" } else { "is neither an address nor a host name" };
-                return Err(InvalidValue::new(format!("{} {problem}", quoted(host)), FIX));
+                let numeric = host
+                    .bytes()
+                    .all(|byte| byte.is_ascii_digit() || byte == b'.');
+                let problem = if numeric {
+                    "is not an IP address"
+                } else {
+                    "is neither an address nor a host name"
+                };
+                return Err(InvalidValue::new(
+                    format!("{} {problem}", quoted(host)),
+                    FIX,
+                ));
             }
         };
         Ok(HostPort { host, port })
@@ -155,17 +224,32 @@ impl FromStr for ConfiguredEndpoint {
 
     /// Parses `HOST:PORT` or `HOST:PORT,server-name=NAME`.
     fn from_str(text: &str) -> Result<ConfiguredEndpoint, InvalidValue> {
-        const FIX: &str = "write HOST:PORT or HOST:PORT,server-name=NAME, in quotes inside a bracketed YAML list";
+        const FIX: &str =
+            "write HOST:PORT or HOST:PORT,server-name=NAME, in quotes inside a bracketed YAML list";
         check_single(text)?;
         let Some((address, option)) = text.split_once(',') else {
             if text.starts_with("server-name=") {
-                return Err(InvalidValue::new(format!("{} has no HOST:PORT before it", quoted(text)), FIX));
+                return Err(InvalidValue::new(
+                    format!("{} has no HOST:PORT before it", quoted(text)),
+                    FIX,
+                ));
             }
-            return Ok(ConfiguredEndpoint { address: text.parse()?, server_name: None });
+            return Ok(ConfiguredEndpoint {
+                address: text.parse()?,
+                server_name: None,
+            });
         };
         let name = option.strip_prefix("server-name=");
-        let name = name.ok_or_else(|| InvalidValue::new(format!("{} is not an option of an endpoint", quoted(option)), FIX))?;
-        Ok(ConfiguredEndpoint { address: address.parse()?, server_name: Some(server_name(name)?) })
+        let name = name.ok_or_else(|| {
+            InvalidValue::new(
+                format!("{} is not an option of an endpoint", quoted(option)),
+                FIX,
+            )
+        })?;
+        Ok(ConfiguredEndpoint {
+            address: address.parse()?,
+            server_name: Some(server_name(name)?),
+        })
     }
 }
 
@@ -174,7 +258,10 @@ pub(super) fn server_name(text: &str) -> Result<String, InvalidValue> {
     match ServerName::try_from(text) {
         Ok(_) => Ok(text.to_owned()),
         Err(_) => Err(InvalidValue::new(
-            format!("{} is not a name that a certificate can cover", quoted(text)),
+            format!(
+                "{} is not a name that a certificate can cover",
+                quoted(text)
+            ),
             "write a DNS name or an IP address",
         )),
     }
@@ -184,30 +271,49 @@ pub(super) fn network(text: &str) -> Result<IpNet, InvalidValue> {
     const FIX: &str = "write ADDRESS/PREFIX, such as 10.0.0.0/8 or fd00::/8";
     check_single(text)?;
     let network: Result<IpNet, _> = text.parse();
-    network.map(|net| net.trunc()).map_err(|_| InvalidValue::new(format!("{} is not a network", quoted(text)), FIX))
+    network
+        .map(|net| net.trunc())
+        .map_err(|_| InvalidValue::new(format!("{} is not a network", quoted(text)), FIX))
 }
 
 pub(super) fn max_connections(text: &str) -> Result<usize, InvalidValue> {
-    let number = digits(text).and_then(|text| text.parse().ok()).filter(|number| *number > 0);
+    let number = digits(text)
+        .and_then(|text| text.parse().ok())
+        .filter(|number| *number > 0);
     let problem = || format!("{} is not a number of connections", quoted(text));
     number.ok_or_else(|| InvalidValue::new(problem(), "write a whole number, 1 or more"))
 }
 
 pub(super) fn names_per_address(text: &str) -> Result<usize, InvalidValue> {
-    let number = digits(text).and_then(|text| text.parse().ok()).filter(|number| (1..=MAX_NODES_PER_ADDRESS).contains(number));
+    let number = digits(text)
+        .and_then(|text| text.parse().ok())
+        .filter(|number| (1..=MAX_NODES_PER_ADDRESS).contains(number));
     let problem = || format!("{} is not a number of nodes at one address", quoted(text));
-    number.ok_or_else(|| InvalidValue::new(problem(), format!("write a whole number from 1 to {MAX_NODES_PER_ADDRESS}")))
+    number.ok_or_else(|| {
+        InvalidValue::new(
+            problem(),
+            format!("write a whole number from 1 to {MAX_NODES_PER_ADDRESS}"),
+        )
+    })
 }
 
 pub(super) fn boolean(text: &str) -> Result<bool, InvalidValue> {
-    text.parse().map_err(|_| InvalidValue::new(format!("{} is neither true nor false", quoted(text)), "write true or false"))
+    text.parse().map_err(|_| {
+        InvalidValue::new(
+            format!("{} is neither true nor false", quoted(text)),
+            "write true or false",
+        )
+    })
 }
 
 pub(super) fn log_format(text: &str) -> Result<LogFormat, InvalidValue> {
     match text {
         "human" => Ok(LogFormat::Human),
         "json" => Ok(LogFormat::Json),
-        _ => Err(InvalidValue::new(format!("{} is not a log format", quoted(text)), "write human or json")),
+        _ => Err(InvalidValue::new(
+            format!("{} is not a log format", quoted(text)),
+            "write human or json",
+        )),
     }
 }
 
@@ -216,13 +322,20 @@ pub(super) fn log_level(text: &str) -> Result<String, InvalidValue> {
     if text.is_ascii() && !text.trim().is_empty() && EnvFilter::builder().parse(text).is_ok() {
         return Ok(text.to_owned());
     }
-    let fix = "write error, warn, info, debug, trace, or a list such as info,prismesh::gossip=debug";
-    Err(InvalidValue::new(format!("{} is not a log filter", quoted(text)), fix))
+    let fix =
+        "write error, warn, info, debug, trace, or a list such as info,prismesh::gossip=debug";
+    Err(InvalidValue::new(
+        format!("{} is not a log filter", quoted(text)),
+        fix,
+    ))
 }
 
 pub(super) fn path(text: &str) -> Result<PathBuf, InvalidValue> {
     if text.is_empty() || text.contains('\0') {
-        return Err(InvalidValue::new(format!("{} is not a path", quoted(text)), "write the path of a file or directory"));
+        return Err(InvalidValue::new(
+            format!("{} is not a path", quoted(text)),
+            "write the path of a file or directory",
+        ));
     }
     Ok(text.into())
 }
@@ -234,7 +347,8 @@ mod tests {
     use super::*;
 
     fn host_port(text: &str) -> Result<HostPort, String> {
-        text.parse().map_err(|invalid: InvalidValue| invalid.to_string())
+        text.parse()
+            .map_err(|invalid: InvalidValue| invalid.to_string())
     }
 
     #[test]
@@ -288,16 +402,33 @@ mod tests {
         assert!(destination("127.0.0.1:0").is_err());
         assert!(listen("[::]:7447").is_ok());
         assert!(destination("[::]:7447").is_err());
-        assert!(listen("localhost:7445").unwrap_err().to_string().contains("is not an IP address"));
-        assert!(listen("127.0.0.1:70000").unwrap_err().to_string().contains("is not a port"));
+        assert!(
+            listen("localhost:7445")
+                .unwrap_err()
+                .to_string()
+                .contains("is not an IP address")
+        );
+        assert!(
+            listen("127.0.0.1:70000")
+                .unwrap_err()
+                .to_string()
+                .contains("is not a port")
+        );
         assert!(listen("239.0.0.1:7447").is_err());
     }
 
     #[test]
     fn an_endpoint_may_have_a_server_name_of_its_own() {
-        let endpoint: ConfiguredEndpoint = "lb.example:6443,server-name=api.example".parse().unwrap();
+        let endpoint: ConfiguredEndpoint =
+            "lb.example:6443,server-name=api.example".parse().unwrap();
         assert_eq!(endpoint.server_name.as_deref(), Some("api.example"));
-        for bad in ["lb:6443,", "lb:6443,server-name=", "lb:6443,name=x", "server-name=x", "lb:6443,server-name=a b"] {
+        for bad in [
+            "lb:6443,",
+            "lb:6443,server-name=",
+            "lb:6443,name=x",
+            "server-name=x",
+            "lb:6443,server-name=a b",
+        ] {
             assert!(bad.parse::<ConfiguredEndpoint>().is_err(), "{bad}");
         }
     }
@@ -322,14 +453,31 @@ mod tests {
             assert!(network(bad).is_err(), "{bad:?}");
         }
         assert_eq!(max_connections("1").unwrap(), 1);
-        for bad in ["0", "-1", "+1", "1e3", "", "many", "99999999999999999999999"] {
+        for bad in [
+            "0",
+            "-1",
+            "+1",
+            "1e3",
+            "",
+            "many",
+            "99999999999999999999999",
+        ] {
             assert!(max_connections(bad).is_err(), "{bad:?}");
         }
-        assert_eq!((names_per_address("1").unwrap(), names_per_address("256").unwrap()), (1, 256));
+        assert_eq!(
+            (
+                names_per_address("1").unwrap(),
+                names_per_address("256").unwrap()
+            ),
+            (1, 256)
+        );
         for bad in ["0", "257", "-1", "+1", "four", ""] {
             assert!(names_per_address(bad).is_err(), "{bad:?}");
         }
-        assert_eq!((boolean("true").unwrap(), boolean("false").unwrap()), (true, false));
+        assert_eq!(
+            (boolean("true").unwrap(), boolean("false").unwrap()),
+            (true, false)
+        );
         for bad in ["yes", "1", "True", ""] {
             assert!(boolean(bad).is_err(), "{bad:?}");
         }
@@ -343,9 +491,13 @@ mod tests {
             any::<[u8; 4]>().prop_map(IpAddr::from),
             any::<[u8; 16]>().prop_map(|six| IpAddr::from(six).to_canonical())
         ];
-        let ip = ip.prop_filter("a host's address", |ip| check_destination(Some(*ip), 1).is_ok());
-        let host =
-            prop_oneof![ip.prop_map(Host::Ip), "[a-z][a-z0-9]{0,9}(\\.[a-z][a-z0-9-]{0,8}[a-z]){0,3}".prop_map(Host::Name)];
+        let ip = ip.prop_filter("a host's address", |ip| {
+            check_destination(Some(*ip), 1).is_ok()
+        });
+        let host = prop_oneof![
+            ip.prop_map(Host::Ip),
+            "[a-z][a-z0-9]{0,9}(\\.[a-z][a-z0-9-]{0,8}[a-z]){0,3}".prop_map(Host::Name)
+        ];
         (host, 1..=u16::MAX).prop_map(|(host, port)| HostPort { host, port })
     }
 

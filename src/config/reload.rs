@@ -11,7 +11,8 @@ use crate::world::Store;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reload {
-    /// The configuration that applies now: the new configuration, except for settings that need a restart.
+    /// The configuration that applies now: the new configuration, except for settings that need a
+    /// restart.
     pub config: Config,
     /// Settings that changed and need a restart. They keep their old values.
     pub needs_restart: Vec<&'static str>,
@@ -20,16 +21,25 @@ pub struct Reload {
 impl Config {
     /// Applies `new` to a running agent that has this configuration.
     ///
-    /// A reload never removes the CA, because probes would then accept any server as an apiserver. That needs a restart.
+    /// A reload never removes the CA, because probes would then accept any server as an apiserver.
+    /// That needs a restart.
     #[must_use]
     pub fn reload(&self, new: Config) -> Reload {
         let needs_restart = needs_restart(self, &new);
         let gossip = match (&self.gossip, new.gossip) {
-            (Some(old), Some(new)) => Some(GossipConfig { seeds: new.seeds, keyring: new.keyring, ..old.clone() }),
+            (Some(old), Some(new)) => Some(GossipConfig {
+                seeds: new.seeds,
+                keyring: new.keyring,
+                ..old.clone()
+            }),
             (old, _) => old.clone(),
         };
         let config = Config {
-            node: if self.is_unnamed() { new.node } else { self.node.clone() },
+            node: if self.is_unnamed() {
+                new.node
+            } else {
+                self.node.clone()
+            },
             gossip,
             load_balancers: new.load_balancers,
             static_endpoints: new.static_endpoints,
@@ -40,7 +50,10 @@ impl Config {
             file: new.file,
             ..self.clone()
         };
-        Reload { config, needs_restart }
+        Reload {
+            config,
+            needs_restart,
+        }
     }
 
     /// This configuration with the default CA, if it has no CA and that file has appeared since.
@@ -52,13 +65,16 @@ impl Config {
         config
     }
 
-    /// The files whose change triggers a reload: the configuration file and the files that it names.
+    /// The files whose change triggers a reload: the configuration file and the files that it
+    /// names.
     pub(crate) fn watched_files(&self) -> Vec<PathBuf> {
         let mut files: Vec<PathBuf> = self.file.iter().cloned().collect();
         files.extend(self.gossip.as_ref().map(|gossip| gossip.keyring.clone()));
         files.push(self.ca.clone().unwrap_or_else(|| DEFAULT_CA.into()));
         match &self.probe_credentials {
-            Some(ProbeCredentials::Certificate { cert, key }) => files.extend([cert.clone(), key.clone()]),
+            Some(ProbeCredentials::Certificate { cert, key }) => {
+                files.extend([cert.clone(), key.clone()])
+            }
             Some(ProbeCredentials::Token(token)) => files.push(token.clone()),
             None => {}
         }
@@ -82,26 +98,50 @@ impl Config {
 pub(super) fn needs_restart(old: &Config, new: &Config) -> Vec<&'static str> {
     let gossip_listen = |config: &Config| config.gossip.as_ref().map(|gossip| gossip.listen);
     let advertise = |config: &Config| config.gossip.as_ref().and_then(|gossip| gossip.advertise);
-    // If gossip is turned on or off, only `gossip-listen` is named, and not every setting of gossip.
+    // If gossip is turned on or off, only `gossip-listen` is named, and not every setting of
+    // gossip.
     let both = old.gossip.as_ref().zip(new.gossip.as_ref());
     let changed = [
         (Setting::Cluster, old.cluster != new.cluster),
         (Setting::Node, old.node != new.node && !old.is_unnamed()),
         (Setting::Listen, old.listen != new.listen),
         (Setting::Admin, old.admin != new.admin),
-        (Setting::GossipListen, gossip_listen(old) != gossip_listen(new)),
+        (
+            Setting::GossipListen,
+            gossip_listen(old) != gossip_listen(new),
+        ),
         (Setting::GossipAdvertise, advertise(old) != advertise(new)),
         // If a change of `apiservers` is the cause, only that setting is named.
-        (Setting::GossipCore, old.is_core() != new.is_core() && old.apiservers.is_empty() == new.apiservers.is_empty()),
-        (Setting::GossipAllowCidrs, both.is_some_and(|(old, new)| old.allow_cidrs != new.allow_cidrs)),
-        (Setting::GossipNamesPerAddress, both.is_some_and(|(old, new)| old.names_per_address != new.names_per_address)),
+        (
+            Setting::GossipCore,
+            old.is_core() != new.is_core()
+                && old.apiservers.is_empty() == new.apiservers.is_empty(),
+        ),
+        (
+            Setting::GossipAllowCidrs,
+            both.is_some_and(|(old, new)| old.allow_cidrs != new.allow_cidrs),
+        ),
+        (
+            Setting::GossipNamesPerAddress,
+            both.is_some_and(|(old, new)| old.names_per_address != new.names_per_address),
+        ),
         (Setting::Apiservers, old.apiservers != new.apiservers),
-        (Setting::LocalApiserver, old.local_apiserver != new.local_apiserver),
+        (
+            Setting::LocalApiserver,
+            old.local_apiserver != new.local_apiserver,
+        ),
         (Setting::Ca, old.ca.is_some() && new.ca.is_none()),
-        (Setting::MaxConnections, old.max_connections != new.max_connections),
+        (
+            Setting::MaxConnections,
+            old.max_connections != new.max_connections,
+        ),
         (Setting::StateDir, old.state_dir != new.state_dir),
         (Setting::LogFormat, old.log_format != new.log_format),
         (Setting::LogLevel, old.log_level != new.log_level),
     ];
-    changed.into_iter().filter(|(_, changed)| *changed).map(|(setting, _)| setting.key()).collect()
+    changed
+        .into_iter()
+        .filter(|(_, changed)| *changed)
+        .map(|(setting, _)| setting.key())
+        .collect()
 }

@@ -1,7 +1,8 @@
 //! The table of all settings.
 //!
-//! Flags, environment variables, keys of the configuration file, `config check` and the test that keeps `docs/CONFIGURATION.md`
-//! complete are all derived from this table. A new setting needs an entry here and a field in [`Config`](super::Config).
+//! Flags, environment variables, keys of the configuration file, `config check` and the test that
+//! keeps `docs/CONFIGURATION.md` complete are all derived from this table. A new setting needs an
+//! entry here and a field in [`Config`](super::Config).
 
 use std::fmt;
 
@@ -10,7 +11,8 @@ use std::fmt;
 pub struct About {
     /// The key in the configuration file.
     pub key: &'static str,
-    /// The flag without its dashes. The flag of a list is singular, because the flag is repeated for each item.
+    /// The flag without its dashes. The flag of a list is singular, because the flag is repeated
+    /// for each item.
     pub flag: &'static str,
     /// The placeholder for the value in help texts.
     pub value: &'static str,
@@ -48,24 +50,46 @@ impl fmt::Display for DefaultValue {
 }
 
 const fn one(key: &'static str, value: &'static str) -> About {
-    About { key, flag: key, value, is_list: false, help: "", section: "", default: DefaultValue::None, is_reloadable: false }
+    About {
+        key,
+        flag: key,
+        value,
+        is_list: false,
+        help: "",
+        section: "",
+        default: DefaultValue::None,
+        is_reloadable: false,
+    }
 }
 
 const fn list(key: &'static str, flag: &'static str, value: &'static str) -> About {
-    About { flag, is_list: true, ..one(key, value) }
+    About {
+        flag,
+        is_list: true,
+        ..one(key, value)
+    }
 }
 
 impl About {
     const fn default(self, values: &'static [&'static str]) -> About {
-        About { default: DefaultValue::Fixed(values), ..self }
+        About {
+            default: DefaultValue::Fixed(values),
+            ..self
+        }
     }
 
     const fn default_is(self, description: &'static str) -> About {
-        About { default: DefaultValue::Described(description), ..self }
+        About {
+            default: DefaultValue::Described(description),
+            ..self
+        }
     }
 
     const fn reloadable(self) -> About {
-        About { is_reloadable: true, ..self }
+        About {
+            is_reloadable: true,
+            ..self
+        }
     }
 }
 
@@ -96,7 +120,8 @@ macro_rules! settings {
 
 settings! {
     "This node" {
-        /// The cluster's ID, 1 to 64 bytes, the same on every node. Required. Gossip of other clusters is ignored.
+        /// The cluster's ID, 1 to 64 bytes, the same on every node. Required. Gossip of other
+        /// clusters is ignored.
         Cluster = one("cluster", "ID");
         /// This node's name, unique in the cluster, 1 to 253 characters.
         Node = one("node", "NAME").default_is("the hostname");
@@ -110,39 +135,49 @@ settings! {
         StateDir = one("state-dir", "DIR").default(&["/var/lib/prismesh"]);
     }
     "Gossip" {
-        /// Where gossip is received, UDP. `off` turns gossip off: only configured endpoints are used then.
+        /// Where gossip is received, UDP. `off` turns gossip off: only configured endpoints are
+        /// used then.
         GossipListen = one("gossip-listen", "IP:PORT|off").default(&["[::]:7447"]);
         /// Where other nodes send gossip to this node. For machines with several networks.
         GossipAdvertise = one("gossip-advertise", "IP:PORT").default_is("determined from the routes");
-        /// A node to join the cluster through. Name two or three control-plane nodes, the same on every node.
+        /// A node to join the cluster through. Name two or three control-plane nodes, the same on
+        /// every node.
         Seeds = list("seeds", "seed", "HOST:PORT").reloadable();
-        /// The keys that protect gossip, mode 0600, made by `prismesh keygen`. Required unless gossip is off.
+        /// The keys that protect gossip, mode 0600, made by `prismesh keygen`. Required unless
+        /// gossip is off.
         Keyring = one("keyring", "FILE").reloadable();
-        /// Be a core member of gossip without an apiserver. For clusters whose control-plane nodes cannot run the agent.
+        /// Be a core member of gossip without an apiserver. For clusters whose control-plane nodes
+        /// cannot run the agent.
         GossipCore = one("gossip-core", "true|false").default_is("true on control-plane nodes, else false");
-        /// Networks of the nodes. Reports from elsewhere are answered but do not count. For core members.
+        /// Networks of the nodes. Reports from elsewhere are answered but do not count. For core
+        /// members.
         GossipAllowCidrs = list("gossip-allow-cidrs", "gossip-allow-cidr", "CIDR").default_is("any");
-        /// Nodes behind one address that count towards the cluster's size. Raise it where many share a NAT. For core members.
+        /// Nodes behind one address that count towards the cluster's size. Raise it where many
+        /// share a NAT. For core members.
         GossipNamesPerAddress = one("gossip-names-per-address", "N").default_is("4");
         /// Networks that endpoints discovered by gossip must be in.
         AllowCidrs = list("allow-cidrs", "allow-cidr", "CIDR").default_is("any address that a node may announce").reloadable();
     }
     "API servers" {
-        /// Where other nodes reach this node's kube-apiserver, at most 8. Makes the node a control-plane node.
+        /// Where other nodes reach this node's kube-apiserver, at most 8. Makes the node a
+        /// control-plane node.
         Apiservers = list("apiservers", "apiserver", "IP:PORT").default_is("none: a worker");
         /// Where this node reaches its own kube-apiserver. Not announced to other nodes.
         LocalApiserver = one("local-apiserver", "IP:PORT").default_is("the first --apiserver");
-        /// An external load balancer in front of the apiservers. Used while no apiserver is ready directly.
+        /// An external load balancer in front of the apiservers. Used while no apiserver is ready
+        /// directly.
         LoadBalancers = list("load-balancers", "load-balancer", "HOST:PORT[,server-name=NAME]").reloadable();
         /// A kube-apiserver that is used without having been discovered by gossip.
         StaticEndpoints = list("static-endpoints", "static-endpoint", "HOST:PORT[,server-name=NAME]").reloadable();
     }
     "TLS and probes" {
-        /// The cluster's CA certificates, PEM. An endpoint with a certificate that they did not sign gets no traffic.
+        /// The cluster's CA certificates, PEM. An endpoint with a certificate that they did not
+        /// sign gets no traffic.
         Ca = one("ca", "FILE").default_is("/etc/kubernetes/pki/ca.crt if that file exists").reloadable();
         /// The name that the certificates of apiservers must cover.
         ServerName = one("server-name", "NAME").default(&["kubernetes"]).reloadable();
-        /// A client certificate for probes, PEM, where anonymous access to /readyz is off. Needs --probe-key.
+        /// A client certificate for probes, PEM, where anonymous access to /readyz is off. Needs
+        /// --probe-key.
         ProbeCert = one("probe-cert", "FILE").reloadable();
         /// The private key of --probe-cert, PEM.
         ProbeKey = one("probe-key", "FILE").reloadable();
@@ -152,7 +187,8 @@ settings! {
     "Logs" {
         /// The format of the log, which goes to standard error.
         LogFormat = one("log-format", "human|json").default(&["human"]);
-        /// What is logged: error, warn, info, debug, trace, or a filter such as info,prismesh::gossip=debug.
+        /// What is logged: error, warn, info, debug, trace, or a filter such as
+        /// info,prismesh::gossip=debug.
         LogLevel = one("log-level", "FILTER").default(&["info"]);
     }
 }
@@ -160,7 +196,9 @@ settings! {
 impl Setting {
     /// The setting with this key in the configuration file.
     pub(crate) fn from_key(key: &str) -> Option<Setting> {
-        Setting::ALL.into_iter().find(|setting| setting.key() == key)
+        Setting::ALL
+            .into_iter()
+            .find(|setting| setting.key() == key)
     }
 
     /// The key in the configuration file.
@@ -170,7 +208,10 @@ impl Setting {
 
     /// The name of the environment variable, such as `PRISMESH_STATE_DIR`.
     pub fn variable(self) -> String {
-        format!("PRISMESH_{}", self.key().replace('-', "_").to_ascii_uppercase())
+        format!(
+            "PRISMESH_{}",
+            self.key().replace('-', "_").to_ascii_uppercase()
+        )
     }
 
     /// The setting that an unknown key most likely means.
@@ -182,7 +223,10 @@ impl Setting {
         }
         let key = key.to_ascii_lowercase().replace('_', "-");
         let edits = |setting: &Setting| strsim::levenshtein(&key, setting.key());
-        Setting::ALL.into_iter().min_by_key(edits).filter(|setting| edits(setting) <= MAX_EDITS.min(setting.key().len() / 2))
+        Setting::ALL
+            .into_iter()
+            .min_by_key(edits)
+            .filter(|setting| edits(setting) <= MAX_EDITS.min(setting.key().len() / 2))
     }
 }
 
@@ -205,19 +249,31 @@ mod tests {
     fn key_variable_and_flag_of_a_setting_agree() {
         assert_eq!(Setting::StateDir.key(), "state-dir");
         assert_eq!(Setting::StateDir.variable(), "PRISMESH_STATE_DIR");
-        assert_eq!((Setting::Seeds.key(), Setting::Seeds.about().flag), ("seeds", "seed"));
+        assert_eq!(
+            (Setting::Seeds.key(), Setting::Seeds.about().flag),
+            ("seeds", "seed")
+        );
         for setting in Setting::ALL {
             let about = setting.about();
             assert_eq!(Setting::from_key(about.key), Some(setting));
-            assert_eq!(about.key.strip_suffix('s').filter(|_| about.is_list).unwrap_or(about.key), about.flag);
+            assert_eq!(
+                about
+                    .key
+                    .strip_suffix('s')
+                    .filter(|_| about.is_list)
+                    .unwrap_or(about.key),
+                about.flag
+            );
         }
     }
 
     #[test]
     fn a_misspelt_key_finds_its_setting() {
-        for (key, setting) in
-            [("seed", Setting::Seeds), ("state_dir", Setting::StateDir), ("gossip-allow-cidr", Setting::GossipAllowCidrs)]
-        {
+        for (key, setting) in [
+            ("seed", Setting::Seeds),
+            ("state_dir", Setting::StateDir),
+            ("gossip-allow-cidr", Setting::GossipAllowCidrs),
+        ] {
             assert_eq!(Setting::closest(key), Some(setting), "{key}");
         }
         assert_eq!(Setting::closest("colour"), None);

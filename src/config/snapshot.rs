@@ -1,9 +1,9 @@
 //! A view of the disk in which each file keeps the content that it had when it was first read.
 //!
-//! A configuration, its keyring and its CA are read one after another, and each may change meanwhile. If all are loaded
-//! through one [`Snapshot`], the fingerprint that is made through it
-//! ([`Config::fingerprint`](super::Config::fingerprint)) covers exactly the bytes that were loaded, so the next check
-//! detects any later change.
+//! A configuration, its keyring and its CA are read one after another, and each may change
+//! meanwhile. If all are loaded through one [`Snapshot`], the fingerprint that is made through it
+//! ([`Config::fingerprint`](super::Config::fingerprint)) covers exactly the bytes that were loaded,
+//! so the next check detects any later change.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,11 +27,14 @@ type Contents = BTreeMap<PathBuf, Result<Zeroizing<Vec<u8>>, Arc<io::Error>>>;
 
 impl Snapshot {
     pub fn new(store: Arc<dyn Store>) -> Snapshot {
-        Snapshot { store, contents: Mutex::new(Some(BTreeMap::new())) }
+        Snapshot {
+            store,
+            contents: Mutex::new(Some(BTreeMap::new())),
+        }
     }
 
-    /// Drops the contents and reads the current files from now on. The probe token needs this: it keeps the store through which
-    /// it was loaded, and reads its file again for each connection.
+    /// Drops the contents and reads the current files from now on. The probe token needs this: it
+    /// keeps the store through which it was loaded, and reads its file again for each connection.
     pub async fn release(&self) {
         *self.contents.lock().await = None;
     }
@@ -44,12 +47,18 @@ impl Snapshot {
         };
         if !known.contains_key(path) {
             let content = self.store.read(path, max.max(MAX_FILE_BYTES)).await;
-            known.insert(path.to_owned(), content.map(Zeroizing::new).map_err(Arc::new));
+            known.insert(
+                path.to_owned(),
+                content.map(Zeroizing::new).map_err(Arc::new),
+            );
         }
         match known.get(path) {
             Some(Ok(content)) if content.len() <= max => Ok(content.to_vec()),
             Some(Err(error)) => Err(io::Error::new(error.kind(), error.clone())),
-            _ => Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {max} bytes"))),
+            _ => Err(io::Error::new(
+                io::ErrorKind::FileTooLarge,
+                format!("more than {max} bytes"),
+            )),
         }
     }
 }

@@ -45,8 +45,15 @@ pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, Con
     };
     let (balancers, endpoints) = (config.load_balancers.len(), config.static_endpoints.len());
     if balancers + endpoints > policy::MAX_ENDPOINTS {
-        let setting = if endpoints > balancers { Setting::StaticEndpoints } else { Setting::LoadBalancers };
-        let fix = format!("name at most {} with load-balancers and static-endpoints together", policy::MAX_ENDPOINTS);
+        let setting = if endpoints > balancers {
+            Setting::StaticEndpoints
+        } else {
+            Setting::LoadBalancers
+        };
+        let fix = format!(
+            "name at most {} with load-balancers and static-endpoints together",
+            policy::MAX_ENDPOINTS
+        );
         return Err(given.error(setting, format!("{} endpoints", balancers + endpoints), fix));
     }
     Ok(config)
@@ -54,32 +61,54 @@ pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, Con
 
 impl Layer {
     /// Parses the value of a setting, if it is set.
-    fn optional<T>(&self, setting: Setting, parse: impl Fn(&str) -> Result<T, InvalidValue>) -> Result<Option<T>, ConfigError> {
+    fn optional<T>(
+        &self,
+        setting: Setting,
+        parse: impl Fn(&str) -> Result<T, InvalidValue>,
+    ) -> Result<Option<T>, ConfigError> {
         Ok(self.list(setting, parse)?.pop())
     }
 
-    fn required<T>(&self, setting: Setting, parse: impl Fn(&str) -> Result<T, InvalidValue>) -> Result<T, ConfigError> {
+    fn required<T>(
+        &self,
+        setting: Setting,
+        parse: impl Fn(&str) -> Result<T, InvalidValue>,
+    ) -> Result<T, ConfigError> {
         self.optional(setting, parse)?.ok_or_else(|| {
             let (flag, value) = (setting.about().flag, setting.about().value);
-            let fix = format!("give --{flag} {value}, {}, or {setting}: in the file", setting.variable());
+            let fix = format!(
+                "give --{flag} {value}, {}, or {setting}: in the file",
+                setting.variable()
+            );
             ConfigError::new(setting, "not set, and it is required", fix)
         })
     }
 
     /// Parses each value of a setting. An error names the place of the value.
-    fn list<T>(&self, setting: Setting, parse: impl Fn(&str) -> Result<T, InvalidValue>) -> Result<Vec<T>, ConfigError> {
+    fn list<T>(
+        &self,
+        setting: Setting,
+        parse: impl Fn(&str) -> Result<T, InvalidValue>,
+    ) -> Result<Vec<T>, ConfigError> {
         let values = self.values(setting).iter();
-        values.map(|value| parse(&value.text).map_err(|invalid| value.origin.error(setting, invalid))).collect()
+        values
+            .map(|value| parse(&value.text).map_err(|invalid| value.origin.error(setting, invalid)))
+            .collect()
     }
 }
 
-/// A configured name must not be a placeholder such as `localhost`. The hostname may be a placeholder; gossip then waits for a
-/// name.
+/// A configured name must not be a placeholder such as `localhost`. The hostname may be a
+/// placeholder; gossip then waits for a name.
 fn node(given: &Layer) -> Result<String, ConfigError> {
     let node = given.required(Setting::Node, parse::node)?;
     if given.is_explicit(Setting::Node) && parse::is_placeholder(&node) {
-        let fix = "write the name that `kubectl get nodes` shows, or leave it out to use the hostname";
-        return Err(given.error(Setting::Node, format!("{node} is the name of every machine"), fix));
+        let fix =
+            "write the name that `kubectl get nodes` shows, or leave it out to use the hostname";
+        return Err(given.error(
+            Setting::Node,
+            format!("{node} is the name of every machine"),
+            fix,
+        ));
     }
     Ok(node)
 }
@@ -87,15 +116,24 @@ fn node(given: &Layer) -> Result<String, ConfigError> {
 fn listen(given: &Layer) -> Result<Vec<Listen>, ConfigError> {
     let is_explicit = given.is_explicit(Setting::Listen);
     let mut listen: Vec<Listen> = Vec::new();
-    for (addr, value) in given.list(Setting::Listen, parse::listen)?.into_iter().zip(given.values(Setting::Listen)) {
+    for (addr, value) in given
+        .list(Setting::Listen, parse::listen)?
+        .into_iter()
+        .zip(given.values(Setting::Listen))
+    {
         if addr.port() != 0 && listen.iter().any(|earlier| earlier.addr == addr) {
-            let invalid = InvalidValue::new(format!("{addr} is given twice"), "give each address once");
+            let invalid =
+                InvalidValue::new(format!("{addr} is given twice"), "give each address once");
             return Err(value.origin.error(Setting::Listen, invalid));
         }
         listen.push(Listen { addr, is_explicit });
     }
     if listen.is_empty() {
-        return Err(given.error(Setting::Listen, "no address to listen on", "give at least one"));
+        return Err(given.error(
+            Setting::Listen,
+            "no address to listen on",
+            "give at least one",
+        ));
     }
     Ok(listen)
 }
@@ -107,9 +145,16 @@ pub(super) fn admin_addr(given: &Layer) -> Result<SocketAddr, ConfigError> {
 fn admin(given: &Layer, listen: &[Listen]) -> Result<Listen, ConfigError> {
     let addr = admin_addr(given)?;
     if addr.port() != 0 && listen.iter().any(|listen| listen.addr == addr) {
-        return Err(given.error(Setting::Admin, format!("{addr} is a listen address too"), "give each its own port"));
+        return Err(given.error(
+            Setting::Admin,
+            format!("{addr} is a listen address too"),
+            "give each its own port",
+        ));
     }
-    Ok(Listen { addr, is_explicit: given.is_explicit(Setting::Admin) })
+    Ok(Listen {
+        addr,
+        is_explicit: given.is_explicit(Setting::Admin),
+    })
 }
 
 fn gossip(given: &Layer) -> Result<Option<GossipConfig>, ConfigError> {
@@ -128,14 +173,20 @@ fn gossip(given: &Layer) -> Result<Option<GossipConfig>, ConfigError> {
         ConfigError::new(Setting::Keyring, "not set, and gossip needs its keys", fix)
     })?;
     let is_control_plane = !given.values(Setting::Apiservers).is_empty();
-    let is_core = given.optional(Setting::GossipCore, parse::boolean)?.unwrap_or(is_control_plane);
+    let is_core = given
+        .optional(Setting::GossipCore, parse::boolean)?
+        .unwrap_or(is_control_plane);
     if is_control_plane && !is_core {
         let problem = "a node with an apiserver is a core member of gossip";
         return Err(given.error(Setting::GossipCore, problem, "leave it out, or write true"));
     }
-    let names_per_address = given.optional(Setting::GossipNamesPerAddress, parse::names_per_address)?;
+    let names_per_address =
+        given.optional(Setting::GossipNamesPerAddress, parse::names_per_address)?;
     let gossip = GossipConfig {
-        listen: Listen { addr, is_explicit: given.is_explicit(Setting::GossipListen) },
+        listen: Listen {
+            addr,
+            is_explicit: given.is_explicit(Setting::GossipListen),
+        },
         advertise,
         seeds,
         keyring,
@@ -150,11 +201,18 @@ fn gossip(given: &Layer) -> Result<Option<GossipConfig>, ConfigError> {
 /// A seed on another machine cannot answer to a loopback address.
 fn check_seeds_can_answer(given: &Layer, gossip: &GossipConfig) -> Result<(), ConfigError> {
     let is_remote = |host: &Host| matches!(host, Host::Ip(ip) if !ip.is_loopback());
-    let Some(seed) = gossip.seeds.iter().find(|seed| is_remote(&seed.host)) else { return Ok(()) };
-    let addresses = [(Setting::GossipListen, Some(gossip.listen.addr)), (Setting::GossipAdvertise, gossip.advertise)];
+    let Some(seed) = gossip.seeds.iter().find(|seed| is_remote(&seed.host)) else {
+        return Ok(());
+    };
+    let addresses = [
+        (Setting::GossipListen, Some(gossip.listen.addr)),
+        (Setting::GossipAdvertise, gossip.advertise),
+    ];
     for (setting, addr) in addresses {
         if let Some(addr) = addr.filter(|addr| addr.ip().is_loopback()) {
-            let problem = format!("{addr} is a loopback address, to which the seed {seed} on another machine cannot answer");
+            let problem = format!(
+                "{addr} is a loopback address, to which the seed {seed} on another machine cannot answer"
+            );
             let fix = "write an address of this machine that other nodes reach, or 0.0.0.0 to listen on all";
             return Err(given.error(setting, problem, fix));
         }
@@ -162,7 +220,11 @@ fn check_seeds_can_answer(given: &Layer, gossip: &GossipConfig) -> Result<(), Co
     Ok(())
 }
 
-fn apiservers(given: &Layer, listen: &[Listen], gossip: Option<&GossipConfig>) -> Result<Vec<SocketAddr>, ConfigError> {
+fn apiservers(
+    given: &Layer,
+    listen: &[Listen],
+    gossip: Option<&GossipConfig>,
+) -> Result<Vec<SocketAddr>, ConfigError> {
     let apiservers = given.list(Setting::Apiservers, |text| {
         let addr = parse::destination(text)?;
         check_not_own_listener(listen, addr)?;
@@ -170,16 +232,23 @@ fn apiservers(given: &Layer, listen: &[Listen], gossip: Option<&GossipConfig>) -
         Ok(addr)
     })?;
     if apiservers.len() > policy::MAX_ENDPOINTS_PER_MEMBER {
-        let fix = format!("give at most {}: other nodes accept no more", policy::MAX_ENDPOINTS_PER_MEMBER);
-        return Err(given.error(Setting::Apiservers, format!("{} addresses", apiservers.len()), fix));
+        let fix = format!(
+            "give at most {}: other nodes accept no more",
+            policy::MAX_ENDPOINTS_PER_MEMBER
+        );
+        return Err(given.error(
+            Setting::Apiservers,
+            format!("{} addresses", apiservers.len()),
+            fix,
+        ));
     }
     Ok(apiservers)
 }
 
 /// Other nodes reject loopback and link-local addresses in a record.
 fn check_can_be_announced(gossip: &GossipConfig, ip: IpAddr) -> Result<(), InvalidValue> {
-    let all_on_this_machine =
-        gossip.listen.addr.ip().is_loopback() || gossip.advertise.is_some_and(|addr| addr.ip().is_loopback());
+    let all_on_this_machine = gossip.listen.addr.ip().is_loopback()
+        || gossip.advertise.is_some_and(|addr| addr.ip().is_loopback());
     let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
@@ -195,7 +264,11 @@ fn check_can_be_announced(gossip: &GossipConfig, ip: IpAddr) -> Result<(), Inval
     Err(InvalidValue::new(format!("{ip} {problem}"), fix))
 }
 
-fn local_apiserver(given: &Layer, listen: &[Listen], apiservers: &[SocketAddr]) -> Result<Option<SocketAddr>, ConfigError> {
+fn local_apiserver(
+    given: &Layer,
+    listen: &[Listen],
+    apiservers: &[SocketAddr],
+) -> Result<Option<SocketAddr>, ConfigError> {
     let local = given.optional(Setting::LocalApiserver, |text| {
         let addr = parse::destination(text)?;
         check_not_own_listener(listen, addr)?;
@@ -208,15 +281,22 @@ fn local_apiserver(given: &Layer, listen: &[Listen], apiservers: &[SocketAddr]) 
     Ok(local)
 }
 
-/// A proxy that dials itself would forward its own connections in a circle until it runs out of descriptors.
+/// A proxy that dials itself would forward its own connections in a circle until it runs out of
+/// descriptors.
 fn check_not_own_listener(listen: &[Listen], addr: SocketAddr) -> Result<(), InvalidValue> {
-    // Of the addresses that a wildcard listener serves, only loopback is known to belong to this machine.
-    let leads_to = |listen: &Listen| covers(listen.addr, addr) && (listen.addr.ip() == addr.ip() || addr.ip().is_loopback());
+    // Of the addresses that a wildcard listener serves, only loopback is known to belong to this
+    // machine.
+    let leads_to = |listen: &Listen| {
+        covers(listen.addr, addr) && (listen.addr.ip() == addr.ip() || addr.ip().is_loopback())
+    };
     if !listen.iter().any(leads_to) {
         return Ok(());
     }
     let fix = "write the apiserver's own address and port, not those where prismesh listens";
-    Err(InvalidValue::new(format!("{addr} is our own proxy listener"), fix))
+    Err(InvalidValue::new(
+        format!("{addr} is our own proxy listener"),
+        fix,
+    ))
 }
 
 fn probe_credentials(given: &Layer) -> Result<Option<ProbeCredentials>, ConfigError> {
@@ -225,12 +305,24 @@ fn probe_credentials(given: &Layer) -> Result<Option<ProbeCredentials>, ConfigEr
     let token = given.optional(Setting::ProbeTokenFile, parse::path)?;
     let (setting, problem, fix) = match (cert, key, token) {
         (None, None, token) => return Ok(token.map(ProbeCredentials::Token)),
-        (Some(cert), Some(key), None) => return Ok(Some(ProbeCredentials::Certificate { cert, key })),
-        (Some(_), None, _) => (Setting::ProbeCert, "given without probe-key", "give its private key with --probe-key FILE"),
-        (None, Some(_), _) => (Setting::ProbeKey, "given without probe-cert", "give its certificate with --probe-cert FILE"),
-        (Some(_), Some(_), Some(_)) => {
-            (Setting::ProbeTokenFile, "given together with probe-cert", "give one of them: a certificate or a token")
+        (Some(cert), Some(key), None) => {
+            return Ok(Some(ProbeCredentials::Certificate { cert, key }));
         }
+        (Some(_), None, _) => (
+            Setting::ProbeCert,
+            "given without probe-key",
+            "give its private key with --probe-key FILE",
+        ),
+        (None, Some(_), _) => (
+            Setting::ProbeKey,
+            "given without probe-cert",
+            "give its certificate with --probe-cert FILE",
+        ),
+        (Some(_), Some(_), Some(_)) => (
+            Setting::ProbeTokenFile,
+            "given together with probe-cert",
+            "give one of them: a certificate or a token",
+        ),
     };
     Err(given.error(setting, problem, fix))
 }

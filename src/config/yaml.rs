@@ -1,8 +1,9 @@
-//! The YAML form of a configuration: reads the configuration file, and prints what `config check` shows.
+//! The YAML form of a configuration: reads the configuration file, and prints what `config check`
+//! shows.
 //!
-//! The file is read setting by setting, not into a derived struct. So an error about a wrong type can say what the
-//! setting expects, and every value keeps its line for later checks. A scalar is taken as the text in the file, so that
-//! `node: 007` is the name `007`.
+//! The file is read setting by setting, not into a derived struct. So an error about a wrong type
+//! can say what the setting expects, and every value keeps its line for later checks. A scalar is
+//! taken as the text in the file, so that `node: 007` is the name `007`.
 
 use std::fmt;
 use std::path::Path;
@@ -20,46 +21,83 @@ impl Layer {
     ///
     /// # Errors
     ///
-    /// The text is not YAML, or not a mapping of settings to values. The values themselves are not parsed.
+    /// The text is not YAML, or not a mapping of settings to values. The values themselves are not
+    /// parsed.
     pub(crate) fn from_yaml(path: &Path, bytes: &[u8]) -> Result<Layer, ConfigError> {
         let path: Arc<Path> = path.into();
         let text = std::str::from_utf8(bytes).map_err(|error| {
-            let line = bytes.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count() as u64 + 1;
-            let origin = Origin::File { path: path.clone(), line };
-            ConfigError::new(origin, "not UTF-8 text", "write the configuration as YAML in UTF-8")
+            let line = bytes
+                .iter()
+                .take(error.valid_up_to())
+                .filter(|byte| **byte == b'\n')
+                .count() as u64
+                + 1;
+            let origin = Origin::File {
+                path: path.clone(),
+                line,
+            };
+            ConfigError::new(
+                origin,
+                "not UTF-8 text",
+                "write the configuration as YAML in UTF-8",
+            )
         })?;
         let is_blank = |line: &str| line.is_empty() || line.starts_with('#');
-        if text.trim_start_matches('\u{feff}').lines().map(str::trim).all(is_blank) {
+        if text
+            .trim_start_matches('\u{feff}')
+            .lines()
+            .map(str::trim)
+            .all(is_blank)
+        {
             return Ok(Layer::default());
         }
-        let mut reader = Reader { path, layer: Layer::default(), current: None, unknown: None };
+        let mut reader = Reader {
+            path,
+            layer: Layer::default(),
+            current: None,
+            unknown: None,
+        };
         let options = serde_saphyr::options! { with_snippet: false };
         let read =
-            serde_saphyr::with_deserializer_from_str_with_options(text, options, |deserializer| reader.deserialize(deserializer));
+            serde_saphyr::with_deserializer_from_str_with_options(text, options, |deserializer| {
+                reader.deserialize(deserializer)
+            });
         match read {
             Ok(()) => Ok(reader.layer),
-            Err(error) => Err(reader.unknown.take().unwrap_or_else(|| reader.explain(text, &error))),
+            Err(error) => Err(reader
+                .unknown
+                .take()
+                .unwrap_or_else(|| reader.explain(text, &error))),
         }
     }
 
-    /// Prints this layer as a configuration file with the origin of each value in a comment. Unset settings are commented out.
+    /// Prints this layer as a configuration file with the origin of each value in a comment. Unset
+    /// settings are commented out.
     pub fn to_yaml(&self) -> String {
         let mut lines: Vec<(String, String)> = Vec::new();
         for setting in Setting::ALL {
             match self.get(setting) {
                 None => lines.push((format!("# {setting}:"), "not set".to_owned())),
-                Some(entry) if entry.values.is_empty() => lines.push((format!("{setting}: []"), entry.origin.to_string())),
+                Some(entry) if entry.values.is_empty() => {
+                    lines.push((format!("{setting}: []"), entry.origin.to_string()))
+                }
                 Some(entry) => {
                     let mut key = format!("{setting}:");
                     if setting.about().is_list {
                         lines.push((std::mem::replace(&mut key, "  -".to_owned()), String::new()));
                     }
                     let values = entry.values.iter();
-                    lines.extend(values.map(|value| (format!("{key} {}", scalar(&value.text)), value.origin.to_string())));
+                    lines.extend(values.map(|value| {
+                        (
+                            format!("{key} {}", scalar(&value.text)),
+                            value.origin.to_string(),
+                        )
+                    }));
                 }
             }
         }
-        let line = |(value, comment): (String, String)| match comment.replace(char::is_control, " ") {
+        let line = |(value, comment): (String, String)| match comment.replace(char::is_control, " ")
+        {
             none if none.is_empty() => format!("{value}\n"),
             comment => format!("{value:COMMENT_COLUMN$} # {comment}\n"),
         };
@@ -76,7 +114,10 @@ fn scalar(text: &str) -> String {
     if is_plain || text.parse::<u64>().is_ok() || text.parse::<bool>().is_ok() {
         return text.to_owned();
     }
-    serde_saphyr::to_string(&DoubleQuoted(text)).expect("any text can be quoted").trim_end().to_owned()
+    serde_saphyr::to_string(&DoubleQuoted(text))
+        .expect("any text can be quoted")
+        .trim_end()
+        .to_owned()
 }
 
 /// Reads the mapping of settings to values.
@@ -91,7 +132,10 @@ struct Reader {
 
 impl Reader {
     fn origin<T>(&self, value: &Spanned<T>) -> Origin {
-        Origin::File { path: self.path.clone(), line: value.referenced.line() }
+        Origin::File {
+            path: self.path.clone(),
+            line: value.referenced.line(),
+        }
     }
 
     fn unknown(&self, key: &Spanned<String>) -> ConfigError {
@@ -99,46 +143,97 @@ impl Reader {
             Some(setting) => format!("did you mean {setting}?"),
             None => format!("known are {}", Setting::ALL.map(Setting::key).join(", ")),
         };
-        ConfigError::new(self.origin(key), format!("unknown setting {}", quoted(&key.value)), fix)
+        ConfigError::new(
+            self.origin(key),
+            format!("unknown setting {}", quoted(&key.value)),
+            fix,
+        )
     }
 
-    fn entry<'de, M: MapAccess<'de>>(&self, setting: Setting, map: &mut M) -> Result<Entry, M::Error> {
+    fn entry<'de, M: MapAccess<'de>>(
+        &self,
+        setting: Setting,
+        map: &mut M,
+    ) -> Result<Entry, M::Error> {
         if setting.about().is_list {
             let list: Spanned<Vec<Spanned<String>>> = map.next_value()?;
             let origin = self.origin(&list);
-            let values = list.value.into_iter().map(|item| Value { origin: self.origin(&item), text: item.value });
-            return Ok(Entry { origin, values: values.collect() });
+            let values = list.value.into_iter().map(|item| Value {
+                origin: self.origin(&item),
+                text: item.value,
+            });
+            return Ok(Entry {
+                origin,
+                values: values.collect(),
+            });
         }
         let value: Spanned<String> = map.next_value()?;
         let origin = self.origin(&value);
-        Ok(Entry { origin: origin.clone(), values: vec![Value { text: value.value, origin }] })
+        Ok(Entry {
+            origin: origin.clone(),
+            values: vec![Value {
+                text: value.value,
+                origin,
+            }],
+        })
     }
 
     /// Turns an error of the YAML library into an error that says what the setting expects.
     fn explain(&self, text: &str, error: &serde_saphyr::Error) -> ConfigError {
         use serde_saphyr::Error::{Budget, Eof, ExternalMessage, UnknownAnchor};
-        let line = error.location().map_or(1, |location| location.line()).max(1);
-        let is_syntax =
-            matches!(error.without_snippet(), ExternalMessage { .. } | Eof { .. } | Budget { .. } | UnknownAnchor { .. });
-        let (problem, fix) = match self.current.filter(|_| !is_syntax).map(|setting| (setting, setting.about())) {
+        let line = error
+            .location()
+            .map_or(1, |location| location.line())
+            .max(1);
+        let is_syntax = matches!(
+            error.without_snippet(),
+            ExternalMessage { .. } | Eof { .. } | Budget { .. } | UnknownAnchor { .. }
+        );
+        let (problem, fix) = match self
+            .current
+            .filter(|_| !is_syntax)
+            .map(|setting| (setting, setting.about()))
+        {
             Some((setting, about)) if about.is_list => (
                 format!("{setting} is a list of texts"),
-                format!("write {setting}: [\"{}\"], or an item a line, each after a dash", about.value),
+                format!(
+                    "write {setting}: [\"{}\"], or an item a line, each after a dash",
+                    about.value
+                ),
             ),
-            Some((setting, about)) => (format!("{setting} is a single text"), format!("write {setting}: {}", about.value)),
+            Some((setting, about)) => (
+                format!("{setting} is a single text"),
+                format!("write {setting}: {}", about.value),
+            ),
             None => {
-                let message = error.without_snippet().render_with_formatter(&serde_saphyr::UserMessageFormatter);
+                let message = error
+                    .without_snippet()
+                    .render_with_formatter(&serde_saphyr::UserMessageFormatter);
                 // The library appends the place, which is in our message already.
                 let message = message.split(" at line ").next().unwrap_or_default();
-                (format!("not valid YAML: {message}"), "write one setting a line, such as cluster: NAME".to_owned())
+                (
+                    format!("not valid YAML: {message}"),
+                    "write one setting a line, such as cluster: NAME".to_owned(),
+                )
             }
         };
-        let written = usize::try_from(line).ok().and_then(|line| text.lines().nth(line - 1)).unwrap_or_default();
+        let written = usize::try_from(line)
+            .ok()
+            .and_then(|line| text.lines().nth(line - 1))
+            .unwrap_or_default();
         // YAML reads an unquoted `[::1]:7445` as the beginning of a list.
         let has_address = written.contains('[') && written.contains("]:");
-        let quote = || "put quotes around an address in brackets, such as \"[::1]:7445\"".to_owned();
+        let quote =
+            || "put quotes around an address in brackets, such as \"[::1]:7445\"".to_owned();
         let fix = if has_address { quote() } else { fix };
-        ConfigError::new(Origin::File { path: self.path.clone(), line }, problem, fix)
+        ConfigError::new(
+            Origin::File {
+                path: self.path.clone(),
+                line,
+            },
+            problem,
+            fix,
+        )
     }
 }
 
@@ -160,7 +255,8 @@ impl<'de> Visitor<'de> for &mut Reader {
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
         while let Some(key) = map.next_key::<Spanned<String>>()? {
             let Some(setting) = Setting::from_key(&key.value) else {
-                // The value is consumed too, so that the library reports no follow-up error of its own.
+                // The value is consumed too, so that the library reports no follow-up error of its
+                // own.
                 self.unknown = Some(self.unknown(&key));
                 map.next_value::<IgnoredAny>()?;
                 return Err(M::Error::custom("unknown setting"));
@@ -190,18 +286,26 @@ mod tests {
 
     #[test]
     fn each_value_keeps_its_line() {
-        let layer = read("# a comment\ncluster: prod\nseeds:\n  - a:1\n\n  - \"[::1]:2\"\n").unwrap();
-        let seeds: Vec<String> =
-            layer.values(Setting::Seeds).iter().map(|seed| format!("{} {}", seed.origin, seed.text)).collect();
+        let layer =
+            read("# a comment\ncluster: prod\nseeds:\n  - a:1\n\n  - \"[::1]:2\"\n").unwrap();
+        let seeds: Vec<String> = layer
+            .values(Setting::Seeds)
+            .iter()
+            .map(|seed| format!("{} {}", seed.origin, seed.text))
+            .collect();
         assert_eq!(seeds, ["p.yaml:4 a:1", "p.yaml:6 [::1]:2"]);
-        assert_eq!(layer.get(Setting::Cluster).unwrap().origin.to_string(), "p.yaml:2");
+        assert_eq!(
+            layer.get(Setting::Cluster).unwrap().origin.to_string(),
+            "p.yaml:2"
+        );
     }
 
     #[test]
     fn a_scalar_is_taken_as_the_text_in_the_file() {
         let layer = read("node: 007\ncluster: no\nlog-level: 1.50\n").unwrap();
-        let texts: Vec<&str> =
-            [Setting::Node, Setting::Cluster, Setting::LogLevel].map(|setting| layer.text(setting).unwrap()).to_vec();
+        let texts: Vec<&str> = [Setting::Node, Setting::Cluster, Setting::LogLevel]
+            .map(|setting| layer.text(setting).unwrap())
+            .to_vec();
         assert_eq!(texts, ["007", "no", "1.50"]);
     }
 
@@ -214,24 +318,43 @@ mod tests {
 
     #[test]
     fn an_empty_list_is_a_list() {
-        assert_eq!(read("seeds: []\n").unwrap().get(Setting::Seeds).unwrap().values, []);
+        assert_eq!(
+            read("seeds: []\n")
+                .unwrap()
+                .get(Setting::Seeds)
+                .unwrap()
+                .values,
+            []
+        );
     }
 
     #[test]
     fn an_unknown_key_is_rejected_with_its_line_and_the_closest_setting() {
-        assert_eq!(rejected("cluster: a\nseed: [a:1]\n"), "p.yaml:2: unknown setting \"seed\"; did you mean seeds?");
-        assert_eq!(rejected("state_dir: /x\n"), "p.yaml:1: unknown setting \"state_dir\"; did you mean state-dir?");
+        assert_eq!(
+            rejected("cluster: a\nseed: [a:1]\n"),
+            "p.yaml:2: unknown setting \"seed\"; did you mean seeds?"
+        );
+        assert_eq!(
+            rejected("state_dir: /x\n"),
+            "p.yaml:1: unknown setting \"state_dir\"; did you mean state-dir?"
+        );
         assert!(rejected("colour: red\n").contains("known are cluster, node, "));
     }
 
     #[test]
     fn a_wrong_type_is_rejected_with_what_the_setting_expects() {
-        assert_eq!(rejected("cluster: [a]\n"), "p.yaml:1: cluster is a single text; write cluster: ID");
+        assert_eq!(
+            rejected("cluster: [a]\n"),
+            "p.yaml:1: cluster is a single text; write cluster: ID"
+        );
         assert_eq!(
             rejected("\nseeds: a:1\n"),
             "p.yaml:2: seeds is a list of texts; write seeds: [\"HOST:PORT\"], or an item a line, each after a dash"
         );
-        assert_eq!(rejected("cluster: {a: b}\n"), "p.yaml:1: cluster is a single text; write cluster: ID");
+        assert_eq!(
+            rejected("cluster: {a: b}\n"),
+            "p.yaml:1: cluster is a single text; write cluster: ID"
+        );
         assert!(rejected("seeds:\n- [a]\n").starts_with("p.yaml:2: seeds is a list"));
         assert!(rejected("cluster:\n").starts_with("p.yaml:1: cluster is a single text"));
         assert!(rejected("node: a\nseeds:\n").contains("seeds is a list"));
@@ -239,8 +362,13 @@ mod tests {
 
     #[test]
     fn invalid_yaml_is_rejected_with_its_line() {
-        for text in ["cluster: a\nnode: \"x\n", "cluster: a\n\tnode: b\n", "- cluster\n", "cluster\n", "cluster: a\ncluster: b\n"]
-        {
+        for text in [
+            "cluster: a\nnode: \"x\n",
+            "cluster: a\n\tnode: b\n",
+            "- cluster\n",
+            "cluster\n",
+            "cluster: a\ncluster: b\n",
+        ] {
             let error = rejected(text);
             assert!(error.starts_with("p.yaml:"), "{error}");
             assert_eq!(error.lines().count(), 1, "{error}");
@@ -251,13 +379,20 @@ mod tests {
 
     #[test]
     fn brackets_without_quotes_are_explained() {
-        assert!(rejected("listen:\n  - [::1]:7445\n").contains("quotes"), "{}", rejected("listen:\n  - [::1]:7445\n"));
+        assert!(
+            rejected("listen:\n  - [::1]:7445\n").contains("quotes"),
+            "{}",
+            rejected("listen:\n  - [::1]:7445\n")
+        );
     }
 
     #[test]
     fn bytes_that_are_not_utf8_are_rejected_with_their_line() {
         let error = Layer::from_yaml(Path::new("p.yaml"), b"cluster: a\nnode: \xff\n").unwrap_err();
-        assert!(error.to_string().starts_with("p.yaml:2: not UTF-8"), "{error}");
+        assert!(
+            error.to_string().starts_with("p.yaml:2: not UTF-8"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -270,7 +405,13 @@ mod tests {
     }
 
     fn texts(layer: &Layer) -> Vec<(Setting, Vec<String>)> {
-        let values = |setting| layer.values(setting).iter().map(|value| value.text.clone()).collect();
+        let values = |setting| {
+            layer
+                .values(setting)
+                .iter()
+                .map(|value| value.text.clone())
+                .collect()
+        };
         Setting::ALL
             .into_iter()
             .filter(|setting| layer.get(*setting).is_some())

@@ -1,4 +1,5 @@
-//! What the engine knows about the other nodes: their number, the records of core members, and what all nodes observe of endpoints.
+//! What the engine knows about the other nodes: their number, the records of core members, and what
+//! all nodes observe of endpoints.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,7 +18,8 @@ pub(super) struct Cluster {
     pub(super) failing: BTreeSet<EndpointTag>,
     /// The median round trips of other nodes.
     pub(super) priors: BTreeMap<EndpointTag, Duration>,
-    /// The sizes that can still become the maximum of [`SIZE_WINDOW`], in descending order, and since when each applies.
+    /// The sizes that can still become the maximum of [`SIZE_WINDOW`], in descending order, and
+    /// since when each applies.
     sizes: VecDeque<(Moment, u32)>,
 }
 
@@ -57,10 +59,14 @@ impl Cluster {
         }
     }
 
-    /// Removes the largest size once a smaller size has applied for [`SIZE_WINDOW`]. An isolated node keeps all sizes: it must not
-    /// conclude that the cluster has shrunk, and probe more often.
+    /// Removes the largest size once a smaller size has applied for [`SIZE_WINDOW`]. An isolated
+    /// node keeps all sizes: it must not conclude that the cluster has shrunk, and probe more
+    /// often.
     pub(super) fn expire_sizes(&mut self, now: Moment) {
-        while !self.is_isolated() && self.sizes.len() > 1 && now.since(self.sizes[1].0) >= SIZE_WINDOW {
+        while !self.is_isolated()
+            && self.sizes.len() > 1
+            && now.since(self.sizes[1].0) >= SIZE_WINDOW
+        {
             self.sizes.pop_front();
         }
     }
@@ -70,7 +76,8 @@ impl Cluster {
         self.sizes.front().map_or(1, |(_, size)| *size).max(1)
     }
 
-    /// Whether a record is of another node, and differs from the stored record. Gossip has compared the versions already.
+    /// Whether a record is of another node, and differs from the stored record. Gossip has compared
+    /// the versions already.
     pub(super) fn is_news(&self, record: &MemberRecord) -> bool {
         record.node != self.this_node && self.records.get(&record.node) != Some(record)
     }
@@ -91,17 +98,24 @@ impl Cluster {
 
     /// Whether any record names this endpoint.
     pub(super) fn names(&self, endpoint: Endpoint) -> bool {
-        self.records.values().any(|record| record.endpoints.contains(&endpoint))
+        self.records
+            .values()
+            .any(|record| record.endpoints.contains(&endpoint))
     }
 
     pub(super) fn records(&self) -> Vec<MemberRecord> {
         self.records.values().cloned().collect()
     }
 
-    /// Whether this node probes the endpoint when other nodes find that it fails. The probability is [`CONFIRMING_NODES`] / size. The
-    /// draw is a hash of the endpoint and this node's id, so that no node needs to know the others.
+    /// Whether this node probes the endpoint when other nodes find that it fails. The probability
+    /// is [`CONFIRMING_NODES`] / size. The draw is a hash of the endpoint and this node's id, so
+    /// that no node needs to know the others.
     pub(super) fn is_confirming_node(&self, endpoint: Endpoint) -> bool {
-        let id = self.this_node.as_str().bytes().fold(0, |bits, byte| (bits << 8) | u64::from(byte));
+        let id = self
+            .this_node
+            .as_str()
+            .bytes()
+            .fold(0, |bits, byte| (bits << 8) | u64::from(byte));
         let drawn = share(hash(&[u64::from(endpoint.tag().0), id]));
         drawn * f64::from(self.size()) < f64::from(CONFIRMING_NODES)
     }
@@ -149,21 +163,36 @@ mod tests {
             })
             .collect();
         let endpoint = |n: u8| Endpoint::from(std::net::SocketAddr::from(([10, 0, 0, n], 6443)));
-        (0..100).map(|n| clusters.iter().filter(|cluster| cluster.is_confirming_node(endpoint(n))).count()).collect()
+        (0..100)
+            .map(|n| {
+                clusters
+                    .iter()
+                    .filter(|cluster| cluster.is_confirming_node(endpoint(n)))
+                    .count()
+            })
+            .collect()
     }
 
     #[test]
     fn about_five_nodes_confirm_a_failure_at_any_size() {
         for nodes in [30, 1_000] {
             let mean = confirming_nodes(nodes).iter().sum::<usize>() as f64 / 100.0;
-            assert!((4.0..6.0).contains(&mean), "{mean} of {nodes} nodes on average");
+            assert!(
+                (4.0..6.0).contains(&mean),
+                "{mean} of {nodes} nodes on average"
+            );
         }
     }
 
     #[test]
     fn in_a_cluster_of_up_to_five_all_nodes_confirm_a_failure() {
         for nodes in 1..=5 {
-            assert!(confirming_nodes(nodes).iter().all(|confirming| *confirming == nodes as usize), "{nodes} nodes");
+            assert!(
+                confirming_nodes(nodes)
+                    .iter()
+                    .all(|confirming| *confirming == nodes as usize),
+                "{nodes} nodes"
+            );
         }
     }
 }

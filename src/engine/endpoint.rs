@@ -10,7 +10,8 @@ use sha2::{Digest, Sha256};
 
 /// A node's short id: eight characters of a-z and 2-7, hashed from its name.
 ///
-/// Ids make up most of a gossip digest, so they must be short. The full name is in the node's record.
+/// Ids make up most of a gossip digest, so they must be short. The full name is in the node's
+/// record.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NodeId([u8; 8]);
 
@@ -24,7 +25,9 @@ impl NodeId {
     /// The id of the node with this name: 40 bits of its SHA-256, in base 32.
     pub fn of(name: &str) -> NodeId {
         let hash = Sha256::digest(name.as_bytes());
-        let bits = hash[..5].iter().fold(0_u64, |bits, byte| (bits << 8) | u64::from(*byte));
+        let bits = hash[..5]
+            .iter()
+            .fold(0_u64, |bits, byte| (bits << 8) | u64::from(*byte));
         let mut id = [0; 8];
         for (position, character) in id.iter_mut().enumerate() {
             *character = Self::ALPHABET[(bits >> (35 - 5 * position) & 31) as usize];
@@ -37,7 +40,8 @@ impl NodeId {
     }
 }
 
-/// Alphabetical order. The bytes are compared as one number for speed, because many maps are keyed by node ids.
+/// Alphabetical order. The bytes are compared as one number for speed, because many maps are keyed
+/// by node ids.
 impl Ord for NodeId {
     fn cmp(&self, other: &NodeId) -> Ordering {
         u64::from_be_bytes(self.0).cmp(&u64::from_be_bytes(other.0))
@@ -55,8 +59,14 @@ impl FromStr for NodeId {
 
     fn from_str(text: &str) -> Result<NodeId, ParseNodeIdError> {
         let id: [u8; 8] = text.as_bytes().try_into().map_err(|_| ParseNodeIdError)?;
-        let is_valid = id.iter().all(|character| matches!(character, b'a'..=b'z' | b'2'..=b'7'));
-        if is_valid { Ok(NodeId(id)) } else { Err(ParseNodeIdError) }
+        let is_valid = id
+            .iter()
+            .all(|character| matches!(character, b'a'..=b'z' | b'2'..=b'7'));
+        if is_valid {
+            Ok(NodeId(id))
+        } else {
+            Err(ParseNodeIdError)
+        }
     }
 }
 
@@ -72,7 +82,8 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// One `ip:port` where a kube-apiserver may answer. An IPv4 address is never stored as mapped into IPv6.
+/// One `ip:port` where a kube-apiserver may answer. An IPv4 address is never stored as mapped into
+/// IPv6.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(from = "SocketAddr", into = "SocketAddr")]
 pub struct Endpoint(SocketAddr);
@@ -119,7 +130,8 @@ impl fmt::Debug for Endpoint {
     }
 }
 
-/// A 32-bit hash of an endpoint's address. Gossip names endpoints by their tags, to save space in datagrams.
+/// A 32-bit hash of an endpoint's address. Gossip names endpoints by their tags, to save space in
+/// datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EndpointTag(pub u32);
 
@@ -151,7 +163,8 @@ impl Source {
         }
     }
 
-    /// Whether the configuration is the source. Only such an endpoint may receive connections before it is verified.
+    /// Whether the configuration is the source. Only such an endpoint may receive connections
+    /// before it is verified.
     pub(super) fn is_configured(self) -> bool {
         matches!(self, Source::Local | Source::Static | Source::LoadBalancer)
     }

@@ -1,4 +1,5 @@
-//! The engine's interface as plain data: events go in, effects come out. Both can be written to a log and replayed.
+//! The engine's interface as plain data: events go in, effects come out. Both can be written to a
+//! log and replayed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,42 +17,48 @@ use super::{Endpoint, EndpointTag, HealthReason, Moment, NodeId, RemovalReason, 
 pub enum Event {
     /// The deadline that [`Engine::next_deadline`](super::Engine::next_deadline) gave has come.
     Wake,
-    /// All addresses at which this agent's own proxy listens. Replaces the previous set. This event must precede any event that
-    /// names such an address as an endpoint. For a wildcard listener, only the addresses that such events name are needed.
+    /// All addresses at which this agent's own proxy listens. Replaces the previous set. This event
+    /// must precede any event that names such an address as an endpoint. For a wildcard listener,
+    /// only the addresses that such events name are needed.
     OwnListeners(BTreeSet<Endpoint>),
-    /// This node's name, if it was unknown when the engine was created. Must precede all events from gossip.
+    /// This node's name, if it was unknown when the engine was created. Must precede all events
+    /// from gossip.
     NodeNamed(String),
-    /// All endpoints that the configuration names, with DNS names resolved. Replaces the previous list.
+    /// All endpoints that the configuration names, with DNS names resolved. Replaces the previous
+    /// list.
     Configured(Vec<Configured>),
-    /// The content of the peer cache at the start. Must precede all events from gossip: the engine asks for the cache to be
-    /// written as soon as it has verified an endpoint.
+    /// The content of the peer cache at the start. Must precede all events from gossip: the engine
+    /// asks for the cache to be written as soon as it has verified an endpoint.
     Cached {
         /// Endpoints that an earlier run verified. Their age is relative to this agent's start.
         endpoints: Vec<CachedEndpoint>,
         /// The cluster size that the earlier run saw last; 0 if unknown.
         cluster_size: u32,
     },
-    /// Number of nodes that gossip counts as live, including this one. 1 means that this node is isolated.
+    /// Number of nodes that gossip counts as live, including this one. 1 means that this node is
+    /// isolated.
     ClusterSize(u32),
     /// The new or changed record of another core member.
     Record(MemberRecord),
     /// The record of this core member has expired.
     RecordExpired(NodeId),
-    /// An administrator has removed this node from the cluster. The endpoints that only this node named get no new connections;
-    /// established connections remain. The last verified endpoint remains in use.
+    /// An administrator has removed this node from the cluster. The endpoints that only this node
+    /// named get no new connections; established connections remain. The last verified endpoint
+    /// remains in use.
     NodeRemoved {
         node: NodeId,
     },
     /// What other nodes observe of the health of endpoints. Replaces the previous set.
     FailingElsewhere {
-        /// Endpoints that at least [`MIN_REPORTING_NODES`](super::policy::MIN_REPORTING_NODES) other live nodes find suspect
-        /// or down.
+        /// Endpoints that at least [`MIN_REPORTING_NODES`](super::policy::MIN_REPORTING_NODES)
+        /// other live nodes find suspect or down.
         failing: BTreeSet<EndpointTag>,
     },
-    /// The median round trips of other nodes. Replaces the previous medians. They are used until this node has enough samples of
-    /// its own.
+    /// The median round trips of other nodes. Replaces the previous medians. They are used until
+    /// this node has enough samples of its own.
     Priors(BTreeMap<EndpointTag, Duration>),
-    /// Connections of all nodes together, by endpoint. Replaces the previous sums. Never sent if gossip is off.
+    /// Connections of all nodes together, by endpoint. Replaces the previous sums. Never sent if
+    /// gossip is off.
     ClusterConnections(BTreeMap<EndpointTag, u32>),
     /// This node's own established connections, by endpoint. Replaces the previous numbers.
     Connections(BTreeMap<Endpoint, u32>),
@@ -63,10 +70,11 @@ pub enum Event {
     },
     /// The number of clients in the wait queue has changed.
     ClientsWaiting(u32),
-    /// The CA that probes trust has changed. For each endpoint that has shown a certificate: how the new CA judges that certificate.
+    /// The CA that probes trust has changed. For each endpoint that has shown a certificate: how
+    /// the new CA judges that certificate.
     TrustChanged(BTreeMap<Endpoint, Reverification>),
-    /// Networks in which endpoints from gossip and the cache must be; empty allows all. Must precede the events that name endpoints, and
-    /// is sent again when the list changes.
+    /// Networks in which endpoints from gossip and the cache must be; empty allows all. Must
+    /// precede the events that name endpoints, and is sent again when the list changes.
     AllowedNetworks(Vec<IpNet>),
 }
 
@@ -88,7 +96,8 @@ pub struct CachedEndpoint {
     pub endpoint: Endpoint,
     /// The node whose record named the endpoint.
     pub node: Option<NodeId>,
-    /// Time since the last verification: up to the agent's start in [`Event::Cached`], up to now in [`Effect::SaveEndpoints`].
+    /// Time since the last verification: up to the agent's start in [`Event::Cached`], up to now in
+    /// [`Effect::SaveEndpoints`].
     pub age: Duration,
 }
 
@@ -98,15 +107,18 @@ pub struct MemberRecord {
     /// The node that signed the record.
     pub node: NodeId,
     pub name: String,
-    /// Start counter of the node's gossip. A record of a higher generation is newer, whatever its version is.
+    /// Start counter of the node's gossip. A record of a higher generation is newer, whatever its
+    /// version is.
     pub generation: u64,
     /// Counter of the record's changes within a generation.
     pub version: u64,
     pub role: Role,
     pub agent: AgentState,
-    /// The state of the node's own apiserver; [`None`] for a worker, and before the node's first probe.
+    /// The state of the node's own apiserver; [`None`] for a worker, and before the node's first
+    /// probe.
     pub apiserver: Option<ApiserverState>,
-    /// Addresses at which other nodes reach the node's apiserver, without those that a record may not name.
+    /// Addresses at which other nodes reach the node's apiserver, without those that a record may
+    /// not name.
     pub endpoints: Vec<Endpoint>,
 }
 
@@ -166,9 +178,11 @@ pub struct ProbeResult {
     pub sent: Moment,
     /// Whether the probe used a new connection.
     pub fresh: bool,
-    /// One round trip: of the TCP handshake on a fresh connection, from request to answer on a kept connection.
+    /// One round trip: of the TCP handshake on a fresh connection, from request to answer on a kept
+    /// connection.
     pub rtt: Option<Duration>,
-    /// Duration of the TLS handshake from the ClientHello on; [`None`] on a kept connection, or if the handshake did not complete.
+    /// Duration of the TLS handshake from the ClientHello on; [`None`] on a kept connection, or if
+    /// the handshake did not complete.
     pub handshake: Option<Duration>,
     /// Size of the ClientHello; 0 on a kept connection.
     pub hello_bytes: u32,
@@ -194,11 +208,12 @@ pub enum ProbeOutcome {
     DialTimedOut,
     /// The TLS handshake timed out.
     HandshakeTimedOut {
-        /// The server's kernel acked the whole ClientHello and sent no data: the process hangs. Otherwise the path loses the
-        /// ClientHello or its answer.
+        /// The server's kernel acked the whole ClientHello and sent no data: the process hangs.
+        /// Otherwise the path loses the ClientHello or its answer.
         hung: bool,
     },
-    /// The answer to `GET /readyz` timed out. On a fresh connection, the TLS handshake had succeeded.
+    /// The answer to `GET /readyz` timed out. On a fresh connection, the TLS handshake had
+    /// succeeded.
     AnswerTimedOut,
     /// The server does not speak TLS.
     NotTls,
@@ -208,10 +223,11 @@ pub enum ProbeOutcome {
     WrongName(String),
     /// A kept connection was closed before an answer. This is no evidence against the endpoint.
     Stale,
-    /// The kernel has no route to the address, or a rule forbids the connection; the text names the errno. This is evidence
-    /// against the endpoint only while another endpoint can be reached.
+    /// The kernel has no route to the address, or a rule forbids the connection; the text names the
+    /// errno. This is evidence against the endpoint only while another endpoint can be reached.
     Unreachable(String),
-    /// This node lacked the resources for a probe (file descriptors, ports, memory). This is no evidence against the endpoint.
+    /// This node lacked the resources for a probe (file descriptors, ports, memory). This is no
+    /// evidence against the endpoint.
     LocalError(String),
 }
 
@@ -229,7 +245,8 @@ pub enum UnverifiedReason {
 pub enum Reverification {
     /// The CA signed the certificate, which covers the expected name.
     Verified,
-    /// The CA did not sign the certificate, or the certificate does not cover the expected name; the text gives the error.
+    /// The CA did not sign the certificate, or the certificate does not cover the expected name;
+    /// the text gives the error.
     Rejected(String),
     /// The certificate could be neither verified nor rejected.
     Unverified,
@@ -257,7 +274,8 @@ pub enum UpstreamEvent {
         /// When the timeout was due.
         deadline: Moment,
     },
-    /// The upstream received the complete ClientHello and sent nothing within the first-byte timeout.
+    /// The upstream received the complete ClientHello and sent nothing within the first-byte
+    /// timeout.
     NoFirstByte {
         /// When the timeout was due.
         deadline: Moment,
@@ -269,16 +287,19 @@ pub enum UpstreamEvent {
         /// Size of the ClientHello.
         hello_bytes: u32,
     },
-    /// The upstream no longer acked anything on an established connection, and the proxy reset that connection.
+    /// The upstream no longer acked anything on an established connection, and the proxy reset that
+    /// connection.
     FellSilent,
-    /// On an established connection, a client kept sending for [`UNANSWERED_TIMEOUT`](super::policy::UNANSWERED_TIMEOUT) without
-    /// any answer.
+    /// On an established connection, a client kept sending for
+    /// [`UNANSWERED_TIMEOUT`](super::policy::UNANSWERED_TIMEOUT) without any answer.
     Unanswered,
     /// The answer to a complete ClientHello was not TLS.
     NotTls,
-    /// The kernel has no route to the address, or a rule forbids the connection; the text names the errno.
+    /// The kernel has no route to the address, or a rule forbids the connection; the text names the
+    /// errno.
     Unreachable(String),
-    /// This node lacked the resources for a dial (file descriptors, ports, memory); the text names the errno.
+    /// This node lacked the resources for a dial (file descriptors, ports, memory); the text names
+    /// the errno.
     LocalError(String),
 }
 
@@ -293,7 +314,8 @@ pub enum Effect {
     Reset {
         endpoint: Endpoint,
         reason: ResetReason,
-        /// Reset only connections that have received nothing since this moment; [`None`] resets all.
+        /// Reset only connections that have received nothing since this moment; [`None`] resets
+        /// all.
         silent_since: Option<Moment>,
         /// Spread the resets over this time.
         spread: Duration,
@@ -332,7 +354,11 @@ pub enum ResetReason {
 
 impl ResetReason {
     /// All variants, for metrics.
-    pub const ALL: [ResetReason; 3] = [ResetReason::Silent, ResetReason::Hung, ResetReason::TrustWithdrawn];
+    pub const ALL: [ResetReason; 3] = [
+        ResetReason::Silent,
+        ResetReason::Hung,
+        ResetReason::TrustWithdrawn,
+    ];
 
     /// The name in logs and metrics.
     pub fn as_str(self) -> &'static str {
@@ -388,11 +414,13 @@ pub enum Notice {
         endpoint: Endpoint,
         source: Source,
     },
-    /// An endpoint's certificate cannot be verified, because this build does not support its algorithm.
+    /// An endpoint's certificate cannot be verified, because this build does not support its
+    /// algorithm.
     UnsupportedAlgorithm {
         endpoint: Endpoint,
         algorithm: String,
-        /// Whether the endpoint receives connections nevertheless, because the configuration names it.
+        /// Whether the endpoint receives connections nevertheless, because the configuration names
+        /// it.
         eligible: bool,
     },
 }

@@ -1,5 +1,5 @@
-//! Puts the engine's state into words, for the log, `/status` and `prismesh explain`. No other file of the engine has sentences for
-//! people, and no decision depends on this one.
+//! Puts the engine's state into words, for the log, `/status` and `prismesh explain`. No other file
+//! of the engine has sentences for people, and no decision depends on this one.
 
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
@@ -17,8 +17,8 @@ pub struct Explanation {
     pub state: HealthState,
     /// The main evidence for the state.
     pub reason: String,
-    /// Whether the kernel has no route to the endpoint or forbids connections. That changes the state only while other endpoints can
-    /// be reached.
+    /// Whether the kernel has no route to the endpoint or forbids connections. That changes the
+    /// state only while other endpoints can be reached.
     pub unreachable: bool,
     pub sources: Vec<Source>,
     /// The estimated round trip.
@@ -36,11 +36,14 @@ pub struct Explanation {
 }
 
 impl Engine {
-    /// All known endpoints: first the eligible ones by rank, then the others. Ages are relative to `now`, because the last event may
-    /// have been long ago.
+    /// All known endpoints: first the eligible ones by rank, then the others. Ages are relative to
+    /// `now`, because the last event may have been long ago.
     pub fn explain(&self, now: Moment) -> Vec<Explanation> {
         let (routing, scores) = rank(&self.candidates());
-        let ranked = routing.upstreams.iter().map(|upstream| &self.endpoints[&upstream.endpoint]);
+        let ranked = routing
+            .upstreams
+            .iter()
+            .map(|upstream| &self.endpoints[&upstream.endpoint]);
         let others = self.endpoints.values().filter(|known| !known.is_eligible());
         let explain = |(position, known): (usize, &KnownEndpoint)| {
             let score = scores.get(position);
@@ -51,11 +54,18 @@ impl Engine {
                 unreachable: known.unreachable_since().is_some(),
                 sources: known.sources(),
                 rtt: known.latency.estimate(),
-                cluster_connections: self.cluster_connections.as_ref().map(|_| self.known_connections(known)),
+                cluster_connections: self
+                    .cluster_connections
+                    .as_ref()
+                    .map(|_| self.known_connections(known)),
                 connections: known.connections,
                 eligible: score.is_some(),
                 best: score.is_some() && score == scores.first(),
-                reasons: score.map(Score::to_string).into_iter().chain(evidence(known, now.max(self.now))).collect(),
+                reasons: score
+                    .map(Score::to_string)
+                    .into_iter()
+                    .chain(evidence(known, now.max(self.now)))
+                    .collect(),
             }
         };
         ranked.chain(others).enumerate().map(explain).collect()
@@ -71,26 +81,57 @@ fn evidence(known: &KnownEndpoint, now: Moment) -> Vec<String> {
         _ => (!known.is_eligible()).then(|| "receives no connections until it is verified".into()),
     };
     let removal = match (known.life, known.removal_reason(now)) {
-        (Life::Terminating { reason, .. }, _) => {
-            Some(format!("receives no new connections, and is removed when its last one ends: {reason}"))
-        }
+        (Life::Terminating { reason, .. }, _) => Some(format!(
+            "receives no new connections, and is removed when its last one ends: {reason}"
+        )),
         (_, Some(reason)) => Some(format!("kept only as the last verified endpoint: {reason}")),
-        _ => (known.dropped == Some(Dropped::Moved))
-            .then(|| format!("kept until it fails or a current address is ready: {}", RemovalReason::Moved)),
+        _ => (known.dropped == Some(Dropped::Moved)).then(|| {
+            format!(
+                "kept until it fails or a current address is ready: {}",
+                RemovalReason::Moved
+            )
+        }),
     };
-    let slow_start = known.slow_start_began.filter(|began| now.since(*began) < SLOW_START);
+    let slow_start = known
+        .slow_start_began
+        .filter(|began| now.since(*began) < SLOW_START);
     let sentences = [
         Some(format!("{}: {}", health.state().as_str(), health.reason())),
-        known.dial_error.as_ref().map(|_| known.reason().to_string()),
-        health.last_answer().map(|answer| format!("last probe answered {}", ago(answer))),
-        health.failing_since().map(|since| format!("{} consecutive failed probes, the first {}", health.failures(), ago(since))),
-        known.unsupported_algorithm.clone().map(|name| UnverifiedReason::Algorithm(name).to_string()),
+        known
+            .dial_error
+            .as_ref()
+            .map(|_| known.reason().to_string()),
+        health
+            .last_answer()
+            .map(|answer| format!("last probe answered {}", ago(answer))),
+        health.failing_since().map(|since| {
+            format!(
+                "{} consecutive failed probes, the first {}",
+                health.failures(),
+                ago(since)
+            )
+        }),
+        known
+            .unsupported_algorithm
+            .clone()
+            .map(|name| UnverifiedReason::Algorithm(name).to_string()),
         exclusion,
-        slow_start.map(|began| format!("slow start began {}: its share of new connections grows", ago(began))),
+        slow_start.map(|began| {
+            format!(
+                "slow start began {}: its share of new connections grows",
+                ago(began)
+            )
+        }),
         removal,
         Some(known.latency.to_string()),
-        known.schedule.last_sent().map(|sent| format!("last probe sent {}", ago(sent))),
-        known.schedule.is_idle().then(|| format!("next probe in {}", ms(known.next_probe().since(now)))),
+        known
+            .schedule
+            .last_sent()
+            .map(|sent| format!("last probe sent {}", ago(sent))),
+        known
+            .schedule
+            .is_idle()
+            .then(|| format!("next probe in {}", ms(known.next_probe().since(now)))),
     ];
     sentences.into_iter().flatten().collect()
 }
@@ -99,54 +140,89 @@ impl Display for HealthReason {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
         use HealthReason::{Probe, Traffic};
         f.write_str(match self {
-            Probe(ProbeOutcome::Unreachable(error)) | Traffic(UpstreamEvent::Unreachable(error)) => {
+            Probe(ProbeOutcome::Unreachable(error))
+            | Traffic(UpstreamEvent::Unreachable(error)) => {
                 return write!(f, "this node cannot reach it: {error}");
             }
             Probe(ProbeOutcome::LocalError(error)) | Traffic(UpstreamEvent::LocalError(error)) => {
-                return write!(f, "this node could not try to connect: {error} (no evidence against the endpoint)");
+                return write!(
+                    f,
+                    "this node could not try to connect: {error} (no evidence against the endpoint)"
+                );
             }
-            Probe(outcome @ (ProbeOutcome::Status { code, .. } | ProbeOutcome::Unverified { code, .. })) => {
-                match (Readiness::of(*code), outcome) {
-                    (None, _) => return write!(f, "answered {code} to /readyz"),
-                    (_, ProbeOutcome::Unverified { .. }) => "answers, but its certificate cannot be verified",
-                    (_, ProbeOutcome::Status { expired: true, .. }) => "answers with a certificate outside its validity period",
-                    (Some(Readiness::Ready), _) => "answers that it is ready",
-                    (Some(Readiness::Unknown), _) => "serves; readiness unknown: it denies access to /readyz",
-                    (Some(Readiness::NotReady), _) => "answers that it is not ready",
+            Probe(
+                outcome @ (ProbeOutcome::Status { code, .. }
+                | ProbeOutcome::Unverified { code, .. }),
+            ) => match (Readiness::of(*code), outcome) {
+                (None, _) => return write!(f, "answered {code} to /readyz"),
+                (_, ProbeOutcome::Unverified { .. }) => {
+                    "answers, but its certificate cannot be verified"
                 }
+                (_, ProbeOutcome::Status { expired: true, .. }) => {
+                    "answers with a certificate outside its validity period"
+                }
+                (Some(Readiness::Ready), _) => "answers that it is ready",
+                (Some(Readiness::Unknown), _) => {
+                    "serves; readiness unknown: it denies access to /readyz"
+                }
+                (Some(Readiness::NotReady), _) => "answers that it is not ready",
+            },
+            Probe(ProbeOutcome::AnswerTimedOut) => {
+                "completes the TLS handshake, but /readyz times out"
             }
-            Probe(ProbeOutcome::AnswerTimedOut) => "completes the TLS handshake, but /readyz times out",
             Probe(ProbeOutcome::NotHttp) => "its answer is not HTTP",
             Probe(ProbeOutcome::Refused) => "refused or closed the connection",
             Probe(ProbeOutcome::DialTimedOut) => "the dial timed out",
-            Probe(ProbeOutcome::HandshakeTimedOut { hung: false }) => "connects, but the path loses the TLS handshake",
-            Probe(ProbeOutcome::HandshakeTimedOut { .. }) => "connects, but does not answer the TLS handshake",
+            Probe(ProbeOutcome::HandshakeTimedOut { hung: false }) => {
+                "connects, but the path loses the TLS handshake"
+            }
+            Probe(ProbeOutcome::HandshakeTimedOut { .. }) => {
+                "connects, but does not answer the TLS handshake"
+            }
             Probe(ProbeOutcome::NotTls) => "it does not speak TLS",
             Probe(ProbeOutcome::Stale) => "closed the connection before its answer",
             Probe(ProbeOutcome::Untrusted(error)) => {
-                return write!(f, "its certificate is not signed by the cluster's CA: {error}");
+                return write!(
+                    f,
+                    "its certificate is not signed by the cluster's CA: {error}"
+                );
             }
             Probe(ProbeOutcome::WrongName(error)) => {
-                return write!(f, "its certificate does not cover the expected name: {error}");
+                return write!(
+                    f,
+                    "its certificate does not cover the expected name: {error}"
+                );
             }
-            Traffic(UpstreamEvent::Connected(_) | UpstreamEvent::Answered { .. }) => "answers clients",
+            Traffic(UpstreamEvent::Connected(_) | UpstreamEvent::Answered { .. }) => {
+                "answers clients"
+            }
             Traffic(UpstreamEvent::Refused) => "a connection was refused",
             Traffic(UpstreamEvent::Overtaken { .. }) => "later dials connected before earlier ones",
             Traffic(UpstreamEvent::DialTimedOut { .. }) => "a dial timed out",
-            Traffic(UpstreamEvent::NoFirstByte { .. }) => "connected, but sent no first byte in time",
-            Traffic(UpstreamEvent::ClosedEarly { .. }) => "closed a connection before its first byte",
-            Traffic(UpstreamEvent::NotTls) => "answered a ClientHello with something other than TLS",
+            Traffic(UpstreamEvent::NoFirstByte { .. }) => {
+                "connected, but sent no first byte in time"
+            }
+            Traffic(UpstreamEvent::ClosedEarly { .. }) => {
+                "closed a connection before its first byte"
+            }
+            Traffic(UpstreamEvent::NotTls) => {
+                "answered a ClientHello with something other than TLS"
+            }
             Traffic(UpstreamEvent::FellSilent) => "an established connection is not acknowledged",
             Traffic(UpstreamEvent::Unanswered) => "a client keeps sending and gets no answer",
             Self::NotProbed => "not probed yet",
             Self::Unverifiable(reason) => return reason.fmt(f),
             Self::Recovering => "answers again, to be confirmed by a second probe",
             Self::KeptProbeTimedOut => "a probe on a kept connection timed out",
-            Self::SlowHandshake => "its TLS handshake takes longer than a client waits for its first byte",
+            Self::SlowHandshake => {
+                "its TLS handshake takes longer than a client waits for its first byte"
+            }
             Self::FailingElsewhere => "other nodes report that it fails",
             Self::ClaimedDown => "its own node reports that it is down",
             Self::ClaimedDraining => "its own node reports that it is draining",
-            Self::RejectedByNewCa(error) => return write!(f, "the new CA rejects its certificate: {error}"),
+            Self::RejectedByNewCa(error) => {
+                return write!(f, "the new CA rejects its certificate: {error}");
+            }
             Self::UnverifiedByNewCa => "its certificate was not verified with the new CA",
         })
     }
@@ -195,7 +271,11 @@ impl Display for Score {
             Distance::Far(_) => "farther than the latency band of the nearest",
             Distance::Unmeasured => "round trip not measured",
         };
-        write!(f, "{}{failure_mode}, {path}, {distance}", self.state.as_str())
+        write!(
+            f,
+            "{}{failure_mode}, {path}, {distance}",
+            self.state.as_str()
+        )
     }
 }
 
@@ -206,7 +286,11 @@ impl Display for Latency {
             (None, Some(prior)) => write!(f, "round trip {prior}, as other nodes report"),
             (Some(own), None) => write!(f, "round trip {own} from own samples"),
             (Some(own), Some(prior)) => {
-                write!(f, "round trip {own} from {} own samples; other nodes report {prior}", self.samples())
+                write!(
+                    f,
+                    "round trip {own} from {} own samples; other nodes report {prior}",
+                    self.samples()
+                )
             }
         }
     }

@@ -1,20 +1,25 @@
-//! Decides when the upstream of an established connection is silent, so that the connection is reset.
+//! Decides when the upstream of an established connection is silent, so that the connection is
+//! reset.
 //!
-//! The evidence comes from the connection itself: what its kernel knows about acks (`TCP_INFO` on Linux). Late answers,
-//! errors and timeouts on *other* connections say nothing about this connection. A closed receive window is not silence, because the upstream
-//! acknowledges the zero-window probes.
+//! The evidence comes from the connection itself: what its kernel knows about acks (`TCP_INFO` on
+//! Linux). Late answers, errors and timeouts on *other* connections say nothing about this
+//! connection. A closed receive window is not silence, because the upstream acknowledges the
+//! zero-window probes.
 //!
-//! Dials to the same address add one fact: whether the path works. After some seconds without an ack, the kernel
-//! retransmits only every few seconds, so a path that works again does not show on the connection yet. While dials are answered, the
-//! connection therefore gets [`SILENCE_TIMEOUT_WHILE_REACHABLE`]. An unanswered dial alone never resets a connection, since a full
-//! accept queue drops SYNs too. Before a reset the address is dialled once more: the path may have recovered since the last
-//! retransmission. On a long path, all of this takes correspondingly longer.
+//! Dials to the same address add one fact: whether the path works. After some seconds without an
+//! ack, the kernel retransmits only every few seconds, so a path that works again does not show on
+//! the connection yet. While dials are answered, the connection therefore gets
+//! [`SILENCE_TIMEOUT_WHILE_REACHABLE`]. An unanswered dial alone never resets a connection, since a
+//! full accept queue drops SYNs too. Before a reset the address is dialled once more: the path may
+//! have recovered since the last retransmission. On a long path, all of this takes correspondingly
+//! longer.
 
 use std::time::Duration;
 
 use super::policy::{
-    DIAL_TIMEOUT_ROUND_TRIPS, FINAL_DIAL_TIMEOUT, LIVENESS_DIAL_INTERVAL, MAX_ROUND_TRIP, MIN_ATTEMPT_DELAY_ROUND_TRIPS,
-    MIN_WINDOW_PROBES, SILENCE_TIMEOUT, SILENCE_TIMEOUT_WHILE_REACHABLE, UPSTREAM_KEEPALIVE_IDLE,
+    DIAL_TIMEOUT_ROUND_TRIPS, FINAL_DIAL_TIMEOUT, LIVENESS_DIAL_INTERVAL, MAX_ROUND_TRIP,
+    MIN_ATTEMPT_DELAY_ROUND_TRIPS, MIN_WINDOW_PROBES, SILENCE_TIMEOUT,
+    SILENCE_TIMEOUT_WHILE_REACHABLE, UPSTREAM_KEEPALIVE_IDLE,
 };
 use super::time::Moment;
 
@@ -24,7 +29,8 @@ pub struct AckState {
     pub unacknowledged: Unacknowledged,
     /// Time since the upstream last acknowledged or sent anything.
     pub since_acknowledged: Duration,
-    /// Bytes that the upstream has acknowledged in all. An upstream that receives nothing may continue to send.
+    /// Bytes that the upstream has acknowledged in all. An upstream that receives nothing may
+    /// continue to send.
     pub acknowledged_bytes: u64,
     /// Whether the upstream has sent any data, even out of order.
     pub has_sent: bool,
@@ -51,27 +57,50 @@ pub enum Unacknowledged {
 pub(crate) struct AckHistory {
     observed_at: Moment,
     state: AckState,
-    /// When retransmitted data or a zero-window probe was first seen unacknowledged. Cleared by an ack.
+    /// When retransmitted data or a zero-window probe was first seen unacknowledged. Cleared by an
+    /// ack.
     unacknowledged_since: Option<Moment>,
 }
 
 impl AckHistory {
     /// Adds an observation to `previous`.
-    pub(crate) fn observe(previous: Option<AckHistory>, now: Moment, state: AckState) -> AckHistory {
-        let last_acknowledged = now.since(Moment::START).saturating_sub(state.since_acknowledged);
+    pub(crate) fn observe(
+        previous: Option<AckHistory>,
+        now: Moment,
+        state: AckState,
+    ) -> AckHistory {
+        let last_acknowledged = now
+            .since(Moment::START)
+            .saturating_sub(state.since_acknowledged);
         let unacknowledged_since = match state.unacknowledged {
             Unacknowledged::Data => {
                 // Any newly acked byte is progress, and restarts the time.
-                let same_bytes = previous.filter(|previous| previous.state.acknowledged_bytes == state.acknowledged_bytes);
-                Some(same_bytes.and_then(|previous| previous.unacknowledged_since).unwrap_or(now))
+                let same_bytes = previous.filter(|previous| {
+                    previous.state.acknowledged_bytes == state.acknowledged_bytes
+                });
+                Some(
+                    same_bytes
+                        .and_then(|previous| previous.unacknowledged_since)
+                        .unwrap_or(now),
+                )
             }
             Unacknowledged::WindowProbes(_) => {
                 let since = previous.and_then(|previous| previous.unacknowledged_since);
-                Some(since.filter(|since| since.since(Moment::START) >= last_acknowledged).unwrap_or(now))
+                Some(
+                    since
+                        .filter(|since| since.since(Moment::START) >= last_acknowledged)
+                        .unwrap_or(now),
+                )
             }
-            Unacknowledged::Nothing | Unacknowledged::FreshData | Unacknowledged::Keepalives => None,
+            Unacknowledged::Nothing | Unacknowledged::FreshData | Unacknowledged::Keepalives => {
+                None
+            }
         };
-        AckHistory { observed_at: now, state, unacknowledged_since }
+        AckHistory {
+            observed_at: now,
+            state,
+            unacknowledged_since,
+        }
     }
 
     /// The round trip to the upstream, at most [`MAX_ROUND_TRIP`].
@@ -85,7 +114,10 @@ impl AckHistory {
 
     /// Whether retransmitted data, a keepalive or a zero-window probe is unacknowledged.
     pub(crate) fn is_suspect(&self) -> bool {
-        !matches!(self.state.unacknowledged, Unacknowledged::Nothing | Unacknowledged::FreshData)
+        !matches!(
+            self.state.unacknowledged,
+            Unacknowledged::Nothing | Unacknowledged::FreshData
+        )
     }
 
     /// Whether nothing was in flight or queued at the last observation.
@@ -100,16 +132,27 @@ impl AckHistory {
         }
         let silent_for = self.state.since_acknowledged;
         let timeout = SILENCE_TIMEOUT + self.round_trip();
-        let last_acknowledged = Moment::START + self.observed_at.since(Moment::START).saturating_sub(silent_for);
-        let unacknowledged_for = self.unacknowledged_since.map_or(Duration::ZERO, |since| self.observed_at.since(since));
-        // A dial counts if it began after the upstream was last heard, or after data was first seen unacknowledged.
+        let last_acknowledged = Moment::START
+            + self
+                .observed_at
+                .since(Moment::START)
+                .saturating_sub(silent_for);
+        let unacknowledged_for = self
+            .unacknowledged_since
+            .map_or(Duration::ZERO, |since| self.observed_at.since(since));
+        // A dial counts if it began after the upstream was last heard, or after data was first seen
+        // unacknowledged.
         let since = self.unacknowledged_since.unwrap_or(last_acknowledged);
-        // An upstream that receives nothing may still send, which keeps `silent_for` short. The age of the unacked data shows the silence.
-        if dials.is_unreachable_since(since) && unacknowledged_for >= timeout - UPSTREAM_KEEPALIVE_IDLE {
+        // An upstream that receives nothing may still send, which keeps `silent_for` short. The age
+        // of the unacked data shows the silence.
+        if dials.is_unreachable_since(since)
+            && unacknowledged_for >= timeout - UPSTREAM_KEEPALIVE_IDLE
+        {
             return true;
         }
         match self.state.unacknowledged {
-            // The kernel sends zero-window probes with exponential backoff, so a long `silent_for` is normal here.
+            // The kernel sends zero-window probes with exponential backoff, so a long `silent_for`
+            // is normal here.
             Unacknowledged::WindowProbes(count) => {
                 count >= MIN_WINDOW_PROBES && unacknowledged_for >= SILENCE_TIMEOUT_WHILE_REACHABLE
             }
@@ -155,16 +198,25 @@ impl DialHistory {
         self.last_dial
     }
 
-    /// Whether a dial that began after `silent_since` has had [`FINAL_DIAL_TIMEOUT`] to be answered, or longer on a long path.
-    /// Earlier dials and retransmissions may all date from an interruption that is over.
-    pub(crate) fn was_redialled(&self, silent_since: Moment, now: Moment, round_trip: Duration) -> bool {
+    /// Whether a dial that began after `silent_since` has had [`FINAL_DIAL_TIMEOUT`] to be
+    /// answered, or longer on a long path. Earlier dials and retransmissions may all date from an
+    /// interruption that is over.
+    pub(crate) fn was_redialled(
+        &self,
+        silent_since: Moment,
+        now: Moment,
+        round_trip: Duration,
+    ) -> bool {
         let timeout = FINAL_DIAL_TIMEOUT.max(round_trip.mul_f64(MIN_ATTEMPT_DELAY_ROUND_TRIPS));
-        self.last_dial.is_some_and(|dial| dial >= silent_since && now.since(dial) >= timeout)
+        self.last_dial
+            .is_some_and(|dial| dial >= silent_since && now.since(dial) >= timeout)
     }
 
     /// Whether a dial that began after `then` timed out, and none was answered since it began.
     fn is_unreachable_since(&self, then: Moment) -> bool {
-        self.last_timeout.is_some_and(|begun| begun >= then && self.last_answer.is_none_or(|answer| answer < begun))
+        self.last_timeout.is_some_and(|begun| {
+            begun >= then && self.last_answer.is_none_or(|answer| answer < begun)
+        })
     }
 }
 
@@ -187,11 +239,16 @@ mod tests {
     }
 
     fn unreachable() -> DialHistory {
-        DialHistory { last_answer: Some(at(0)), last_timeout: Some(at(100_000)), ..DialHistory::default() }
+        DialHistory {
+            last_answer: Some(at(0)),
+            last_timeout: Some(at(100_000)),
+            ..DialHistory::default()
+        }
     }
 
     fn silent(unacknowledged: Unacknowledged, ago_ms: u64, dials: DialHistory) -> bool {
-        AckHistory::observe(None, at(100_000 + ago_ms), state(unacknowledged, ago_ms)).is_silent(&dials)
+        AckHistory::observe(None, at(100_000 + ago_ms), state(unacknowledged, ago_ms))
+            .is_silent(&dials)
     }
 
     #[test]
@@ -207,8 +264,15 @@ mod tests {
         let mut history = None;
         let mut silent_at = None;
         for check in 0..40_u64 {
-            let next = AckHistory::observe(history, at(200_000 + 250 * check), state(Unacknowledged::Data, 10));
-            if next.is_silent(&DialHistory { last_timeout: Some(at(201_000)), ..DialHistory::default() }) {
+            let next = AckHistory::observe(
+                history,
+                at(200_000 + 250 * check),
+                state(Unacknowledged::Data, 10),
+            );
+            if next.is_silent(&DialHistory {
+                last_timeout: Some(at(201_000)),
+                ..DialHistory::default()
+            }) {
                 silent_at.get_or_insert(250 * check);
             }
             history = Some(next);
@@ -220,9 +284,15 @@ mod tests {
     fn a_slow_upload_with_partial_acknowledgements_is_not_silence() {
         let mut history = None;
         for check in 0..400_u64 {
-            let state = AckState { acknowledged_bytes: check / 4, ..state(Unacknowledged::Data, 10) };
+            let state = AckState {
+                acknowledged_bytes: check / 4,
+                ..state(Unacknowledged::Data, 10)
+            };
             let next = AckHistory::observe(history, at(200_000 + 250 * check), state);
-            assert!(!next.is_silent(&DialHistory { last_timeout: Some(at(201_000)), ..DialHistory::default() }));
+            assert!(!next.is_silent(&DialHistory {
+                last_timeout: Some(at(201_000)),
+                ..DialHistory::default()
+            }));
             history = Some(next);
         }
     }
@@ -236,7 +306,11 @@ mod tests {
 
     #[test]
     fn while_the_address_answers_dials_the_timeout_is_15_s() {
-        let dials = DialHistory { last_answer: Some(at(104_000)), last_timeout: Some(at(103_000)), ..DialHistory::default() };
+        let dials = DialHistory {
+            last_answer: Some(at(104_000)),
+            last_timeout: Some(at(103_000)),
+            ..DialHistory::default()
+        };
         assert!(!silent(Unacknowledged::Data, 6_000, dials));
         assert!(!silent(Unacknowledged::Data, 14_900, dials));
         assert!(silent(Unacknowledged::Data, 15_000, dials));
@@ -245,13 +319,20 @@ mod tests {
     #[test]
     fn a_reset_requires_one_more_dial_after_the_silence_began() {
         let mut dials = DialHistory::default();
-        let was_redialled =
-            |dials: &DialHistory, now_ms: u64| dials.was_redialled(at(5_000), at(now_ms), Duration::from_millis(1));
+        let was_redialled = |dials: &DialHistory, now_ms: u64| {
+            dials.was_redialled(at(5_000), at(now_ms), Duration::from_millis(1))
+        };
         assert!(!was_redialled(&dials, 9_000));
         dials.record_dial(at(4_999));
-        assert!(!was_redialled(&dials, 9_000), "that dial may have been lost before the path recovered");
+        assert!(
+            !was_redialled(&dials, 9_000),
+            "that dial may have been lost before the path recovered"
+        );
         dials.record_dial(at(5_000));
-        assert!(!was_redialled(&dials, 5_100), "the dial has not had enough time");
+        assert!(
+            !was_redialled(&dials, 5_100),
+            "the dial has not had enough time"
+        );
         assert!(was_redialled(&dials, 5_250));
     }
 
@@ -261,22 +342,34 @@ mod tests {
         for ms in [250, 500, 1_000] {
             let far = Duration::from_millis(ms);
             let silent = |ago_ms| {
-                let state = AckState { round_trip: far, ..state(Unacknowledged::Keepalives, ago_ms) };
+                let state = AckState {
+                    round_trip: far,
+                    ..state(Unacknowledged::Keepalives, ago_ms)
+                };
                 AckHistory::observe(None, at(100_000 + ago_ms), state).is_silent(&unreachable())
             };
             assert!(!silent(5_000 + ms - 1) && silent(5_000 + ms), "{ms} ms");
             assert!(dial_timeout(far) >= 4 * far);
             let mut dials = DialHistory::default();
             dials.record_dial(at(9_000));
-            assert!(!dials.was_redialled(at(9_000), at(9_000) + far, far), "the answer may still be on its way");
+            assert!(
+                !dials.was_redialled(at(9_000), at(9_000) + far, far),
+                "the answer may still be on its way"
+            );
             assert!(dials.was_redialled(at(9_000), at(9_000) + 2 * far, far));
         }
-        assert_eq!(dial_timeout(Duration::from_millis(1)), LIVENESS_DIAL_INTERVAL);
+        assert_eq!(
+            dial_timeout(Duration::from_millis(1)),
+            LIVENESS_DIAL_INTERVAL
+        );
     }
 
     #[test]
     fn a_timed_out_dial_from_before_the_silence_does_not_count() {
-        let dials = DialHistory { last_timeout: Some(at(99_999)), ..DialHistory::default() };
+        let dials = DialHistory {
+            last_timeout: Some(at(99_999)),
+            ..DialHistory::default()
+        };
         assert!(!silent(Unacknowledged::Data, 6_000, dials));
     }
 
@@ -287,9 +380,19 @@ mod tests {
             let now = at(200_000 + 250 * check);
             // Each probe is acknowledged after a moment, so only some checks see it unacknowledged.
             let is_pending = check % 240 == 0;
-            let unacknowledged = if is_pending { Unacknowledged::WindowProbes(1) } else { Unacknowledged::Nothing };
-            let next =
-                AckHistory::observe(history, now, state(unacknowledged, 250 * (check % 240) + 60_000 * u64::from(is_pending)));
+            let unacknowledged = if is_pending {
+                Unacknowledged::WindowProbes(1)
+            } else {
+                Unacknowledged::Nothing
+            };
+            let next = AckHistory::observe(
+                history,
+                now,
+                state(
+                    unacknowledged,
+                    250 * (check % 240) + 60_000 * u64::from(is_pending),
+                ),
+            );
             assert!(!next.is_silent(&unreachable()), "check {check}");
             history = Some(next);
         }
@@ -297,7 +400,10 @@ mod tests {
 
     #[test]
     fn while_reachable_a_closed_window_gets_three_probes_and_15_s() {
-        let dials = DialHistory { last_answer: Some(at(300_000)), ..DialHistory::default() };
+        let dials = DialHistory {
+            last_answer: Some(at(300_000)),
+            ..DialHistory::default()
+        };
         for (probes, silent_from) in [(2, None), (3, Some(15_000)), (6, Some(15_000))] {
             let (mut history, mut silent_at) = (None, None);
             for check in 0..80_u64 {
@@ -322,7 +428,10 @@ mod tests {
                 at(200_000 + 250 * check),
                 state(Unacknowledged::WindowProbes(2), 60_000 + 250 * check),
             );
-            if next.is_silent(&DialHistory { last_timeout: Some(at(200_000)), ..DialHistory::default() }) {
+            if next.is_silent(&DialHistory {
+                last_timeout: Some(at(200_000)),
+                ..DialHistory::default()
+            }) {
                 silent_at.get_or_insert(250 * check);
             }
             history = Some(next);

@@ -1,19 +1,24 @@
-//! The policy engine: decides which endpoints are healthy, which ones new connections use, when to probe, and what to reset.
+//! The policy engine: decides which endpoints are healthy, which ones new connections use, when to
+//! probe, and what to reset.
 //!
-//! It is a pure state machine. The driver passes in what happened ([`Event`]) and when ([`Moment`]), and carries out the [`Effect`]s that
-//! the engine returns. The engine has no clock, no sockets, no tasks and no source of randomness: jitter is a hash of a seed, and maps
-//! iterate in the order of their keys. The same events therefore always give the same effects. A log of a production agent can be
-//! replayed as a test, and simulations test the policy that ships.
+//! It is a pure state machine. The driver passes in what happened ([`Event`]) and when
+//! ([`Moment`]), and carries out the [`Effect`]s that the engine returns. The engine has no clock,
+//! no sockets, no tasks and no source of randomness: jitter is a hash of a seed, and maps iterate
+//! in the order of their keys. The same events therefore always give the same effects. A log of a
+//! production agent can be replayed as a test, and simulations test the policy that ships.
 //!
-//! The alternative is to spread the policy over the tasks that probe, dial and gossip. These would have different views of the same
-//! endpoint, and only running them would show what the policy is.
+//! The alternative is to spread the policy over the tasks that probe, dial and gossip. These would
+//! have different views of the same endpoint, and only running them would show what the policy is.
 //!
-//! [`policy`] has all numbers. [`known_endpoint`] is what the engine knows about one endpoint, [`cluster`] what it knows about the other
-//! nodes, and [`rules`] what follows from both. [`explain`] puts the state into words.
+//! [`policy`] has all numbers. [`known_endpoint`] is what the engine knows about one endpoint,
+//! [`cluster`] what it knows about the other nodes, and [`rules`] what follows from both.
+//! [`explain`] puts the state into words.
 //!
 //! Guarantees:
-//! - Nothing is queued inside: [`Engine::next_deadline`] says when the engine needs to be called again.
-//! - The last verified endpoint stays in use, even if it does not answer or no source names it any more.
+//! - Nothing is queued inside: [`Engine::next_deadline`] says when the engine needs to be called
+//!   again.
+//! - The last verified endpoint stays in use, even if it does not answer or no source names it any
+//!   more.
 //! - Only this node's own probes can make an endpoint `down`.
 
 use std::collections::BTreeMap;
@@ -75,7 +80,8 @@ pub struct Engine {
     allowed_networks: Vec<IpNet>,
     /// Number of clients in the wait queue.
     waiting_clients: u32,
-    /// When an upstream last failed a client. That client may still wait at an upstream, and is then not in the wait queue.
+    /// When an upstream last failed a client. That client may still wait at an upstream, and is
+    /// then not in the wait queue.
     client_unanswered_at: Option<Moment>,
     /// When a dial of a probe or a client last connected, to any endpoint.
     last_connected: Option<Moment>,
@@ -115,8 +121,8 @@ impl Engine {
         }
     }
 
-    /// Handles one event, and returns what the driver must do, in order. If `now` is earlier than at the last event, that event's time
-    /// is used.
+    /// Handles one event, and returns what the driver must do, in order. If `now` is earlier than
+    /// at the last event, that event's time is used.
     pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect> {
         self.now = self.now.max(now);
         self.cluster.expire_sizes(self.now);
@@ -126,7 +132,10 @@ impl Engine {
             Event::OwnListeners(addresses) => self.set_own_listeners(addresses),
             Event::NodeNamed(name) => self.cluster.this_node = NodeId::of(&name),
             Event::Configured(all) => self.set_configuration(&all),
-            Event::Cached { endpoints, cluster_size } => self.load_cache(&endpoints, cluster_size),
+            Event::Cached {
+                endpoints,
+                cluster_size,
+            } => self.load_cache(&endpoints, cluster_size),
             Event::ClusterSize(nodes) => self.cluster.set_live(self.now, nodes),
             Event::Record(record) => self.handle_record(record),
             Event::RecordExpired(node) => self.expire_record(node),
@@ -150,19 +159,31 @@ impl Engine {
         std::mem::take(&mut self.effects)
     }
 
-    /// When [`Engine::handle`] must be called with [`Event::Wake`], unless another event comes first.
+    /// When [`Engine::handle`] must be called with [`Event::Wake`], unless another event comes
+    /// first.
     pub fn next_deadline(&self) -> Option<Moment> {
         let per_endpoint = self.endpoints.values().flat_map(|known| {
             let life_change = match known.life {
                 Life::Deferred => Some(Moment::START + policy::LOAD_BALANCER_START_DELAY),
-                Life::Terminating { since, .. } if known.connections == 0 => Some(since + policy::TERMINATION_GRACE),
+                Life::Terminating { since, .. } if known.connections == 0 => {
+                    Some(since + policy::TERMINATION_GRACE)
+                }
                 _ => None,
             };
-            // A reset that is overdue waits for the answer of a control endpoint, and not for a time.
+            // A reset that is overdue waits for the answer of a control endpoint, and not for a
+            // time.
             let reset = known.reset_due().filter(|due| *due > self.now);
-            [Some(known.next_probe()), life_change, reset, known.health.suspicion_expiry()]
+            [
+                Some(known.next_probe()),
+                life_change,
+                reset,
+                known.health.suspicion_expiry(),
+            ]
         });
-        per_endpoint.chain([self.slow_start_step_due(), self.published.next_due]).flatten().min()
+        per_endpoint
+            .chain([self.slow_start_step_due(), self.published.next_due])
+            .flatten()
+            .min()
     }
 
     pub fn settings(&self) -> &EngineSettings {
@@ -185,26 +206,36 @@ impl Engine {
 
     /// Panics if the endpoint is not known. An address from an event must be checked first.
     fn known(&mut self, endpoint: Endpoint) -> &mut KnownEndpoint {
-        self.endpoints.get_mut(&endpoint).expect("the endpoint is known")
+        self.endpoints
+            .get_mut(&endpoint)
+            .expect("the endpoint is known")
     }
 
     /// The addresses of the endpoints that match, for loops that change the engine.
     fn select(&self, matches: impl Fn(&KnownEndpoint) -> bool) -> Vec<Endpoint> {
-        self.endpoints.values().filter(|known| matches(known)).map(|known| known.endpoint).collect()
+        self.endpoints
+            .values()
+            .filter(|known| matches(known))
+            .map(|known| known.endpoint)
+            .collect()
     }
 
     fn log(&mut self, notice: event::Notice) {
         self.effects.push(Effect::Notice(notice));
     }
 
-    /// The connections of the whole cluster to an endpoint if gossip knows them, else this node's own.
+    /// The connections of the whole cluster to an endpoint if gossip knows them, else this node's
+    /// own.
     fn known_connections(&self, known: &KnownEndpoint) -> u32 {
-        let sum = self.cluster_connections.as_ref().and_then(|sums| sums.get(&self.public_tag(known)));
+        let sum = self
+            .cluster_connections
+            .as_ref()
+            .and_then(|sums| sums.get(&self.public_tag(known)));
         sum.copied().unwrap_or(known.connections)
     }
 
-    /// The tag by which other nodes know an endpoint. They reach this node's own apiserver at an advertised address, and not at the
-    /// address that this node uses.
+    /// The tag by which other nodes know an endpoint. They reach this node's own apiserver at an
+    /// advertised address, and not at the address that this node uses.
     fn public_tag(&self, known: &KnownEndpoint) -> EndpointTag {
         match self.settings.advertised.first() {
             Some(advertised) if known.is_local() => advertised.tag(),
@@ -214,19 +245,37 @@ impl Engine {
 
     fn candidates(&self) -> Vec<selection::Candidate> {
         let eligible = self.endpoints.values().filter(|known| known.is_eligible());
-        eligible.map(|known| known.candidate(self.now, self.known_connections(known))).collect()
+        eligible
+            .map(|known| known.candidate(self.now, self.known_connections(known)))
+            .collect()
     }
 
     fn assert_invariants(&self) {
-        let remaining = self.endpoints.values().filter(|known| !known.is_terminating()).count();
-        let configured = self.endpoints.values().filter(|known| !known.is_discovered()).count();
-        debug_assert!(remaining <= policy::MAX_ENDPOINTS + configured, "the number of endpoints is bounded");
+        let remaining = self
+            .endpoints
+            .values()
+            .filter(|known| !known.is_terminating())
+            .count();
+        let configured = self
+            .endpoints
+            .values()
+            .filter(|known| !known.is_discovered())
+            .count();
         debug_assert!(
-            self.routing.upstreams.iter().all(|upstream| self.endpoints.contains_key(&upstream.endpoint)),
+            remaining <= policy::MAX_ENDPOINTS + configured,
+            "the number of endpoints is bounded"
+        );
+        debug_assert!(
+            self.routing
+                .upstreams
+                .iter()
+                .all(|upstream| self.endpoints.contains_key(&upstream.endpoint)),
             "the routing contains only known endpoints"
         );
         debug_assert!(
-            self.endpoints.values().all(|known| known.health.state() == known.logged_state),
+            self.endpoints
+                .values()
+                .all(|known| known.health.state() == known.logged_state),
             "every change of a health state was logged"
         );
     }

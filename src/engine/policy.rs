@@ -1,17 +1,18 @@
 //! All numbers of the policy: unit, what each number bounds, and why it has this value.
 //!
-//! `docs/ARCHITECTURE.md` explains the rules that use them. No other file repeats a value. "Round trip" is the estimated network
-//! round trip to the endpoint concerned.
+//! `docs/ARCHITECTURE.md` explains the rules that use them. No other file repeats a value. "Round
+//! trip" is the estimated network round trip to the endpoint concerned.
 
 use std::time::Duration;
 
 // New connections: the ClientHello and its replays.
 
-/// Time for a client to send a complete ClientHello, counted from accept. A client that does not speak TLS must have received an
-/// answer by then. The proxy closes a client that is late and blames no upstream.
+/// Time for a client to send a complete ClientHello, counted from accept. A client that does not
+/// speak TLS must have received an answer by then. The proxy closes a client that is late and
+/// blames no upstream.
 pub(crate) const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of a client's data that are kept until the upstream's first byte. A ClientHello with a post-quantum key share has less
-/// than 2 KiB.
+/// Bytes of a client's data that are kept until the upstream's first byte. A ClientHello with a
+/// post-quantum key share has less than 2 KiB.
 pub(crate) const MAX_REPLAY_BYTES: usize = 16 * 1024;
 /// Times that the ClientHello of one connection is sent again to another upstream.
 pub(crate) const MAX_REPLAYS_PER_CONNECTION: u32 = 2;
@@ -19,49 +20,59 @@ pub(crate) const MAX_REPLAYS_PER_CONNECTION: u32 = 2;
 pub(crate) const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Capacity of the token bucket that limits replays.
 pub(crate) const MAX_REPLAY_TOKENS: u32 = 10;
-/// New connections that add one token to the bucket: in the long run there is at most one replay for ten connections.
+/// New connections that add one token to the bucket: in the long run there is at most one replay
+/// for ten connections.
 pub(crate) const CONNECTIONS_PER_REPLAY_TOKEN: u32 = 10;
 
 // New connections: dials.
 
-/// Minimum time before a dial is abandoned. The kernel repeats a lost SYN after 1 s, so one lost packet does not end a dial.
+/// Minimum time before a dial is abandoned. The kernel repeats a lost SYN after 1 s, so one lost
+/// packet does not end a dial.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Round trips before a dial is abandoned, if that is longer than [`DIAL_TIMEOUT`].
 pub(crate) const DIAL_TIMEOUT_ROUND_TRIPS: u32 = 4;
-/// Attempt delay in round trips: if a dial has not connected by then, the proxy dials the next upstream as well.
+/// Attempt delay in round trips: if a dial has not connected by then, the proxy dials the next
+/// upstream as well.
 pub(crate) const ATTEMPT_DELAY_ROUND_TRIPS: u32 = 3;
 /// Minimum attempt delay. RFC 8305 allows no less than 10 ms.
 pub(crate) const MIN_ATTEMPT_DELAY: Duration = Duration::from_millis(10);
-/// Maximum attempt delay, and the delay while the round trip is unknown. RFC 8305 recommends 250 ms.
+/// Maximum attempt delay, and the delay while the round trip is unknown. RFC 8305 recommends
+/// 250 ms.
 pub(crate) const MAX_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Minimum attempt delay in round trips. It outweighs [`MAX_ATTEMPT_DELAY`], because a dial cannot connect within one round trip of
-/// a distant endpoint.
+/// Minimum attempt delay in round trips. It outweighs [`MAX_ATTEMPT_DELAY`], because a dial cannot
+/// connect within one round trip of a distant endpoint.
 pub(crate) const MIN_ATTEMPT_DELAY_ROUND_TRIPS: f64 = 1.5;
-/// Consecutive dials that must be overtaken by a later dial before the endpoint becomes suspect. With 5% packet loss each way, two
-/// in a row are overtaken once in a hundred dials, and four in a row once in ten thousand.
+/// Consecutive dials that must be overtaken by a later dial before the endpoint becomes suspect.
+/// With 5% packet loss each way, two in a row are overtaken once in a hundred dials, and four in a
+/// row once in ten thousand.
 pub(crate) const MIN_OVERTAKEN_DIALS: u32 = 4;
-/// Maximum re-dials of a load balancer for one client connection, each after the previous dial was refused or closed. With one of
-/// five apiservers alive behind a round-robin balancer, four consecutive dials can fail.
+/// Maximum re-dials of a load balancer for one client connection, each after the previous dial was
+/// refused or closed. With one of five apiservers alive behind a round-robin balancer, four
+/// consecutive dials can fail.
 pub(crate) const MAX_LOAD_BALANCER_REDIALS: u32 = 4;
-/// First-byte timeout in round trips: if the upstream has sent nothing by then, the ClientHello is replayed to another upstream.
+/// First-byte timeout in round trips: if the upstream has sent nothing by then, the ClientHello is
+/// replayed to another upstream.
 pub(crate) const FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 10;
 /// Minimum first-byte timeout. However near an apiserver is, its TLS handshake takes CPU time.
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum first-byte timeout, and the timeout while the round trip is unknown.
 pub(crate) const MAX_FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum first-byte timeout in round trips. It outweighs [`MAX_FIRST_BYTE_TIMEOUT`] for distant endpoints.
+/// Minimum first-byte timeout in round trips. It outweighs [`MAX_FIRST_BYTE_TIMEOUT`] for distant
+/// endpoints.
 pub(crate) const MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS: u32 = 3;
 
 // The wait queue.
 
-/// Maximum time after the start in which clients wait for an apiserver from gossip or the cache, instead of using the load balancer.
-/// Verifying an apiserver takes about four round trips.
+/// Maximum time after the start in which clients wait for an apiserver from gossip or the cache,
+/// instead of using the load balancer. Verifying an apiserver takes about four round trips.
 pub(crate) const LOAD_BALANCER_START_DELAY: Duration = Duration::from_millis(500);
-/// Maximum time in the wait queue, counted from the client's first byte. client-go abandons a TLS handshake after 10 s.
+/// Maximum time in the wait queue, counted from the client's first byte. client-go abandons a TLS
+/// handshake after 10 s.
 pub(crate) const CLIENT_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Capacity of the wait queue. Further clients are reset.
 pub(crate) const MAX_WAITING_CLIENTS: usize = 1024;
-/// Clients released from the wait queue at once, so that a returning apiserver does not receive all of them together.
+/// Clients released from the wait queue at once, so that a returning apiserver does not receive all
+/// of them together.
 pub(crate) const RELEASE_BATCH: usize = 32;
 /// Time between two batches of released clients.
 pub(crate) const RELEASE_BATCH_INTERVAL: Duration = Duration::from_millis(10);
@@ -70,50 +81,54 @@ pub(crate) const RELEASE_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Time for which a stopping agent continues to serve.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Age that a connection may reach even if [`DRAIN_TIMEOUT`] ends first, so that a request that has just begun can finish.
+/// Age that a connection may reach even if [`DRAIN_TIMEOUT`] ends first, so that a request that has
+/// just begun can finish.
 pub(crate) const DRAIN_MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
 // Established connections: keepalives and silent upstreams.
 
-/// Idle time after which the kernel sends a keepalive to an upstream. On a live connection the last ack is therefore
-/// never much older than this, which [`SILENCE_TIMEOUT`] relies on.
+/// Idle time after which the kernel sends a keepalive to an upstream. On a live connection the last
+/// ack is therefore never much older than this, which [`SILENCE_TIMEOUT`] relies on.
 pub const UPSTREAM_KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 /// Time between two unacknowledged keepalives to an upstream.
 pub const UPSTREAM_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Unacknowledged keepalives after which the kernel ends an upstream connection. This is a fallback, and therefore slower than
-/// [`SILENCE_TIMEOUT_WHILE_REACHABLE`].
+/// Unacknowledged keepalives after which the kernel ends an upstream connection. This is a
+/// fallback, and therefore slower than [`SILENCE_TIMEOUT_WHILE_REACHABLE`].
 pub const UPSTREAM_KEEPALIVE_PROBES: u32 = 20;
-/// Time without an ack after which an upstream is silent, if its address does not answer dials either. The upstream has had
-/// [`UPSTREAM_KEEPALIVE_IDLE`] less to answer, so it may pause for 3 s, as a virtual machine does during live migration. The
-/// connection is reset within 6 s.
+/// Time without an ack after which an upstream is silent, if its address does not answer dials
+/// either. The upstream has had [`UPSTREAM_KEEPALIVE_IDLE`] less to answer, so it may pause for
+/// 3 s, as a virtual machine does during live migration. The connection is reset within 6 s.
 pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_millis(5_000);
-/// Time without an ack after which an upstream is silent although its address answers dials. Then only this connection loses
-/// its packets: through heavy loss, or because a device on the path has dropped its state.
+/// Time without an ack after which an upstream is silent although its address answers dials. Then
+/// only this connection loses its packets: through heavy loss, or because a device on the path has
+/// dropped its state.
 pub(crate) const SILENCE_TIMEOUT_WHILE_REACHABLE: Duration = Duration::from_secs(15);
-/// Unacknowledged zero-window probes before an upstream with a closed window can be silent while its address answers dials. The kernel
-/// sends these probes with exponential backoff.
+/// Unacknowledged zero-window probes before an upstream with a closed window can be silent while
+/// its address answers dials. The kernel sends these probes with exponential backoff.
 pub(crate) const MIN_WINDOW_PROBES: u32 = 3;
-/// Time within which a load balancer stops choosing an apiserver that does not answer. kubespray's HAProxy needs 6 s, the load
-/// balancers of cloud providers up to 30 s.
+/// Time within which a load balancer stops choosing an apiserver that does not answer. kubespray's
+/// HAProxy needs 6 s, the load balancers of cloud providers up to 30 s.
 pub(crate) const LOAD_BALANCER_DETECTION_TIME: Duration = Duration::from_secs(60);
 /// Time between two checks of the established connections.
 pub(crate) const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// If a client's data is unanswered for this time, every check includes its connection.
 pub(crate) const LIVENESS_CHECK_AFTER: Duration = Duration::from_secs(1);
-/// Of the other connections to an endpoint, the proxy samples the quietest at this interval. If that connection has unacked data,
-/// the proxy checks all connections to the endpoint.
+/// Of the other connections to an endpoint, the proxy samples the quietest at this interval. If
+/// that connection has unacked data, the proxy checks all connections to the endpoint.
 pub(crate) const LIVENESS_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two dials to the address of an upstream that leaves data unacknowledged, and minimum timeout of such a dial.
+/// Time between two dials to the address of an upstream that leaves data unacknowledged, and
+/// minimum timeout of such a dial.
 pub(crate) const LIVENESS_DIAL_INTERVAL: Duration = Duration::from_secs(1);
-/// Before it resets a silent connection, the proxy dials the address once more and waits at least this long.
+/// Before it resets a silent connection, the proxy dials the address once more and waits at least
+/// this long.
 pub(crate) const FINAL_DIAL_TIMEOUT: Duration = Duration::from_millis(200);
-/// Idle time after which the kernel sends a keepalive to a client. There is no user timeout on this side, because a client may stop
-/// reading for as long as it likes.
+/// Idle time after which the kernel sends a keepalive to a client. There is no user timeout on this
+/// side, because a client may stop reading for as long as it likes.
 pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 /// Time between two unacknowledged keepalives to a client.
 pub(crate) const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Unacknowledged keepalives after which the kernel ends a client connection: one minute in all. The kernel's defaults (9 keepalives,
-/// 75 s apart) take twelve.
+/// Unacknowledged keepalives after which the kernel ends a client connection: one minute in all.
+/// The kernel's defaults (9 keepalives, 75 s apart) take twelve.
 pub(crate) const CLIENT_KEEPALIVE_PROBES: u32 = 3;
 
 // Probes: timeouts.
@@ -122,23 +137,28 @@ pub(crate) const CLIENT_KEEPALIVE_PROBES: u32 = 3;
 pub(crate) const MIN_PROBE_PHASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Round trips for each phase of a probe, if that is longer than [`MIN_PROBE_PHASE_TIMEOUT`].
 pub(crate) const PROBE_PHASE_TIMEOUT_ROUND_TRIPS: u32 = 4;
-/// Maximum timeout of each phase of a probe. It also applies to an endpoint that was never measured while no endpoint answers, and
-/// to one in [`LONG_TIMEOUT_EVERY`] probes of a failing endpoint, because the path may have become longer.
+/// Maximum timeout of each phase of a probe. It also applies to an endpoint that was never measured
+/// while no endpoint answers, and to one in [`LONG_TIMEOUT_EVERY`] probes of a failing endpoint,
+/// because the path may have become longer.
 pub(crate) const MAX_PROBE_PHASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// While an endpoint fails, every fourth probe gets [`MAX_PROBE_PHASE_TIMEOUT`].
 pub(crate) const LONG_TIMEOUT_EVERY: u32 = 4;
-/// Dials of one probe. They start evenly spread over the dial timeout, because the kernel repeats a lost SYN only after 1 s.
+/// Dials of one probe. They start evenly spread over the dial timeout, because the kernel repeats a
+/// lost SYN only after 1 s.
 pub const MAX_DIALS_PER_PROBE: u32 = 3;
-/// Time after which a probe without a result counts as lost. The endpoint is probed again, and a late result is ignored.
+/// Time after which a probe without a result counts as lost. The endpoint is probed again, and a
+/// late result is ignored.
 pub(crate) const PROBE_LOST_AFTER: Duration = Duration::from_secs(20);
 
 // Probes: intervals.
 
 /// Minimum interval of a node's periodic probes of one endpoint.
 pub(crate) const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Periodic probes per second that one endpoint receives from all nodes together. The interval grows with the cluster accordingly.
+/// Periodic probes per second that one endpoint receives from all nodes together. The interval
+/// grows with the cluster accordingly.
 pub(crate) const MAX_PROBES_PER_SECOND: u32 = 20;
-/// Longest time between two probes of an endpoint that has connections, or while clients wait, however large the cluster claims to be.
+/// Longest time between two probes of an endpoint that has connections, or while clients wait,
+/// however large the cluster claims to be.
 pub(crate) const MAX_PROBE_GAP_IN_USE: Duration = Duration::from_secs(60);
 /// Interval of a control-plane node's probes of its own apiserver.
 pub(crate) const LOCAL_PROBE_INTERVAL: Duration = Duration::from_millis(250);
@@ -146,14 +166,16 @@ pub(crate) const LOCAL_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 pub const PROBE_JITTER: f64 = 0.2;
 /// Longest interval over which a probe connection is kept open for the next probe.
 pub const MAX_KEPT_PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// One in this many periodic probes uses a fresh connection. Its TCP handshake measures the network round trip; a request on
-/// a kept connection also includes the apiserver's own work.
+/// One in this many periodic probes uses a fresh connection. Its TCP handshake measures the network
+/// round trip; a request on a kept connection also includes the apiserver's own work.
 pub(crate) const FRESH_PROBE_EVERY: usize = 4;
-/// [`FRESH_PROBE_EVERY`] for the node's own apiserver, whose distance decides nothing and which is probed several times a second.
+/// [`FRESH_PROBE_EVERY`] for the node's own apiserver, whose distance decides nothing and which is
+/// probed several times a second.
 pub(crate) const LOCAL_FRESH_PROBE_EVERY: u64 = 16;
 /// Age at which a kept probe connection is replaced, ± [`PROBE_JITTER`].
 pub const PROBE_CONNECTION_LIFETIME: Duration = Duration::from_secs(300);
-/// Time from the first failed probe to the probe that confirms it, both measured when they are sent.
+/// Time from the first failed probe to the probe that confirms it, both measured when they are
+/// sent.
 pub(crate) const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 /// Maximum interval of the exponential backoff for endpoints that were never verified.
 pub(crate) const MAX_UNVERIFIED_PROBE_INTERVAL: Duration = Duration::from_secs(300);
@@ -163,45 +185,56 @@ pub(crate) const RECOVERY_GAP: Duration = Duration::from_millis(200);
 pub(crate) const FLAP_WINDOW: Duration = Duration::from_secs(300);
 /// Maximum of the doubled [`RECOVERY_GAP`].
 pub(crate) const MAX_RECOVERY_GAP: Duration = Duration::from_millis(3200);
-/// A timeout that the engine receives more than this late is no evidence, because this agent must have been stalled.
+/// A timeout that the engine receives more than this late is no evidence, because this agent must
+/// have been stalled.
 pub(crate) const MAX_TIMER_LATENESS: Duration = Duration::from_millis(500);
 /// Minimum probe interval while clients wait.
 pub(crate) const MIN_PROBE_INTERVAL_WHILE_WAITING: Duration = Duration::from_millis(500);
-/// Probes per second that one endpoint receives from all nodes together while clients wait on all of them.
+/// Probes per second that one endpoint receives from all nodes together while clients wait on all
+/// of them.
 pub(crate) const PROBING_NODES_PER_SECOND_WHILE_WAITING: u32 = 100;
-/// Debounces probes that evidence prompts: a probe that was sent less than this time ago may already show the same failure.
+/// Debounces probes that evidence prompts: a probe that was sent less than this time ago may
+/// already show the same failure.
 pub(crate) const MIN_PROMPTED_PROBE_GAP: Duration = Duration::from_millis(200);
-/// Nodes that send a prompted probe within one second. Larger clusters spread these probes over a longer time.
+/// Nodes that send a prompted probe within one second. Larger clusters spread these probes over a
+/// longer time.
 pub(crate) const CONFIRMING_NODES_PER_SECOND: u32 = 100;
 
 // The cluster.
 
-/// Other nodes that must find an endpoint suspect or down before this counts as evidence. A single node may have a broken path.
+/// Other nodes that must find an endpoint suspect or down before this counts as evidence. A single
+/// node may have a broken path.
 pub(crate) const MIN_REPORTING_NODES: usize = 2;
-/// Average number of nodes that probe an endpoint because other nodes find that it fails. In a smaller cluster all nodes do.
+/// Average number of nodes that probe an endpoint because other nodes find that it fails. In a
+/// smaller cluster all nodes do.
 pub(crate) const CONFIRMING_NODES: u32 = 5;
 /// The cluster's size is the largest number of live nodes within this sliding window.
 pub(crate) const SIZE_WINDOW: Duration = Duration::from_secs(900);
 
 // Resets.
 
-/// Time for a server to show another certificate after a new CA has rejected the last certificate; then its connections are reset.
-/// This suffices for a dial and a handshake over a path with a round trip of 1 s, or with one lost packet.
+/// Time for a server to show another certificate after a new CA has rejected the last certificate;
+/// then its connections are reset. This suffices for a dial and a handshake over a path with a
+/// round trip of 1 s, or with one lost packet.
 pub const REJECTED_CERTIFICATE_GRACE: Duration = Duration::from_secs(3);
-/// Minimum timeout for the TLS handshake of a probe that confirms a hang: a slow process does not hang.
+/// Minimum timeout for the TLS handshake of a probe that confirms a hang: a slow process does not
+/// hang.
 pub(crate) const HUNG_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Consecutive probes without a TLS handshake that confirm a hang.
 pub(crate) const MIN_HUNG_PROBES: u32 = 2;
-/// [`MIN_HUNG_PROBES`] for a load balancer or a DNS name: two probes in a row may have reached the same one of several apiservers.
+/// [`MIN_HUNG_PROBES`] for a load balancer or a DNS name: two probes in a row may have reached the
+/// same one of several apiservers.
 pub(crate) const MIN_HUNG_PROBES_LOAD_BALANCER: u32 = 3;
-/// Time without a received byte after which a connection to a hung process is reset, counted from when a failed probe was sent.
+/// Time without a received byte after which a connection to a hung process is reset, counted from
+/// when a failed probe was sent.
 pub(crate) const HUNG_RESET_DELAY: Duration = Duration::from_secs(4);
-/// Time for which a client must have continued to send without an answer before that counts as evidence. A kubelet sends a request
-/// every 10 s.
+/// Time for which a client must have continued to send without an answer before that counts as
+/// evidence. A kubelet sends a request every 10 s.
 pub(crate) const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(8);
 /// Period over which resets are spread, so that the clients do not reconnect all at once.
 pub(crate) const RESET_SPREAD: Duration = Duration::from_secs(1);
-/// Lifetime of a suspicion that no probe can refute, because the client's ClientHello was larger than a probe's.
+/// Lifetime of a suspicion that no probe can refute, because the client's ClientHello was larger
+/// than a probe's.
 pub(crate) const TRAFFIC_SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);
 
 // Known endpoints.
@@ -210,8 +243,9 @@ pub(crate) const TRAFFIC_SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const UNNAMED_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time since the last verification after which a cached endpoint is removed.
 pub(crate) const CACHED_ENDPOINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Minimum time for which a terminating endpoint stays known. A dial that has already begun ([`DIAL_TIMEOUT`],
-/// [`MAX_FIRST_BYTE_TIMEOUT`]) may still become a connection, which the proxy reports within a second.
+/// Minimum time for which a terminating endpoint stays known. A dial that has already begun
+/// ([`DIAL_TIMEOUT`], [`MAX_FIRST_BYTE_TIMEOUT`]) may still become a connection, which the proxy
+/// reports within a second.
 pub(crate) const TERMINATION_GRACE: Duration = Duration::from_secs(5);
 /// Default number of nodes at one address that count towards the cluster's size.
 pub const COUNTED_NODES_PER_ADDRESS: usize = 4;
@@ -222,32 +256,38 @@ pub(crate) const MAX_ENDPOINTS_PER_MEMBER: usize = 8;
 /// Endpoints that are known at once. Configured endpoints are accepted beyond this number.
 pub(crate) const MAX_ENDPOINTS: usize = 64;
 
-// Ranking. An upstream is in the latency band if its round trip exceeds the lowest by no more than a slack. With L as the lowest:
-// slack = max(clamp((FACTOR - 1) * L, MIN_SLACK, MAX_SLACK), SHARE * L)
-// The slack to enter the band is smaller than the slack to stay in it (hysteresis).
+// Ranking. An upstream is in the latency band if its round trip exceeds the lowest by no more than
+// a slack. With L as the lowest: slack = max(clamp((FACTOR - 1) * L, MIN_SLACK, MAX_SLACK), SHARE *
+// L) The slack to enter the band is smaller than the slack to stay in it (hysteresis).
 
 /// An endpoint enters the band at this multiple of the lowest round trip, within the limits below.
 pub(crate) const BAND_ENTER_FACTOR: f64 = 1.5;
 /// Minimum slack to enter the band. Differences below 1 ms do not matter to a client.
 pub(crate) const MIN_BAND_ENTER_SLACK: Duration = Duration::from_millis(1);
-/// Caps the slack from [`BAND_ENTER_FACTOR`]: if the best endpoint is at 20 ms, others enter at 25 ms, not 30 ms.
+/// Caps the slack from [`BAND_ENTER_FACTOR`]: if the best endpoint is at 20 ms, others enter at
+/// 25 ms, not 30 ms.
 pub(crate) const MAX_BAND_ENTER_SLACK: Duration = Duration::from_millis(5);
-/// The slack to enter is at least this share of the lowest round trip, because jitter grows with the length of the path.
+/// The slack to enter is at least this share of the lowest round trip, because jitter grows with
+/// the length of the path.
 pub(crate) const BAND_ENTER_SHARE: f64 = 0.1;
-/// An endpoint leaves the band above this multiple of the lowest round trip, within the limits below.
+/// An endpoint leaves the band above this multiple of the lowest round trip, within the limits
+/// below.
 pub(crate) const BAND_LEAVE_FACTOR: f64 = 2.0;
 /// Minimum slack to stay in the band.
 pub(crate) const MIN_BAND_LEAVE_SLACK: Duration = Duration::from_millis(2);
-/// Caps the slack from [`BAND_LEAVE_FACTOR`]: if the best endpoint is at 20 ms, others leave above 29 ms, not 40 ms.
+/// Caps the slack from [`BAND_LEAVE_FACTOR`]: if the best endpoint is at 20 ms, others leave above
+/// 29 ms, not 40 ms.
 pub(crate) const MAX_BAND_LEAVE_SLACK: Duration = Duration::from_millis(9);
-/// The slack to stay is at least this share of the lowest round trip. With 9 ms alone, two apiservers at 100 ms with 20% jitter
-/// replaced each other as the best upstream 7 times in two minutes.
+/// The slack to stay is at least this share of the lowest round trip. With 9 ms alone, two
+/// apiservers at 100 ms with 20% jitter replaced each other as the best upstream 7 times in two
+/// minutes.
 pub(crate) const BAND_LEAVE_SHARE: f64 = 0.2;
 /// The weight of an upstream that has many more connections than the others in its group.
 pub(crate) const MIN_WEIGHT: f64 = 0.7;
 /// The weight of an upstream that has far fewer connections than the others in its group.
 pub(crate) const MAX_WEIGHT: f64 = 1.4;
-/// Maximum share of new connections for one upstream of a group, in fair shares (1 / size of the group).
+/// Maximum share of new connections for one upstream of a group, in fair shares (1 / size of the
+/// group).
 pub(crate) const MAX_SHARE: f64 = 1.6;
 /// Share of its weight with which an endpoint begins slow start.
 pub(crate) const SLOW_START_MIN_WEIGHT: f64 = 0.1;
@@ -255,14 +295,17 @@ pub(crate) const SLOW_START_MIN_WEIGHT: f64 = 0.1;
 pub const SLOW_START: Duration = Duration::from_secs(30);
 /// Time between two updates of the routing during a slow start.
 pub(crate) const SLOW_START_STEP: Duration = Duration::from_secs(1);
-/// Maximum round trip. Longer samples and priors are capped, because no timeout is longer and other nodes may send any value.
+/// Maximum round trip. Longer samples and priors are capped, because no timeout is longer and other
+/// nodes may send any value.
 pub(crate) const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
 
 // What this node publishes.
 
-/// Minimum time between two publications if only round trips or numbers of connections have changed.
+/// Minimum time between two publications if only round trips or numbers of connections have
+/// changed.
 pub(crate) const PUBLISH_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time between two published states of the node's own apiserver. Each state is a signed record that all nodes receive.
+/// Minimum time between two published states of the node's own apiserver. Each state is a signed
+/// record that all nodes receive.
 pub(crate) const MIN_APISERVER_CHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Endpoints whose observations a node publishes, the nearest first. They must fit into one Report.
 pub(crate) const MAX_OBSERVATIONS: usize = 16;

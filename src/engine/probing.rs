@@ -1,16 +1,17 @@
 //! When each endpoint is probed, within a budget for the whole cluster.
 //!
-//! Every node probes every endpoint. The interval grows with the number of nodes, so that the load on one apiserver does not. Evidence,
-//! confirmations and recoveries add no probes of their own but bring the next probe forward, and each endpoint has at most one pending
-//! probe.
+//! Every node probes every endpoint. The interval grows with the number of nodes, so that the load
+//! on one apiserver does not. Evidence, confirmations and recoveries add no probes of their own but
+//! bring the next probe forward, and each endpoint has at most one pending probe.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::policy::{
-    FRESH_PROBE_EVERY, LOCAL_FRESH_PROBE_EVERY, LOCAL_PROBE_INTERVAL, MAX_PROBES_PER_SECOND, MAX_UNVERIFIED_PROBE_INTERVAL,
-    MIN_PROBE_INTERVAL, MIN_PROMPTED_PROBE_GAP, PROBE_JITTER, PROBE_LOST_AFTER,
+    FRESH_PROBE_EVERY, LOCAL_FRESH_PROBE_EVERY, LOCAL_PROBE_INTERVAL, MAX_PROBES_PER_SECOND,
+    MAX_UNVERIFIED_PROBE_INTERVAL, MIN_PROBE_INTERVAL, MIN_PROMPTED_PROBE_GAP, PROBE_JITTER,
+    PROBE_LOST_AFTER,
 };
 use super::{Endpoint, Moment, hash, share};
 
@@ -43,7 +44,11 @@ pub struct ProbeLimits {
 impl ProbeLimits {
     /// The same timeout for each phase.
     pub fn of(each: Duration) -> ProbeLimits {
-        ProbeLimits { dial: each, handshake: each, answer: each }
+        ProbeLimits {
+            dial: each,
+            handshake: each,
+            answer: each,
+        }
     }
 
     /// The longest duration of a whole probe.
@@ -52,7 +57,8 @@ impl ProbeLimits {
     }
 }
 
-/// The interval at which each node may act, so that all nodes together act `per_second` times a second.
+/// The interval at which each node may act, so that all nodes together act `per_second` times a
+/// second.
 pub(super) fn interval_for_rate(cluster_size: u32, per_second: u32) -> Duration {
     Duration::from_secs(cluster_size.into()) / per_second
 }
@@ -81,11 +87,14 @@ impl Pace {
         let interval = periodic_interval(self.cluster_size);
         // Two failures make an endpoint `down`. The backoff starts with the third.
         let doublings = self.unverified_failures.saturating_sub(2);
-        interval.saturating_mul(2_u32.saturating_pow(doublings)).min(MAX_UNVERIFIED_PROBE_INTERVAL.max(interval))
+        interval
+            .saturating_mul(2_u32.saturating_pow(doublings))
+            .min(MAX_UNVERIFIED_PROBE_INTERVAL.max(interval))
     }
 }
 
-/// If the periodic interval has grown by more than this factor, the next periodic probe gets a new random time.
+/// If the periodic interval has grown by more than this factor, the next periodic probe gets a new
+/// random time.
 const RESPREAD_FACTOR: f64 = 1.2;
 
 /// A probe without a result yet.
@@ -97,8 +106,9 @@ pub(super) struct PendingProbe {
 
 /// When one endpoint is probed next. [`Schedule::next_probe`] has the rule.
 ///
-/// Additional probes do not shift the periodic probes. When the cluster grows, the periodic probes get new random times. Otherwise nodes
-/// that started together, or saw an endpoint fail together, would continue to probe it together.
+/// Additional probes do not shift the periodic probes. When the cluster grows, the periodic probes
+/// get new random times. Otherwise nodes that started together, or saw an endpoint fail together,
+/// would continue to probe it together.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     next_periodic: Moment,
@@ -118,18 +128,28 @@ pub(super) struct Schedule {
 impl Schedule {
     /// The first probe is due now.
     pub(super) fn new(now: Moment) -> Schedule {
-        Schedule { next_periodic: now, is_fresh: true, spread_interval: MIN_PROBE_INTERVAL, ..Schedule::default() }
+        Schedule {
+            next_periodic: now,
+            is_fresh: true,
+            spread_interval: MIN_PROBE_INTERVAL,
+            ..Schedule::default()
+        }
     }
 
-    /// When the next probe is due: at the earliest of the requested deadlines and the regular time. The order of the requests does not
-    /// matter.
+    /// When the next probe is due: at the earliest of the requested deadlines and the regular time.
+    /// The order of the requests does not matter.
     ///
-    /// `confirmation` is the time of the probe that confirms a failure, a recovery or a hang. It replaces the periodic time, because an
-    /// earlier probe could confirm nothing.
+    /// `confirmation` is the time of the probe that confirms a failure, a recovery or a hang. It
+    /// replaces the periodic time, because an earlier probe could confirm nothing.
     pub(super) fn next_probe(&self, confirmation: Option<Moment>) -> Moment {
-        // If the confirming probe was sent and showed nothing, its time has passed and would cause a busy loop.
-        let regular = confirmation.filter(|due| Some(*due) > self.last_sent).unwrap_or(self.next_periodic);
-        let due = self.requested.map_or(regular, |deadline| deadline.min(regular));
+        // If the confirming probe was sent and showed nothing, its time has passed and would cause
+        // a busy loop.
+        let regular = confirmation
+            .filter(|due| Some(*due) > self.last_sent)
+            .unwrap_or(self.next_periodic);
+        let due = self
+            .requested
+            .map_or(regular, |deadline| deadline.min(regular));
         match (self.pending, self.last_sent) {
             (Some(_), Some(sent)) => due.max(sent + PROBE_LOST_AFTER),
             _ => due,
@@ -147,11 +167,15 @@ impl Schedule {
         self.request(deadline);
     }
 
-    /// Requests a fresh probe within `delay` because of evidence. Further calls within `min_gap` are ignored, so evidence at most
-    /// doubles the number of probes, and repeated evidence does not shorten the delay.
+    /// Requests a fresh probe within `delay` because of evidence. Further calls within `min_gap`
+    /// are ignored, so evidence at most doubles the number of probes, and repeated evidence does
+    /// not shorten the delay.
     pub(super) fn prompt(&mut self, now: Moment, delay: Duration, min_gap: Duration) {
         if self.last_prompted.is_none_or(|last| now >= last + min_gap) {
-            let deadline = self.last_sent.map_or(now, |sent| sent + MIN_PROMPTED_PROBE_GAP).max(now + delay);
+            let deadline = self
+                .last_sent
+                .map_or(now, |sent| sent + MIN_PROMPTED_PROBE_GAP)
+                .max(now + delay);
             self.last_prompted = Some(deadline);
             self.request_fresh(deadline);
         }
@@ -177,7 +201,11 @@ impl Schedule {
         self.last_sent = Some(now);
         self.requested = None;
         self.round += 1;
-        let fresh_every = if pace.is_local { LOCAL_FRESH_PROBE_EVERY } else { FRESH_PROBE_EVERY as u64 };
+        let fresh_every = if pace.is_local {
+            LOCAL_FRESH_PROBE_EVERY
+        } else {
+            FRESH_PROBE_EVERY as u64
+        };
         self.is_fresh = self.round.is_multiple_of(fresh_every);
         self.advance_periodic(now, pace, hash(&[seed, self.round]));
     }
@@ -193,8 +221,12 @@ impl Schedule {
             return;
         }
         self.spread_interval = self.spread_interval.min(cluster_interval);
-        // At the minimum interval the cluster is below its budget, so the probes of several nodes may coincide.
-        if interval <= MIN_PROBE_INTERVAL || self.next_periodic <= now || self.next_periodic > latest {
+        // At the minimum interval the cluster is below its budget, so the probes of several nodes
+        // may coincide.
+        if interval <= MIN_PROBE_INTERVAL
+            || self.next_periodic <= now
+            || self.next_periodic > latest
+        {
             self.next_periodic = latest;
         } else if self.next_periodic < now + interval / 2 {
             // An additional probe shortly before a periodic probe replaces that probe.
@@ -221,14 +253,25 @@ mod tests {
     fn all_nodes_together_send_at_most_20_periodic_probes_a_second() {
         for nodes in [1, 5, 20, 21, 200, 5000] {
             let together = f64::from(nodes) / periodic_interval(nodes).as_secs_f64();
-            assert!(together <= 20.0 + 1e-9, "{nodes} nodes send {together} probes a second");
+            assert!(
+                together <= 20.0 + 1e-9,
+                "{nodes} nodes send {together} probes a second"
+            );
         }
         assert_eq!(periodic_interval(5), Duration::from_secs(1));
     }
 
     #[test]
     fn the_backoff_for_unverified_endpoints_ends_at_five_minutes() {
-        let interval = |unverified_failures| Pace { is_local: false, unverified_failures, cluster_size: 3 }.interval().as_secs();
+        let interval = |unverified_failures| {
+            Pace {
+                is_local: false,
+                unverified_failures,
+                cluster_size: 3,
+            }
+            .interval()
+            .as_secs()
+        };
         assert_eq!([0, 1, 2, 3, 4, 20].map(interval), [1, 1, 1, 2, 4, 300]);
     }
 
@@ -237,10 +280,17 @@ mod tests {
         let at = |millis| Moment::START + Duration::from_millis(millis);
         for deadlines in [[300, 700], [700, 300]] {
             let mut schedule = Schedule::new(at(500));
-            assert_eq!(schedule.next_probe(Some(at(1_000))), at(1_000), "a confirmation replaces the periodic probe");
+            assert_eq!(
+                schedule.next_probe(Some(at(1_000))),
+                at(1_000),
+                "a confirmation replaces the periodic probe"
+            );
             schedule.request(at(deadlines[0]));
             schedule.request_fresh(at(deadlines[1]));
-            assert_eq!([None, Some(at(1_000))].map(|confirmation| schedule.next_probe(confirmation)), [at(300); 2]);
+            assert_eq!(
+                [None, Some(at(1_000))].map(|confirmation| schedule.next_probe(confirmation)),
+                [at(300); 2]
+            );
         }
     }
 
@@ -255,6 +305,14 @@ mod tests {
     #[test]
     fn the_total_is_the_sum_of_all_phases() {
         let [dial, handshake, answer] = [400, 20, 1].map(Duration::from_millis);
-        assert_eq!(ProbeLimits { dial, handshake, answer }.total(), Duration::from_millis(421));
+        assert_eq!(
+            ProbeLimits {
+                dial,
+                handshake,
+                answer
+            }
+            .total(),
+            Duration::from_millis(421)
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Why an endpoint has its health state, and why it is removed.
 //!
-//! The engine stores and passes these values. Only [`explain`](super::explain) turns them into sentences. A `String` in them is the
-//! error text of the kernel or the TLS library, which the engine never reads.
+//! The engine stores and passes these values. Only [`explain`](super::explain) turns them into
+//! sentences. A `String` in them is the error text of the kernel or the TLS library, which the
+//! engine never reads.
 
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +39,8 @@ pub enum RemovalReason {
     /// The endpoint's node names other addresses now.
     Moved,
     NodeRemoved,
-    /// No record names the endpoint, and it has failed for [`UNNAMED_ENDPOINT_TIMEOUT`](super::policy::UNNAMED_ENDPOINT_TIMEOUT).
+    /// No record names the endpoint, and it has failed for
+    /// [`UNNAMED_ENDPOINT_TIMEOUT`](super::policy::UNNAMED_ENDPOINT_TIMEOUT).
     Abandoned,
     CacheExpired,
     /// No record names the endpoint, and an endpoint that a record names is ready.

@@ -1,7 +1,8 @@
 //! Ranks the endpoints for new connections, and orders the upstreams for one connection.
 //!
-//! Endpoints with the same rank form a group, and each connection draws a member of the group at random. All endpoints whose round trip is close to
-//! the lowest share a rank (the *latency band*). The obvious alternative, a single nearest endpoint, would change with every millisecond of
+//! Endpoints with the same rank form a group, and each connection draws a member of the group at
+//! random. All endpoints whose round trip is close to the lowest share a rank (the *latency band*).
+//! The obvious alternative, a single nearest endpoint, would change with every millisecond of
 //! noise, and the connections of the whole cluster would move at once each time.
 
 use std::time::Duration;
@@ -33,15 +34,18 @@ pub struct Upstream {
     pub attempt_delay: Duration,
     /// A dial is abandoned after this time.
     pub dial_timeout: Duration,
-    /// If the upstream sends nothing for this time after it received a complete ClientHello, the proxy replays the ClientHello.
+    /// If the upstream sends nothing for this time after it received a complete ClientHello, the
+    /// proxy replays the ClientHello.
     pub first_byte_timeout: Duration,
     pub sources: Vec<Source>,
 }
 
 impl Routing {
-    /// The order in which one new connection tries the upstreams: group by group, and at random by weight within a group.
+    /// The order in which one new connection tries the upstreams: group by group, and at random by
+    /// weight within a group.
     ///
-    /// `random_below(n)` returns a random number in `0..n`. It is called only while a group has several upstreams left.
+    /// `random_below(n)` returns a random number in `0..n`. It is called only while a group has
+    /// several upstreams left.
     pub fn order(&self, mut random_below: impl FnMut(u64) -> u64) -> Vec<&Upstream> {
         let mut order = Vec::with_capacity(self.upstreams.len());
         for group in self.upstreams.chunk_by(|one, next| one.group == next.group) {
@@ -63,24 +67,33 @@ impl Routing {
 
     /// Whether at least one upstream answers: its state is ready or draining.
     pub(crate) fn has_available_upstream(&self) -> bool {
-        self.upstreams.iter().any(|upstream| matches!(upstream.state, HealthState::Ready | HealthState::Draining))
+        self.upstreams
+            .iter()
+            .any(|upstream| matches!(upstream.state, HealthState::Ready | HealthState::Draining))
     }
 
     /// The health state of an endpoint; [`None`] if it is not eligible for new connections.
     pub fn state(&self, endpoint: Endpoint) -> Option<HealthState> {
-        self.upstreams.iter().find(|upstream| upstream.endpoint == endpoint).map(|upstream| upstream.state)
+        self.upstreams
+            .iter()
+            .find(|upstream| upstream.endpoint == endpoint)
+            .map(|upstream| upstream.state)
     }
 
     /// Whether the difference matters to the proxy. Small changes of a round trip do not.
     pub(super) fn differs_from(&self, other: &Routing) -> bool {
         self.upstreams.len() != other.upstreams.len()
-            || self.upstreams.iter().zip(&other.upstreams).any(|(one, two)| one.differs_from(two))
+            || self
+                .upstreams
+                .iter()
+                .zip(&other.upstreams)
+                .any(|(one, two)| one.differs_from(two))
     }
 }
 
 impl Upstream {
-    /// How often the proxy may redial this upstream for one client after a refusal or a close. An apiserver would fail again, but a
-    /// load balancer may choose another apiserver.
+    /// How often the proxy may redial this upstream for one client after a refusal or a close. An
+    /// apiserver would fail again, but a load balancer may choose another apiserver.
     pub(crate) fn max_redials(&self) -> u32 {
         match Path::of(&self.sources) {
             Path::Direct => 0,
@@ -90,7 +103,8 @@ impl Upstream {
 
     fn differs_from(&self, other: &Upstream) -> bool {
         let is_apart = |one: Duration, two: Duration| one.max(two) > one.min(two).mul_f64(1.25);
-        (self.endpoint, self.state, self.group, self.weight) != (other.endpoint, other.state, other.group, other.weight)
+        (self.endpoint, self.state, self.group, self.weight)
+            != (other.endpoint, other.state, other.group, other.weight)
             || self.sources != other.sources
             || is_apart(self.attempt_delay, other.attempt_delay)
             || is_apart(self.first_byte_timeout, other.first_byte_timeout)
@@ -142,11 +156,18 @@ pub(crate) enum Path {
 }
 
 impl Path {
-    /// The load balancer is the path only to an endpoint that no other source names as an apiserver.
+    /// The load balancer is the path only to an endpoint that no other source names as an
+    /// apiserver.
     fn of(sources: &[Source]) -> Path {
-        let is_direct = |source: &Source| matches!(source, Source::Local | Source::Static | Source::Gossip);
-        let is_load_balancer = sources.contains(&Source::LoadBalancer) && !sources.iter().any(is_direct);
-        if is_load_balancer { Path::LoadBalancer } else { Path::Direct }
+        let is_direct =
+            |source: &Source| matches!(source, Source::Local | Source::Static | Source::Gossip);
+        let is_load_balancer =
+            sources.contains(&Source::LoadBalancer) && !sources.iter().any(is_direct);
+        if is_load_balancer {
+            Path::LoadBalancer
+        } else {
+            Path::Direct
+        }
     }
 }
 
@@ -177,45 +198,77 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// All of the score but the distance. Only endpoints of the same class are compared by distance.
+    /// All of the score but the distance. Only endpoints of the same class are compared by
+    /// distance.
     fn class(&self) -> (HealthState, FailureMode, Locality, Path) {
         let failure_mode = match self.state {
             HealthState::Suspect | HealthState::Down => self.failure_mode,
-            HealthState::Ready | HealthState::Draining | HealthState::Unverified => FailureMode::Responds,
+            HealthState::Ready | HealthState::Draining | HealthState::Unverified => {
+                FailureMode::Responds
+            }
         };
-        let locality = if self.sources.contains(&Source::Local) { Locality::Local } else { Locality::Remote };
+        let locality = if self.sources.contains(&Source::Local) {
+            Locality::Local
+        } else {
+            Locality::Remote
+        };
         (self.state, failure_mode, locality, Path::of(&self.sources))
     }
 }
 
-/// Ranks the candidates. Returns the routing, and the score of each of its upstreams in the same order.
+/// Ranks the candidates. Returns the routing, and the score of each of its upstreams in the same
+/// order.
 pub(super) fn rank(candidates: &[Candidate]) -> (Routing, Vec<Score>) {
-    let mut scored: Vec<(Score, &Candidate)> =
-        candidates.iter().map(|candidate| (score(candidate, candidates), candidate)).collect();
+    let mut scored: Vec<(Score, &Candidate)> = candidates
+        .iter()
+        .map(|candidate| (score(candidate, candidates), candidate))
+        .collect();
     scored.sort_by_key(|(score, candidate)| (*score, candidate.endpoint));
     let mut routing = Routing::default();
     for (group, members) in (0..).zip(scored.chunk_by(|(one, _), (next, _)| one == next)) {
-        let connections = members.iter().map(|(_, candidate)| f64::from(candidate.connections));
+        let connections = members
+            .iter()
+            .map(|(_, candidate)| f64::from(candidate.connections));
         let mean = connections.sum::<f64>() / members.len() as f64;
         let first = routing.upstreams.len();
-        routing.upstreams.extend(members.iter().map(|(_, candidate)| upstream(candidate, group, mean)));
+        routing.upstreams.extend(
+            members
+                .iter()
+                .map(|(_, candidate)| upstream(candidate, group, mean)),
+        );
         cap_shares(&mut routing.upstreams[first..]);
     }
-    (routing, scored.into_iter().map(|(score, _)| score).collect())
+    (
+        routing,
+        scored.into_iter().map(|(score, _)| score).collect(),
+    )
 }
 
 fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
-    let same_class = all.iter().filter(|other| other.class() == candidate.class());
+    let same_class = all
+        .iter()
+        .filter(|other| other.class() == candidate.class());
     let measured = same_class.filter_map(|other| Some((other.rtt?, other.was_ranked)));
     let lowest = measured.min_by_key(|(rtt, was_ranked)| (*rtt, !was_ranked));
     let distance = match (candidate.rtt, lowest) {
-        // A candidate keeps its place in the band only if the nearest endpoint was known when it got this place.
-        (Some(rtt), Some((lowest, was_ranked))) if is_in_band(rtt, lowest, candidate.was_near && was_ranked) => Distance::Near,
+        // A candidate keeps its place in the band only if the nearest endpoint was known when it
+        // got this place.
+        (Some(rtt), Some((lowest, was_ranked)))
+            if is_in_band(rtt, lowest, candidate.was_near && was_ranked) =>
+        {
+            Distance::Near
+        }
         (Some(rtt), _) => Distance::Far(rtt),
         (None, _) => Distance::Unmeasured,
     };
     let (state, failure_mode, locality, path) = candidate.class();
-    Score { state, failure_mode, locality, path, distance }
+    Score {
+        state,
+        failure_mode,
+        locality,
+        path,
+        distance,
+    }
 }
 
 fn is_in_band(rtt: Duration, lowest: Duration, was_near: bool) -> bool {
@@ -223,7 +276,8 @@ fn is_in_band(rtt: Duration, lowest: Duration, was_near: bool) -> bool {
     rtt <= if was_near { band.leave } else { band.enter }
 }
 
-/// The limits of the latency band. They differ so that noise does not move an upstream in and out (hysteresis).
+/// The limits of the latency band. They differ so that noise does not move an upstream in and out
+/// (hysteresis).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Band {
     /// An upstream enters the band at or below this round trip.
@@ -234,9 +288,18 @@ pub struct Band {
 
 /// The latency band for this lowest round trip.
 pub fn band(lowest: Duration) -> Band {
-    let slack = |factor: f64, min: Duration, max: Duration| lowest.mul_f64(factor - 1.0).clamp(min, max);
-    let enter = slack(policy::BAND_ENTER_FACTOR, policy::MIN_BAND_ENTER_SLACK, policy::MAX_BAND_ENTER_SLACK);
-    let leave = slack(policy::BAND_LEAVE_FACTOR, policy::MIN_BAND_LEAVE_SLACK, policy::MAX_BAND_LEAVE_SLACK);
+    let slack =
+        |factor: f64, min: Duration, max: Duration| lowest.mul_f64(factor - 1.0).clamp(min, max);
+    let enter = slack(
+        policy::BAND_ENTER_FACTOR,
+        policy::MIN_BAND_ENTER_SLACK,
+        policy::MAX_BAND_ENTER_SLACK,
+    );
+    let leave = slack(
+        policy::BAND_LEAVE_FACTOR,
+        policy::MIN_BAND_LEAVE_SLACK,
+        policy::MAX_BAND_LEAVE_SLACK,
+    );
     Band {
         enter: lowest + enter.max(lowest.mul_f64(policy::BAND_ENTER_SHARE)),
         leave: lowest + leave.max(lowest.mul_f64(policy::BAND_LEAVE_SHARE)),
@@ -245,14 +308,19 @@ pub fn band(lowest: Duration) -> Band {
 
 /// The first-byte timeout of an upstream with this round trip.
 pub(super) fn first_byte_timeout(rtt: Duration) -> Duration {
-    let max = policy::MAX_FIRST_BYTE_TIMEOUT.max(rtt.saturating_mul(policy::MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS));
-    rtt.saturating_mul(policy::FIRST_BYTE_TIMEOUT_ROUND_TRIPS).clamp(policy::MIN_FIRST_BYTE_TIMEOUT, max)
+    let max = policy::MAX_FIRST_BYTE_TIMEOUT
+        .max(rtt.saturating_mul(policy::MIN_FIRST_BYTE_TIMEOUT_ROUND_TRIPS));
+    rtt.saturating_mul(policy::FIRST_BYTE_TIMEOUT_ROUND_TRIPS)
+        .clamp(policy::MIN_FIRST_BYTE_TIMEOUT, max)
 }
 
 fn attempt_delay(rtt: Option<Duration>) -> Duration {
-    let Some(rtt) = rtt else { return policy::MAX_ATTEMPT_DELAY };
+    let Some(rtt) = rtt else {
+        return policy::MAX_ATTEMPT_DELAY;
+    };
     let max = policy::MAX_ATTEMPT_DELAY.max(rtt.mul_f64(policy::MIN_ATTEMPT_DELAY_ROUND_TRIPS));
-    rtt.saturating_mul(policy::ATTEMPT_DELAY_ROUND_TRIPS).clamp(policy::MIN_ATTEMPT_DELAY, max)
+    rtt.saturating_mul(policy::ATTEMPT_DELAY_ROUND_TRIPS)
+        .clamp(policy::MIN_ATTEMPT_DELAY, max)
 }
 
 fn upstream(candidate: &Candidate, group: u32, mean_connections: f64) -> Upstream {
@@ -263,19 +331,31 @@ fn upstream(candidate: &Candidate, group: u32, mean_connections: f64) -> Upstrea
         weight: weight(candidate, mean_connections),
         rtt: candidate.rtt,
         attempt_delay: attempt_delay(candidate.rtt),
-        dial_timeout: policy::DIAL_TIMEOUT
-            .max(candidate.rtt.unwrap_or_default().saturating_mul(policy::DIAL_TIMEOUT_ROUND_TRIPS)),
-        first_byte_timeout: candidate.rtt.map_or(policy::MAX_FIRST_BYTE_TIMEOUT, first_byte_timeout),
+        dial_timeout: policy::DIAL_TIMEOUT.max(
+            candidate
+                .rtt
+                .unwrap_or_default()
+                .saturating_mul(policy::DIAL_TIMEOUT_ROUND_TRIPS),
+        ),
+        first_byte_timeout: candidate
+            .rtt
+            .map_or(policy::MAX_FIRST_BYTE_TIMEOUT, first_byte_timeout),
         sources: candidate.sources.clone(),
     }
 }
 
-/// The weight by number of connections, times the share that slow start allows. The counts are seconds old, and the same on all
-/// nodes. If the counts alone decided, all nodes would choose the same upstream at once, so the weight is bounded.
+/// The weight by number of connections, times the share that slow start allows. The counts are
+/// seconds old, and the same on all nodes. If the counts alone decided, all nodes would choose the
+/// same upstream at once, so the weight is bounded.
 fn weight(candidate: &Candidate, mean_connections: f64) -> u32 {
     let by_connections = (mean_connections + 1.0) / (f64::from(candidate.connections) + 1.0);
-    let weight = by_connections.clamp(policy::MIN_WEIGHT, policy::MAX_WEIGHT) * slow_start_share(candidate.slow_start_elapsed);
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most 1000 times MAX_WEIGHT")]
+    let weight = by_connections.clamp(policy::MIN_WEIGHT, policy::MAX_WEIGHT)
+        * slow_start_share(candidate.slow_start_elapsed);
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "at most 1000 times MAX_WEIGHT"
+    )]
     let thousandths = (weight * 1000.0).round() as u32;
     thousandths.max(1)
 }
@@ -286,8 +366,9 @@ fn slow_start_share(elapsed: Option<Duration>) -> f64 {
     policy::SLOW_START_MIN_WEIGHT + (1.0 - policy::SLOW_START_MIN_WEIGHT) * progress
 }
 
-/// Caps the weights of a group so that no upstream gets more than [`policy::MAX_SHARE`] fair shares. Otherwise, if most of a group is in
-/// slow start, as during a rolling upgrade, the rest would get nearly all connections. A group of two is not capped.
+/// Caps the weights of a group so that no upstream gets more than [`policy::MAX_SHARE`] fair
+/// shares. Otherwise, if most of a group is in slow start, as during a rolling upgrade, the rest
+/// would get nearly all connections. A group of two is not capped.
 fn cap_shares(group: &mut [Upstream]) {
     if group.len() < 3 {
         return;
@@ -300,7 +381,11 @@ fn cap_shares(group: &mut [Upstream]) {
         // The cap c if the `capped` heaviest upstreams get it: c = max_share * (rest + capped * c).
         let cap = max_share * rest / (1.0 - max_share * capped as f64);
         if f64::from(*weight) <= cap {
-            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most the sum of the weights")]
+            #[expect(
+                clippy::cast_possible_truncation,
+                clippy::cast_sign_loss,
+                reason = "at most the sum of the weights"
+            )]
             let cap = (cap.floor() as u32).max(1);
             for upstream in group {
                 upstream.weight = upstream.weight.min(cap);
@@ -343,24 +428,41 @@ mod tests {
 
     #[test]
     fn a_group_of_one_needs_no_random_number() {
-        let (routing, _) = rank(&[candidate(1, Some(1.0)), candidate(2, Some(20.0)), candidate(3, Some(20.0))]);
+        let (routing, _) = rank(&[
+            candidate(1, Some(1.0)),
+            candidate(2, Some(20.0)),
+            candidate(3, Some(20.0)),
+        ]);
         let mut draws = 0;
         let order = routing.order(|_| {
             draws += 1;
             0
         });
-        assert_eq!((order.len(), draws), (3, 1), "one draw for the group of two");
+        assert_eq!(
+            (order.len(), draws),
+            (3, 1),
+            "one draw for the group of two"
+        );
     }
 
     #[test]
     fn only_a_load_balancer_is_dialled_again_for_the_same_client() {
         let redials = |sources: &[Source]| {
-            let (routing, _) = rank(&[Candidate { sources: sources.into(), ..candidate(1, None) }]);
+            let (routing, _) = rank(&[Candidate {
+                sources: sources.into(),
+                ..candidate(1, None)
+            }]);
             routing.upstreams[0].max_redials()
         };
         assert_eq!(redials(&[Source::Gossip]), 0);
-        assert_eq!(redials(&[Source::LoadBalancer]), policy::MAX_LOAD_BALANCER_REDIALS);
-        assert_eq!(redials(&[Source::Cache, Source::LoadBalancer]), policy::MAX_LOAD_BALANCER_REDIALS);
+        assert_eq!(
+            redials(&[Source::LoadBalancer]),
+            policy::MAX_LOAD_BALANCER_REDIALS
+        );
+        assert_eq!(
+            redials(&[Source::Cache, Source::LoadBalancer]),
+            policy::MAX_LOAD_BALANCER_REDIALS
+        );
         assert_eq!(
             redials(&[Source::Gossip, Source::LoadBalancer]),
             0,
@@ -391,9 +493,20 @@ mod tests {
     #[test]
     fn of_failing_endpoints_a_responding_one_is_first_a_silent_one_last() {
         for state in [HealthState::Suspect, HealthState::Down] {
-            let failing = |last, rtt_ms, failure_mode| Candidate { state, failure_mode, ..candidate(last, Some(rtt_ms)) };
-            let silent = Candidate { sources: vec![Source::Local], ..failing(1, 0.1, FailureMode::Silent) };
-            let (routing, _) = rank(&[silent, failing(2, 1.0, FailureMode::Refuses), failing(3, 90.0, FailureMode::Responds)]);
+            let failing = |last, rtt_ms, failure_mode| Candidate {
+                state,
+                failure_mode,
+                ..candidate(last, Some(rtt_ms))
+            };
+            let silent = Candidate {
+                sources: vec![Source::Local],
+                ..failing(1, 0.1, FailureMode::Silent)
+            };
+            let (routing, _) = rank(&[
+                silent,
+                failing(2, 1.0, FailureMode::Refuses),
+                failing(3, 90.0, FailureMode::Responds),
+            ]);
             assert_eq!(ranked(&routing), [3, 2, 1], "{state:?}");
         }
     }
@@ -406,16 +519,26 @@ mod tests {
 
     #[test]
     fn an_endpoint_20_ms_away_is_never_first_while_a_near_one_is_ready() {
-        let (routing, _) = rank(&[candidate(1, Some(20.0)), candidate(2, Some(0.3)), candidate(3, Some(0.9))]);
+        let (routing, _) = rank(&[
+            candidate(1, Some(20.0)),
+            candidate(2, Some(0.3)),
+            candidate(3, Some(0.9)),
+        ]);
         for draw in 0..2000 {
-            assert_ne!(routing.order(|n| draw % n)[0].endpoint, candidate(1, None).endpoint);
+            assert_ne!(
+                routing.order(|n| draw % n)[0].endpoint,
+                candidate(1, None).endpoint
+            );
         }
     }
 
     #[test]
     fn the_band_is_wider_for_endpoints_that_are_already_in_it() {
         let (near, mut edge) = (candidate(1, Some(10.0)), candidate(2, Some(18.0)));
-        assert_eq!(rank(&[near.clone(), edge.clone()]).1[1].distance, Distance::Far(Duration::from_millis(18)));
+        assert_eq!(
+            rank(&[near.clone(), edge.clone()]).1[1].distance,
+            Distance::Far(Duration::from_millis(18))
+        );
         edge.was_near = true;
         assert_eq!(rank(&[near, edge]).1[1].distance, Distance::Near);
     }
@@ -424,7 +547,10 @@ mod tests {
     fn a_newly_measured_nearest_endpoint_resets_the_membership_in_the_band() {
         let (mut newcomer, mut edge) = (candidate(1, Some(10.0)), candidate(2, Some(18.0)));
         (newcomer.was_ranked, edge.was_near) = (false, true);
-        assert_eq!(rank(&[newcomer, edge]).1[1].distance, Distance::Far(Duration::from_millis(18)));
+        assert_eq!(
+            rank(&[newcomer, edge]).1[1].distance,
+            Distance::Far(Duration::from_millis(18))
+        );
     }
 
     #[test]
@@ -432,7 +558,9 @@ mod tests {
         let mut loaded = candidate(1, Some(1.0));
         loaded.connections = 1000;
         let (routing, _) = rank(&[loaded.clone(), candidate(2, Some(1.0))]);
-        let firsts = (0..2100).filter(|n| routing.order(|total| n % total)[0].endpoint == loaded.endpoint).count();
+        let firsts = (0..2100)
+            .filter(|n| routing.order(|total| n % total)[0].endpoint == loaded.endpoint)
+            .count();
         assert_eq!(firsts, 700, "0.7 of 2.1");
     }
 
@@ -441,18 +569,37 @@ mod tests {
         let mut returning = candidate(1, Some(1.0));
         returning.slow_start_elapsed = Some(Duration::ZERO);
         let (routing, _) = rank(&[returning, candidate(2, Some(1.0))]);
-        assert_eq!(routing.upstreams.iter().map(|upstream| upstream.weight).collect::<Vec<_>>(), [100, 1000]);
+        assert_eq!(
+            routing
+                .upstreams
+                .iter()
+                .map(|upstream| upstream.weight)
+                .collect::<Vec<_>>(),
+            [100, 1000]
+        );
     }
 
     #[test]
     fn the_share_of_an_upstream_is_capped_while_others_are_in_slow_start() {
         for (all, returning) in [(3, 2), (5, 4), (5, 3), (9, 8)] {
-            let mut candidates: Vec<Candidate> = (1..=all).map(|last| candidate(last, Some(1.0))).collect();
-            candidates.iter_mut().take(returning).for_each(|candidate| candidate.slow_start_elapsed = Some(Duration::ZERO));
+            let mut candidates: Vec<Candidate> =
+                (1..=all).map(|last| candidate(last, Some(1.0))).collect();
+            candidates
+                .iter_mut()
+                .take(returning)
+                .for_each(|candidate| candidate.slow_start_elapsed = Some(Duration::ZERO));
             let (routing, _) = rank(&candidates);
-            let weights: Vec<f64> = routing.upstreams.iter().map(|upstream| f64::from(upstream.weight)).collect();
-            let share = weights.iter().copied().fold(0.0, f64::max) / weights.iter().sum::<f64>() * f64::from(all);
-            assert!((share - policy::MAX_SHARE).abs() <= 0.03, "{returning} of {all} return: {share} fair shares, {weights:?}");
+            let weights: Vec<f64> = routing
+                .upstreams
+                .iter()
+                .map(|upstream| f64::from(upstream.weight))
+                .collect();
+            let share = weights.iter().copied().fold(0.0, f64::max) / weights.iter().sum::<f64>()
+                * f64::from(all);
+            assert!(
+                (share - policy::MAX_SHARE).abs() <= 0.03,
+                "{returning} of {all} return: {share} fair shares, {weights:?}"
+            );
             assert!(
                 weights.iter().all(|weight| *weight >= 100.0),
                 "the cap does not lower the weights of slow start: {weights:?}"

@@ -1,4 +1,5 @@
-//! The engine's notion of time. The driver passes the current time with every event; the engine never reads a clock.
+//! The engine's notion of time. The driver passes the current time with every event; the engine
+//! never reads a clock.
 
 use std::ops::{Add, AddAssign};
 use std::time::Duration;
@@ -7,8 +8,11 @@ use serde::{Deserialize, Serialize};
 
 /// A point in time: nanoseconds since the agent's start.
 ///
-/// Unlike [`std::time::Instant`], it can be written to a log and created by a test. It lasts for 584 years. Arithmetic saturates.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// Unlike [`std::time::Instant`], it can be written to a log and created by a test. It lasts for
+/// 584 years. Arithmetic saturates.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Moment(u64);
 
 impl Moment {

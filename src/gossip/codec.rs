@@ -1,6 +1,7 @@
 //! The only user of bincode, which is unmaintained: to replace it, change this file.
 //!
-//! Formats have version numbers of their own in front of the encoding. They do not depend on bincode.
+//! Formats have version numbers of their own in front of the encoding. They do not depend on
+//! bincode.
 
 use bincode::config::{self, Configuration, Limit, LittleEndian, Varint};
 use serde::Serialize;
@@ -20,14 +21,19 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Option<Vec<u8>> {
     bincode::serde::encode_to_vec(value, config::standard()).ok()
 }
 
-/// Decodes the front of a message, up to 64 KiB. The rest is ignored, so that a later build may append fields.
+/// Decodes the front of a message, up to 64 KiB. The rest is ignored, so that a later build may
+/// append fields.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    bincode::serde::decode_from_slice(bytes, limited::<MAX_MESSAGE>()).ok().map(|(value, _)| value)
+    bincode::serde::decode_from_slice(bytes, limited::<MAX_MESSAGE>())
+        .ok()
+        .map(|(value, _)| value)
 }
 
 /// Decodes the front of a file that this node has written, up to 1 MiB.
 pub(crate) fn decode_file<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    bincode::serde::decode_from_slice(bytes, limited::<MAX_FILE>()).ok().map(|(value, _)| value)
+    bincode::serde::decode_from_slice(bytes, limited::<MAX_FILE>())
+        .ok()
+        .map(|(value, _)| value)
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Entry points of the fuzz targets in `tests/fuzz`: they pass in what was sealed or signed, as a holder of a key could send it.
+//! Entry points of the fuzz targets in `tests/fuzz`: they pass in what was sealed or signed, as a
+//! holder of a key could send it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -40,7 +41,12 @@ impl Default for Receiver {
         };
         let mut exchange = Exchange::new(now, config, keyring, local, rand::make_rng());
         exchange.begin(now, 1, SocketAddr::from((Ipv4Addr::new(10, 0, 0, 1), 7447)));
-        Receiver { reassembler: Reassembler::default(), stats: exchange.stats(), exchange, now }
+        Receiver {
+            reassembler: Reassembler::default(),
+            stats: exchange.stats(),
+            exchange,
+            now,
+        }
     }
 }
 
@@ -53,7 +59,15 @@ impl Receiver {
         }
         for kind in DatagramKind::ALL {
             let key = self.exchange.catalog().keyring().primary().id();
-            let _ = self.exchange.receive(self.now, from, &OpenedDatagram { kind, key, plaintext: plaintext.to_vec() });
+            let _ = self.exchange.receive(
+                self.now,
+                from,
+                &OpenedDatagram {
+                    kind,
+                    key,
+                    plaintext: plaintext.to_vec(),
+                },
+            );
         }
         self.exchange.tick(self.now);
         while self.exchange.next_event().is_some() {}

@@ -1,11 +1,12 @@
 //! Gossip: how a node finds the apiservers when nothing outside the cluster answers.
 //!
-//! Gossip therefore does not depend on DNS (seeds arrive resolved), on any seed (known addresses are stored and asked again), on the time of
-//! day, or on chitchat's task (which is restarted).
+//! Gossip therefore does not depend on DNS (seeds arrive resolved), on any seed (known addresses
+//! are stored and asked again), on the time of day, or on chitchat's task (which is restarted).
 //!
-//! *Core members*, the control planes, gossip with each other by chitchat, and each signs a record about itself. *Workers* send a
-//! [`Report`](wire::Report) to every core member every few seconds and get an [`Update`](wire::Update). What a node believes
-//! about a control plane is therefore signed by a holder of the full keyring, whichever node delivered the record.
+//! *Core members*, the control planes, gossip with each other by chitchat, and each signs a record
+//! about itself. *Workers* send a [`Report`](wire::Report) to every core member every few seconds
+//! and get an [`Update`](wire::Update). What a node believes about a control plane is therefore
+//! signed by a holder of the full keyring, whichever node delivered the record.
 //!
 //! ```text
 //!   Gossip (the handle) ──calls──▶ exchange (the protocol) ──outbox──▶ engine::Event
@@ -83,11 +84,13 @@ pub struct Settings {
     pub allow_reports: Vec<IpNet>,
     /// Maximum number of nodes at one address that count for the cluster's size.
     pub names_per_address: usize,
-    /// How long chitchat keeps a dead member: [`DEAD_MEMBER_GRACE`], and less in tests that wait for its end.
+    /// How long chitchat keeps a dead member: [`DEAD_MEMBER_GRACE`], and less in tests that wait
+    /// for its end.
     pub dead_member_grace: Duration,
     /// The directory of the file with the last generation.
     pub state_dir: PathBuf,
-    /// What survives a restart. Gossip waits until the caller has set what the last process saved, and then keeps it up to date.
+    /// What survives a restart. Gossip waits until the caller has set what the last process saved,
+    /// and then keeps it up to date.
     pub saved: watch::Sender<Option<SavedState>>,
 }
 
@@ -170,11 +173,17 @@ pub enum ForgetError {
     Item(#[from] ItemError),
     #[error("expected a removal, got a record or a view")]
     NotARemoval,
-    #[error("this is the node that would be removed; stop its agent instead, and ask another node's agent")]
+    #[error(
+        "this is the node that would be removed; stop its agent instead, and ask another node's agent"
+    )]
     OwnNode,
-    #[error("the node has started again, or another machine has its name; stop that agent and try again")]
+    #[error(
+        "the node has started again, or another machine has its name; stop that agent and try again"
+    )]
     Outdated,
-    #[error("the maximum number of removals is reached; rotate the key, which drops those that the old key has signed")]
+    #[error(
+        "the maximum number of removals is reached; rotate the key, which drops those that the old key has signed"
+    )]
     Full,
     #[error("gossip does not run on this node now")]
     NotRunning,
@@ -182,7 +191,8 @@ pub enum ForgetError {
 
 /// A handle on gossip, cheap to clone. Gossip ends when the last handle is dropped.
 ///
-/// The methods change the state of the protocol directly, and then wake the task, which sends what is due.
+/// The methods change the state of the protocol directly, and then wake the task, which sends what
+/// is due.
 #[derive(Clone)]
 pub struct Gossip {
     /// Unbounded: only the agent sends signals, and few.
@@ -203,7 +213,8 @@ enum TaskSignal {
 
 /// What the handles and the task share. It outlives a restart of the task.
 struct GossipState {
-    /// A panic under this lock leaves at worst a table that is updated in part, which later messages repair.
+    /// A panic under this lock leaves at worst a table that is updated in part, which later
+    /// messages repair.
     exchange: Mutex<Exchange>,
     isolated: Mutex<Option<node::Isolated>>,
     stats: Arc<Stats>,
@@ -217,10 +228,30 @@ impl GossipState {
 }
 
 impl Gossip {
-    /// Starts gossip and returns at once. If this node has no address yet, gossip waits for an address.
-    pub fn start(world: &World, settings: Settings, local: LocalState, events: mpsc::Sender<Event>) -> Gossip {
-        let Settings { cluster, name, core, names_per_address, allow_reports, keyring, .. } = settings.clone();
-        let config = ExchangeConfig { cluster, name, core, names_per_address, allow_reports };
+    /// Starts gossip and returns at once. If this node has no address yet, gossip waits for an
+    /// address.
+    pub fn start(
+        world: &World,
+        settings: Settings,
+        local: LocalState,
+        events: mpsc::Sender<Event>,
+    ) -> Gossip {
+        let Settings {
+            cluster,
+            name,
+            core,
+            names_per_address,
+            allow_reports,
+            keyring,
+            ..
+        } = settings.clone();
+        let config = ExchangeConfig {
+            cluster,
+            name,
+            core,
+            names_per_address,
+            allow_reports,
+        };
         let exchange = Exchange::new(Instant::now(), config, keyring, local, rand::make_rng());
         let state = Arc::new(GossipState {
             stats: exchange.stats(),
@@ -229,14 +260,22 @@ impl Gossip {
             task: Supervised::new("gossip"),
         });
         let (signals, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(node::keep_running(world.clone(), settings, Arc::clone(&state), receiver, events));
+        tokio::spawn(node::keep_running(
+            world.clone(),
+            settings,
+            Arc::clone(&state),
+            receiver,
+            events,
+        ));
         Gossip { signals, state }
     }
 
-    /// Other nodes learn at once of a changed state of the apiserver. They learn soon of changed observations if a health state
-    /// differs, or if the change is `urgent`.
+    /// Other nodes learn at once of a changed state of the apiserver. They learn soon of changed
+    /// observations if a health state differs, or if the change is `urgent`.
     pub fn publish(&self, health: LocalHealth, urgent: bool) {
-        self.state.exchange().publish(Instant::now(), health, urgent);
+        self.state
+            .exchange()
+            .publish(Instant::now(), health, urgent);
         self.signal(TaskSignal::Changed);
     }
 
@@ -252,17 +291,22 @@ impl Gossip {
         if self.signals.is_closed() {
             return Err(ForgetError::NotRunning);
         }
-        self.state.exchange().forget(Instant::now(), item).inspect(|_| self.signal(TaskSignal::Changed))
+        self.state
+            .exchange()
+            .forget(Instant::now(), item)
+            .inspect(|_| self.signal(TaskSignal::Changed))
     }
 
-    /// Publishes that this agent leaves, waits two intervals so that the other nodes hear it, and ends gossip.
+    /// Publishes that this agent leaves, waits two intervals so that the other nodes hear it, and
+    /// ends gossip.
     pub async fn leave(&self) {
         self.state.exchange().leave(Instant::now());
         self.signal(TaskSignal::Leave);
         let _ = timeout(LEAVE_TIMEOUT, self.signals.closed()).await;
     }
 
-    /// The other nodes that this node knows: on a core member all nodes, on a worker the core members.
+    /// The other nodes that this node knows: on a core member all nodes, on a worker the core
+    /// members.
     pub fn members(&self) -> Vec<MemberStatus> {
         exchange::members(&self.state.exchange(), Instant::now())
     }
@@ -276,10 +320,14 @@ impl Gossip {
         Arc::clone(&self.state.stats)
     }
 
-    /// Notes for `prismesh status`: an isolation and its cause, a name conflict, this node's removal.
+    /// Notes for `prismesh status`: an isolation and its cause, a name conflict, this node's
+    /// removal.
     pub fn notes(&self) -> Vec<String> {
         let isolated = self.state.isolated.lock().as_ref().map(ToString::to_string);
-        isolated.into_iter().chain(self.state.exchange().notes()).collect()
+        isolated
+            .into_iter()
+            .chain(self.state.exchange().notes())
+            .collect()
     }
 
     pub fn task(&self) -> &Supervised {

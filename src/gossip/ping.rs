@@ -1,4 +1,5 @@
-//! Asks a node whether it answers, for `doctor`. The Report has no valid cookie, so it changes nothing at the receiver.
+//! Asks a node whether it answers, for `doctor`. The Report has no valid cookie, so it changes
+//! nothing at the receiver.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -29,20 +30,41 @@ pub(crate) async fn ping(
     to: SocketAddr,
     size: Size,
 ) -> Option<Vec<Endpoint>> {
-    let any = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any = if to.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = network.bind(SocketAddr::new(any, 0)).await.ok()?;
     let cipher = DatagramCipher::new(keyring, cluster);
     // A Report without any cookie is padded.
-    let cookie = if size == Size::Largest { UNSET } else { rand::random() };
-    let report = Report { echo: rand::random(), cookie, ..Report::new(NodeId::of("prismesh doctor"), 1, 1) };
+    let cookie = if size == Size::Largest {
+        UNSET
+    } else {
+        rand::random()
+    };
+    let report = Report {
+        echo: rand::random(),
+        cookie,
+        ..Report::new(NodeId::of("prismesh doctor"), 1, 1)
+    };
     let datagram = cipher.seal(DatagramKind::Report, &report.encode()?)?;
     let mut buffer = [0; MAX_DATAGRAM];
     for _ in 0..ATTEMPTS {
         socket.send(to, &datagram).await.ok()?;
-        let Ok(Ok(received)) = timeout(ANSWER_TIMEOUT, socket.receive(&mut buffer)).await else { continue };
-        let opened = buffer.get(..received.length).and_then(|answer| cipher.open(answer).ok());
-        if let Some(update) = opened.and_then(|opened| Update::decode(&opened.plaintext)).filter(|one| one.echo == report.echo) {
-            let endpoints = |item: &Vec<u8>| match SignedItem::verify(item, keyring, cluster).map(|signed| signed.item) {
+        let Ok(Ok(received)) = timeout(ANSWER_TIMEOUT, socket.receive(&mut buffer)).await else {
+            continue;
+        };
+        let opened = buffer
+            .get(..received.length)
+            .and_then(|answer| cipher.open(answer).ok());
+        if let Some(update) = opened
+            .and_then(|opened| Update::decode(&opened.plaintext))
+            .filter(|one| one.echo == report.echo)
+        {
+            let endpoints = |item: &Vec<u8>| match SignedItem::verify(item, keyring, cluster)
+                .map(|signed| signed.item)
+            {
                 Ok(Item::Record(record)) => record.endpoints,
                 _ => Vec::new(),
             };

@@ -136,7 +136,10 @@ mod tests {
             stats.count_drop(reason);
             assert_eq!(stats.dropped(reason), 1);
         }
-        let names: std::collections::BTreeSet<_> = DropReason::ALL.iter().map(|reason| reason.as_str()).collect();
+        let names: std::collections::BTreeSet<_> = DropReason::ALL
+            .iter()
+            .map(|reason| reason.as_str())
+            .collect();
         assert_eq!(names.len(), DropReason::ALL.len());
     }
 }

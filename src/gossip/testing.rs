@@ -43,7 +43,9 @@ struct Wires {
 impl Lan {
     /// Cuts the links between the one group and the other.
     pub(super) fn cut(&self, these: &[IpAddr], those: &[IpAddr]) {
-        let ways = these.iter().flat_map(|a| those.iter().flat_map(|b| [(*a, *b), (*b, *a)]));
+        let ways = these
+            .iter()
+            .flat_map(|a| those.iter().flat_map(|b| [(*a, *b), (*b, *a)]));
         self.0.lock().cut.extend(ways);
     }
 
@@ -70,7 +72,11 @@ impl Lan {
     pub(super) fn bind(&self, addr: SocketAddr) -> LanSocket {
         let (sender, receiver) = mpsc::unbounded_channel();
         self.0.lock().sockets.insert(addr, sender);
-        LanSocket { lan: self.clone(), addr, receiver: tokio::sync::Mutex::new(receiver) }
+        LanSocket {
+            lan: self.clone(),
+            addr,
+            receiver: tokio::sync::Mutex::new(receiver),
+        }
     }
 }
 
@@ -94,7 +100,9 @@ impl DatagramSocket for LanSocket {
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>> {
         Box::pin(async move {
             let received = self.receiver.lock().await.recv().await;
-            let Some((from, bytes)) = received else { return std::future::pending().await };
+            let Some((from, bytes)) = received else {
+                return std::future::pending().await;
+            };
             let len = bytes.len().min(buffer.len());
             buffer[..len].copy_from_slice(&bytes[..len]);
             Ok(Received::new(len, from))
@@ -110,11 +118,15 @@ struct Routes {
 impl Datagram for Routes {
     fn bind(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
         let socket = self.lan.bind(addr);
-        Box::pin(std::future::ready(Ok(Box::new(socket) as Box<dyn DatagramSocket>)))
+        Box::pin(std::future::ready(Ok(
+            Box::new(socket) as Box<dyn DatagramSocket>
+        )))
     }
 
     fn source_address_for(&self, _: SocketAddr) -> io::Result<IpAddr> {
-        self.ip.lock().ok_or(io::ErrorKind::NetworkUnreachable.into())
+        self.ip
+            .lock()
+            .ok_or(io::ErrorKind::NetworkUnreachable.into())
     }
 }
 
@@ -164,13 +176,25 @@ impl Machine {
     }
 
     pub(super) fn state(&self) -> LocalState {
-        let endpoints = if self.role == Role::ControlPlane { vec![self.endpoint()] } else { Vec::new() };
-        LocalState { role: self.role, agent: AgentState::Running, endpoints, health: LocalHealth::default() }
+        let endpoints = if self.role == Role::ControlPlane {
+            vec![self.endpoint()]
+        } else {
+            Vec::new()
+        };
+        LocalState {
+            role: self.role,
+            agent: AgentState::Running,
+            endpoints,
+            health: LocalHealth::default(),
+        }
     }
 
     pub(super) fn world(&self) -> World {
         World {
-            datagram: Arc::new(Routes { lan: self.lan.clone(), ip: Arc::clone(&self.ip) }),
+            datagram: Arc::new(Routes {
+                lan: self.lan.clone(),
+                ip: Arc::clone(&self.ip),
+            }),
             net: Arc::new(Unused),
             prober: Arc::new(Unused),
             resolver: Arc::new(Unused),
@@ -189,7 +213,11 @@ impl Machine {
             advertise: None,
             apiservers: Vec::new(),
             keyring: keyring.clone(),
-            seeds: watch::channel(Seeds { configured: !seeds.is_empty(), addrs: seeds.to_vec() }).1,
+            seeds: watch::channel(Seeds {
+                configured: !seeds.is_empty(),
+                addrs: seeds.to_vec(),
+            })
+            .1,
             allow_reports: Vec::new(),
             names_per_address: 4,
             dead_member_grace: DEAD_MEMBER_GRACE,
@@ -259,8 +287,14 @@ impl Node {
         }
     }
 
-    /// Receives events until the condition holds, and returns how long that took. Panics after `within`.
-    pub(super) async fn until(&mut self, within: Duration, what: &str, mut holds: impl FnMut(&Node) -> bool) -> Duration {
+    /// Receives events until the condition holds, and returns how long that took. Panics after
+    /// `within`.
+    pub(super) async fn until(
+        &mut self,
+        within: Duration,
+        what: &str,
+        mut holds: impl FnMut(&Node) -> bool,
+    ) -> Duration {
         let began = Instant::now();
         self.catch_up();
         while !holds(self) {
@@ -270,7 +304,10 @@ impl Node {
                 Ok(Some(event)) => self.take(event),
                 Ok(None) => panic!("gossip ended before: {what}"),
                 Err(_) if left > CHECK_INTERVAL => {}
-                Err(_) => panic!("not within {within:?}: {what}; {} live, records {:?}", self.cluster_size, self.records),
+                Err(_) => panic!(
+                    "not within {within:?}: {what}; {} live, records {:?}",
+                    self.cluster_size, self.records
+                ),
             }
         }
         began.elapsed()
@@ -298,7 +335,12 @@ impl Node {
     pub(super) fn knows(&self, machines: &[&Machine]) -> bool {
         machines.iter().all(|machine| {
             let record = self.record(&machine.name);
-            record.is_some_and(|record| record.endpoints.iter().any(|endpoint| endpoint.addr() == machine.endpoint()))
+            record.is_some_and(|record| {
+                record
+                    .endpoints
+                    .iter()
+                    .any(|endpoint| endpoint.addr() == machine.endpoint())
+            })
         })
     }
 }
@@ -306,7 +348,17 @@ impl Node {
 impl View {
     /// A view without content.
     pub(crate) fn new(author: NodeId, generation: u64, number: u64) -> View {
-        let (live, connections, failing, round_trips) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        View { author, generation, number, live, cluster_size: 0, connections, failing, round_trips }
+        let (live, connections, failing, round_trips) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        View {
+            author,
+            generation,
+            number,
+            live,
+            cluster_size: 0,
+            connections,
+            failing,
+            round_trips,
+        }
     }
 }

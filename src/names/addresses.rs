@@ -1,9 +1,10 @@
 //! The state of one name: its addresses in each family, and when to look it up again.
 //!
-//! A DNS answer may be incomplete. Round-robin records, load balancers and large sets are answered with rotating subsets. If
-//! addresses came and went with each answer, their endpoints would lose their connections and their history. So an address stays
-//! until [`MAX_MISSES`] answers in a row lack the address and [`MISSING_ADDRESS_TIMEOUT`] has passed. An answer from a file such
-//! as `/etc/hosts` is complete and replaces all addresses at once.
+//! A DNS answer may be incomplete. Round-robin records, load balancers and large sets are answered
+//! with rotating subsets. If addresses came and went with each answer, their endpoints would lose
+//! their connections and their history. So an address stays until [`MAX_MISSES`] answers in a row
+//! lack the address and [`MISSING_ADDRESS_TIMEOUT`] has passed. An answer from a file such as
+//! `/etc/hosts` is complete and replaces all addresses at once.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,7 +20,8 @@ use crate::world::{Family, Lookup, ResolveError};
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum backoff. If the other family has answered, the TTL of that answer is the maximum.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Maximum backoff while the name has no address at all: the node may have no other way to an apiserver.
+/// Maximum backoff while the name has no address at all: the node may have no other way to an
+/// apiserver.
 const MAX_RETRY_DELAY_WITHOUT_ADDRESS: Duration = Duration::from_secs(2);
 /// Lower bound for the TTL of an answer.
 const MIN_TTL: Duration = Duration::from_secs(1);
@@ -27,7 +29,8 @@ const MIN_TTL: Duration = Duration::from_secs(1);
 const MISSING_ADDRESS_TIMEOUT: Duration = Duration::from_secs(300);
 /// How many answers in a row may lack an address before the address is dropped.
 const MAX_MISSES: u32 = 3;
-/// Maximum number of addresses used from one answer. The lowest addresses are chosen, so that the choice is stable.
+/// Maximum number of addresses used from one answer. The lowest addresses are chosen, so that the
+/// choice is stable.
 const MAX_ADDRESSES_PER_ANSWER: usize = 16;
 /// Maximum number of addresses kept for each family. The most recently seen addresses stay.
 const MAX_ADDRESSES_PER_FAMILY: usize = 32;
@@ -59,20 +62,32 @@ struct LastSeen {
 
 impl NameState {
     pub(super) fn new(due: Instant) -> NameState {
-        NameState { families: Default::default(), lookup: None, due: Some(due) }
+        NameState {
+            families: Default::default(),
+            lookup: None,
+            due: Some(due),
+        }
     }
 
     pub(super) fn start_lookup(&mut self, lookup: u64) {
         self.lookup = Some(lookup);
         self.due = None;
-        self.families.iter_mut().for_each(|family| family.answer = None);
+        self.families
+            .iter_mut()
+            .for_each(|family| family.answer = None);
     }
 
     /// Takes the answer for one family.
-    pub(super) fn handle_answer(&mut self, name: &str, family: Family, answer: Result<Lookup, ResolveError>) {
+    pub(super) fn handle_answer(
+        &mut self,
+        name: &str,
+        family: Family,
+        answer: Result<Lookup, ResolveError>,
+    ) {
         let before = self.addrs();
-        let other_has_addresses =
-            Family::ALL.iter().any(|other| *other != family && !self.families[*other as usize].known.is_empty());
+        let other_has_addresses = Family::ALL
+            .iter()
+            .any(|other| *other != family && !self.families[*other as usize].known.is_empty());
         let addresses = &mut self.families[family as usize];
         addresses.answer = Some(match answer {
             // A name without any address is a mistake in the zone. The known addresses stay.
@@ -85,22 +100,39 @@ impl NameState {
         });
         let addrs = self.addrs();
         if addrs != before {
-            tracing::info!(name, addrs = list(addrs), before = list(before), "the addresses of a name have changed");
+            tracing::info!(
+                name,
+                addrs = list(addrs),
+                before = list(before),
+                "the addresses of a name have changed"
+            );
         }
     }
 
-    /// Ends the look-up and schedules the next one. Families without an answer have failed with `reason`. Returns the number of
-    /// failed families.
+    /// Ends the look-up and schedules the next one. Families without an answer have failed with
+    /// `reason`. Returns the number of failed families.
     pub(super) fn end_lookup(&mut self, name: &str, reason: &ResolveError) -> u64 {
         self.lookup = None;
-        // Two empty answers count as a failure, so that the operator is told and the name is retried soon.
-        if self.addrs().is_empty() && self.families.iter().all(|family| matches!(family.answer, Some(Ok(_)))) {
-            self.families.iter_mut().for_each(|family| family.answer = Some(Err(ResolveError::NoAddress)));
+        // Two empty answers count as a failure, so that the operator is told and the name is
+        // retried soon.
+        if self.addrs().is_empty()
+            && self
+                .families
+                .iter()
+                .all(|family| matches!(family.answer, Some(Ok(_))))
+        {
+            self.families
+                .iter_mut()
+                .for_each(|family| family.answer = Some(Err(ResolveError::NoAddress)));
         }
         let (mut failed, mut recovered) = (Vec::new(), Vec::new());
         let (mut failures, mut ttl, mut retry) = (0, None, None);
         for (family, addresses) in Family::ALL.iter().zip(&mut self.families) {
-            match addresses.answer.take().unwrap_or_else(|| Err(reason.clone())) {
+            match addresses
+                .answer
+                .take()
+                .unwrap_or_else(|| Err(reason.clone()))
+            {
                 Ok(answered) => {
                     // `None` is less than any `Some`, so the first value needs the `or`.
                     ttl = ttl.min(Some(answered)).or(Some(answered));
@@ -128,7 +160,12 @@ impl NameState {
             );
         }
         for family in recovered {
-            tracing::info!(name, family, addrs = list(self.addrs()), "the name resolves again");
+            tracing::info!(
+                name,
+                family,
+                addrs = list(self.addrs()),
+                "the name resolves again"
+            );
         }
         let max = match ttl {
             Some(ttl) => ttl.max(MIN_TTL),
@@ -141,16 +178,25 @@ impl NameState {
 
     /// All addresses: IPv4 first, each family sorted.
     pub(super) fn addrs(&self) -> Vec<IpAddr> {
-        self.families.iter().flat_map(|family| family.known.keys().copied()).collect()
+        self.families
+            .iter()
+            .flat_map(|family| family.known.keys().copied())
+            .collect()
     }
 
     /// Why the name cannot be resolved, for each family whose last look-up failed.
     pub(super) fn problem(&self) -> Option<String> {
-        let failing = Family::ALL.iter().zip(&self.families).filter_map(|(family, addresses)| {
-            let (reason, times) = addresses.failure.as_ref()?;
-            let kept = addresses.known.len();
-            Some(format!("{}: {reason} ({times} times in a row, {kept} addresses kept)", family.as_str()))
-        });
+        let failing = Family::ALL
+            .iter()
+            .zip(&self.families)
+            .filter_map(|(family, addresses)| {
+                let (reason, times) = addresses.failure.as_ref()?;
+                let kept = addresses.known.len();
+                Some(format!(
+                    "{}: {reason} ({times} times in a row, {kept} addresses kept)",
+                    family.as_str()
+                ))
+            });
         let failing: Vec<String> = failing.collect();
         (!failing.is_empty()).then(|| failing.join("; "))
     }
@@ -165,13 +211,22 @@ impl Addresses {
         addrs.dedup();
         addrs.truncate(MAX_ADDRESSES_PER_ANSWER);
         self.known.values_mut().for_each(|seen| seen.misses += 1);
-        self.known.extend(addrs.into_iter().map(|addr| (addr, LastSeen { at: now, misses: 0 })));
+        self.known.extend(
+            addrs
+                .into_iter()
+                .map(|addr| (addr, LastSeen { at: now, misses: 0 })),
+        );
         self.known.retain(|_, seen| {
-            let recent = seen.misses < MAX_MISSES || now.duration_since(seen.at) < MISSING_ADDRESS_TIMEOUT;
+            let recent =
+                seen.misses < MAX_MISSES || now.duration_since(seen.at) < MISSING_ADDRESS_TIMEOUT;
             seen.misses == 0 || (recent && !lookup.complete)
         });
         while self.known.len() > MAX_ADDRESSES_PER_FAMILY {
-            let oldest = self.known.iter().min_by_key(|(addr, seen)| (seen.at, Reverse(**addr))).map(|(addr, _)| *addr);
+            let oldest = self
+                .known
+                .iter()
+                .min_by_key(|(addr, seen)| (seen.at, Reverse(**addr)))
+                .map(|(addr, _)| *addr);
             self.known.retain(|addr, _| Some(*addr) != oldest);
         }
     }

@@ -1,11 +1,13 @@
 //! Keeps the configured names resolved, so that no connection waits for DNS.
 //!
-//! DNS must not be able to take the cluster down. DNS delays no start: an address is used as soon as it is known. When DNS fails,
-//! the last known addresses stay in use for as long as the failure lasts. Configured IP addresses are available at once.
+//! DNS must not be able to take the cluster down. DNS delays no start: an address is used as soon
+//! as it is known. When DNS fails, the last known addresses stay in use for as long as the failure
+//! lasts. Configured IP addresses are available at once.
 //!
-//! One task looks up all names, each name again when its TTL ends, and publishes all addresses after any change. The two address
-//! families of a name are independent ([`addresses`]): each family is published when its answer arrives, and a family whose
-//! look-up fails keeps its addresses.
+//! One task looks up all names, each name again when its TTL ends, and publishes all addresses
+//! after any change. The two address families of a name are independent ([`addresses`]): each
+//! family is published when its answer arrives, and a family whose look-up fails keeps its
+//! addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -54,14 +56,26 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// Starts to resolve `targets`, and follows their changes. Returns at once. Must be called within a tokio runtime.
-    pub(crate) fn start(resolver: Arc<dyn Resolver>, targets: watch::Receiver<Vec<HostPort>>) -> Names {
+    /// Starts to resolve `targets`, and follows their changes. Returns at once. Must be called
+    /// within a tokio runtime.
+    pub(crate) fn start(
+        resolver: Arc<dyn Resolver>,
+        targets: watch::Receiver<Vec<HostPort>>,
+    ) -> Names {
         let mut refresher = Refresher::new(resolver, targets);
         refresher.update_targets();
-        let (resolved, unresolved) = (refresher.resolved.subscribe(), refresher.unresolved.subscribe());
+        let (resolved, unresolved) = (
+            refresher.resolved.subscribe(),
+            refresher.unresolved.subscribe(),
+        );
         let task = Arc::new(Supervised::new("names"));
         let running = tokio::spawn(keep_running(refresher, Arc::clone(&task)));
-        Names { resolved, unresolved, task, _running: AbortOnDropHandle::new(running) }
+        Names {
+            resolved,
+            unresolved,
+            task,
+            _running: AbortOnDropHandle::new(running),
+        }
     }
 }
 
@@ -146,10 +160,15 @@ impl Refresher {
     /// Adds new names and removes those that are no longer configured.
     fn update_targets(&mut self) {
         let targets = self.targets.borrow_and_update().clone();
-        let names: BTreeSet<String> = targets.into_iter().filter_map(|target| name(target.host)).collect();
+        let names: BTreeSet<String> = targets
+            .into_iter()
+            .filter_map(|target| name(target.host))
+            .collect();
         self.names.retain(|name, _| names.contains(name));
         for name in names {
-            self.names.entry(name).or_insert_with(|| NameState::new(Instant::now()));
+            self.names
+                .entry(name)
+                .or_insert_with(|| NameState::new(Instant::now()));
         }
         self.publish();
     }
@@ -163,35 +182,71 @@ impl Refresher {
             self.last_lookup += 1;
             let lookup = self.last_lookup;
             state.start_lookup(lookup);
-            self.lookups.spawn(look_up(self.resolver.clone(), name.clone(), lookup, self.answers_in.clone()));
+            self.lookups.spawn(look_up(
+                self.resolver.clone(),
+                name.clone(),
+                lookup,
+                self.answers_in.clone(),
+            ));
         }
     }
 
-    /// The state of a name, if `lookup` is its current look-up: the name may have been removed and added again since.
+    /// The state of a name, if `lookup` is its current look-up: the name may have been removed and
+    /// added again since.
     fn current(&mut self, name: &str, lookup: u64) -> Option<&mut NameState> {
-        self.names.get_mut(name).filter(|state| state.lookup == Some(lookup))
+        self.names
+            .get_mut(name)
+            .filter(|state| state.lookup == Some(lookup))
     }
 
-    fn handle_answer(&mut self, FamilyAnswer { name, lookup, family, answer }: FamilyAnswer) {
-        let Some(state) = self.current(&name, lookup) else { return };
+    fn handle_answer(
+        &mut self,
+        FamilyAnswer {
+            name,
+            lookup,
+            family,
+            answer,
+        }: FamilyAnswer,
+    ) {
+        let Some(state) = self.current(&name, lookup) else {
+            return;
+        };
         state.handle_answer(&name, family, answer);
         self.publish();
     }
 
-    fn handle_end(&mut self, LookupEnd { name, lookup, outcome }: LookupEnd) {
-        let Some(state) = self.current(&name, lookup) else { return };
+    fn handle_end(
+        &mut self,
+        LookupEnd {
+            name,
+            lookup,
+            outcome,
+        }: LookupEnd,
+    ) {
+        let Some(state) = self.current(&name, lookup) else {
+            return;
+        };
         let failures = state.end_lookup(&name, &outcome.err().unwrap_or(ResolveError::NoAnswer));
-        self.unresolved.send_modify(|unresolved| unresolved.failures += failures);
+        self.unresolved
+            .send_modify(|unresolved| unresolved.failures += failures);
         self.publish();
     }
 
     fn publish(&self) {
         let targets = self.targets.borrow().clone();
-        let resolved: Resolved =
-            targets.into_iter().filter_map(|target| Some((target.clone(), self.addresses(&target)?))).collect();
-        self.resolved.send_if_modified(|published| replace(published, resolved));
-        let names = self.names.iter().filter_map(|(name, state)| Some((name.clone(), state.problem()?))).collect();
-        self.unresolved.send_if_modified(|unresolved| replace(&mut unresolved.names, names));
+        let resolved: Resolved = targets
+            .into_iter()
+            .filter_map(|target| Some((target.clone(), self.addresses(&target)?)))
+            .collect();
+        self.resolved
+            .send_if_modified(|published| replace(published, resolved));
+        let names = self
+            .names
+            .iter()
+            .filter_map(|(name, state)| Some((name.clone(), state.problem()?)))
+            .collect();
+        self.unresolved
+            .send_if_modified(|unresolved| replace(&mut unresolved.names, names));
     }
 
     fn addresses(&self, target: &HostPort) -> Option<Vec<SocketAddr>> {
@@ -199,7 +254,12 @@ impl Refresher {
             Host::Ip(ip) => Some(vec![SocketAddr::new(ip.to_canonical(), target.port)]),
             Host::Name(name) => {
                 let addrs = self.names.get(name)?.addrs();
-                (!addrs.is_empty()).then(|| addrs.iter().map(|ip: &IpAddr| SocketAddr::new(*ip, target.port)).collect())
+                (!addrs.is_empty()).then(|| {
+                    addrs
+                        .iter()
+                        .map(|ip: &IpAddr| SocketAddr::new(*ip, target.port))
+                        .collect()
+                })
             }
         }
     }
@@ -221,9 +281,19 @@ async fn look_up(
 ) -> LookupEnd {
     let send_answer = |family, answer| {
         // The receiver may be gone.
-        let _ = answers.send(FamilyAnswer { name: name.clone(), lookup, family, answer });
+        let _ = answers.send(FamilyAnswer {
+            name: name.clone(),
+            lookup,
+            family,
+            answer,
+        });
     };
-    let outcome = match catch_panic(timeout(LOOKUP_TIMEOUT, resolver.lookup(&name, &send_answer))).await {
+    let outcome = match catch_panic(timeout(
+        LOOKUP_TIMEOUT,
+        resolver.lookup(&name, &send_answer),
+    ))
+    .await
+    {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(_)) => Err(ResolveError::TimedOut(LOOKUP_TIMEOUT)),
         Err(panic) => {
@@ -231,7 +301,11 @@ async fn look_up(
             Err(ResolveError::Other(Arc::new(panic)))
         }
     };
-    LookupEnd { name, lookup, outcome }
+    LookupEnd {
+        name,
+        lookup,
+        outcome,
+    }
 }
 
 fn name(host: Host) -> Option<String> {

@@ -1,7 +1,9 @@
-//! Recognises certificates that cannot be verified because this build does not support their algorithms, and names the reason.
+//! Recognises certificates that cannot be verified because this build does not support their
+//! algorithms, and names the reason.
 //!
-//! Such a certificate was not found to be wrong. If the TLS library does not know the kind of key that the cluster's CA has, that
-//! says nothing about the server, and other clients may accept the certificate.
+//! Such a certificate was not found to be wrong. If the TLS library does not know the kind of key
+//! that the cluster's CA has, that says nothing about the server, and other clients may accept the
+//! certificate.
 
 use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, Error, SignatureScheme};
@@ -14,8 +16,9 @@ use super::verify::parse;
 /// The sizes of RSA keys that can be verified.
 const SUPPORTED_RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
 
-/// Signature schemes that are offered although this build cannot verify them. A server that supports no other scheme then
-/// presents its certificate, instead of ending the handshake with an alert that does not name the reason.
+/// Signature schemes that are offered although this build cannot verify them. A server that
+/// supports no other scheme then presents its certificate, instead of ending the handshake with an
+/// alert that does not name the reason.
 pub(super) const UNSUPPORTED_SCHEMES: [SignatureScheme; 4] = [
     // rsa_pss_pss_sha256, _sha384 and _sha512 (RFC 8446, section 4.2.3).
     SignatureScheme::Unknown(0x0809),
@@ -24,10 +27,11 @@ pub(super) const UNSUPPORTED_SCHEMES: [SignatureScheme; 4] = [
     SignatureScheme::ED448,
 ];
 
-/// What this build does not support, if that is the reason for the error; [`None`] if the chain or handshake is wrong.
+/// What this build does not support, if that is the reason for the error; [`None`] if the chain or
+/// handshake is wrong.
 ///
-/// `presented` are the server's certificates, the leaf first. `authorities` are the CA's certificates, or empty if the chain was
-/// already verified.
+/// `presented` are the server's certificates, the leaf first. `authorities` are the CA's
+/// certificates, or empty if the chain was already verified.
 pub(super) fn unsupported<'c>(
     error: &Error,
     presented: impl Iterator<Item = &'c CertificateDer<'c>>,
@@ -53,14 +57,27 @@ pub(super) fn unsupported<'c>(
     else {
         return None;
     };
-    let unsupported = presented.iter().chain(&authorities).find_map(unsupported_in_certificate);
+    let unsupported = presented
+        .iter()
+        .chain(&authorities)
+        .find_map(unsupported_in_certificate);
     match kind {
-        // The library also reports a key of an unsupported size as a bad signature. Without such a key, the signature is really
-        // wrong.
+        // The library also reports a key of an unsupported size as a bad signature. Without such a
+        // key, the signature is really wrong.
         CertificateError::BadSignature => unsupported,
         _ => {
-            let signed_with = || Some(algorithm_name(&presented.first()?.signature_algorithm.algorithm.to_id_string()));
-            unsupported.or_else(signed_with).or_else(|| Some("an unknown algorithm".to_owned()))
+            let signed_with = || {
+                Some(algorithm_name(
+                    &presented
+                        .first()?
+                        .signature_algorithm
+                        .algorithm
+                        .to_id_string(),
+                ))
+            };
+            unsupported
+                .or_else(signed_with)
+                .or_else(|| Some("an unknown algorithm".to_owned()))
         }
     }
 }
@@ -71,41 +88,69 @@ fn unsupported_form(error: &CertificateError, presented: &[X509Certificate<'_>])
         CertificateError::Other(other) => match other.to_string().as_str() {
             "UnsupportedCriticalExtension" => {
                 let oid = presented.iter().find_map(unknown_critical_extension);
-                Some(oid.map_or_else(|| "a critical extension".to_owned(), |oid| format!("the critical extension {oid}")))
+                Some(oid.map_or_else(
+                    || "a critical extension".to_owned(),
+                    |oid| format!("the critical extension {oid}"),
+                ))
             }
-            "CaUsedAsEndEntity" => Some("a server's certificate that may sign others (CA:TRUE)".to_owned()),
+            "CaUsedAsEndEntity" => {
+                Some("a server's certificate that may sign others (CA:TRUE)".to_owned())
+            }
             _ => None,
         },
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            let any = presented.first()?.extended_key_usage().is_ok_and(|usage| usage.is_some_and(|usage| usage.value.any));
+            let any = presented
+                .first()?
+                .extended_key_usage()
+                .is_ok_and(|usage| usage.is_some_and(|usage| usage.value.any));
             any.then(|| "the purpose \"any\" (anyExtendedKeyUsage)".to_owned())
         }
         _ => None,
     }
 }
 
-/// Whether one of the presented certificates was issued by one of the authorities, and is not an authority itself.
-fn is_issued_by_any(presented: &[X509Certificate<'_>], authorities: &[X509Certificate<'_>]) -> bool {
+/// Whether one of the presented certificates was issued by one of the authorities, and is not an
+/// authority itself.
+fn is_issued_by_any(
+    presented: &[X509Certificate<'_>],
+    authorities: &[X509Certificate<'_>],
+) -> bool {
     presented.iter().any(|certificate| {
         let issuer = certificate.issuer().as_raw();
-        issuer != certificate.subject().as_raw() && authorities.iter().any(|authority| authority.subject().as_raw() == issuer)
+        issuer != certificate.subject().as_raw()
+            && authorities
+                .iter()
+                .any(|authority| authority.subject().as_raw() == issuer)
     })
 }
 
 /// The first critical extension of a certificate that the TLS library does not support.
 fn unknown_critical_extension(certificate: &X509Certificate<'_>) -> Option<String> {
-    // Key usage, subject alternative name, basic constraints, name constraints, CRL distribution points, extended key usage,
-    // SCTs.
-    const KNOWN: [&str; 7] =
-        ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30", "2.5.29.31", "2.5.29.37", "1.3.6.1.4.1.11129.2.4.2"];
-    let unknown =
-        certificate.extensions().iter().filter(|extension| extension.critical).map(|extension| extension.oid.to_id_string());
-    unknown.into_iter().find(|oid| !KNOWN.contains(&oid.as_str()))
+    // Key usage, subject alternative name, basic constraints, name constraints, CRL distribution
+    // points, extended key usage, SCTs.
+    const KNOWN: [&str; 7] = [
+        "2.5.29.15",
+        "2.5.29.17",
+        "2.5.29.19",
+        "2.5.29.30",
+        "2.5.29.31",
+        "2.5.29.37",
+        "1.3.6.1.4.1.11129.2.4.2",
+    ];
+    let unknown = certificate
+        .extensions()
+        .iter()
+        .filter(|extension| extension.critical)
+        .map(|extension| extension.oid.to_id_string());
+    unknown
+        .into_iter()
+        .find(|oid| !KNOWN.contains(&oid.as_str()))
 }
 
 /// The unsupported key or signature algorithm of a certificate.
 fn unsupported_in_certificate(certificate: &X509Certificate<'_>) -> Option<String> {
-    unsupported_key(certificate.public_key()).or_else(|| unsupported_signature(&certificate.signature_algorithm))
+    unsupported_key(certificate.public_key())
+        .or_else(|| unsupported_signature(&certificate.signature_algorithm))
 }
 
 /// The unsupported key algorithm of a certificate.
@@ -124,10 +169,17 @@ fn unsupported_key(key: &SubjectPublicKeyInfo<'_>) -> Option<String> {
         },
         // ecPublicKey
         "1.2.840.10045.2.1" => {
-            let curve = key.algorithm.parameters.as_ref()?.as_oid().ok()?.to_id_string();
+            let curve = key
+                .algorithm
+                .parameters
+                .as_ref()?
+                .as_oid()
+                .ok()?
+                .to_id_string();
             // P-256, P-384 and P-521.
             let known = ["1.2.840.10045.3.1.7", "1.3.132.0.34", "1.3.132.0.35"];
-            (!known.contains(&curve.as_str())).then(|| format!("ECDSA on {}", algorithm_name(&curve)))
+            (!known.contains(&curve.as_str()))
+                .then(|| format!("ECDSA on {}", algorithm_name(&curve)))
         }
         // Ed25519
         "1.3.101.112" => None,
@@ -170,5 +222,8 @@ fn algorithm_name(id: &str) -> String {
         ("2.16.840.1.101.3.4.3.18", "ML-DSA-65"),
         ("2.16.840.1.101.3.4.3.19", "ML-DSA-87"),
     ];
-    NAMES.iter().find(|(known, _)| *known == id).map_or_else(|| format!("algorithm {id}"), |(_, name)| (*name).to_owned())
+    NAMES
+        .iter()
+        .find(|(known, _)| *known == id)
+        .map_or_else(|| format!("algorithm {id}"), |(_, name)| (*name).to_owned())
 }

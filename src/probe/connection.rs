@@ -24,12 +24,20 @@ use crate::engine::liveness::{AckState, Unacknowledged};
 use crate::engine::policy;
 use crate::world::{Net, Stream};
 
-/// Dials, and starts further dials beside the first, up to [`policy::MAX_DIALS_PER_PROBE`] within the limit, in case a packet is
-/// lost. Returns the first connection and the round trip of its dial, or the last error. The caller enforces the limit.
-pub(super) async fn dial(net: &dyn Net, to: Endpoint, limit: Duration) -> io::Result<(Box<dyn Stream>, Duration)> {
+/// Dials, and starts further dials beside the first, up to [`policy::MAX_DIALS_PER_PROBE`] within
+/// the limit, in case a packet is lost. Returns the first connection and the round trip of its
+/// dial, or the last error. The caller enforces the limit.
+pub(super) async fn dial(
+    net: &dyn Net,
+    to: Endpoint,
+    limit: Duration,
+) -> io::Result<(Box<dyn Stream>, Duration)> {
     let mut dials = FuturesUnordered::from_iter([timed_connect(net, to)]);
     let mut started = 1;
-    let mut again = interval_at(Instant::now() + limit / policy::MAX_DIALS_PER_PROBE, limit / policy::MAX_DIALS_PER_PROBE);
+    let mut again = interval_at(
+        Instant::now() + limit / policy::MAX_DIALS_PER_PROBE,
+        limit / policy::MAX_DIALS_PER_PROBE,
+    );
     loop {
         tokio::select! {
             biased;
@@ -63,7 +71,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Completes the TLS handshake within the request's limit. Writes the size of the ClientHello to `hello_bytes`.
+    /// Completes the TLS handshake within the request's limit. Writes the size of the ClientHello
+    /// to `hello_bytes`.
     pub(super) async fn open(
         stream: Box<dyn Stream>,
         request: &ProbeRequest,
@@ -71,31 +80,60 @@ impl Connection {
         hello_bytes: &mut u32,
     ) -> Result<Connection, ProbeOutcome> {
         let own_name = request.server_name.as_deref();
-        let name =
-            trust.server_name_for(own_name).ok_or_else(|| ProbeOutcome::LocalError("the server name is invalid".to_owned()))?;
+        let name = trust
+            .server_name_for(own_name)
+            .ok_or_else(|| ProbeOutcome::LocalError("the server name is invalid".to_owned()))?;
         let (connector, observed) = trust.connector();
-        let stream = handshake(connector, name, stream, request.limits.handshake, hello_bytes).await?;
+        let stream = handshake(
+            connector,
+            name,
+            stream,
+            request.limits.handshake,
+            hello_bytes,
+        )
+        .await?;
         let certificate = observed.lock().clone();
-        // The token is read only now, because the token must not be sent before the server is verified.
+        // The token is read only now, because the token must not be sent before the server is
+        // verified.
         let authorization = trust.authorization(&certificate).await;
         let alpn = stream.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
-        let http = Http::over(stream, alpn.as_deref(), request.endpoint.to_string(), authorization).await?;
+        let http = Http::over(
+            stream,
+            alpn.as_deref(),
+            request.endpoint.to_string(),
+            authorization,
+        )
+        .await?;
         let now = Instant::now();
         let lifetime = jittered(policy::PROBE_CONNECTION_LIFETIME);
-        let expires_at = now + trust.remaining_validity(&certificate.chain).unwrap_or(Duration::MAX).min(lifetime);
-        Ok(Connection { http, server_name: request.server_name.clone(), certificate, last_used: now, expires_at })
+        let expires_at = now
+            + trust
+                .remaining_validity(&certificate.chain)
+                .unwrap_or(Duration::MAX)
+                .min(lifetime);
+        Ok(Connection {
+            http,
+            server_name: request.server_name.clone(),
+            certificate,
+            last_used: now,
+            expires_at,
+        })
     }
 
     /// The outcome of a probe that was answered with this status.
     pub(super) fn outcome(&self, code: u16) -> ProbeOutcome {
         match self.certificate.unverified_reason.clone() {
             Some(reason) => ProbeOutcome::Unverified { code, reason },
-            None => ProbeOutcome::Status { code, expired: self.certificate.is_expired },
+            None => ProbeOutcome::Status {
+                code,
+                expired: self.certificate.is_expired,
+            },
         }
     }
 
-    /// The outcome of a probe whose new connection was not answered in time. If the certificate could not be verified, the
-    /// handshake proves nothing, and the outcome is the same as for a server that is not ready.
+    /// The outcome of a probe whose new connection was not answered in time. If the certificate
+    /// could not be verified, the handshake proves nothing, and the outcome is the same as for a
+    /// server that is not ready.
     pub(super) fn timeout_outcome(&self) -> ProbeOutcome {
         match self.certificate.unverified_reason.clone() {
             Some(reason) => ProbeOutcome::Unverified { code: 503, reason },
@@ -103,7 +141,8 @@ impl Connection {
         }
     }
 
-    /// Whether a probe may reuse this connection: it has not expired, and was verified for the same server name.
+    /// Whether a probe may reuse this connection: it has not expired, and was verified for the same
+    /// server name.
     pub(super) fn can_serve(&self, server_name: Option<&str>, now: Instant) -> bool {
         now < self.expires_at && self.server_name.as_deref() == server_name
     }
@@ -120,8 +159,8 @@ impl Connection {
     }
 }
 
-/// Completes the TLS handshake. After a timeout, `TCP_INFO` tells whether the process hangs, or the path loses packets of the
-/// size of a ClientHello or its answer.
+/// Completes the TLS handshake. After a timeout, `TCP_INFO` tells whether the process hangs, or the
+/// path loses packets of the size of a ClientHello or its answer.
 async fn handshake(
     connector: TlsConnector,
     name: ServerName<'static>,
@@ -129,7 +168,14 @@ async fn handshake(
     limit: Duration,
     hello_bytes: &mut u32,
 ) -> Result<TlsStream<HelloCounter>, ProbeOutcome> {
-    let mut connecting = connector.connect(name, HelloCounter { stream, hello_bytes: 0, has_received: false });
+    let mut connecting = connector.connect(
+        name,
+        HelloCounter {
+            stream,
+            hello_bytes: 0,
+            has_received: false,
+        },
+    );
     match timeout(limit, &mut connecting).await {
         Ok(Ok(stream)) => {
             *hello_bytes = stream.get_ref().0.hello_bytes;
@@ -137,8 +183,12 @@ async fn handshake(
         }
         Ok(Err(error)) => Err(outcome::of_stream(&error)),
         Err(_) => {
-            let acks = connecting.get_ref().and_then(|counter| counter.stream.ack_state());
-            Err(ProbeOutcome::HandshakeTimedOut { hung: acks.as_ref().is_none_or(is_hung) })
+            let acks = connecting
+                .get_ref()
+                .and_then(|counter| counter.stream.ack_state());
+            Err(ProbeOutcome::HandshakeTimedOut {
+                hung: acks.as_ref().is_none_or(is_hung),
+            })
         }
     }
 }
@@ -156,7 +206,11 @@ struct HelloCounter {
 }
 
 impl AsyncRead for HelloCounter {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
         self.has_received |= buffer.filled().len() > before;
@@ -165,10 +219,16 @@ impl AsyncRead for HelloCounter {
 }
 
 impl AsyncWrite for HelloCounter {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let count = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
         if !self.has_received {
-            self.hello_bytes = self.hello_bytes.saturating_add(u32::try_from(count).unwrap_or(u32::MAX));
+            self.hello_bytes = self
+                .hello_bytes
+                .saturating_add(u32::try_from(count).unwrap_or(u32::MAX));
         }
         Poll::Ready(Ok(count))
     }

@@ -1,4 +1,5 @@
-//! HTTP over a verified stream, one request at a time: HTTP/2 where ALPN chose it, HTTP/1.1 otherwise.
+//! HTTP over a verified stream, one request at a time: HTTP/2 where ALPN chose it, HTTP/1.1
+//! otherwise.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -31,8 +32,8 @@ const AGENT: &str = concat!("prismesh/", env!("CARGO_PKG_VERSION"));
 const MAX_HEAD_BYTES: u16 = 16 << 10;
 /// Longer bodies are not read to their end. A failing `/readyz` lists its checks in 2 to 4 KiB.
 const MAX_BODY_BYTES: usize = 64 << 10;
-/// Time for the body after the head. After this time the connection is closed, but the probe still counts. The body usually
-/// arrives in the same segment.
+/// Time for the body after the head. After this time the connection is closed, but the probe still
+/// counts. The body usually arrives in the same segment.
 const BODY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A response of which only the head was read.
@@ -49,7 +50,8 @@ enum Body {
 /// The HTTP client of one connection. Uses HTTP/2 if ALPN selected it, otherwise HTTP/1.1.
 pub(super) struct Http {
     sender: Sender,
-    /// Reads and writes the connection while this future is polled. [`None`] once the connection has ended.
+    /// Reads and writes the connection while this future is polled. [`None`] once the connection
+    /// has ended.
     io: Option<ConnectionFuture>,
     authority: String,
     authorization: Option<HeaderValue>,
@@ -74,7 +76,8 @@ impl Http {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let (sender, io): (_, ConnectionFuture) = if alpn == Some(HTTP2) {
-            // HTTP/2 begins a connection with several writes, each of which would be a TCP segment without the buffer.
+            // HTTP/2 begins a connection with several writes, each of which would be a TCP segment
+            // without the buffer.
             let stream = BufWriter::new(stream);
             let (sender, connection) = h2::client::Builder::new()
                 .enable_push(false)
@@ -82,41 +85,74 @@ impl Http {
                 .handshake(stream)
                 .await
                 .map_err(|error| outcome::of_http2(&error))?;
-            (Sender::Http2(sender), Box::pin(connection.map_err(|error| outcome::of_http2(&error))))
+            (
+                Sender::Http2(sender),
+                Box::pin(connection.map_err(|error| outcome::of_http2(&error))),
+            )
         } else {
             let (sender, connection) = http1::Builder::new()
                 .max_buf_size(MAX_HEAD_BYTES.into())
                 .handshake(TokioIo::new(stream))
                 .await
                 .map_err(|error| outcome::of_http1(&error))?;
-            (Sender::Http1(sender), Box::pin(connection.map_err(|error| outcome::of_http1(&error))))
+            (
+                Sender::Http1(sender),
+                Box::pin(connection.map_err(|error| outcome::of_http1(&error))),
+            )
         };
-        Ok(Http { sender, io: Some(io), authority, authorization })
+        Ok(Http {
+            sender,
+            io: Some(io),
+            authority,
+            authorization,
+        })
     }
 
-    /// Sends the request, and waits for the head of the response. If the connection ends meanwhile, the connection's error is
-    /// returned, because that error is more precise than the request's.
+    /// Sends the request, and waits for the head of the response. If the connection ends meanwhile,
+    /// the connection's error is returned, because that error is more precise than the request's.
     pub(super) async fn get_readyz(&mut self) -> Result<Response, ProbeOutcome> {
         let (response, ended) = match &mut self.sender {
             Sender::Http1(sender) => {
-                let request = request(Version::HTTP_11, &self.authority, self.authorization.as_ref(), Empty::new())?;
+                let request = request(
+                    Version::HTTP_11,
+                    &self.authority,
+                    self.authorization.as_ref(),
+                    Empty::new(),
+                )?;
                 let exchange = async {
                     sender.ready().await?;
                     sender.send_request(request).await
                 };
                 let (response, ended) = drive(&mut self.io, exchange).await;
                 let response = response.map_err(|error| outcome::of_http1(&error));
-                (response.map(|response| Response { status: response.status(), body: Body::Http1(response.into_body()) }), ended)
+                (
+                    response.map(|response| Response {
+                        status: response.status(),
+                        body: Body::Http1(response.into_body()),
+                    }),
+                    ended,
+                )
             }
             Sender::Http2(sender) => {
-                let request = request(Version::HTTP_2, &self.authority, self.authorization.as_ref(), ())?;
+                let request = request(
+                    Version::HTTP_2,
+                    &self.authority,
+                    self.authorization.as_ref(),
+                    (),
+                )?;
                 let exchange = async {
                     poll_fn(|context| sender.poll_ready(context)).await?;
                     sender.send_request(request, true)?.0.await
                 };
                 let (response, ended) = drive(&mut self.io, exchange).await;
                 let response = response.map_err(|error| outcome::of_http2(&error));
-                (response.map(|response| Response { status: response.status(), body: Body::Http2(response.into_body()) }), ended)
+                (
+                    response.map(|response| Response {
+                        status: response.status(),
+                        body: Body::Http2(response.into_body()),
+                    }),
+                    ended,
+                )
             }
         };
         response.map_err(|error| ended.unwrap_or(error))
@@ -172,16 +208,23 @@ fn request<B>(
         .body(body)
         .map_err(|error| ProbeOutcome::LocalError(error.to_string()))?;
     if let Some(authorization) = authorization {
-        request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+        request
+            .headers_mut()
+            .insert(AUTHORIZATION, authorization.clone());
     }
     Ok(request)
 }
 
-/// Completes `work` while polling the connection. Also returns the error with which the connection ended meanwhile, if it did.
-async fn drive<T>(io: &mut Option<ConnectionFuture>, work: impl Future<Output = T>) -> (T, Option<ProbeOutcome>) {
+/// Completes `work` while polling the connection. Also returns the error with which the connection
+/// ended meanwhile, if it did.
+async fn drive<T>(
+    io: &mut Option<ConnectionFuture>,
+    work: impl Future<Output = T>,
+) -> (T, Option<ProbeOutcome>) {
     let mut work = pin!(work);
     let mut ended = None;
-    // `work` is polled before the connection, to queue the request, and again after it, to pick up the response.
+    // `work` is polled before the connection, to queue the request, and again after it, to pick up
+    // the response.
     let done = poll_fn(|context| {
         if let Poll::Ready(done) = work.as_mut().poll(context) {
             return Poll::Ready(done);

@@ -1,5 +1,5 @@
-//! A single look at a server for `doctor` and `kubeconfig`. Unlike a probe, an inspection completes the handshake with any
-//! certificate, so that it can describe a rejected certificate too.
+//! A single look at a server for `doctor` and `kubeconfig`. Unlike a probe, an inspection completes
+//! the handshake with any certificate, so that it can describe a rejected certificate too.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -44,30 +44,64 @@ impl Trust {
     ///
     /// # Errors
     /// The server did not answer.
-    pub(crate) async fn inspect(&self, net: &dyn Net, addr: SocketAddr, name: Option<&str>) -> anyhow::Result<Inspection> {
-        let server_name = self.server_name_for(name).context("the server name is invalid")?;
+    pub(crate) async fn inspect(
+        &self,
+        net: &dyn Net,
+        addr: SocketAddr,
+        name: Option<&str>,
+    ) -> anyhow::Result<Inspection> {
+        let server_name = self
+            .server_name_for(name)
+            .context("the server name is invalid")?;
         let (connector, observed) = self.inspection_connector();
-        let stream = timeout(TIMEOUT, net.connect(addr)).await.ok().context("the connection timed out")??;
-        let handshake = timeout(TIMEOUT, connector.connect(server_name, stream)).await.ok();
-        let stream = handshake.context("the TLS handshake timed out")?.context("the TLS handshake failed")?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        let stream = timeout(TIMEOUT, net.connect(addr))
+            .await
+            .ok()
+            .context("the connection timed out")??;
+        let handshake = timeout(TIMEOUT, connector.connect(server_name, stream))
+            .await
+            .ok();
+        let stream = handshake
+            .context("the TLS handshake timed out")?
+            .context("the TLS handshake failed")?;
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-        let request = Request::get("/version").header(HOST, addr.to_string()).body(Empty::<Bytes>::new())?;
-        let response = timeout(TIMEOUT, sender.send_request(request)).await.ok().context("the request timed out")??;
-        let date = response.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+        let request = Request::get("/version")
+            .header(HOST, addr.to_string())
+            .body(Empty::<Bytes>::new())?;
+        let response = timeout(TIMEOUT, sender.send_request(request))
+            .await
+            .ok()
+            .context("the request timed out")??;
+        let date = response
+            .headers()
+            .get(DATE)
+            .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
         let chain = observed.lock().chain.clone();
         let (rejection, validity_problem) = match self.verify(&chain, name) {
-            Ok(ChainStatus::Trusted { expired }) => (None, self.validity_problem(&chain).filter(|_| expired)),
+            Ok(ChainStatus::Trusted { expired }) => {
+                (None, self.validity_problem(&chain).filter(|_| expired))
+            }
             Ok(ChainStatus::Unverified(reason)) => (Some(reason.to_string()), None),
-            Err(ProbeOutcome::Untrusted(reason) | ProbeOutcome::WrongName(reason)) => (Some(reason), None),
+            Err(ProbeOutcome::Untrusted(reason) | ProbeOutcome::WrongName(reason)) => {
+                (Some(reason), None)
+            }
             Err(_) => (Some("its certificate cannot be verified".to_owned()), None),
         };
-        let seconds = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        let seconds = |time: SystemTime| {
+            time.duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs_f64()
+        };
         Ok(Inspection {
             rejection,
             validity_problem,
             remaining_validity: self.remaining_validity(&chain),
-            names: chain.first().and_then(|certificate| names(&parse(certificate)?)).unwrap_or_default(),
+            names: chain
+                .first()
+                .and_then(|certificate| names(&parse(certificate)?))
+                .unwrap_or_default(),
             status: response.status(),
             clock_offset: date.map(|date| seconds(date) - seconds(self.wall.now())),
         })
@@ -78,8 +112,19 @@ fn names(certificate: &X509Certificate<'_>) -> Option<BTreeSet<String>> {
     let text = |name: &GeneralName<'_>| match *name {
         GeneralName::DNSName(name) => Some(name.to_owned()),
         GeneralName::IPAddress(&[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
-        GeneralName::IPAddress(bytes) => Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string()),
+        GeneralName::IPAddress(bytes) => {
+            Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string())
+        }
         _ => None,
     };
-    Some(certificate.subject_alternative_name().ok()??.value.general_names.iter().filter_map(text).collect())
+    Some(
+        certificate
+            .subject_alternative_name()
+            .ok()??
+            .value
+            .general_names
+            .iter()
+            .filter_map(text)
+            .collect(),
+    )
 }

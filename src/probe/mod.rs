@@ -1,20 +1,22 @@
 //! Health checks: one probe is a `GET /readyz` over TLS.
 //!
-//! A TCP check would count a hung apiserver as healthy, because its kernel still accepts connections. A TLS handshake for each
-//! probe would cost the apiserver a signature and fill its log. The prober therefore sends real requests, and keeps the
-//! connection for the next probe.
+//! A TCP check would count a hung apiserver as healthy, because its kernel still accepts
+//! connections. A TLS handshake for each probe would cost the apiserver a signature and fill its
+//! log. The prober therefore sends real requests, and keeps the connection for the next probe.
 //!
 //! What it guarantees:
 //!
-//! - Each phase of a probe (dial, TLS handshake, answer) ends within its limit. The outcome tells which phase timed out.
-//! - An answer counts only if the certificate was verified ([`Trust`]). Without a CA, a completed TLS handshake suffices.
-//! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`], which says nothing about the
-//!   endpoint.
-//! - If a kept connection closes before its answer, the outcome is [`ProbeOutcome::Stale`]. This is no evidence either; the
-//!   caller repeats the probe.
+//! - Each phase of a probe (dial, TLS handshake, answer) ends within its limit. The outcome tells
+//!   which phase timed out.
+//! - An answer counts only if the certificate was verified ([`Trust`]). Without a CA, a completed
+//!   TLS handshake suffices.
+//! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`],
+//!   which says nothing about the endpoint.
+//! - If a kept connection closes before its answer, the outcome is [`ProbeOutcome::Stale`]. This is
+//!   no evidence either; the caller repeats the probe.
 //!
-//! The prober spawns no tasks: a kept connection is polled only while a probe uses it. When to probe and what an outcome means
-//! is the engine's decision.
+//! The prober spawns no tasks: a kept connection is polled only while a probe uses it. When to
+//! probe and what an outcome means is the engine's decision.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,12 +47,13 @@ use presented::PresentedCertificate;
 pub(crate) use trust::TrustError;
 pub use trust::{PreviousCa, Trust};
 
-/// A connection that was idle for this long is closed: its endpoint is no longer probed. The engine asks to keep a connection
-/// only if the probe interval is at most half of this time.
+/// A connection that was idle for this long is closed: its endpoint is no longer probed. The engine
+/// asks to keep a connection only if the probe interval is at most half of this time.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(2 * policy::MAX_KEPT_PROBE_INTERVAL.as_secs());
 
 /// Certificates older than this are dropped: a probed endpoint presents its certificate more often.
-const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(12 * policy::PROBE_CONNECTION_LIFETIME.as_secs());
+const CERTIFICATE_LIFETIME: Duration =
+    Duration::from_secs(12 * policy::PROBE_CONNECTION_LIFETIME.as_secs());
 
 pub struct TlsProber {
     net: Arc<dyn Net>,
@@ -75,8 +78,16 @@ struct Measurements {
 
 impl TlsProber {
     pub fn new(net: Arc<dyn Net>, clock: Clock, trust: Trust) -> TlsProber {
-        let state = State { trust: Arc::new(trust), idle: BTreeMap::new(), certificates: BTreeMap::new() };
-        TlsProber { net, clock, state: Mutex::new(state) }
+        let state = State {
+            trust: Arc::new(trust),
+            idle: BTreeMap::new(),
+            certificates: BTreeMap::new(),
+        };
+        TlsProber {
+            net,
+            clock,
+            state: Mutex::new(state),
+        }
     }
 
     /// The trust that new probes use.
@@ -125,33 +136,54 @@ impl TlsProber {
         let limits = &request.limits;
         if let Some(mut connection) = kept {
             let sent = Instant::now();
-            let response = timeout(limits.answer, connection.get_readyz()).await.map_err(|_| ProbeOutcome::AnswerTimedOut)?;
-            // A server may close an idle connection, even with a last message. That says nothing about new connections.
+            let response = timeout(limits.answer, connection.get_readyz())
+                .await
+                .map_err(|_| ProbeOutcome::AnswerTimedOut)?;
+            // A server may close an idle connection, even with a last message. That says nothing
+            // about new connections.
             let response = response.map_err(|_| ProbeOutcome::Stale)?;
             measured.rtt = Some(sent.elapsed());
             return Ok((connection, response));
         }
-        let dialled = timeout(limits.dial, connection::dial(&*self.net, request.endpoint, limits.dial)).await;
-        let (stream, round_trip) = dialled.map_err(|_| ProbeOutcome::DialTimedOut)?.map_err(|error| outcome::of_dial(&error))?;
+        let dialled = timeout(
+            limits.dial,
+            connection::dial(&*self.net, request.endpoint, limits.dial),
+        )
+        .await;
+        let (stream, round_trip) = dialled
+            .map_err(|_| ProbeOutcome::DialTimedOut)?
+            .map_err(|error| outcome::of_dial(&error))?;
         measured.rtt = Some(round_trip);
         let begun = Instant::now();
-        let mut connection = Connection::open(stream, request, trust, &mut measured.hello_bytes).await?;
+        let mut connection =
+            Connection::open(stream, request, trust, &mut measured.hello_bytes).await?;
         measured.handshake = Some(begun.elapsed());
         self.record_certificate(request, &connection.certificate);
-        let response = timeout(limits.answer, connection.get_readyz()).await.map_err(|_| connection.timeout_outcome())??;
+        let response = timeout(limits.answer, connection.get_readyz())
+            .await
+            .map_err(|_| connection.timeout_outcome())??;
         Ok((connection, response))
     }
 
     /// The current trust, and the kept connection to the endpoint if the probe may use it.
-    fn take_connection(&self, request: &ProbeRequest, now: Instant) -> (Arc<Trust>, Option<Connection>) {
+    fn take_connection(
+        &self,
+        request: &ProbeRequest,
+        now: Instant,
+    ) -> (Arc<Trust>, Option<Connection>) {
         let mut state = self.state.lock();
-        state.idle.retain(|_, connection| now.saturating_duration_since(connection.last_used) < MAX_IDLE_TIME);
+        state.idle.retain(|_, connection| {
+            now.saturating_duration_since(connection.last_used) < MAX_IDLE_TIME
+        });
         let kept = state.idle.remove(&request.endpoint);
-        let usable = kept.filter(|connection| !request.fresh && connection.can_serve(request.server_name.as_deref(), now));
+        let usable = kept.filter(|connection| {
+            !request.fresh && connection.can_serve(request.server_name.as_deref(), now)
+        });
         (state.trust.clone(), usable)
     }
 
-    /// Keeps a connection for the next probe, unless the trust has changed since the connection was verified.
+    /// Keeps a connection for the next probe, unless the trust has changed since the connection was
+    /// verified.
     fn keep_connection(&self, endpoint: Endpoint, trust: &Arc<Trust>, connection: Connection) {
         let mut state = self.state.lock();
         if Arc::ptr_eq(&state.trust, trust) {
@@ -173,7 +205,9 @@ impl Prober for TlsProber {
 
     fn validity_problem(&self, endpoint: Endpoint) -> Option<String> {
         let state = self.state.lock();
-        state.trust.validity_problem(&state.certificates.get(&endpoint)?.chain)
+        state
+            .trust
+            .validity_problem(&state.certificates.get(&endpoint)?.chain)
     }
 
     fn certificate_expiry(&self) -> BTreeMap<Endpoint, i64> {
@@ -181,7 +215,9 @@ impl Prober for TlsProber {
         state
             .certificates
             .iter()
-            .filter_map(|(endpoint, certificate)| Some((*endpoint, verify::not_after(&certificate.chain)?)))
+            .filter_map(|(endpoint, certificate)| {
+                Some((*endpoint, verify::not_after(&certificate.chain)?))
+            })
             .collect()
     }
 }

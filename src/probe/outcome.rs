@@ -22,7 +22,9 @@ pub(super) fn of_dial(error: &io::Error) -> ProbeOutcome {
 pub(super) fn of_stream(error: &io::Error) -> ProbeOutcome {
     match tls_error(error) {
         Some(error) => of_tls(error),
-        None if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::TimedOut => of_dial(error),
+        None if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::TimedOut => {
+            of_dial(error)
+        }
         None => ProbeOutcome::Refused,
     }
 }
@@ -33,23 +35,27 @@ pub(super) fn of_tls(error: &rustls::Error) -> ProbeOutcome {
         rustls::Error::InvalidMessage(_) => ProbeOutcome::NotTls,
         rustls::Error::InvalidCertificate(error) => of_certificate(error),
         // The server speaks TLS, but no HTTP.
-        rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol) | rustls::Error::NoApplicationProtocol => {
-            ProbeOutcome::NotHttp
-        }
-        // The server speaks TLS and rejects the handshake. The server may still be an apiserver of this cluster.
+        rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)
+        | rustls::Error::NoApplicationProtocol => ProbeOutcome::NotHttp,
+        // The server speaks TLS and rejects the handshake. The server may still be an apiserver of
+        // this cluster.
         _ => ProbeOutcome::Refused,
     }
 }
 
 fn of_certificate(error: &CertificateError) -> ProbeOutcome {
     match error {
-        CertificateError::NotValidForName => ProbeOutcome::WrongName("the certificate does not cover the name".to_owned()),
-        CertificateError::NotValidForNameContext { .. } => ProbeOutcome::WrongName(bounded(error)),
-        CertificateError::UnknownIssuer => ProbeOutcome::Untrusted("not signed by the cluster's CA".to_owned()),
-        // A cluster that was set up anew has a new CA with the same name.
-        CertificateError::BadSignature => {
-            ProbeOutcome::Untrusted("not signed by the cluster's CA but by one of its name".to_owned())
+        CertificateError::NotValidForName => {
+            ProbeOutcome::WrongName("the certificate does not cover the name".to_owned())
         }
+        CertificateError::NotValidForNameContext { .. } => ProbeOutcome::WrongName(bounded(error)),
+        CertificateError::UnknownIssuer => {
+            ProbeOutcome::Untrusted("not signed by the cluster's CA".to_owned())
+        }
+        // A cluster that was set up anew has a new CA with the same name.
+        CertificateError::BadSignature => ProbeOutcome::Untrusted(
+            "not signed by the cluster's CA but by one of its name".to_owned(),
+        ),
         _ => ProbeOutcome::Untrusted(bounded(error)),
     }
 }
@@ -58,16 +64,29 @@ fn of_certificate(error: &CertificateError) -> ProbeOutcome {
 fn bounded(error: &CertificateError) -> String {
     const MAX_LENGTH: usize = 300;
     // The library prints the certificate's names as Rust values.
-    let text = ["DnsName(", "IpAddress(", ")", "\""].iter().fold(error.to_string(), |text, syntax| text.replace(syntax, ""));
-    if text.chars().count() <= MAX_LENGTH { text } else { text.chars().take(MAX_LENGTH).chain(['…']).collect() }
+    let text = ["DnsName(", "IpAddress(", ")", "\""]
+        .iter()
+        .fold(error.to_string(), |text, syntax| text.replace(syntax, ""));
+    if text.chars().count() <= MAX_LENGTH {
+        text
+    } else {
+        text.chars().take(MAX_LENGTH).chain(['…']).collect()
+    }
 }
 
 /// The outcome for an error of an HTTP/1.1 request or connection.
 pub(super) fn of_http1(error: &hyper::Error) -> ProbeOutcome {
-    if let Some(io) = error.source().and_then(|source| source.downcast_ref::<io::Error>()) {
+    if let Some(io) = error
+        .source()
+        .and_then(|source| source.downcast_ref::<io::Error>())
+    {
         return of_stream(io);
     }
-    if error.is_incomplete_message() || error.is_canceled() || error.is_closed() || error.is_shutdown() {
+    if error.is_incomplete_message()
+        || error.is_canceled()
+        || error.is_closed()
+        || error.is_shutdown()
+    {
         return ProbeOutcome::Refused;
     }
     // The remaining errors concern responses that are invalid, too large or unexpected.

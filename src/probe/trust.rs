@@ -18,7 +18,8 @@ use tokio_rustls::TlsConnector;
 use super::http::ALPN;
 use super::outcome;
 use super::verify::{
-    CaBundle, CaState, Chain, ChainStatus, ObservedCertificate, Verifier, describe_invalidity, not_after, verify_chain,
+    CaBundle, CaState, Chain, ChainStatus, ObservedCertificate, Verifier, describe_invalidity,
+    not_after, verify_chain,
 };
 use crate::config::{Bundle, Config, MAX_FILE_BYTES, ProbeCredentials};
 use crate::engine::event::ProbeOutcome;
@@ -27,10 +28,12 @@ use crate::world::{Store, WallClock};
 
 /// Maximum size of a token file. A service account's token has about 1 KiB.
 const MAX_TOKEN_BYTES: usize = 16 << 10;
-/// If the token file cannot be read within this time, as on a network file system that hangs, the previous token is used.
+/// If the token file cannot be read within this time, as on a network file system that hangs, the
+/// previous token is used.
 const TOKEN_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Which servers a probe trusts (CA and server name), and its own credentials (client certificate or token).
+/// Which servers a probe trusts (CA and server name), and its own credentials (client certificate
+/// or token).
 #[derive(Clone)]
 pub struct Trust {
     client_config: ClientConfig,
@@ -58,7 +61,11 @@ pub enum PreviousCa<'t> {
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
     #[error("cannot read {what} {}: {source}", path.display())]
-    Unreadable { what: &'static str, path: PathBuf, source: io::Error },
+    Unreadable {
+        what: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
     /// A file has the wrong content.
     #[error("{what} {}: {problem}", path.display())]
     Malformed {
@@ -68,17 +75,22 @@ pub enum TrustError {
         problem: String,
     },
     /// The configured server name is neither a DNS name nor an IP address.
-    #[error("{0:?} is not a name that a certificate can cover: a DNS name or an IP address is expected")]
+    #[error(
+        "{0:?} is not a name that a certificate can cover: a DNS name or an IP address is expected"
+    )]
     ServerName(String),
     /// Without a CA, a token would be sent to any address that gossip names.
-    #[error("a probe token needs a CA: without one it would be sent to any address that a member names")]
+    #[error(
+        "a probe token needs a CA: without one it would be sent to any address that a member names"
+    )]
     TokenWithoutCa,
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
 }
 
 impl Trust {
-    /// Loads the files that the configuration names. A CA that cannot be read is no error, see [`Trust::problem`].
+    /// Loads the files that the configuration names. A CA that cannot be read is no error, see
+    /// [`Trust::problem`].
     ///
     /// # Errors
     /// A file has the wrong content, or a credential cannot be read.
@@ -95,7 +107,9 @@ impl Trust {
         let mut client_config = match &config.probe_credentials {
             Some(ProbeCredentials::Certificate { cert, key }) => {
                 let (certificates, private) = read_identity(&*store, cert, key).await?;
-                builder.with_client_auth_cert(certificates, private).map_err(|error| malformed(CERTIFICATE, cert, &error))?
+                builder
+                    .with_client_auth_cert(certificates, private)
+                    .map_err(|error| malformed(CERTIFICATE, cert, &error))?
             }
             _ => builder.with_no_client_auth(),
         };
@@ -109,10 +123,19 @@ impl Trust {
             Some(ProbeCredentials::Token(path)) => Some(Arc::new(Token::load(store, path).await?)),
             _ => None,
         };
-        Ok(Trust { client_config, ca, problem, provider, server_name, token, wall })
+        Ok(Trust {
+            client_config,
+            ca,
+            problem,
+            provider,
+            server_name,
+            token,
+            wall,
+        })
     }
 
-    /// The trust of a client with the kubeconfig at `path`. The CA, the certificate and its key are PEM.
+    /// The trust of a client with the kubeconfig at `path`. The CA, the certificate and its key are
+    /// PEM.
     pub(crate) fn of_client(
         wall: Arc<dyn WallClock>,
         path: &Path,
@@ -126,23 +149,45 @@ impl Trust {
         let builder = config_builder(&ca, &provider, &wall)?;
         let mut client_config = match identity {
             Some((certificates, key)) => {
-                let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| malformed("the client key of", path, "not PEM"))?;
-                builder
-                    .with_client_auth_cert(CertificateDer::pem_slice_iter(certificates).map_while(Result::ok).collect(), key)?
+                let key = PrivateKeyDer::from_pem_slice(key)
+                    .map_err(|_| malformed("the client key of", path, "not PEM"))?;
+                builder.with_client_auth_cert(
+                    CertificateDer::pem_slice_iter(certificates)
+                        .map_while(Result::ok)
+                        .collect(),
+                    key,
+                )?
             }
             None => builder.with_no_client_auth(),
         };
         client_config.resumption = Resumption::disabled();
-        Ok(Trust { client_config, ca, problem: None, provider, server_name, token: None, wall })
+        Ok(Trust {
+            client_config,
+            ca,
+            problem: None,
+            provider,
+            server_name,
+            token: None,
+            wall,
+        })
     }
 
     /// Loads only the CA again, and keeps the rest.
     ///
     /// # Errors
     /// The CA file has the wrong content.
-    pub(crate) async fn with_ca(&self, store: &dyn Store, config: &Config) -> Result<Trust, TrustError> {
-        let (ca, problem) = load_ca(store, config, &self.provider, PreviousCa::Loaded(self)).await?;
-        Ok(Trust { ca, problem, ..self.clone() })
+    pub(crate) async fn with_ca(
+        &self,
+        store: &dyn Store,
+        config: &Config,
+    ) -> Result<Trust, TrustError> {
+        let (ca, problem) =
+            load_ca(store, config, &self.provider, PreviousCa::Loaded(self)).await?;
+        Ok(Trust {
+            ca,
+            problem,
+            ..self.clone()
+        })
     }
 
     /// Whether certificates are verified against a CA.
@@ -150,73 +195,135 @@ impl Trust {
         matches!(self.ca, CaState::Loaded(_))
     }
 
-    /// Why the CA that is or was configured could not be read. A CA that was loaded before stays in use.
+    /// Why the CA that is or was configured could not be read. A CA that was loaded before stays in
+    /// use.
     pub fn problem(&self) -> Option<&str> {
         self.problem.as_deref()
     }
 
-    /// Verifies a chain that a server presented earlier. `override_name` replaces the configured server name.
-    pub(super) fn verify(&self, chain: &Chain, override_name: Option<&str>) -> Result<ChainStatus, ProbeOutcome> {
-        let Some(((end_entity, intermediates), name)) = chain.split_first().zip(self.server_name_for(override_name)) else {
-            return Err(ProbeOutcome::LocalError("no certificate was presented".to_owned()));
+    /// Verifies a chain that a server presented earlier. `override_name` replaces the configured
+    /// server name.
+    pub(super) fn verify(
+        &self,
+        chain: &Chain,
+        override_name: Option<&str>,
+    ) -> Result<ChainStatus, ProbeOutcome> {
+        let Some(((end_entity, intermediates), name)) =
+            chain.split_first().zip(self.server_name_for(override_name))
+        else {
+            return Err(ProbeOutcome::LocalError(
+                "no certificate was presented".to_owned(),
+            ));
         };
-        let status = verify_chain(&self.ca, end_entity, intermediates, &name, time_of_day(&*self.wall));
+        let status = verify_chain(
+            &self.ca,
+            end_entity,
+            intermediates,
+            &name,
+            time_of_day(&*self.wall),
+        );
         status.map_err(|error| outcome::of_tls(&error))
     }
 
-    /// The TLS connector for one connection. The second value receives what the handshake finds out.
+    /// The TLS connector for one connection. The second value receives what the handshake finds
+    /// out.
     pub(super) fn connector(&self) -> (TlsConnector, Arc<Mutex<ObservedCertificate>>) {
         let observed = Arc::new(Mutex::default());
-        let verifier = Verifier { ca: self.ca.clone(), provider: self.provider.clone(), observed: observed.clone() };
+        let verifier = Verifier {
+            ca: self.ca.clone(),
+            provider: self.provider.clone(),
+            observed: observed.clone(),
+        };
         let mut config = self.client_config.clone();
-        config.dangerous().set_certificate_verifier(Arc::new(verifier));
+        config
+            .dangerous()
+            .set_certificate_verifier(Arc::new(verifier));
         (Arc::new(config).into(), observed)
     }
 
     /// As [`Trust::connector`], but for HTTP/1.1, and the handshake succeeds with any certificate.
     pub(super) fn inspection_connector(&self) -> (TlsConnector, Arc<Mutex<ObservedCertificate>>) {
-        let mut lenient = Trust { ca: CaState::NeverConfigured, ..self.clone() };
+        let mut lenient = Trust {
+            ca: CaState::NeverConfigured,
+            ..self.clone()
+        };
         lenient.client_config.alpn_protocols.clear();
         lenient.connector()
     }
 
-    /// Describes the first certificate of the chain that is outside its validity period. If there is none, describes such a
-    /// certificate of the CA, provided that the chain depends on it.
+    /// Describes the first certificate of the chain that is outside its validity period. If there
+    /// is none, describes such a certificate of the CA, provided that the chain depends on it.
     pub(super) fn validity_problem(&self, chain: &Chain) -> Option<String> {
         let now = time_of_day(&*self.wall);
-        let first = |certificates: &Chain| certificates.iter().find_map(|certificate| describe_invalidity(certificate, now));
-        first(chain).map(|problem| format!("the certificate {problem}")).or_else(|| {
-            let CaState::Loaded(ca) = &self.ca else { return None };
-            let matters = |_: &String| matches!(self.verify(chain, None), Ok(ChainStatus::Trusted { expired: true }));
-            first(&ca.certificates).filter(matters).map(|problem| format!("the CA's certificate {problem}"))
-        })
+        let first = |certificates: &Chain| {
+            certificates
+                .iter()
+                .find_map(|certificate| describe_invalidity(certificate, now))
+        };
+        first(chain)
+            .map(|problem| format!("the certificate {problem}"))
+            .or_else(|| {
+                let CaState::Loaded(ca) = &self.ca else {
+                    return None;
+                };
+                let matters = |_: &String| {
+                    matches!(
+                        self.verify(chain, None),
+                        Ok(ChainStatus::Trusted { expired: true })
+                    )
+                };
+                first(&ca.certificates)
+                    .filter(matters)
+                    .map(|problem| format!("the CA's certificate {problem}"))
+            })
     }
 
-    /// How long the certificate remains valid; [`None`] if it has expired, or its validity is unknown.
+    /// How long the certificate remains valid; [`None`] if it has expired, or its validity is
+    /// unknown.
     pub(super) fn remaining_validity(&self, chain: &Chain) -> Option<Duration> {
         let end = u64::try_from(not_after(chain)?).ok()?;
-        end.checked_sub(time_of_day(&*self.wall).as_secs()).filter(|left| *left > 0).map(Duration::from_secs)
+        end.checked_sub(time_of_day(&*self.wall).as_secs())
+            .filter(|left| *left > 0)
+            .map(Duration::from_secs)
     }
 
     /// Whether both trusts accept the same certificates: they have the same CA and server name.
     pub(crate) fn is_equivalent_to(&self, other: &Trust) -> bool {
         let same = match (&self.ca, &other.ca) {
-            (CaState::NeverConfigured, CaState::NeverConfigured) | (CaState::Unavailable(_), CaState::Unavailable(_)) => true,
-            (CaState::Loaded(one), CaState::Loaded(another)) => one.certificates == another.certificates,
+            (CaState::NeverConfigured, CaState::NeverConfigured)
+            | (CaState::Unavailable(_), CaState::Unavailable(_)) => true,
+            (CaState::Loaded(one), CaState::Loaded(another)) => {
+                one.certificates == another.certificates
+            }
             _ => false,
         };
         same && self.server_name == other.server_name
     }
 
-    /// The name that the certificate must cover: `override_name`, or the configured one. [`None`] if the name is invalid.
-    pub(super) fn server_name_for(&self, override_name: Option<&str>) -> Option<ServerName<'static>> {
-        override_name.map_or_else(|| Some(self.server_name.clone()), |name| server_name(name).ok())
+    /// The name that the certificate must cover: `override_name`, or the configured one. [`None`]
+    /// if the name is invalid.
+    pub(super) fn server_name_for(
+        &self,
+        override_name: Option<&str>,
+    ) -> Option<ServerName<'static>> {
+        override_name.map_or_else(
+            || Some(self.server_name.clone()),
+            |name| server_name(name).ok(),
+        )
     }
 
-    /// The `Authorization` header for one connection. The token is sent only to servers with a valid certificate of a known CA.
-    pub(super) async fn authorization(&self, observed: &ObservedCertificate) -> Option<HeaderValue> {
+    /// The `Authorization` header for one connection. The token is sent only to servers with a
+    /// valid certificate of a known CA.
+    pub(super) async fn authorization(
+        &self,
+        observed: &ObservedCertificate,
+    ) -> Option<HeaderValue> {
         match &self.token {
-            Some(token) if self.has_ca() && observed.unverified_reason.is_none() && !observed.is_expired => {
+            Some(token)
+                if self.has_ca()
+                    && observed.unverified_reason.is_none()
+                    && !observed.is_expired =>
+            {
                 Some(token.header().await)
             }
             _ => None,
@@ -226,7 +333,10 @@ impl Trust {
 
 impl fmt::Debug for Trust {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Trust").field("ca", &self.has_ca()).field("server_name", &self.server_name).finish_non_exhaustive()
+        f.debug_struct("Trust")
+            .field("ca", &self.has_ca())
+            .field("server_name", &self.server_name)
+            .finish_non_exhaustive()
     }
 }
 
@@ -240,21 +350,45 @@ fn config_builder(
     provider: &Arc<CryptoProvider>,
     wall: &Arc<dyn WallClock>,
 ) -> Result<rustls::ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
-    let verifier = Verifier { ca: ca.clone(), provider: provider.clone(), observed: Arc::default() };
-    let builder = ClientConfig::builder_with_details(provider.clone(), Arc::new(WallTime(wall.clone())));
-    Ok(builder.with_safe_default_protocol_versions()?.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
+    let verifier = Verifier {
+        ca: ca.clone(),
+        provider: provider.clone(),
+        observed: Arc::default(),
+    };
+    let builder =
+        ClientConfig::builder_with_details(provider.clone(), Arc::new(WallTime(wall.clone())));
+    Ok(builder
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
 fn server_name(text: &str) -> Result<ServerName<'static>, TrustError> {
     ServerName::try_from(text.to_owned()).map_err(|_| TrustError::ServerName(text.to_owned()))
 }
 
-async fn read(store: &dyn Store, what: &'static str, path: &Path, max_bytes: usize) -> Result<Vec<u8>, TrustError> {
-    store.read(path, max_bytes).await.map_err(|source| TrustError::Unreadable { what, path: path.to_owned(), source })
+async fn read(
+    store: &dyn Store,
+    what: &'static str,
+    path: &Path,
+    max_bytes: usize,
+) -> Result<Vec<u8>, TrustError> {
+    store
+        .read(path, max_bytes)
+        .await
+        .map_err(|source| TrustError::Unreadable {
+            what,
+            path: path.to_owned(),
+            source,
+        })
 }
 
 fn malformed(what: &'static str, path: &Path, problem: &(impl ToString + ?Sized)) -> TrustError {
-    TrustError::Malformed { what, path: path.to_owned(), problem: problem.to_string() }
+    TrustError::Malformed {
+        what,
+        path: path.to_owned(),
+        problem: problem.to_string(),
+    }
 }
 
 /// Loads the CA. The second value says why the file could not be read.
@@ -266,43 +400,86 @@ async fn load_ca(
 ) -> Result<(CaState, Option<String>), TrustError> {
     let problem = match &config.ca {
         Some(path) => match store.read(path, MAX_FILE_BYTES).await {
-            Ok(pem) => return Ok((CaState::Loaded(Arc::new(parse_ca(path, &pem, provider)?)), None)),
-            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => return Err(malformed(CA, path, &error)),
+            Ok(pem) => {
+                return Ok((
+                    CaState::Loaded(Arc::new(parse_ca(path, &pem, provider)?)),
+                    None,
+                ));
+            }
+            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
+                return Err(malformed(CA, path, &error));
+            }
             Err(error) => format!("the CA file {} cannot be read: {error}", path.display()),
         },
         None => match previous {
-            PreviousCa::Never | PreviousCa::Loaded(Trust { ca: CaState::NeverConfigured, .. }) => {
+            PreviousCa::Never
+            | PreviousCa::Loaded(Trust {
+                ca: CaState::NeverConfigured,
+                ..
+            }) => {
                 return Ok((CaState::NeverConfigured, None));
             }
-            _ => "a CA was in force here before, and none is configured or found any more".to_owned(),
+            _ => {
+                "a CA was in force here before, and none is configured or found any more".to_owned()
+            }
         },
     };
-    // A CA that was loaded before stays in use. The agent never falls back to trusting every server.
+    // A CA that was loaded before stays in use. The agent never falls back to trusting every
+    // server.
     let ca = match previous {
-        PreviousCa::Loaded(Trust { ca: known @ CaState::Loaded(_), .. }) => known.clone(),
+        PreviousCa::Loaded(Trust {
+            ca: known @ CaState::Loaded(_),
+            ..
+        }) => known.clone(),
         _ => CaState::Unavailable(problem.clone()),
     };
     Ok((ca, Some(problem)))
 }
 
-fn parse_ca(path: &Path, pem: &[u8], provider: &Arc<CryptoProvider>) -> Result<CaBundle, TrustError> {
-    let Bundle { roots, certificates, skipped } = Bundle::parse(pem).map_err(|what| malformed(CA, path, &what))?;
+fn parse_ca(
+    path: &Path,
+    pem: &[u8],
+    provider: &Arc<CryptoProvider>,
+) -> Result<CaBundle, TrustError> {
+    let Bundle {
+        roots,
+        certificates,
+        skipped,
+    } = Bundle::parse(pem).map_err(|what| malformed(CA, path, &what))?;
     for problem in skipped {
         tracing::warn!(path = %path.display(), %problem, "a certificate of the CA bundle is skipped; the others count");
     }
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .build()
         .map_err(|error| malformed(CA, path, &error))?;
-    Ok(CaBundle { verifier, certificates, provider: provider.clone() })
+    Ok(CaBundle {
+        verifier,
+        certificates,
+        provider: provider.clone(),
+    })
 }
 
-async fn read_identity(store: &dyn Store, cert: &Path, key: &Path) -> Result<(Chain, PrivateKeyDer<'static>), TrustError> {
+async fn read_identity(
+    store: &dyn Store,
+    cert: &Path,
+    key: &Path,
+) -> Result<(Chain, PrivateKeyDer<'static>), TrustError> {
     let pem = read(store, CERTIFICATE, cert, MAX_FILE_BYTES).await?;
     let chain: Chain = CertificateDer::pem_slice_iter(&pem)
         .collect::<Result<_, _>>()
-        .map_err(|error| malformed(CERTIFICATE, cert, &format!("{error}; PEM certificates are expected")))?;
+        .map_err(|error| {
+            malformed(
+                CERTIFICATE,
+                cert,
+                &format!("{error}; PEM certificates are expected"),
+            )
+        })?;
     if chain.is_empty() {
-        return Err(malformed(CERTIFICATE, cert, "there is no certificate in it; at least one in PEM is expected"));
+        return Err(malformed(
+            CERTIFICATE,
+            cert,
+            "there is no certificate in it; at least one in PEM is expected",
+        ));
     }
     let pem = read(store, KEY, key, MAX_FILE_BYTES).await?;
     let private = PrivateKeyDer::from_pem_slice(&pem)
@@ -325,15 +502,30 @@ struct LastToken {
 impl Token {
     async fn load(store: Arc<dyn Store>, path: &Path) -> Result<Token, TrustError> {
         let bytes = read(&*store, TOKEN, path, MAX_TOKEN_BYTES).await?;
-        let header = bearer(&bytes).ok_or_else(|| malformed(TOKEN, path, "one line of printable ASCII is expected"))?;
-        Ok(Token { store, path: path.to_owned(), last: Mutex::new(LastToken { header, is_unreadable: false }) })
+        let header = bearer(&bytes)
+            .ok_or_else(|| malformed(TOKEN, path, "one line of printable ASCII is expected"))?;
+        Ok(Token {
+            store,
+            path: path.to_owned(),
+            last: Mutex::new(LastToken {
+                header,
+                is_unreadable: false,
+            }),
+        })
     }
 
-    /// The header with the current token. If the file cannot be read, the previous token is used, so that a local problem does
-    /// not make all endpoints fail.
+    /// The header with the current token. If the file cannot be read, the previous token is used,
+    /// so that a local problem does not make all endpoints fail.
     async fn header(&self) -> HeaderValue {
-        let read = timeout(TOKEN_READ_TIMEOUT, self.store.read(&self.path, MAX_TOKEN_BYTES)).await;
-        let now = read.ok().and_then(Result::ok).and_then(|bytes| bearer(&bytes));
+        let read = timeout(
+            TOKEN_READ_TIMEOUT,
+            self.store.read(&self.path, MAX_TOKEN_BYTES),
+        )
+        .await;
+        let now = read
+            .ok()
+            .and_then(Result::ok)
+            .and_then(|bytes| bearer(&bytes));
         let mut last = self.last.lock();
         if now.is_none() && !last.is_unreadable {
             tracing::warn!(path = %self.path.display(), "the probe token cannot be read; the last one is used");

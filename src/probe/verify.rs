@@ -1,9 +1,11 @@
-//! Verification of an apiserver's certificate, which distinguishes a wrong clock from a wrong certificate.
+//! Verification of an apiserver's certificate, which distinguishes a wrong clock from a wrong
+//! certificate.
 //!
-//! For a node with a wrong clock, every certificate may be outside its validity. Rejecting them all would disconnect the node
-//! from the cluster, and skipping verification would admit any server. If only the validity of a chain is wrong, the chain is
-//! therefore verified again for a time within its validity period. Signatures, purposes and names remain mandatory, and the
-//! engine learns that the certificate has expired.
+//! For a node with a wrong clock, every certificate may be outside its validity. Rejecting them all
+//! would disconnect the node from the cluster, and skipping verification would admit any server. If
+//! only the validity of a chain is wrong, the chain is therefore verified again for a time within
+//! its validity period. Signatures, purposes and names remain mandatory, and the engine learns that
+//! the certificate has expired.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +22,8 @@ use super::algorithms;
 use crate::engine::event::UnverifiedReason;
 use crate::mutex::Mutex;
 
-/// Maximum number of intermediate certificates whose validity is considered. Cluster PKIs have none or one.
+/// Maximum number of intermediate certificates whose validity is considered. Cluster PKIs have none
+/// or one.
 const MAX_INTERMEDIATES: usize = 4;
 
 /// What is known of the cluster's CA.
@@ -29,7 +32,8 @@ pub(super) enum CaState {
     /// No CA was ever configured. Every certificate is accepted if its key signed the handshake.
     NeverConfigured,
     Loaded(Arc<CaBundle>),
-    /// A CA is or was configured, and cannot be read; the text says why. No certificate can be verified.
+    /// A CA is or was configured, and cannot be read; the text says why. No certificate can be
+    /// verified.
     Unavailable(String),
 }
 
@@ -42,8 +46,8 @@ pub(super) struct CaBundle {
 }
 
 impl CaBundle {
-    /// Whether the chain can be verified now with those CA certificates that are valid now. The TLS library does not check the
-    /// validity period of a trust anchor.
+    /// Whether the chain can be verified now with those CA certificates that are valid now. The TLS
+    /// library does not check the validity period of a trust anchor.
     fn verifies_with_valid_certificates(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -51,14 +55,24 @@ impl CaBundle {
         server_name: &ServerName<'_>,
         now: UnixTime,
     ) -> bool {
-        let valid: Vec<_> = self.certificates.iter().filter(|certificate| !is_outside_validity(certificate, now)).collect();
+        let valid: Vec<_> = self
+            .certificates
+            .iter()
+            .filter(|certificate| !is_outside_validity(certificate, now))
+            .collect();
         if valid.len() == self.certificates.len() || valid.contains(&end_entity) {
             return true;
         }
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(valid.into_iter().cloned());
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone()).build();
-        verifier.is_ok_and(|verifier| verifier.verify_server_cert(end_entity, intermediates, server_name, &[], now).is_ok())
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
+                .build();
+        verifier.is_ok_and(|verifier| {
+            verifier
+                .verify_server_cert(end_entity, intermediates, server_name, &[], now)
+                .is_ok()
+        })
     }
 }
 
@@ -90,7 +104,8 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    /// Accepts a handshake whose signature this build does not support, and marks the connection as unverified.
+    /// Accepts a handshake whose signature this build does not support, and marks the connection as
+    /// unverified.
     fn accept_unsupported(
         &self,
         cert: &CertificateDer<'_>,
@@ -100,11 +115,18 @@ impl Verifier {
         let unsupported = match &verified {
             Ok(_) => None,
             // An unsupported signature scheme is accepted only together with an unsupported key.
-            Err(_) if algorithms::UNSUPPORTED_SCHEMES.contains(&dss.scheme) => algorithms::unsupported_key_in_certificate(cert),
+            Err(_) if algorithms::UNSUPPORTED_SCHEMES.contains(&dss.scheme) => {
+                algorithms::unsupported_key_in_certificate(cert)
+            }
             Err(error) => algorithms::unsupported(error, std::iter::once(cert), &[]),
         };
-        let Some(name) = unsupported else { return verified };
-        self.observed.lock().unverified_reason.get_or_insert(UnverifiedReason::Algorithm(name));
+        let Some(name) = unsupported else {
+            return verified;
+        };
+        self.observed
+            .lock()
+            .unverified_reason
+            .get_or_insert(UnverifiedReason::Algorithm(name));
         Ok(HandshakeSignatureValid::assertion())
     }
 }
@@ -123,8 +145,15 @@ impl ServerCertVerifier for Verifier {
             ChainStatus::Trusted { expired } => (expired, None),
             ChainStatus::Unverified(reason) => (is_outside_validity(end_entity, now), Some(reason)),
         };
-        let chain = std::iter::once(end_entity).chain(intermediates).map(|presented| presented.clone().into_owned()).collect();
-        *self.observed.lock() = ObservedCertificate { chain, is_expired, unverified_reason };
+        let chain = std::iter::once(end_entity)
+            .chain(intermediates)
+            .map(|presented| presented.clone().into_owned())
+            .collect();
+        *self.observed.lock() = ObservedCertificate {
+            chain,
+            is_expired,
+            unverified_reason,
+        };
         Ok(ServerCertVerified::assertion())
     }
 
@@ -135,7 +164,11 @@ impl ServerCertVerifier for Verifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        self.accept_unsupported(cert, dss, verify_tls12_signature(message, cert, dss, algorithms))
+        self.accept_unsupported(
+            cert,
+            dss,
+            verify_tls12_signature(message, cert, dss, algorithms),
+        )
     }
 
     fn verify_tls13_signature(
@@ -145,12 +178,22 @@ impl ServerCertVerifier for Verifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        self.accept_unsupported(cert, dss, verify_tls13_signature(message, cert, dss, algorithms))
+        self.accept_unsupported(
+            cert,
+            dss,
+            verify_tls13_signature(message, cert, dss, algorithms),
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let verified = self.provider.signature_verification_algorithms.supported_schemes();
-        verified.into_iter().chain(algorithms::UNSUPPORTED_SCHEMES).collect()
+        let verified = self
+            .provider
+            .signature_verification_algorithms
+            .supported_schemes();
+        verified
+            .into_iter()
+            .chain(algorithms::UNSUPPORTED_SCHEMES)
+            .collect()
     }
 }
 
@@ -177,38 +220,66 @@ pub(super) fn verify_chain(
     now: UnixTime,
 ) -> Result<ChainStatus, Error> {
     let bundle = match ca {
-        CaState::NeverConfigured => return Ok(ChainStatus::Trusted { expired: is_outside_validity(end_entity, now) }),
-        CaState::Unavailable(reason) => return Ok(ChainStatus::Unverified(UnverifiedReason::Ca(reason.clone()))),
+        CaState::NeverConfigured => {
+            return Ok(ChainStatus::Trusted {
+                expired: is_outside_validity(end_entity, now),
+            });
+        }
+        CaState::Unavailable(reason) => {
+            return Ok(ChainStatus::Unverified(UnverifiedReason::Ca(
+                reason.clone(),
+            )));
+        }
         CaState::Loaded(bundle) => bundle,
     };
     let verify_at = |time| match bundle.certificates.iter().any(|known| known == end_entity) {
         true => verify_bundled(end_entity, server_name, time),
-        false => bundle.verifier.verify_server_cert(end_entity, intermediates, server_name, &[], time).map(drop),
+        false => bundle
+            .verifier
+            .verify_server_cert(end_entity, intermediates, server_name, &[], time)
+            .map(drop),
     };
     let trusted = |expired| ChainStatus::Trusted {
-        expired: expired || !bundle.verifies_with_valid_certificates(end_entity, intermediates, server_name, now),
+        expired: expired
+            || !bundle.verifies_with_valid_certificates(
+                end_entity,
+                intermediates,
+                server_name,
+                now,
+            ),
     };
-    verify_ignoring_validity(verify_at, now, end_entity, intermediates).map(trusted).or_else(|error| {
-        let presented = std::iter::once(end_entity).chain(intermediates);
-        algorithms::unsupported(&error, presented, &bundle.certificates)
-            .map(|name| ChainStatus::Unverified(UnverifiedReason::Algorithm(name)))
-            .ok_or(error)
-    })
+    verify_ignoring_validity(verify_at, now, end_entity, intermediates)
+        .map(trusted)
+        .or_else(|error| {
+            let presented = std::iter::once(end_entity).chain(intermediates);
+            algorithms::unsupported(&error, presented, &bundle.certificates)
+                .map(|name| ChainStatus::Unverified(UnverifiedReason::Algorithm(name)))
+                .ok_or(error)
+        })
 }
 
-/// Verifies a server certificate that is itself in the CA file, such as a self-signed one. The TLS library rejects server
-/// certificates that may sign others.
-fn verify_bundled(certificate: &CertificateDer<'_>, server_name: &ServerName<'_>, time: UnixTime) -> Result<(), Error> {
+/// Verifies a server certificate that is itself in the CA file, such as a self-signed one. The TLS
+/// library rejects server certificates that may sign others.
+fn verify_bundled(
+    certificate: &CertificateDer<'_>,
+    server_name: &ServerName<'_>,
+    time: UnixTime,
+) -> Result<(), Error> {
     verify_server_name(&ParsedCertificate::try_from(certificate)?, server_name)?;
-    let validity = validity(certificate).ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))?;
-    if validity.covers(time) { Ok(()) } else { Err(Error::InvalidCertificate(CertificateError::Expired)) }
+    let validity =
+        validity(certificate).ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))?;
+    if validity.covers(time) {
+        Ok(())
+    } else {
+        Err(Error::InvalidCertificate(CertificateError::Expired))
+    }
 }
 
-/// Verifies with `verify_at`, first for now. If only the validity period is wrong, tries other times. Returns true if the chain
-/// is valid only at another time.
+/// Verifies with `verify_at`, first for now. If only the validity period is wrong, tries other
+/// times. Returns true if the chain is valid only at another time.
 ///
-/// If the validities of a chain's certificates overlap, the overlap ends when the first certificate expires. It is therefore
-/// enough to try each certificate's `notAfter`.
+/// If the validities of a chain's certificates overlap, the overlap ends when the first certificate
+/// expires. It is therefore enough to try each certificate's `notAfter`.
 ///
 /// # Errors
 /// What is wrong beside the validity, or the validity if no time succeeds.
@@ -222,12 +293,18 @@ fn verify_ignoring_validity(
         Err(error) if is_about_validity(&error) => error,
         verified => return verified.map(|()| false),
     };
-    let intermediates = intermediates.iter().take(MAX_INTERMEDIATES).filter_map(validity);
+    let intermediates = intermediates
+        .iter()
+        .take(MAX_INTERMEDIATES)
+        .filter_map(validity);
     for Validity { not_after, .. } in validity(end_entity).into_iter().chain(intermediates) {
-        let Ok(end) = u64::try_from(not_after) else { continue };
+        let Ok(end) = u64::try_from(not_after) else {
+            continue;
+        };
         match verify_at(UnixTime::since_unix_epoch(Duration::from_secs(end))) {
             Ok(()) => return Ok(true),
-            // An error other than the validity, such as a wrong name, is the better explanation. The first such error is kept.
+            // An error other than the validity, such as a wrong name, is the better explanation.
+            // The first such error is kept.
             Err(error) if is_about_validity(&wrong) => wrong = error,
             Err(_) => {}
         }
@@ -248,16 +325,35 @@ fn is_about_validity(error: &Error) -> bool {
 }
 
 /// Says how a certificate is outside its validity period, with both times; [`None`] if it is not.
-pub(super) fn describe_invalidity(certificate: &CertificateDer<'_>, now: UnixTime) -> Option<String> {
-    let Validity { not_before, not_after } = validity(certificate).filter(|validity| !validity.covers(now))?;
+pub(super) fn describe_invalidity(
+    certificate: &CertificateDer<'_>,
+    now: UnixTime,
+) -> Option<String> {
+    let Validity {
+        not_before,
+        not_after,
+    } = validity(certificate).filter(|validity| !validity.covers(now))?;
     let now = i64::try_from(now.as_secs()).ok()?;
-    let (problem, limit) =
-        if now > not_after { ("expired at", not_after) } else { ("is not yet valid: it begins at", not_before) };
+    let (problem, limit) = if now > not_after {
+        ("expired at", not_after)
+    } else {
+        ("is not yet valid: it begins at", not_before)
+    };
     let utc = |seconds| {
         let time = ASN1Time::from_timestamp(seconds).ok()?.to_datetime();
-        Some(format!("{}T{:02}:{:02}:{:02}Z", time.date(), time.hour(), time.minute(), time.second()))
+        Some(format!(
+            "{}T{:02}:{:02}:{:02}Z",
+            time.date(),
+            time.hour(),
+            time.minute(),
+            time.second()
+        ))
     };
-    Some(format!("{problem} {}, and this node's clock says {}", utc(limit)?, utc(now)?))
+    Some(format!(
+        "{problem} {}, and this node's clock says {}",
+        utc(limit)?,
+        utc(now)?
+    ))
 }
 
 /// In seconds since 1970. Both ends are inclusive.
@@ -268,7 +364,8 @@ struct Validity {
 
 impl Validity {
     fn covers(&self, now: UnixTime) -> bool {
-        i64::try_from(now.as_secs()).is_ok_and(|now| (self.not_before..=self.not_after).contains(&now))
+        i64::try_from(now.as_secs())
+            .is_ok_and(|now| (self.not_before..=self.not_after).contains(&now))
     }
 }
 
@@ -279,7 +376,10 @@ fn is_outside_validity(certificate: &CertificateDer<'_>, now: UnixTime) -> bool 
 /// The validity of a certificate; [`None`] if it cannot be parsed.
 fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
     let validity = parse(certificate)?.tbs_certificate.validity;
-    Some(Validity { not_before: validity.not_before.timestamp(), not_after: validity.not_after.timestamp() })
+    Some(Validity {
+        not_before: validity.not_before.timestamp(),
+        not_after: validity.not_after.timestamp(),
+    })
 }
 
 pub(super) fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Option<X509Certificate<'c>> {

@@ -1,4 +1,5 @@
-//! The accept loops. Neither a client nor a lack of resources on this node ends a loop; only the stop of the proxy does.
+//! The accept loops. Neither a client nor a lack of resources on this node ends a loop; only the
+//! stop of the proxy does.
 
 use std::io;
 use std::sync::Arc;
@@ -13,21 +14,23 @@ use super::{ProxyState, session};
 use crate::supervise::catch_panic;
 use crate::world::{Listener, Stream};
 
-/// Backoff after a failed accept (no file descriptors, no memory): short enough to recover at once, long enough not to burn a
-/// core.
+/// Backoff after a failed accept (no file descriptors, no memory): short enough to recover at once,
+/// long enough not to burn a core.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// Maximum number of connections taken from the backlog when the listener closes. The kernel queues no more than that.
+/// Maximum number of connections taken from the backlog when the listener closes. The kernel queues
+/// no more than that.
 const MAX_BACKLOG: usize = 4096;
 
-/// The loop ends after this many panics without an accepted client between them, so that the process is restarted.
+/// The loop ends after this many panics without an accepted client between them, so that the
+/// process is restarted.
 const MAX_PANICS: u32 = 10;
 
 /// Sent to an accept loop, which replies to show that the loop is not stuck.
 pub(super) type HealthPing = oneshot::Sender<()>;
 
-/// Accepts clients until `closing` is cancelled. The listener is only closed, never shut down: an inherited socket continues to
-/// listen for its owner.
+/// Accepts clients until `closing` is cancelled. The listener is only closed, never shut down: an
+/// inherited socket continues to listen for its owner.
 ///
 /// # Panics
 /// After [`MAX_PANICS`] panics in a row.
@@ -37,13 +40,21 @@ pub(super) async fn run(
     mut pings: mpsc::Receiver<HealthPing>,
     closing: CancellationToken,
 ) {
-    let mut accept_loop = AcceptLoop { shared, listener, is_failing: false, panics: 0 };
+    let mut accept_loop = AcceptLoop {
+        shared,
+        listener,
+        is_failing: false,
+        panics: 0,
+    };
     while let Err(panic) = catch_panic(accept_loop.run(&mut pings, &closing)).await {
         let reason = panic.to_string();
         accept_loop.shared.stats.count(|counts| counts.panics += 1);
         accept_loop.panics += 1;
         if accept_loop.panics == 1 {
-            tracing::error!(reason, "accepting a client panicked; the accept loop continues");
+            tracing::error!(
+                reason,
+                "accepting a client panicked; the accept loop continues"
+            );
         }
         if accept_loop.panics >= MAX_PANICS {
             std::panic::resume_unwind(Box::new(reason));
@@ -76,21 +87,25 @@ impl AcceptLoop {
             if !self.handle_accepted(accepted.map(|(client, _)| client)) {
                 tokio::time::sleep(RETRY_DELAY).await;
             } else if self.shared.clients.is_full() {
-                // Before the next eviction, accepted clients get their ClientHello read, and evicted clients free their
-                // descriptors.
+                // Before the next eviction, accepted clients get their ClientHello read, and
+                // evicted clients free their descriptors.
                 tokio::task::yield_now().await;
             }
         }
         self.drain_backlog().await;
     }
 
-    /// Accepts the connections that the kernel has completed already: closing the listener would reset them.
+    /// Accepts the connections that the kernel has completed already: closing the listener would
+    /// reset them.
     ///
-    /// [`Listener::accept`] cannot tell whether the backlog is empty, because that method is also pending when this task's budget
-    /// is used up, or when the runtime has not yet received the readiness event.
+    /// [`Listener::accept`] cannot tell whether the backlog is empty, because that method is also
+    /// pending when this task's budget is used up, or when the runtime has not yet received the
+    /// readiness event.
     async fn drain_backlog(&mut self) {
         for _ in 0..MAX_BACKLOG {
-            let Some(accepted) = self.listener.try_accept().transpose() else { break };
+            let Some(accepted) = self.listener.try_accept().transpose() else {
+                break;
+            };
             if !self.handle_accepted(accepted.map(|(client, _)| client)) {
                 break;
             }
@@ -109,8 +124,12 @@ impl AcceptLoop {
             }
             Err(error) => {
                 self.shared.stats.count(|counts| counts.accept_errors += 1);
-                // The client may close its connection while it is still queued. That is no failure of this node.
-                let is_local = !matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset);
+                // The client may close its connection while it is still queued. That is no failure
+                // of this node.
+                let is_local = !matches!(
+                    error.kind(),
+                    io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
+                );
                 if is_local && !std::mem::replace(&mut self.is_failing, true) {
                     tracing::warn!(%error, "cannot accept connections; retrying until it works");
                 }
@@ -153,7 +172,8 @@ mod tests {
     use super::super::testing::{Fixture, pair};
     use super::*;
 
-    /// Memory of an idle connection, beside its sockets, its statistics and its entry in the table of clients.
+    /// Memory of an idle connection, beside its sockets, its statistics and its entry in the table
+    /// of clients.
     const MAX_TASK_BYTES: usize = 768;
 
     #[tokio::test]

@@ -11,7 +11,8 @@ use super::dial::DialTarget;
 use super::replay_buffer::{READ_CHUNK, ReplayBuffer};
 use crate::world::Stream;
 
-/// A connected upstream. The proxy sends it the client's bytes, and waits for the first byte of an answer.
+/// A connected upstream. The proxy sends it the client's bytes, and waits for the first byte of an
+/// answer.
 pub(super) struct Attempt {
     pub(super) candidate: DialTarget,
     pub(super) stream: Box<dyn Stream>,
@@ -21,8 +22,8 @@ pub(super) struct Attempt {
     hello_sent_at: Option<Instant>,
     /// The first-byte timeout has passed.
     pub(super) is_late: bool,
-    /// The first bytes of an upstream that answered with something else than a TLS handshake. The client receives these bytes if
-    /// no other upstream answers better.
+    /// The first bytes of an upstream that answered with something else than a TLS handshake. The
+    /// client receives these bytes if no other upstream answers better.
     pub(super) answer: Option<Vec<u8>>,
     write_failed: bool,
     is_shut_down: bool,
@@ -56,8 +57,8 @@ impl Attempt {
         self.answer.is_none()
     }
 
-    /// When the first-byte timeout expires. [`None`] before the whole ClientHello was sent, after an answer, and once the attempt
-    /// is late.
+    /// When the first-byte timeout expires. [`None`] before the whole ClientHello was sent, after
+    /// an answer, and once the attempt is late.
     pub(super) fn first_byte_deadline(&self) -> Option<Instant> {
         self.hello_sent_at
             .filter(|_| self.is_pending() && !self.is_late)
@@ -65,7 +66,11 @@ impl Attempt {
     }
 
     /// Sends the client's bytes, and reads the answer.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, buffer: &ReplayBuffer) -> Poll<AttemptEvent> {
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &ReplayBuffer,
+    ) -> Poll<AttemptEvent> {
         if !self.is_pending() {
             return Poll::Pending;
         }
@@ -74,17 +79,20 @@ impl Attempt {
         }
         let mut space = [const { MaybeUninit::uninit() }; READ_CHUNK];
         let mut chunk = ReadBuf::uninit(&mut space);
-        Poll::Ready(match ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk)) {
-            Err(_) => AttemptEvent::Reset,
-            // The kernel reports a reset only once. If the write received that error, the read sees an end of stream.
-            Ok(()) if chunk.filled().is_empty() && self.write_failed => AttemptEvent::Reset,
-            Ok(()) if chunk.filled().is_empty() => AttemptEvent::Closed,
-            Ok(()) => AttemptEvent::FirstBytes(chunk.filled().to_vec()),
-        })
+        Poll::Ready(
+            match ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk)) {
+                Err(_) => AttemptEvent::Reset,
+                // The kernel reports a reset only once. If the write received that error, the read
+                // sees an end of stream.
+                Ok(()) if chunk.filled().is_empty() && self.write_failed => AttemptEvent::Reset,
+                Ok(()) if chunk.filled().is_empty() => AttemptEvent::Closed,
+                Ok(()) => AttemptEvent::FirstBytes(chunk.filled().to_vec()),
+            },
+        )
     }
 
-    /// Returns true if something was sent, or if sending failed. After a failure the stream is still read: the upstream may have
-    /// answered before it closed.
+    /// Returns true if something was sent, or if sending failed. After a failure the stream is
+    /// still read: the upstream may have answered before it closed.
     fn forward(&mut self, cx: &mut Context<'_>, buffer: &ReplayBuffer) -> bool {
         let before = self.forwarded;
         while !buffer.bytes_from(self.forwarded).is_empty() {

@@ -1,11 +1,12 @@
 //! Recognises a TLS ClientHello in the first bytes of a client.
 //!
-//! Only a ClientHello may be sent to more than one upstream, because a ClientHello has no effect until it is answered. Anything
-//! doubtful is therefore [`HelloState::Other`], which is forwarded but never replayed. The same holds for a ClientHello that
-//! announces early data: that is application data, which follows without waiting for an answer.
+//! Only a ClientHello may be sent to more than one upstream, because a ClientHello has no effect
+//! until it is answered. Anything doubtful is therefore [`HelloState::Other`], which is forwarded
+//! but never replayed. The same holds for a ClientHello that announces early data: that is
+//! application data, which follows without waiting for an answer.
 //!
-//! The parser examines each byte once, however the bytes are split into segments and records. Only a complete ClientHello is
-//! assembled, to search its extensions.
+//! The parser examines each byte once, however the bytes are split into segments and records. Only
+//! a complete ClientHello is assembled, to search its extensions.
 
 /// What a client's bytes are, as far as they have arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,14 +60,18 @@ impl HelloParser {
         self.length
     }
 
-    /// Parses more bytes. `all` are the client's bytes from the beginning, of which the last `new` are new.
+    /// Parses more bytes. `all` are the client's bytes from the beginning, of which the last `new`
+    /// are new.
     pub fn feed(&mut self, all: &[u8], new: usize) {
         let mut rest = all.get(all.len().saturating_sub(new)..).unwrap_or_default();
         while !rest.is_empty() {
             match self.state {
                 HelloState::Partial => {
                     rest = self.advance(rest);
-                    if matches!(self.state, HelloState::Complete { .. } | HelloState::Followed) {
+                    if matches!(
+                        self.state,
+                        HelloState::Complete { .. } | HelloState::Followed
+                    ) {
                         self.length = all.len() - rest.len();
                     }
                 }
@@ -74,17 +79,20 @@ impl HelloParser {
                 HelloState::Followed | HelloState::Other => return,
             }
             if matches!(self.state, HelloState::Complete { .. }) {
-                // `advance` has checked only the framing. The extensions can be parsed now that all records have arrived.
+                // `advance` has checked only the framing. The extensions can be parsed now that all
+                // records have arrived.
                 let body = message_body(all.get(..all.len() - rest.len()).unwrap_or_default());
                 self.state = body
                     .and_then(|body| early_data(&body))
-                    .map_or(HelloState::Other, |early_data| HelloState::Complete { early_data });
+                    .map_or(HelloState::Other, |early_data| HelloState::Complete {
+                        early_data,
+                    });
             }
         }
     }
 
-    /// Consumes bytes up to the end of a header, a record or the message, and returns the rest. Consumes at least one byte,
-    /// unless the state is decided.
+    /// Consumes bytes up to the end of a header, a record or the message, and returns the rest.
+    /// Consumes at least one byte, unless the state is decided.
     fn advance<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         if self.in_header < RECORD_HEADER {
             let rest = fill(&mut self.header, &mut self.in_header, bytes);
@@ -94,7 +102,11 @@ impl HelloParser {
         let within = bytes.len().min(self.record_left);
         let (content, after) = bytes.split_at(within);
         let left = if self.in_message_header < MESSAGE_HEADER {
-            let left = fill(&mut self.message_header, &mut self.in_message_header, content);
+            let left = fill(
+                &mut self.message_header,
+                &mut self.in_message_header,
+                content,
+            );
             self.check_message();
             left
         } else {
@@ -106,7 +118,11 @@ impl HelloParser {
         let finished = self.in_message_header == MESSAGE_HEADER && self.message_left == 0;
         if finished && self.state == HelloState::Partial {
             // Bytes that are left in the record belong to a second handshake message.
-            self.state = if self.record_left > 0 { HelloState::Followed } else { HelloState::Complete { early_data: false } };
+            self.state = if self.record_left > 0 {
+                HelloState::Followed
+            } else {
+                HelloState::Complete { early_data: false }
+            };
         }
         // A ClientHello may continue in the next record.
         if self.record_left == 0 {
@@ -120,7 +136,8 @@ impl HelloParser {
         let [kind, major, _, high, low] = self.header;
         let wrong = kind != HANDSHAKE || (self.in_header > 1 && major != 3);
         let length = usize::from(u16::from_be_bytes([high, low]));
-        if wrong || (self.in_header == RECORD_HEADER && !(1..=MAX_RECORD_CONTENT).contains(&length)) {
+        if wrong || (self.in_header == RECORD_HEADER && !(1..=MAX_RECORD_CONTENT).contains(&length))
+        {
             self.state = HelloState::Other;
         }
         self.record_left = length;
@@ -151,7 +168,8 @@ fn fill<'b, const N: usize>(header: &mut [u8; N], have: &mut usize, bytes: &'b [
 fn message_body(mut records: &[u8]) -> Option<Vec<u8>> {
     let mut message = Vec::with_capacity(records.len());
     while let Some((header, rest)) = records.split_first_chunk::<RECORD_HEADER>() {
-        let (content, after) = rest.split_at_checked(usize::from(u16::from_be_bytes([header[3], header[4]])))?;
+        let (content, after) =
+            rest.split_at_checked(usize::from(u16::from_be_bytes([header[3], header[4]])))?;
         message.extend_from_slice(content);
         records = after;
     }
@@ -182,10 +200,15 @@ fn early_data(body: &[u8]) -> Option<bool> {
 
 /// Removes a big-endian number of `width` bytes from the front of `rest`.
 fn take_number(rest: &mut &[u8], width: usize) -> Option<usize> {
-    Some(rest.split_off(..width)?.iter().fold(0, |number, byte| number << 8 | usize::from(*byte)))
+    Some(
+        rest.split_off(..width)?
+            .iter()
+            .fold(0, |number, byte| number << 8 | usize::from(*byte)),
+    )
 }
 
-/// Removes a TLS vector from the front of `rest`: a length of `width` bytes, and that many bytes of content.
+/// Removes a TLS vector from the front of `rest`: a length of `width` bytes, and that many bytes of
+/// content.
 fn take_vector<'b>(rest: &mut &'b [u8], width: usize) -> Option<&'b [u8]> {
     let length = take_number(rest, width)?;
     rest.split_off(..length)
@@ -201,7 +224,11 @@ mod tests {
     use super::*;
 
     fn state_of(bytes: &[u8], cuts: &[usize]) -> HelloState {
-        let mut ends: Vec<usize> = cuts.iter().map(|cut| cut % (bytes.len() + 1)).chain([bytes.len()]).collect();
+        let mut ends: Vec<usize> = cuts
+            .iter()
+            .map(|cut| cut % (bytes.len() + 1))
+            .chain([bytes.len()])
+            .collect();
         ends.sort_unstable();
         let (mut hello, mut before) = (HelloParser::default(), 0);
         for end in ends {
@@ -216,7 +243,9 @@ mod tests {
         let mut message = hello[RECORD_HEADER..].to_vec();
         let mut out = Vec::new();
         for size in sizes.iter().copied().chain([MAX_RECORD_CONTENT]) {
-            let content: Vec<u8> = message.drain(..size.clamp(1, MAX_RECORD_CONTENT).min(message.len())).collect();
+            let content: Vec<u8> = message
+                .drain(..size.clamp(1, MAX_RECORD_CONTENT).min(message.len()))
+                .collect();
             if !content.is_empty() {
                 out.extend([HANDSHAKE, 3, 1]);
                 out.extend(u16::try_from(content.len()).expect("short").to_be_bytes());
@@ -234,8 +263,11 @@ mod tests {
             .expect("versions")
             .with_root_certificates(rustls::RootCertStore::empty())
             .with_no_client_auth();
-        let mut client =
-            rustls::ClientConnection::new(Arc::new(config), "kubernetes".try_into().expect("a name")).expect("a client");
+        let mut client = rustls::ClientConnection::new(
+            Arc::new(config),
+            "kubernetes".try_into().expect("a name"),
+        )
+        .expect("a client");
         let mut bytes = Vec::new();
         client.write_tls(&mut bytes).expect("written");
         bytes
@@ -244,18 +276,34 @@ mod tests {
     #[test]
     fn a_client_hello_is_complete_with_its_last_byte() {
         for hello in [real_hello(), hello()] {
-            assert_eq!(state_of(&hello, &[]), HelloState::Complete { early_data: false });
+            assert_eq!(
+                state_of(&hello, &[]),
+                HelloState::Complete { early_data: false }
+            );
             for end in 0..hello.len() {
-                assert_eq!(state_of(&hello[..end], &[]), HelloState::Partial, "after {end} bytes");
+                assert_eq!(
+                    state_of(&hello[..end], &[]),
+                    HelloState::Partial,
+                    "after {end} bytes"
+                );
             }
         }
     }
 
     #[test]
     fn early_data_is_found_wherever_its_extension_stands() {
-        assert_eq!(state_of(&hello_with(&[42]), &[]), HelloState::Complete { early_data: true });
-        assert_eq!(state_of(&hello_with(&[0, 43, 42, 51]), &[]), HelloState::Complete { early_data: true });
-        assert_eq!(state_of(&hello_with(&[]), &[]), HelloState::Complete { early_data: false });
+        assert_eq!(
+            state_of(&hello_with(&[42]), &[]),
+            HelloState::Complete { early_data: true }
+        );
+        assert_eq!(
+            state_of(&hello_with(&[0, 43, 42, 51]), &[]),
+            HelloState::Complete { early_data: true }
+        );
+        assert_eq!(
+            state_of(&hello_with(&[]), &[]),
+            HelloState::Complete { early_data: false }
+        );
     }
 
     #[test]
@@ -264,12 +312,20 @@ mod tests {
         assert_eq!(state_of(&more, &[]), HelloState::Followed);
         let mut seen = HelloParser::default();
         seen.feed(&more, more.len());
-        assert_eq!(seen.length(), hello().len(), "without the bytes that follow");
+        assert_eq!(
+            seen.length(),
+            hello().len(),
+            "without the bytes that follow"
+        );
         let mut same_record = hello();
         same_record.push(0);
         same_record[4] += 1;
         assert_eq!(state_of(&same_record, &[]), HelloState::Followed);
-        assert_eq!(state_of(&same_record[..same_record.len() - 1], &[]), HelloState::Followed, "its record announces more");
+        assert_eq!(
+            state_of(&same_record[..same_record.len() - 1], &[]),
+            HelloState::Followed,
+            "its record announces more"
+        );
     }
 
     #[test]
@@ -294,7 +350,11 @@ mod tests {
         for bytes in wrong {
             assert_eq!(state_of(bytes, &[]), HelloState::Other, "{bytes:x?}");
         }
-        assert_eq!(state_of(b"\x16\x03\x01\0\x04\x01\0\0\0", &[]), HelloState::Other, "an empty hello");
+        assert_eq!(
+            state_of(b"\x16\x03\x01\0\x04\x01\0\0\0", &[]),
+            HelloState::Other,
+            "an empty hello"
+        );
     }
 
     proptest! {

@@ -1,4 +1,5 @@
-//! The table of connected clients: enforces the connection limit, and knows which connections lead to which upstream.
+//! The table of connected clients: enforces the connection limit, and knows which connections lead
+//! to which upstream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,9 +19,11 @@ pub(super) struct Clients {
     table: Mutex<Table>,
     /// The number of connected clients. Changes only while `table` is locked.
     open: watch::Sender<usize>,
-    /// The number of established connections to each upstream. Upstreams without connections are left out.
+    /// The number of established connections to each upstream. Upstreams without connections are
+    /// left out.
     connections: watch::Sender<BTreeMap<Endpoint, u32>>,
-    /// The drain is over. Each connection is reset at the age of [`policy::DRAIN_MIN_CONNECTION_AGE`].
+    /// The drain is over. Each connection is reset at the age of
+    /// [`policy::DRAIN_MIN_CONNECTION_AGE`].
     pub(super) closing: CancellationToken,
     /// After `closing`: resets all connections, whatever their age.
     pub(super) reset_all: CancellationToken,
@@ -29,7 +32,8 @@ pub(super) struct Clients {
 #[derive(Debug, Default)]
 struct Table {
     next_id: u64,
-    /// Clients that may be evicted, oldest first: they have neither sent a complete ClientHello nor been answered.
+    /// Clients that may be evicted, oldest first: they have neither sent a complete ClientHello nor
+    /// been answered.
     silent: BTreeMap<u64, CancellationToken>,
     traffic: BTreeMap<Endpoint, EndpointTraffic>,
     /// Endpoints whose trust was withdrawn, until they are routed again.
@@ -75,7 +79,8 @@ impl Clients {
         })
     }
 
-    /// Issues a permit. At the limit, the oldest silent client is evicted to make room; [`None`] if no client is silent.
+    /// Issues a permit. At the limit, the oldest silent client is evicted to make room; [`None`] if
+    /// no client is silent.
     pub(super) fn admit(self: &Arc<Clients>) -> Option<ConnectionPermit> {
         let mut table = self.table.lock();
         if self.is_full() {
@@ -88,7 +93,12 @@ impl Clients {
         table.next_id += 1;
         let evicted = CancellationToken::new();
         table.silent.insert(id, evicted.clone());
-        Some(ConnectionPermit { clients: self.clone(), id, accepted_at: Instant::now(), evicted })
+        Some(ConnectionPermit {
+            clients: self.clone(),
+            id,
+            accepted_at: Instant::now(),
+            evicted,
+        })
     }
 
     /// The number of connected clients, whatever their phase.
@@ -116,7 +126,8 @@ impl Clients {
         self.connections.subscribe()
     }
 
-    /// Publishes the number of an endpoint's connections. The caller holds the table's lock, so that updates stay in order.
+    /// Publishes the number of an endpoint's connections. The caller holds the table's lock, so
+    /// that updates stay in order.
     fn update_connections(&self, endpoint: Endpoint, traffic: &EndpointTraffic) {
         let open = u32::try_from(traffic.open.len()).unwrap_or(u32::MAX);
         self.connections.send_modify(|all| {
@@ -130,44 +141,81 @@ impl Clients {
 
     /// Connections and bytes by upstream. Bytes include those of closed connections.
     pub(super) fn totals(&self) -> BTreeMap<Endpoint, Totals> {
-        self.table.lock().traffic.iter().map(|(endpoint, traffic)| (*endpoint, traffic.totals())).collect()
+        self.table
+            .lock()
+            .traffic
+            .iter()
+            .map(|(endpoint, traffic)| (*endpoint, traffic.totals()))
+            .collect()
     }
 
     /// Whether an upstream has established connections.
     pub(super) fn has_connections(&self, endpoint: Endpoint) -> bool {
-        self.table.lock().traffic.get(&endpoint).is_some_and(|traffic| !traffic.open.is_empty())
+        self.table
+            .lock()
+            .traffic
+            .get(&endpoint)
+            .is_some_and(|traffic| !traffic.open.is_empty())
     }
 
     /// The established connections to an upstream.
     pub(super) fn connections_to(&self, endpoint: Endpoint) -> Vec<Arc<ConnectionStats>> {
-        self.table.lock().traffic.get(&endpoint).into_iter().flat_map(|traffic| traffic.open.values()).cloned().collect()
+        self.table
+            .lock()
+            .traffic
+            .get(&endpoint)
+            .into_iter()
+            .flat_map(|traffic| traffic.open.values())
+            .cloned()
+            .collect()
     }
 
-    /// Whether any connection, open or closed, has received something from an upstream after that moment.
+    /// Whether any connection, open or closed, has received something from an upstream after that
+    /// moment.
     pub(super) fn has_received_since(&self, endpoint: Endpoint, since: Moment) -> bool {
-        self.table.lock().traffic.get(&endpoint).is_some_and(|traffic| traffic.last_received().is_some_and(|last| last > since))
+        self.table
+            .lock()
+            .traffic
+            .get(&endpoint)
+            .is_some_and(|traffic| traffic.last_received().is_some_and(|last| last > since))
     }
 
-    /// Calls `visit` with the established connections of each upstream. The table is locked meanwhile, so `visit` must not call
-    /// other methods of this type.
-    pub(super) fn for_each_upstream(&self, mut visit: impl FnMut(Endpoint, &mut dyn Iterator<Item = &Arc<ConnectionStats>>)) {
+    /// Calls `visit` with the established connections of each upstream. The table is locked
+    /// meanwhile, so `visit` must not call other methods of this type.
+    pub(super) fn for_each_upstream(
+        &self,
+        mut visit: impl FnMut(Endpoint, &mut dyn Iterator<Item = &Arc<ConnectionStats>>),
+    ) {
         let table = self.table.lock();
-        for (endpoint, traffic) in table.traffic.iter().filter(|(_, traffic)| !traffic.open.is_empty()) {
+        for (endpoint, traffic) in table
+            .traffic
+            .iter()
+            .filter(|(_, traffic)| !traffic.open.is_empty())
+        {
             visit(*endpoint, &mut traffic.open.values());
         }
     }
 
-    /// Records that trust in an endpoint was withdrawn. If there are too many such endpoints, the endpoints without connections
-    /// are forgotten.
+    /// Records that trust in an endpoint was withdrawn. If there are too many such endpoints, the
+    /// endpoints without connections are forgotten.
     pub(super) fn distrust(&self, endpoint: Endpoint) {
-        let Table { distrusted, traffic, .. } = &mut *self.table.lock();
+        let Table {
+            distrusted,
+            traffic,
+            ..
+        } = &mut *self.table.lock();
         if distrusted.len() > policy::MAX_ENDPOINTS {
-            distrusted.retain(|known| traffic.get(known).is_some_and(|traffic| !traffic.open.is_empty()));
+            distrusted.retain(|known| {
+                traffic
+                    .get(known)
+                    .is_some_and(|traffic| !traffic.open.is_empty())
+            });
         }
         distrusted.insert(endpoint);
     }
 
-    /// Whether trust in an endpoint was withdrawn. An endpoint that is routed again is trusted again.
+    /// Whether trust in an endpoint was withdrawn. An endpoint that is routed again is trusted
+    /// again.
     pub(super) fn is_distrusted(&self, endpoint: Endpoint, is_routed: bool) -> bool {
         let mut table = self.table.lock();
         if is_routed {
@@ -178,40 +226,58 @@ impl Clients {
 
     /// Drops the totals of the selected upstreams, unless they have established connections.
     pub(super) fn drop_idle_totals(&self, is_selected: impl Fn(Endpoint) -> bool) {
-        self.table.lock().traffic.retain(|endpoint, traffic| !is_selected(*endpoint) || !traffic.open.is_empty());
+        self.table
+            .lock()
+            .traffic
+            .retain(|endpoint, traffic| !is_selected(*endpoint) || !traffic.open.is_empty());
     }
 }
 
 impl EndpointTraffic {
     fn last_received(&self) -> Option<Moment> {
-        self.open.values().map(|connection| connection.last_from_upstream()).max().max(self.closed_last_received)
+        self.open
+            .values()
+            .map(|connection| connection.last_from_upstream())
+            .max()
+            .max(self.closed_last_received)
     }
 
     fn totals(&self) -> Totals {
-        self.open.values().fold(self.closed, |sum, connection| Totals {
-            open: sum.open + 1,
-            to_upstream: sum.to_upstream + connection.to_upstream(),
-            to_client: sum.to_client + connection.to_client(),
-        })
+        self.open
+            .values()
+            .fold(self.closed, |sum, connection| Totals {
+                open: sum.open + 1,
+                to_upstream: sum.to_upstream + connection.to_upstream(),
+                to_client: sum.to_client + connection.to_client(),
+            })
     }
 }
 
 impl ConnectionPermit {
-    /// Protects the client from eviction, because it has sent a complete ClientHello or was answered.
+    /// Protects the client from eviction, because it has sent a complete ClientHello or was
+    /// answered.
     pub(super) fn protect(&self) {
         self.clients.table.lock().silent.remove(&self.id);
     }
 
     /// Lists the connection under its upstream until the guard is dropped.
-    pub(super) fn forwarding(&self, endpoint: Endpoint, stats: Arc<ConnectionStats>) -> ForwardingGuard<'_> {
+    pub(super) fn forwarding(
+        &self,
+        endpoint: Endpoint,
+        stats: Arc<ConnectionStats>,
+    ) -> ForwardingGuard<'_> {
         let mut table = self.clients.table.lock();
         let traffic = table.traffic.entry(endpoint).or_default();
         traffic.open.insert(self.id, stats);
         self.clients.update_connections(endpoint, traffic);
-        ForwardingGuard { permit: self, endpoint }
+        ForwardingGuard {
+            permit: self,
+            endpoint,
+        }
     }
 
-    /// Completes when the proxy has to reset the connection: with [`RejectReason::Evicted`] or [`RejectReason::Shutdown`].
+    /// Completes when the proxy has to reset the connection: with [`RejectReason::Evicted`] or
+    /// [`RejectReason::Shutdown`].
     pub(super) async fn reset_requested(&self) -> RejectReason {
         let clients = &self.clients;
         tokio::select! {
@@ -219,7 +285,11 @@ impl ConnectionPermit {
             () = clients.closing.cancelled() => {}
         }
         // Boxed, so that the timer takes no memory until the agent stops.
-        let _ = Box::pin(timeout_at(self.accepted_at + policy::DRAIN_MIN_CONNECTION_AGE, clients.reset_all.cancelled())).await;
+        let _ = Box::pin(timeout_at(
+            self.accepted_at + policy::DRAIN_MIN_CONNECTION_AGE,
+            clients.reset_all.cancelled(),
+        ))
+        .await;
         RejectReason::Shutdown
     }
 }
@@ -245,12 +315,18 @@ pub(super) struct ForwardingGuard<'p> {
 impl Drop for ForwardingGuard<'_> {
     fn drop(&mut self) {
         let mut table = self.permit.clients.table.lock();
-        let Some(traffic) = table.traffic.get_mut(&self.endpoint) else { return };
+        let Some(traffic) = table.traffic.get_mut(&self.endpoint) else {
+            return;
+        };
         if let Some(connection) = traffic.open.remove(&self.permit.id) {
             traffic.closed.to_upstream += connection.to_upstream();
             traffic.closed.to_client += connection.to_client();
-            traffic.closed_last_received = traffic.closed_last_received.max(Some(connection.last_from_upstream()));
-            self.permit.clients.update_connections(self.endpoint, traffic);
+            traffic.closed_last_received = traffic
+                .closed_last_received
+                .max(Some(connection.last_from_upstream()));
+            self.permit
+                .clients
+                .update_connections(self.endpoint, traffic);
         }
     }
 }

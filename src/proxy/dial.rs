@@ -58,13 +58,21 @@ pub(super) struct Dials<'n> {
 
 impl<'n> Dials<'n> {
     pub(super) fn new(net: &'n dyn Net) -> Dials<'n> {
-        Dials { net, in_flight: Vec::new(), next_start: Instant::now() }
+        Dials {
+            net,
+            in_flight: Vec::new(),
+            next_start: Instant::now(),
+        }
     }
 
     pub(super) fn start(&mut self, candidate: DialTarget) {
         let started = Instant::now();
         self.next_start = started + candidate.attempt_delay;
-        self.in_flight.push(Dial { candidate, started, connecting: self.net.connect(candidate.endpoint.addr()) });
+        self.in_flight.push(Dial {
+            candidate,
+            started,
+            connecting: self.net.connect(candidate.endpoint.addr()),
+        });
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -72,13 +80,19 @@ impl<'n> Dials<'n> {
     }
 
     pub(super) fn contains(&self, endpoint: Endpoint) -> bool {
-        self.in_flight.iter().any(|dial| dial.candidate.endpoint == endpoint)
+        self.in_flight
+            .iter()
+            .any(|dial| dial.candidate.endpoint == endpoint)
     }
 
-    /// When the next dial may start: after the attempt delay of the newest dial, or at once if the newest dial has failed or no
-    /// dial is in flight.
+    /// When the next dial may start: after the attempt delay of the newest dial, or at once if the
+    /// newest dial has failed or no dial is in flight.
     pub(super) fn next_start(&self) -> Instant {
-        if self.is_empty() { Instant::now() } else { self.next_start }
+        if self.is_empty() {
+            Instant::now()
+        } else {
+            self.next_start
+        }
     }
 
     /// When the first dial timeout passes.
@@ -86,8 +100,8 @@ impl<'n> Dials<'n> {
         self.in_flight.iter().map(Dial::deadline).min()
     }
 
-    /// Waits until a dial connects or fails. If several have finished, the oldest is returned. Never completes while no dial is
-    /// in flight. Cancel-safe.
+    /// Waits until a dial connects or fails. If several have finished, the oldest is returned.
+    /// Never completes while no dial is in flight. Cancel-safe.
     pub(super) async fn finished(&mut self) -> (Dial<'n>, io::Result<Box<dyn Stream>>) {
         poll_fn(|cx| {
             for index in 0..self.in_flight.len() {

@@ -1,13 +1,15 @@
 //! Detects connections that come back to this agent.
 //!
-//! An endpoint may be the listener of another agent, which in turn may have an endpoint that leads back here. A client's
-//! connection then returns as a new client, and would be forwarded again, until a node has no file descriptors left. Such a
-//! connection can be recognised: the connection begins with the ClientHello of a client that is still racing. TLS clients never
-//! send the same ClientHello twice, because it contains 32 random bytes.
+//! An endpoint may be the listener of another agent, which in turn may have an endpoint that leads
+//! back here. A client's connection then returns as a new client, and would be forwarded again,
+//! until a node has no file descriptors left. Such a connection can be recognised: the connection
+//! begins with the ClientHello of a client that is still racing. TLS clients never send the same
+//! ClientHello twice, because it contains 32 random bytes.
 //!
-//! The race of a returned connection prefers upstreams of the same health state that have not received the ClientHello yet. The
-//! connection therefore passes each agent at most once for each endpoint of that agent. Where no other upstream exists, at most
-//! [`MAX_RACES_PER_HELLO`] races run with one ClientHello; further clients wait. These clients are not rejected, because a test
+//! The race of a returned connection prefers upstreams of the same health state that have not
+//! received the ClientHello yet. The connection therefore passes each agent at most once for each
+//! endpoint of that agent. Where no other upstream exists, at most [`MAX_RACES_PER_HELLO`] races
+//! run with one ClientHello; further clients wait. These clients are not rejected, because a test
 //! tool may send the same ClientHello repeatedly.
 
 use std::collections::HashMap;
@@ -63,17 +65,30 @@ impl LoopGuard {
         }
     }
 
-    /// Registers a race with this ClientHello. The second value is true for a loop: another race has already sent the ClientHello
-    /// to an endpoint.
+    /// Registers a race with this ClientHello. The second value is true for a loop: another race
+    /// has already sent the ClientHello to an endpoint.
     pub(super) fn enter(self: &Arc<LoopGuard>, hello: &[u8]) -> (LoopEntry, bool) {
         let key = self.hasher.hash_one(hello);
         let mut hellos = self.hellos.lock();
         let permits = || Arc::new(Semaphore::new(MAX_RACES_PER_HELLO));
-        let races = hellos.entry(key).or_insert_with(|| HelloRaces { count: 0, permits: permits(), forwarded_to: Vec::new() });
+        let races = hellos.entry(key).or_insert_with(|| HelloRaces {
+            count: 0,
+            permits: permits(),
+            forwarded_to: Vec::new(),
+        });
         races.count += 1;
         let is_loop = !races.forwarded_to.is_empty();
         let permits = races.permits.clone();
-        (LoopEntry { guard: self.clone(), key, forwarded_to: Vec::new(), permits, permit: None }, is_loop)
+        (
+            LoopEntry {
+                guard: self.clone(),
+                key,
+                forwarded_to: Vec::new(),
+                permits,
+                permit: None,
+            },
+            is_loop,
+        )
     }
 }
 
@@ -92,15 +107,21 @@ impl LoopEntry {
         }
     }
 
-    /// Among candidates of the same health state, moves those to the end that another race has sent this ClientHello to.
+    /// Among candidates of the same health state, moves those to the end that another race has sent
+    /// this ClientHello to.
     pub(super) fn prefer_others(&self, candidates: &mut [DialTarget]) {
         let hellos = self.guard.hellos.lock();
-        let Some(races) = hellos.get(&self.key).filter(|races| races.forwarded_to.len() > self.forwarded_to.len()) else {
+        let Some(races) = hellos
+            .get(&self.key)
+            .filter(|races| races.forwarded_to.len() > self.forwarded_to.len())
+        else {
             return;
         };
         let count = |all: &[Endpoint], endpoint| all.iter().filter(|one| **one == endpoint).count();
-        // `races` also counts what this race has sent. Only a surplus shows that another race used the endpoint.
-        let has_it_already = |endpoint| count(&races.forwarded_to, endpoint) > count(&self.forwarded_to, endpoint);
+        // `races` also counts what this race has sent. Only a surplus shows that another race used
+        // the endpoint.
+        let has_it_already =
+            |endpoint| count(&races.forwarded_to, endpoint) > count(&self.forwarded_to, endpoint);
         for alike in candidates.chunk_by_mut(|one, next| one.state == next.state) {
             alike.sort_by_key(|one| has_it_already(one.endpoint));
         }
@@ -110,7 +131,9 @@ impl LoopEntry {
 impl Drop for LoopEntry {
     fn drop(&mut self) {
         let mut hellos = self.guard.hellos.lock();
-        let Some(races) = hellos.get_mut(&self.key) else { return };
+        let Some(races) = hellos.get_mut(&self.key) else {
+            return;
+        };
         races.count -= 1;
         for endpoint in &self.forwarded_to {
             if let Some(index) = races.forwarded_to.iter().position(|one| one == endpoint) {

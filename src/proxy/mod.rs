@@ -1,20 +1,24 @@
 //! The data path: accepts clients, finds an upstream for each of them, and forwards bytes.
 //!
-//! A client should not notice that an apiserver died a moment ago. A TLS ClientHello has no effect until it is answered, so the
-//! proxy may send the same ClientHello to several upstreams until an upstream answers. This hides failures that no health check
-//! has noticed yet. Once an upstream has answered, the proxy only forwards bytes.
+//! A client should not notice that an apiserver died a moment ago. A TLS ClientHello has no effect
+//! until it is answered, so the proxy may send the same ClientHello to several upstreams until an
+//! upstream answers. This hides failures that no health check has noticed yet. Once an upstream has
+//! answered, the proxy only forwards bytes.
 //!
 //! The steps of one client, and their modules:
 //!
 //! 1. `accept` accepts the connection, and `clients` issues its permit.
 //! 2. `session` reads the ClientHello. `client_hello` parses it, and `replay_buffer` keeps it.
-//! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the upstream that connects (`attempt`). The first upstream
-//!    that answers wins. `replay_budget` limits replays, and `loop_guard` detects connections that come back to this agent.
-//! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then races again.
-//! 5. `forward` copies bytes in both directions. `liveness` resets connections whose upstream no longer acknowledges.
+//! 3. `race` dials upstreams (`dial`) and sends the ClientHello to the upstream that connects
+//!    (`attempt`). The first upstream that answers wins. `replay_budget` limits replays, and
+//!    `loop_guard` detects connections that come back to this agent.
+//! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then
+//!    races again.
+//! 5. `forward` copies bytes in both directions. `liveness` resets connections whose upstream no
+//!    longer acknowledges.
 //!
-//! The proxy never waits for the engine. Each new connection reads the newest [`Routing`], and `events` tells the engine what the
-//! proxy observes.
+//! The proxy never waits for the engine. Each new connection reads the newest [`Routing`], and
+//! `events` tells the engine what the proxy observes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +62,8 @@ mod wait_queue;
 
 /// An accept loop that does not answer a [`HealthPing`] within this time counts as stuck.
 const HEALTH_PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// While connections to a hung endpoint are being reset, all of them are scanned for received data at most this often.
+/// While connections to a hung endpoint are being reset, all of them are scanned for received data
+/// at most this often.
 const RECEIVED_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for connections to close after a reset was requested.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -123,8 +128,19 @@ impl Proxy {
         accept_loops.close();
         let watch_task = Arc::new(Supervised::new("connections"));
         let (watched, watching, closed) = (shared.clone(), watch_task.clone(), closing.clone());
-        tokio::spawn(async move { watching.run(|| liveness::run(watched.clone(), closed.clone())).await });
-        Proxy { shared, health_pings, accept_loops, closing, ended, watch_task }
+        tokio::spawn(async move {
+            watching
+                .run(|| liveness::run(watched.clone(), closed.clone()))
+                .await
+        });
+        Proxy {
+            shared,
+            health_pings,
+            accept_loops,
+            closing,
+            ended,
+            watch_task,
+        }
     }
 
     /// Completes when an accept loop has ended, for whatever reason, [`Proxy::stop`] included.
@@ -137,31 +153,48 @@ impl Proxy {
         &self.watch_task
     }
 
-    /// Releases the clients that wait now, [`policy::RELEASE_BATCH`] at a time. To be called when an endpoint starts to answer.
+    /// Releases the clients that wait now, [`policy::RELEASE_BATCH`] at a time. To be called when
+    /// an endpoint starts to answer.
     pub(crate) fn release_clients(&self) {
         self.shared.wait_queue.release();
     }
 
     /// Resets the established connections to an endpoint, spread evenly over `over`.
     ///
-    /// With `silent_since`, resetting stops as soon as any connection to the endpoint has received something after that moment:
-    /// the endpoint then still serves established connections, even if new connections get no answer.
-    pub(crate) fn reset(&self, endpoint: Endpoint, reason: ResetReason, silent_since: Option<Moment>, over: Duration) {
+    /// With `silent_since`, resetting stops as soon as any connection to the endpoint has received
+    /// something after that moment: the endpoint then still serves established connections, even if
+    /// new connections get no answer.
+    pub(crate) fn reset(
+        &self,
+        endpoint: Endpoint,
+        reason: ResetReason,
+        silent_since: Option<Moment>,
+        over: Duration,
+    ) {
         if reason == ResetReason::TrustWithdrawn {
             self.shared.clients.distrust(endpoint);
         }
         let connections = self.shared.clients.connections_to(endpoint);
-        let Ok(count) = u32::try_from(connections.len()) else { return };
+        let Ok(count) = u32::try_from(connections.len()) else {
+            return;
+        };
         let shared = self.shared.clone();
         tokio::spawn(async move {
             let (begun, mut last_scan) = (Instant::now(), None);
             for (turn, connection) in (0_u32..).zip(connections) {
                 sleep_until(begun + over.mul_f64(f64::from(turn) / f64::from(count))).await;
-                // With very many connections, a scan before each reset would take longer than the interval between resets.
-                let scan = last_scan.is_none_or(|last: Instant| last.elapsed() >= RECEIVED_SCAN_INTERVAL);
-                last_scan = if scan { Some(Instant::now()) } else { last_scan };
+                // With very many connections, a scan before each reset would take longer than the
+                // interval between resets.
+                let scan =
+                    last_scan.is_none_or(|last: Instant| last.elapsed() >= RECEIVED_SCAN_INTERVAL);
+                last_scan = if scan {
+                    Some(Instant::now())
+                } else {
+                    last_scan
+                };
                 let has_received = |since| {
-                    connection.last_from_upstream() > since || (scan && shared.clients.has_received_since(endpoint, since))
+                    connection.last_from_upstream() > since
+                        || (scan && shared.clients.has_received_since(endpoint, since))
                 };
                 if silent_since.is_some_and(has_received) {
                     tracing::info!(%endpoint, "stopped resetting connections: the endpoint still serves established ones");
@@ -174,8 +207,10 @@ impl Proxy {
 
     /// Stops the proxy in three steps:
     ///
-    /// 1. The proxy continues to accept and serve clients for `drain`, or until no client is connected.
-    /// 2. The proxy closes the listeners. Each connection is reset once it is [`policy::DRAIN_MIN_CONNECTION_AGE`] old.
+    /// 1. The proxy continues to accept and serve clients for `drain`, or until no client is
+    ///    connected.
+    /// 2. The proxy closes the listeners. Each connection is reset once it is
+    ///    [`policy::DRAIN_MIN_CONNECTION_AGE`] old.
     /// 3. The proxy resets the remaining connections.
     ///
     /// Cancelling `force` ends the first two steps at once.
@@ -206,7 +241,8 @@ impl Proxy {
         self.shared.clients.reset_all.cancel();
     }
 
-    /// Whether all accept loops respond within a second. A proxy that was stopped counts as responsive.
+    /// Whether all accept loops respond within a second. A proxy that was stopped counts as
+    /// responsive.
     pub(crate) async fn is_responsive(&self) -> bool {
         if self.closing.is_cancelled() {
             return true;
@@ -225,8 +261,12 @@ impl Proxy {
 
     /// Drops the counts of an endpoint that the engine no longer knows.
     pub(crate) fn forget(&self, endpoint: Endpoint) {
-        self.shared.clients.drop_idle_totals(|other| other == endpoint);
-        self.shared.stats.count(|counts| drop(counts.upstreams.remove(&endpoint)));
+        self.shared
+            .clients
+            .drop_idle_totals(|other| other == endpoint);
+        self.shared
+            .stats
+            .count(|counts| drop(counts.upstreams.remove(&endpoint)));
     }
 
     pub(crate) fn stats(&self) -> ProxyStats {
@@ -244,28 +284,37 @@ impl Proxy {
 }
 
 impl ProxyState {
-    /// Whether trust in an endpoint was withdrawn and the routing has not named the endpoint since. A race that began before the
-    /// withdrawal may still be won by that endpoint.
+    /// Whether trust in an endpoint was withdrawn and the routing has not named the endpoint since.
+    /// A race that began before the withdrawal may still be won by that endpoint.
     fn is_distrusted(&self, endpoint: Endpoint) -> bool {
         let is_routed = self.routing.borrow().state(endpoint).is_some();
         self.clients.is_distrusted(endpoint, is_routed)
     }
 
     /// Counts a finished dial, and passes `event` to the engine.
-    fn dial_finished(&self, endpoint: Endpoint, outcome: DialOutcome, event: Option<UpstreamEvent>) {
-        self.count_upstream(endpoint, |counts| *counts.dials.entry(outcome).or_default() += 1);
+    fn dial_finished(
+        &self,
+        endpoint: Endpoint,
+        outcome: DialOutcome,
+        event: Option<UpstreamEvent>,
+    ) {
+        self.count_upstream(endpoint, |counts| {
+            *counts.dials.entry(outcome).or_default() += 1
+        });
         if let Some(event) = event {
             self.report(endpoint, event);
         }
     }
 
-    /// Changes the counts of one upstream. If there are counts of too many upstreams, the counts of upstreams without connections
-    /// are dropped.
+    /// Changes the counts of one upstream. If there are counts of too many upstreams, the counts of
+    /// upstreams without connections are dropped.
     fn count_upstream(&self, endpoint: Endpoint, change: impl FnOnce(&mut UpstreamCounts)) {
         if self.stats.count_upstream(endpoint, change) {
             self.clients.drop_idle_totals(|_| true);
             self.stats.count(|counts| {
-                counts.upstreams.retain(|known, _| *known == endpoint || self.clients.has_connections(*known));
+                counts
+                    .upstreams
+                    .retain(|known, _| *known == endpoint || self.clients.has_connections(*known));
             });
         }
     }

@@ -1,8 +1,9 @@
 //! The race of one client's connection attempts, in the manner of Happy Eyeballs (RFC 8305).
 //!
-//! Each upstream passes two stages. A *dial* is in flight until it connects, fails or times out. The first dial to connect ends
-//! the others. The connected upstream becomes an [`Attempt`]: the proxy sends it the client's bytes, and the attempt wins when
-//! the upstream answers with a TLS handshake record. A connection alone proves nothing, because the kernel of a hung apiserver
+//! Each upstream passes two stages. A *dial* is in flight until it connects, fails or times out.
+//! The first dial to connect ends the others. The connected upstream becomes an [`Attempt`]: the
+//! proxy sends it the client's bytes, and the attempt wins when the upstream answers with a TLS
+//! handshake record. A connection alone proves nothing, because the kernel of a hung apiserver
 //! still accepts.
 //!
 //! When does the race move on to one more upstream?
@@ -14,15 +15,16 @@
 //! | was `down` already when it was dialled | as above, but the attempt continues beside the new attempt: the upstream may be recovering |
 //! | is silent for the first-byte timeout | if the replay budget allows: one more TLS handshake is load for the control plane |
 //!
-//! A load balancer that refused or closed is dialled again after all others ([`DialTarget::max_redials`]), because its next
-//! connection may lead to another apiserver.
+//! A load balancer that refused or closed is dialled again after all others
+//! ([`DialTarget::max_redials`]), because its next connection may lead to another apiserver.
 //!
-//! If no upstream is left, the client waits, even if an upstream closed the connection or did not answer with TLS: a load
-//! balancer without backends and an apiserver that is just stopping do that, and something usually answers within seconds. A TLS
-//! alert is an answer, and reaches the client if no upstream answers better.
+//! If no upstream is left, the client waits, even if an upstream closed the connection or did not
+//! answer with TLS: a load balancer without backends and an apiserver that is just stopping do
+//! that, and something usually answers within seconds. A TLS alert is an answer, and reaches the
+//! client if no upstream answers better.
 //!
-//! Only a ClientHello is ever replayed. Once the client has sent anything else, one upstream remains, and the client receives
-//! that upstream's answer, close or reset.
+//! Only a ClientHello is ever replayed. Once the client has sent anything else, one upstream
+//! remains, and the client receives that upstream's answer, close or reset.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -73,7 +75,8 @@ pub(super) struct Race<'a, 'c> {
     context: &'a mut ClientContext<'c>,
     /// Upstreams that are still to be dialled, in order.
     candidates: VecDeque<DialTarget>,
-    /// Upstreams that this race does not dial again unless they recover, with their worst health state since they were dialled.
+    /// Upstreams that this race does not dial again unless they recover, with their worst health
+    /// state since they were dialled.
     tried: Vec<(Endpoint, HealthState)>,
     redials: u32,
     dials: Dials<'a>,
@@ -146,7 +149,8 @@ impl<'a, 'c> Race<'a, 'c> {
         self.candidates.push_back(candidate);
     }
 
-    /// Queues a redial after a refusal, an early close or an answer that is not TLS, if the upstream allows redials.
+    /// Queues a redial after a refusal, an early close or an answer that is not TLS, if the
+    /// upstream allows redials.
     fn attempt_failed(&mut self, candidate: DialTarget) {
         if self.redials < candidate.max_redials {
             self.redials += 1;
@@ -160,14 +164,16 @@ impl<'a, 'c> Race<'a, 'c> {
 
     fn start_due_dials(&mut self) {
         while self.wants_connection && self.dials.next_start() <= Instant::now() {
-            let Some(next) = self.candidates.pop_front() else { return };
+            let Some(next) = self.candidates.pop_front() else {
+                return;
+            };
             self.tried.push((next.endpoint, next.state));
             self.dials.start(next);
         }
     }
 
-    /// Ends the race when neither a dial nor an attempt is pending. The first upstream that answered at all, if only with an
-    /// alert, wins.
+    /// Ends the race when neither a dial nor an attempt is pending. The first upstream that
+    /// answered at all, if only with an alert, wins.
     fn outcome_if_nothing_is_pending(&mut self) -> Option<RaceOutcome> {
         if !self.dials.is_empty() || self.attempts.iter().any(Attempt::is_pending) {
             return None;
@@ -178,11 +184,17 @@ impl<'a, 'c> Race<'a, 'c> {
         Some(RaceOutcome::Won(self.attempts.remove(0)))
     }
 
-    /// Handles finished dials first and deadlines last: after a pause of the whole process, answers that have arrived meanwhile
-    /// count before timeouts.
+    /// Handles finished dials first and deadlines last: after a pause of the whole process, answers
+    /// that have arrived meanwhile count before timeouts.
     async fn next_event(&mut self) -> RaceEvent<'a> {
         let deadline = self.next_deadline();
-        let Race { routing, context, dials, attempts, .. } = self;
+        let Race {
+            routing,
+            context,
+            dials,
+            attempts,
+            ..
+        } = self;
         let ClientContext { client, buffer, .. } = &mut **context;
         let streams = poll_fn(|cx| {
             for (index, attempt) in attempts.iter_mut().enumerate() {
@@ -202,10 +214,18 @@ impl<'a, 'c> Race<'a, 'c> {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        let next_dial = (self.wants_connection && !self.candidates.is_empty()).then(|| self.dials.next_start());
-        let first_bytes = self.attempts.iter().filter_map(Attempt::first_byte_deadline);
+        let next_dial =
+            (self.wants_connection && !self.candidates.is_empty()).then(|| self.dials.next_start());
+        let first_bytes = self
+            .attempts
+            .iter()
+            .filter_map(Attempt::first_byte_deadline);
         let budget = self.next_budget_check.filter(|_| self.wants_replay());
-        first_bytes.chain(next_dial).chain(self.dials.next_deadline()).chain(budget).min()
+        first_bytes
+            .chain(next_dial)
+            .chain(self.dials.next_deadline())
+            .chain(budget)
+            .min()
     }
 
     fn handle(&mut self, event: RaceEvent<'a>) -> Option<RaceOutcome> {
@@ -214,8 +234,11 @@ impl<'a, 'c> Race<'a, 'c> {
             RaceEvent::Dialled(dial, Err(error)) => self.handle_dial_error(&dial, &error),
             RaceEvent::Attempt(index, event) => return self.handle_attempt(index, event),
             RaceEvent::Client(Err(_)) => return Some(RaceOutcome::ClientClosed),
-            // A TLS client that closes its side has given up. A client of another protocol may still wait for the answer.
-            RaceEvent::Client(Ok(false)) if self.context.buffer.is_tls() => return Some(RaceOutcome::ClientClosed),
+            // A TLS client that closes its side has given up. A client of another protocol may
+            // still wait for the answer.
+            RaceEvent::Client(Ok(false)) if self.context.buffer.is_tls() => {
+                return Some(RaceOutcome::ClientClosed);
+            }
             RaceEvent::Client(Ok(_)) => self.keep_one_if_not_replayable(),
             RaceEvent::RoutingChanged => self.handle_routing_change(),
             RaceEvent::DeadlinePassed => self.handle_deadlines(),
@@ -227,17 +250,26 @@ impl<'a, 'c> Race<'a, 'c> {
     fn handle_connected(&mut self, dial: &Dial<'_>, stream: Box<dyn Stream>) {
         let now = Instant::now();
         let connected = UpstreamEvent::Connected(now - dial.started);
-        self.shared.dial_finished(dial.candidate.endpoint, DialOutcome::Connected, Some(connected));
+        self.shared.dial_finished(
+            dial.candidate.endpoint,
+            DialOutcome::Connected,
+            Some(connected),
+        );
         for loser in self.dials.retain(|_| false) {
-            // Only a dial that started before the winner is evidence against its upstream. A later dial merely had less time.
+            // Only a dial that started before the winner is evidence against its upstream. A later
+            // dial merely had less time.
             let was_overtaken = loser.started < dial.started;
             let deadline = self.shared.clock.moment(now);
             let (outcome, event) = if was_overtaken {
-                (DialOutcome::Overtaken, Some(UpstreamEvent::Overtaken { deadline }))
+                (
+                    DialOutcome::Overtaken,
+                    Some(UpstreamEvent::Overtaken { deadline }),
+                )
             } else {
                 (DialOutcome::Dropped, None)
             };
-            self.shared.dial_finished(loser.candidate.endpoint, outcome, event);
+            self.shared
+                .dial_finished(loser.candidate.endpoint, outcome, event);
             self.requeue(loser.candidate);
         }
         if let Some(entry) = &mut self.context.loop_entry {
@@ -253,12 +285,20 @@ impl<'a, 'c> Race<'a, 'c> {
             ConnectionError::Refused => (DialOutcome::Refused, UpstreamEvent::Refused),
             ConnectionError::TimedOut => {
                 let deadline = self.shared.clock.moment(Instant::now());
-                (DialOutcome::TimedOut, UpstreamEvent::DialTimedOut { deadline })
+                (
+                    DialOutcome::TimedOut,
+                    UpstreamEvent::DialTimedOut { deadline },
+                )
             }
-            ConnectionError::Unreachable(reason) => (DialOutcome::Unreachable, UpstreamEvent::Unreachable(reason)),
-            ConnectionError::Local(reason) => (DialOutcome::LocalError, UpstreamEvent::LocalError(reason)),
+            ConnectionError::Unreachable(reason) => {
+                (DialOutcome::Unreachable, UpstreamEvent::Unreachable(reason))
+            }
+            ConnectionError::Local(reason) => {
+                (DialOutcome::LocalError, UpstreamEvent::LocalError(reason))
+            }
         };
-        self.shared.dial_finished(dial.candidate.endpoint, outcome, Some(event));
+        self.shared
+            .dial_finished(dial.candidate.endpoint, outcome, Some(event));
         if outcome == DialOutcome::Refused {
             self.attempt_failed(dial.candidate);
         }
@@ -268,8 +308,10 @@ impl<'a, 'c> Race<'a, 'c> {
         let buffer = &mut self.context.buffer;
         match event {
             AttemptEvent::Forwarded => {
-                // Bytes that cannot be replayed need not be kept. Discarding them makes room to read more from the client.
-                if let Some(attempt) = self.attempts.get(index).filter(|_| !buffer.is_replayable()) {
+                // Bytes that cannot be replayed need not be kept. Discarding them makes room to
+                // read more from the client.
+                if let Some(attempt) = self.attempts.get(index).filter(|_| !buffer.is_replayable())
+                {
                     buffer.discard_before(attempt.forwarded);
                 }
                 None
@@ -284,16 +326,26 @@ impl<'a, 'c> Race<'a, 'c> {
         let record_type = first_bytes.first().copied();
         let is_handshake = record_type == Some(HANDSHAKE);
         let buffer = &self.context.buffer;
-        let is_not_tls = !is_handshake && record_type != Some(ALERT) && buffer.is_exactly_one_hello();
+        let is_not_tls =
+            !is_handshake && record_type != Some(ALERT) && buffer.is_exactly_one_hello();
         let attempt = self.attempts.get_mut(index)?;
         attempt.answer = Some(first_bytes);
         if is_handshake {
-            // A late answer must not refute the suspicion that its own lateness caused. The engine believes an answer only for a
-            // ClientHello as large as the one that failed, so a size of 0 refutes nothing.
-            let hello_bytes = if attempt.is_late { 0 } else { buffer.hello_bytes() };
-            self.shared.report(attempt.candidate.endpoint, UpstreamEvent::Answered { hello_bytes });
+            // A late answer must not refute the suspicion that its own lateness caused. The engine
+            // believes an answer only for a ClientHello as large as the one that failed, so a size
+            // of 0 refutes nothing.
+            let hello_bytes = if attempt.is_late {
+                0
+            } else {
+                buffer.hello_bytes()
+            };
+            self.shared.report(
+                attempt.candidate.endpoint,
+                UpstreamEvent::Answered { hello_bytes },
+            );
         } else if is_not_tls {
-            self.shared.report(attempt.candidate.endpoint, UpstreamEvent::NotTls);
+            self.shared
+                .report(attempt.candidate.endpoint, UpstreamEvent::NotTls);
         }
         if is_handshake || !buffer.is_replayable() {
             return Some(RaceOutcome::Won(self.attempts.remove(index)));
@@ -303,7 +355,8 @@ impl<'a, 'c> Race<'a, 'c> {
             let attempt = self.attempts.remove(index);
             self.attempt_failed(attempt.candidate);
         }
-        // An attempt with an alert stays in the race, and wins only if no other upstream answers with a handshake.
+        // An attempt with an alert stays in the race, and wins only if no other upstream answers
+        // with a handshake.
         self.wants_connection |= !self.attempts.iter().any(Attempt::is_pending);
         None
     }
@@ -315,21 +368,31 @@ impl<'a, 'c> Race<'a, 'c> {
         let (buffer, shared) = (&self.context.buffer, self.shared);
         // Without a complete ClientHello, the close is no evidence against the upstream.
         if buffer.is_exactly_one_hello() {
-            shared.count_upstream(attempt.candidate.endpoint, |counts| counts.closed_early += 1);
-            shared.report(attempt.candidate.endpoint, UpstreamEvent::ClosedEarly { hello_bytes: buffer.hello_bytes() });
+            shared.count_upstream(attempt.candidate.endpoint, |counts| {
+                counts.closed_early += 1
+            });
+            shared.report(
+                attempt.candidate.endpoint,
+                UpstreamEvent::ClosedEarly {
+                    hello_bytes: buffer.hello_bytes(),
+                },
+            );
         }
         // No upstream answers half a ClientHello, however long the race lasts.
-        let is_hopeless = !buffer.is_exactly_one_hello() && self.context.wait_deadline <= Instant::now();
+        let is_hopeless =
+            !buffer.is_exactly_one_hello() && self.context.wait_deadline <= Instant::now();
         if is_hopeless || !buffer.is_replayable() {
             return Some(outcome);
         }
-        // Older attempts that are still pending are late or `down`, so the race does not wait for them alone.
+        // Older attempts that are still pending are late or `down`, so the race does not wait for
+        // them alone.
         self.wants_connection |= is_newest || !self.attempts.iter().any(Attempt::is_pending);
         self.attempt_failed(attempt.candidate);
         None
     }
 
-    /// Once the client's bytes may not be sent to one more upstream, only the newest attempt continues.
+    /// Once the client's bytes may not be sent to one more upstream, only the newest attempt
+    /// continues.
     fn keep_one_if_not_replayable(&mut self) {
         if self.context.buffer.is_replayable() {
             return;
@@ -351,11 +414,21 @@ impl<'a, 'c> Race<'a, 'c> {
             shared.dial_finished(dial.candidate.endpoint, DialOutcome::TimedOut, Some(event));
         }
         for attempt in &mut self.attempts {
-            let Some(deadline) = attempt.first_byte_deadline().filter(|deadline| *deadline <= now) else { continue };
+            let Some(deadline) = attempt
+                .first_byte_deadline()
+                .filter(|deadline| *deadline <= now)
+            else {
+                continue;
+            };
             attempt.is_late = true;
-            shared.count_upstream(attempt.candidate.endpoint, |counts| counts.no_first_byte += 1);
+            shared.count_upstream(attempt.candidate.endpoint, |counts| {
+                counts.no_first_byte += 1
+            });
             let hello_bytes = self.context.buffer.hello_bytes();
-            let event = UpstreamEvent::NoFirstByte { deadline: shared.clock.moment(deadline), hello_bytes };
+            let event = UpstreamEvent::NoFirstByte {
+                deadline: shared.clock.moment(deadline),
+                hello_bytes,
+            };
             shared.report(attempt.candidate.endpoint, event);
         }
         self.replay_if_late();
@@ -363,21 +436,30 @@ impl<'a, 'c> Race<'a, 'c> {
 
     /// Moves on to one more upstream if all attempts are late and the replay budget allows it.
     fn replay_if_late(&mut self) {
-        if self.wants_replay() && self.next_budget_check.is_none_or(|next| next <= Instant::now()) {
+        if self.wants_replay()
+            && self
+                .next_budget_check
+                .is_none_or(|next| next <= Instant::now())
+        {
             self.wants_connection = self.take_from_budget();
         }
     }
 
     fn wants_replay(&self) -> bool {
-        let all_are_late =
-            !self.attempts.is_empty() && self.attempts.iter().all(|attempt| attempt.is_late || !attempt.is_pending());
+        let all_are_late = !self.attempts.is_empty()
+            && self
+                .attempts
+                .iter()
+                .all(|attempt| attempt.is_late || !attempt.is_pending());
         let context = &*self.context;
-        let may_replay =
-            context.buffer.is_replayable() && context.replays < policy::MAX_REPLAYS_PER_CONNECTION && !self.candidates.is_empty();
+        let may_replay = context.buffer.is_replayable()
+            && context.replays < policy::MAX_REPLAYS_PER_CONNECTION
+            && !self.candidates.is_empty();
         all_are_late && may_replay && !self.wants_connection
     }
 
-    /// Returns false if the budget is empty. The race then asks again later, but the metric counts only the first refusal.
+    /// Returns false if the budget is empty. The race then asks again later, but the metric counts
+    /// only the first refusal.
     fn take_from_budget(&mut self) -> bool {
         let is_granted = self.shared.replay_budget.try_take();
         self.context.replays += u32::from(is_granted);
@@ -399,40 +481,61 @@ impl<'a, 'c> Race<'a, 'c> {
         self.replay_if_late();
     }
 
-    /// Lets the race dial an upstream again that it has tried, if the upstream was worse than `draining` meanwhile and has
-    /// recovered.
+    /// Lets the race dial an upstream again that it has tried, if the upstream was worse than
+    /// `draining` meanwhile and has recovered.
     fn allow_recovered(&mut self, routing: &Routing) {
-        let Race { tried, attempts, dials, .. } = self;
+        let Race {
+            tried,
+            attempts,
+            dials,
+            ..
+        } = self;
         tried.retain_mut(|(endpoint, worst)| {
             let now = routing.state(*endpoint).unwrap_or(HealthState::Down);
             let has_recovered = now <= HealthState::Draining && *worst > HealthState::Draining;
             *worst = now.max(*worst);
-            let is_busy = dials.contains(*endpoint) || attempts.iter().any(|attempt| attempt.candidate.endpoint == *endpoint);
+            let is_busy = dials.contains(*endpoint)
+                || attempts
+                    .iter()
+                    .any(|attempt| attempt.candidate.endpoint == *endpoint);
             is_busy || !has_recovered
         });
     }
 
-    /// Moves on from upstreams that are `down`, if a better upstream is still untried. An attempt is abandoned if its upstream
-    /// became `down` after the dial. The attempt continues if the upstream was `down` already, because the upstream may be
-    /// recovering.
+    /// Moves on from upstreams that are `down`, if a better upstream is still untried. An attempt
+    /// is abandoned if its upstream became `down` after the dial. The attempt continues if the
+    /// upstream was `down` already, because the upstream may be recovering.
     fn abandon_down_upstreams(&mut self, routing: &Routing) {
-        let mut others = routing.upstreams.iter().filter(|upstream| upstream.state != HealthState::Down);
-        if !self.context.buffer.is_replayable() || !others.any(|upstream| !self.has_tried(upstream.endpoint)) {
+        let mut others = routing
+            .upstreams
+            .iter()
+            .filter(|upstream| upstream.state != HealthState::Down);
+        if !self.context.buffer.is_replayable()
+            || !others.any(|upstream| !self.has_tried(upstream.endpoint))
+        {
             return;
         }
         let state = |attempt: &Attempt| routing.state(attempt.candidate.endpoint);
-        let is_down = |attempt: &Attempt| state(attempt).is_none_or(|state| state == HealthState::Down);
-        let was_down = |attempt: &Attempt| attempt.candidate.state == HealthState::Down && state(attempt).is_some();
+        let is_down =
+            |attempt: &Attempt| state(attempt).is_none_or(|state| state == HealthState::Down);
+        let was_down = |attempt: &Attempt| {
+            attempt.candidate.state == HealthState::Down && state(attempt).is_some()
+        };
         let before = self.attempts.len();
-        self.attempts.retain(|attempt| !attempt.is_pending() || !is_down(attempt) || was_down(attempt));
-        let all_are_down = self.attempts.iter().all(|attempt| !attempt.is_pending() || is_down(attempt));
+        self.attempts
+            .retain(|attempt| !attempt.is_pending() || !is_down(attempt) || was_down(attempt));
+        let all_are_down = self
+            .attempts
+            .iter()
+            .all(|attempt| !attempt.is_pending() || is_down(attempt));
         // Without an attempt, the race is still dialling and needs no push.
         self.wants_connection |= all_are_down && before > 0;
     }
 
     fn drop_dials(&mut self, keep: impl FnMut(&Dial<'a>) -> bool) {
         for dial in self.dials.retain(keep) {
-            self.shared.dial_finished(dial.candidate.endpoint, DialOutcome::Dropped, None);
+            self.shared
+                .dial_finished(dial.candidate.endpoint, DialOutcome::Dropped, None);
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The token bucket that limits replays.
 //!
-//! An overloaded control plane answers late, and each replay adds load. In the long run at most one in ten new connections may
-//! therefore cause a replay. The bucket starts full, so that a single hung upstream is left quickly.
+//! An overloaded control plane answers late, and each replay adds load. In the long run at most one
+//! in ten new connections may therefore cause a replay. The bucket starts full, so that a single
+//! hung upstream is left quickly.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -22,13 +23,19 @@ impl Default for ReplayBudget {
 impl ReplayBudget {
     /// Adds the fraction of a token that one new connection earns.
     pub(super) fn refill(&self) {
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |parts| (parts < FULL).then(|| parts + 1));
+        let _ = self
+            .0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |parts| {
+                (parts < FULL).then(|| parts + 1)
+            });
     }
 
     /// Takes one token. Returns false if there is none.
     pub(super) fn try_take(&self) -> bool {
         let less = |parts: u32| parts.checked_sub(CONNECTIONS_PER_REPLAY_TOKEN);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+        self.0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less)
+            .is_ok()
     }
 }
 

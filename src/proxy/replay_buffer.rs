@@ -12,7 +12,8 @@ use super::client_hello::{HelloParser, HelloState};
 use crate::engine::policy::MAX_REPLAY_BYTES;
 use crate::world::Stream;
 
-/// Bytes read at once before a connection is established: room for a ClientHello, or for the beginning of its answer.
+/// Bytes read at once before a connection is established: room for a ClientHello, or for the
+/// beginning of its answer.
 pub(super) const READ_CHUNK: usize = 4 * 1024;
 
 /// The client's bytes. Positions count from the first byte that the client sent.
@@ -34,7 +35,11 @@ impl ReplayBuffer {
     }
 
     /// [`ReplayBuffer::read_more`] as a poll function.
-    pub(super) fn poll_read_more(&mut self, cx: &mut Context<'_>, client: &mut Box<dyn Stream>) -> Poll<io::Result<bool>> {
+    pub(super) fn poll_read_more(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &mut Box<dyn Stream>,
+    ) -> Poll<io::Result<bool>> {
         let room = READ_CHUNK.min(MAX_REPLAY_BYTES.saturating_sub(self.bytes.len()));
         if room == 0 || self.is_eof {
             return Poll::Pending;
@@ -67,7 +72,9 @@ impl ReplayBuffer {
 
     /// Whether the bytes may become a ClientHello and are not complete.
     pub(super) fn is_partial_hello(&self) -> bool {
-        self.hello.state() == HelloState::Partial && self.discarded == 0 && self.bytes.len() < MAX_REPLAY_BYTES
+        self.hello.state() == HelloState::Partial
+            && self.discarded == 0
+            && self.bytes.len() < MAX_REPLAY_BYTES
     }
 
     /// Whether the bytes are exactly one complete ClientHello, so that the upstream has to answer.
@@ -77,7 +84,10 @@ impl ReplayBuffer {
 
     /// Whether the bytes begin with a complete ClientHello.
     pub(super) fn has_complete_hello(&self) -> bool {
-        matches!(self.hello.state(), HelloState::Complete { .. } | HelloState::Followed)
+        matches!(
+            self.hello.state(),
+            HelloState::Complete { .. } | HelloState::Followed
+        )
     }
 
     /// The complete ClientHello; empty until the ClientHello is complete.
@@ -92,12 +102,16 @@ impl ReplayBuffer {
 
     /// The bytes from this position on, as far as they have arrived.
     pub(super) fn bytes_from(&self, position: usize) -> &[u8] {
-        self.bytes.get(position.saturating_sub(self.discarded)..).unwrap_or_default()
+        self.bytes
+            .get(position.saturating_sub(self.discarded)..)
+            .unwrap_or_default()
     }
 
     /// Makes room by removing the bytes before this position.
     pub(super) fn discard_before(&mut self, position: usize) {
-        let count = position.saturating_sub(self.discarded).min(self.bytes.len());
+        let count = position
+            .saturating_sub(self.discarded)
+            .min(self.bytes.len());
         self.bytes.drain(..count);
         self.discarded += count;
     }

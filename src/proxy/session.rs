@@ -38,10 +38,18 @@ struct Established<'p> {
     _listed: ForwardingGuard<'p>,
 }
 
-pub(super) async fn serve(shared: &Arc<ProxyState>, client: Box<dyn Stream>, permit: &ConnectionPermit) {
+pub(super) async fn serve(
+    shared: &Arc<ProxyState>,
+    client: Box<dyn Stream>,
+    permit: &ConnectionPermit,
+) {
     let mut reset_requested = pin!(permit.reset_requested().fuse());
     // Boxed, so that the memory of the search is freed before forwarding, which can last for days.
-    let Some(mut connection) = Box::pin(establish(shared, client, permit, &mut reset_requested)).await else { return };
+    let Some(mut connection) =
+        Box::pin(establish(shared, client, permit, &mut reset_requested)).await
+    else {
+        return;
+    };
     tokio::select! {
         biased;
         result = &mut connection.forwarding => {
@@ -58,8 +66,8 @@ pub(super) async fn serve(shared: &Arc<ProxyState>, client: Box<dyn Stream>, per
     }
 }
 
-/// Finds an upstream, and passes on what was buffered until then. [`None`] if the client's connection has ended before an
-/// upstream answered.
+/// Finds an upstream, and passes on what was buffered until then. [`None`] if the client's
+/// connection has ended before an upstream answered.
 async fn establish<'p>(
     shared: &Arc<ProxyState>,
     mut client: Box<dyn Stream>,
@@ -71,7 +79,16 @@ async fn establish<'p>(
         reason = &mut *reset_requested => reject(shared, reason),
         found = find_upstream(shared, &mut client, permit) => found,
     };
-    let (Attempt { candidate, mut stream, answer, forwarded, .. }, buffer) = match found {
+    let (
+        Attempt {
+            candidate,
+            mut stream,
+            answer,
+            forwarded,
+            ..
+        },
+        buffer,
+    ) = match found {
         Ok(found) => found,
         Err(Hangup::Close) => return None,
         Err(Hangup::Reset) => {
@@ -98,11 +115,20 @@ async fn establish<'p>(
             stats.request_reset(None);
         }
     }
-    Some(Established { endpoint, forwarding: Box::pin(forward(client, stream, stats.clone())), stats, _listed: listed })
+    Some(Established {
+        endpoint,
+        forwarding: Box::pin(forward(client, stream, stats.clone())),
+        stats,
+        _listed: listed,
+    })
 }
 
 /// Reads the ClientHello and races until an upstream answers.
-async fn find_upstream(shared: &Arc<ProxyState>, client: &mut Box<dyn Stream>, permit: &ConnectionPermit) -> Found {
+async fn find_upstream(
+    shared: &Arc<ProxyState>,
+    client: &mut Box<dyn Stream>,
+    permit: &ConnectionPermit,
+) -> Found {
     let hello_deadline = permit.accepted_at + policy::CLIENT_HELLO_TIMEOUT;
     let mut buffer = ReplayBuffer::default();
     while buffer.is_partial_hello() {
@@ -115,14 +141,25 @@ async fn find_upstream(shared: &Arc<ProxyState>, client: &mut Box<dyn Stream>, p
     shared.replay_budget.refill();
     let has_hello = buffer.has_complete_hello();
     let wait_deadline = Instant::now() + policy::CLIENT_WAIT_TIMEOUT;
-    let race = race_and_wait(shared, ClientContext { client, buffer, replays: 0, wait_deadline, loop_entry: None });
+    let race = race_and_wait(
+        shared,
+        ClientContext {
+            client,
+            buffer,
+            replays: 0,
+            wait_deadline,
+            loop_entry: None,
+        },
+    );
     if has_hello {
         permit.protect();
         return race.await;
     }
-    // A single stray byte looks like a protocol other than TLS. Such a client therefore counts as silent, and can be evicted,
-    // until an upstream answers.
-    timeout_at(hello_deadline, race).await.unwrap_or_else(|_| reject(shared, RejectReason::Silent))
+    // A single stray byte looks like a protocol other than TLS. Such a client therefore counts as
+    // silent, and can be evicted, until an upstream answers.
+    timeout_at(hello_deadline, race)
+        .await
+        .unwrap_or_else(|_| reject(shared, RejectReason::Silent))
 }
 
 /// Races until an upstream answers. After each failed race the client waits in the queue.
@@ -139,11 +176,14 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
             RaceOutcome::NoUpstreamLeft => {}
         }
         context.loop_entry = None;
-        // The client keeps its slot over all races, so that a full queue never rejects a client that has already waited.
+        // The client keeps its slot over all races, so that a full queue never rejects a client
+        // that has already waited.
         if slot.is_none() {
             slot = shared.wait_queue.reserve();
         }
-        let Some(slot) = &slot else { return reject(shared, RejectReason::QueueFull) };
+        let Some(slot) = &slot else {
+            return reject(shared, RejectReason::QueueFull);
+        };
         shared.stats.count(|counts| counts.client_waits += 1);
         let deadline = context.wait_deadline;
         tokio::select! {
@@ -155,9 +195,12 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
     }
 }
 
-/// Registers the client's ClientHello with the loop guard, and waits until the race may start. [`None`] for a client without a
-/// ClientHello.
-async fn enter_loop_guard(shared: &Arc<ProxyState>, context: &mut ClientContext<'_>) -> Result<Option<LoopEntry>, Hangup> {
+/// Registers the client's ClientHello with the loop guard, and waits until the race may start.
+/// [`None`] for a client without a ClientHello.
+async fn enter_loop_guard(
+    shared: &Arc<ProxyState>,
+    context: &mut ClientContext<'_>,
+) -> Result<Option<LoopEntry>, Hangup> {
     if !context.buffer.has_complete_hello() {
         return Ok(None);
     }
@@ -185,10 +228,15 @@ async fn closed_by_client(context: &mut ClientContext<'_>) {
 
 fn reject<T>(shared: &ProxyState, reason: RejectReason) -> Result<T, Hangup> {
     shared.stats.count_rejection(reason);
-    Err(if reason == RejectReason::Silent { Hangup::Close } else { Hangup::Reset })
+    Err(if reason == RejectReason::Silent {
+        Hangup::Close
+    } else {
+        Hangup::Reset
+    })
 }
 
-/// Sends the upstream's first bytes to the client, and the rest of the client's bytes to the upstream.
+/// Sends the upstream's first bytes to the client, and the rest of the client's bytes to the
+/// upstream.
 async fn send_buffered(
     client: &mut Box<dyn Stream>,
     upstream: &mut Box<dyn Stream>,
@@ -199,7 +247,7 @@ async fn send_buffered(
     let rest = buffer.bytes_from(forwarded);
     stats.count_to_client(first_bytes.len());
     stats.count_to_upstream(forwarded + rest.len());
-    // A failed write to the upstream is ignored: the upstream may have sent more data before it closed, and `forward` will notice
-    // the close.
+    // A failed write to the upstream is ignored: the upstream may have sent more data before it
+    // closed, and `forward` will notice the close.
     tokio::join!(client.write_all(first_bytes), upstream.write_all(rest)).0
 }

@@ -24,7 +24,8 @@ label_values! {
         TimedOut = "timed_out",
         /// This node lacked the resources for the dial.
         LocalError = "local_error",
-        /// The dial was cancelled because it was not needed any more. This says nothing about the upstream.
+        /// The dial was cancelled because it was not needed any more. This says nothing about the
+        /// upstream.
         Dropped = "dropped",
     }
 }
@@ -32,12 +33,14 @@ label_values! {
 label_values! {
     /// Why the proxy rejected a client.
     pub(crate) enum RejectReason {
-        /// The client sent no complete ClientHello in time, or something else than TLS that no upstream answered. Its connection was
-        /// closed.
+        /// The client sent no complete ClientHello in time, or something else than TLS that no
+        /// upstream answered. Its connection was closed.
         Silent = "silent",
-        /// The connection limit was reached, and this silent client had to make room for a new client. Its connection was reset.
+        /// The connection limit was reached, and this silent client had to make room for a new
+        /// client. Its connection was reset.
         Evicted = "evicted",
-        /// The connection limit was reached, and no client was silent. The new connection was reset.
+        /// The connection limit was reached, and no client was silent. The new connection was
+        /// reset.
         MaxConnections = "max_connections",
         /// No endpoint answered, and the wait queue was full. The connection was reset.
         QueueFull = "queue_full",
@@ -48,7 +51,8 @@ label_values! {
     }
 }
 
-/// The counts at one moment. Fields whose comment says "now" are gauges, and the others are counters.
+/// The counts at one moment. Fields whose comment says "now" are gauges, and the others are
+/// counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProxyStats {
     pub upstreams: BTreeMap<Endpoint, UpstreamCounts>,
@@ -75,21 +79,51 @@ pub(crate) struct ProxyStats {
 impl ProxyStats {
     /// Adds the metrics that do not belong to one upstream.
     pub(crate) fn add_client_metrics(&self, metrics: &mut Metrics) {
-        metrics.gauge("prismesh_client_connections", "Open connections of clients", self.clients as u64);
+        metrics.gauge(
+            "prismesh_client_connections",
+            "Open connections of clients",
+            self.clients as u64,
+        );
         let help = "Clients that wait because no apiserver answers";
-        metrics.gauge("prismesh_clients_waiting", help, u64::from(self.clients_waiting));
+        metrics.gauge(
+            "prismesh_clients_waiting",
+            help,
+            u64::from(self.clients_waiting),
+        );
         let help = "Clients that had to wait because no apiserver answered";
         metrics.counter("prismesh_client_waits_total", help, self.client_waits);
-        let rejections =
-            RejectReason::ALL.map(|reason| ([reason.as_str().to_owned()], self.rejections.get(&reason).copied().unwrap_or(0)));
-        metrics.add(Kind::Counter, "prismesh_client_rejections_total", "Clients that the proxy rejected", ["reason"], rejections);
+        let rejections = RejectReason::ALL.map(|reason| {
+            (
+                [reason.as_str().to_owned()],
+                self.rejections.get(&reason).copied().unwrap_or(0),
+            )
+        });
+        metrics.add(
+            Kind::Counter,
+            "prismesh_client_rejections_total",
+            "Clients that the proxy rejected",
+            ["reason"],
+            rejections,
+        );
         let help = "ClientHellos that were sent to one more apiserver because the first one did not answer in time";
         metrics.counter("prismesh_client_hello_replays_total", help, self.replays);
         let help = "ClientHellos that were not sent to one more apiserver because the limit of such replays was reached";
-        metrics.counter("prismesh_client_hello_replays_limited_total", help, self.replays_limited);
+        metrics.counter(
+            "prismesh_client_hello_replays_limited_total",
+            help,
+            self.replays_limited,
+        );
         let help = "Connections that came back to this agent through one of its endpoints";
-        metrics.counter("prismesh_looped_connections_total", help, self.looped_connections);
-        metrics.counter("prismesh_accept_errors_total", "Connections that the proxy failed to accept", self.accept_errors);
+        metrics.counter(
+            "prismesh_looped_connections_total",
+            help,
+            self.looped_connections,
+        );
+        metrics.counter(
+            "prismesh_accept_errors_total",
+            "Connections that the proxy failed to accept",
+            self.accept_errors,
+        );
     }
 }
 
@@ -125,7 +159,8 @@ pub(super) struct Stats {
 }
 
 impl Stats {
-    /// The counters, without the gauges and without forwarded bytes. [`Proxy::stats`](super::Proxy::stats) adds those.
+    /// The counters, without the gauges and without forwarded bytes.
+    /// [`Proxy::stats`](super::Proxy::stats) adds those.
     pub(super) fn snapshot(&self) -> ProxyStats {
         self.counts.lock().clone()
     }
@@ -135,17 +170,35 @@ impl Stats {
     }
 
     pub(super) fn count_rejection(&self, reason: RejectReason) {
-        let total = *self.counts.lock().rejections.entry(reason).and_modify(|total| *total += 1).or_insert(1);
+        let total = *self
+            .counts
+            .lock()
+            .rejections
+            .entry(reason)
+            .and_modify(|total| *total += 1)
+            .or_insert(1);
         let mut logged = self.logged.lock();
         // The end of the drain is part of every normal stop.
-        if reason != RejectReason::Shutdown && logged.get(&reason).is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
+        if reason != RejectReason::Shutdown
+            && logged
+                .get(&reason)
+                .is_none_or(|last| last.elapsed() >= LOG_INTERVAL)
+        {
             logged.insert(reason, Instant::now());
-            tracing::warn!(reason = reason.as_str(), total, "rejected a client; logged once a minute for each reason");
+            tracing::warn!(
+                reason = reason.as_str(),
+                total,
+                "rejected a client; logged once a minute for each reason"
+            );
         }
     }
 
     /// Changes the counts of one upstream. Returns true if there are counts of too many upstreams.
-    pub(super) fn count_upstream(&self, endpoint: Endpoint, change: impl FnOnce(&mut UpstreamCounts)) -> bool {
+    pub(super) fn count_upstream(
+        &self,
+        endpoint: Endpoint,
+        change: impl FnOnce(&mut UpstreamCounts),
+    ) -> bool {
         let mut counts = self.counts.lock();
         change(counts.upstreams.entry(endpoint).or_default());
         counts.upstreams.len() > MAX_UPSTREAMS

@@ -22,7 +22,8 @@ use crate::world::{BoxFuture, Clock, Listener, Net, Stream, World};
 /// How an upstream behaves.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Behaviour {
-    /// Answers a ClientHello with a handshake record that contains the upstream's port, then echoes.
+    /// Answers a ClientHello with a handshake record that contains the upstream's port, then
+    /// echoes.
     Answers,
     /// Answers a ClientHello, but echoes nothing.
     AnswersOnce,
@@ -101,7 +102,12 @@ pub(super) fn endpoint(port: u16) -> Endpoint {
 
 /// A routing of ready upstreams, best first.
 pub(super) fn ready(ports: &[u16]) -> Arc<Routing> {
-    ranked(&ports.iter().map(|port| (*port, HealthState::Ready)).collect::<Vec<_>>())
+    ranked(
+        &ports
+            .iter()
+            .map(|port| (*port, HealthState::Ready))
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// A routing of upstreams in these health states, best first.
@@ -117,13 +123,19 @@ pub(super) fn ranked(upstreams: &[(u16, HealthState)]) -> Arc<Routing> {
         first_byte_timeout: FIRST_BYTE_TIMEOUT,
         sources: vec![Source::Static],
     };
-    Arc::new(Routing { upstreams: (0..).zip(upstreams).map(upstream).collect() })
+    Arc::new(Routing {
+        upstreams: (0..).zip(upstreams).map(upstream).collect(),
+    })
 }
 
 /// A routing of ready upstreams, one of which is the load balancer.
 pub(super) fn with_load_balancer(load_balancer: u16, ports: &[u16]) -> Arc<Routing> {
     let mut routing = Arc::unwrap_or_clone(ready(ports));
-    for upstream in routing.upstreams.iter_mut().filter(|upstream| upstream.endpoint == endpoint(load_balancer)) {
+    for upstream in routing
+        .upstreams
+        .iter_mut()
+        .filter(|upstream| upstream.endpoint == endpoint(load_balancer))
+    {
         upstream.sources = vec![Source::LoadBalancer];
     }
     routing.into()
@@ -135,10 +147,18 @@ impl Fixture {
         Fixture::with_limits(behaviours, 100, 1000)
     }
 
-    pub(super) fn with_limits(behaviours: &[(u16, Behaviour)], max_connections: usize, max_events: usize) -> Fixture {
+    pub(super) fn with_limits(
+        behaviours: &[(u16, Behaviour)],
+        max_connections: usize,
+        max_events: usize,
+    ) -> Fixture {
         let ports: Vec<u16> = behaviours.iter().map(|(port, _)| *port).collect();
         let behaviours = Mutex::new(behaviours.iter().copied().collect());
-        let net = Arc::new(FakeNet { start: Instant::now(), behaviours, dials: Arc::default() });
+        let net = Arc::new(FakeNet {
+            start: Instant::now(),
+            behaviours,
+            dials: Arc::default(),
+        });
         let (routing, routing_receiver) = watch::channel(ready(&ports));
         let (incoming, accepted) = mpsc::unbounded_channel();
         let (event_sender, events) = mpsc::channel(max_events);
@@ -153,8 +173,21 @@ impl Fixture {
             clock,
         };
         let listener = Box::new(MemListener(tokio::sync::Mutex::new(accepted)));
-        let proxy = Proxy::start(&world, vec![listener], routing_receiver, max_connections, event_sender);
-        Fixture { net, proxy, clock, routing, incoming, events }
+        let proxy = Proxy::start(
+            &world,
+            vec![listener],
+            routing_receiver,
+            max_connections,
+            event_sender,
+        );
+        Fixture {
+            net,
+            proxy,
+            clock,
+            routing,
+            incoming,
+            events,
+        }
     }
 
     /// A client that has connected and sent nothing.
@@ -185,7 +218,12 @@ impl Fixture {
 
     /// The number of established connections to each upstream that has some.
     pub(super) fn connections(&self) -> BTreeMap<Endpoint, u32> {
-        self.proxy.shared.clients.watch_connections().borrow().clone()
+        self.proxy
+            .shared
+            .clients
+            .watch_connections()
+            .borrow()
+            .clone()
     }
 
     /// The events that the engine has received since the last call.
@@ -199,13 +237,19 @@ impl Fixture {
             Event::Traffic { endpoint, event } => Some((endpoint.addr().port(), event)),
             _ => None,
         };
-        self.all_events().into_iter().filter_map(observation).collect()
+        self.all_events()
+            .into_iter()
+            .filter_map(observation)
+            .collect()
     }
 }
 
 impl FakeNet {
     pub(super) fn set_behaviour(&self, port: u16, behaviour: Behaviour) {
-        self.behaviours.lock().expect("not poisoned").insert(port, behaviour);
+        self.behaviours
+            .lock()
+            .expect("not poisoned")
+            .insert(port, behaviour);
     }
 
     /// All dials so far, in order.
@@ -219,7 +263,10 @@ impl FakeNet {
     }
 
     pub(super) fn dials_to(&self, port: u16) -> Vec<DialRecord> {
-        self.dials().into_iter().filter(|dial| dial.port == port).collect()
+        self.dials()
+            .into_iter()
+            .filter(|dial| dial.port == port)
+            .collect()
     }
 }
 
@@ -242,7 +289,11 @@ pub(super) async fn read_answer(client: &mut MemStream) -> io::Result<u16> {
 /// Reads until the connection is closed. Returns the bytes, and how it was closed.
 pub(super) async fn read_to_close(stream: &mut MemStream) -> (Vec<u8>, StreamEnd) {
     let mut bytes = Vec::new();
-    let end = if stream.read_to_end(&mut bytes).await.is_ok() { StreamEnd::Closed } else { StreamEnd::Reset };
+    let end = if stream.read_to_end(&mut bytes).await.is_ok() {
+        StreamEnd::Closed
+    } else {
+        StreamEnd::Reset
+    };
     (bytes, end)
 }
 
@@ -281,14 +332,24 @@ impl Net for FakeNet {
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        let scripted = self.behaviours.lock().expect("not poisoned").get(&to.port()).copied();
+        let scripted = self
+            .behaviours
+            .lock()
+            .expect("not poisoned")
+            .get(&to.port())
+            .copied();
         let mut behaviour = scripted.unwrap_or(Behaviour::DropsPackets);
         if let Behaviour::RoundRobin(backends) = behaviour {
             behaviour = backends[self.dials_to(to.port()).len() % backends.len()];
         }
         let index = {
             let mut dials = self.dials.lock().expect("not poisoned");
-            dials.push(DialRecord { port: to.port(), at: self.start.elapsed(), received: Vec::new(), end: None });
+            dials.push(DialRecord {
+                port: to.port(),
+                at: self.start.elapsed(),
+                received: Vec::new(),
+                end: None,
+            });
             dials.len() - 1
         };
         let dials = self.dials.clone();
@@ -302,7 +363,15 @@ impl Net for FakeNet {
                 _ => {}
             }
             let (near, far) = pair();
-            tokio::spawn(FakeUpstream { port: to.port(), stream: far, dials, index }.run(behaviour));
+            tokio::spawn(
+                FakeUpstream {
+                    port: to.port(),
+                    stream: far,
+                    dials,
+                    index,
+                }
+                .run(behaviour),
+            );
             Ok(Box::new(near) as Box<dyn Stream>)
         })
     }
@@ -333,7 +402,10 @@ impl FakeUpstream {
             }
             Behaviour::SpeaksPlainText => {
                 self.read().await;
-                let _ = self.stream.write_all(b"HTTP/1.0 400 Bad Request\r\n\r\n").await;
+                let _ = self
+                    .stream
+                    .write_all(b"HTTP/1.0 400 Bad Request\r\n\r\n")
+                    .await;
                 while self.read().await.is_some() {}
             }
             Behaviour::AnswersOnce => {
@@ -400,9 +472,25 @@ pub(super) struct MemStream {
 /// Both ends of a connection.
 pub(super) fn pair() -> (MemStream, MemStream) {
     let (near, far) = tokio::io::duplex(64 * 1024);
-    let (one, other) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    let near = MemStream { pipe: near, resets: false, reset_here: one.clone(), reset_there: other.clone() };
-    (near, MemStream { pipe: far, resets: false, reset_here: other, reset_there: one })
+    let (one, other) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(AtomicBool::new(false)),
+    );
+    let near = MemStream {
+        pipe: near,
+        resets: false,
+        reset_here: one.clone(),
+        reset_there: other.clone(),
+    };
+    (
+        near,
+        MemStream {
+            pipe: far,
+            resets: false,
+            reset_here: other,
+            reset_there: one,
+        },
+    )
 }
 
 impl Drop for MemStream {
@@ -412,10 +500,17 @@ impl Drop for MemStream {
 }
 
 impl AsyncRead for MemStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.pipe).poll_read(cx, buffer);
-        if read.is_ready() && buffer.filled().len() == before && self.reset_there.load(Ordering::SeqCst) {
+        if read.is_ready()
+            && buffer.filled().len() == before
+            && self.reset_there.load(Ordering::SeqCst)
+        {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         read
@@ -423,7 +518,11 @@ impl AsyncRead for MemStream {
 }
 
 impl AsyncWrite for MemStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.pipe).poll_write(cx, bytes)
     }
 
@@ -459,7 +558,14 @@ impl Listener for MemListener {
     }
 
     fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>> {
-        let Some(Ok(visitor)) = self.0.try_lock().ok().map(|mut visitors| visitors.try_recv()) else { return Ok(None) };
+        let Some(Ok(visitor)) = self
+            .0
+            .try_lock()
+            .ok()
+            .map(|mut visitors| visitors.try_recv())
+        else {
+            return Ok(None);
+        };
         Ok(Some((Box::new(visitor?), endpoint(1).addr())))
     }
 }

@@ -1,11 +1,13 @@
 //! The queue of clients that wait because no endpoint answers.
 //!
-//! A waiting client does not dial. A thousand clients that retry by themselves can prevent an apiserver from recovering.
-//! [`WaitQueue::release`] releases the clients in the order of their arrival, in batches.
+//! A waiting client does not dial. A thousand clients that retry by themselves can prevent an
+//! apiserver from recovering. [`WaitQueue::release`] releases the clients in the order of their
+//! arrival, in batches.
 //!
-//! Releases are numbered. If a release happened while a client was still racing, and its race then fails, the client has not yet
-//! tried the endpoint that caused the release. The client therefore joins the next batch, and does not wait for another release.
-//! Other waiting clients stay in the queue, because they have tried that endpoint.
+//! Releases are numbered. If a release happened while a client was still racing, and its race then
+//! fails, the client has not yet tried the endpoint that caused the release. The client therefore
+//! joins the next batch, and does not wait for another release. Other waiting clients stay in the
+//! queue, because they have tried that endpoint.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +44,10 @@ pub(super) struct QueueSlot(Arc<WaitQueue>);
 
 impl WaitQueue {
     pub(super) fn new() -> Arc<WaitQueue> {
-        Arc::new(WaitQueue { state: Mutex::default(), len: watch::Sender::new(0) })
+        Arc::new(WaitQueue {
+            state: Mutex::default(),
+            len: watch::Sender::new(0),
+        })
     }
 
     /// The number of clients that wait now.
@@ -83,7 +88,8 @@ impl WaitQueue {
 
     async fn send_batches(self: Arc<WaitQueue>) {
         while self.send_batch() {
-            // The task also sleeps after the last batch, so that a client that joins now still respects the interval.
+            // The task also sleeps after the last batch, so that a client that joins now still
+            // respects the interval.
             tokio::time::sleep(RELEASE_BATCH_INTERVAL).await;
         }
     }
@@ -93,7 +99,9 @@ impl WaitQueue {
         let mut state = self.state.lock();
         state.is_releasing = !state.released.is_empty();
         for _ in 0..RELEASE_BATCH {
-            let Some((_, client)) = state.released.pop_first() else { break };
+            let Some((_, client)) = state.released.pop_first() else {
+                break;
+            };
             // Fails if the client is gone.
             let _ = client.send(());
         }
@@ -103,12 +111,14 @@ impl WaitQueue {
 
     fn update_len(&self, state: &State) {
         let new = u32::try_from(state.waiting.len() + state.released.len()).unwrap_or(u32::MAX);
-        self.len.send_if_modified(|len| std::mem::replace(len, new) != new);
+        self.len
+            .send_if_modified(|len| std::mem::replace(len, new) != new);
     }
 }
 
 impl QueueSlot {
-    /// Waits for a release. `releases` is the number of releases when the client's failed race began. Cancel-safe.
+    /// Waits for a release. `releases` is the number of releases when the client's failed race
+    /// began. Cancel-safe.
     pub(super) async fn wait(&self, releases: u64) {
         let queue = &self.0;
         let (sender, released) = oneshot::channel();
@@ -146,7 +156,12 @@ struct QueueEntry<'q> {
 impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
         let mut state = self.queue.state.lock();
-        if state.waiting.remove(&self.id).or_else(|| state.released.remove(&self.id)).is_some() {
+        if state
+            .waiting
+            .remove(&self.id)
+            .or_else(|| state.released.remove(&self.id))
+            .is_some()
+        {
             self.queue.update_len(&state);
         }
     }

@@ -2,12 +2,21 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// The wildcard address in the family of `addr`, with port 0: where to bind a socket that sends to `addr`.
+/// The wildcard address in the family of `addr`, with port 0: where to bind a socket that sends to
+/// `addr`.
 pub(crate) fn wildcard_for(addr: SocketAddr) -> SocketAddr {
-    SocketAddr::new(if addr.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }, 0)
+    SocketAddr::new(
+        if addr.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        },
+        0,
+    )
 }
 
-/// Replaces a wildcard address by loopback, so that it can be dialled. The kernel does the same with a dial to a wildcard address.
+/// Replaces a wildcard address by loopback, so that it can be dialled. The kernel does the same
+/// with a dial to a wildcard address.
 pub(crate) fn dialable(addr: SocketAddr) -> SocketAddr {
     let ip = match addr.ip().to_canonical() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -17,8 +26,8 @@ pub(crate) fn dialable(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, addr.port())
 }
 
-/// Whether a socket that is bound to `bound` serves `addr`, provided that `addr` belongs to this machine. The IPv6 wildcard is
-/// assumed to serve both families.
+/// Whether a socket that is bound to `bound` serves `addr`, provided that `addr` belongs to this
+/// machine. The IPv6 wildcard is assumed to serve both families.
 pub(crate) fn covers(bound: SocketAddr, addr: SocketAddr) -> bool {
     let (bound_ip, ip) = (bound.ip().to_canonical(), addr.ip().to_canonical());
     let is_wildcard = bound_ip.is_unspecified() && (bound_ip.is_ipv6() || ip.is_ipv4());

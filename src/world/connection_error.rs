@@ -1,10 +1,12 @@
-//! The classification of connection errors, for dials, probes and simulations alike: is the other side, the path or this node at
-//! fault?
+//! The classification of connection errors, for dials, probes and simulations alike: is the other
+//! side, the path or this node at fault?
 //!
-//! A wrong answer is expensive. If a lack of file descriptors on this node counted against an apiserver, the node would consider
-//! all apiservers `down`. If a firewall rule against a single apiserver counted as a fault of this node, that apiserver would
-//! never become `down`. Some errors do not tell the two apart: a single destination may be unreachable, or all destinations. Such
-//! errors are [`ConnectionError::Unreachable`], and the engine decides by comparison with other endpoints.
+//! A wrong answer is expensive. If a lack of file descriptors on this node counted against an
+//! apiserver, the node would consider all apiservers `down`. If a firewall rule against a single
+//! apiserver counted as a fault of this node, that apiserver would never become `down`. Some errors
+//! do not tell the two apart: a single destination may be unreachable, or all destinations. Such
+//! errors are [`ConnectionError::Unreachable`], and the engine decides by comparison with other
+//! endpoints.
 
 use std::io;
 
@@ -16,10 +18,11 @@ pub enum ConnectionError {
     Refused,
     /// The kernel's time limit passed without an answer.
     TimedOut,
-    /// The kernel has no route to the destination, or a rule forbids the connection. This may affect one destination or all. The
-    /// text names the errno.
+    /// The kernel has no route to the destination, or a rule forbids the connection. This may
+    /// affect one destination or all. The text names the errno.
     Unreachable(String),
-    /// This node lacks what every dial needs: file descriptors, ports or memory. The text names the errno.
+    /// This node lacks what every dial needs: file descriptors, ports or memory. The text names the
+    /// errno.
     Local(String),
 }
 
@@ -34,14 +37,21 @@ impl From<&io::Error> for ConnectionError {
 
 fn of_errno(errno: Errno, error: &io::Error) -> ConnectionError {
     match errno {
-        Errno::CONNREFUSED | Errno::CONNRESET | Errno::CONNABORTED | Errno::NOTCONN | Errno::PIPE => ConnectionError::Refused,
+        Errno::CONNREFUSED
+        | Errno::CONNRESET
+        | Errno::CONNABORTED
+        | Errno::NOTCONN
+        | Errno::PIPE => ConnectionError::Refused,
         Errno::TIMEDOUT => ConnectionError::TimedOut,
-        Errno::MFILE | Errno::NFILE | Errno::ADDRINUSE | Errno::NOBUFS | Errno::NOMEM | Errno::AGAIN => {
-            ConnectionError::Local(described(errno, error))
-        }
-        // EPERM and EACCES (a firewall, a prohibit route), ENETUNREACH, EHOSTUNREACH, EINVAL (a blackhole route), ENETDOWN,
-        // EAFNOSUPPORT, EADDRNOTAVAIL (no address of this family, or no free port for this destination), and others that may
-        // concern one destination.
+        Errno::MFILE
+        | Errno::NFILE
+        | Errno::ADDRINUSE
+        | Errno::NOBUFS
+        | Errno::NOMEM
+        | Errno::AGAIN => ConnectionError::Local(described(errno, error)),
+        // EPERM and EACCES (a firewall, a prohibit route), ENETUNREACH, EHOSTUNREACH, EINVAL (a
+        // blackhole route), ENETDOWN, EAFNOSUPPORT, EADDRNOTAVAIL (no address of this family, or no
+        // free port for this destination), and others that may concern one destination.
         _ => ConnectionError::Unreachable(described(errno, error)),
     }
 }
@@ -68,7 +78,10 @@ fn of_kind(error: &io::Error) -> ConnectionError {
 
 /// For example `EPERM: Operation not permitted (os error 1)`.
 fn described(errno: Errno, error: &io::Error) -> String {
-    format!("{:?}: {error}", nix::errno::Errno::from_raw(errno.raw_os_error()))
+    format!(
+        "{:?}: {error}",
+        nix::errno::Errno::from_raw(errno.raw_os_error())
+    )
 }
 
 #[cfg(test)]
@@ -81,7 +94,13 @@ mod tests {
 
     #[test]
     fn errors_of_the_other_side_are_refusals_or_timeouts() {
-        for errno in [Errno::CONNREFUSED, Errno::CONNRESET, Errno::CONNABORTED, Errno::NOTCONN, Errno::PIPE] {
+        for errno in [
+            Errno::CONNREFUSED,
+            Errno::CONNRESET,
+            Errno::CONNABORTED,
+            Errno::NOTCONN,
+            Errno::PIPE,
+        ] {
             assert_eq!(of(errno), ConnectionError::Refused, "{errno}");
         }
         assert_eq!(of(Errno::TIMEDOUT), ConnectionError::TimedOut);
@@ -105,17 +124,34 @@ mod tests {
             (Errno::ADDRNOTAVAIL, "EADDRNOTAVAIL: "),
         ];
         for (errno, name) in named {
-            let ConnectionError::Unreachable(text) = of(errno) else { panic!("{errno}: {:?}", of(errno)) };
+            let ConnectionError::Unreachable(text) = of(errno) else {
+                panic!("{errno}: {:?}", of(errno))
+            };
             assert!(text.starts_with(name), "{text}");
         }
     }
 
     #[test]
     fn errors_without_an_errno_are_classified_by_their_kind() {
-        assert_eq!(ConnectionError::from(&io::ErrorKind::ConnectionRefused.into()), ConnectionError::Refused);
-        assert!(matches!(ConnectionError::from(&io::ErrorKind::NetworkUnreachable.into()), ConnectionError::Unreachable(_)));
-        assert!(matches!(ConnectionError::from(&io::ErrorKind::AddrNotAvailable.into()), ConnectionError::Unreachable(_)));
-        assert!(matches!(ConnectionError::from(&io::ErrorKind::OutOfMemory.into()), ConnectionError::Local(_)));
-        assert!(matches!(ConnectionError::from(&io::Error::other("what?")), ConnectionError::Local(_)));
+        assert_eq!(
+            ConnectionError::from(&io::ErrorKind::ConnectionRefused.into()),
+            ConnectionError::Refused
+        );
+        assert!(matches!(
+            ConnectionError::from(&io::ErrorKind::NetworkUnreachable.into()),
+            ConnectionError::Unreachable(_)
+        ));
+        assert!(matches!(
+            ConnectionError::from(&io::ErrorKind::AddrNotAvailable.into()),
+            ConnectionError::Unreachable(_)
+        ));
+        assert!(matches!(
+            ConnectionError::from(&io::ErrorKind::OutOfMemory.into()),
+            ConnectionError::Local(_)
+        ));
+        assert!(matches!(
+            ConnectionError::from(&io::Error::other("what?")),
+            ConnectionError::Local(_)
+        ));
     }
 }

@@ -1,19 +1,21 @@
-//! The six seams between the agent and the outside world: [`Datagram`], [`Net`], [`Prober`], [`Resolver`], [`Store`],
-//! [`WallClock`].
+//! The six seams between the agent and the outside world: [`Datagram`], [`Net`], [`Prober`],
+//! [`Resolver`], [`Store`], [`WallClock`].
 //!
-//! The agent reaches sockets, files, names and the time of day only through these traits. A test or a simulation that replaces
-//! them runs the agent unchanged. Timers are tokio's, so a paused tokio clock controls everything that waits.
+//! The agent reaches sockets, files, names and the time of day only through these traits. A test or
+//! a simulation that replaces them runs the agent unchanged. Timers are tokio's, so a paused tokio
+//! clock controls everything that waits.
 //!
 //! All implementations guarantee:
 //!
-//! - *Cancellation*: a future may be dropped at any time. The operation is then abandoned. A method that is documented as
-//!   "cancel-safe" loses no data, and can be called again.
-//! - *Errors* are returned, never panics. Connection errors keep their errno or kind, because [`connection_error`] classifies
-//!   them.
-//! - *Time limits*: [`Prober`], [`Resolver`] and [`Store`] end by themselves. [`Datagram`] and [`Net`] may wait without limit.
+//! - *Cancellation*: a future may be dropped at any time. The operation is then abandoned. A method
+//!   that is documented as "cancel-safe" loses no data, and can be called again.
+//! - *Errors* are returned, never panics. Connection errors keep their errno or kind, because
+//!   [`connection_error`] classifies them.
+//! - *Time limits*: [`Prober`], [`Resolver`] and [`Store`] end by themselves. [`Datagram`] and
+//!   [`Net`] may wait without limit.
 //!
-//! [`real`] implements the seams for sockets, files and the time of day. The real prober is in `probe`, and the real resolver in
-//! `names`.
+//! [`real`] implements the seams for sockets, files and the time of day. The real prober is in
+//! `probe`, and the real resolver in `names`.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +55,8 @@ pub struct World {
     pub clock: Clock,
 }
 
-/// Converts between tokio's clock and the engine's [`Moment`]s, which count from the start of the agent.
+/// Converts between tokio's clock and the engine's [`Moment`]s, which count from the start of the
+/// agent.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start: Instant,
@@ -62,7 +65,9 @@ pub struct Clock {
 impl Clock {
     /// A clock whose [`Moment::START`] is now.
     pub fn start() -> Clock {
-        Clock { start: Instant::now() }
+        Clock {
+            start: Instant::now(),
+        }
     }
 
     pub fn now(&self) -> Moment {
@@ -81,8 +86,8 @@ impl Clock {
 
 /// Seam: UDP. Datagrams may be lost, duplicated or reordered.
 pub trait Datagram: Send + Sync {
-    /// Binds a socket. Port 0 selects a free port. A socket bound to the IPv6 wildcard also serves IPv4, and reports IPv4 senders
-    /// as IPv4 addresses.
+    /// Binds a socket. Port 0 selects a free port. A socket bound to the IPv6 wildcard also serves
+    /// IPv4, and reports IPv4 senders as IPv4 addresses.
     fn bind(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>>;
 
     /// The source address that this machine would use for datagrams to `to`. Sends nothing.
@@ -98,13 +103,19 @@ pub trait DatagramSocket: Send + Sync {
     /// Sends one datagram. Success does not mean that it arrives.
     fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Sends one datagram with the given source address, if the socket is bound to the wildcard address. If the machine no longer
-    /// has that address, the kernel chooses the source.
-    fn send_from<'a>(&'a self, _: IpAddr, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
+    /// Sends one datagram with the given source address, if the socket is bound to the wildcard
+    /// address. If the machine no longer has that address, the kernel chooses the source.
+    fn send_from<'a>(
+        &'a self,
+        _: IpAddr,
+        to: SocketAddr,
+        bytes: &'a [u8],
+    ) -> BoxFuture<'a, io::Result<()>> {
         self.send(to, bytes)
     }
 
-    /// Gives each of these senders, and no others, a receive buffer of its own, which floods from other addresses cannot fill.
+    /// Gives each of these senders, and no others, a receive buffer of its own, which floods from
+    /// other addresses cannot fill.
     ///
     /// # Errors
     /// Some of the senders still share the common buffer.
@@ -115,7 +126,8 @@ pub trait DatagramSocket: Send + Sync {
     /// Receives one datagram, truncated to `buffer`. Cancel-safe.
     ///
     /// # Errors
-    /// Only errors of this socket. What happened to a datagram that was sent before (a closed port, for example) is not reported.
+    /// Only errors of this socket. What happened to a datagram that was sent before (a closed port,
+    /// for example) is not reported.
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>>;
 }
 
@@ -126,14 +138,20 @@ pub struct Received {
     pub from: SocketAddr,
     /// The address of this machine to which the datagram was sent, if known.
     pub at: Option<IpAddr>,
-    /// Datagrams that the kernel has dropped since the previous receive, because the socket's buffer was full.
+    /// Datagrams that the kernel has dropped since the previous receive, because the socket's
+    /// buffer was full.
     pub overflowed: u32,
 }
 
 impl Received {
     /// For sockets that know neither the destination address nor the number of drops.
     pub fn new(length: usize, from: SocketAddr) -> Received {
-        Received { length, from, at: None, overflowed: 0 }
+        Received {
+            length,
+            from,
+            at: None,
+            overflowed: 0,
+        }
     }
 }
 
@@ -142,8 +160,8 @@ pub trait Net: Send + Sync {
     /// Listens for connections. Port 0 selects a free port.
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 
-    /// Dials. The caller limits the time; the kernel's own limit is about two minutes. The stream has `TCP_NODELAY` and the
-    /// keepalive of upstream connections.
+    /// Dials. The caller limits the time; the kernel's own limit is about two minutes. The stream
+    /// has `TCP_NODELAY` and the keepalive of upstream connections.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
 }
 
@@ -151,20 +169,22 @@ pub trait Net: Send + Sync {
 pub trait Listener: Send + Sync {
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
-    /// Whether the socket is bound to the IPv6 wildcard address and accepts IPv4 connections as well.
+    /// Whether the socket is bound to the IPv6 wildcard address and accepts IPv4 connections as
+    /// well.
     fn is_dual_stack(&self) -> bool {
         false
     }
 
-    /// Waits for the next connection, and returns it with the client's address. The stream has `TCP_NODELAY` and the keepalive of
-    /// client connections. Cancel-safe.
+    /// Waits for the next connection, and returns it with the client's address. The stream has
+    /// `TCP_NODELAY` and the keepalive of client connections. Cancel-safe.
     ///
     /// # Errors
     /// The listener stays usable, and the caller may try again.
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>>;
 
-    /// Returns a connection that the kernel has already completed, or [`None`] if there is none. Asks the kernel itself, so that
-    /// the result does not depend on the runtime's readiness events.
+    /// Returns a connection that the kernel has already completed, or [`None`] if there is none.
+    /// Asks the kernel itself, so that the result does not depend on the runtime's readiness
+    /// events.
     fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>>;
 }
 
@@ -173,7 +193,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
     /// Makes the drop of this stream send an RST in place of a FIN.
     fn reset_on_drop(&mut self);
 
-    /// What the remote end has acknowledged, from `TCP_INFO`; [`None`] if the stream is no socket, or the system call fails.
+    /// What the remote end has acknowledged, from `TCP_INFO`; [`None`] if the stream is no socket,
+    /// or the system call fails.
     fn ack_state(&self) -> Option<AckState> {
         None
     }
@@ -181,21 +202,21 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
 
 /// Seam: health checks.
 pub trait Prober: Send + Sync {
-    /// Makes one probe. Each of its phases (dial, TLS handshake, answer) ends within the limit that the request sets. Failures
-    /// are outcomes of the result, not errors.
+    /// Makes one probe. Each of its phases (dial, TLS handshake, answer) ends within the limit that
+    /// the request sets. Failures are outcomes of the result, not errors.
     fn probe(&self, request: ProbeRequest) -> BoxFuture<'_, ProbeResult>;
 
     /// Drops the kept connection and the certificate of an endpoint that will not be probed again.
     fn forget(&self, _endpoint: Endpoint) {}
 
-    /// A sentence for the operator if the endpoint's last certificate has expired or is not valid yet. The sentence gives the
-    /// certificate's date and this node's time.
+    /// A sentence for the operator if the endpoint's last certificate has expired or is not valid
+    /// yet. The sentence gives the certificate's date and this node's time.
     fn validity_problem(&self, _endpoint: Endpoint) -> Option<String> {
         None
     }
 
-    /// When the certificate that each endpoint presented last expires, in seconds since 1970. Endpoints whose certificate is
-    /// unknown are missing.
+    /// When the certificate that each endpoint presented last expires, in seconds since 1970.
+    /// Endpoints whose certificate is unknown are missing.
     fn certificate_expiry(&self) -> BTreeMap<Endpoint, i64> {
         BTreeMap::new()
     }
@@ -203,14 +224,19 @@ pub trait Prober: Send + Sync {
 
 /// Seam: name resolution.
 pub trait Resolver: Send + Sync {
-    /// Resolves a name in both address families at once. Ends by itself, even if no name server answers.
+    /// Resolves a name in both address families at once. Ends by itself, even if no name server
+    /// answers.
     ///
-    /// `found` is called with the answer of each family as soon as it is known, at most once for each family: IPv4 addresses do
-    /// not wait for an IPv6 answer that may never arrive.
+    /// `found` is called with the answer of each family as soon as it is known, at most once for
+    /// each family: IPv4 addresses do not wait for an IPv6 answer that may never arrive.
     ///
     /// # Errors
     /// Why there is no answer for the families for which `found` was not called.
-    fn lookup<'a>(&'a self, name: &'a str, found: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>>;
+    fn lookup<'a>(
+        &'a self,
+        name: &'a str,
+        found: LookupCallback<'a>,
+    ) -> BoxFuture<'a, Result<(), ResolveError>>;
 }
 
 /// Receives the answer of one address family.
@@ -245,7 +271,8 @@ pub struct Lookup {
     pub addrs: Vec<IpAddr>,
     /// How long the answer may be used before the name is resolved again.
     pub ttl: Duration,
-    /// The answer lists all addresses, as a hosts file does. A DNS answer may be a subset that changes from answer to answer.
+    /// The answer lists all addresses, as a hosts file does. A DNS answer may be a subset that
+    /// changes from answer to answer.
     pub complete: bool,
 }
 
@@ -267,23 +294,30 @@ pub enum ResolveError {
 
 /// Seam: files.
 ///
-/// Each call ends within seconds, if necessary with [`io::ErrorKind::TimedOut`], so that a file system that hangs does not stop
-/// its caller. The operation may then still complete later.
+/// Each call ends within seconds, if necessary with [`io::ErrorKind::TimedOut`], so that a file
+/// system that hangs does not stop its caller. The operation may then still complete later.
 pub trait Store: Send + Sync {
-    /// Reads a whole file. A file of more than `max_bytes` is an error of kind [`io::ErrorKind::FileTooLarge`].
+    /// Reads a whole file. A file of more than `max_bytes` is an error of kind
+    /// [`io::ErrorKind::FileTooLarge`].
     fn read<'a>(&'a self, path: &'a Path, max_bytes: usize) -> BoxFuture<'a, io::Result<Vec<u8>>>;
 
     /// Replaces a file atomically, with mode 0600. After a failure the old content is still there.
     /// Creates missing parent directories with mode 0700.
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Who may access a file or directory. In a store without users, each file that can be read is private to this process.
+    /// Who may access a file or directory. In a store without users, each file that can be read is
+    /// private to this process.
     fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
-        let private = Access { owner: self.user(), mode: 0o600, link_owners: BTreeSet::new() };
+        let private = Access {
+            owner: self.user(),
+            mode: 0o600,
+            link_owners: BTreeSet::new(),
+        };
         Box::pin(async move { self.read(path, usize::MAX).await.map(|_| private) })
     }
 
-    /// The user id of this process. A store without users returns an id other than root's, which owns all files.
+    /// The user id of this process. A store without users returns an id other than root's, which
+    /// owns all files.
     fn user(&self) -> u32 {
         1
     }
@@ -306,7 +340,10 @@ pub trait WallClock: Send + Sync {
 
     /// The current time in milliseconds since 1970; 0 before that.
     fn unix_millis(&self) -> u64 {
-        let since = self.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let since = self
+            .now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
     }
 }

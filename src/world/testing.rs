@@ -1,4 +1,5 @@
-//! Implementations of the seams for tests that need a whole [`World`](super::World) but use only a part of it.
+//! Implementations of the seams for tests that need a whole [`World`](super::World) but use only a
+//! part of it.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -15,7 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use super::{
-    BoxFuture, Datagram, DatagramSocket, Listener, LookupCallback, Net, Prober, ResolveError, Resolver, Store, Stream, WallClock,
+    BoxFuture, Datagram, DatagramSocket, Listener, LookupCallback, Net, Prober, ResolveError,
+    Resolver, Store, Stream, WallClock,
 };
 use crate::engine::event::{ProbeRequest, ProbeResult};
 
@@ -53,7 +55,11 @@ impl Prober for Unused {
 }
 
 impl Resolver for Unused {
-    fn lookup<'a>(&'a self, _: &'a str, _: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
+    fn lookup<'a>(
+        &'a self,
+        _: &'a str,
+        _: LookupCallback<'a>,
+    ) -> BoxFuture<'a, Result<(), ResolveError>> {
         Box::pin(std::future::pending())
     }
 }
@@ -78,13 +84,21 @@ impl WallClock for Unused {
 pub(crate) struct Plain<S>(pub(crate) S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Plain<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, buf)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Plain<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, buf)
     }
 
@@ -112,18 +126,37 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(crate) fn file(&self, name: &str) -> Option<Vec<u8>> {
-        self.files.lock().unwrap().get(&Path::new("/state").join(name)).cloned()
+        self.files
+            .lock()
+            .unwrap()
+            .get(&Path::new("/state").join(name))
+            .cloned()
     }
 
     pub(crate) fn put(&self, name: &str, bytes: Vec<u8>) {
-        self.files.lock().unwrap().insert(Path::new("/state").join(name), bytes);
+        self.files
+            .lock()
+            .unwrap()
+            .insert(Path::new("/state").join(name), bytes);
     }
 }
 
 impl Store for Disk {
     fn read<'a>(&'a self, path: &'a Path, max: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
-        let found = self.files.lock().unwrap().get(path).cloned().ok_or(io::ErrorKind::NotFound.into());
-        let bytes = found.and_then(|bytes| if bytes.len() > max { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(bytes) });
+        let found = self
+            .files
+            .lock()
+            .unwrap()
+            .get(path)
+            .cloned()
+            .ok_or(io::ErrorKind::NotFound.into());
+        let bytes = found.and_then(|bytes| {
+            if bytes.len() > max {
+                Err(io::ErrorKind::FileTooLarge.into())
+            } else {
+                Ok(bytes)
+            }
+        });
         let read_time = *self.read_time.lock().unwrap();
         Box::pin(async move {
             if !read_time.is_zero() {
@@ -137,9 +170,16 @@ impl Store for Disk {
         let full = *self.full.lock().unwrap();
         if !full {
             self.writes.fetch_add(1, Ordering::Relaxed);
-            self.files.lock().unwrap().insert(path.to_owned(), bytes.to_vec());
+            self.files
+                .lock()
+                .unwrap()
+                .insert(path.to_owned(), bytes.to_vec());
         }
-        Box::pin(std::future::ready(if full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }))
+        Box::pin(std::future::ready(if full {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            Ok(())
+        }))
     }
 }
 
@@ -157,13 +197,19 @@ impl WallClock for Wall {
 
 impl Default for Wall {
     fn default() -> Wall {
-        Wall { began: Instant::now(), date: Mutex::new(Duration::from_secs(1_800_000_000)) }
+        Wall {
+            began: Instant::now(),
+            date: Mutex::new(Duration::from_secs(1_800_000_000)),
+        }
     }
 }
 
 /// The directories of `tests/samples`, one for each release.
 pub(crate) fn released_samples() -> Vec<PathBuf> {
-    let entries = Path::new("tests/samples").read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let entries = Path::new("tests/samples")
+        .read_dir()
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     let releases: Vec<PathBuf> = entries.filter(|path| path.is_dir()).collect();
     assert!(!releases.is_empty());
     releases

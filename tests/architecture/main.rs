@@ -1,5 +1,6 @@
-//! Rules of the repository that neither the compiler nor clippy can check: which module may import which, and that the
-//! documentation names only what exists. Each finding names a file and a line, and says what to do.
+//! Rules of the repository that neither the compiler nor clippy can check: which module may import
+//! which, and that the documentation names only what exists. Each finding names a file and a line,
+//! and says what to do.
 
 mod markdown;
 mod rust;
@@ -26,7 +27,9 @@ struct Reserved {
 
 const RESERVED: [Reserved; 7] = [
     Reserved {
-        names: &["tokio", "tracing", "rand", "HashMap", "HashSet", "env", "thread"],
+        names: &[
+            "tokio", "tracing", "rand", "HashMap", "HashSet", "env", "thread",
+        ],
         folder: "src/engine/",
         except: &[],
         advice: "the engine is deterministic; pass the value in an event, or use a sorted collection",
@@ -69,14 +72,22 @@ const RESERVED: [Reserved; 7] = [
     Reserved {
         names: &["engine::Engine", "PolicyEngine", "Mutator"],
         folder: "simulations/",
-        except: &["simulations/src/sim/judge/mutators/", "simulations/src/sim/play/node/", "simulations/src/sim/cli/replay.rs"],
+        except: &[
+            "simulations/src/sim/judge/mutators/",
+            "simulations/src/sim/play/node/",
+            "simulations/src/sim/cli/replay.rs",
+        ],
         advice: "a simulation makes no decisions for the agent; only a mutator may change what the engine receives or returns",
     },
     Reserved {
         names: &["engine::policy"],
         folder: "simulations/",
-        // Models of the prober and of the kernel. The real ones are configured with the same values.
-        except: &["simulations/src/sim/model/programs/prober.rs", "simulations/src/sim/model/world/tcp/mod.rs"],
+        // Models of the prober and of the kernel. The real ones are configured with the same
+        // values.
+        except: &[
+            "simulations/src/sim/model/programs/prober.rs",
+            "simulations/src/sim/model/world/tcp/mod.rs",
+        ],
         advice: "a simulation that reads the agent's constants cannot find a wrong one; write the expected value",
     },
 ];
@@ -86,23 +97,53 @@ fn modules_import_only_what_the_architecture_page_allows() {
     let page = fs::read_to_string("docs/ARCHITECTURE.md").unwrap();
     let mut table: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for row in page.lines().filter(|line| line.starts_with("| `src/")) {
-        let [_, module, _, imports, _] = row.split('|').collect::<Vec<_>>()[..] else { continue };
-        let module = module.trim().trim_matches('`').trim_start_matches("src/").trim_end_matches(".rs");
+        let [_, module, _, imports, _] = row.split('|').collect::<Vec<_>>()[..] else {
+            continue;
+        };
+        let module = module
+            .trim()
+            .trim_matches('`')
+            .trim_start_matches("src/")
+            .trim_end_matches(".rs");
         let all_above = imports.trim() == "all of the above";
-        let imports = if all_above { table.keys().copied().collect() } else { imports.split('`').skip(1).step_by(2).collect() };
+        let imports = if all_above {
+            table.keys().copied().collect()
+        } else {
+            imports.split('`').skip(1).step_by(2).collect()
+        };
         table.insert(module, imports);
     }
     let mut findings = Vec::new();
-    for source in SOURCES.iter().filter(|source| !matches!(source.path.as_str(), "src/lib.rs" | "src/main.rs")) {
-        let Some(module) = source.path.strip_prefix("src/").and_then(|path| path.split(['/', '.']).next()) else { continue };
-        let Some(allowed) = table.get(module) else {
-            findings.push(format!("{}:1: add `src/{module}` to the table of modules in docs/ARCHITECTURE.md", source.path));
+    for source in SOURCES
+        .iter()
+        .filter(|source| !matches!(source.path.as_str(), "src/lib.rs" | "src/main.rs"))
+    {
+        let Some(module) = source
+            .path
+            .strip_prefix("src/")
+            .and_then(|path| path.split(['/', '.']).next())
+        else {
             continue;
         };
-        let is_forbidden = |import: &str| import != module && table.contains_key(import) && !allowed.contains(&import);
-        for (line, import) in source.imports("crate::").filter(|(_, import)| is_forbidden(import)) {
+        let Some(allowed) = table.get(module) else {
+            findings.push(format!(
+                "{}:1: add `src/{module}` to the table of modules in docs/ARCHITECTURE.md",
+                source.path
+            ));
+            continue;
+        };
+        let is_forbidden = |import: &str| {
+            import != module && table.contains_key(import) && !allowed.contains(&import)
+        };
+        for (line, import) in source
+            .imports("crate::")
+            .filter(|(_, import)| is_forbidden(import))
+        {
             let advice = "move the code, or change the table of modules in docs/ARCHITECTURE.md";
-            findings.push(format!("{}:{line}: `{module}` may not import `{import}`; {advice}", source.path));
+            findings.push(format!(
+                "{}:{line}: `{module}` may not import `{import}`; {advice}",
+                source.path
+            ));
         }
     }
     assert_none(&findings);
@@ -111,16 +152,28 @@ fn modules_import_only_what_the_architecture_page_allows() {
 #[test]
 fn modules_of_the_simulator_import_only_those_above_them() {
     let text = fs::read_to_string("simulations/src/sim/mod.rs").unwrap();
-    let rows = text.lines().filter_map(|line| line.strip_prefix("//! |")?.split('|').next());
-    let order: Vec<&str> = rows.flat_map(|modules| modules.split('`').skip(1).step_by(2)).collect();
+    let rows = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("//! |")?.split('|').next());
+    let order: Vec<&str> = rows
+        .flat_map(|modules| modules.split('`').skip(1).step_by(2))
+        .collect();
     let place = |module: &str| order.iter().position(|listed| *listed == module);
     let mut findings = Vec::new();
     for source in SOURCES.iter() {
-        let Some(path) = source.path.strip_prefix("simulations/src/sim/") else { continue };
+        let Some(path) = source.path.strip_prefix("simulations/src/sim/") else {
+            continue;
+        };
         let module = path.split(['/', '.']).next().unwrap_or_default();
-        for (line, import) in source.imports("crate::sim::").filter(|(_, import)| place(import) > place(module)) {
+        for (line, import) in source
+            .imports("crate::sim::")
+            .filter(|(_, import)| place(import) > place(module))
+        {
             let advice = "move the code, or change the table in simulations/src/sim/mod.rs";
-            findings.push(format!("{}:{line}: `{module}` may not import `{import}`; {advice}", source.path));
+            findings.push(format!(
+                "{}:{line}: `{module}` may not import `{import}`; {advice}",
+                source.path
+            ));
         }
     }
     assert_none(&findings);
@@ -129,13 +182,29 @@ fn modules_of_the_simulator_import_only_those_above_them() {
 #[test]
 fn reserved_names_are_used_only_where_they_are_allowed() {
     let mut findings = Vec::new();
-    for Reserved { names, folder, except, advice } in &RESERVED {
-        let is_bound = |path: &str| path.starts_with(folder) && !except.iter().any(|except| path.starts_with(except));
+    for Reserved {
+        names,
+        folder,
+        except,
+        advice,
+    } in &RESERVED
+    {
+        let is_bound = |path: &str| {
+            path.starts_with(folder) && !except.iter().any(|except| path.starts_with(except))
+        };
         for source in SOURCES.iter().filter(|source| is_bound(&source.path)) {
-            let ends_with =
-                |path: &str, name: &str| path.strip_suffix(name).is_some_and(|start| start.is_empty() || start.ends_with("::"));
-            for name in source.names().filter(|name| names.iter().any(|reserved| ends_with(&name.path, reserved))) {
-                findings.push(format!("{}:{}: `{}`: {advice}", source.path, name.line, name.path));
+            let ends_with = |path: &str, name: &str| {
+                path.strip_suffix(name)
+                    .is_some_and(|start| start.is_empty() || start.ends_with("::"))
+            };
+            for name in source
+                .names()
+                .filter(|name| names.iter().any(|reserved| ends_with(&name.path, reserved)))
+            {
+                findings.push(format!(
+                    "{}:{}: `{}`: {advice}",
+                    source.path, name.line, name.path
+                ));
             }
         }
     }
@@ -152,38 +221,79 @@ fn links_in_the_documentation_lead_to_pages_and_headings() {
         for (line, link) in &page.links {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
             let source = Path::new(&page.path);
-            let target = if file.is_empty() { source.to_owned() } else { source.with_file_name(file) };
+            let target = if file.is_empty() {
+                source.to_owned()
+            } else {
+                source.with_file_name(file)
+            };
             let target = fs::canonicalize(target).unwrap_or_default();
             let Ok(target) = target.strip_prefix(&root) else {
-                findings.push(format!("{}:{line}: {link} does not exist in this repository", page.path));
+                findings.push(format!(
+                    "{}:{line}: {link} does not exist in this repository",
+                    page.path
+                ));
                 continue;
             };
             let target = pages.iter().find(|page| Path::new(&page.path) == target);
-            if !anchor.is_empty() && !target.is_some_and(|target| target.anchors.iter().any(|heading| heading == anchor)) {
-                findings.push(format!("{}:{line}: {link}: there is no such heading", page.path));
+            if !anchor.is_empty()
+                && !target
+                    .is_some_and(|target| target.anchors.iter().any(|heading| heading == anchor))
+            {
+                findings.push(format!(
+                    "{}:{line}: {link}: there is no such heading",
+                    page.path
+                ));
             }
-            linked.extend(target.map(|target| &target.path).filter(|target| **target != page.path));
+            linked.extend(
+                target
+                    .map(|target| &target.path)
+                    .filter(|target| **target != page.path),
+            );
         }
     }
-    let unlinked = pages.iter().filter(|page| page.path != "README.md" && !linked.contains(&page.path));
-    findings.extend(unlinked.map(|page| format!("{}:1: no other page links to this page; add a link", page.path)));
+    let unlinked = pages
+        .iter()
+        .filter(|page| page.path != "README.md" && !linked.contains(&page.path));
+    findings.extend(unlinked.map(|page| {
+        format!(
+            "{}:1: no other page links to this page; add a link",
+            page.path
+        )
+    }));
     assert_none(&findings);
 }
 
 #[test]
 fn paths_in_the_documentation_and_in_comments_exist() {
-    const FOLDERS: [&str; 6] = ["src/", "docs/", "tests/", "simulations/", ".ci/", ".github/"];
+    const FOLDERS: [&str; 6] = [
+        "src/",
+        "docs/",
+        "tests/",
+        "simulations/",
+        ".ci/",
+        ".github/",
+    ];
     let mut findings = Vec::new();
     let mut check = |file: &str, line: usize, text: &str| {
         let paths = words(text, "_-./").map(|word| word.trim_end_matches('.'));
-        let missing = paths.filter(|path| FOLDERS.iter().any(|folder| path.starts_with(folder)) && !Path::new(path).exists());
-        findings.extend(missing.map(|path| format!("{file}:{line}: {path} does not exist; correct the path")));
+        let missing = paths.filter(|path| {
+            FOLDERS.iter().any(|folder| path.starts_with(folder)) && !Path::new(path).exists()
+        });
+        findings.extend(
+            missing.map(|path| format!("{file}:{line}: {path} does not exist; correct the path")),
+        );
     };
     for page in pages() {
-        page.spans.iter().for_each(|(line, code)| check(&page.path, *line, code));
+        page.spans
+            .iter()
+            .for_each(|(line, code)| check(&page.path, *line, code));
     }
     for source in SOURCES.iter() {
-        source.text.lines().enumerate().for_each(|(index, line)| check(&source.path, index + 1, line));
+        source
+            .text
+            .lines()
+            .enumerate()
+            .for_each(|(index, line)| check(&source.path, index + 1, line));
     }
     assert_none(&findings);
 }
@@ -194,12 +304,23 @@ fn commands_in_the_documentation_are_valid() {
     for page in pages() {
         // The tests of the guides run the commands that have variables.
         let is_guide = page.path.starts_with("docs/guides/");
-        for (line, command) in page.commands().into_iter().filter(|(_, command)| !(is_guide && command.contains('$'))) {
+        for (line, command) in page
+            .commands()
+            .into_iter()
+            .filter(|(_, command)| !(is_guide && command.contains('$')))
+        {
             // With `--help`, prismesh checks the arguments before it and does nothing.
             let arguments = command.split_whitespace().skip(1).chain(["--help"]);
-            let output = Command::new(env!("CARGO_BIN_EXE_prismesh")).args(arguments).output().unwrap();
+            let output = Command::new(env!("CARGO_BIN_EXE_prismesh"))
+                .args(arguments)
+                .output()
+                .unwrap();
             if !output.status.success() {
-                findings.push(format!("{}:{line}: `{command}`: {}", page.path, String::from_utf8_lossy(&output.stderr)));
+                findings.push(format!(
+                    "{}:{line}: `{command}`: {}",
+                    page.path,
+                    String::from_utf8_lossy(&output.stderr)
+                ));
             }
         }
     }
@@ -208,13 +329,29 @@ fn commands_in_the_documentation_are_valid() {
 
 #[test]
 fn a_test_on_real_kubernetes_runs_each_shell_block_of_the_guides() {
-    let scripts: String = files("tests/cluster", "sh").iter().map(|path| fs::read_to_string(path).unwrap()).collect();
+    let scripts: String = files("tests/cluster", "sh")
+        .iter()
+        .map(|path| fs::read_to_string(path).unwrap())
+        .collect();
     let executed: HashSet<&str> = words(&scripts, "#-").collect();
     let mut findings = Vec::new();
     for page in pages() {
-        let Some(guide) = page.path.trim_end_matches(".md").strip_prefix("docs/guides/") else { continue };
-        for (line, anchor) in page.shell_blocks.iter().filter(|(_, anchor)| !executed.contains(&*format!("{guide}#{anchor}"))) {
-            findings.push(format!("{}:{line}: add `follow MACHINE {guide}#{anchor}` to tests/cluster/tests", page.path));
+        let Some(guide) = page
+            .path
+            .trim_end_matches(".md")
+            .strip_prefix("docs/guides/")
+        else {
+            continue;
+        };
+        for (line, anchor) in page
+            .shell_blocks
+            .iter()
+            .filter(|(_, anchor)| !executed.contains(&*format!("{guide}#{anchor}")))
+        {
+            findings.push(format!(
+                "{}:{line}: add `follow MACHINE {guide}#{anchor}` to tests/cluster/tests",
+                page.path
+            ));
         }
     }
     assert_none(&findings);
@@ -223,20 +360,35 @@ fn a_test_on_real_kubernetes_runs_each_shell_block_of_the_guides() {
 #[test]
 fn settings_metrics_and_constants_in_the_documentation_exist() {
     let steps = fs::read_to_string(".ci/run").unwrap();
-    let texts = SOURCES.iter().map(|source| source.text.as_str()).chain([steps.as_str()]);
+    let texts = SOURCES
+        .iter()
+        .map(|source| source.text.as_str())
+        .chain([steps.as_str()]);
     let variables = Setting::ALL.map(Setting::variable);
-    let known: HashSet<&str> = texts.flat_map(|text| words(text, "_")).chain(variables.iter().map(String::as_str)).collect();
-    let is_constant = |word: &str| word.contains('_') && !word.contains(|character: char| character.is_lowercase());
+    let known: HashSet<&str> = texts
+        .flat_map(|text| words(text, "_"))
+        .chain(variables.iter().map(String::as_str))
+        .collect();
+    let is_constant = |word: &str| {
+        word.contains('_') && !word.contains(|character: char| character.is_lowercase())
+    };
     let mut findings = Vec::new();
     for page in pages() {
         for (index, line) in page.text.lines().enumerate() {
             for word in words(line, "_").map(|word| word.trim_end_matches("_bucket")) {
-                // Other pages have placeholders such as `MAX_X`, and decisions name constants of their time.
+                // Other pages have placeholders such as `MAX_X`, and decisions name constants of
+                // their time.
                 let is_checked = word.starts_with("PRISMESH_")
-                    || word.strip_prefix("prismesh_").is_some_and(|rest| rest.starts_with(char::is_alphabetic))
+                    || word
+                        .strip_prefix("prismesh_")
+                        .is_some_and(|rest| rest.starts_with(char::is_alphabetic))
                     || page.path == "docs/ARCHITECTURE.md" && is_constant(word);
                 if is_checked && !known.contains(word) {
-                    findings.push(format!("{}:{}: {word} does not exist in the code; correct the name", page.path, index + 1));
+                    findings.push(format!(
+                        "{}:{}: {word} does not exist in the code; correct the name",
+                        page.path,
+                        index + 1
+                    ));
                 }
             }
         }
@@ -252,19 +404,29 @@ fn assert_none(findings: &[String]) {
 
 /// The words in a text. They consist of letters, digits and the characters in `also`.
 fn words<'a>(text: &'a str, also: &'a str) -> impl Iterator<Item = &'a str> {
-    text.split(move |character: char| !character.is_alphanumeric() && !also.contains(character)).filter(|word| !word.is_empty())
+    text.split(move |character: char| !character.is_alphanumeric() && !also.contains(character))
+        .filter(|word| !word.is_empty())
 }
 
-/// The files below `folder` with this extension, except generated ones. Paths are relative to the root of the repository, in which
-/// cargo runs the tests.
+/// The files below `folder` with this extension, except generated ones. Paths are relative to the
+/// root of the repository, in which cargo runs the tests.
 fn files(folder: &str, extension: &str) -> Vec<String> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).expect("a folder").flatten() {
-        let path = entry.path().to_str().expect("a path in UTF-8").trim_start_matches("./").to_owned();
+        let path = entry
+            .path()
+            .to_str()
+            .expect("a path in UTF-8")
+            .trim_start_matches("./")
+            .to_owned();
         let name = entry.file_name();
         if entry.path().is_dir() && name != "target" && name != ".git" {
             found.extend(files(&path, extension));
-        } else if entry.path().extension().is_some_and(|found| found == extension) {
+        } else if entry
+            .path()
+            .extension()
+            .is_some_and(|found| found == extension)
+        {
             found.push(path);
         }
     }

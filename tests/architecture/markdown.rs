@@ -23,13 +23,19 @@ pub(crate) struct Page {
 
 /// All pages of the repository.
 pub(crate) fn pages() -> Vec<Page> {
-    super::files(".", "md").into_iter().map(Page::read).collect()
+    super::files(".", "md")
+        .into_iter()
+        .map(Page::read)
+        .collect()
 }
 
 impl Page {
     fn read(path: String) -> Page {
         let text = fs::read_to_string(&path).expect("a text file");
-        let mut page = Page { path, ..Page::default() };
+        let mut page = Page {
+            path,
+            ..Page::default()
+        };
         // The text since the beginning of the last heading.
         let mut heading = String::new();
         for (event, range) in Parser::new_ext(&text, Options::ENABLE_TABLES).into_offset_iter() {
@@ -42,7 +48,8 @@ impl Page {
                 }
                 Event::Start(Tag::CodeBlock(_)) => {
                     if text[range.clone()].starts_with("```sh") {
-                        page.shell_blocks.push((line, page.anchors.last().cloned().unwrap_or_default()));
+                        page.shell_blocks
+                            .push((line, page.anchors.last().cloned().unwrap_or_default()));
                     }
                     page.blocks.push((line, text[range].to_owned()));
                 }
@@ -62,7 +69,11 @@ impl Page {
         let mut commands = Vec::new();
         for (line, code) in self.spans.iter().chain(&self.blocks) {
             for command in code.replace("\\\n", " ").lines() {
-                let command = command.trim_start_matches([' ', '$']).split(['#', '|', '>', '&']).next().unwrap_or_default();
+                let command = command
+                    .trim_start_matches([' ', '$'])
+                    .split(['#', '|', '>', '&'])
+                    .next()
+                    .unwrap_or_default();
                 if command.starts_with("prismesh ") {
                     commands.push((*line, command.trim_end().to_owned()));
                 }
@@ -75,5 +86,8 @@ impl Page {
 /// A heading as GitHub names it in links.
 fn anchor(heading: &str) -> String {
     let heading = heading.to_lowercase().replace(' ', "-");
-    heading.chars().filter(|character| character.is_alphanumeric() || "-_".contains(*character)).collect()
+    heading
+        .chars()
+        .filter(|character| character.is_alphanumeric() || "-_".contains(*character))
+        .collect()
 }

@@ -1,7 +1,7 @@
 //! Reads which names the Rust code uses.
 //!
-//! It reads tokens instead of a syntax tree. Much of the asynchronous code is inside macros such as `select!`, for whose content
-//! there is no syntax tree.
+//! It reads tokens instead of a syntax tree. Much of the asynchronous code is inside macros such as
+//! `select!`, for whose content there is no syntax tree.
 
 use std::fs;
 use std::sync::LazyLock;
@@ -10,8 +10,20 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 /// The source files of all crates, and of the tests with real processes.
 pub(crate) static SOURCES: LazyLock<Vec<Source>> = LazyLock::new(|| {
-    let folders = ["src", "simulations", "tests/lab", "tests/adversarial", "tests/faults", "tests/differential", "tests/gossip"];
-    folders.into_iter().flat_map(|folder| super::files(folder, "rs")).map(Source::read).collect()
+    let folders = [
+        "src",
+        "simulations",
+        "tests/lab",
+        "tests/adversarial",
+        "tests/faults",
+        "tests/differential",
+        "tests/gossip",
+    ];
+    folders
+        .into_iter()
+        .flat_map(|folder| super::files(folder, "rs"))
+        .map(Source::read)
+        .collect()
 });
 
 pub(crate) struct Source {
@@ -21,8 +33,9 @@ pub(crate) struct Source {
     names: Vec<Name>,
 }
 
-/// A name with its path, such as `crate::proxy::Race`. Its beginnings, here `crate` and `crate::proxy`, are names of their own.
-/// Groups in braces are written out: `crate::{log, names}` contains `crate::log` and `crate::names`.
+/// A name with its path, such as `crate::proxy::Race`. Its beginnings, here `crate` and
+/// `crate::proxy`, are names of their own. Groups in braces are written out: `crate::{log, names}`
+/// contains `crate::log` and `crate::names`.
 pub(crate) struct Name {
     pub(crate) path: String,
     pub(crate) line: usize,
@@ -32,7 +45,9 @@ pub(crate) struct Name {
 impl Source {
     fn read(path: String) -> Source {
         let text = fs::read_to_string(&path).expect("a text file");
-        let tokens: TokenStream = text.parse().unwrap_or_else(|error| panic!("{path}: {error}"));
+        let tokens: TokenStream = text
+            .parse()
+            .unwrap_or_else(|error| panic!("{path}: {error}"));
         let is_test = path.split('/').any(|part| part == "tests");
         let mut names = Vec::new();
         collect(tokens, "", is_test, &mut names);
@@ -44,9 +59,13 @@ impl Source {
         self.names.iter().filter(|name| !name.is_test)
     }
 
-    /// The modules directly below `parent` that the code and its tests use, with lines. `parent` ends with `::`.
+    /// The modules directly below `parent` that the code and its tests use, with lines. `parent`
+    /// ends with `::`.
     pub(crate) fn imports(&self, parent: &str) -> impl Iterator<Item = (usize, &str)> {
-        let below = self.names.iter().filter_map(move |name| Some((name.line, name.path.strip_prefix(parent)?)));
+        let below = self
+            .names
+            .iter()
+            .filter_map(move |name| Some((name.line, name.path.strip_prefix(parent)?)));
         below.filter(|(_, module)| !module.contains("::"))
     }
 }
@@ -63,7 +82,11 @@ fn collect(tokens: TokenStream, parent: &str, is_test: bool, names: &mut Vec<Nam
                     path.clear();
                 }
                 path += &name.to_string();
-                names.push(Name { path: path.clone(), line, is_test: is_test_item });
+                names.push(Name {
+                    path: path.clone(),
+                    line,
+                    is_test: is_test_item,
+                });
                 continue;
             }
             TokenTree::Punct(sign) if sign.as_char() == ':' => {
@@ -71,10 +94,15 @@ fn collect(tokens: TokenStream, parent: &str, is_test: bool, names: &mut Vec<Nam
                 continue;
             }
             TokenTree::Group(group) => {
-                // `#[cfg(test)]` applies until the end of the item, which is a block or a semicolon.
-                is_test_item |=
-                    group.delimiter() == Delimiter::Bracket && group.stream().to_string().replace(' ', "") == "cfg(test)";
-                let inner = if path.ends_with("::") { path.as_str() } else { "" };
+                // `#[cfg(test)]` applies until the end of the item, which is a block or a
+                // semicolon.
+                is_test_item |= group.delimiter() == Delimiter::Bracket
+                    && group.stream().to_string().replace(' ', "") == "cfg(test)";
+                let inner = if path.ends_with("::") {
+                    path.as_str()
+                } else {
+                    ""
+                };
                 collect(group.stream(), inner, is_test_item, names);
                 if group.delimiter() == Delimiter::Brace {
                     is_test_item = is_test;
@@ -94,11 +122,23 @@ fn names_are_found_in_groups_and_macros_but_not_in_tests() {
         fn f() { select! { _ = tokio::net::lookup() => {} } }";
     let mut names = Vec::new();
     collect(code.parse().unwrap(), "", false, &mut names);
-    let source = Source { path: String::new(), text: String::new(), names };
+    let source = Source {
+        path: String::new(),
+        text: String::new(),
+        names,
+    };
     let paths: Vec<&str> = source.names().map(|name| name.path.as_str()).collect();
-    for path in ["crate::log", "crate::world::Net", "crate::world::real", "tokio::net"] {
+    for path in [
+        "crate::log",
+        "crate::world::Net",
+        "crate::world::real",
+        "tokio::net",
+    ] {
         assert!(paths.contains(&path), "{path} is missing in {paths:?}");
     }
     assert!(!paths.contains(&"std::fs"));
-    assert_eq!(source.imports("crate::").collect::<Vec<_>>(), [(1, "log"), (1, "world")]);
+    assert_eq!(
+        source.imports("crate::").collect::<Vec<_>>(),
+        [(1, "log"), (1, "world")]
+    );
 }

@@ -21,7 +21,10 @@ fn a_new_keyring_is_private_and_never_overwrites_a_file() {
     assert_eq!(fs::read(dir.path("k")).unwrap(), before);
     let printed = Keyring::parse(&dir.run("keygen").stdout).unwrap();
     assert!(printed.is_full());
-    assert_ne!(printed.key_ids(), Keyring::parse(&before).unwrap().key_ids());
+    assert_ne!(
+        printed.key_ids(),
+        Keyring::parse(&before).unwrap().key_ids()
+    );
 }
 
 #[test]
@@ -35,25 +38,43 @@ fn key_public_prints_the_reader_keyring() {
     dir.write("reader", &printed);
     assert_eq!(out(&dir.run("key public reader")), printed);
     let ids = out(&dir.run("key list k"));
-    assert!(ids.len() == "01234567 full\n".len() && ids.ends_with(" full\n"), "{ids}");
-    assert_eq!(out(&dir.run("key list reader")), ids.replace("full", "reader"));
+    assert!(
+        ids.len() == "01234567 full\n".len() && ids.ends_with(" full\n"),
+        "{ids}"
+    );
+    assert_eq!(
+        out(&dir.run("key list reader")),
+        ids.replace("full", "reader")
+    );
     assert!(error_line(&dir.run("key public none"), 1).contains("cannot read none"));
-    assert!(error_line(&dir.run("key public ca.pem"), 1).contains("ca.pem is not a keyring: line 1: "));
-    assert!(error_line(&dir.run("key add reader"), 1).contains("`prismesh key add`, and replace this file"));
+    assert!(
+        error_line(&dir.run("key public ca.pem"), 1).contains("ca.pem is not a keyring: line 1: ")
+    );
+    assert!(
+        error_line(&dir.run("key add reader"), 1)
+            .contains("`prismesh key add`, and replace this file")
+    );
 }
 
 #[test]
 fn keys_are_rotated_in_three_steps_and_each_names_the_next() {
     let dir = Directory::new();
     symlink("k", dir.path("link")).unwrap();
-    let keys = || Keyring::parse(&fs::read(dir.path("k")).unwrap()).unwrap().key_ids();
+    let keys = || {
+        Keyring::parse(&fs::read(dir.path("k")).unwrap())
+            .unwrap()
+            .key_ids()
+    };
     let step = |line: &str| {
         let output = dir.run(line);
         assert!(output.status.success(), "{line}: {output:?}");
         assert_eq!(mode(&dir.path("k")), 0o600);
         let ids: Vec<String> = keys().iter().map(KeyId::to_string).collect();
         let output = out(&output);
-        assert!(output.contains(&format!("the one in use first: {}\n", ids.join(", "))), "{output}");
+        assert!(
+            output.contains(&format!("the one in use first: {}\n", ids.join(", "))),
+            "{output}"
+        );
         output
     };
     let old = keys()[0];
@@ -67,7 +88,10 @@ fn keys_are_rotated_in_three_steps_and_each_names_the_next() {
     assert!(output.contains(&next), "{output}");
     assert!(step(&format!("{next} --force")).contains("the rotation is complete"));
     assert_eq!(keys(), [new]);
-    assert!(fs::symlink_metadata(dir.path("link")).unwrap().is_symlink(), "the target of the link was changed, not the link");
+    assert!(
+        fs::symlink_metadata(dir.path("link")).unwrap().is_symlink(),
+        "the target of the link was changed, not the link"
+    );
 }
 
 #[test]
@@ -77,29 +101,49 @@ fn a_failed_change_leaves_the_keyring_as_it_was() {
     let only = Keyring::parse(before.as_bytes()).unwrap().key_ids()[0];
     let unknown = KeyId(only.0.map(|byte| !byte));
     assert!(
-        error_line(&dir.run(&format!("key remove {only} k --force")), 1).contains("k was not changed: the only key in this file")
+        error_line(&dir.run(&format!("key remove {only} k --force")), 1)
+            .contains("k was not changed: the only key in this file")
     );
     let rejected = error_line(&dir.run(&format!("key remove {unknown} k --force")), 1);
-    assert!(rejected.ends_with(&format!("no key {unknown} in this file; it has {only}")), "{rejected}");
+    assert!(
+        rejected.ends_with(&format!("no key {unknown} in this file; it has {only}")),
+        "{rejected}"
+    );
     assert!(error_line(&dir.run("key add none"), 1).contains("none"));
     assert!(error_line(&dir.run("key add ca.pem"), 1).contains("ca.pem was not changed"));
     let wrong = dir.run("key remove first k");
     assert_eq!(wrong.status.code(), Some(2));
-    assert!(String::from_utf8(wrong.stderr).unwrap().contains("not a key id; expected 8 hexadecimal digits"));
+    assert!(
+        String::from_utf8(wrong.stderr)
+            .unwrap()
+            .contains("not a key id; expected 8 hexadecimal digits")
+    );
     assert_eq!(fs::read_to_string(dir.path("k")).unwrap(), before);
 }
 
 #[test]
 fn a_repeated_promotion_changes_nothing() {
     let dir = Directory::new();
-    let keys = || Keyring::parse(&fs::read(dir.path("k")).unwrap()).unwrap().key_ids();
+    let keys = || {
+        Keyring::parse(&fs::read(dir.path("k")).unwrap())
+            .unwrap()
+            .key_ids()
+    };
     for _ in 0..2 {
         assert!(dir.run("key add k").status.success());
     }
     let before = keys();
-    assert_eq!(dir.run("key promote k --force").status.code(), Some(2), "the key must be named");
+    assert_eq!(
+        dir.run("key promote k --force").status.code(),
+        Some(2),
+        "the key must be named"
+    );
     for _ in 0..2 {
-        assert!(dir.run(&format!("key promote {} k --force", before[2])).status.success());
+        assert!(
+            dir.run(&format!("key promote {} k --force", before[2]))
+                .status
+                .success()
+        );
         assert_eq!(keys(), [before[2], before[0], before[1]]);
     }
 }
@@ -114,9 +158,17 @@ fn a_key_that_a_live_node_lacks_is_promoted_by_force_only() {
 "started_s_ago":3.5,"notes":[],"upstreams":[],"peers":[
 {"node":"abcdefgh","name":"w-1","core":false,"generation":1,"endpoints":[],"role":"worker","agent":"running","address":"10.0.0.21:7447","alive":true,"keys":["00000000"]}]}"#;
     let new = Keyring::parse(&before).unwrap().key_ids()[1];
-    let line = |more: &str| format!("key promote {new} k --admin {} {more}", admin("200 OK", body));
+    let line = |more: &str| {
+        format!(
+            "key promote {new} k --admin {} {more}",
+            admin("200 OK", body)
+        )
+    };
     let rejected = error_line(&dir.run(&line("")), 1);
-    assert!(rejected.contains("1 of 2 nodes do not have the key") && rejected.contains(": w-1;"), "{rejected}");
+    assert!(
+        rejected.contains("1 of 2 nodes do not have the key") && rejected.contains(": w-1;"),
+        "{rejected}"
+    );
     assert_eq!(fs::read(dir.path("k")).unwrap(), before);
     assert!(dir.run(&line("--force")).status.success());
     assert_ne!(fs::read(dir.path("k")).unwrap(), before);

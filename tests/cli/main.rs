@@ -1,6 +1,9 @@
 //! Tests of the command line: exit codes, error messages and output.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking, as tests do")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "helpers of tests fail by panicking, as tests do"
+)]
 
 mod configuration;
 mod keys;
@@ -14,7 +17,8 @@ use std::process::{Command, Output, Stdio};
 
 use tempfile::TempDir;
 
-/// A directory with a full keyring `k`, its reader keyring `r`, a CA `ca.pem` and a client certificate, in which commands run.
+/// A directory with a full keyring `k`, its reader keyring `r`, a CA `ca.pem` and a client
+/// certificate, in which commands run.
 struct Directory(TempDir);
 
 impl Directory {
@@ -39,7 +43,11 @@ impl Directory {
 
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_prismesh"));
-        command.args(line.split_whitespace()).env_clear().current_dir(self.0.path()).stdin(Stdio::null());
+        command
+            .args(line.split_whitespace())
+            .env_clear()
+            .current_dir(self.0.path())
+            .stdin(Stdio::null());
         command
     }
 
@@ -61,13 +69,23 @@ fn error_line(output: &Output, code: i32) -> String {
     let text = String::from_utf8(output.stderr.clone()).unwrap();
     assert_eq!(output.status.code(), Some(code), "{text}");
     assert_eq!(text.lines().count(), 1, "{text}");
-    text.strip_prefix("prismesh: ").expect("the message starts with the program's name").trim_end().to_owned()
+    text.strip_prefix("prismesh: ")
+        .expect("the message starts with the program's name")
+        .trim_end()
+        .to_owned()
 }
 
 #[test]
 fn an_unknown_flag_or_command_exits_2() {
     let dir = Directory::new();
-    for line in ["run --bogus", "bogus", "", "run --cluster a --cluster b", "completions tcsh", "key add"] {
+    for line in [
+        "run --bogus",
+        "bogus",
+        "",
+        "run --cluster a --cluster b",
+        "completions tcsh",
+        "key add",
+    ] {
         assert_eq!(dir.run(line).status.code(), Some(2), "{line}");
     }
 }
@@ -81,7 +99,10 @@ fn admin(status: &'static str, body: &'static str) -> SocketAddr {
         let mut request = [0; 1024];
         let read = stream.read(&mut request).unwrap();
         assert!(request[..read].starts_with(b"GET /status HTTP/1.1\r\n"));
-        let head = format!("HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n", body.len());
+        let head = format!(
+            "HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n",
+            body.len()
+        );
         stream.write_all((head + body).as_bytes()).unwrap();
     });
     addr
@@ -90,11 +111,20 @@ fn admin(status: &'static str, body: &'static str) -> SocketAddr {
 #[test]
 fn a_closed_pipe_is_not_an_error() {
     let dir = Directory::new();
-    for line in ["completions bash", "--help", "run --help", "--version", "config check --cluster a --keyring r --ca ca.pem"] {
+    for line in [
+        "completions bash",
+        "--help",
+        "run --help",
+        "--version",
+        "config check --cluster a --keyring r --ca ca.pem",
+    ] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let output = dir.command(line).stdout(writer).output().unwrap();
-        assert!(output.status.success() && output.stderr.is_empty(), "{line}: {output:?}");
+        assert!(
+            output.status.success() && output.stderr.is_empty(),
+            "{line}: {output:?}"
+        );
     }
 }
 
@@ -103,11 +133,17 @@ fn completions_contain_commands_and_settings() {
     let dir = Directory::new();
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = out(&dir.run(&format!("completions {shell}")));
-        assert!(script.contains("gossip-advertise") && script.contains("promote"), "{shell}");
+        assert!(
+            script.contains("gossip-advertise") && script.contains("promote"),
+            "{shell}"
+        );
     }
 }
 
 #[test]
 fn the_version_is_that_of_the_package() {
-    assert_eq!(out(&Directory::new().run("--version")), format!("prismesh {}\n", env!("CARGO_PKG_VERSION")));
+    assert_eq!(
+        out(&Directory::new().run("--version")),
+        format!("prismesh {}\n", env!("CARGO_PKG_VERSION"))
+    );
 }

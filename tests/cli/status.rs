@@ -63,7 +63,10 @@ Note: no CA
 fn json_output_keeps_unknown_fields() {
     let dir = Directory::new();
     let json = |command: &str| -> serde_json::Value {
-        let output = dir.run(&format!("{command} --json --admin {}", admin("200 OK", STATUS)));
+        let output = dir.run(&format!(
+            "{command} --json --admin {}",
+            admin("200 OK", STATUS)
+        ));
         serde_json::from_slice(&output.stdout).unwrap()
     };
     let whole: serde_json::Value = serde_json::from_str(STATUS).unwrap();
@@ -76,38 +79,87 @@ fn json_output_keeps_unknown_fields() {
 fn the_admin_port_is_taken_from_the_agents_configuration() {
     let dir = Directory::new();
     dir.write("c.yaml", &format!("admin: {}\n", admin("200 OK", STATUS)));
-    assert!(dir.command("status").env("PRISMESH_CONFIG", "c.yaml").output().unwrap().status.success());
+    assert!(
+        dir.command("status")
+            .env("PRISMESH_CONFIG", "c.yaml")
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
     let addr = admin("200 OK", STATUS).to_string();
-    assert!(dir.command("peers").env("PRISMESH_ADMIN", addr).output().unwrap().status.success());
+    assert!(
+        dir.command("peers")
+            .env("PRISMESH_ADMIN", addr)
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
     let wildcard = format!("0.0.0.0:{}", admin("200 OK", STATUS).port());
-    assert!(dir.run(&format!("peers --admin {wildcard}")).status.success());
-    assert!(dir.rejected("status --admin nowhere").starts_with("flag --admin: \"nowhere\" has no port; "));
+    assert!(
+        dir.run(&format!("peers --admin {wildcard}"))
+            .status
+            .success()
+    );
+    assert!(
+        dir.rejected("status --admin nowhere")
+            .starts_with("flag --admin: \"nowhere\" has no port; ")
+    );
 }
 
 #[test]
 fn a_mistake_in_the_configuration_file_does_not_hide_the_agent() {
     let dir = Directory::new();
     dir.write("c.yaml", "loadbalancers: []\n");
-    let output = dir.run(&format!("status --config c.yaml --admin {}", admin("200 OK", STATUS)));
-    assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("unknown setting"), "{output:?}");
-    assert!(dir.rejected("status --config c.yaml --admin 127.0.0.1:1").contains("unknown setting"));
+    let output = dir.run(&format!(
+        "status --config c.yaml --admin {}",
+        admin("200 OK", STATUS)
+    ));
+    assert!(
+        output.status.success()
+            && String::from_utf8_lossy(&output.stderr).contains("unknown setting"),
+        "{output:?}"
+    );
+    assert!(
+        dir.rejected("status --config c.yaml --admin 127.0.0.1:1")
+            .contains("unknown setting")
+    );
 }
 
 #[test]
 fn an_unusable_answer_of_the_admin_port_exits_1() {
     let dir = Directory::new();
     assert!(error_line(&dir.run("status --admin 127.0.0.1:1"), 1).contains("is it running"));
-    for (status, body) in [("200 OK", "hello"), ("200 OK", "[1]"), ("200 OK", "{\"upstreams\":7}"), ("500 Oops", "{}")] {
-        error_line(&dir.run(&format!("status --admin {}", admin(status, body))), 1);
+    for (status, body) in [
+        ("200 OK", "hello"),
+        ("200 OK", "[1]"),
+        ("200 OK", "{\"upstreams\":7}"),
+        ("500 Oops", "{}"),
+    ] {
+        error_line(
+            &dir.run(&format!("status --admin {}", admin(status, body))),
+            1,
+        );
     }
 }
 
 #[test]
 fn watch_goes_on_when_the_agent_stops_answering() {
     let dir = Directory::new();
-    let mut command = dir.command(&format!("status --watch --json --admin {}", admin("200 OK", STATUS)));
+    let mut command = dir.command(&format!(
+        "status --watch --json --admin {}",
+        admin("200 OK", STATUS)
+    ));
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-    let lines: Vec<String> = BufReader::new(child.stdout.take().unwrap()).lines().take(2).map(Result::unwrap).collect();
-    assert!(lines[0].contains("upstreams") && lines[1].contains("is it running"), "{lines:?}");
+    let lines: Vec<String> = BufReader::new(child.stdout.take().unwrap())
+        .lines()
+        .take(2)
+        .map(Result::unwrap)
+        .collect();
+    assert!(
+        lines[0].contains("upstreams") && lines[1].contains("is it running"),
+        "{lines:?}"
+    );
     assert!(child.wait().unwrap().success());
 }

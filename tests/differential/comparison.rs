@@ -1,4 +1,5 @@
-//! Compares the clients of a pair: whatever the direct client survived, the client of prismesh must have survived too.
+//! Compares the clients of a pair: whatever the direct client survived, the client of prismesh must
+//! have survived too.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,9 +7,11 @@ use std::time::Duration;
 use super::exemption::{Exemption, Outage, exemption, exit_after};
 use super::pair::{ClientResult, PairResult};
 
-/// If both clients fail, the client of prismesh may fail this much earlier: their kernels notice at different times.
+/// If both clients fail, the client of prismesh may fail this much earlier: their kernels notice at
+/// different times.
 const SIMULTANEOUS: Duration = Duration::from_secs(2);
-/// If the direct client ended less than this before its apiserver exited, a slightly slower client would not have ended.
+/// If the direct client ended less than this before its apiserver exited, a slightly slower client
+/// would not have ended.
 const MIN_MARGIN_BEFORE_EXIT: Duration = Duration::from_secs(1);
 /// The same margin for long exchanges, as a share of the direct client's duration.
 const MARGIN_SHARE: u32 = 4;
@@ -40,19 +43,38 @@ impl fmt::Display for Comparison {
 }
 
 pub(crate) fn compare(pair: &PairResult, outages: &[Outage]) -> Comparison {
-    let comparisons: Vec<Comparison> =
-        pair.direct.iter().map(|(apiserver, direct)| compare_with(pair, *apiserver, direct, outages)).collect();
-    // Where prismesh connected to no apiserver there is a direct client for each, and the worst comparison counts.
+    let comparisons: Vec<Comparison> = pair
+        .direct
+        .iter()
+        .map(|(apiserver, direct)| compare_with(pair, *apiserver, direct, outages))
+        .collect();
+    // Where prismesh connected to no apiserver there is a direct client for each, and the worst
+    // comparison counts.
     let difference = |comparison: &&Comparison| matches!(comparison, Comparison::Difference(_));
     let exempt = |comparison: &&Comparison| matches!(comparison, Comparison::Exempt(_));
-    let worst = comparisons.iter().find(difference).or_else(|| comparisons.iter().find(exempt)).or_else(|| comparisons.first());
-    worst.cloned().unwrap_or_else(|| Comparison::Difference("there is no direct client to compare with".to_owned()))
+    let worst = comparisons
+        .iter()
+        .find(difference)
+        .or_else(|| comparisons.iter().find(exempt))
+        .or_else(|| comparisons.first());
+    worst.cloned().unwrap_or_else(|| {
+        Comparison::Difference("there is no direct client to compare with".to_owned())
+    })
 }
 
-fn compare_with(pair: &PairResult, apiserver: usize, direct: &ClientResult, outages: &[Outage]) -> Comparison {
+fn compare_with(
+    pair: &PairResult,
+    apiserver: usize,
+    direct: &ClientResult,
+    outages: &[Outage],
+) -> Comparison {
     let proxied = &pair.proxied;
     let Err(error) = &proxied.result else {
-        return if direct.result.is_ok() { Comparison::BothSurvived } else { Comparison::DirectFailedAlone };
+        return if direct.result.is_ok() {
+            Comparison::BothSurvived
+        } else {
+            Comparison::DirectFailedAlone
+        };
     };
     let direct_survived = direct.result.is_ok() || direct.at > proxied.at + SIMULTANEOUS;
     if !direct_survived {
@@ -60,8 +82,14 @@ fn compare_with(pair: &PairResult, apiserver: usize, direct: &ClientResult, outa
     }
     let difference = || {
         let direct = match &direct.result {
-            Ok(result) => format!("the direct client ended successfully ({result}) at {:.2} s", direct.at.as_secs_f64()),
-            Err(error) => format!("the direct client failed only at {:.2} s ({error})", direct.at.as_secs_f64()),
+            Ok(result) => format!(
+                "the direct client ended successfully ({result}) at {:.2} s",
+                direct.at.as_secs_f64()
+            ),
+            Err(error) => format!(
+                "the direct client failed only at {:.2} s ({error})",
+                direct.at.as_secs_f64()
+            ),
         };
         Comparison::Difference(format!(
             "with prismesh the client failed at {:.2} s ({error}); {direct}",
@@ -75,7 +103,11 @@ fn compare_with(pair: &PairResult, apiserver: usize, direct: &ClientResult, outa
             let exit = exit_after(outages, apiserver, pair.connected).unwrap_or_default();
             let duration = direct.at.saturating_sub(pair.connected);
             let margin = MIN_MARGIN_BEFORE_EXIT.max(duration / MARGIN_SHARE);
-            if direct.at + margin >= exit { Comparison::Exempt(Exemption::Dead) } else { difference() }
+            if direct.at + margin >= exit {
+                Comparison::Exempt(Exemption::Dead)
+            } else {
+                difference()
+            }
         }
         Some(other) => Comparison::Exempt(other),
     }

@@ -1,4 +1,5 @@
-//! What a client does on its connection. An exchange succeeds if it ends as it would have without a fault.
+//! What a client does on its connection. An exchange succeeds if it ends as it would have without a
+//! fault.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -59,7 +60,9 @@ pub(crate) async fn run(
 async fn with_lab(kind: ClientKind, sender: &mut Sender, duration: Duration) -> Result<String> {
     let ms = duration.as_millis();
     match kind {
-        ClientKind::QuietWatch => read_lines(get(sender, &format!("/quiet?ms={ms}")).await?, 2).await,
+        ClientKind::QuietWatch => {
+            read_lines(get(sender, &format!("/quiet?ms={ms}")).await?, 2).await
+        }
         ClientKind::EventWatch => {
             let expected = 1 + ms / WATCH_INTERVAL.as_millis();
             read_lines(get(sender, &format!("/events?ms={ms}")).await?, expected).await
@@ -69,47 +72,89 @@ async fn with_lab(kind: ClientKind, sender: &mut Sender, duration: Duration) -> 
             let response = post(sender, "/upload", UPLOAD_BYTES, duration).await?;
             let received = response.into_body().collect().await?.to_bytes();
             let received = String::from_utf8_lossy(&received);
-            ensure!(received == UPLOAD_BYTES.to_string(), "{received} of {UPLOAD_BYTES} B arrived");
+            ensure!(
+                received == UPLOAD_BYTES.to_string(),
+                "{received} of {UPLOAD_BYTES} B arrived"
+            );
             Ok(format!("{UPLOAD_BYTES} B"))
         }
-        ClientKind::SlowList => read_slowly(get(sender, &format!("/bulk?bytes={LIST_BYTES}")).await?, duration).await,
+        ClientKind::SlowList => {
+            read_slowly(
+                get(sender, &format!("/bulk?bytes={LIST_BYTES}")).await?,
+                duration,
+            )
+            .await
+        }
         ClientKind::Exec => exec(sender, duration).await,
         ClientKind::ShortRequests => short_requests(sender, "/short", duration).await,
     }
 }
 
-/// A response with an error status counts as a success, if it is complete: real API servers send some while etcd is suspended.
-async fn with_kubernetes(kind: ClientKind, sender: &mut Sender, duration: Duration) -> Result<String> {
-    let watch = |name| format!("{WIDGETS}?watch=true&timeoutSeconds={}&fieldSelector=metadata.name={name}", duration.as_secs());
+/// A response with an error status counts as a success, if it is complete: real API servers send
+/// some while etcd is suspended.
+async fn with_kubernetes(
+    kind: ClientKind,
+    sender: &mut Sender,
+    duration: Duration,
+) -> Result<String> {
+    let watch = |name| {
+        format!(
+            "{WIDGETS}?watch=true&timeoutSeconds={}&fieldSelector=metadata.name={name}",
+            duration.as_secs()
+        )
+    };
     let dry_run = format!("{WIDGETS}?dryRun=All");
     match kind {
         ClientKind::QuietWatch => read_whole(get(sender, &watch("nothing")).await?).await,
         ClientKind::EventWatch => read_whole(get(sender, &watch(CHANGING_WIDGET)).await?).await,
-        ClientKind::LongRequest => read_whole(post(sender, &dry_run, KUBERNETES_UPLOAD_BYTES, duration).await?).await,
-        ClientKind::Upload => read_whole(post(sender, &dry_run, KUBERNETES_UPLOAD_BYTES, duration / 2).await?).await,
+        ClientKind::LongRequest => {
+            read_whole(post(sender, &dry_run, KUBERNETES_UPLOAD_BYTES, duration).await?).await
+        }
+        ClientKind::Upload => {
+            read_whole(post(sender, &dry_run, KUBERNETES_UPLOAD_BYTES, duration / 2).await?).await
+        }
         ClientKind::SlowList => read_slowly(get(sender, WIDGETS).await?, duration).await,
         ClientKind::Exec => bail!("the real API servers have no pods"),
-        ClientKind::ShortRequests => short_requests(sender, &format!("{WIDGETS}/{CHANGING_WIDGET}"), duration).await,
+        ClientKind::ShortRequests => {
+            short_requests(sender, &format!("{WIDGETS}/{CHANGING_WIDGET}"), duration).await
+        }
     }
 }
 
 async fn get(sender: &mut Sender, path: &str) -> Result<Response<Incoming>> {
-    send(sender, request_head(Method::GET, path).body(Full::default().boxed())?).await
+    send(
+        sender,
+        request_head(Method::GET, path).body(Full::default().boxed())?,
+    )
+    .await
 }
 
 /// Sends a large body of zeros at an even pace.
-async fn post(sender: &mut Sender, path: &str, bytes: usize, duration: Duration) -> Result<Response<Incoming>> {
+async fn post(
+    sender: &mut Sender,
+    path: &str,
+    bytes: usize,
+    duration: Duration,
+) -> Result<Response<Incoming>> {
     static ZEROS: [u8; UPLOAD_FRAME_BYTES] = [0; UPLOAD_FRAME_BYTES];
     let begin = Instant::now();
-    let frames = stream::iter((0..bytes).step_by(UPLOAD_FRAME_BYTES)).then(move |sent| async move {
-        sleep_until(begin + duration.mul_f64(sent as f64 / bytes as f64)).await;
-        Ok(Frame::data(Bytes::from_static(&ZEROS[..UPLOAD_FRAME_BYTES.min(bytes - sent)])))
-    });
-    let request = request_head(Method::POST, path).header("content-type", "application/json").header("content-length", bytes);
+    let frames =
+        stream::iter((0..bytes).step_by(UPLOAD_FRAME_BYTES)).then(move |sent| async move {
+            sleep_until(begin + duration.mul_f64(sent as f64 / bytes as f64)).await;
+            Ok(Frame::data(Bytes::from_static(
+                &ZEROS[..UPLOAD_FRAME_BYTES.min(bytes - sent)],
+            )))
+        });
+    let request = request_head(Method::POST, path)
+        .header("content-type", "application/json")
+        .header("content-length", bytes);
     send(sender, request.body(BoxBody::new(StreamBody::new(frames)))?).await
 }
 
-async fn send(sender: &mut Sender, request: Request<BoxBody<Bytes, Infallible>>) -> Result<Response<Incoming>> {
+async fn send(
+    sender: &mut Sender,
+    request: Request<BoxBody<Bytes, Infallible>>,
+) -> Result<Response<Incoming>> {
     sender.ready().await.context("before the request")?;
     sender.send_request(request).await.context("no answer")
 }
@@ -119,9 +164,16 @@ async fn read_lines(response: Response<Incoming>, expected: u128) -> Result<Stri
     let mut body = response.into_body();
     let (mut text, mut lines) = (Vec::new(), 0_u128);
     while let Some(frame) = body.frame().await {
-        text.extend_from_slice(&frame.with_context(|| format!("after {lines} lines"))?.into_data().unwrap_or_default());
+        text.extend_from_slice(
+            &frame
+                .with_context(|| format!("after {lines} lines"))?
+                .into_data()
+                .unwrap_or_default(),
+        );
         while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
-            let line = String::from_utf8_lossy(&text.drain(..=end).collect::<Vec<u8>>()).trim().to_owned();
+            let line = String::from_utf8_lossy(&text.drain(..=end).collect::<Vec<u8>>())
+                .trim()
+                .to_owned();
             lines += 1;
             ensure!(line == lines.to_string(), "line {lines} is {line:?}");
         }
@@ -132,20 +184,33 @@ async fn read_lines(response: Response<Incoming>, expected: u128) -> Result<Stri
 
 async fn read_whole(response: Response<Incoming>) -> Result<String> {
     let status = response.status();
-    let body = response.into_body().collect().await.context("the response is incomplete")?.to_bytes();
+    let body = response
+        .into_body()
+        .collect()
+        .await
+        .context("the response is incomplete")?
+        .to_bytes();
     Ok(format!("{status}, {} B", body.len()))
 }
 
 /// Reads a response at an even pace, so that one of [`LIST_BYTES`] takes `duration`.
 async fn read_slowly(response: Response<Incoming>, duration: Duration) -> Result<String> {
-    let (status, length) = (response.status(), response.headers().get("content-length").cloned());
+    let (status, length) = (
+        response.status(),
+        response.headers().get("content-length").cloned(),
+    );
     let mut body = response.into_body();
     let (begin, mut read) = (Instant::now(), 0_u64);
     loop {
         let share = begin.elapsed().as_secs_f64() / duration.as_secs_f64();
         while share >= 1.0 || (read as f64) <= LIST_BYTES as f64 * share {
-            let Some(frame) = body.frame().await else { return Ok(format!("{status}, {read} B of {length:?}")) };
-            read += frame.with_context(|| format!("after {read} B"))?.data_ref().map_or(0, Bytes::len) as u64;
+            let Some(frame) = body.frame().await else {
+                return Ok(format!("{status}, {read} B of {length:?}"));
+            };
+            read += frame
+                .with_context(|| format!("after {read} B"))?
+                .data_ref()
+                .map_or(0, Bytes::len) as u64;
         }
         sleep(SLOW_READ_INTERVAL).await;
     }
@@ -153,25 +218,43 @@ async fn read_slowly(response: Response<Incoming>, duration: Duration) -> Result
 
 /// Sends lines of different lengths to a server that returns each of them.
 async fn exec(sender: &mut Sender, duration: Duration) -> Result<String> {
-    let request = request_head(Method::POST, "/exec").header(CONNECTION, "Upgrade").header(UPGRADE, "echo");
+    let request = request_head(Method::POST, "/exec")
+        .header(CONNECTION, "Upgrade")
+        .header(UPGRADE, "echo");
     let response = send(sender, request.body(Full::default().boxed())?).await?;
-    ensure!(response.status() == StatusCode::SWITCHING_PROTOCOLS, "answered {}", response.status());
+    ensure!(
+        response.status() == StatusCode::SWITCHING_PROTOCOLS,
+        "answered {}",
+        response.status()
+    );
     let mut stream = TokioIo::new(hyper::upgrade::on(response).await?);
     let begin = Instant::now();
     let mut lines = 0_u64;
     while begin.elapsed() < duration {
         let length = 1 + usize::try_from(lines * 397 % 3_000)?;
         let text = format!("{lines:>length$}\n");
-        stream.write_all(text.as_bytes()).await.with_context(|| format!("line {lines}"))?;
+        stream
+            .write_all(text.as_bytes())
+            .await
+            .with_context(|| format!("line {lines}"))?;
         stream.flush().await?;
         let mut echo = vec![0; text.len()];
-        stream.read_exact(&mut echo).await.with_context(|| format!("line {lines}"))?;
-        ensure!(echo == text.as_bytes(), "line {lines} was returned with other content");
+        stream
+            .read_exact(&mut echo)
+            .await
+            .with_context(|| format!("line {lines}"))?;
+        ensure!(
+            echo == text.as_bytes(),
+            "line {lines} was returned with other content"
+        );
         lines += 1;
         sleep(PAUSE).await;
     }
     stream.shutdown().await.context("at the end")?;
-    ensure!(stream.read(&mut [0; 1]).await.context("at the end")? == 0, "more was returned than was sent");
+    ensure!(
+        stream.read(&mut [0; 1]).await.context("at the end")? == 0,
+        "more was returned than was sent"
+    );
     Ok(format!("{lines} lines"))
 }
 
@@ -179,7 +262,9 @@ async fn short_requests(sender: &mut Sender, path: &str, duration: Duration) -> 
     let (begin, mut responses) = (Instant::now(), 0_u64);
     while begin.elapsed() < duration {
         let exchange = async { anyhow::Ok(get(sender, path).await?.into_body().collect().await?) };
-        exchange.await.with_context(|| format!("request {responses}"))?;
+        exchange
+            .await
+            .with_context(|| format!("request {responses}"))?;
         responses += 1;
         sleep(PAUSE).await;
     }

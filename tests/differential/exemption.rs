@@ -1,5 +1,6 @@
-//! Resets that clients want: of connections to an apiserver that was unreachable or suspended for longer than prismesh
-//! promises to tolerate. An exemption depends only on when the faults really began and ended, and on when the client was reset.
+//! Resets that clients want: of connections to an apiserver that was unreachable or suspended for
+//! longer than prismesh promises to tolerate. An exemption depends only on when the faults really
+//! began and ended, and on when the client was reset.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ const TOLERATED_SILENCE: Duration = Duration::from_secs(3);
 const TOLERATED_SUSPENSION: Duration = Duration::from_secs(3);
 /// A client may see a reset this much later than the end of the fault that caused it.
 const RESET_DELAY: Duration = Duration::from_secs(2);
-/// A process that runs for less than this time between two suspensions may not have answered any client.
+/// A process that runs for less than this time between two suspensions may not have answered any
+/// client.
 const MIN_RUNNING_TIME: Duration = Duration::from_secs(1);
 /// The exit of a process may be recorded this much later than its last bytes arrive.
 const EXIT_RECORDING_DELAY: Duration = Duration::from_millis(100);
@@ -48,26 +50,54 @@ pub(crate) enum Exemption {
     Dead,
 }
 
-/// The exemption for a client that connected to this apiserver at `connected` and was reset at `reset`, if there is one.
-pub(crate) fn exemption(outages: &[Outage], apiserver: usize, connected: Duration, reset: Duration) -> Option<Exemption> {
-    let of = |kind| outages.iter().filter(move |outage| outage.apiserver == apiserver && outage.kind == kind);
-    if exit_after(outages, apiserver, connected).is_some_and(|exit| reset + EXIT_RECORDING_DELAY >= exit) {
+/// The exemption for a client that connected to this apiserver at `connected` and was reset at
+/// `reset`, if there is one.
+pub(crate) fn exemption(
+    outages: &[Outage],
+    apiserver: usize,
+    connected: Duration,
+    reset: Duration,
+) -> Option<Exemption> {
+    let of = |kind| {
+        outages
+            .iter()
+            .filter(move |outage| outage.apiserver == apiserver && outage.kind == kind)
+    };
+    if exit_after(outages, apiserver, connected)
+        .is_some_and(|exit| reset + EXIT_RECORDING_DELAY >= exit)
+    {
         return Some(Exemption::Dead);
     }
-    // A kernel retransmits after delays that double, so the next attempt may come as long after a silence as the silence
-    // was. A shorter gap between two silences may have passed without a packet.
+    // A kernel retransmits after delays that double, so the next attempt may come as long after a
+    // silence as the silence was. A shorter gap between two silences may have passed without a
+    // packet.
     let silences = merge(of(OutageKind::PacketLoss), |silence, gap| gap < silence);
-    if silences.into_iter().any(|span| span.justifies_reset(reset, TOLERATED_SILENCE)) {
+    if silences
+        .into_iter()
+        .any(|span| span.justifies_reset(reset, TOLERATED_SILENCE))
+    {
         return Some(Exemption::Silent);
     }
     let suspensions = merge(of(OutageKind::Suspended), |_, gap| gap < MIN_RUNNING_TIME);
-    suspensions.into_iter().any(|span| span.justifies_reset(reset, TOLERATED_SUSPENSION)).then_some(Exemption::Hung)
+    suspensions
+        .into_iter()
+        .any(|span| span.justifies_reset(reset, TOLERATED_SUSPENSION))
+        .then_some(Exemption::Hung)
 }
 
 /// When the process exited that accepted a connection at the time `connected`.
-pub(crate) fn exit_after(outages: &[Outage], apiserver: usize, connected: Duration) -> Option<Duration> {
-    let exits = outages.iter().filter(|outage| outage.apiserver == apiserver && outage.kind == OutageKind::Exited);
-    exits.map(|outage| outage.from).filter(|from| *from + EXIT_RECORDING_DELAY >= connected).min()
+pub(crate) fn exit_after(
+    outages: &[Outage],
+    apiserver: usize,
+    connected: Duration,
+) -> Option<Duration> {
+    let exits = outages
+        .iter()
+        .filter(|outage| outage.apiserver == apiserver && outage.kind == OutageKind::Exited);
+    exits
+        .map(|outage| outage.from)
+        .filter(|from| *from + EXIT_RECORDING_DELAY >= connected)
+        .min()
 }
 
 struct Span {
@@ -76,21 +106,35 @@ struct Span {
 }
 
 impl Span {
-    /// Whether it had lasted longer than tolerated at the time of the reset, or by its end shortly before.
+    /// Whether it had lasted longer than tolerated at the time of the reset, or by its end shortly
+    /// before.
     fn justifies_reset(&self, reset: Duration, tolerated: Duration) -> bool {
-        let duration = self.to.map_or(reset, |to| to.min(reset)).saturating_sub(self.from);
+        let duration = self
+            .to
+            .map_or(reset, |to| to.min(reset))
+            .saturating_sub(self.from);
         duration > tolerated && self.to.is_none_or(|to| reset <= to + RESET_DELAY)
     }
 }
 
 /// Joins outages that overlap, and those for which `ignore_gap(previous duration, gap)` is true.
-fn merge<'o>(outages: impl Iterator<Item = &'o Outage>, ignore_gap: impl Fn(Duration, Duration) -> bool) -> Vec<Span> {
-    let mut spans: Vec<Span> = outages.map(|outage| Span { from: outage.from, to: outage.to }).collect();
+fn merge<'o>(
+    outages: impl Iterator<Item = &'o Outage>,
+    ignore_gap: impl Fn(Duration, Duration) -> bool,
+) -> Vec<Span> {
+    let mut spans: Vec<Span> = outages
+        .map(|outage| Span {
+            from: outage.from,
+            to: outage.to,
+        })
+        .collect();
     spans.sort_by_key(|span| span.from);
     let mut merged: Vec<Span> = Vec::new();
     for next in spans {
         if let Some(last) = merged.last_mut()
-            && last.to.is_none_or(|to| next.from <= to || ignore_gap(to - last.from, next.from - to))
+            && last
+                .to
+                .is_none_or(|to| next.from <= to || ignore_gap(to - last.from, next.from - to))
         {
             last.to = last.to.zip(next.to).map(|(one, other)| one.max(other));
         } else {
@@ -109,7 +153,12 @@ mod tests {
     }
 
     fn outage(kind: OutageKind, from: f64, to: f64) -> Outage {
-        Outage { apiserver: 1, kind, from: secs(from), to: Some(secs(to)) }
+        Outage {
+            apiserver: 1,
+            kind,
+            from: secs(from),
+            to: Some(secs(to)),
+        }
     }
 
     fn loss(from: f64, to: f64) -> Outage {
@@ -126,39 +175,71 @@ mod tests {
         let at = |apiserver, seconds| exemption(&outages, apiserver, secs(0.0), secs(seconds));
         assert_eq!(at(1, 12.9), None, "the loss had lasted less than 3 s");
         assert_eq!(at(1, 13.1), Some(Exemption::Silent));
-        assert_eq!(at(1, 17.9), Some(Exemption::Silent), "decided before the end of the loss");
+        assert_eq!(
+            at(1, 17.9),
+            Some(Exemption::Silent),
+            "decided before the end of the loss"
+        );
         assert_eq!(at(1, 18.1), None);
         assert_eq!(at(0, 15.0), None);
     }
 
     #[test]
     fn a_suspension_exempts_only_after_more_than_3_s() {
-        assert_eq!(exemption(&[suspension(5.0, 8.0)], 1, secs(0.0), secs(8.5)), None);
-        assert_eq!(exemption(&[suspension(5.0, 8.2)], 1, secs(0.0), secs(8.5)), Some(Exemption::Hung));
+        assert_eq!(
+            exemption(&[suspension(5.0, 8.0)], 1, secs(0.0), secs(8.5)),
+            None
+        );
+        assert_eq!(
+            exemption(&[suspension(5.0, 8.2)], 1, secs(0.0), secs(8.5)),
+            Some(Exemption::Hung)
+        );
     }
 
     #[test]
     fn gaps_in_which_no_packet_can_arrive_are_ignored() {
         // After a loss of 2 s the kernel may retransmit only 2 s later.
-        assert_eq!(exemption(&[loss(1.0, 3.0), loss(4.5, 6.0)], 1, secs(0.0), secs(5.0)), Some(Exemption::Silent));
-        assert_eq!(exemption(&[loss(1.0, 3.0), loss(5.1, 7.0)], 1, secs(0.0), secs(7.0)), None);
+        assert_eq!(
+            exemption(&[loss(1.0, 3.0), loss(4.5, 6.0)], 1, secs(0.0), secs(5.0)),
+            Some(Exemption::Silent)
+        );
+        assert_eq!(
+            exemption(&[loss(1.0, 3.0), loss(5.1, 7.0)], 1, secs(0.0), secs(7.0)),
+            None
+        );
         let suspensions = [suspension(1.0, 3.0), suspension(3.5, 5.5)];
-        assert_eq!(exemption(&suspensions, 1, secs(0.0), secs(5.0)), Some(Exemption::Hung));
+        assert_eq!(
+            exemption(&suspensions, 1, secs(0.0), secs(5.0)),
+            Some(Exemption::Hung)
+        );
         let suspensions = [suspension(1.0, 3.0), suspension(4.5, 6.5)];
         assert_eq!(exemption(&suspensions, 1, secs(0.0), secs(6.0)), None);
     }
 
     #[test]
     fn overlapping_losses_in_both_directions_count_as_one() {
-        assert_eq!(exemption(&[loss(1.0, 3.0), loss(2.5, 4.5)], 1, secs(0.0), secs(4.2)), Some(Exemption::Silent));
+        assert_eq!(
+            exemption(&[loss(1.0, 3.0), loss(2.5, 4.5)], 1, secs(0.0), secs(4.2)),
+            Some(Exemption::Silent)
+        );
     }
 
     #[test]
     fn connections_to_a_process_that_exited_are_exempt() {
         let outages = [outage(OutageKind::Exited, 5.0, 7.0)];
         assert_eq!(exemption(&outages, 1, secs(0.0), secs(4.0)), None);
-        assert_eq!(exemption(&outages, 1, secs(0.0), secs(5.0)), Some(Exemption::Dead));
-        assert_eq!(exemption(&outages, 1, secs(0.0), secs(30.0)), Some(Exemption::Dead));
-        assert_eq!(exemption(&outages, 1, secs(7.5), secs(30.0)), None, "the connection leads to the next process");
+        assert_eq!(
+            exemption(&outages, 1, secs(0.0), secs(5.0)),
+            Some(Exemption::Dead)
+        );
+        assert_eq!(
+            exemption(&outages, 1, secs(0.0), secs(30.0)),
+            Some(Exemption::Dead)
+        );
+        assert_eq!(
+            exemption(&outages, 1, secs(7.5), secs(30.0)),
+            None,
+            "the connection leads to the next process"
+        );
     }
 }

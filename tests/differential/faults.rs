@@ -24,17 +24,31 @@ pub(crate) struct OutageLog(Arc<Mutex<Vec<Outage>>>);
 
 impl OutageLog {
     pub(crate) fn outages(&self) -> Vec<Outage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     fn begin(&self, apiserver: usize, kind: OutageKind, from: Duration) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Outage { apiserver, kind, from, to: None });
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(Outage {
+                apiserver,
+                kind,
+                from,
+                to: None,
+            });
     }
 
     fn end(&self, apiserver: usize, kind: OutageKind, to: Duration) {
         let mut outages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Only packet losses in different directions can overlap. Which of them ends first does not matter.
-        let open = |outage: &&mut Outage| outage.apiserver == apiserver && outage.kind == kind && outage.to.is_none();
+        // Only packet losses in different directions can overlap. Which of them ends first does not
+        // matter.
+        let open = |outage: &&mut Outage| {
+            outage.apiserver == apiserver && outage.kind == kind && outage.to.is_none()
+        };
         if let Some(outage) = outages.iter_mut().find(open) {
             outage.to = Some(to);
         }
@@ -55,7 +69,12 @@ pub(crate) async fn inject(
         steps.push((fault.start + fault.duration, index, false));
     }
     steps.sort();
-    let mut injector = FaultInjector { cluster, log, began, terminated: Vec::new() };
+    let mut injector = FaultInjector {
+        cluster,
+        log,
+        began,
+        terminated: Vec::new(),
+    };
     for (at, index, begins) in steps {
         let mut due = pin!(sleep_until(began + at));
         while timeout(POLL_INTERVAL, &mut due).await.is_err() {
@@ -63,11 +82,16 @@ pub(crate) async fn inject(
         }
         let fault = &faults[index];
         for target in &fault.targets {
-            let result = if begins { injector.begin(*target, fault.kind) } else { injector.end(*target, fault.kind) };
+            let result = if begins {
+                injector.begin(*target, fault.kind)
+            } else {
+                injector.end(*target, fault.kind)
+            };
             result.with_context(|| format!("{fault}"))?;
         }
     }
-    while !injector.terminated.is_empty() && timeout(POLL_INTERVAL, done.cancelled()).await.is_err() {
+    while !injector.terminated.is_empty() && timeout(POLL_INTERVAL, done.cancelled()).await.is_err()
+    {
         injector.check_terminated()?;
     }
     Ok(())
@@ -95,24 +119,38 @@ impl FaultInjector<'_> {
             let target = Target::Apiserver(terminated.apiserver);
             if !terminated.exited && self.cluster.process(target)?.exit_status().is_some() {
                 terminated.exited = true;
-                self.log.begin(terminated.apiserver, OutageKind::Exited, now.saturating_sub(SHUTDOWN_TIME));
+                self.log.begin(
+                    terminated.apiserver,
+                    OutageKind::Exited,
+                    now.saturating_sub(SHUTDOWN_TIME),
+                );
             }
             if terminated.exited && terminated.restart {
                 self.cluster.end(target, Fault::Terminated)?;
                 self.log.end(terminated.apiserver, OutageKind::Exited, now);
             }
         }
-        self.terminated.retain(|terminated| !(terminated.exited && terminated.restart));
+        self.terminated
+            .retain(|terminated| !(terminated.exited && terminated.restart));
         Ok(())
     }
 
     fn begin(&mut self, target: Target, fault: Fault) -> Result<()> {
         let now = self.began.elapsed();
         let result = self.cluster.begin(target, fault);
-        let Target::Apiserver(apiserver) = target else { return result };
+        let Target::Apiserver(apiserver) = target else {
+            return result;
+        };
         match fault {
-            Fault::Terminated => self.terminated.push(Terminated { apiserver, exited: false, restart: false }),
-            Fault::Killed => result.map(|()| self.terminated.retain(|terminated| terminated.apiserver != apiserver))?,
+            Fault::Terminated => self.terminated.push(Terminated {
+                apiserver,
+                exited: false,
+                restart: false,
+            }),
+            Fault::Killed => result.map(|()| {
+                self.terminated
+                    .retain(|terminated| terminated.apiserver != apiserver)
+            })?,
             // A process that was terminated before may have exited.
             Fault::Suspended if result.is_err() => return Ok(()),
             _ => result?,
@@ -122,10 +160,15 @@ impl FaultInjector<'_> {
     }
 
     fn end(&mut self, target: Target, fault: Fault) -> Result<()> {
-        let Target::Apiserver(apiserver) = target else { return self.cluster.end(target, fault) };
+        let Target::Apiserver(apiserver) = target else {
+            return self.cluster.end(target, fault);
+        };
         match fault {
             Fault::Terminated => {
-                let terminated = self.terminated.iter_mut().filter(|terminated| terminated.apiserver == apiserver);
+                let terminated = self
+                    .terminated
+                    .iter_mut()
+                    .filter(|terminated| terminated.apiserver == apiserver);
                 terminated.for_each(|terminated| terminated.restart = true);
             }
             Fault::Suspended => drop(self.cluster.end(target, fault)),
@@ -136,7 +179,8 @@ impl FaultInjector<'_> {
     }
 }
 
-/// The outage that begins and ends with a fault. That of a terminated process begins only when the process exits.
+/// The outage that begins and ends with a fault. That of a terminated process begins only when the
+/// process exits.
 fn outage_kind(fault: Fault) -> Option<OutageKind> {
     match fault {
         Fault::PacketLoss(_) | Fault::Unreachable => Some(OutageKind::PacketLoss),

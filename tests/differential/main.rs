@@ -1,10 +1,12 @@
-//! Tests that prismesh causes no failure of its own: whatever a client survives without prismesh, it must survive with it.
+//! Tests that prismesh causes no failure of its own: whatever a client survives without prismesh,
+//! it must survive with it.
 //!
-//! Pairs of equal clients do the same at the same time, on real sockets. One uses a real agent, the other one connects
-//! directly to the apiserver that the agent chose for the first. Faults are drawn at random, and overlap. A client *survives*
-//! if its exchange ends as it would have without a fault: all bytes arrive, and nothing is reset. A pair *differs* if only the
-//! direct client survived, or if it failed later; one pair that differs fails the run. Resets that clients want are exempt:
-//! see [`exemption`].
+//! Pairs of equal clients do the same at the same time, on real sockets. One uses a real agent, the
+//! other one connects directly to the apiserver that the agent chose for the first. Faults are
+//! drawn at random, and overlap. A client *survives* if its exchange ends as it would have without
+//! a fault: all bytes arrive, and nothing is reset. A pair *differs* if only the direct client
+//! survived, or if it failed later; one pair that differs fails the run. Resets that clients want
+//! are exempt: see [`exemption`].
 //!
 //! The test assumes nothing about the agent's policy except the limits that prismesh promises.
 
@@ -76,9 +78,17 @@ fn clients_survive_with_prismesh_what_they_survive_without() -> Result<()> {
     let line = std::env::var("PRISMESH_DIFFERENTIAL").unwrap_or_default();
     let options = Options::try_parse_from(line.split_whitespace())?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let kubernetes = if options.lab_only { Err(anyhow!("--lab-only")) } else { runtime.block_on(kubernetes::build()) };
+    let kubernetes = if options.lab_only {
+        Err(anyhow!("--lab-only"))
+    } else {
+        runtime.block_on(kubernetes::build())
+    };
     let run = |packet_loss| {
-        let kubernetes = kubernetes.inspect_err(|reason| print(&format!("SKIPPED: trials with real API servers. {reason:#}")));
+        let kubernetes = kubernetes.inspect_err(|reason| {
+            print(&format!(
+                "SKIPPED: trials with real API servers. {reason:#}"
+            ))
+        });
         runtime.block_on(run(&options, packet_loss, kubernetes.ok()))
     };
     match netns::check_available() {
@@ -119,8 +129,13 @@ impl Queue {
 
 /// `kubernetes` is the program that runs real API servers.
 async fn run(options: &Options, packet_loss: bool, kubernetes: Option<PathBuf>) -> Result<()> {
-    let seed = options.seed.unwrap_or_else(|| rand::random_range(1..1_000_000));
-    let capabilities = Capabilities { packet_loss, kubernetes: kubernetes.is_some() };
+    let seed = options
+        .seed
+        .unwrap_or_else(|| rand::random_range(1..1_000_000));
+    let capabilities = Capabilities {
+        packet_loss,
+        kubernetes: kubernetes.is_some(),
+    };
     let queue = Queue {
         seed,
         capabilities,
@@ -129,7 +144,9 @@ async fn run(options: &Options, packet_loss: bool, kubernetes: Option<PathBuf>) 
         next: Mutex::default(),
     };
     let report = Mutex::new(Results::new(seed));
-    print(&format!("seed {seed}: --seed {seed} repeats the trials, --seed {seed} --trial N one of them"));
+    print(&format!(
+        "seed {seed}: --seed {seed} repeats the trials, --seed {seed} --trial N one of them"
+    ));
     let config = |kubernetes| ClusterConfig {
         workers: 0,
         load_balancer: false,
@@ -141,27 +158,39 @@ async fn run(options: &Options, packet_loss: bool, kubernetes: Option<PathBuf>) 
     };
     let lanes = (0..options.lanes).map(|_| None).chain(kubernetes.map(Some));
     try_join_all(lanes.map(|kubernetes| run_lane(&queue, config(kubernetes), &report))).await?;
-    let report = report.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let report = report
+        .into_inner()
+        .unwrap_or_else(std::sync::PoisonError::into_inner);
     print(&report.summary());
     if let Some(file) = &options.json {
-        std::fs::write(file, serde_json::to_vec_pretty(&report)?).with_context(|| format!("cannot write {}", file.display()))?;
+        std::fs::write(file, serde_json::to_vec_pretty(&report)?)
+            .with_context(|| format!("cannot write {}", file.display()))?;
     }
     ensure!(report.passed(), "the reasons are above");
     Ok(())
 }
 
-/// Runs one trial after another. The lab's own apiservers are new for each trial. Real ones are restored in between, because each
-/// takes seconds to start.
+/// Runs one trial after another. The lab's own apiservers are new for each trial. Real ones are
+/// restored in between, because each takes seconds to start.
 async fn run_lane(queue: &Queue, config: ClusterConfig, results: &Mutex<Results>) -> Result<()> {
-    let kind = if config.kubernetes.is_some() { ApiserverKind::Kubernetes } else { ApiserverKind::Lab };
+    let kind = if config.kubernetes.is_some() {
+        ApiserverKind::Kubernetes
+    } else {
+        ApiserverKind::Lab
+    };
     let (mut cluster, mut writer) = (Cluster::prepare(config.clone())?, None);
     while let Some(trial) = queue.next(kind) {
         if kind == ApiserverKind::Lab {
             cluster = Cluster::prepare(config.clone())?;
         }
-        cluster.start_servers().await.with_context(|| format!("before trial {}", trial.number))?;
+        cluster
+            .start_servers()
+            .await
+            .with_context(|| format!("before trial {}", trial.number))?;
         if kind == ApiserverKind::Kubernetes && writer.is_none() {
-            writer = Some(keep_changing_widget(&cluster, &cluster.apiserver_addrs(), UPDATE_TIMEOUT).await?);
+            writer = Some(
+                keep_changing_widget(&cluster, &cluster.apiserver_addrs(), UPDATE_TIMEOUT).await?,
+            );
             let client = cluster.client(Target::Apiserver(0), "/")?;
             for number in 0..LARGE_WIDGETS {
                 create_widget(&client, &format!("large-{number}"), LARGE_WIDGET_BYTES).await?;

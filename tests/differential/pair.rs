@@ -1,6 +1,7 @@
-//! A pair of equal clients. One connects through prismesh, and the certificate that it receives shows which apiserver prismesh
-//! chose. The other one uses a direct connection to the same apiserver. The choice is not known in advance, so direct
-//! connections to all apiservers are started at the same moment, and those to the others are dropped.
+//! A pair of equal clients. One connects through prismesh, and the certificate that it receives
+//! shows which apiserver prismesh chose. The other one uses a direct connection to the same
+//! apiserver. The choice is not known in advance, so direct connections to all apiservers are
+//! started at the same moment, and those to the others are dropped.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -53,7 +54,8 @@ pub(crate) struct PairResult {
     /// When both started to connect.
     pub(crate) connected: Duration,
     pub(crate) proxied: ClientResult,
-    /// The direct client of the apiserver that prismesh chose, or of each apiserver if it chose none.
+    /// The direct client of the apiserver that prismesh chose, or of each apiserver if it chose
+    /// none.
     pub(crate) direct: Vec<(usize, ClientResult)>,
     /// Sockets and agent at the moment when the client of prismesh had failed.
     pub(crate) diagnostics: Option<String>,
@@ -63,11 +65,16 @@ pub(crate) struct PairResult {
 pub(crate) async fn run(pair: Pair, context: TrialContext) -> PairResult {
     sleep_until(context.began + pair.start).await;
     let connected = context.began.elapsed();
-    let connecting: Vec<JoinHandle<Result<Connection>>> =
-        context.direct.iter().map(|client| tokio::spawn(connect(client.clone(), pair.kind))).collect();
+    let connecting: Vec<JoinHandle<Result<Connection>>> = context
+        .direct
+        .iter()
+        .map(|client| tokio::spawn(connect(client.clone(), pair.kind)))
+        .collect();
     let proxied = match connect(context.proxied.clone(), pair.kind).await {
         Ok(connection) => connection,
-        Err(error) => return without_connection(pair, &context, connected, &error, connecting).await,
+        Err(error) => {
+            return without_connection(pair, &context, connected, &error, connecting).await;
+        }
     };
     let Some(chosen) = context.apiserver_of(&proxied) else {
         let error = anyhow::anyhow!("the certificate belongs to none of the apiservers");
@@ -75,7 +82,11 @@ pub(crate) async fn run(pair: Pair, context: TrialContext) -> PairResult {
     };
     let mut direct = None;
     for (index, task) in connecting.into_iter().enumerate() {
-        if index == chosen { direct = Some(task) } else { task.abort() }
+        if index == chosen {
+            direct = Some(task)
+        } else {
+            task.abort()
+        }
     }
     let direct = match direct {
         Some(task) => join(task).await,
@@ -83,15 +94,27 @@ pub(crate) async fn run(pair: Pair, context: TrialContext) -> PairResult {
     };
     let proxied = async {
         let result = context.exchange(pair, Ok(proxied)).await;
-        let is_exempt = || exemption(&context.outages.outages(), chosen, connected, result.at).is_some();
-        let diagnostics = if result.result.is_err() && !is_exempt() { Some(context.diagnostics(chosen).await) } else { None };
+        let is_exempt =
+            || exemption(&context.outages.outages(), chosen, connected, result.at).is_some();
+        let diagnostics = if result.result.is_err() && !is_exempt() {
+            Some(context.diagnostics(chosen).await)
+        } else {
+            None
+        };
         (result, diagnostics)
     };
     let ((proxied, diagnostics), direct) = tokio::join!(proxied, context.exchange(pair, direct));
-    PairResult { pair, connected, proxied, direct: vec![(chosen, direct)], diagnostics }
+    PairResult {
+        pair,
+        connected,
+        proxied,
+        direct: vec![(chosen, direct)],
+        diagnostics,
+    }
 }
 
-/// The client of prismesh was not connected. It is compared with the direct connections to all apiservers.
+/// The client of prismesh was not connected. It is compared with the direct connections to all
+/// apiservers.
 async fn without_connection(
     pair: Pair,
     context: &TrialContext,
@@ -105,10 +128,25 @@ async fn without_connection(
     for (index, task) in connecting.into_iter().enumerate() {
         let connection = join(task).await;
         let at = context.began.elapsed();
-        let result = connection.map(|_| "connected".to_owned()).map_err(|error| format!("{error:#}"));
-        direct.push((index, ClientResult { local: None, at, result }));
+        let result = connection
+            .map(|_| "connected".to_owned())
+            .map_err(|error| format!("{error:#}"));
+        direct.push((
+            index,
+            ClientResult {
+                local: None,
+                at,
+                result,
+            },
+        ));
     }
-    PairResult { pair, connected, proxied, direct, diagnostics: Some(diagnostics) }
+    PairResult {
+        pair,
+        connected,
+        proxied,
+        direct,
+        diagnostics: Some(diagnostics),
+    }
 }
 
 async fn join(task: JoinHandle<Result<Connection>>) -> Result<Connection> {
@@ -124,7 +162,9 @@ async fn connect(mut client: Client, kind: ClientKind) -> Result<Connection> {
 impl TrialContext {
     fn apiserver_of(&self, connection: &Connection) -> Option<usize> {
         let presented = connection.get_ref().1.peer_certificates()?.first()?;
-        self.certificates.iter().position(|certificate| certificate == presented)
+        self.certificates
+            .iter()
+            .position(|certificate| certificate == presented)
     }
 
     async fn exchange(&self, pair: Pair, connection: Result<Connection>) -> ClientResult {
@@ -136,24 +176,51 @@ impl TrialContext {
         let exchange = exchange::run(pair.kind, self.apiservers, connection, pair.duration);
         let result = timeout_at(self.began + self.deadline, exchange).await;
         match result.unwrap_or_else(|_| Err(anyhow::anyhow!("it did not end"))) {
-            Ok(result) => ClientResult { local, at: self.began.elapsed(), result: Ok(result) },
+            Ok(result) => ClientResult {
+                local,
+                at: self.began.elapsed(),
+                result: Ok(result),
+            },
             Err(error) => self.failure(local, &error),
         }
     }
 
     fn failure(&self, local: Option<SocketAddr>, error: &anyhow::Error) -> ClientResult {
-        ClientResult { local, at: self.began.elapsed(), result: Err(format!("{error:#}")) }
+        ClientResult {
+            local,
+            at: self.began.elapsed(),
+            result: Err(format!("{error:#}")),
+        }
     }
 
     /// The kernel's view of all connections to an apiserver, and the agent's status.
     async fn diagnostics(&self, apiserver: usize) -> String {
-        let addr = self.direct.get(apiserver).map_or_else(String::new, |client| client.addr.to_string());
-        let sockets = Command::new("ss").args(["-tinoH", "dst", &addr]).kill_on_drop(true).output().await;
-        let sockets =
-            sockets.map_or_else(|error| error.to_string(), |output| String::from_utf8_lossy(&output.stdout).into_owned());
-        let status = admin_page(self.admin, "/status").await.unwrap_or_else(|error| format!("{error:#}"));
-        let metrics = admin_page(self.admin, "/metrics").await.unwrap_or_else(|error| format!("{error:#}"));
-        let resets: Vec<&str> = metrics.lines().filter(|line| line.starts_with("prismesh_upstream_resets_total")).collect();
-        format!("sockets to {addr}:\n{sockets}\nresets: {}\nstatus: {status}", resets.join(", "))
+        let addr = self
+            .direct
+            .get(apiserver)
+            .map_or_else(String::new, |client| client.addr.to_string());
+        let sockets = Command::new("ss")
+            .args(["-tinoH", "dst", &addr])
+            .kill_on_drop(true)
+            .output()
+            .await;
+        let sockets = sockets.map_or_else(
+            |error| error.to_string(),
+            |output| String::from_utf8_lossy(&output.stdout).into_owned(),
+        );
+        let status = admin_page(self.admin, "/status")
+            .await
+            .unwrap_or_else(|error| format!("{error:#}"));
+        let metrics = admin_page(self.admin, "/metrics")
+            .await
+            .unwrap_or_else(|error| format!("{error:#}"));
+        let resets: Vec<&str> = metrics
+            .lines()
+            .filter(|line| line.starts_with("prismesh_upstream_resets_total"))
+            .collect();
+        format!(
+            "sockets to {addr}:\n{sockets}\nresets: {}\nstatus: {status}",
+            resets.join(", ")
+        )
     }
 }

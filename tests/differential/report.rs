@@ -12,7 +12,8 @@ use super::pair::{ClientResult, PairResult};
 use super::runner::TrialResult;
 use super::trial::{APISERVERS, ApiserverKind, ClientKind, Trial};
 
-/// A trial is not evaluated if this process was not scheduled for longer: which clients fail then depends on the scheduler.
+/// A trial is not evaluated if this process was not scheduled for longer: which clients fail then
+/// depends on the scheduler.
 const MAX_STALL: Duration = Duration::from_secs(1);
 /// Lines of the agent's log that are shown with a difference.
 const LOG_LINES: usize = 60;
@@ -47,11 +48,16 @@ pub(crate) struct Results {
 
 impl Results {
     pub(crate) fn new(seed: u64) -> Results {
-        Results { seed, ..Results::default() }
+        Results {
+            seed,
+            ..Results::default()
+        }
     }
 
     pub(crate) fn passed(&self) -> bool {
-        self.differences.is_empty() && !self.kinds.is_empty() && self.not_evaluated <= self.evaluated()
+        self.differences.is_empty()
+            && !self.kinds.is_empty()
+            && self.not_evaluated <= self.evaluated()
     }
 
     fn evaluated(&self) -> u64 {
@@ -63,7 +69,11 @@ impl Results {
         let mut text = summarise(result);
         if result.longest_stall > MAX_STALL {
             self.not_evaluated += 1;
-            let _ = write!(text, " | NOT EVALUATED: this machine was stalled for {:?}", result.longest_stall);
+            let _ = write!(
+                text,
+                " | NOT EVALUATED: this machine was stalled for {:?}",
+                result.longest_stall
+            );
             return text;
         }
         *self.trials.entry(result.trial.apiservers).or_default() += 1;
@@ -79,15 +89,22 @@ impl Results {
                 Comparison::Exempt(exemption) => *counts.exempt.entry(*exemption).or_default() += 1,
                 Comparison::Difference(_) => {
                     counts.prismesh_failed_alone += 1;
-                    self.differences.push(self.describe_difference(result, pair, comparison));
+                    self.differences
+                        .push(self.describe_difference(result, pair, comparison));
                 }
             }
         }
         if let Some(error) = &result.agent_error {
-            self.differences.push(format!("trial {} of seed {}: {error}", result.trial.number, self.seed));
+            self.differences.push(format!(
+                "trial {} of seed {}: {error}",
+                result.trial.number, self.seed
+            ));
         }
         let exempt = |(_, comparison): &(PairResult, Comparison)| {
-            matches!(comparison, Comparison::Exempt(Exemption::Silent | Exemption::Hung))
+            matches!(
+                comparison,
+                Comparison::Exempt(Exemption::Silent | Exemption::Hung)
+            )
         };
         self.trials_with_exemptions += u64::from(result.pairs.iter().any(exempt));
         for difference in &self.differences[before..] {
@@ -96,26 +113,63 @@ impl Results {
         text
     }
 
-    fn describe_difference(&self, result: &TrialResult, pair: &PairResult, comparison: &Comparison) -> String {
-        let TrialResult { trial, outages, agent_log, longest_stall, .. } = result;
-        let mut text = format!("trial {} of seed {}, {:?}: {comparison}\n", trial.number, self.seed, pair.pair.kind);
-        let _ = writeln!(text, "  connected at {:.2} s, for {:?}", pair.connected.as_secs_f64(), pair.pair.duration);
+    fn describe_difference(
+        &self,
+        result: &TrialResult,
+        pair: &PairResult,
+        comparison: &Comparison,
+    ) -> String {
+        let TrialResult {
+            trial,
+            outages,
+            agent_log,
+            longest_stall,
+            ..
+        } = result;
+        let mut text = format!(
+            "trial {} of seed {}, {:?}: {comparison}\n",
+            trial.number, self.seed, pair.pair.kind
+        );
+        let _ = writeln!(
+            text,
+            "  connected at {:.2} s, for {:?}",
+            pair.connected.as_secs_f64(),
+            pair.pair.duration
+        );
         let _ = writeln!(text, "  with prismesh: {}", describe_client(&pair.proxied));
         for (apiserver, client) in &pair.direct {
-            let _ = writeln!(text, "  direct, api-{}: {}", apiserver + 1, describe_client(client));
+            let _ = writeln!(
+                text,
+                "  direct, api-{}: {}",
+                apiserver + 1,
+                describe_client(client)
+            );
         }
         for fault in &trial.faults {
             let _ = writeln!(text, "  planned fault: {fault}");
         }
         for outage in outages {
             let (number, from) = (outage.apiserver + 1, outage.from.as_secs_f64());
-            let to = outage.to.map_or("the end".to_owned(), |to| format!("{:.3} s", to.as_secs_f64()));
-            let _ = writeln!(text, "  actual fault: api-{number} {:?} {from:.3} s to {to}", outage.kind);
+            let to = outage.to.map_or("the end".to_owned(), |to| {
+                format!("{:.3} s", to.as_secs_f64())
+            });
+            let _ = writeln!(
+                text,
+                "  actual fault: api-{number} {:?} {from:.3} s to {to}",
+                outage.kind
+            );
         }
         let _ = writeln!(text, "  longest stall of this machine: {longest_stall:?}");
-        let _ = writeln!(text, "  state after the failure: {}", pair.diagnostics.as_deref().unwrap_or("not recorded"));
+        let _ = writeln!(
+            text,
+            "  state after the failure: {}",
+            pair.diagnostics.as_deref().unwrap_or("not recorded")
+        );
         // At log level debug each notice is logged a second time in its internal form.
-        let lines: Vec<&str> = agent_log.lines().filter(|line| !line.contains("notice=")).collect();
+        let lines: Vec<&str> = agent_log
+            .lines()
+            .filter(|line| !line.contains("notice="))
+            .collect();
         for line in &lines[lines.len().saturating_sub(LOG_LINES)..] {
             let _ = writeln!(text, "  log: {line}");
         }
@@ -124,7 +178,11 @@ impl Results {
 
     /// The table that is printed at the end.
     pub(crate) fn summary(&self) -> String {
-        let trials: Vec<String> = self.trials.iter().map(|(apiservers, count)| format!("{count} {apiservers:?}")).collect();
+        let trials: Vec<String> = self
+            .trials
+            .iter()
+            .map(|(apiservers, count)| format!("{count} {apiservers:?}"))
+            .collect();
         let mut text = format!(
             "\nseed {}: {} trials ({}), {} of them with exemptions; {} more were not evaluated, because this machine was \
              stalled\n\n",
@@ -145,8 +203,8 @@ impl Results {
                 prismesh_failed_alone: prismesh,
                 exempt,
             } = counts;
-            let [silent, hung, dead] =
-                [Exemption::Silent, Exemption::Hung, Exemption::Dead].map(|kind| exempt.get(&kind).unwrap_or(&0));
+            let [silent, hung, dead] = [Exemption::Silent, Exemption::Hung, Exemption::Dead]
+                .map(|kind| exempt.get(&kind).unwrap_or(&0));
             let _ = writeln!(
                 text,
                 "{:<14} {pairs:>5} {both_survived:>8} {both_failed:>6} {direct:>6} {prismesh:>8} {silent:>7} {hung:>5} {dead:>5}",
@@ -165,15 +223,27 @@ fn pair_line(result: &TrialResult, pair: &PairResult, comparison: &Comparison) -
     let direct: Vec<String> = pair
         .direct
         .iter()
-        .map(|(apiserver, client)| format!("direct, api-{}: {}", apiserver + 1, describe_client(client)))
+        .map(|(apiserver, client)| {
+            format!("direct, api-{}: {}", apiserver + 1, describe_client(client))
+        })
         .collect();
-    let (Trial { number, apiservers, .. }, kind) = (&result.trial, pair.pair.kind);
+    let (
+        Trial {
+            number, apiservers, ..
+        },
+        kind,
+    ) = (&result.trial, pair.pair.kind);
     let proxied = describe_client(&pair.proxied);
-    format!("{number} {apiservers:?}, {kind:?}: {comparison} | with prismesh: {proxied} | {}", direct.join(" | "))
+    format!(
+        "{number} {apiservers:?}, {kind:?}: {comparison} | with prismesh: {proxied} | {}",
+        direct.join(" | ")
+    )
 }
 
 fn describe_client(client: &ClientResult) -> String {
-    let local = client.local.map_or("not connected".to_owned(), |local| format!("from {local}"));
+    let local = client
+        .local
+        .map_or("not connected".to_owned(), |local| format!("from {local}"));
     let result = match &client.result {
         Ok(result) => format!("succeeded ({result})"),
         Err(error) => format!("failed ({error})"),
@@ -184,12 +254,26 @@ fn describe_client(client: &ClientResult) -> String {
 fn summarise(result: &TrialResult) -> String {
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     for (_, comparison) in &result.pairs {
-        let name = if let Comparison::Difference(_) = comparison { "DIFFERENT".to_owned() } else { comparison.to_string() };
+        let name = if let Comparison::Difference(_) = comparison {
+            "DIFFERENT".to_owned()
+        } else {
+            comparison.to_string()
+        };
         *counts.entry(name).or_default() += 1;
     }
-    let counts: Vec<String> = counts.into_iter().map(|(name, count)| format!("{count} {name}")).collect();
-    let faults: Vec<String> = result.trial.faults.iter().map(ToString::to_string).collect();
-    let Trial { number, apiservers, .. } = result.trial;
+    let counts: Vec<String> = counts
+        .into_iter()
+        .map(|(name, count)| format!("{count} {name}"))
+        .collect();
+    let faults: Vec<String> = result
+        .trial
+        .faults
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    let Trial {
+        number, apiservers, ..
+    } = result.trial;
     let pairs_per_apiserver: Vec<String> = (0..APISERVERS)
         .map(|apiserver| {
             let chosen =

@@ -33,18 +33,36 @@ pub(crate) struct TrialResult {
 
 pub(crate) async fn run(trial: Trial, cluster: &mut Cluster) -> Result<TrialResult> {
     let hosts: Vec<u8> = (FIRST_APISERVER_HOST..).take(APISERVERS).collect();
-    let agent = cluster.lab.agent().node(&format!("agent-{}", trial.number), FIRST_NODE_HOST).flag("--log-level", "debug");
+    let agent = cluster
+        .lab
+        .agent()
+        .node(&format!("agent-{}", trial.number), FIRST_NODE_HOST)
+        .flag("--log-level", "debug");
     let mut agent = agent.endpoints(&hosts).start_ready(&hosts).await?;
     let outages = OutageLog::default();
     let began = Instant::now();
-    let longest = trial.pairs.iter().map(|pair| pair.duration).max().unwrap_or_default();
-    let last_start = trial.pairs.iter().map(|pair| pair.start).max().unwrap_or_default();
+    let longest = trial
+        .pairs
+        .iter()
+        .map(|pair| pair.duration)
+        .max()
+        .unwrap_or_default();
+    let last_start = trial
+        .pairs
+        .iter()
+        .map(|pair| pair.start)
+        .max()
+        .unwrap_or_default();
     let context = TrialContext {
         apiservers: trial.apiservers,
         began,
         deadline: trial.faults_end().max(last_start) + longest + FINAL_TIMEOUT,
         proxied: cluster.lab.client(&agent, "/")?,
-        direct: cluster.apiservers.iter().map(|server| cluster.lab.client_of(server.listen, "/")).collect::<Result<_>>()?,
+        direct: cluster
+            .apiservers
+            .iter()
+            .map(|server| cluster.lab.client_of(server.listen, "/"))
+            .collect::<Result<_>>()?,
         certificates: cluster
             .apiservers
             .iter()
@@ -77,12 +95,25 @@ pub(crate) async fn run(trial: Trial, cluster: &mut Cluster) -> Result<TrialResu
         never = measure_stalls(&mut longest_stall) => match never {},
     };
     let outages = outages.outages();
-    let mut pairs: Vec<(PairResult, Comparison)> =
-        pairs.into_iter().map(|pair| (pair.clone(), compare(&pair, &outages))).collect();
+    let mut pairs: Vec<(PairResult, Comparison)> = pairs
+        .into_iter()
+        .map(|pair| (pair.clone(), compare(&pair, &outages)))
+        .collect();
     pairs.sort_by_key(|(result, _)| (result.pair.kind, result.pair.start));
-    let agent_error =
-        agent.process.check_running().and(agent.check_logged(0, &["panicked"])).err().map(|error| error.to_string());
-    Ok(TrialResult { pairs, outages, agent_error, agent_log: agent.log(), longest_stall, trial })
+    let agent_error = agent
+        .process
+        .check_running()
+        .and(agent.check_logged(0, &["panicked"]))
+        .err()
+        .map(|error| error.to_string());
+    Ok(TrialResult {
+        pairs,
+        outages,
+        agent_error,
+        agent_log: agent.log(),
+        longest_stall,
+        trial,
+    })
 }
 
 /// Records the longest time for which this process was not scheduled.

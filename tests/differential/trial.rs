@@ -1,4 +1,5 @@
-//! What happens in a trial. It is drawn from a seed and the trial's number, so that a single trial can be repeated.
+//! What happens in a trial. It is drawn from a seed and the trial's number, so that a single trial
+//! can be repeated.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -66,7 +67,9 @@ impl ClientKind {
 
     fn supported_by(apiservers: ApiserverKind) -> impl Iterator<Item = ClientKind> {
         // The API servers that Kubernetes publishes as a library have no pods.
-        ClientKind::ALL.into_iter().filter(move |kind| apiservers == ApiserverKind::Lab || *kind != ClientKind::Exec)
+        ClientKind::ALL
+            .into_iter()
+            .filter(move |kind| apiservers == ApiserverKind::Lab || *kind != ClientKind::Exec)
     }
 }
 
@@ -108,8 +111,16 @@ impl PlannedFault {
 
 impl fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.targets.iter().try_for_each(|target| write!(f, "{target} "))?;
-        write!(f, "{:?} {:.2?} to {:.2?}", self.kind, self.start, self.start + self.duration)
+        self.targets
+            .iter()
+            .try_for_each(|target| write!(f, "{target} "))?;
+        write!(
+            f,
+            "{:?} {:.2?} to {:.2?}",
+            self.kind,
+            self.start,
+            self.start + self.duration
+        )
     }
 }
 
@@ -137,11 +148,24 @@ impl Trial {
     /// The trial of this seed and number. On the same machine it is always the same one.
     pub(crate) fn draw(seed: u64, number: u64, capabilities: Capabilities) -> Trial {
         // Neighbouring seeds must not share their trials.
-        let mut random = StdRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(number));
-        // Drawn even if there are no real API servers, so that other draws depend as little as possible on the machine.
+        let mut random = StdRng::seed_from_u64(
+            seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+                .wrapping_add(number),
+        );
+        // Drawn even if there are no real API servers, so that other draws depend as little as
+        // possible on the machine.
         let real = random.random_ratio(1, 3);
-        let apiservers = if real && capabilities.kubernetes { ApiserverKind::Kubernetes } else { ApiserverKind::Lab };
-        let mut trial = Trial { number, apiservers, pairs: draw_pairs(&mut random, apiservers), faults: Vec::new() };
+        let apiservers = if real && capabilities.kubernetes {
+            ApiserverKind::Kubernetes
+        } else {
+            ApiserverKind::Lab
+        };
+        let mut trial = Trial {
+            number,
+            apiservers,
+            pairs: draw_pairs(&mut random, apiservers),
+            faults: Vec::new(),
+        };
         for _ in 0..random.random_range(FAULTS_PER_TRIAL) {
             let mut attempts = (0..FAULT_ATTEMPTS).map(|_| draw_fault(&mut random, apiservers));
             let fault = attempts.find(|fault| trial.allows(fault, capabilities));
@@ -153,7 +177,11 @@ impl Trial {
 
     fn allows(&self, new: &PlannedFault, capabilities: Capabilities) -> bool {
         let conflicts = |old: &PlannedFault| {
-            let same = old.group() == new.group() && old.targets.iter().any(|target| new.targets.contains(target));
+            let same = old.group() == new.group()
+                && old
+                    .targets
+                    .iter()
+                    .any(|target| new.targets.contains(target));
             same && old.start <= new.start + new.duration && new.start <= old.start + old.duration
         };
         (capabilities.packet_loss || !new.drops_packets()) && !self.faults.iter().any(conflicts)
@@ -161,7 +189,11 @@ impl Trial {
 
     /// The end of the last fault.
     pub(crate) fn faults_end(&self) -> Duration {
-        self.faults.iter().map(|fault| fault.start + fault.duration).max().unwrap_or_default()
+        self.faults
+            .iter()
+            .map(|fault| fault.start + fault.duration)
+            .max()
+            .unwrap_or_default()
     }
 }
 
@@ -170,14 +202,24 @@ fn draw_pairs(random: &mut StdRng, apiservers: ApiserverKind) -> Vec<Pair> {
     for kind in ClientKind::supported_by(apiservers) {
         for _ in 0..PAIRS_PER_KIND {
             let late = random.random_ratio(1, LATE_PAIR_RATIO) || kind == ClientKind::Upload;
-            let start = if late { millis(random, FAULT_START_MS) } else { millis(random, 0..=500) };
+            let start = if late {
+                millis(random, FAULT_START_MS)
+            } else {
+                millis(random, 0..=500)
+            };
             let duration = match kind {
                 ClientKind::LongRequest => Duration::from_secs(20),
                 // As fast as possible, or evenly over 8 s.
-                ClientKind::Upload => *[Duration::ZERO, Duration::from_secs(8)].choose(random).unwrap_or(&Duration::ZERO),
+                ClientKind::Upload => *[Duration::ZERO, Duration::from_secs(8)]
+                    .choose(random)
+                    .unwrap_or(&Duration::ZERO),
                 _ => millis(random, 12_000..=20_000),
             };
-            pairs.push(Pair { kind, start, duration });
+            pairs.push(Pair {
+                kind,
+                start,
+                duration,
+            });
         }
     }
     pairs
@@ -202,23 +244,44 @@ fn draw_fault(random: &mut StdRng, servers: ApiserverKind) -> PlannedFault {
     };
     let duration = match kind {
         Fault::Suspended if !hits_etcd => mostly_short(random, 200..=2_900, 3_100..=12_000),
-        Fault::PacketLoss(_) | Fault::Unreachable => mostly_short(random, 200..=3_000, 3_000..=12_000),
+        Fault::PacketLoss(_) | Fault::Unreachable => {
+            mostly_short(random, 200..=3_000, 3_000..=12_000)
+        }
         Fault::Killed => millis(random, 100..=6_000),
         Fault::NotReading | Fault::Suspended => millis(random, 1_000..=20_000),
-        Fault::SlowReadyz(_) | Fault::SlowResponses(_) | Fault::PortClosed | Fault::Terminated => millis(random, 2_000..=15_000),
+        Fault::SlowReadyz(_) | Fault::SlowResponses(_) | Fault::PortClosed | Fault::Terminated => {
+            millis(random, 2_000..=15_000)
+        }
     };
     let hits_all = matches!(kind, Fault::SlowReadyz(_)) && random.random_ratio(1, 3);
     let count = if random.random_ratio(1, 4) { 2 } else { 1 };
-    let mut targets: Vec<Target> = if hits_etcd { vec![Target::Etcd] } else { (0..APISERVERS).map(Target::Apiserver).collect() };
+    let mut targets: Vec<Target> = if hits_etcd {
+        vec![Target::Etcd]
+    } else {
+        (0..APISERVERS).map(Target::Apiserver).collect()
+    };
     if !hits_all && !hits_etcd {
         targets = targets.sample(random, count).copied().collect();
     }
-    PlannedFault { kind, targets, start: millis(random, FAULT_START_MS), duration }
+    PlannedFault {
+        kind,
+        targets,
+        start: millis(random, FAULT_START_MS),
+        duration,
+    }
 }
 
 /// Short faults are more interesting: after a long one prismesh is expected to reset connections.
-fn mostly_short(random: &mut StdRng, short: RangeInclusive<u64>, long: RangeInclusive<u64>) -> Duration {
-    if random.random_ratio(7, 10) { millis(random, short) } else { millis(random, long) }
+fn mostly_short(
+    random: &mut StdRng,
+    short: RangeInclusive<u64>,
+    long: RangeInclusive<u64>,
+) -> Duration {
+    if random.random_ratio(7, 10) {
+        millis(random, short)
+    } else {
+        millis(random, long)
+    }
 }
 
 fn millis(random: &mut impl Rng, range: RangeInclusive<u64>) -> Duration {
@@ -229,7 +292,10 @@ fn millis(random: &mut impl Rng, range: RangeInclusive<u64>) -> Duration {
 mod tests {
     use super::*;
 
-    const ALL: Capabilities = Capabilities { packet_loss: true, kubernetes: true };
+    const ALL: Capabilities = Capabilities {
+        packet_loss: true,
+        kubernetes: true,
+    };
 
     #[test]
     fn the_next_trial_of_a_seed_is_not_the_first_of_the_next_seed() {
@@ -240,20 +306,38 @@ mod tests {
     fn every_kind_of_client_and_fault_is_drawn() {
         let trials: Vec<Trial> = (0..200).map(|number| Trial::draw(1, number, ALL)).collect();
         for kind in ClientKind::ALL {
-            assert!(trials.iter().any(|trial| trial.pairs.iter().any(|pair| pair.kind == kind)), "{kind:?}");
+            assert!(
+                trials
+                    .iter()
+                    .any(|trial| trial.pairs.iter().any(|pair| pair.kind == kind)),
+                "{kind:?}"
+            );
         }
-        let groups: std::collections::HashSet<_> =
-            trials.iter().flat_map(|trial| &trial.faults).map(|fault| (fault.group(), fault.targets == [Target::Etcd])).collect();
+        let groups: std::collections::HashSet<_> = trials
+            .iter()
+            .flat_map(|trial| &trial.faults)
+            .map(|fault| (fault.group(), fault.targets == [Target::Etcd]))
+            .collect();
         assert_eq!(groups.len(), 9, "{groups:?}");
-        assert!(trials.iter().any(|trial| trial.apiservers == ApiserverKind::Kubernetes));
+        assert!(
+            trials
+                .iter()
+                .any(|trial| trial.apiservers == ApiserverKind::Kubernetes)
+        );
     }
 
     #[test]
     fn only_supported_faults_and_apiservers_are_drawn() {
-        let none = Capabilities { packet_loss: false, kubernetes: false };
+        let none = Capabilities {
+            packet_loss: false,
+            kubernetes: false,
+        };
         for trial in (0..200).map(|number| Trial::draw(1, number, none)) {
             assert_eq!(trial.apiservers, ApiserverKind::Lab);
-            assert!(!trial.faults.iter().any(|fault| fault.drops_packets()), "{trial:?}");
+            assert!(
+                !trial.faults.iter().any(|fault| fault.drops_packets()),
+                "{trial:?}"
+            );
         }
     }
 }

@@ -25,7 +25,10 @@ pub(crate) struct Checks(Vec<Check>);
 impl Checks {
     /// Adds a statement, whether it holds, and what was measured.
     pub(crate) fn add(&mut self, holds: bool, statement: &str, measured: impl fmt::Display) {
-        self.0.push(Check { holds, description: format!("{statement}: {measured}") });
+        self.0.push(Check {
+            holds,
+            description: format!("{statement}: {measured}"),
+        });
     }
 
     fn all_hold(&self) -> bool {
@@ -35,14 +38,20 @@ impl Checks {
 
 impl fmt::Display for Checks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0
-            .iter()
-            .try_for_each(|check| writeln!(f, "  {} {}", if check.holds { "ok    " } else { "FAILED" }, check.description))
+        self.0.iter().try_for_each(|check| {
+            writeln!(
+                f,
+                "  {} {}",
+                if check.holds { "ok    " } else { "FAILED" },
+                check.description
+            )
+        })
     }
 }
 
-/// In a strict run, waits for this test's turn, whatever `--test-threads` says. Each test loads a whole cluster and measures delays,
-/// so on two cores tests that run side by side would measure each other.
+/// In a strict run, waits for this test's turn, whatever `--test-threads` says. Each test loads a
+/// whole cluster and measures delays, so on two cores tests that run side by side would measure
+/// each other.
 fn lock_machine() -> Option<MutexGuard<'static, ()>> {
     static MACHINE: Mutex<()> = Mutex::const_new(());
     is_strict().then(|| MACHINE.blocking_lock())
@@ -60,12 +69,20 @@ pub(crate) fn check_guarantee_in_namespace(test: impl AsyncFnOnce(&mut Checks) -
 }
 
 /// Runs a test of a guarantee, and prints all measurements.
-#[expect(clippy::print_stdout, reason = "the harness captures what the print macros print")]
+#[expect(
+    clippy::print_stdout,
+    reason = "the harness captures what the print macros print"
+)]
 pub(crate) fn check_guarantee(test: impl AsyncFnOnce(&mut Checks) -> Result<()>) {
-    assert!(!(is_strict() && cfg!(debug_assertions)), "strict bounds need a release build: cargo test --release");
+    assert!(
+        !(is_strict() && cfg!(debug_assertions)),
+        "strict bounds need a release build: cargo test --release"
+    );
     let _machine = lock_machine();
     let mut checks = Checks::default();
-    let result = tokio::runtime::Runtime::new().expect("a runtime").block_on(test(&mut checks));
+    let result = tokio::runtime::Runtime::new()
+        .expect("a runtime")
+        .block_on(test(&mut checks));
     println!("\n{checks}");
     result.unwrap_or_else(|error| panic!("{error:#}"));
     assert!(checks.all_hold(), "a guarantee does not hold");

@@ -27,7 +27,9 @@ fn a_load_balancer_that_refuses_connections_disturbs_no_client() {
 #[test]
 #[ignore = "needs an idle machine: .ci/run bounds"]
 fn an_unreachable_load_balancer_disturbs_no_client() {
-    check_guarantee_in_namespace(async |checks| check_load_balancer(Fault::Unreachable, checks).await);
+    check_guarantee_in_namespace(async |checks| {
+        check_load_balancer(Fault::Unreachable, checks).await
+    });
 }
 
 async fn check_load_balancer(fault: Fault, checks: &mut Checks) -> anyhow::Result<()> {
@@ -66,9 +68,20 @@ fn an_unreachable_apiserver_fails_no_request() {
 }
 
 /// Checks the reaction to an apiserver whose packets are lost.
-async fn check_unreachable(cluster: &mut LoadedCluster, server: &str, had_watches: bool, checks: &mut Checks) {
-    cluster.wait_until(allowed(secs(6)), async |cluster| cluster.have_watches_ended(server)).await;
-    cluster.sleep_until(strict_or_ordinary(secs(8), secs(5))).await;
+async fn check_unreachable(
+    cluster: &mut LoadedCluster,
+    server: &str,
+    had_watches: bool,
+    checks: &mut Checks,
+) {
+    cluster
+        .wait_until(allowed(secs(6)), async |cluster| {
+            cluster.have_watches_ended(server)
+        })
+        .await;
+    cluster
+        .sleep_until(strict_or_ordinary(secs(8), secs(5)))
+        .await;
     cluster.finish(checks).await;
     cluster.check_latency(LATE_IF_UNREACHABLE, millis(0), checks);
     cluster.check_latency(NOT_LATE, secs(2), checks);
@@ -83,8 +96,14 @@ fn a_hung_apiserver_fails_no_request() {
     check_guarantee(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
         cluster.begin(&[FIRST], Fault::Suspended)?;
-        cluster.wait_until(allowed(secs(10)), async |cluster| cluster.have_watches_ended("api-1")).await;
-        cluster.sleep_until(strict_or_ordinary(secs(11), secs(6))).await;
+        cluster
+            .wait_until(allowed(secs(10)), async |cluster| {
+                cluster.have_watches_ended("api-1")
+            })
+            .await;
+        cluster
+            .sleep_until(strict_or_ordinary(secs(11), secs(6)))
+            .await;
         cluster.finish(checks).await;
         cluster.check_latency(secs(2), millis(0), checks);
         cluster.check_latency(NOT_LATE, secs(5), checks);
@@ -102,14 +121,31 @@ fn a_draining_apiserver_gets_no_new_requests_before_it_exits() {
         cluster.mark_fault();
         // The times count from before the signal, because the watches must last until 5 s after it.
         cluster.cluster.begin(FIRST, Fault::Terminated)?;
-        let left = cluster.wait_until(allowed(millis(1500)), async |cluster| cluster.is_ready_nowhere(0).await).await;
-        checks.add(left.is_some(), "no node considers it ready after 1.5 s", format!("{left:.2?}"));
-        cluster.wait_until(secs(7), async |cluster| cluster.have_watches_ended("api-1")).await;
+        let left = cluster
+            .wait_until(allowed(millis(1500)), async |cluster| {
+                cluster.is_ready_nowhere(0).await
+            })
+            .await;
+        checks.add(
+            left.is_some(),
+            "no node considers it ready after 1.5 s",
+            format!("{left:.2?}"),
+        );
+        cluster
+            .wait_until(secs(7), async |cluster| cluster.have_watches_ended("api-1"))
+            .await;
         cluster.sleep_until(secs(7)).await;
         cluster.finish(checks).await;
         let later = cluster.requests(left.unwrap_or_default().max(millis(1500)));
-        let late = later.iter().filter(|request| request.server() == Some("api-1")).count();
-        checks.add(late == 0 && !later.is_empty(), "it gets no request after that", format!("{late} of {}", later.len()));
+        let late = later
+            .iter()
+            .filter(|request| request.server() == Some("api-1"))
+            .count();
+        checks.add(
+            late == 0 && !later.is_empty(),
+            "it gets no request after that",
+            format!("{late} of {}", later.len()),
+        );
         // The apiserver closes them when it exits, 5 s after SIGTERM.
         cluster.check_watches_ended("api-1", millis(4900), secs(6), checks);
         cluster.check_other_watches(Some("api-1"), checks);
@@ -122,15 +158,23 @@ fn a_draining_apiserver_gets_no_new_requests_before_it_exits() {
 fn an_unreachable_control_plane_node_fails_no_request() {
     check_guarantee_in_namespace(async |checks| {
         let mut cluster = LoadedCluster::start().await?;
-        // The node whose apiserver serves the first worker's watch, so that there is a watch to be reset.
+        // The node whose apiserver serves the first worker's watch, so that there is a watch to be
+        // reset.
         let worker = cluster.cluster.apiservers.len();
         let watched = cluster.watched_server(worker);
-        let node = cluster.cluster.apiservers.iter().position(|apiserver| Some(&apiserver.name) == watched.as_ref());
+        let node = cluster
+            .cluster
+            .apiservers
+            .iter()
+            .position(|apiserver| Some(&apiserver.name) == watched.as_ref());
         let (had_watches, node) = (node.is_some(), node.unwrap_or_default());
         let server = Target::Apiserver(node).to_string();
         let agent = cluster.cluster.nodes[node].agent.take();
         cluster.remove_clients(node);
-        cluster.begin(&[Target::Apiserver(node), Target::Node(node)], Fault::Unreachable)?;
+        cluster.begin(
+            &[Target::Apiserver(node), Target::Node(node)],
+            Fault::Unreachable,
+        )?;
         // The agent is killed only now, so that no other node hears of its end.
         drop(agent);
         check_unreachable(&mut cluster, &server, had_watches, checks).await;
@@ -148,10 +192,16 @@ fn clients_wait_while_all_apiservers_are_down_and_none_fails() {
         for index in 0..3 {
             cluster.cluster.spawn(Target::Apiserver(index))?;
         }
-        cluster.wait_until(secs(20), async |cluster| cluster.all_watch()).await;
+        cluster
+            .wait_until(secs(20), async |cluster| cluster.all_watch())
+            .await;
         cluster.sleep_until(secs(9)).await;
         cluster.finish(checks).await;
-        let waited = cluster.requests(millis(0)).into_iter().filter(|request| request.took() > secs(1)).count();
+        let waited = cluster
+            .requests(millis(0))
+            .into_iter()
+            .filter(|request| request.took() > secs(1))
+            .count();
         checks.add(waited > 0, "clients have waited", waited);
         Ok(())
     });
@@ -180,23 +230,50 @@ fn a_recovered_apiserver_is_used_again_and_not_overloaded() {
         // The slow start of the other two apiservers must be over.
         tokio::time::sleep(SLOW_START).await;
         cluster.begin(&[FIRST], Fault::Killed)?;
-        cluster.wait_until(allowed(secs(5)), async |cluster| cluster.is_ready_nowhere(0).await).await;
+        cluster
+            .wait_until(allowed(secs(5)), async |cluster| {
+                cluster.is_ready_nowhere(0).await
+            })
+            .await;
         tokio::time::sleep(secs(2)).await;
         cluster.cluster.spawn(Target::Apiserver(0))?;
         cluster.mark_fault();
-        let ready = cluster.wait_until(allowed(secs(5)), async |cluster| cluster.has_state_everywhere(0, "ready").await).await;
-        checks.add(ready.is_some(), "ready on all nodes within 5 s", format!("{ready:.2?}"));
+        let ready = cluster
+            .wait_until(allowed(secs(5)), async |cluster| {
+                cluster.has_state_everywhere(0, "ready").await
+            })
+            .await;
+        checks.add(
+            ready.is_some(),
+            "ready on all nodes within 5 s",
+            format!("{ready:.2?}"),
+        );
         cluster.sleep_until(secs(10)).await;
         cluster.finish(checks).await;
-        let count = |requests: &[Request]| requests.iter().filter(|request| request.server() == Some("api-1")).count();
-        let workers: Vec<_> = (3..5).flat_map(|worker| cluster.requests_of(worker, millis(0))).collect();
+        let count = |requests: &[Request]| {
+            requests
+                .iter()
+                .filter(|request| request.server() == Some("api-1"))
+                .count()
+        };
+        let workers: Vec<_> = (3..5)
+            .flat_map(|worker| cluster.requests_of(worker, millis(0)))
+            .collect();
         let (share, fair_share) = (count(&workers), workers.len().div_ceil(3));
         let measured = format!("{share} of {}", workers.len());
-        checks.add(share <= fair_share, "at most a third of the workers' new connections", measured);
+        checks.add(
+            share <= fair_share,
+            "at most a third of the workers' new connections",
+            measured,
+        );
         let own_node = cluster.requests_of(0, allowed(secs(5)).min(secs(9)));
         let local = count(&own_node);
         let measured = format!("{local} of {}", own_node.len());
-        checks.add(local == own_node.len() && local > 0, "all new connections of its own node", measured);
+        checks.add(
+            local == own_node.len() && local > 0,
+            "all new connections of its own node",
+            measured,
+        );
         cluster.check_other_watches(None, checks);
         Ok(())
     });
@@ -209,7 +286,12 @@ fn an_agent_restart_with_an_inherited_socket_fails_no_request() {
         let mut cluster = Cluster::prepare(ClusterConfig::default())?;
         let socket = TcpListener::bind(cluster.addr(Target::Node(worker)))?;
         cluster.start_servers().await?;
-        let start = |cluster: &Cluster| cluster.nodes[worker].settings.spawn_with_sockets(&[("proxy", &socket)]).map(Some);
+        let start = |cluster: &Cluster| {
+            cluster.nodes[worker]
+                .settings
+                .spawn_with_sockets(&[("proxy", &socket)])
+                .map(Some)
+        };
         cluster.nodes[worker].agent = start(&cluster)?;
         cluster.start_agents(0..worker).await?;
         let mut cluster = LoadedCluster::load(cluster).await?;
@@ -220,7 +302,9 @@ fn an_agent_restart_with_an_inherited_socket_fails_no_request() {
         checks.add(status.success(), "the agent exits with 0", status);
         cluster.cluster.nodes[worker].agent = start(&cluster.cluster)?;
         cluster.sleep_until(secs(9)).await;
-        cluster.wait_until(secs(20), async |cluster| cluster.all_watch()).await;
+        cluster
+            .wait_until(secs(20), async |cluster| cluster.all_watch())
+            .await;
         cluster.finish(checks).await;
         cluster.check_watch_of_node_ended(worker, millis(4500), secs(7), checks);
         Ok(())

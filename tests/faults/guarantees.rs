@@ -1,5 +1,5 @@
-//! Guarantees beyond the table of faults: how nodes learn and remember the apiservers, and which endpoints and nodes they do not
-//! trust.
+//! Guarantees beyond the table of faults: how nodes learn and remember the apiservers, and which
+//! endpoints and nodes they do not trust.
 
 use std::net::SocketAddr;
 
@@ -13,14 +13,27 @@ use tokio::time::{Instant, sleep};
 
 use crate::checks::{Checks, check_guarantee, strict_or_ordinary};
 
-/// A cluster whose agents are not configured with the load balancer: they know the apiservers only by gossip.
+/// A cluster whose agents are not configured with the load balancer: they know the apiservers only
+/// by gossip.
 fn without_load_balancer() -> ClusterConfig {
-    ClusterConfig { load_balancer: false, ..ClusterConfig::default() }
+    ClusterConfig {
+        load_balancer: false,
+        ..ClusterConfig::default()
+    }
 }
 
 /// The endpoints that a node knows.
 async fn known_endpoints(node: &Node) -> Vec<String> {
-    node.status().await.map(|status| status.upstreams.into_iter().map(|upstream| upstream.endpoint).collect()).unwrap_or_default()
+    node.status()
+        .await
+        .map(|status| {
+            status
+                .upstreams
+                .into_iter()
+                .map(|upstream| upstream.endpoint)
+                .collect()
+        })
+        .unwrap_or_default()
 }
 
 async fn knows(node: &Node, endpoint: SocketAddr) -> bool {
@@ -34,10 +47,21 @@ fn a_worker_learns_all_apiservers_from_one_seed_within_3_s() {
         let worker = cluster.nodes.len() - 1;
         cluster.start_servers().await?;
         cluster.start_agents(0..worker).await?;
-        cluster.nodes[worker].configure(|agent| agent.without_flag("--seed").seed(lab::cluster::FIRST_NODE_HOST));
+        cluster.nodes[worker].configure(|agent| {
+            agent
+                .without_flag("--seed")
+                .seed(lab::cluster::FIRST_NODE_HOST)
+        });
         cluster.spawn(Target::Node(worker))?;
-        let learned = time_until(allowed(secs(3)), async || cluster.considers_all_ready(worker).await).await;
-        checks.add(learned.is_some(), "all apiservers are ready within 3 s", format!("{learned:.2?}"));
+        let learned = time_until(allowed(secs(3)), async || {
+            cluster.considers_all_ready(worker).await
+        })
+        .await;
+        checks.add(
+            learned.is_some(),
+            "all apiservers are ready within 3 s",
+            format!("{learned:.2?}"),
+        );
         Ok(())
     });
 }
@@ -47,9 +71,16 @@ fn a_node_that_restarts_alone_serves_from_its_cache_within_1_s() {
     check_guarantee(async |checks| {
         let mut cluster = Cluster::start(without_load_balancer()).await?;
         let worker = cluster.nodes.len() - 1;
-        let cache = cluster.lab.dir().join(format!("{}-state", cluster.nodes[worker].name));
+        let cache = cluster
+            .lab
+            .dir()
+            .join(format!("{}-state", cluster.nodes[worker].name));
         let written = time_until(secs(15), async || cache.join("peers").exists()).await;
-        checks.add(written.is_some(), "the cache is written while the agent runs", format!("{written:.2?}"));
+        checks.add(
+            written.is_some(),
+            "the cache is written while the agent runs",
+            format!("{written:.2?}"),
+        );
         sleep(secs(2)).await;
         // Killed, so that no agent can write anything at its exit.
         for node in &mut cluster.nodes {
@@ -64,7 +95,11 @@ fn a_node_that_restarts_alone_serves_from_its_cache_within_1_s() {
             sleep(millis(5)).await;
         }
         let took = begin.elapsed();
-        checks.add(served && took <= allowed(secs(1)), "it serves within 1 s after its start", format!("{took:.2?}"));
+        checks.add(
+            served && took <= allowed(secs(1)),
+            "it serves within 1 s after its start",
+            format!("{took:.2?}"),
+        );
         Ok(())
     });
 }
@@ -82,15 +117,27 @@ fn the_new_address_of_a_control_plane_node_replaces_the_old_one() {
         cluster.apiservers[moved] = Options::new("api-3-moved", new, &cluster.lab.ca)?;
         cluster.start_servers().await?;
         let keyring = cluster.lab.keyring();
-        cluster.nodes[moved]
-            .configure(|agent| agent.node("cp-3", new_host + 1).gossip(keyring).without_flag("--apiserver").apiserver(new_host));
+        cluster.nodes[moved].configure(|agent| {
+            agent
+                .node("cp-3", new_host + 1)
+                .gossip(keyring)
+                .without_flag("--apiserver")
+                .apiserver(new_host)
+        });
         let begin = Instant::now();
         cluster.spawn(Target::Node(moved))?;
         for node in &cluster.nodes {
             let remaining = allowed(secs(5)).saturating_sub(begin.elapsed());
-            let replaced = time_until(remaining, async || knows(node, new).await && !knows(node, old).await).await;
+            let replaced = time_until(remaining, async || {
+                knows(node, new).await && !knows(node, old).await
+            })
+            .await;
             let statement = format!("{} knows only the new address within 5 s", node.name);
-            let measured = format!("{:.2?}, knows {:?}", begin.elapsed(), known_endpoints(node).await);
+            let measured = format!(
+                "{:.2?}, knows {:?}",
+                begin.elapsed(),
+                known_endpoints(node).await
+            );
             checks.add(replaced.is_some(), &statement, measured);
         }
         Ok(())
@@ -104,8 +151,15 @@ fn an_endpoint_of_another_ca_never_receives_a_byte_of_a_client() {
         let rogue = add_control_plane(&mut cluster, true).await?;
         cluster.spawn(Target::Node(rogue))?;
         let workers = [3, 4];
-        let known = time_until(secs(10), async || knows(&cluster.nodes[3], cluster.apiservers[3].listen).await).await;
-        checks.add(known.is_some(), "the workers know the endpoint", format!("{known:.2?}"));
+        let known = time_until(secs(10), async || {
+            knows(&cluster.nodes[3], cluster.apiservers[3].listen).await
+        })
+        .await;
+        checks.add(
+            known.is_some(),
+            "the workers know the endpoint",
+            format!("{known:.2?}"),
+        );
         for index in 0..3 {
             cluster.begin(Target::Apiserver(index), Fault::Killed)?;
         }
@@ -115,7 +169,9 @@ fn an_endpoint_of_another_ca_never_receives_a_byte_of_a_client() {
             }
             for worker in workers {
                 // Probes use another server name, so that their ClientHellos can be told apart.
-                let client = cluster.client(Target::Node(worker), "/api")?.with_server_name("localhost")?;
+                let client = cluster
+                    .client(Target::Node(worker), "/api")?
+                    .with_server_name("localhost")?;
                 tokio::spawn(async move { client.get(secs(9)).await });
             }
             sleep(millis(500)).await;
@@ -125,24 +181,32 @@ fn an_endpoint_of_another_ca_never_receives_a_byte_of_a_client() {
         let probes = output.matches(r#""hello":"kubernetes""#).count();
         let clients = output.matches(r#""hello":"localhost""#).count();
         checks.add(probes > 0, "it receives probes", probes);
-        checks.add(clients == 0, "it receives no ClientHello of a client", clients);
+        checks.add(
+            clients == 0,
+            "it receives no ClientHello of a client",
+            clients,
+        );
         Ok(())
     });
 }
 
-/// Adds a control-plane node with a running apiserver, whose certificate may be of another CA. Its agent is not started.
+/// Adds a control-plane node with a running apiserver, whose certificate may be of another CA. Its
+/// agent is not started.
 async fn add_control_plane(cluster: &mut Cluster, of_another_ca: bool) -> Result<usize> {
     let (apiserver_host, node_host) = (240, 241);
     let mut options = cluster.lab.apiserver_options(apiserver_host)?;
     if of_another_ca {
-        options.certificate = Ca::create(cluster.lab.dir(), "other-ca")?.server_certificate("added", &[options.listen.ip()])?;
+        options.certificate = Ca::create(cluster.lab.dir(), "other-ca")?
+            .server_certificate("added", &[options.listen.ip()])?;
     }
     options.log_client_hellos = true;
     let target = Target::Apiserver(cluster.apiservers.len());
     cluster.apiservers.push(options);
     cluster.spawn(target)?;
     cluster.process(target)?.wait_until_listening().await?;
-    cluster.add_node("added", node_host).configure(|agent| agent.apiserver(apiserver_host));
+    cluster
+        .add_node("added", node_host)
+        .configure(|agent| agent.apiserver(apiserver_host));
     Ok(cluster.nodes.len() - 1)
 }
 
@@ -177,15 +241,30 @@ async fn check_isolated(cluster: &mut Cluster, outsider: usize, checks: &mut Che
     let outsider = outsider.first().context("the outsider")?;
     let size = members.len() as u64;
     let own = cluster.addr(Target::Apiserver(3));
-    let learned: Vec<String> =
-        known_endpoints(outsider).await.into_iter().filter(|endpoint| *endpoint != own.to_string()).collect();
+    let learned: Vec<String> = known_endpoints(outsider)
+        .await
+        .into_iter()
+        .filter(|endpoint| *endpoint != own.to_string())
+        .collect();
     checks.add(outsider.status().await.is_ok(), "the outsider runs", "");
-    checks.add(learned.is_empty(), "the outsider learns no endpoint", format!("{learned:?}"));
+    checks.add(
+        learned.is_empty(),
+        "the outsider learns no endpoint",
+        format!("{learned:?}"),
+    );
     for node in members {
         let status = node.status().await?;
         let unchanged = status.cluster_size == size && status.state(own).is_none();
-        let measured = format!("size {} of {size}, {:?}", status.cluster_size, known_endpoints(node).await);
-        checks.add(unchanged, &format!("{} does not know the outsider", node.name), measured);
+        let measured = format!(
+            "size {} of {size}, {:?}",
+            status.cluster_size,
+            known_endpoints(node).await
+        );
+        checks.add(
+            unchanged,
+            &format!("{} does not know the outsider", node.name),
+            measured,
+        );
     }
     Ok(())
 }
@@ -195,8 +274,15 @@ fn a_client_that_pauses_while_reading_loses_no_byte() {
     check_guarantee(async |checks| {
         let cluster = Cluster::start(ClusterConfig::default()).await?;
         let pause = strict_or_ordinary(secs(60), secs(6));
-        let result = cluster.client(Target::Node(3), "/")?.download_with_pause(64 << 20, pause).await;
-        checks.add(result.is_ok(), &format!("all bytes arrive, with a pause of {pause:?}"), format!("{result:?}"));
+        let result = cluster
+            .client(Target::Node(3), "/")?
+            .download_with_pause(64 << 20, pause)
+            .await;
+        checks.add(
+            result.is_ok(),
+            &format!("all bytes arrive, with a pause of {pause:?}"),
+            format!("{result:?}"),
+        );
         Ok(())
     });
 }
@@ -208,8 +294,18 @@ fn idle_agents_use_little_memory() {
         let cluster = Cluster::start(ClusterConfig::default()).await?;
         sleep(secs(15)).await;
         for node in &cluster.nodes {
-            let mib = node.agent.as_ref().context("an agent")?.process.resident_kib()? / 1024.0;
-            checks.add(mib <= 20.0, &format!("{} uses at most 20 MiB", node.name), format!("{mib:.1} MiB"));
+            let mib = node
+                .agent
+                .as_ref()
+                .context("an agent")?
+                .process
+                .resident_kib()?
+                / 1024.0;
+            checks.add(
+                mib <= 20.0,
+                &format!("{} uses at most 20 MiB", node.name),
+                format!("{mib:.1} MiB"),
+            );
         }
         Ok(())
     });

@@ -1,6 +1,7 @@
-//! A cluster under load: three control-plane nodes and two workers, on each ten new TLS connections per second and two watches.
-//! The proxy copies one watch and splices the other, so each fault hits both data paths.
-//! Its methods `check_*` add what was guaranteed, and what was measured, to the [`Checks`] of a test.
+//! A cluster under load: three control-plane nodes and two workers, on each ten new TLS connections
+//! per second and two watches. The proxy copies one watch and splices the other, so each fault hits
+//! both data paths. Its methods `check_*` add what was guaranteed, and what was measured, to the
+//! [`Checks`] of a test.
 
 use std::time::Duration;
 
@@ -60,38 +61,67 @@ impl LoadedCluster {
 
     /// Loads a cluster that runs already.
     pub(crate) async fn load(cluster: Cluster) -> Result<LoadedCluster> {
-        let options = LoadOptions { interval: REQUEST_INTERVAL, timeout: REQUEST_TIMEOUT, retries: false };
+        let options = LoadOptions {
+            interval: REQUEST_INTERVAL,
+            timeout: REQUEST_TIMEOUT,
+            retries: false,
+        };
         let mut clients = Vec::new();
-        for (node, watch) in (0..cluster.nodes.len()).flat_map(|node| [(node, "/watch"), (node, "/large-watch")]) {
+        for (node, watch) in
+            (0..cluster.nodes.len()).flat_map(|node| [(node, "/watch"), (node, "/large-watch")])
+        {
             let log = RequestLog::default();
             let watcher = Watcher::start(cluster.client(Target::Node(node), watch)?);
-            let generator = LoadGenerator::start(cluster.client(Target::Node(node), "/api/v1/nodes")?, options, log.clone());
-            clients.push(NodeClients { node, log, generator: Some(generator), watcher, before: None });
+            let generator = LoadGenerator::start(
+                cluster.client(Target::Node(node), "/api/v1/nodes")?,
+                options,
+                log.clone(),
+            );
+            clients.push(NodeClients {
+                node,
+                log,
+                generator: Some(generator),
+                watcher,
+                before: None,
+            });
         }
         sleep(strict_or_ordinary(secs(10), secs(3))).await;
         for agent in cluster.nodes.iter().flat_map(|node| &node.agent) {
             let splices = async || {
                 admin_page(agent.admin, "/metrics").await.is_ok_and(|page| {
-                    page.contains("prismesh_max_pipes 0\n") || !page.contains("prismesh_spliced_bytes_total 0\n")
+                    page.contains("prismesh_max_pipes 0\n")
+                        || !page.contains("prismesh_spliced_bytes_total 0\n")
                 })
             };
-            agent.wait_until("the agent splices", TIMEOUT, splices).await?;
+            agent
+                .wait_until("the agent splices", TIMEOUT, splices)
+                .await?;
         }
-        Ok(LoadedCluster { cluster, clients, fault: Instant::now(), usual: Duration::ZERO })
+        Ok(LoadedCluster {
+            cluster,
+            clients,
+            fault: Instant::now(),
+            usual: Duration::ZERO,
+        })
     }
 
-    /// To be called at the time of a fault. Records the usual duration of a request, and the watch of each node.
+    /// To be called at the time of a fault. Records the usual duration of a request, and the watch
+    /// of each node.
     pub(crate) fn mark_fault(&mut self) {
         self.fault = Instant::now();
-        let before: Vec<Request> = self.clients.iter().flat_map(|clients| clients.log.all()).collect();
+        let before: Vec<Request> = self
+            .clients
+            .iter()
+            .flat_map(|clients| clients.log.all())
+            .collect();
         self.usual = duration_quantile(&before, 0.5);
         for clients in &mut self.clients {
             clients.before = clients.watcher.current();
         }
     }
 
-    /// Lets all times count from now on. To be called once a fault has taken effect: until then a server may accept a request that
-    /// dies with it.
+    /// Lets all times count from now on. To be called once a fault has taken effect: until then a
+    /// server may accept a request that dies with it.
     pub(crate) fn restart_clock(&mut self) {
         self.fault = Instant::now();
     }
@@ -99,7 +129,9 @@ impl LoadedCluster {
     /// Begins a fault of these targets. All times count from when it has taken effect.
     pub(crate) fn begin(&mut self, targets: &[Target], fault: Fault) -> Result<()> {
         self.mark_fault();
-        targets.iter().try_for_each(|target| self.cluster.begin(*target, fault))?;
+        targets
+            .iter()
+            .try_for_each(|target| self.cluster.begin(*target, fault))?;
         self.restart_clock();
         Ok(())
     }
@@ -114,21 +146,30 @@ impl LoadedCluster {
         sleep_until(self.fault + after).await;
     }
 
-    /// Waits for a condition. Returns its time after the fault, or [`None`] if that would be more than `timeout`.
+    /// Waits for a condition. Returns its time after the fault, or [`None`] if that would be more
+    /// than `timeout`.
     pub(crate) async fn wait_until(
         &self,
         timeout: Duration,
         condition: impl AsyncFn(&LoadedCluster) -> bool,
     ) -> Option<Duration> {
-        time_until(timeout.saturating_sub(self.fault.elapsed()), async || condition(self).await)
-            .await
-            .map(|_| self.fault.elapsed())
+        time_until(timeout.saturating_sub(self.fault.elapsed()), async || {
+            condition(self).await
+        })
+        .await
+        .map(|_| self.fault.elapsed())
     }
 
-    /// Starts no more requests. Waits for the pending ones, and until every node has a watch again. Then checks what holds after
-    /// every fault: no request has failed, and all watches work.
+    /// Starts no more requests. Waits for the pending ones, and until every node has a watch again.
+    /// Then checks what holds after every fault: no request has failed, and all watches work.
     pub(crate) async fn finish(&mut self, checks: &mut Checks) {
-        LoadGenerator::finish(self.clients.iter_mut().filter_map(|clients| clients.generator.take()).collect()).await;
+        LoadGenerator::finish(
+            self.clients
+                .iter_mut()
+                .filter_map(|clients| clients.generator.take())
+                .collect(),
+        )
+        .await;
         time_until(allowed(RECONNECT_TIMEOUT), async || self.all_watch()).await;
         self.check_no_request_failed(checks);
         self.check_all_watch(checks);
@@ -136,26 +177,53 @@ impl LoadedCluster {
 
     /// The requests that began at this time after the fault, or later.
     pub(crate) fn requests(&self, after: Duration) -> Vec<Request> {
-        self.clients.iter().flat_map(|clients| clients.log.since(self.fault + after)).collect()
+        self.clients
+            .iter()
+            .flat_map(|clients| clients.log.since(self.fault + after))
+            .collect()
     }
 
     /// The same for one node.
     pub(crate) fn requests_of(&self, node: usize, after: Duration) -> Vec<Request> {
         let of_node = self.clients.iter().filter(|clients| clients.node == node);
-        of_node.flat_map(|clients| clients.log.since(self.fault + after)).collect()
+        of_node
+            .flat_map(|clients| clients.log.since(self.fault + after))
+            .collect()
     }
 
-    /// A request has failed if it ended with an error before the upstream's first byte, or if it began after the fault and
-    /// ended with any error.
+    /// A request has failed if it ended with an error before the upstream's first byte, or if it
+    /// began after the fault and ended with any error.
     fn check_no_request_failed(&self, checks: &mut Checks) {
-        let all: Vec<Request> = self.clients.iter().flat_map(|clients| clients.log.all()).collect();
-        let failed: Vec<String> = all.iter().filter_map(|request| self.describe_failure(request)).collect();
-        let first = failed.iter().take(5).cloned().collect::<Vec<_>>().join("; ");
-        checks.add(failed.is_empty(), "no request failed", format!("{} of {} {first}", failed.len(), all.len()));
+        let all: Vec<Request> = self
+            .clients
+            .iter()
+            .flat_map(|clients| clients.log.all())
+            .collect();
+        let failed: Vec<String> = all
+            .iter()
+            .filter_map(|request| self.describe_failure(request))
+            .collect();
+        let first = failed
+            .iter()
+            .take(5)
+            .cloned()
+            .collect::<Vec<_>>()
+            .join("; ");
+        checks.add(
+            failed.is_empty(),
+            "no request failed",
+            format!("{} of {} {first}", failed.len(), all.len()),
+        );
     }
 
     fn describe_failure(&self, request: &Request) -> Option<String> {
-        let began = format!("{:+.3} s", request.began.saturating_duration_since(self.fault).as_secs_f64());
+        let began = format!(
+            "{:+.3} s",
+            request
+                .began
+                .saturating_duration_since(self.fault)
+                .as_secs_f64()
+        );
         match (&request.ended, request.error()) {
             (None, _) => Some(format!("{began}: no answer yet")),
             (_, Some(error)) if error.before_first_byte || request.began >= self.fault => {
@@ -170,15 +238,26 @@ impl LoadedCluster {
         if !is_strict() {
             return;
         }
-        let slowest = self.requests(after).iter().map(|request| request.took().saturating_sub(self.usual)).max();
+        let slowest = self
+            .requests(after)
+            .iter()
+            .map(|request| request.took().saturating_sub(self.usual))
+            .max();
         let slowest = slowest.unwrap_or(Duration::MAX);
         let statement = format!("no request is more than {late:?} late from {after:?} on");
-        checks.add(slowest <= late, &statement, format!("{slowest:.1?}, usual duration {:.1?}", self.usual));
+        checks.add(
+            slowest <= late,
+            &statement,
+            format!("{slowest:.1?}, usual duration {:.1?}", self.usual),
+        );
     }
 
     /// All watches continue, except those that `server` served at the time of the fault.
     pub(crate) fn check_other_watches(&self, server: Option<&str>, checks: &mut Checks) {
-        let others = self.clients.iter().filter(|clients| server.is_none() || clients.server_before() != server);
+        let others = self
+            .clients
+            .iter()
+            .filter(|clients| server.is_none() || clients.server_before() != server);
         let mut count = 0;
         let mut disturbed = Vec::new();
         for clients in others {
@@ -186,11 +265,17 @@ impl LoadedCluster {
             let name = self.node_name(clients);
             match (&clients.before, clients.watcher.current()) {
                 (Some(before), Some(now)) if before.dialled == now.dialled => {}
-                (Some(before), Some(_)) => disturbed.push(format!("{name} lost its watch on {:?}", before.server)),
+                (Some(before), Some(_)) => {
+                    disturbed.push(format!("{name} lost its watch on {:?}", before.server))
+                }
                 _ => disturbed.push(format!("{name} has none")),
             }
         }
-        let measured = format!("{} of {count} {}", count - disturbed.len(), disturbed.join("; "));
+        let measured = format!(
+            "{} of {count} {}",
+            count - disturbed.len(),
+            disturbed.join("; ")
+        );
         checks.add(disturbed.is_empty(), "other watches continue", measured);
     }
 
@@ -200,82 +285,160 @@ impl LoadedCluster {
     }
 
     /// The watches that this apiserver served have ended between these times.
-    pub(crate) fn check_watches_ended(&self, server: &str, earliest: Duration, latest: Duration, checks: &mut Checks) {
+    pub(crate) fn check_watches_ended(
+        &self,
+        server: &str,
+        earliest: Duration,
+        latest: Duration,
+        checks: &mut Checks,
+    ) {
         let latest = allowed(latest);
         let ends = self.watch_ends(server);
-        let in_time = |end: &Option<Duration>| end.is_some_and(|end| end >= earliest && end <= latest);
-        let measured: Vec<String> =
-            ends.iter().map(|end| end.map_or("not at all".to_owned(), |end| format!("{:.2} s", end.as_secs_f64()))).collect();
+        let in_time =
+            |end: &Option<Duration>| end.is_some_and(|end| end >= earliest && end <= latest);
+        let measured: Vec<String> = ends
+            .iter()
+            .map(|end| {
+                end.map_or("not at all".to_owned(), |end| {
+                    format!("{:.2} s", end.as_secs_f64())
+                })
+            })
+            .collect();
         let statement = format!("watches on {server} end between {earliest:?} and {latest:?}");
-        checks.add(!ends.is_empty() && ends.iter().all(in_time), &statement, measured.join(", "));
+        checks.add(
+            !ends.is_empty() && ends.iter().all(in_time),
+            &statement,
+            measured.join(", "),
+        );
     }
 
     /// The watch that a node had at the time of the fault has ended between these times.
-    pub(crate) fn check_watch_of_node_ended(&self, node: usize, earliest: Duration, latest: Duration, checks: &mut Checks) {
+    pub(crate) fn check_watch_of_node_ended(
+        &self,
+        node: usize,
+        earliest: Duration,
+        latest: Duration,
+        checks: &mut Checks,
+    ) {
         let latest = allowed(latest);
-        let end = self.clients.iter().find(|clients| clients.node == node).and_then(|clients| self.watch_end(clients));
+        let end = self
+            .clients
+            .iter()
+            .find(|clients| clients.node == node)
+            .and_then(|clients| self.watch_end(clients));
         let statement = format!("its watch ends between {earliest:?} and {latest:?}");
-        checks.add(end.is_some_and(|end| end >= earliest && end <= latest), &statement, format!("{end:.2?}"));
+        checks.add(
+            end.is_some_and(|end| end >= earliest && end <= latest),
+            &statement,
+            format!("{end:.2?}"),
+        );
     }
 
     /// The apiserver that serves the watch of a node.
     pub(crate) fn watched_server(&self, node: usize) -> Option<String> {
-        self.clients.iter().find(|clients| clients.node == node)?.watcher.current()?.server
+        self.clients
+            .iter()
+            .find(|clients| clients.node == node)?
+            .watcher
+            .current()?
+            .server
     }
 
     fn watch_ends(&self, server: &str) -> Vec<Option<Duration>> {
-        let its_clients = self.clients.iter().filter(|clients| clients.server_before() == Some(server));
+        let its_clients = self
+            .clients
+            .iter()
+            .filter(|clients| clients.server_before() == Some(server));
         its_clients.map(|clients| self.watch_end(clients)).collect()
     }
 
     fn watch_end(&self, clients: &NodeClients) -> Option<Duration> {
         let dialled = clients.before.as_ref()?.dialled;
-        let stream = clients.watcher.streams().into_iter().find(|stream| stream.dialled == dialled)?;
-        stream.ended.map(|(at, _)| at.saturating_duration_since(self.fault))
+        let stream = clients
+            .watcher
+            .streams()
+            .into_iter()
+            .find(|stream| stream.dialled == dialled)?;
+        stream
+            .ended
+            .map(|(at, _)| at.saturating_duration_since(self.fault))
     }
 
     /// Every node has a watch, and no watch has lost a line.
     fn check_all_watch(&self, checks: &mut Checks) {
-        let without = self.clients.iter().filter(|clients| clients.watcher.current().is_none());
+        let without = self
+            .clients
+            .iter()
+            .filter(|clients| clients.watcher.current().is_none());
         let without: Vec<&str> = without.map(|clients| self.node_name(clients)).collect();
-        checks.add(without.is_empty(), "every node has a watch", format!("{} have none {}", without.len(), without.join(", ")));
-        let streams = self.clients.iter().flat_map(|clients| clients.watcher.streams());
+        checks.add(
+            without.is_empty(),
+            "every node has a watch",
+            format!("{} have none {}", without.len(), without.join(", ")),
+        );
+        let streams = self
+            .clients
+            .iter()
+            .flat_map(|clients| clients.watcher.streams());
         let corrupted: Vec<String> = streams
             .filter_map(|stream| match stream.ended {
                 Some((_, End::Corrupted(error))) => Some(error),
                 _ => None,
             })
             .collect();
-        checks.add(corrupted.is_empty(), "no watch lost a line", format!("{} did {}", corrupted.len(), corrupted.join("; ")));
+        checks.add(
+            corrupted.is_empty(),
+            "no watch lost a line",
+            format!("{} did {}", corrupted.len(), corrupted.join("; ")),
+        );
     }
 
     /// Whether every node has a watch.
     pub(crate) fn all_watch(&self) -> bool {
-        self.clients.iter().all(|clients| clients.watcher.current().is_some())
+        self.clients
+            .iter()
+            .all(|clients| clients.watcher.current().is_some())
     }
 
     /// Whether no agent considers this apiserver ready. All agents must answer.
     pub(crate) async fn is_ready_nowhere(&self, apiserver: usize) -> bool {
-        self.states(apiserver).await.iter().all(|state| state != "ready" && state != NO_ANSWER)
+        self.states(apiserver)
+            .await
+            .iter()
+            .all(|state| state != "ready" && state != NO_ANSWER)
     }
 
     /// Whether an apiserver has this state on all nodes.
     pub(crate) async fn has_state_everywhere(&self, apiserver: usize, state: &str) -> bool {
-        self.states(apiserver).await.iter().all(|actual| actual == state)
+        self.states(apiserver)
+            .await
+            .iter()
+            .all(|actual| actual == state)
     }
 
     /// The state of an apiserver on each node with an agent.
     pub(crate) async fn states(&self, apiserver: usize) -> Vec<String> {
         let mut states = Vec::new();
         let addr = self.cluster.addr(Target::Apiserver(apiserver));
-        for node in self.cluster.nodes.iter().filter(|node| node.agent.is_some()) {
-            let state = node.status().await.map(|status| status.state(addr).unwrap_or("unknown").to_owned());
+        for node in self
+            .cluster
+            .nodes
+            .iter()
+            .filter(|node| node.agent.is_some())
+        {
+            let state = node
+                .status()
+                .await
+                .map(|status| status.state(addr).unwrap_or("unknown").to_owned());
             states.push(state.unwrap_or_else(|_| NO_ANSWER.to_owned()));
         }
         states
     }
 
     fn node_name(&self, clients: &NodeClients) -> &str {
-        self.cluster.nodes.get(clients.node).map_or("?", |node| node.name.as_str())
+        self.cluster
+            .nodes
+            .get(clients.node)
+            .map_or("?", |node| node.name.as_str())
     }
 }

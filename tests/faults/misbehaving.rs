@@ -1,4 +1,5 @@
-//! Apiservers that answer wrongly: the health state that follows on every node, while no client fails.
+//! Apiservers that answer wrongly: the health state that follows on every node, while no client
+//! fails.
 
 use anyhow::Result;
 use lab::apiserver::{ConnectionMode, Options};
@@ -21,18 +22,66 @@ struct Certificates {
 type Misbehaviour = (&'static str, fn(&mut Options, &Certificates), &'static str);
 
 const MISBEHAVIOURS: [Misbehaviour; 12] = [
-    ("closes at accept", |options, _| options.connection_mode = ConnectionMode::Close, "down"),
-    ("answers with a TLS alert", |options, _| options.connection_mode = ConnectionMode::Alert, "down"),
-    ("speaks plain HTTP", |options, _| options.connection_mode = ConnectionMode::PlainHttp, "down"),
-    ("speaks another protocol", |options, _| options.connection_mode = ConnectionMode::Garbage, "down"),
-    ("has a certificate of another CA", |options, certificates| options.certificate = certificates.of_another_ca.clone(), "down"),
-    ("has an expired certificate", |options, certificates| options.certificate = certificates.expired.clone(), "draining"),
-    ("answers /readyz after 3 s", |options, _| options.readyz_delay_ms = 3000, "draining"),
-    ("answers /readyz with 404", |options, _| options.readyz_status = 404, "down"),
-    ("answers /readyz with 500", |options, _| options.readyz_status = 500, "draining"),
-    ("answers /readyz with 429", |options, _| options.readyz_status = 429, "draining"),
-    ("answers /readyz with 401", |options, _| options.readyz_status = 401, "ready"),
-    ("answers /readyz with 403", |options, _| options.readyz_status = 403, "ready"),
+    (
+        "closes at accept",
+        |options, _| options.connection_mode = ConnectionMode::Close,
+        "down",
+    ),
+    (
+        "answers with a TLS alert",
+        |options, _| options.connection_mode = ConnectionMode::Alert,
+        "down",
+    ),
+    (
+        "speaks plain HTTP",
+        |options, _| options.connection_mode = ConnectionMode::PlainHttp,
+        "down",
+    ),
+    (
+        "speaks another protocol",
+        |options, _| options.connection_mode = ConnectionMode::Garbage,
+        "down",
+    ),
+    (
+        "has a certificate of another CA",
+        |options, certificates| options.certificate = certificates.of_another_ca.clone(),
+        "down",
+    ),
+    (
+        "has an expired certificate",
+        |options, certificates| options.certificate = certificates.expired.clone(),
+        "draining",
+    ),
+    (
+        "answers /readyz after 3 s",
+        |options, _| options.readyz_delay_ms = 3000,
+        "draining",
+    ),
+    (
+        "answers /readyz with 404",
+        |options, _| options.readyz_status = 404,
+        "down",
+    ),
+    (
+        "answers /readyz with 500",
+        |options, _| options.readyz_status = 500,
+        "draining",
+    ),
+    (
+        "answers /readyz with 429",
+        |options, _| options.readyz_status = 429,
+        "draining",
+    ),
+    (
+        "answers /readyz with 401",
+        |options, _| options.readyz_status = 401,
+        "ready",
+    ),
+    (
+        "answers /readyz with 403",
+        |options, _| options.readyz_status = 403,
+        "ready",
+    ),
 ];
 
 #[test]
@@ -44,8 +93,13 @@ fn a_misbehaving_apiserver_gets_its_state_and_fails_no_client() {
         let healthy = cluster.cluster.apiservers[MISBEHAVING].clone();
         let addrs = [healthy.listen.ip()];
         let certificates = Certificates {
-            expired: cluster.cluster.lab.ca.expired_server_certificate("expired", &addrs)?,
-            of_another_ca: Ca::create(cluster.cluster.lab.dir(), "other-ca")?.server_certificate("other", &addrs)?,
+            expired: cluster
+                .cluster
+                .lab
+                .ca
+                .expired_server_certificate("expired", &addrs)?,
+            of_another_ca: Ca::create(cluster.cluster.lab.dir(), "other-ca")?
+                .server_certificate("other", &addrs)?,
         };
         for (description, change, state) in MISBEHAVIOURS {
             let mut options = healthy.clone();
@@ -68,15 +122,32 @@ async fn check_state(
     let target = Target::Apiserver(MISBEHAVING);
     cluster.cluster.begin(target, Fault::Killed)?;
     cluster.restart_clock();
-    cluster.wait_until(allowed(secs(5)), async |cluster| cluster.is_ready_nowhere(MISBEHAVING).await).await;
+    cluster
+        .wait_until(allowed(secs(5)), async |cluster| {
+            cluster.is_ready_nowhere(MISBEHAVING).await
+        })
+        .await;
     cluster.cluster.apiservers[MISBEHAVING] = options.clone();
     cluster.cluster.end(target, Fault::Killed)?;
-    cluster.cluster.process(target)?.wait_until_listening().await?;
+    cluster
+        .cluster
+        .process(target)?
+        .wait_until_listening()
+        .await?;
     cluster.restart_clock();
-    // The state of the previous apiserver may be the expected one by chance, so the state must last.
+    // The state of the previous apiserver may be the expected one by chance, so the state must
+    // last.
     tokio::time::sleep(secs(2)).await;
-    let took = cluster.wait_until(allowed(secs(8)), async |cluster| cluster.has_state_everywhere(MISBEHAVING, state).await).await;
+    let took = cluster
+        .wait_until(allowed(secs(8)), async |cluster| {
+            cluster.has_state_everywhere(MISBEHAVING, state).await
+        })
+        .await;
     let measured = format!("{took:.1?}, {:?}", cluster.states(MISBEHAVING).await);
-    checks.add(took.is_some(), &format!("one that {description} is {state} everywhere"), measured);
+    checks.add(
+        took.is_some(),
+        &format!("one that {description} is {state} everywhere"),
+        measured,
+    );
     Ok(())
 }

@@ -27,7 +27,8 @@ pub(crate) enum Figure {
     WorkerRss,
     CorePss,
     CoreRss,
-    /// Median time until a new worker whose seed is a core member has the records of all core members.
+    /// Median time until a new worker whose seed is a core member has the records of all core
+    /// members.
     JoinByCore,
     JoinByCoreSlowest,
     /// The same for a new worker whose seed is a worker.
@@ -35,13 +36,16 @@ pub(crate) enum Figure {
     JoinByWorkerSlowest,
     /// Time until the last node knows that a core member leaves.
     Leaving,
-    /// Time from when the agent of an apiserver's node knows that it drains until the last node knows it.
+    /// Time from when the agent of an apiserver's node knows that it drains until the last node
+    /// knows it.
     Draining,
-    /// Time until the last of the other core members knows that the agent of a core member was killed.
+    /// Time until the last of the other core members knows that the agent of a core member was
+    /// killed.
     CrashCore,
     /// Time until the last node knows it.
     Crash,
-    /// Time until all core members have answered all light workers, after these were restarted at once.
+    /// Time until all core members have answered all light workers, after these were restarted at
+    /// once.
     Restart,
     /// CPU of the busiest core member in that time.
     RestartCpu,
@@ -80,7 +84,8 @@ impl Figure {
 
 /// The figures for the values of `Idle::usage`.
 pub(crate) const CORE_USAGE: [Figure; 3] = [Figure::CoreCpu, Figure::CorePss, Figure::CoreRss];
-pub(crate) const WORKER_USAGE: [Figure; 3] = [Figure::WorkerCpu, Figure::WorkerPss, Figure::WorkerRss];
+pub(crate) const WORKER_USAGE: [Figure; 3] =
+    [Figure::WorkerCpu, Figure::WorkerPss, Figure::WorkerRss];
 
 pub(crate) type Measurements = BTreeMap<Figure, f64>;
 
@@ -155,17 +160,44 @@ impl Results {
 
     pub(crate) fn table(&self) -> String {
         let rows = self.rows();
-        let width = rows.iter().map(|row| row.what.chars().count()).max().unwrap_or_default();
+        let width = rows
+            .iter()
+            .map(|row| row.what.chars().count())
+            .max()
+            .unwrap_or_default();
         let mut text = String::new();
-        let serf = if self.serf.is_some() { format!(" {:>7}", "serf") } else { String::new() };
-        let _ = writeln!(text, "{:width$} {:11} {:>6} {:>8}{serf}", "figure", "unit", "goal", "prismesh");
+        let serf = if self.serf.is_some() {
+            format!(" {:>7}", "serf")
+        } else {
+            String::new()
+        };
+        let _ = writeln!(
+            text,
+            "{:width$} {:11} {:>6} {:>8}{serf}",
+            "figure", "unit", "goal", "prismesh"
+        );
         let _ = writeln!(text, "{}", "-".repeat(width + 28 + serf.len()));
         for row in &rows {
-            let serf = if self.serf.is_some() { format!(" {:>7}", number(row.serf)) } else { String::new() };
+            let serf = if self.serf.is_some() {
+                format!(" {:>7}", number(row.serf))
+            } else {
+                String::new()
+            };
             let Row { what, unit, .. } = row;
-            let missed = if row.prismesh.zip(row.goal).is_some_and(|(value, goal)| value > goal) { " missed" } else { "" };
+            let missed = if row
+                .prismesh
+                .zip(row.goal)
+                .is_some_and(|(value, goal)| value > goal)
+            {
+                " missed"
+            } else {
+                ""
+            };
             let (goal, prismesh) = (number(row.goal), number(row.prismesh));
-            let _ = writeln!(text, "{what:width$} {unit:11} {goal:>6} {prismesh:>8}{serf}{missed}");
+            let _ = writeln!(
+                text,
+                "{what:width$} {unit:11} {goal:>6} {prismesh:>8}{serf}{missed}"
+            );
         }
         let _ = writeln!(text, "\n{}", self.conditions.describe());
         let _ = writeln!(text, "prismesh: {}", self.plausibility.describe());
@@ -178,12 +210,29 @@ impl Results {
     fn rows(&self) -> Vec<Row> {
         let row = |figure: Figure| {
             let (what, unit) = figure.describe();
-            let serf = self.serf.as_ref().and_then(|(serf, _)| serf.get(&figure).copied());
+            let serf = self
+                .serf
+                .as_ref()
+                .and_then(|(serf, _)| serf.get(&figure).copied());
             let prismesh = self.prismesh.get(&figure).copied();
-            Row { figure, what, unit, goal: self.goal(figure), prismesh, serf }
+            Row {
+                figure,
+                what,
+                unit,
+                goal: self.goal(figure),
+                prismesh,
+                serf,
+            }
         };
         let of_serf = self.serf.iter().flat_map(|(serf, _)| serf.keys());
-        self.prismesh.keys().chain(of_serf).copied().collect::<BTreeSet<_>>().into_iter().map(row).collect()
+        self.prismesh
+            .keys()
+            .chain(of_serf)
+            .copied()
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .map(row)
+            .collect()
     }
 
     /// The goal for a cluster of this size; [`None`] if the figure has none.
@@ -228,8 +277,19 @@ fn core_traffic_goal(nodes: u16, core: u8) -> Option<f64> {
 
 impl Conditions {
     fn describe(&self) -> String {
-        let Conditions { nodes, core, seconds, optimised, cores, load_average } = self;
-        let build = if *optimised { "optimised build" } else { "build without optimisation: times and CPU are not meaningful" };
+        let Conditions {
+            nodes,
+            core,
+            seconds,
+            optimised,
+            cores,
+            load_average,
+        } = self;
+        let build = if *optimised {
+            "optimised build"
+        } else {
+            "build without optimisation: times and CPU are not meaningful"
+        };
         format!(
             "{nodes} nodes, {core} of them core members; idle for {seconds:.0} s; {build}; {cores} cores, load average \
              {load_average:.1} before the start"
@@ -239,7 +299,9 @@ impl Conditions {
 
 impl Plausibility {
     fn describe(&self) -> String {
-        let agents = self.agents_udp_per_second.map(|agents| format!(", {agents:.1} by the agents' counters"));
+        let agents = self
+            .agents_udp_per_second
+            .map(|agents| format!(", {agents:.1} by the agents' counters"));
         format!(
             "other processes used {:.2} cores; UDP datagrams per second: {:.1} by the kernel's counter{}; IP bytes per second, \
              probes included: {:.0}",

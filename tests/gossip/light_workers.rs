@@ -1,5 +1,5 @@
-//! Thousands of workers in one thread, as load for the core members. Each runs the real gossip on a UDP socket of its own, without
-//! the rest of an agent.
+//! Thousands of workers in one thread, as load for the core members. Each runs the real gossip on a
+//! UDP socket of its own, without the rest of an agent.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -9,8 +9,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use prismesh::internal::engine::Endpoint;
-use prismesh::internal::engine::event::{AgentState, HealthState, LocalHealth, Observation, ProbeRequest, ProbeResult, Role};
-use prismesh::internal::gossip::{DEAD_MEMBER_GRACE, Gossip, Keyring, LocalState, SavedState, Seeds, Settings};
+use prismesh::internal::engine::event::{
+    AgentState, HealthState, LocalHealth, Observation, ProbeRequest, ProbeResult, Role,
+};
+use prismesh::internal::gossip::{
+    DEAD_MEMBER_GRACE, Gossip, Keyring, LocalState, SavedState, Seeds, Settings,
+};
 use prismesh::internal::names::SystemResolver;
 use prismesh::internal::world::real::{RealDatagram, RealDatagramSocket, RealNet, SystemClock};
 use prismesh::internal::world::{BoxFuture, Clock, Prober, Store, World};
@@ -43,14 +47,35 @@ impl LightWorkers {
             state: HealthState::Ready,
             connections: 1,
         });
-        let health = LocalHealth { observations: observations.collect(), ..LocalHealth::default() };
-        let state = LocalState { role: Role::Worker, agent: AgentState::Running, endpoints: Vec::new(), health };
-        let runtime = Some(Builder::new_multi_thread().worker_threads(1).enable_all().build()?);
-        let mut workers = LightWorkers { runtime, settings: Vec::new(), state, running: Vec::new() };
+        let health = LocalHealth {
+            observations: observations.collect(),
+            ..LocalHealth::default()
+        };
+        let state = LocalState {
+            role: Role::Worker,
+            agent: AgentState::Running,
+            endpoints: Vec::new(),
+            health,
+        };
+        let runtime = Some(
+            Builder::new_multi_thread()
+                .worker_threads(1)
+                .enable_all()
+                .build()?,
+        );
+        let mut workers = LightWorkers {
+            runtime,
+            settings: Vec::new(),
+            state,
+            running: Vec::new(),
+        };
         let seed = cluster.lab.gossip_addr(FIRST_NODE_HOST);
         for number in 0..count {
             let _runtime = workers.runtime.as_ref().map(Runtime::enter);
-            let addr = SocketAddr::from((Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + u32::from(number)), GOSSIP_PORT));
+            let addr = SocketAddr::from((
+                Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + u32::from(number)),
+                GOSSIP_PORT,
+            ));
             workers.settings.push(Settings {
                 cluster: CLUSTER.to_owned(),
                 name: format!("light-{number}"),
@@ -59,12 +84,19 @@ impl LightWorkers {
                 advertise: None,
                 apiservers: Vec::new(),
                 keyring: keyring.clone(),
-                seeds: watch::channel(Seeds { configured: true, addrs: vec![seed] }).1,
+                seeds: watch::channel(Seeds {
+                    configured: true,
+                    addrs: vec![seed],
+                })
+                .1,
                 allow_reports: Vec::new(),
                 names_per_address: 1,
                 dead_member_grace: DEAD_MEMBER_GRACE,
                 state_dir: "/".into(),
-                saved: watch::Sender::new(Some(SavedState { cluster_size: count.into(), ..SavedState::default() })),
+                saved: watch::Sender::new(Some(SavedState {
+                    cluster_size: count.into(),
+                    ..SavedState::default()
+                })),
             });
         }
         Ok(workers)
@@ -86,14 +118,22 @@ impl LightWorkers {
         tokio::spawn(async move { while received.recv().await.is_some() {} });
         self.running.clear();
         for settings in &self.settings {
-            let gossip = Gossip::start(&world, settings.clone(), self.state.clone(), events.clone());
+            let gossip =
+                Gossip::start(&world, settings.clone(), self.state.clone(), events.clone());
             self.running.push(gossip);
         }
     }
 
     /// Whether so many core members have answered each worker.
     pub(crate) fn are_answered_by(&self, core: usize) -> bool {
-        self.running.iter().all(|gossip| gossip.members().iter().filter(|member| member.rtt.is_some()).count() >= core)
+        self.running.iter().all(|gossip| {
+            gossip
+                .members()
+                .iter()
+                .filter(|member| member.rtt.is_some())
+                .count()
+                >= core
+        })
     }
 }
 

@@ -1,8 +1,9 @@
-//! Measures the cost and the speed of gossip with real agents, one process for each node, and compares the results with the
-//! goals of the design.
+//! Measures the cost and the speed of gossip with real agents, one process for each node, and
+//! compares the results with the goals of the design.
 //!
-//! The agents run in a network namespace of their own. The kernel's counters thus count nothing else, and several runs on one
-//! machine can use the same ports. A figure that misses its goal is marked in the table, but does not fail the run.
+//! The agents run in a network namespace of their own. The kernel's counters thus count nothing
+//! else, and several runs on one machine can use the same ports. A figure that misses its goal is
+//! marked in the table, but does not fail the run.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,13 +23,15 @@ mod light_workers;
 mod serf;
 mod short_run;
 
-/// Upper estimate for the memory of a process, in bytes. The private pages of an agent take 5 to 10 MB.
+/// Upper estimate for the memory of a process, in bytes. The private pages of an agent take 5 to
+/// 10 MB.
 const MEMORY_PER_PROCESS: u64 = 32 << 20;
 /// Processes other than the nodes' agents: agents without gossip, a new worker, apiservers.
 const OTHER_PROCESSES: u64 = 8;
 /// Agents that are started at a time. With more, those that already run would answer too late.
 const NODES_PER_BATCH: usize = 10;
-/// Workers that are polled, besides all core members, to find out when all nodes have received a change.
+/// Workers that are polled, besides all core members, to find out when all nodes have received a
+/// change.
 const NODES_PER_SAMPLE: usize = 20;
 /// New nodes that are measured for each kind of seed.
 const NEW_NODES: usize = 5;
@@ -49,7 +52,8 @@ pub(crate) struct Options {
     /// Number of them that are core members: control-plane nodes, each with an apiserver
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=16))]
     pub(crate) core: u8,
-    /// Number of further workers that run only gossip, all in this process, as load for the core members
+    /// Number of further workers that run only gossip, all in this process, as load for the core
+    /// members
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=16_000), conflicts_with = "peer")]
     pub(crate) light_workers: u16,
     /// How long idle agents are measured: 30s, 2m
@@ -90,10 +94,21 @@ impl Options {
     }
 
     fn validate(&self) -> Result<()> {
-        ensure!(self.nodes > self.core, "{} nodes, {} of them core members: there is no worker", self.nodes, self.core);
+        ensure!(
+            self.nodes > self.core,
+            "{} nodes, {} of them core members: there is no worker",
+            self.nodes,
+            self.core
+        );
         let measured = self.duration_ms > 0 && self.idle_duration() <= MAX_DURATION;
-        ensure!(measured, "idle agents are measured for 1 ms to {MAX_DURATION:?}");
-        ensure!(Duration::from_millis(self.settle_ms) <= MAX_DURATION, "agents settle for at most {MAX_DURATION:?}");
+        ensure!(
+            measured,
+            "idle agents are measured for 1 ms to {MAX_DURATION:?}"
+        );
+        ensure!(
+            Duration::from_millis(self.settle_ms) <= MAX_DURATION,
+            "agents settle for at most {MAX_DURATION:?}"
+        );
         ensure!(
             self.peer != Some(OtherProgram::Serf) || serf::is_installed(),
             "serf is not installed (Debian and Ubuntu: apt-get install serf)"
@@ -127,20 +142,34 @@ async fn run(options: &Options) -> Result<Results> {
         cores: std::thread::available_parallelism()?.get(),
         load_average: procfs::load_average()?,
     };
-    let mut report = Results { conditions, prismesh: Measurements::new(), plausibility: Plausibility::default(), serf: None };
-    let mut result = agents::measure(options, &mut report.prismesh, &mut report.plausibility).await.context("prismesh");
+    let mut report = Results {
+        conditions,
+        prismesh: Measurements::new(),
+        plausibility: Plausibility::default(),
+        serf: None,
+    };
+    let mut result = agents::measure(options, &mut report.prismesh, &mut report.plausibility)
+        .await
+        .context("prismesh");
     if result.is_ok() && options.peer == Some(OtherProgram::Serf) {
-        let (serf, plausibility) = report.serf.insert((Measurements::new(), Plausibility::default()));
-        result = serf::measure(options, serf, plausibility).await.context("serf");
+        let (serf, plausibility) = report
+            .serf
+            .insert((Measurements::new(), Plausibility::default()));
+        result = serf::measure(options, serf, plausibility)
+            .await
+            .context("serf");
     }
     // After an error the table has what was measured before it.
     print(&report.table());
     let workers = usize::from(options.nodes - options.core);
     if workers > NODES_PER_SAMPLE {
-        print(&format!("\"the last node\" is the last of all core members and {NODES_PER_SAMPLE} of the {workers} workers"));
+        print(&format!(
+            "\"the last node\" is the last of all core members and {NODES_PER_SAMPLE} of the {workers} workers"
+        ));
     }
     if let Some(file) = &options.json {
-        std::fs::write(file, report.json()?).with_context(|| format!("cannot write {}", file.display()))?;
+        std::fs::write(file, report.json()?)
+            .with_context(|| format!("cannot write {}", file.display()))?;
     }
     result.map(|()| report)
 }

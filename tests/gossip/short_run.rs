@@ -26,21 +26,40 @@ fn all_figures_are_measured_and_an_idle_worker_meets_its_goal() -> anyhow::Resul
 
 fn measure_and_check() -> anyhow::Result<()> {
     let report = run(&Options::from_line("--nodes 5 --settle 4s --for 5s")?)?;
-    let (text, result) = (report.table(), serde_json::from_slice::<Value>(&report.json()?)?);
+    let (text, result) = (
+        report.table(),
+        serde_json::from_slice::<Value>(&report.json()?)?,
+    );
     let rows = result["figures"].as_array().expect("figures");
-    let measured: BTreeMap<&str, f64> =
-        rows.iter().filter_map(|row| Some((row["figure"].as_str()?, row["prismesh"].as_f64()?))).collect();
-    assert!(measured.len() == FIGURES && !measured.keys().any(|figure| figure.starts_with("restart")), "{text}");
+    let measured: BTreeMap<&str, f64> = rows
+        .iter()
+        .filter_map(|row| Some((row["figure"].as_str()?, row["prismesh"].as_f64()?)))
+        .collect();
+    assert!(
+        measured.len() == FIGURES && !measured.keys().any(|figure| figure.starts_with("restart")),
+        "{text}"
+    );
     for row in rows.iter().filter(|row| row["figure"] == "worker_sent") {
-        assert_eq!((row["goal"].as_f64(), row["unit"].as_str()), (Some(WORKER_GOAL), Some("B/s")), "{row}");
+        assert_eq!(
+            (row["goal"].as_f64(), row["unit"].as_str()),
+            (Some(WORKER_GOAL), Some("B/s")),
+            "{row}"
+        );
     }
 
-    // In 5 s a core member may receive one Report more than on average. Therefore the size of a packet is checked against the
-    // goal, and the number of packets against the minimum interval. The counters are read one after another at both ends.
+    // In 5 s a core member may receive one Report more than on average. Therefore the size of a
+    // packet is checked against the goal, and the number of packets against the minimum interval.
+    // The counters are read one after another at both ends.
     let (size, packets) = (measured["worker_packet_size"], measured["worker_packets"]);
-    assert!(size * CORE_MEMBERS / REPORT_INTERVAL <= WORKER_GOAL, "a packet of an idle worker has {size} bytes: {text}");
+    assert!(
+        size * CORE_MEMBERS / REPORT_INTERVAL <= WORKER_GOAL,
+        "a packet of an idle worker has {size} bytes: {text}"
+    );
     let max_packets = CORE_MEMBERS * (1.0 / MIN_REPORT_INTERVAL + 1.0 / SECONDS);
-    assert!(packets > 0.0 && packets <= max_packets, "an idle worker sends {packets} packets per second: {text}");
+    assert!(
+        packets > 0.0 && packets <= max_packets,
+        "an idle worker sends {packets} packets per second: {text}"
+    );
     Ok(())
 }
 

@@ -1,5 +1,5 @@
-//! Finds out which tests this machine can run. The others are compiled as `#[ignore]`, so that they are reported as ignored and not
-//! as passed: the test harness cannot skip a test that has started.
+//! Finds out which tests this machine can run. The others are compiled as `#[ignore]`, so that they
+//! are reported as ignored and not as passed: the test harness cannot skip a test that has started.
 
 use std::process::Command;
 
@@ -21,7 +21,11 @@ fn main() {
     println!("cargo::rerun-if-changed=tests/lab/capabilities.rs");
     for (name, command) in CAPABILITIES {
         println!("cargo::rustc-check-cfg=cfg({name})");
-        if Command::new("sh").args(["-c", command]).output().is_ok_and(|output| output.status.success()) {
+        if Command::new("sh")
+            .args(["-c", command])
+            .output()
+            .is_ok_and(|output| output.status.success())
+        {
             println!("cargo::rustc-cfg={name}");
         }
     }

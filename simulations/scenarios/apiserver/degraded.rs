@@ -1,4 +1,5 @@
-//! Apiservers that serve some requests and fail others: slow, overloaded, without etcd, or out of some resource.
+//! Apiservers that serve some requests and fail others: slow, overloaded, without etcd, or out of
+//! some resource.
 
 use super::one_of_several;
 use crate::sim::judge::expectations::Expectations;
@@ -14,7 +15,9 @@ pub(in super::super) const OVERLOADED: Scenario = Scenario {
     plan: |setup| one_of_several(setup, Mode::Overloaded),
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures().no_resets(..).delay_at_most(400, fault.from, fault.from..);
+        run.no_failures()
+            .no_resets(..)
+            .delay_at_most(400, fault.from, fault.from..);
         run.unused(&fault.endpoints, fault.from + 2_500..fault.to);
         run.ready_everywhere(&fault.endpoints, fault.to + 10_000);
     },
@@ -30,7 +33,10 @@ pub(in super::super) const SLOW: Scenario = Scenario {
                   stay. Above it they use another apiserver if there is one.",
     plan: |setup| {
         // With many new connections, each apiserver that is used at all is used often.
-        let cluster = Cluster { fresh_every: 200, ..setup.cluster(&[2, 3, 5]) };
+        let cluster = Cluster {
+            fresh_every: 200,
+            ..setup.cluster(&[2, 3, 5])
+        };
         let of = named(setup.control_plane(&cluster, "who"));
         let mode = Mode::Slow(setup.draw.choose("by", &[100, 300, 450, 550, 800, 1_500]));
         let at = setup.moment("when", 12_000, 15_000);
@@ -39,8 +45,16 @@ pub(in super::super) const SLOW: Scenario = Scenario {
     },
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures().delay_at_most(1_000, fault.from, fault.from..).leases_renewed_within(30_000);
-        if matches!(run.fault(0), Some(Fault::Apiserver { mode: Mode::Slow(FIRST_BYTE_TIMEOUT..), .. })) {
+        run.no_failures()
+            .delay_at_most(1_000, fault.from, fault.from..)
+            .leases_renewed_within(30_000);
+        if matches!(
+            run.fault(0),
+            Some(Fault::Apiserver {
+                mode: Mode::Slow(FIRST_BYTE_TIMEOUT..),
+                ..
+            })
+        ) {
             // Every node has probed it several times by then.
             run.unused_by_others(&fault, fault.from + 6_000..fault.to);
         }
@@ -55,7 +69,9 @@ pub(in super::super) const NOT_READY: Scenario = Scenario {
     plan: |setup| one_of_several(setup, Mode::Draining),
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures().no_resets(..).no_delay(fault.from, fault.from..);
+        run.no_failures()
+            .no_resets(..)
+            .no_delay(fault.from, fault.from..);
         // Its own agent notices within 250 ms, and gossip tells the others.
         run.unused(&fault.endpoints, fault.from + 2_000..fault.to);
         run.ready_everywhere(&fault.endpoints, fault.to + 5_000);
@@ -68,13 +84,24 @@ fn not_reading(setup: &Setup, lasts: Ms, all: Ms) -> Plan {
     let cluster = setup.cluster_with_exchanges(&[2, 3, 5]);
     let of = setup.one_or_all_control_planes(&cluster);
     let at = setup.moment("when", 12_000, 15_000);
-    Plan::new(cluster, all).fault(at, lasts, Fault::Apiserver { of, mode: Mode::NotReading })
+    Plan::new(cluster, all).fault(
+        at,
+        lasts,
+        Fault::Apiserver {
+            of,
+            mode: Mode::NotReading,
+        },
+    )
 }
 
 fn uploads_complete(run: &Expectations<'_>) {
     let fault = run.step(0);
-    run.no_failures().no_resets(..).exchanges_complete(..).leases_renewed_within(15_000);
-    run.no_delay(fault.from, fault.from..).ready_everywhere(&fault.endpoints, fault.from + 5_000);
+    run.no_failures()
+        .no_resets(..)
+        .exchanges_complete(..)
+        .leases_renewed_within(15_000);
+    run.no_delay(fault.from, fault.from..)
+        .ready_everywhere(&fault.endpoints, fault.from + 5_000);
 }
 
 pub(in super::super) const NOT_READING: Scenario = Scenario {
@@ -104,12 +131,23 @@ pub(in super::super) const QUEUE_FULL: Scenario = Scenario {
         let of = named(setup.control_plane(&cluster, "who"));
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 15_000, 30_000);
-        Plan::new(cluster, 65_000).fault(at, lasts, Fault::Apiserver { of, mode: Mode::QueueFull })
+        Plan::new(cluster, 65_000).fault(
+            at,
+            lasts,
+            Fault::Apiserver {
+                of,
+                mode: Mode::QueueFull,
+            },
+        )
     },
     expect: |run| {
         let full = run.step(0);
-        run.no_failures().no_resets(..).exchanges_complete(..).leases_renewed_within(15_000);
-        run.brief_delay(300, 2_000, &full).ready_everywhere(&full.endpoints, full.to + 5_000);
+        run.no_failures()
+            .no_resets(..)
+            .exchanges_complete(..)
+            .leases_renewed_within(15_000);
+        run.brief_delay(300, 2_000, &full)
+            .ready_everywhere(&full.endpoints, full.to + 5_000);
     },
     ..Scenario::QUICK
 };
@@ -126,18 +164,31 @@ pub(in super::super) const WITHOUT_DESCRIPTORS: Scenario = Scenario {
         let of = named(setup.control_plane(&cluster, "who"));
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 15_000, 30_000);
-        Plan::new(cluster, 65_000).fault(at, lasts, Fault::Apiserver { of, mode: Mode::NoDescriptors })
+        Plan::new(cluster, 65_000).fault(
+            at,
+            lasts,
+            Fault::Apiserver {
+                of,
+                mode: Mode::NoDescriptors,
+            },
+        )
     },
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures().brief_delay(2_000, 5_000, &fault).leases_renewed_within(15_000);
+        run.no_failures()
+            .brief_delay(2_000, 5_000, &fault)
+            .leases_renewed_within(15_000);
         run.ready_everywhere(&fault.endpoints, fault.to + 5_000);
     },
     ..Scenario::QUICK
 };
 
 /// Ranges of the delay of `/readyz`, in ms.
-const LATE: &[Mode] = &[Mode::LateReadyz(300, 4_000), Mode::LateReadyz(1_300, 1_300), Mode::LateReadyz(60_000, 60_000)];
+const LATE: &[Mode] = &[
+    Mode::LateReadyz(300, 4_000),
+    Mode::LateReadyz(1_300, 1_300),
+    Mode::LateReadyz(60_000, 60_000),
+];
 
 pub(in super::super) const LATE_READYZ: Scenario = Scenario {
     name: "readyz-late",
@@ -153,8 +204,12 @@ pub(in super::super) const LATE_READYZ: Scenario = Scenario {
     },
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures().no_resets(..).exchanges_complete(..).leases_renewed_within(15_000);
-        run.no_delay(fault.from, fault.from..).ready_everywhere(&fault.endpoints, fault.to + 5_000);
+        run.no_failures()
+            .no_resets(..)
+            .exchanges_complete(..)
+            .leases_renewed_within(15_000);
+        run.no_delay(fault.from, fault.from..)
+            .ready_everywhere(&fault.endpoints, fault.to + 5_000);
     },
     ..Scenario::QUICK
 };
@@ -168,11 +223,21 @@ pub(in super::super) const ETCD_WITHOUT_QUORUM: Scenario = Scenario {
         cluster.balancer = setup.draw.chance("there is a balancer", 0.5).then_some(0);
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 15_000, 30_000);
-        Plan::new(cluster, 60_000).fault(at, lasts, Fault::Apiserver { of: named("cp-*"), mode: Mode::Draining })
+        Plan::new(cluster, 60_000).fault(
+            at,
+            lasts,
+            Fault::Apiserver {
+                of: named("cp-*"),
+                mode: Mode::Draining,
+            },
+        )
     },
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures().no_resets(..).leases_renewed_within(15_000).no_delay(fault.from, fault.from..);
+        run.no_failures()
+            .no_resets(..)
+            .leases_renewed_within(15_000)
+            .no_delay(fault.from, fault.from..);
     },
     ..Scenario::QUICK
 };
@@ -185,12 +250,23 @@ pub(in super::super) const ETCD_FROZEN: Scenario = Scenario {
     plan: |setup| {
         let cluster = setup.cluster_with_exchanges(&[1, 3, 5]);
         let at = setup.moment("when", 12_000, 15_000);
-        Plan::new(cluster, 65_000).fault(at, 25_000, Fault::Apiserver { of: named("cp-*"), mode: Mode::EtcdFrozen })
+        Plan::new(cluster, 65_000).fault(
+            at,
+            25_000,
+            Fault::Apiserver {
+                of: named("cp-*"),
+                mode: Mode::EtcdFrozen,
+            },
+        )
     },
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures().no_resets(..).exchanges_complete(..).no_delay(fault.from, fault.from..);
-        run.leases_renewed_within(fault.to - fault.from + 12_000).ready_everywhere(&fault.endpoints, fault.to + 5_000);
+        run.no_failures()
+            .no_resets(..)
+            .exchanges_complete(..)
+            .no_delay(fault.from, fault.from..);
+        run.leases_renewed_within(fault.to - fault.from + 12_000)
+            .ready_everywhere(&fault.endpoints, fault.to + 5_000);
     },
     ..Scenario::QUICK
 };
@@ -204,15 +280,34 @@ pub(in super::super) const ONLY_ONE_FAILS_CHECKS: Scenario = Scenario {
                   is no other, so no client is rejected or loses its connection; requests take longer.",
     plan: |setup| {
         let cluster = setup.cluster(&[1]);
-        let mode = setup.draw.choose("how", &[Mode::Overloaded, Mode::Slow(600), Mode::Slow(1_200), Mode::Slow(2_500)]);
+        let mode = setup.draw.choose(
+            "how",
+            &[
+                Mode::Overloaded,
+                Mode::Slow(600),
+                Mode::Slow(1_200),
+                Mode::Slow(2_500),
+            ],
+        );
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 15_000, 30_000);
-        Plan::new(cluster, 65_000).fault(at, lasts, Fault::Apiserver { of: named("cp-1"), mode })
+        Plan::new(cluster, 65_000).fault(
+            at,
+            lasts,
+            Fault::Apiserver {
+                of: named("cp-1"),
+                mode,
+            },
+        )
     },
     expect: |run| {
         let slow = run.step(0);
-        let Some(Fault::Apiserver { mode, .. }) = run.fault(0) else { return };
-        run.no_failures().no_resets(..).leases_renewed_within(20_000);
+        let Some(Fault::Apiserver { mode, .. }) = run.fault(0) else {
+            return;
+        };
+        run.no_failures()
+            .no_resets(..)
+            .leases_renewed_within(20_000);
         run.delay_at_most(mode.delay() + SECOND_DIAL, slow.from, slow.from..);
         run.ready_everywhere(&slow.endpoints, slow.to + 5_000);
     },

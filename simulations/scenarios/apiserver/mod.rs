@@ -1,4 +1,5 @@
-//! One of several apiservers fails completely for a while: clients use the others, and return when it is back.
+//! One of several apiservers fails completely for a while: clients use the others, and return when
+//! it is back.
 
 use crate::sim::judge::expectations::NO_DELAY;
 use crate::sim::model::state::Mode;
@@ -24,7 +25,8 @@ pub(super) const CRASHES: Scenario = Scenario {
     expect: |run| {
         let crash = run.step(0);
         run.no_failures().no_delay(crash.from, crash.from..);
-        run.others_leave_within(500, &crash).ready_everywhere(&crash.endpoints, crash.to + 5_000);
+        run.others_leave_within(500, &crash)
+            .ready_everywhere(&crash.endpoints, crash.to + 5_000);
     },
     ..Scenario::QUICK
 };
@@ -36,7 +38,9 @@ pub(super) const DROPS: Scenario = Scenario {
     plan: |setup| one_of_several(setup, Mode::Dropping),
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures().brief_delay(300, 2_000, &fault).others_leave_within(6_000, &fault);
+        run.no_failures()
+            .brief_delay(300, 2_000, &fault)
+            .others_leave_within(6_000, &fault);
         run.ready_everywhere(&fault.endpoints, fault.to + 5_000);
     },
     ..Scenario::QUICK
@@ -55,7 +59,9 @@ pub(super) const LOSES_ITS_MACHINE: Scenario = Scenario {
     },
     expect: |run| {
         let loss = run.step(0);
-        run.no_failures().brief_delay(300, 2_000, &loss).others_leave_within(6_000, &loss);
+        run.no_failures()
+            .brief_delay(300, 2_000, &loss)
+            .others_leave_within(6_000, &loss);
         run.ready_everywhere(&loss.endpoints, loss.to + 5_000);
     },
     ..Scenario::QUICK
@@ -84,13 +90,23 @@ pub(super) const HANGS_FOR_A_MINUTE: Scenario = Scenario {
         let cluster = setup.cluster(&[2, 3]);
         let of = named(setup.control_plane(&cluster, "who"));
         let at = setup.moment("when", 12_000, 15_000);
-        Plan::new(cluster, 85_000).fault(at, 60_000, Fault::Apiserver { of, mode: Mode::Hung })
+        Plan::new(cluster, 85_000).fault(
+            at,
+            60_000,
+            Fault::Apiserver {
+                of,
+                mode: Mode::Hung,
+            },
+        )
     },
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures().brief_delay(2_000, 5_000, &fault).others_leave_within(10_000, &fault);
+        run.no_failures()
+            .brief_delay(2_000, 5_000, &fault)
+            .others_leave_within(10_000, &fault);
         // One renewal, the time-out of the next one, and the time until the reset.
-        run.leases_renewed_within(30_000).ready_everywhere(&fault.endpoints, fault.to + 5_000);
+        run.leases_renewed_within(30_000)
+            .ready_everywhere(&fault.endpoints, fault.to + 5_000);
     },
     ..Scenario::QUICK
 };
@@ -112,7 +128,10 @@ pub(super) const DRAINS: Scenario = Scenario {
     expect: |run| {
         let drain = run.step(0);
         run.no_failures().no_delay(drain.from, drain.from..);
-        run.unused(&drain.endpoints, drain.from + 1_500..drain.from + CLOSES_AFTER);
+        run.unused(
+            &drain.endpoints,
+            drain.from + 1_500..drain.from + CLOSES_AFTER,
+        );
         run.no_resets(drain.from..drain.from + CLOSES_AFTER);
         run.ready_everywhere(&drain.endpoints, drain.to + 5_000);
     },
@@ -134,9 +153,13 @@ pub(super) const CLOSES_ITS_PORT: Scenario = Scenario {
     },
     expect: |run| {
         let stop = run.step(0);
-        let Some(Fault::GracefulStop { serves_on, .. }) = run.fault(0) else { return };
+        let Some(Fault::GracefulStop { serves_on, .. }) = run.fault(0) else {
+            return;
+        };
         let ends = stop.from + serves_on;
-        run.no_failures().no_delay(stop.from, stop.from..).leases_renewed_within(15_000);
+        run.no_failures()
+            .no_delay(stop.from, stop.from..)
+            .leases_renewed_within(15_000);
         run.no_resets(..).exchanges_complete(0..ends);
         // A connection that was opened before may send its ClientHello a moment later.
         run.unused(&stop.endpoints, stop.from + 100..ends);
@@ -157,12 +180,19 @@ pub(super) const PAUSES: Scenario = Scenario {
         let of = named(setup.control_plane(&cluster, "who"));
         let at = setup.moment("when", 12_000, 15_000);
         let again = at + setup.moment("again after", 5_000, 15_000);
-        let pause = || Fault::Apiserver { of: of.clone(), mode: Mode::Hung };
-        Plan::new(cluster, 50_000).fault(at, PAUSE, pause()).fault(again, PAUSE, pause())
+        let pause = || Fault::Apiserver {
+            of: of.clone(),
+            mode: Mode::Hung,
+        };
+        Plan::new(cluster, 50_000)
+            .fault(at, PAUSE, pause())
+            .fault(again, PAUSE, pause())
     },
     expect: |run| {
         let pause = run.step(0);
-        run.no_failures().no_resets(..).delay_at_most(PAUSE + 50, pause.from, pause.from..);
+        run.no_failures()
+            .no_resets(..)
+            .delay_at_most(PAUSE + 50, pause.from, pause.from..);
     },
     ..Scenario::QUICK
 };
@@ -179,7 +209,9 @@ pub(super) const FLAPS: Scenario = Scenario {
     },
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures().no_delay(fault.from, fault.from..).leases_renewed_within(20_000);
+        run.no_failures()
+            .no_delay(fault.from, fault.from..)
+            .leases_renewed_within(20_000);
         run.ready_everywhere(&fault.endpoints, fault.to + 10_000);
     },
     ..Scenario::QUICK
@@ -192,7 +224,8 @@ pub(super) const WITHOUT_TLS: Scenario = Scenario {
     plan: |setup| one_of_several(setup, Mode::NotTls),
     expect: |run| {
         let fault = run.step(0);
-        run.no_failures().no_client_data_to(&fault.endpoints, fault.from + 2_500..fault.to);
+        run.no_failures()
+            .no_client_data_to(&fault.endpoints, fault.from + 2_500..fault.to);
         run.ready_everywhere(&fault.endpoints, fault.to + 5_000);
     },
     ..Scenario::QUICK
@@ -208,14 +241,17 @@ pub(super) const REPLACED: Scenario = Scenario {
     plan: |setup| {
         let cluster = setup.cluster(&[2, 3, 5]);
         let of = named(setup.control_plane(&cluster, "whose address"));
-        let mode = setup.draw.choose("does", &[Mode::WrongCertificate, Mode::NotTls]);
+        let mode = setup
+            .draw
+            .choose("does", &[Mode::WrongCertificate, Mode::NotTls]);
         let at = setup.moment("when", 12_000, 15_000);
         let lasts = setup.moment("for how long", 10_000, 25_000);
         Plan::new(cluster, 60_000).fault(at, lasts, Fault::Impostor { of, mode })
     },
     expect: |run| {
         let fault = run.step(0);
-        run.no_client_data_to(&fault.endpoints, fault.from + PROBED..fault.to).leases_renewed_within(20_000);
+        run.no_client_data_to(&fault.endpoints, fault.from + PROBED..fault.to)
+            .leases_renewed_within(20_000);
         run.no_failures_in(fault.from + PROBED..);
         run.ready_everywhere(&fault.endpoints, fault.to + 5_000);
     },
@@ -254,17 +290,36 @@ pub(super) const ONE_OF_THREE_SERVES: Scenario = Scenario {
                   go-loadbalancer. Only the first one is used, and clients do not wait for the others once these have been \
                   probed.",
     plan: |setup| {
-        let cluster = Cluster { fresh_every: 200, ..setup.cluster(&[3]) };
+        let cluster = Cluster {
+            fresh_every: 200,
+            ..setup.cluster(&[3])
+        };
         let order = setup.draw.sample("who does what", 3, 3);
         let of = |place: usize| named(format!("cp-{}", order[place] + 1));
-        let silent = setup.draw.choose("how it times out", &[Mode::Hung, Mode::Dropping]);
+        let silent = setup
+            .draw
+            .choose("how it times out", &[Mode::Hung, Mode::Dropping]);
         Plan::new(cluster, 45_000)
-            .step(0, Fault::Apiserver { of: of(0), mode: Mode::Refusing })
-            .step(0, Fault::Apiserver { of: of(1), mode: silent })
+            .step(
+                0,
+                Fault::Apiserver {
+                    of: of(0),
+                    mode: Mode::Refusing,
+                },
+            )
+            .step(
+                0,
+                Fault::Apiserver {
+                    of: of(1),
+                    mode: silent,
+                },
+            )
     },
     expect: |run| {
         let failed = &run.step(0).endpoints | &run.step(1).endpoints;
-        run.no_failures().unused(&failed, ..).no_client_data_to(&failed, TRIED..);
+        run.no_failures()
+            .unused(&failed, ..)
+            .no_client_data_to(&failed, TRIED..);
         run.first_byte_within(NO_DELAY, TRIED..);
     },
     ..Scenario::QUICK

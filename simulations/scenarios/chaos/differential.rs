@@ -21,42 +21,95 @@ pub(in super::super) const DIFFERENTIAL: Scenario = Scenario {
         cluster.fresh_every = 2_000;
         let mut taken = BTreeSet::new();
         let rounds = 0..setup.count("faults", 2, 6);
-        let steps = rounds.filter_map(|round| fault(setup, &cluster, round, &mut taken)).collect();
-        Plan { cluster, steps, lasts: 88_000 }
+        let steps = rounds
+            .filter_map(|round| fault(setup, &cluster, round, &mut taken))
+            .collect();
+        Plan {
+            cluster,
+            steps,
+            lasts: 88_000,
+        }
     },
     ..Scenario::QUICK
 };
 
-/// A random fault; [`None`] if its apiserver has one already, because it would be unclear when each ends.
-fn fault(setup: &Setup, cluster: &Cluster, round: usize, taken: &mut BTreeSet<String>) -> Option<Step> {
+/// A random fault; [`None`] if its apiserver has one already, because it would be unclear when each
+/// ends.
+fn fault(
+    setup: &Setup,
+    cluster: &Cluster,
+    round: usize,
+    taken: &mut BTreeSet<String>,
+) -> Option<Step> {
     let name = |what: &str| format!("{what} {round}");
     let of = setup.control_plane(cluster, &name("who"));
     let at = setup.moment(&name("when"), FAULTS.0, 40_000);
-    let max = setup.draw.choose(&name("about how long"), &[600, 3_000, 35_000]);
+    let max = setup
+        .draw
+        .choose(&name("about how long"), &[600, 3_000, 35_000]);
     let lasts = setup.moment(&name("for how long"), 200, max);
-    let others = || cluster.names().into_iter().filter(|name| *name != of).collect::<NodeNames>();
-    let partition = |from, to| Fault::Partition { from, to, both: false, class: Some(Traffic::Api) };
+    let others = || {
+        cluster
+            .names()
+            .into_iter()
+            .filter(|name| *name != of)
+            .collect::<NodeNames>()
+    };
+    let partition = |from, to| Fault::Partition {
+        from,
+        to,
+        both: false,
+        class: Some(Traffic::Api),
+    };
     let what = match setup.draw.number(&name("what"), 0, 12) {
         0 => partition(named(of), NodeNames::default()),
         1 => partition(others(), named(of)),
-        2 => Fault::SegmentHole { from: others(), to: named(of), bytes: 1_400 },
-        3 => Fault::Loss { of: named(of), share: setup.draw.number(&name("lost"), 1, 5) as f64 / 100.0 },
+        2 => Fault::SegmentHole {
+            from: others(),
+            to: named(of),
+            bytes: 1_400,
+        },
+        3 => Fault::Loss {
+            of: named(of),
+            share: setup.draw.number(&name("lost"), 1, 5) as f64 / 100.0,
+        },
         4 => {
             let ms = setup.draw.choose(&name("farther"), &[10, 50, 200]);
-            Fault::Latency { of: named(of), to: NodeNames::default(), ms }
+            Fault::Latency {
+                of: named(of),
+                to: NodeNames::default(),
+                ms,
+            }
         }
         5 if taken.insert(of.clone()) => {
             let serves_on = lasts.max(1_000);
-            return Some(Step { at, lasts: Some(serves_on + 2_000), what: Fault::GracefulStop { of: named(of), serves_on } });
+            return Some(Step {
+                at,
+                lasts: Some(serves_on + 2_000),
+                what: Fault::GracefulStop {
+                    of: named(of),
+                    serves_on,
+                },
+            });
         }
         6 if taken.is_empty() => {
             taken.extend((1..=cluster.nodes.len()).map(|number| format!("cp-{number}")));
-            Fault::Apiserver { of: named("cp-*"), mode: Mode::EtcdFrozen }
+            Fault::Apiserver {
+                of: named("cp-*"),
+                mode: Mode::EtcdFrozen,
+            }
         }
-        _ if taken.insert(of.clone()) => Fault::Apiserver { of: named(of), mode: setup.draw.choose(&name("mode"), MODES) },
+        _ if taken.insert(of.clone()) => Fault::Apiserver {
+            of: named(of),
+            mode: setup.draw.choose(&name("mode"), MODES),
+        },
         _ => return None,
     };
-    Some(Step { at, lasts: Some(lasts.min(FAULTS.1 - at)), what })
+    Some(Step {
+        at,
+        lasts: Some(lasts.min(FAULTS.1 - at)),
+        what,
+    })
 }
 
 const MODES: &[Mode] = &[

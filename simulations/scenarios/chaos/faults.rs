@@ -19,7 +19,8 @@ const FILES_ARRIVE: Ms = 8_000;
 pub(super) struct DrawnFault<'a> {
     pub(super) setup: &'a Setup,
     pub(super) cluster: &'a mut Cluster,
-    /// Nodes and other parts that already have a fault. The end of one fault would also undo a second fault of the same part.
+    /// Nodes and other parts that already have a fault. The end of one fault would also undo a
+    /// second fault of the same part.
     pub(super) taken: &'a mut BTreeSet<String>,
     /// Suffix for the names of this fault's draws.
     pub(super) name: String,
@@ -59,21 +60,57 @@ pub(super) const KINDS: &[Kind] = &[
     |it| it.hostile(),
     |it| it.partition(),
     |it| it.partition(),
-    |it| it.of_packets(|it, of| Fault::Loss { of, share: it.share("lost", 1, 50) }),
+    |it| {
+        it.of_packets(|it, of| Fault::Loss {
+            of,
+            share: it.share("lost", 1, 50),
+        })
+    },
     |it| {
         it.of_packets(|it, of| {
             let ms = u32::try_from(it.number("ms", 1, 80)).unwrap_or(1);
-            Fault::Latency { of, to: NodeNames::default(), ms }
+            Fault::Latency {
+                of,
+                to: NodeNames::default(),
+                ms,
+            }
         })
     },
-    |it| it.of_packets(|it, of| Fault::Disorder { of, share: it.share("out of order", 5, 50) }),
-    |it| it.of_packets(|it, of| Fault::Mtu { of, bytes: it.choose("bytes", &[300, 600, 1_000, 1_199]) }),
-    |it| it.of_packets(|it, of| Fault::Jitter { of, share: it.share("jitter", 10, 90) }),
-    |it| it.of_packets(|it, of| Fault::ClockJump { of, by: it.choose("by", &[-18_000_000, -5_000, 5_000, 18_000_000]) }),
+    |it| {
+        it.of_packets(|it, of| Fault::Disorder {
+            of,
+            share: it.share("out of order", 5, 50),
+        })
+    },
+    |it| {
+        it.of_packets(|it, of| Fault::Mtu {
+            of,
+            bytes: it.choose("bytes", &[300, 600, 1_000, 1_199]),
+        })
+    },
+    |it| {
+        it.of_packets(|it, of| Fault::Jitter {
+            of,
+            share: it.share("jitter", 10, 90),
+        })
+    },
+    |it| {
+        it.of_packets(|it, of| Fault::ClockJump {
+            of,
+            by: it.choose("by", &[-18_000_000, -5_000, 5_000, 18_000_000]),
+        })
+    },
 ];
 
-const MODES: &[Mode] =
-    &[Mode::Refusing, Mode::Dropping, Mode::Hung, Mode::Slow(200), Mode::Slow(700), Mode::Draining, Mode::Overloaded];
+const MODES: &[Mode] = &[
+    Mode::Refusing,
+    Mode::Dropping,
+    Mode::Hung,
+    Mode::Slow(200),
+    Mode::Slow(700),
+    Mode::Draining,
+    Mode::Overloaded,
+];
 
 impl DrawnFault<'_> {
     fn draw_name(&self, what: &str) -> String {
@@ -104,7 +141,9 @@ impl DrawnFault<'_> {
     }
 
     fn control_plane(&mut self) -> Option<NodeNames> {
-        let name = self.setup.control_plane(&self.initial(), &self.draw_name("which control plane"));
+        let name = self
+            .setup
+            .control_plane(&self.initial(), &self.draw_name("which control plane"));
         self.claim(name)
     }
 
@@ -114,22 +153,40 @@ impl DrawnFault<'_> {
     }
 
     fn worker(&mut self) -> Option<NodeNames> {
-        let name = self.setup.worker(&self.initial(), &self.draw_name("which worker"));
+        let name = self
+            .setup
+            .worker(&self.initial(), &self.draw_name("which worker"));
         self.claim(name)
     }
 
     /// One to half of the nodes.
     fn some(&self) -> NodeNames {
         let names = self.initial().names();
-        let count = usize::try_from(self.number("how many", 1, names.len() as u64 / 2)).unwrap_or(1);
-        let places = self.setup.draw.sample(&self.draw_name("some"), count, names.len());
-        places.into_iter().map(|place| names[place].clone()).collect()
+        let count =
+            usize::try_from(self.number("how many", 1, names.len() as u64 / 2)).unwrap_or(1);
+        let places = self
+            .setup
+            .draw
+            .sample(&self.draw_name("some"), count, names.len());
+        places
+            .into_iter()
+            .map(|place| names[place].clone())
+            .collect()
     }
 
     /// The cluster without nodes that join later.
     fn initial(&self) -> Cluster {
-        let nodes = self.cluster.nodes.iter().filter(|node| !node.later).cloned().collect();
-        Cluster { nodes, ..self.cluster.clone() }
+        let nodes = self
+            .cluster
+            .nodes
+            .iter()
+            .filter(|node| !node.later)
+            .cloned()
+            .collect();
+        Cluster {
+            nodes,
+            ..self.cluster.clone()
+        }
     }
 
     /// Reserves `this`, which cannot happen in the same run as `other`.
@@ -149,11 +206,19 @@ impl DrawnFault<'_> {
     }
 
     fn lasting(&self, what: Fault) -> Step {
-        Step { at: self.at, lasts: Some(self.lasts), what }
+        Step {
+            at: self.at,
+            lasts: Some(self.lasts),
+            what,
+        }
     }
 
     fn at_once(&self, what: Fault) -> Step {
-        Step { at: self.at, lasts: None, what }
+        Step {
+            at: self.at,
+            lasts: None,
+            what,
+        }
     }
 }
 
@@ -180,7 +245,10 @@ impl DrawnFault<'_> {
     }
 
     fn impostor(&mut self) -> Option<Vec<Step>> {
-        let (of, mode) = (self.control_plane()?, self.choose("answers", &[Mode::WrongCertificate, Mode::NotTls]));
+        let (of, mode) = (
+            self.control_plane()?,
+            self.choose("answers", &[Mode::WrongCertificate, Mode::NotTls]),
+        );
         Some(vec![self.lasting(Fault::Impostor { of, mode })])
     }
 
@@ -203,14 +271,21 @@ impl DrawnFault<'_> {
     fn joins(&mut self) -> Option<Vec<Step>> {
         let of = self.claim("newcomer")?;
         let control_plane = self.chance("a control plane joins", 0.5);
-        self.cluster.nodes.push(Node { control_plane, ..Node::joining(&of[0]) });
+        self.cluster.nodes.push(Node {
+            control_plane,
+            ..Node::joining(&of[0])
+        });
         Some(vec![self.at_once(Fault::Join { of })])
     }
 
     /// At most one node leaves, and never the last control plane.
     fn leaves(&mut self) -> Option<Vec<Step>> {
         self.agents_stop()?;
-        let of = if self.initial().control_planes() > 1 { self.node()? } else { self.worker()? };
+        let of = if self.initial().control_planes() > 1 {
+            self.node()?
+        } else {
+            self.worker()?
+        };
         self.claim("a leaving node")?;
         Some(vec![self.at_once(Fault::Leave { of })])
     }
@@ -224,15 +299,24 @@ impl DrawnFault<'_> {
 
     fn state_lost(&mut self) -> Option<Vec<Step>> {
         let of = self.node()?;
-        let lost = Step { at: self.at + self.lasts / 2, ..self.at_once(Fault::StateLost { of: of.clone() }) };
+        let lost = Step {
+            at: self.at + self.lasts / 2,
+            ..self.at_once(Fault::StateLost { of: of.clone() })
+        };
         Some(vec![self.lasting(Fault::AgentKilled { of }), lost])
     }
 
     fn state_restored(&mut self) -> Option<Vec<Step>> {
         self.agents_stop()?;
         let of = self.node()?;
-        let restored = self.at_once(Fault::StateRestored { of: of.clone(), from: SNAPSHOT });
-        let restored = Step { at: self.at + self.lasts / 2, ..restored };
+        let restored = self.at_once(Fault::StateRestored {
+            of: of.clone(),
+            from: SNAPSHOT,
+        });
+        let restored = Step {
+            at: self.at + self.lasts / 2,
+            ..restored
+        };
         Some(vec![self.lasting(Fault::AgentKilled { of }), restored])
     }
 
@@ -241,14 +325,19 @@ impl DrawnFault<'_> {
         let from = self.worker()?;
         let workers = self.initial().nodes.len() - self.initial().control_planes();
         let of = (1..=workers).find_map(|number| self.claim(format!("worker-{number}")))?;
-        Some(vec![self.at_once(Fault::Cloned { of: of[0].clone(), from: from[0].clone() })])
+        Some(vec![self.at_once(Fault::Cloned {
+            of: of[0].clone(),
+            from: from[0].clone(),
+        })])
     }
 
     /// The configuration names the control planes for a while.
     fn configured(&mut self) -> Option<Vec<Step>> {
         let of = self.node()?;
         let planes = self.initial().control_planes();
-        let endpoints: Vec<String> = (1..=planes).map(|number| format!("\"10.0.0.{number}:6443\"")).collect();
+        let endpoints: Vec<String> = (1..=planes)
+            .map(|number| format!("\"10.0.0.{number}:6443\""))
+            .collect();
         let config = format!("static-endpoints: [{}]\n", endpoints.join(", "));
         Some(vec![self.lasting(Fault::Configure { of, config })])
     }
@@ -259,7 +348,10 @@ impl DrawnFault<'_> {
     fn load_balancer(&mut self) -> Option<Vec<Step>> {
         self.cluster.balancer?;
         self.claim("the load balancer")?;
-        let mode = self.choose("the balancer", &[Mode::Refusing, Mode::Dropping, Mode::Hung]);
+        let mode = self.choose(
+            "the balancer",
+            &[Mode::Refusing, Mode::Dropping, Mode::Hung],
+        );
         Some(vec![self.lasting(Fault::Balancer { mode })])
     }
 
@@ -294,7 +386,13 @@ impl DrawnFault<'_> {
         let mut steps = vec![self.at_once(Fault::NewCa)];
         for name in self.all_names() {
             let after = self.number(&format!("the file reaches {name} in"), 1_000, FILES_ARRIVE);
-            steps.push(Step { at: self.at + after, ..self.at_once(Fault::GiveCa { of: named(name), old_too: false }) });
+            steps.push(Step {
+                at: self.at + after,
+                ..self.at_once(Fault::GiveCa {
+                    of: named(name),
+                    old_too: false,
+                })
+            });
         }
         Some(steps)
     }
@@ -305,32 +403,57 @@ impl DrawnFault<'_> {
         let mut steps = Vec::new();
         for (turn, step) in ["add", "promote", "remove"].into_iter().enumerate() {
             for name in self.all_names() {
-                let after = ROTATION_INTERVAL * turn as Ms + self.number(&format!("{step} at {name} in"), 0, 2_000);
-                let rotated = Fault::Keyring { of: named(name), step: step.to_owned() };
-                steps.push(Step { at: self.at + after, ..self.at_once(rotated) });
+                let after = ROTATION_INTERVAL * turn as Ms
+                    + self.number(&format!("{step} at {name} in"), 0, 2_000);
+                let rotated = Fault::Keyring {
+                    of: named(name),
+                    step: step.to_owned(),
+                };
+                steps.push(Step {
+                    at: self.at + after,
+                    ..self.at_once(rotated)
+                });
             }
         }
         Some(steps)
     }
 
-    /// All nodes, also those that join later. No other node can join afterwards: it would miss the rotation.
+    /// All nodes, also those that join later. No other node can join afterwards: it would miss the
+    /// rotation.
     fn all_names(&mut self) -> Vec<String> {
-        self.taken.extend(["newcomer".to_owned(), INTRUDER.to_owned()]);
+        self.taken
+            .extend(["newcomer".to_owned(), INTRUDER.to_owned()]);
         self.cluster.names()
     }
 
     fn hostile(&mut self) -> Option<Vec<Step>> {
         self.claim(INTRUDER)?;
         self.cluster.nodes.push(Node::joining(INTRUDER));
-        let acts = [Hostility::ForgedEndpoint, Hostility::ForgedReports, Hostility::RecordStorm, Hostility::Oversize];
+        let acts = [
+            Hostility::ForgedEndpoint,
+            Hostility::ForgedReports,
+            Hostility::RecordStorm,
+            Hostility::Oversize,
+        ];
         let act = self.choose("means to", &acts);
-        Some(vec![self.lasting(Fault::Hostile { node: INTRUDER.to_owned(), act })])
+        Some(vec![self.lasting(Fault::Hostile {
+            node: INTRUDER.to_owned(),
+            act,
+        })])
     }
 
     fn partition(&mut self) -> Option<Vec<Step>> {
-        let class = self.choose("which packets", &[None, Some(Traffic::Api), Some(Traffic::Gossip)]);
+        let class = self.choose(
+            "which packets",
+            &[None, Some(Traffic::Api), Some(Traffic::Gossip)],
+        );
         let both = self.chance("both ways", 0.5);
-        let partition = Fault::Partition { from: self.some(), to: NodeNames::default(), both, class };
+        let partition = Fault::Partition {
+            from: self.some(),
+            to: NodeNames::default(),
+            both,
+            class,
+        };
         Some(vec![self.lasting(partition)])
     }
 

@@ -29,18 +29,31 @@ struct Times {
 const NEW_CONNECTIONS: u64 = 70;
 const ESTABLISHED_CONNECTIONS: usize = 30;
 
-/// Three to eight random faults. Clients keep connections open if `steady`, and open many new ones otherwise.
+/// Three to eight random faults. Clients keep connections open if `steady`, and open many new ones
+/// otherwise.
 fn chaos(setup: &Setup, times: &Times, steady: bool) -> Plan {
     let mut plan = Plan::new(cluster(setup, steady), times.all);
     let mut taken = BTreeSet::new();
     for round in 0..setup.count("faults", 3, 8) {
-        // A fault that is not possible in this cluster is drawn again under another name. Network faults always are.
+        // A fault that is not possible in this cluster is drawn again under another name. Network
+        // faults always are.
         let drawn = (0..).find_map(|attempt| {
             let name = format!("{round}.{attempt}");
             let at = times.first + setup.moment(&format!("when {name}"), 0, times.over);
-            let lasts = setup.moment(&format!("for how long {name}"), times.shortest, times.longest);
+            let lasts = setup.moment(
+                &format!("for how long {name}"),
+                times.shortest,
+                times.longest,
+            );
             let kind = setup.draw.choose(&format!("kind {name}"), KINDS);
-            kind(&mut DrawnFault { setup, cluster: &mut plan.cluster, taken: &mut taken, name, at, lasts })
+            kind(&mut DrawnFault {
+                setup,
+                cluster: &mut plan.cluster,
+                taken: &mut taken,
+                name,
+                at,
+                lasts,
+            })
         });
         plan.steps.extend(drawn.into_iter().flatten());
     }
@@ -52,7 +65,10 @@ fn cluster(setup: &Setup, steady: bool) -> Cluster {
     cluster.balancer = setup.draw.chance("there is a balancer", 0.5).then_some(0);
     cluster.by_name = setup.draw.chance("it is known by name", 0.5);
     let dual_stack = setup.draw.chance("both families", 0.25);
-    cluster.nodes.iter_mut().for_each(|node| node.dual_stack = dual_stack);
+    cluster
+        .nodes
+        .iter_mut()
+        .for_each(|node| node.dual_stack = dual_stack);
     let planes = cluster.control_planes();
     let workers = cluster.nodes.len() - planes;
     if steady {
@@ -65,9 +81,18 @@ fn cluster(setup: &Setup, steady: bool) -> Cluster {
 
 /// Some time after the last fault all remaining nodes are served.
 fn recovers(run: &Expectations<'_>) {
-    let left = run.plan.steps.iter().filter_map(|step| if let Fault::Leave { of } = &step.what { Some(of) } else { None });
+    let left = run.plan.steps.iter().filter_map(|step| {
+        if let Fault::Leave { of } = &step.what {
+            Some(of)
+        } else {
+            None
+        }
+    });
     let left: BTreeSet<usize> = left.flat_map(|of| run.machines(of)).collect();
-    run.served(&(&(&run.all_nodes() - &left) - &run.named(INTRUDER)), run.last_step() + 15_000..);
+    run.served(
+        &(&(&run.all_nodes() - &left) - &run.named(INTRUDER)),
+        run.last_step() + 15_000..,
+    );
 }
 
 pub(super) const CHAOS: Scenario = Scenario {
@@ -75,7 +100,13 @@ pub(super) const CHAOS: Scenario = Scenario {
     description: "Three to eight faults of any kind overlap: of apiservers, machines, agents, the load balancer, DNS, files, \
                   hostile members, the network and clocks. Then all end, and all clients are served again.",
     plan: |setup| {
-        let times = Times { first: 12_000, over: 12_000, shortest: 1_000, longest: 20_000, all: 88_000 };
+        let times = Times {
+            first: 12_000,
+            over: 12_000,
+            shortest: 1_000,
+            longest: 20_000,
+            all: 88_000,
+        };
         chaos(setup, &times, false)
     },
     expect: recovers,
@@ -88,7 +119,13 @@ pub(super) const CHAOS_FOR_MINUTES: Scenario = Scenario {
     description: "Three to eight faults begin within two minutes, each for up to three, and the run continues for ten minutes \
                   afterwards.",
     plan: |setup| {
-        let times = Times { first: 30_000, over: 120_000, shortest: 5_000, longest: 180_000, all: 1_060_000 };
+        let times = Times {
+            first: 30_000,
+            over: 120_000,
+            shortest: 5_000,
+            longest: 180_000,
+            all: 1_060_000,
+        };
         chaos(setup, &times, true)
     },
     expect: recovers,

@@ -1,4 +1,5 @@
-//! The balancers that are compared: where they are installed, how they are configured, and what they use.
+//! The balancers that are compared: where they are installed, how they are configured, and what
+//! they use.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -43,68 +44,132 @@ pub(super) enum Kind {
     Haproxy,
     /// With the file of its stream module, unless that is built in.
     Nginx(Option<PathBuf>),
-    /// No program: clients connect to the cluster's load balancer, or to the apiservers if there is none.
+    /// No program: clients connect to the cluster's load balancer, or to the apiservers if there is
+    /// none.
     Direct,
 }
 
 /// The balancers that this machine has, prismesh first, and a sentence for each that it lacks.
-pub(super) async fn find_all(prismesh: &Path, compared: &[PathBuf]) -> Result<(Vec<Balancer>, Vec<String>)> {
-    let mut found = vec![Balancer::new(PRISMESH, Kind::Prismesh, prismesh, "--version")?];
+pub(super) async fn find_all(
+    prismesh: &Path,
+    compared: &[PathBuf],
+) -> Result<(Vec<Balancer>, Vec<String>)> {
+    let mut found = vec![Balancer::new(
+        PRISMESH,
+        Kind::Prismesh,
+        prismesh,
+        "--version",
+    )?];
     for program in compared {
-        let mut name = program.file_name().unwrap_or_default().display().to_string();
+        let mut name = program
+            .file_name()
+            .unwrap_or_default()
+            .display()
+            .to_string();
         while found.iter().any(|other| other.name == name) {
             name.push('\'');
         }
         found.push(Balancer::new(&name, Kind::Compared, program, "--version")?);
     }
-    let haproxy = installed("haproxy").and_then(|program| Balancer::new(HAPROXY, Kind::Haproxy, &program, "-v"));
+    let haproxy = installed("haproxy")
+        .and_then(|program| Balancer::new(HAPROXY, Kind::Haproxy, &program, "-v"));
     let mut skipped = Vec::new();
-    for (name, peer) in [(KUBEPRISM, kubeprism().await), (HAPROXY, haproxy), (NGINX, nginx())] {
+    for (name, peer) in [
+        (KUBEPRISM, kubeprism().await),
+        (HAPROXY, haproxy),
+        (NGINX, nginx()),
+    ] {
         match peer {
             Ok(peer) => found.push(peer),
             Err(reason) => skipped.push(format!("{name} is skipped: {reason:#}.")),
         }
     }
-    found.push(Balancer { name: DIRECT.to_owned(), version: String::new(), program: PathBuf::new(), kind: Kind::Direct });
+    found.push(Balancer {
+        name: DIRECT.to_owned(),
+        version: String::new(),
+        program: PathBuf::new(),
+        kind: Kind::Direct,
+    });
     Ok((found, skipped))
 }
 
 async fn kubeprism() -> Result<Balancer> {
-    let program = build_go(concat!(env!("CARGO_MANIFEST_DIR"), "/kubeprism"), &["-ldflags=-s -w"]).await?;
-    let library =
-        include_str!("../../kubeprism/go.mod").lines().find_map(|line| line.strip_prefix("require github.com/siderolabs/"));
-    let version = format!("({}, {})", library.unwrap_or_default(), output("go".as_ref(), &["env", "GOVERSION"])?);
-    Ok(Balancer { name: KUBEPRISM.to_owned(), version, program, kind: Kind::KubePrism })
+    let program = build_go(
+        concat!(env!("CARGO_MANIFEST_DIR"), "/kubeprism"),
+        &["-ldflags=-s -w"],
+    )
+    .await?;
+    let library = include_str!("../../kubeprism/go.mod")
+        .lines()
+        .find_map(|line| line.strip_prefix("require github.com/siderolabs/"));
+    let version = format!(
+        "({}, {})",
+        library.unwrap_or_default(),
+        output("go".as_ref(), &["env", "GOVERSION"])?
+    );
+    Ok(Balancer {
+        name: KUBEPRISM.to_owned(),
+        version,
+        program,
+        kind: Kind::KubePrism,
+    })
 }
 
 fn nginx() -> Result<Balancer> {
     let program = installed("nginx")?;
     let build = output(&program, &["-V"])?;
-    let modules = build.split_whitespace().find_map(|option| option.strip_prefix("--modules-path="));
-    let module = modules.map(|dir| Path::new(dir).join("ngx_stream_module.so")).filter(|module| module.exists());
-    let is_built_in = build.split_whitespace().any(|option| option == "--with-stream");
-    ensure!(module.is_some() || is_built_in, "its stream module is not installed");
+    let modules = build
+        .split_whitespace()
+        .find_map(|option| option.strip_prefix("--modules-path="));
+    let module = modules
+        .map(|dir| Path::new(dir).join("ngx_stream_module.so"))
+        .filter(|module| module.exists());
+    let is_built_in = build
+        .split_whitespace()
+        .any(|option| option == "--with-stream");
+    ensure!(
+        module.is_some() || is_built_in,
+        "its stream module is not installed"
+    );
     Balancer::new(NGINX, Kind::Nginx(module), &program, "-v")
 }
 
 fn installed(name: &str) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut candidates = std::env::split_paths(&path).chain(["/usr/sbin".into()]).map(|dir| dir.join(name));
-    candidates.find(|program| program.is_file()).context("it is not installed")
+    let mut candidates = std::env::split_paths(&path)
+        .chain(["/usr/sbin".into()])
+        .map(|dir| dir.join(name));
+    candidates
+        .find(|program| program.is_file())
+        .context("it is not installed")
 }
 
 /// What a program prints to either stream.
 pub(super) fn output(program: &Path, args: &[&str]) -> Result<String> {
-    let output = Command::new(program).args(args).output().with_context(|| format!("cannot run {}", program.display()))?;
-    Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned())
+    let output = Command::new(program)
+        .args(args)
+        .output()
+        .with_context(|| format!("cannot run {}", program.display()))?;
+    Ok(
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
+            .trim()
+            .to_owned(),
+    )
 }
 
 impl Balancer {
     fn new(name: &str, kind: Kind, program: &Path, version_flag: &str) -> Result<Balancer> {
         let program = std::path::absolute(program)?;
         let text = output(&program, &[version_flag])?;
-        let version = text.split([' ', '/', '-']).find(|word| word.starts_with(|first: char| first.is_ascii_digit()));
-        Ok(Balancer { name: name.to_owned(), version: version.unwrap_or_default().to_owned(), program, kind })
+        let version = text
+            .split([' ', '/', '-'])
+            .find(|word| word.starts_with(|first: char| first.is_ascii_digit()));
+        Ok(Balancer {
+            name: name.to_owned(),
+            version: version.unwrap_or_default().to_owned(),
+            program,
+            kind,
+        })
     }
 
     /// The idle connections that the balancer can hold with this limit of open files.
@@ -112,57 +177,112 @@ impl Balancer {
         let spare = descriptors.saturating_sub(600);
         match self.kind {
             Kind::Direct => 0,
-            // KubePrism keeps a pipe for each direction, and stops accepting when it has no descriptor left.
+            // KubePrism keeps a pipe for each direction, and stops accepting when it has no
+            // descriptor left.
             Kind::KubePrism => spare / 6,
             _ => spare / 2,
         }
     }
 
-    /// Starts the balancer on a node, and waits until it has served a request. It has to admit this many `connections`.
-    pub(super) async fn start(&self, cluster: &Cluster, node: &Node, connections: usize) -> Result<Instance> {
-        let (lab, name, apiservers) = (&cluster.lab, format!("{}-{}", node.name, self.name), cluster.apiserver_addrs());
-        let load_balancer = cluster.has_load_balancer().then(|| cluster.addr(Target::LoadBalancer));
+    /// Starts the balancer on a node, and waits until it has served a request. It has to admit this
+    /// many `connections`.
+    pub(super) async fn start(
+        &self,
+        cluster: &Cluster,
+        node: &Node,
+        connections: usize,
+    ) -> Result<Instance> {
+        let (lab, name, apiservers) = (
+            &cluster.lab,
+            format!("{}-{}", node.name, self.name),
+            cluster.apiserver_addrs(),
+        );
+        let load_balancer = cluster
+            .has_load_balancer()
+            .then(|| cluster.addr(Target::LoadBalancer));
         let write_config = |text| lab.write(&format!("{name}.conf"), text);
         let (mut command, mut listen) = (process::command(&self.program), node.settings.proxy);
         match &self.kind {
             Kind::Prismesh | Kind::Compared => {}
             Kind::KubePrism => {
                 listen.set_port(7451);
-                command.args([listen].iter().chain(&load_balancer).chain(&apiservers).map(ToString::to_string));
+                command.args(
+                    [listen]
+                        .iter()
+                        .chain(&load_balancer)
+                        .chain(&apiservers)
+                        .map(ToString::to_string),
+                );
             }
             Kind::Haproxy => {
                 listen.set_port(7452);
-                command.args(["-db", "-f"]).arg(write_config(haproxy_config(listen, &apiservers, connections))?);
+                command.args(["-db", "-f"]).arg(write_config(haproxy_config(
+                    listen,
+                    &apiservers,
+                    connections,
+                ))?);
             }
             Kind::Nginx(module) => {
                 listen.set_port(7453);
                 let config = write_config(nginx_config(listen, &apiservers, module.as_deref()))?;
-                command.args(["-e", "stderr", "-p"]).arg(lab.dir()).arg("-c").arg(config);
+                command
+                    .args(["-e", "stderr", "-p"])
+                    .arg(lab.dir())
+                    .arg("-c")
+                    .arg(config);
             }
             Kind::Direct => {
                 let addrs = load_balancer.map_or(apiservers, |addr| vec![addr]);
-                let clients = addrs.into_iter().map(|addr| lab.client_of(addr, "/")).collect::<Result<_>>()?;
-                return Ok(Instance { clients, process: None, start_time: None });
+                let clients = addrs
+                    .into_iter()
+                    .map(|addr| lab.client_of(addr, "/"))
+                    .collect::<Result<_>>()?;
+                return Ok(Instance {
+                    clients,
+                    process: None,
+                    start_time: None,
+                });
             }
         }
         let (client, began) = (lab.client_of(listen, "/livez")?, Instant::now());
         let mut process = match self.kind {
-            Kind::Prismesh | Kind::Compared => node.settings.clone().name(name).program(self.program.clone()).spawn()?.process,
+            Kind::Prismesh | Kind::Compared => {
+                node.settings
+                    .clone()
+                    .name(name)
+                    .program(self.program.clone())
+                    .spawn()?
+                    .process
+            }
             _ => Process::start(&name, lab.dir(), command)?,
         };
         // The lab's own polling would be too coarse for `start_time`.
         while let Err(error) = client.get(START_TIMEOUT).await {
             let may_start = process.keeps_running() && began.elapsed() < START_TIMEOUT;
-            ensure!(may_start, "{} does not serve: {error}\n{}", self.name, process.output());
+            ensure!(
+                may_start,
+                "{} does not serve: {error}\n{}",
+                self.name,
+                process.output()
+            );
             sleep(millis(1)).await;
         }
-        Ok(Instance { clients: vec![client], process: Some(process), start_time: Some(began.elapsed()) })
+        Ok(Instance {
+            clients: vec![client],
+            process: Some(process),
+            start_time: Some(began.elapsed()),
+        })
     }
 }
 
-/// The values that kubespray gives HAProxy on each node. Its limits of connections are raised only where a workload exceeds them.
+/// The values that kubespray gives HAProxy on each node. Its limits of connections are raised only
+/// where a workload exceeds them.
 fn haproxy_config(listen: SocketAddr, apiservers: &[SocketAddr], connections: usize) -> String {
-    let (total, each) = if connections > 1000 * apiservers.len() { (connections + 1, connections) } else { (4000, 1000) };
+    let (total, each) = if connections > 1000 * apiservers.len() {
+        (connections + 1, connections)
+    } else {
+        (4000, 1000)
+    };
     let server = |addr: &SocketAddr| {
         format!(
             "server {addr} {addr} maxconn {each} maxqueue 256 slowstart 60s check check-ssl verify none inter 15s fall 2 rise 2\n"
@@ -192,8 +312,13 @@ fn haproxy_config(listen: SocketAddr, apiservers: &[SocketAddr], connections: us
 
 /// The values of kubespray's nginx-proxy. Root is the only user of the namespace.
 fn nginx_config(listen: SocketAddr, apiservers: &[SocketAddr], module: Option<&Path>) -> String {
-    let module = module.map(|module| format!("load_module {};", module.display())).unwrap_or_default();
-    let servers: String = apiservers.iter().map(|addr| format!("server {addr}; ")).collect();
+    let module = module
+        .map(|module| format!("load_module {};", module.display()))
+        .unwrap_or_default();
+    let servers: String = apiservers
+        .iter()
+        .map(|addr| format!("server {addr}; "))
+        .collect();
     format!(
         "{module}
         daemon off; user root; pid nginx-{listen}.pid; error_log stderr notice;
@@ -236,6 +361,9 @@ impl Instance {
     }
 
     fn sum(&self, read: impl Fn(u32) -> Result<f64>) -> Result<Option<f64>> {
-        self.process.as_ref().map(|process| procfs::group(process.pid())?.into_iter().map(read).sum()).transpose()
+        self.process
+            .as_ref()
+            .map(|process| procfs::group(process.pid())?.into_iter().map(read).sum())
+            .transpose()
     }
 }

@@ -1,6 +1,8 @@
-//! The suites `cost` and `latency`. The servers are the lab's own, because real ones would take most of the CPU.
+//! The suites `cost` and `latency`. The servers are the lab's own, because real ones would take
+//! most of the CPU.
 //!
-//! Each workload gets new processes. The speed of a shared machine changes within seconds, so the balancers take many short turns.
+//! Each workload gets new processes. The speed of a shared machine changes within seconds, so the
+//! balancers take many short turns.
 
 use std::time::Duration;
 
@@ -20,7 +22,8 @@ use super::load::{CONCURRENT_DIALS, Connection, TURN, Work, difference};
 use super::results::Results;
 use super::{Options, Suite};
 
-/// The memory that connections add. Pages of files are left out, because the kernel drops and loads them at any time.
+/// The memory that connections add. Pages of files are left out, because the kernel drops and loads
+/// them at any time.
 const ANONYMOUS: fn(Memory) -> u64 = |memory| memory.anonymous;
 /// Size of the list with which a watch begins.
 const LIST_BYTES: usize = 1 << 20;
@@ -41,7 +44,12 @@ enum Workload {
 }
 
 /// `descriptors` is the limit of open files of each process.
-pub(super) async fn run(options: &Options, balancers: &[Balancer], descriptors: u64, results: &mut Results) -> Result<()> {
+pub(super) async fn run(
+    options: &Options,
+    balancers: &[Balancer],
+    descriptors: u64,
+    results: &mut Results,
+) -> Result<()> {
     let workers = u8::try_from(2 * balancers.len())?;
     let mut cluster = Cluster::prepare(ClusterConfig {
         prismesh: Some(balancers[0].program.clone()),
@@ -51,15 +59,28 @@ pub(super) async fn run(options: &Options, balancers: &[Balancer], descriptors: 
     })?;
     cluster.start_servers().await?;
     cluster.start_agents(0..cluster.apiservers.len()).await?;
-    let mut order: Vec<(&Balancer, &[Node])> =
-        balancers.iter().zip(cluster.nodes[cluster.apiservers.len()..].chunks(2)).collect();
+    let mut order: Vec<(&Balancer, &[Node])> = balancers
+        .iter()
+        .zip(cluster.nodes[cluster.apiservers.len()..].chunks(2))
+        .collect();
     let many = options.full_or_smoke(10_000, 200);
     let descriptors = usize::try_from(descriptors)?;
     for round in 0..options.rounds() {
-        for (name, workload) in workloads(results.suite, many).into_iter().filter(|(name, _)| options.begins(round, name)) {
-            // Programs that run at the same time share the pages of their libraries, so a single turn is taken alone.
-            for together in order.chunks(if workload.turns(options) > 1 { order.len() } else { 1 }) {
-                for trial in run_trials(options, &cluster, together, workload, descriptors).await.context(name)? {
+        for (name, workload) in workloads(results.suite, many)
+            .into_iter()
+            .filter(|(name, _)| options.begins(round, name))
+        {
+            // Programs that run at the same time share the pages of their libraries, so a single
+            // turn is taken alone.
+            for together in order.chunks(if workload.turns(options) > 1 {
+                order.len()
+            } else {
+                1
+            }) {
+                for trial in run_trials(options, &cluster, together, workload, descriptors)
+                    .await
+                    .context(name)?
+                {
                     results.add(name, &trial.balancer.name, trial.figures(results.suite)?);
                 }
             }
@@ -83,7 +104,10 @@ fn workloads(suite: Suite, many: usize) -> Vec<(&'static str, Workload)> {
     ];
     if suite == Suite::Cost {
         workloads.extend([
-            ("new connections, 16 at a time", Workload::NewConnections(CONCURRENT_DIALS)),
+            (
+                "new connections, 16 at a time",
+                Workload::NewConnections(CONCURRENT_DIALS),
+            ),
             ("download, 1 stream", Workload::Download(1)),
             ("download, 64 streams", Workload::Download(64)),
             ("upload, 1 stream", Workload::Upload),
@@ -99,7 +123,10 @@ impl Workload {
     /// Connections that are opened before the first turn.
     fn connections(self) -> usize {
         match self {
-            Workload::Download(count) | Workload::RoundTrips(count) | Workload::Watches(count) | Workload::Idle(count) => count,
+            Workload::Download(count)
+            | Workload::RoundTrips(count)
+            | Workload::Watches(count)
+            | Workload::Idle(count) => count,
             Workload::Upload => 1,
             Workload::NewConnections(_) | Workload::Start => 0,
         }
@@ -127,10 +154,14 @@ async fn run_trials<'b>(
     let mut trials = Vec::new();
     for (balancer, nodes) in balancers {
         let workload = match workload {
-            Workload::Idle(count) => Workload::Idle(count.min(balancer.max_connections(descriptors))),
+            Workload::Idle(count) => {
+                Workload::Idle(count.min(balancer.max_connections(descriptors)))
+            }
             other => other,
         };
-        let instance = balancer.start(cluster, &nodes[0], workload.connections()).await?;
+        let instance = balancer
+            .start(cluster, &nodes[0], workload.connections())
+            .await?;
         trials.push(Trial::prepare(balancer, instance, workload, options).await?);
     }
     for _ in 0..workload.turns(options) {
@@ -145,7 +176,9 @@ async fn run_trials<'b>(
 async fn take_turns(trials: &mut [Trial<'_>]) -> Result<()> {
     trials.shuffle(&mut rand::rng());
     for trial in trials {
-        let result = timeout(TURN_TIMEOUT, trial.take_turn()).await.unwrap_or_else(|late| Err(late.into()));
+        let result = timeout(TURN_TIMEOUT, trial.take_turn())
+            .await
+            .unwrap_or_else(|late| Err(late.into()));
         result.with_context(|| trial.balancer.name.clone())?;
     }
     Ok(())
@@ -169,29 +202,65 @@ struct Trial<'b> {
 }
 
 impl<'b> Trial<'b> {
-    async fn prepare(balancer: &'b Balancer, instance: Instance, workload: Workload, options: &Options) -> Result<Trial<'b>> {
+    async fn prepare(
+        balancer: &'b Balancer,
+        instance: Instance,
+        workload: Workload,
+        options: &Options,
+    ) -> Result<Trial<'b>> {
         // The first health checks are not part of the workload.
         sleep(options.full_or_smoke(millis(250), millis(10))).await;
         let memory_before = instance.memory(ANONYMOUS)?;
-        let connections = Connection::open_many(&instance, workload.connections()).await.context(balancer.name.clone())?;
-        let (transfer_bytes, watch_time) = options.full_or_smoke((16 << 20, secs(4)), (1 << 20, WATCH_INTERVAL));
+        let connections = Connection::open_many(&instance, workload.connections())
+            .await
+            .context(balancer.name.clone())?;
+        let (transfer_bytes, watch_time) =
+            options.full_or_smoke((16 << 20, secs(4)), (1 << 20, WATCH_INTERVAL));
         let (memory_after, work) = (instance.memory(ANONYMOUS)?, Work::default());
-        Ok(Trial { balancer, instance, workload, connections, transfer_bytes, watch_time, memory_before, memory_after, work })
+        Ok(Trial {
+            balancer,
+            instance,
+            workload,
+            connections,
+            transfer_bytes,
+            watch_time,
+            memory_before,
+            memory_after,
+            work,
+        })
     }
 
     async fn take_turn(&mut self) -> Result<()> {
-        let Trial { instance, connections, work, transfer_bytes, .. } = self;
+        let Trial {
+            instance,
+            connections,
+            work,
+            transfer_bytes,
+            ..
+        } = self;
         match self.workload {
-            Workload::RoundTrips(_) => work.repeat(instance, connections, Connection::round_trip).await?,
+            Workload::RoundTrips(_) => {
+                work.repeat(instance, connections, Connection::round_trip)
+                    .await?
+            }
             Workload::NewConnections(count) => {
-                let mut clients: Vec<_> = (0..count).map(|number| instance.client(number)).collect();
-                work.repeat(instance, &mut clients, async |client| Connection::open(client).await.map(drop)).await?;
+                let mut clients: Vec<_> =
+                    (0..count).map(|number| instance.client(number)).collect();
+                work.repeat(instance, &mut clients, async |client| {
+                    Connection::open(client).await.map(drop)
+                })
+                .await?;
             }
             Workload::Download(1) => {
-                work.repeat(instance, connections, async |connection| connection.download(*transfer_bytes).await).await?;
+                work.repeat(instance, connections, async |connection| {
+                    connection.download(*transfer_bytes).await
+                })
+                .await?;
             }
             Workload::Download(_) => {
-                let downloads = work.repeat(instance, connections, async |connection| connection.download(*transfer_bytes).await);
+                let downloads = work.repeat(instance, connections, async |connection| {
+                    connection.download(*transfer_bytes).await
+                });
                 let while_busy = async {
                     sleep(TURN).await;
                     instance.memory(ANONYMOUS)
@@ -200,7 +269,10 @@ impl<'b> Trial<'b> {
             }
             Workload::Upload => {
                 let body = Bytes::from(vec![1; *transfer_bytes]);
-                work.repeat(instance, connections, async |connection| connection.upload(&body).await).await?;
+                work.repeat(instance, connections, async |connection| {
+                    connection.upload(&body).await
+                })
+                .await?;
             }
             Workload::Watches(_) => {
                 let events = format!("/events?ms={}", self.watch_time.as_millis());
@@ -220,14 +292,27 @@ impl<'b> Trial<'b> {
     fn figures(&self, suite: Suite) -> Result<Vec<(&'static str, Option<f64>)>> {
         let (work, count) = (&self.work, self.workload.connections() as f64);
         let cpu_each = ("CPU µs each", work.cpu_each().map(|cpu| cpu * 1e6));
-        let kb_each = difference(self.memory_after, self.memory_before).map(|bytes| bytes / 1e3 / count);
-        let memory = ("MB of memory", self.instance.memory(|memory| memory.proportional)?.map(megabytes));
+        let kb_each =
+            difference(self.memory_after, self.memory_before).map(|bytes| bytes / 1e3 / count);
+        let memory = (
+            "MB of memory",
+            self.instance
+                .memory(|memory| memory.proportional)?
+                .map(megabytes),
+        );
         let gibibytes = self.transfer_bytes as f64 / f64::from(1 << 30);
         Ok(match self.workload {
             _ if suite == Suite::Latency => PERCENTILES
-                .map(|(name, share)| (name, quantile(&work.latencies, share).map(|time| time.as_secs_f64() * 1e6)))
+                .map(|(name, share)| {
+                    (
+                        name,
+                        quantile(&work.latencies, share).map(|time| time.as_secs_f64() * 1e6),
+                    )
+                })
                 .into(),
-            Workload::RoundTrips(_) | Workload::NewConnections(_) => vec![cpu_each, ("per second", Some(work.per_second()))],
+            Workload::RoundTrips(_) | Workload::NewConnections(_) => {
+                vec![cpu_each, ("per second", Some(work.per_second()))]
+            }
             Workload::Watches(_) => vec![cpu_each],
             Workload::Download(_) | Workload::Upload => vec![
                 ("CPU s per GiB", work.cpu_each().map(|cpu| cpu / gibibytes)),
@@ -235,13 +320,29 @@ impl<'b> Trial<'b> {
                 ("kB per busy connection", kb_each.filter(|_| count > 1.0)),
             ],
             Workload::Start => vec![
-                ("ms to the first answer", self.instance.start_time.map(|time| time.as_secs_f64() * 1e3)),
+                (
+                    "ms to the first answer",
+                    self.instance
+                        .start_time
+                        .map(|time| time.as_secs_f64() * 1e3),
+                ),
                 memory,
                 ("MB of anonymous memory", self.memory_before.map(megabytes)),
-                ("MB of the program file", self.balancer.program.metadata().ok().map(|file| megabytes(file.len() as f64))),
+                (
+                    "MB of the program file",
+                    self.balancer
+                        .program
+                        .metadata()
+                        .ok()
+                        .map(|file| megabytes(file.len() as f64)),
+                ),
             ],
             Workload::Idle(_) => {
-                vec![("number", kb_each.and(Some(count))), ("kB each", kb_each), memory]
+                vec![
+                    ("number", kb_each.and(Some(count))),
+                    ("kB each", kb_each),
+                    memory,
+                ]
             }
         })
     }
@@ -254,12 +355,15 @@ fn megabytes(bytes: f64) -> f64 {
 /// A balancer that has closed idle connections would seem cheap.
 async fn check_open(connections: &mut [Connection]) -> Result<()> {
     for batch in connections.chunks_mut(CONCURRENT_DIALS) {
-        try_join_all(batch.iter_mut().map(Connection::round_trip)).await.context("an idle connection was closed")?;
+        try_join_all(batch.iter_mut().map(Connection::round_trip))
+            .await
+            .context("an idle connection was closed")?;
     }
     Ok(())
 }
 
-/// Idle processes do not compete, so all are measured at once: each balancer with and without idle connections.
+/// Idle processes do not compete, so all are measured at once: each balancer with and without idle
+/// connections.
 async fn at_rest(
     options: &Options,
     cluster: &Cluster,
@@ -269,7 +373,10 @@ async fn at_rest(
 ) -> Result<()> {
     let (mut pairs, mut connections) = (Vec::new(), Vec::new());
     for (balancer, nodes) in order.iter().filter(|(balancer, _)| balancer.name != DIRECT) {
-        let (empty, holding) = (balancer.start(cluster, &nodes[0], 0).await?, balancer.start(cluster, &nodes[1], count).await?);
+        let (empty, holding) = (
+            balancer.start(cluster, &nodes[0], 0).await?,
+            balancer.start(cluster, &nodes[1], count).await?,
+        );
         connections.extend(Connection::open_many(&holding, count).await?);
         pairs.push((&balancer.name, empty, holding));
     }
@@ -278,13 +385,23 @@ async fn at_rest(
     let percent = async |instance: &Instance| {
         let before = instance.cpu()?;
         sleep(duration).await;
-        anyhow::Ok(difference(instance.cpu()?, before).map(|cpu| 100.0 * cpu / duration.as_secs_f64()))
+        anyhow::Ok(
+            difference(instance.cpu()?, before).map(|cpu| 100.0 * cpu / duration.as_secs_f64()),
+        )
     };
-    let measured =
-        try_join_all(pairs.iter().map(async |(_, empty, holding)| tokio::try_join!(percent(empty), percent(holding)))).await?;
+    let measured = try_join_all(
+        pairs
+            .iter()
+            .map(async |(_, empty, holding)| tokio::try_join!(percent(empty), percent(holding))),
+    )
+    .await?;
     let with = format!("% of a core with {count} connections");
     for ((name, ..), (empty, holding)) in pairs.iter().zip(measured) {
-        let figures = [("% of a core", empty), (&with, holding), ("% of a core added by them", difference(holding, empty))];
+        let figures = [
+            ("% of a core", empty),
+            (&with, holding),
+            ("% of a core added by them", difference(holding, empty)),
+        ];
         results.add("at rest", name, figures);
     }
     check_open(&mut connections).await

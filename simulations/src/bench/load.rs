@@ -1,4 +1,5 @@
-//! The clients of `cost` and `latency`: HTTP/1.1 over TLS. A failed request or a wrong length ends the benchmark.
+//! The clients of `cost` and `latency`: HTTP/1.1 over TLS. A failed request or a wrong length ends
+//! the benchmark.
 
 use std::time::Duration;
 
@@ -34,7 +35,10 @@ impl Connection {
     /// Connects, and makes one request.
     pub(super) async fn open(client: &Client) -> Result<Connection> {
         let (sender, driver) = http1::handshake(TokioIo::new(client.connect().await?)).await?;
-        let mut connection = Connection { sender, _task: AbortOnDropHandle::new(tokio::spawn(driver)) };
+        let mut connection = Connection {
+            sender,
+            _task: AbortOnDropHandle::new(tokio::spawn(driver)),
+        };
         connection.round_trip().await?;
         Ok(connection)
     }
@@ -55,27 +59,47 @@ impl Connection {
 
     pub(super) async fn download(&mut self, bytes: usize) -> Result<()> {
         let received = self.get(&format!("/bulk?bytes={bytes}")).await?;
-        ensure!(received == bytes, "{received} of {bytes} bytes were downloaded");
+        ensure!(
+            received == bytes,
+            "{received} of {bytes} bytes were downloaded"
+        );
         Ok(())
     }
 
     pub(super) async fn upload(&mut self, body: &Bytes) -> Result<()> {
-        let answer = self.send(request(Method::POST, "/upload", "application/octet-stream", body.clone())?).await?;
+        let answer = self
+            .send(request(
+                Method::POST,
+                "/upload",
+                "application/octet-stream",
+                body.clone(),
+            )?)
+            .await?;
         let received = answer.collect().await?.to_bytes();
-        ensure!(received == body.len().to_string(), "{received:?} of {} bytes were uploaded", body.len());
+        ensure!(
+            received == body.len().to_string(),
+            "{received:?} of {} bytes were uploaded",
+            body.len()
+        );
         Ok(())
     }
 
     /// Returns the length of the answer.
     pub(super) async fn get(&mut self, path: &str) -> Result<usize> {
         let body = self.send(get_request(path)?).await?.into_data_stream();
-        Ok(body.try_fold(0, async |length, data| Ok(length + data.len())).await?)
+        Ok(body
+            .try_fold(0, async |length, data| Ok(length + data.len()))
+            .await?)
     }
 
     async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Incoming> {
         self.sender.ready().await?;
         let response = self.sender.send_request(request).await?;
-        ensure!(response.status().is_success(), "status {}", response.status());
+        ensure!(
+            response.status().is_success(),
+            "status {}",
+            response.status()
+        );
         Ok(response.into_body())
     }
 }
@@ -108,7 +132,8 @@ impl Work {
             }
             anyhow::Ok(latencies)
         };
-        self.latencies.extend(try_join_all(clients.iter_mut().map(run)).await?.concat());
+        self.latencies
+            .extend(try_join_all(clients.iter_mut().map(run)).await?.concat());
         self.seconds += began.elapsed().as_secs_f64();
         // Closing the last connections is part of their cost.
         sleep(TURN / 20).await;

@@ -1,6 +1,8 @@
-//! Compares prismesh with what an operator would run instead. docs/BENCHMARKS.md explains the method and has results.
+//! Compares prismesh with what an operator would run instead. docs/BENCHMARKS.md explains the
+//! method and has results.
 //!
-//! Programs are built first. The measurements then run in a network namespace, where packets can be dropped.
+//! Programs are built first. The measurements then run in a network namespace, where packets can be
+//! dropped.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -90,7 +92,8 @@ struct Programs {
     kubernetes: Result<PathBuf, String>,
 }
 
-/// Runs the benchmark. The exit code is 1 if a measurement could not be made. It does not depend on the figures.
+/// Runs the benchmark. The exit code is 1 if a measurement could not be made. It does not depend on
+/// the figures.
 pub fn main(options: &Options) -> ExitCode {
     start(options).unwrap_or_else(|error| {
         progress(&format!("the benchmark failed: {error:#}"));
@@ -99,20 +102,35 @@ pub fn main(options: &Options) -> ExitCode {
 }
 
 fn start(options: &Options) -> Result<ExitCode> {
-    let name = if options.is_partial() && !options.publish { "bench-partial" } else { "bench" };
-    let out = options.out.clone().map_or_else(|| target_dir().map(|target| target.join(name)), Ok)?;
+    let name = if options.is_partial() && !options.publish {
+        "bench-partial"
+    } else {
+        "bench"
+    };
+    let out = options
+        .out
+        .clone()
+        .map_or_else(|| target_dir().map(|target| target.join(name)), Ok)?;
     if options.publish {
-        options.suites().iter().try_for_each(|suite| report::publish(&Results::load(&out, *suite)?))?;
+        options
+            .suites()
+            .iter()
+            .try_for_each(|suite| report::publish(&Results::load(&out, *suite)?))?;
         return Ok(ExitCode::SUCCESS);
     }
     std::fs::create_dir_all(&out).with_context(|| format!("cannot create {}", out.display()))?;
     // With one thread, the clients leave the other cores to the balancer and the servers.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let programs = match &options.programs {
         Some(json) => serde_json::from_str(json)?,
         None => runtime.block_on(build(options))?,
     };
-    let flag: [OsString; 2] = ["--programs".into(), serde_json::to_string(&programs)?.into()];
+    let flag: [OsString; 2] = [
+        "--programs".into(),
+        serde_json::to_string(&programs)?.into(),
+    ];
     if let Some(code) = netns::run_inside(std::env::args_os().skip(1).chain(flag))? {
         return Ok(code);
     }
@@ -130,16 +148,33 @@ async fn build(options: &Options) -> Result<Programs> {
     let prismesh = options.prismesh.clone().map_or_else(build_prismesh, Ok)?;
     let (balancers, skipped) = balancer::find_all(&prismesh, &options.compare).await?;
     let needs_servers = options.suites().contains(&Suite::Failover);
-    let kubernetes =
-        if needs_servers { kubernetes::build().await.map_err(|reason| format!("{reason:#}")) } else { Err(String::new()) };
-    Ok(Programs { balancers, skipped, kubernetes })
+    let kubernetes = if needs_servers {
+        kubernetes::build()
+            .await
+            .map_err(|reason| format!("{reason:#}"))
+    } else {
+        Err(String::new())
+    };
+    Ok(Programs {
+        balancers,
+        skipped,
+        kubernetes,
+    })
 }
 
 fn build_prismesh() -> Result<PathBuf> {
     let args = "build --config .cargo/static.toml --profile dist --locked -p prismesh --message-format json-render-diagnostics";
-    let output = Command::new("cargo").args(args.split(' ')).current_dir(ROOT).stderr(std::io::stderr()).output()?;
-    let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<serde_json::Value>().map_while(Result::ok);
-    let program = messages.filter_map(|message| message["executable"].as_str().map(PathBuf::from)).last();
+    let output = Command::new("cargo")
+        .args(args.split(' '))
+        .current_dir(ROOT)
+        .stderr(std::io::stderr())
+        .output()?;
+    let messages = serde_json::Deserializer::from_slice(&output.stdout)
+        .into_iter::<serde_json::Value>()
+        .map_while(Result::ok);
+    let program = messages
+        .filter_map(|message| message["executable"].as_str().map(PathBuf::from))
+        .last();
     program.context("cargo could not build prismesh")
 }
 
@@ -150,7 +185,9 @@ async fn measure(options: &Options, programs: &Programs, out: &Path) -> Result<(
     for suite in options.suites() {
         let mut results = Results::new(*suite, options, programs)?;
         match (suite, &programs.kubernetes) {
-            (Suite::Failover, Ok(kubernetes)) => failover::run(options, &programs.balancers, kubernetes, &mut results).await?,
+            (Suite::Failover, Ok(kubernetes)) => {
+                failover::run(options, &programs.balancers, kubernetes, &mut results).await?
+            }
             (Suite::Failover, Err(reason)) => println!("failover is skipped: {reason}\n"),
             _ => cost::run(options, &programs.balancers, descriptors, &mut results).await?,
         }
@@ -169,7 +206,11 @@ async fn measure(options: &Options, programs: &Programs, out: &Path) -> Result<(
 
 impl Options {
     fn suites(&self) -> &[Suite] {
-        if self.suites.is_empty() { Suite::value_variants() } else { &self.suites }
+        if self.suites.is_empty() {
+            Suite::value_variants()
+        } else {
+            &self.suites
+        }
     }
 
     /// Whether the run is an experiment, whose results must not replace those of a full run.

@@ -39,16 +39,28 @@ pub(super) struct Figure {
 impl Results {
     pub(super) fn new(suite: Suite, options: &Options, programs: &Programs) -> Result<Results> {
         let processors = read_to_string("/proc/cpuinfo")?;
-        let model = processors.lines().find_map(|line| Some(line.strip_prefix("model name")?.split_once(": ")?.1));
-        let (cores, model) = (std::thread::available_parallelism()?, model.unwrap_or(std::env::consts::ARCH));
+        let model = processors
+            .lines()
+            .find_map(|line| Some(line.strip_prefix("model name")?.split_once(": ")?.1));
+        let (cores, model) = (
+            std::thread::available_parallelism()?,
+            model.unwrap_or(std::env::consts::ARCH),
+        );
         let release = read_to_string("/proc/sys/kernel/osrelease")?;
         Ok(Results {
             suite,
             date: output("date".as_ref(), &["-I"])?,
-            machine: format!("{cores} cores ({model}), Linux {}", release.trim().split('-').next().unwrap_or_default()),
+            machine: format!(
+                "{cores} cores ({model}), Linux {}",
+                release.trim().split('-').next().unwrap_or_default()
+            ),
             rounds: options.rounds(),
             is_partial: options.is_partial(),
-            balancers: programs.balancers.iter().map(|balancer| (balancer.name.clone(), balancer.version.clone())).collect(),
+            balancers: programs
+                .balancers
+                .iter()
+                .map(|balancer| (balancer.name.clone(), balancer.version.clone()))
+                .collect(),
             skipped: programs.skipped.clone(),
             figures: Vec::new(),
         })
@@ -61,37 +73,82 @@ impl Results {
     }
 
     /// Adds one round of one balancer. Figures without a value are left out.
-    pub(super) fn add<'n>(&mut self, case: &str, balancer: &str, figures: impl IntoIterator<Item = (&'n str, Option<f64>)>) {
+    pub(super) fn add<'n>(
+        &mut self,
+        case: &str,
+        balancer: &str,
+        figures: impl IntoIterator<Item = (&'n str, Option<f64>)>,
+    ) {
         for (name, value) in figures {
             let Some(value) = value else { continue };
-            let index = self.figures.iter().position(|figure| figure.case == case && figure.name == name).unwrap_or_else(|| {
-                let next =
-                    self.figures.iter().rposition(|figure| figure.case == case).map_or(self.figures.len(), |last| last + 1);
-                self.figures.insert(next, Figure { case: case.to_owned(), name: name.to_owned(), samples: BTreeMap::new() });
-                next
-            });
-            self.figures[index].samples.entry(balancer.to_owned()).or_default().push((value * 1e4).round() / 1e4);
+            let index = self
+                .figures
+                .iter()
+                .position(|figure| figure.case == case && figure.name == name)
+                .unwrap_or_else(|| {
+                    let next = self
+                        .figures
+                        .iter()
+                        .rposition(|figure| figure.case == case)
+                        .map_or(self.figures.len(), |last| last + 1);
+                    self.figures.insert(
+                        next,
+                        Figure {
+                            case: case.to_owned(),
+                            name: name.to_owned(),
+                            samples: BTreeMap::new(),
+                        },
+                    );
+                    next
+                });
+            self.figures[index]
+                .samples
+                .entry(balancer.to_owned())
+                .or_default()
+                .push((value * 1e4).round() / 1e4);
         }
     }
 
     /// For each figure, adds one with the difference from the balancer `base` in the same round.
     pub(super) fn add_differences(&mut self, base: &str, prefix: &str) {
-        for Figure { case, name, mut samples } in self.figures.clone() {
-            let (bases, name) = (samples.remove(base).unwrap_or_default(), format!("{prefix} {name}"));
+        for Figure {
+            case,
+            name,
+            mut samples,
+        } in self.figures.clone()
+        {
+            let (bases, name) = (
+                samples.remove(base).unwrap_or_default(),
+                format!("{prefix} {name}"),
+            );
             for (balancer, values) in samples {
-                self.add(&case, &balancer, values.iter().zip(&bases).map(|(value, base)| (name.as_str(), Some(value - base))));
+                self.add(
+                    &case,
+                    &balancer,
+                    values
+                        .iter()
+                        .zip(&bases)
+                        .map(|(value, base)| (name.as_str(), Some(value - base))),
+                );
             }
         }
     }
 
     pub(super) fn figure(&self, case: &str, name: &str) -> Option<&Figure> {
-        self.figures.iter().find(|figure| figure.case == case && figure.name == name)
+        self.figures
+            .iter()
+            .find(|figure| figure.case == case && figure.name == name)
     }
 
     /// The balancers that were measured.
     pub(super) fn names(&self) -> Vec<&str> {
         let all = self.balancers.iter().map(|(name, _)| name.as_str());
-        all.filter(|name| self.figures.iter().any(|figure| figure.samples.contains_key(*name))).collect()
+        all.filter(|name| {
+            self.figures
+                .iter()
+                .any(|figure| figure.samples.contains_key(*name))
+        })
+        .collect()
     }
 }
 
@@ -104,14 +161,31 @@ pub(super) struct Spread {
 
 impl Figure {
     pub(super) fn spread(&self, balancer: &str) -> Option<Spread> {
-        let mut sorted: Vec<f64> = self.samples.get(balancer)?.iter().copied().filter(|value| value.is_finite()).collect();
+        let mut sorted: Vec<f64> = self
+            .samples
+            .get(balancer)?
+            .iter()
+            .copied()
+            .filter(|value| value.is_finite())
+            .collect();
         sorted.sort_by(f64::total_cmp);
-        Some(Spread { min: *sorted.first()?, p50: quantile(&sorted, 0.5)?, max: *sorted.last()? })
+        Some(Spread {
+            min: *sorted.first()?,
+            p50: quantile(&sorted, 0.5)?,
+            max: *sorted.last()?,
+        })
     }
 }
 
 /// A whole number as it is; any other with about three digits.
 pub(super) fn number(value: f64) -> String {
-    let decimals = if value.fract() == 0.0 { 0 } else { [100.0, 10.0, 1.0].iter().filter(|limit| value.abs() < **limit).count() };
+    let decimals = if value.fract() == 0.0 {
+        0
+    } else {
+        [100.0, 10.0, 1.0]
+            .iter()
+            .filter(|limit| value.abs() < **limit)
+            .count()
+    };
     format!("{value:.decimals$}")
 }

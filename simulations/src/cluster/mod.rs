@@ -1,7 +1,9 @@
-//! The test bed with real Kubernetes: machines with systemd in namespaces, on which kubeadm creates clusters.
+//! The test bed with real Kubernetes: machines with systemd in namespaces, on which kubeadm creates
+//! clusters.
 //!
-//! Its tests are shell scripts, because they run the commands of the guides. This module builds Kubernetes, provides the
-//! namespaces and the network, and runs one script. `tests/cluster/README.md` describes the rest.
+//! Its tests are shell scripts, because they run the commands of the guides. This module builds
+//! Kubernetes, provides the namespaces and the network, and runs one script.
+//! `tests/cluster/README.md` describes the rest.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -41,7 +43,11 @@ pub struct Options {
 #[expect(clippy::print_stderr, reason = "the output of the command")]
 pub fn main(options: &Options) -> ExitCode {
     let is_isolated = std::env::var_os("TEST_BED").is_some() && std::process::id() == 1;
-    match if is_isolated { run_script(options) } else { run_isolated(options) } {
+    match if is_isolated {
+        run_script(options)
+    } else {
+        run_isolated(options)
+    } {
         Ok(succeeded) => ExitCode::from(u8::from(!succeeded)),
         Err(error) => {
             eprintln!("The cluster cannot start: {error:#}");
@@ -52,16 +58,29 @@ pub fn main(options: &Options) -> ExitCode {
 
 impl Options {
     fn script_file(&self) -> PathBuf {
-        Path::new(SOURCE).join("tests").join(&self.script).with_extension("sh")
+        Path::new(SOURCE)
+            .join("tests")
+            .join(&self.script)
+            .with_extension("sh")
     }
 }
 
 /// Builds Kubernetes, and runs this program again in new namespaces.
 fn run_isolated(options: &Options) -> Result<bool> {
-    ensure!(options.script_file().exists(), "there is no script {}", options.script_file().display());
-    ensure!(rustix::process::geteuid().is_root(), "its machines need root");
+    ensure!(
+        options.script_file().exists(),
+        "there is no script {}",
+        options.script_file().display()
+    );
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "its machines need root"
+    );
     let prismesh = prismesh()?;
-    let build = Command::new(format!("{SOURCE}/build")).args(&options.kubernetes).stderr(Stdio::inherit()).output()?;
+    let build = Command::new(format!("{SOURCE}/build"))
+        .args(&options.kubernetes)
+        .stderr(Stdio::inherit())
+        .output()?;
     ensure!(build.status.success(), "the reason is above");
     let mut child = Command::new(format!("{SOURCE}/isolate"))
         .arg(std::env::current_exe()?)
@@ -81,7 +100,10 @@ fn run_isolated(options: &Options) -> Result<bool> {
 fn machines() -> impl Iterator<Item = (String, u8)> {
     let control_planes = (1..=4).map(|number| (format!("cp-{number}"), 10 + number));
     let workers = (1..=MAX_WORKERS).map(|number| (format!("worker-{number}"), 20 + number));
-    [("lb".to_owned(), 10)].into_iter().chain(control_planes).chain(workers)
+    [("lb".to_owned(), 10)]
+        .into_iter()
+        .chain(control_planes)
+        .chain(workers)
 }
 
 fn run_script(options: &Options) -> Result<bool> {
@@ -92,7 +114,9 @@ fn run_script(options: &Options) -> Result<bool> {
     for (name, number) in machines() {
         let path = format!("/run/netns/{name}");
         File::create(&path)?;
-        network.host(number)?.run(|| rustix::mount::mount_bind("/proc/thread-self/ns/net", &path))??;
+        network
+            .host(number)?
+            .run(|| rustix::mount::mount_bind("/proc/thread-self/ns/net", &path))??;
         hosts += &format!("{} {name}\n", host_ip(number));
     }
     fs::write("/run/hosts", hosts)?;
@@ -100,7 +124,12 @@ fn run_script(options: &Options) -> Result<bool> {
     // Opened for writing too, so that it does not end when a writer closes it.
     let links = BufReader::new(File::options().read(true).write(true).open(LINKS)?);
     // After a wrong line the network is gone, so the script fails.
-    std::thread::spawn(move || links.lines().try_for_each(|line| change_link(&network, &line?)).expect("a valid link"));
+    std::thread::spawn(move || {
+        links
+            .lines()
+            .try_for_each(|line| change_link(&network, &line?))
+            .expect("a valid link")
+    });
     let status = Command::new("bash")
         .arg(options.script_file())
         .args(&options.arguments)
@@ -110,20 +139,28 @@ fn run_script(options: &Options) -> Result<bool> {
     Ok(status.success())
 }
 
-/// Applies a line such as `worker-1 cp-1 delay=10 jitter=0.1 loss=0.01 rate=1000000 mtu=1280 down` to one direction.
-/// The machine `all` stands for every machine. The delay is in milliseconds; [`Link`] has the other units.
+/// Applies a line such as `worker-1 cp-1 delay=10 jitter=0.1 loss=0.01 rate=1000000 mtu=1280 down`
+/// to one direction. The machine `all` stands for every machine. The delay is in milliseconds;
+/// [`Link`] has the other units.
 fn change_link(network: &Network, line: &str) -> Result<()> {
     let mut words = line.split_whitespace();
     let mut hosts = || {
         let word = words.next()?;
-        let named: Vec<u8> = machines().filter(|(name, _)| word == "all" || name == word).map(|(_, number)| number).collect();
+        let named: Vec<u8> = machines()
+            .filter(|(name, _)| word == "all" || name == word)
+            .map(|(_, number)| number)
+            .collect();
         (!named.is_empty()).then_some(named)
     };
-    let (sources, destinations) = hosts().zip(hosts()).with_context(|| format!("{line}: name two machines"))?;
+    let (sources, destinations) = hosts()
+        .zip(hosts())
+        .with_context(|| format!("{line}: name two machines"))?;
     let mut link = Link::default();
     for word in words {
         match word.split_once('=').unwrap_or((word, "")) {
-            ("delay", value) => link.delay = Duration::try_from_secs_f64(value.parse::<f64>()? / 1e3)?,
+            ("delay", value) => {
+                link.delay = Duration::try_from_secs_f64(value.parse::<f64>()? / 1e3)?
+            }
             ("jitter", value) => link.jitter = value.parse()?,
             ("loss", value) => link.loss = value.parse()?,
             ("rate", value) => link.rate = Some(value.parse()?),
@@ -133,7 +170,9 @@ fn change_link(network: &Network, line: &str) -> Result<()> {
         }
     }
     for from in sources {
-        destinations.iter().for_each(|to| network.set_link(from, *to, link));
+        destinations
+            .iter()
+            .for_each(|to| network.set_link(from, *to, link));
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Prints and compares the figures of two halves of the workers: first that with the load balancer, then that with prismesh.
+//! Prints and compares the figures of two halves of the workers: first that with the load balancer,
+//! then that with prismesh.
 
 #![expect(clippy::print_stdout, reason = "the output of the command")]
 
@@ -6,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-/// A time may be longer by this much through prismesh. The kubelets' 10 s heartbeats are not in step, and by chance the load
-/// balancer may have no client on the apiserver that fails.
+/// A time may be longer by this much through prismesh. The kubelets' 10 s heartbeats are not in
+/// step, and by chance the load balancer may have no client on the apiserver that fails.
 pub(super) const TOLERANCE: Duration = Duration::from_secs(10);
 
 /// The state of one half at a moment, or its worst state during a fault.
@@ -33,37 +34,84 @@ impl Figures {
 
 pub(super) fn print_progress_heading() {
     const COLUMNS: &str = "Ready  lease age  new pods  watch ";
-    println!("\n{:7}{:37}through prismesh\n{:7}{COLUMNS}   {COLUMNS}", "", "through the load balancer", "");
+    println!(
+        "\n{:7}{:37}through prismesh\n{:7}{COLUMNS}   {COLUMNS}",
+        "", "through the load balancer", ""
+    );
 }
 
 pub(super) fn print_progress(elapsed: Duration, halves: &[Figures; 2], nodes: usize) {
     let [load_balancer, prismesh] = halves.map(|now| {
-        let pods = if now.pod_wait.is_zero() { "running" } else { "pending" };
-        let watch = if now.watch_silence < Duration::from_secs(3) { "live" } else { "silent" };
-        format!("{}/{nodes}    {:7} s  {pods:8}  {watch:6}", nodes - now.not_ready, now.lease_age.as_secs())
+        let pods = if now.pod_wait.is_zero() {
+            "running"
+        } else {
+            "pending"
+        };
+        let watch = if now.watch_silence < Duration::from_secs(3) {
+            "live"
+        } else {
+            "silent"
+        };
+        format!(
+            "{}/{nodes}    {:7} s  {pods:8}  {watch:6}",
+            nodes - now.not_ready,
+            now.lease_age.as_secs()
+        )
     });
     println!("{:3} s  {load_balancer}   {prismesh}", elapsed.as_secs());
 }
 
 /// Fails if a figure is worse through prismesh.
 pub(super) fn compare(halves: &[Figures; 2], nodes: usize, pod_tolerance: Duration) -> Result<()> {
-    let count = |[one, other]: [(usize, usize); 2]| ([one, other].map(|(part, all)| format!("{part} of {all}")), other.0 > one.0);
+    let count = |[one, other]: [(usize, usize); 2]| {
+        (
+            [one, other].map(|(part, all)| format!("{part} of {all}")),
+            other.0 > one.0,
+        )
+    };
     let time = |[one, other]: [Duration; 2], tolerance| {
-        ([one, other].map(|time| format!("{:.1} s", time.as_secs_f64())), other > one + tolerance)
+        (
+            [one, other].map(|time| format!("{:.1} s", time.as_secs_f64())),
+            other > one + tolerance,
+        )
     };
     let rows = [
-        ("nodes NotReady", count(halves.map(|half| (half.not_ready, nodes)))),
-        ("oldest node lease", time(halves.map(|half| half.lease_age), TOLERANCE)),
-        ("new pods ran after", time(halves.map(|half| half.pod_wait), pod_tolerance)),
-        ("longest silence of a watch", time(halves.map(|half| half.watch_silence), TOLERANCE)),
-        ("failed connections", count(halves.map(|half| (half.failed_connections, half.connections)))),
+        (
+            "nodes NotReady",
+            count(halves.map(|half| (half.not_ready, nodes))),
+        ),
+        (
+            "oldest node lease",
+            time(halves.map(|half| half.lease_age), TOLERANCE),
+        ),
+        (
+            "new pods ran after",
+            time(halves.map(|half| half.pod_wait), pod_tolerance),
+        ),
+        (
+            "longest silence of a watch",
+            time(halves.map(|half| half.watch_silence), TOLERANCE),
+        ),
+        (
+            "failed connections",
+            count(halves.map(|half| (half.failed_connections, half.connections))),
+        ),
     ];
     println!("\n{:28}{:>15}{:>15}", "", "load balancer", "prismesh");
     for (name, ([load_balancer, prismesh], is_worse)) in &rows {
-        println!("{name:28}{load_balancer:>15}{prismesh:>15}{}", if *is_worse { "  WORSE" } else { "" });
+        println!(
+            "{name:28}{load_balancer:>15}{prismesh:>15}{}",
+            if *is_worse { "  WORSE" } else { "" }
+        );
     }
-    ensure!(halves.iter().all(|half| half.connections > 0), "no connection was tried");
-    ensure!(rows.iter().all(|(_, (_, is_worse))| !is_worse), "the fault was worse through prismesh");
+    ensure!(
+        halves.iter().all(|half| half.connections > 0),
+        "no connection was tried"
+    );
+    ensure!(
+        rows.iter().all(|(_, (_, is_worse))| !is_worse),
+        "the fault was worse through prismesh"
+    );
     Ok(())
 }
 
@@ -73,13 +121,34 @@ mod tests {
 
     #[test]
     fn each_figure_that_is_worse_through_prismesh_fails() {
-        let (good, long) = (Figures { connections: 9, ..Figures::default() }, 2 * TOLERANCE);
+        let (good, long) = (
+            Figures {
+                connections: 9,
+                ..Figures::default()
+            },
+            2 * TOLERANCE,
+        );
         for bad in [
-            Figures { not_ready: 1, ..good },
-            Figures { lease_age: long, ..good },
-            Figures { pod_wait: long, ..good },
-            Figures { watch_silence: long, ..good },
-            Figures { failed_connections: 1, ..good },
+            Figures {
+                not_ready: 1,
+                ..good
+            },
+            Figures {
+                lease_age: long,
+                ..good
+            },
+            Figures {
+                pod_wait: long,
+                ..good
+            },
+            Figures {
+                watch_silence: long,
+                ..good
+            },
+            Figures {
+                failed_connections: 1,
+                ..good
+            },
         ] {
             assert!(compare(&[good, bad], 2, long / 2).is_err(), "{bad:?}");
             assert!(compare(&[bad, good], 2, long / 2).is_ok(), "{bad:?}");

@@ -18,7 +18,8 @@ use lab::watcher::Watcher;
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between two requests of one client.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(200);
-/// Minimum interval between two requests of a group. In large clusters it makes the interval of each client longer.
+/// Minimum interval between two requests of a group. In large clusters it makes the interval of
+/// each client longer.
 const GROUP_REQUEST_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Clients that reach the API in the same way, one for each node.
@@ -29,18 +30,35 @@ pub(super) struct ClientGroup {
 }
 
 impl ClientGroup {
-    fn start(clients: impl Iterator<Item = Result<Client>>, paths: &Paths, options: LoadOptions) -> Result<ClientGroup> {
+    fn start(
+        clients: impl Iterator<Item = Result<Client>>,
+        paths: &Paths,
+        options: LoadOptions,
+    ) -> Result<ClientGroup> {
         let clients = clients.collect::<Result<Vec<_>>>()?;
         let log = RequestLog::default();
-        let watchers = clients.iter().map(|client| Watcher::start(client.with_path(&paths.watch))).collect();
-        let generators =
-            clients.iter().map(|client| LoadGenerator::start(client.with_path(&paths.get), options, log.clone())).collect();
-        Ok(ClientGroup { log, watchers, _generators: generators })
+        let watchers = clients
+            .iter()
+            .map(|client| Watcher::start(client.with_path(&paths.watch)))
+            .collect();
+        let generators = clients
+            .iter()
+            .map(|client| LoadGenerator::start(client.with_path(&paths.get), options, log.clone()))
+            .collect();
+        Ok(ClientGroup {
+            log,
+            watchers,
+            _generators: generators,
+        })
     }
 
     /// The longest time in `from..to` without a line on one of the watches.
     pub(super) fn longest_watch_gap(&self, from: Instant, to: Instant) -> Duration {
-        self.watchers.iter().map(|watcher| watcher.longest_gap(from, to)).max().unwrap_or_default()
+        self.watchers
+            .iter()
+            .map(|watcher| watcher.longest_gap(from, to))
+            .max()
+            .unwrap_or_default()
     }
 }
 
@@ -54,7 +72,10 @@ pub(super) struct Paths {
 impl Default for Paths {
     /// Paths that the lab's own apiservers serve.
     fn default() -> Paths {
-        Paths { get: "/api/v1/nodes".to_owned(), watch: "/watch".to_owned() }
+        Paths {
+            get: "/api/v1/nodes".to_owned(),
+            watch: "/watch".to_owned(),
+        }
     }
 }
 
@@ -71,16 +92,36 @@ impl Demo {
     pub(super) fn start(cluster: Cluster, paths: &Paths) -> Result<Demo> {
         let nodes = cluster.nodes.len();
         let interval = REQUEST_INTERVAL.max(GROUP_REQUEST_INTERVAL * u32::try_from(nodes)?);
-        let options = LoadOptions { interval, timeout: REQUEST_TIMEOUT, retries: true };
-        let prismesh = ClientGroup::start((0..nodes).map(|node| cluster.client(Target::Node(node), "/")), paths, options)?;
-        let load_balancer = ClientGroup::start((0..nodes).map(|_| cluster.client(Target::LoadBalancer, "/")), paths, options)?;
-        Ok(Demo { cluster, prismesh, load_balancer })
+        let options = LoadOptions {
+            interval,
+            timeout: REQUEST_TIMEOUT,
+            retries: true,
+        };
+        let prismesh = ClientGroup::start(
+            (0..nodes).map(|node| cluster.client(Target::Node(node), "/")),
+            paths,
+            options,
+        )?;
+        let load_balancer = ClientGroup::start(
+            (0..nodes).map(|_| cluster.client(Target::LoadBalancer, "/")),
+            paths,
+            options,
+        )?;
+        Ok(Demo {
+            cluster,
+            prismesh,
+            load_balancer,
+        })
     }
 
     /// The status of every agent that answers.
     pub(super) async fn statuses(&self) -> Vec<Status> {
-        let mut requests: JoinSet<Result<Status>> =
-            self.cluster.nodes.iter().map(|node| Status::fetch(node.settings.admin)).collect();
+        let mut requests: JoinSet<Result<Status>> = self
+            .cluster
+            .nodes
+            .iter()
+            .map(|node| Status::fetch(node.settings.admin))
+            .collect();
         let mut statuses = Vec::new();
         while let Some(status) = requests.join_next().await {
             statuses.extend(status.ok().and_then(Result::ok));

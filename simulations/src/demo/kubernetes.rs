@@ -1,5 +1,5 @@
-//! The additional clients of `demo --kubernetes`: one that changes an object, so that watches have events, and `kubectl`,
-//! where it is installed.
+//! The additional clients of `demo --kubernetes`: one that changes an object, so that watches have
+//! events, and `kubectl`, where it is installed.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,10 @@ const KUBECTL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The paths that all clients request.
 pub(super) fn paths() -> Paths {
-    Paths { get: WIDGETS.to_owned(), watch: format!("{WIDGETS}?watch=true") }
+    Paths {
+        get: WIDGETS.to_owned(),
+        watch: format!("{WIDGETS}?watch=true"),
+    }
 }
 
 /// Clients that need real API servers. They use the agent of the last node.
@@ -52,9 +55,17 @@ impl KubernetesClients {
 
     /// Prints the results of kubectl. Returns false if a command failed.
     pub(super) fn report(&self, terminal: &Terminal) -> bool {
-        let Some(kubectl) = &self.kubectl else { return true };
+        let Some(kubectl) = &self.kubectl else {
+            return true;
+        };
         let count = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
-        let Counters { gets, failed, retried, watches, events } = &*kubectl.counters;
+        let Counters {
+            gets,
+            failed,
+            retried,
+            watches,
+            events,
+        } = &*kubectl.counters;
         let text = format!(
             "kubectl, with prismesh: {} of {} `kubectl get` failed, {} were repeated; `kubectl get --watch` printed {} changes \
              and was started {} times.",
@@ -95,12 +106,23 @@ impl Kubectl {
         if process::output(process::command("kubectl").args(["version", "--client"])).is_err() {
             return Ok(None);
         }
-        let certificate = lab.client_certificate.as_ref().context("a client certificate")?;
-        let config = lab.write("kubeconfig", kubeconfig(server, &lab.ca.cert_file(), certificate))?;
+        let certificate = lab
+            .client_certificate
+            .as_ref()
+            .context("a client certificate")?;
+        let config = lab.write(
+            "kubeconfig",
+            kubeconfig(server, &lab.ca.cert_file(), certificate),
+        )?;
         let counters = Arc::new(Counters::default());
-        let tasks =
-            [tokio::spawn(get(config.clone(), Arc::clone(&counters))), tokio::spawn(watch(config, Arc::clone(&counters)))];
-        Ok(Some(Kubectl { counters, _tasks: tasks.map(AbortOnDropHandle::new) }))
+        let tasks = [
+            tokio::spawn(get(config.clone(), Arc::clone(&counters))),
+            tokio::spawn(watch(config, Arc::clone(&counters))),
+        ];
+        Ok(Some(Kubectl {
+            counters,
+            _tasks: tasks.map(AbortOnDropHandle::new),
+        }))
     }
 }
 
@@ -116,23 +138,39 @@ fn kubeconfig(server: SocketAddr, ca: &Path, client: &CertificateFiles) -> Strin
 
 fn kubectl(config: &Path, args: &[&str]) -> Command {
     let mut command = Command::new("kubectl");
-    command.arg("--kubeconfig").arg(config).arg("--cache-dir").arg(config.with_extension("cache")).args(args);
-    command.stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
+    command
+        .arg("--kubeconfig")
+        .arg(config)
+        .arg("--cache-dir")
+        .arg(config.with_extension("cache"))
+        .args(args);
+    command
+        .stdin(Stdio::null())
+        .stderr(Stdio::null())
+        .kill_on_drop(true);
     command
 }
 
 /// Repeats a command that failed once, as a careful script does.
 async fn get(config: PathBuf, counters: Arc<Counters>) {
     loop {
-        let run = || kubectl(&config, &["get", "widgets", "-o", "name"]).stdout(Stdio::null()).status();
-        let is_success = |status: std::io::Result<std::process::ExitStatus>| status.is_ok_and(|status| status.success());
+        let run = || {
+            kubectl(&config, &["get", "widgets", "-o", "name"])
+                .stdout(Stdio::null())
+                .status()
+        };
+        let is_success = |status: std::io::Result<std::process::ExitStatus>| {
+            status.is_ok_and(|status| status.success())
+        };
         let mut succeeded = is_success(run().await);
         if !succeeded {
             counters.retried.fetch_add(1, Ordering::Relaxed);
             succeeded = is_success(run().await);
         }
         counters.gets.fetch_add(1, Ordering::Relaxed);
-        counters.failed.fetch_add(usize::from(!succeeded), Ordering::Relaxed);
+        counters
+            .failed
+            .fetch_add(usize::from(!succeeded), Ordering::Relaxed);
         sleep(KUBECTL_INTERVAL).await;
     }
 }
@@ -140,7 +178,9 @@ async fn get(config: PathBuf, counters: Arc<Counters>) {
 async fn watch(config: PathBuf, counters: Arc<Counters>) {
     loop {
         counters.watches.fetch_add(1, Ordering::Relaxed);
-        let child = kubectl(&config, &["get", "widgets", "--watch", "-o", "name"]).stdout(Stdio::piped()).spawn();
+        let child = kubectl(&config, &["get", "widgets", "--watch", "-o", "name"])
+            .stdout(Stdio::piped())
+            .spawn();
         if let Ok(mut child) = child
             && let Some(stdout) = child.stdout.take()
         {

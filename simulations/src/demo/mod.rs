@@ -1,7 +1,9 @@
-//! The demo: a small control plane whose parts fail one after another. On every node one client reaches the API through
-//! prismesh, and another one through the load balancer, so that the output shows the difference.
+//! The demo: a small control plane whose parts fail one after another. On every node one client
+//! reaches the API through prismesh, and another one through the load balancer, so that the output
+//! shows the difference.
 //!
-//! The demo ends by itself, leaves no process behind, and fails if a request through prismesh failed.
+//! The demo ends by itself, leaves no process behind, and fails if a request through prismesh
+//! failed.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -29,7 +31,8 @@ const CONTROL_PLANES: u8 = 3;
 /// Interval between two requests for the status of all agents.
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 const STATUSES_PER_SECOND: u32 = 4;
-/// A phase in which something is started again lasts until all nodes use it, but no longer than this.
+/// A phase in which something is started again lasts until all nodes use it, but no longer than
+/// this.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the requests that are pending after the last phase.
 const FINAL_REQUESTS_TIMEOUT: Duration = Duration::from_secs(4);
@@ -63,13 +66,18 @@ pub enum Kubernetes {
     Cluster,
 }
 
-/// Runs the demo. Exit codes: 0 no request through prismesh failed; 1 one did, or the demo was aborted; 2 it could not start.
+/// Runs the demo. Exit codes: 0 no request through prismesh failed; 1 one did, or the demo was
+/// aborted; 2 it could not start.
 pub fn main(options: &Options) -> ExitCode {
     let mut terminal = Terminal::new();
     if options.kubernetes == Some(Kubernetes::Cluster) {
         let workers = (options.nodes - CONTROL_PLANES).max(2).next_multiple_of(2);
-        if workers > MAX_WORKERS || options.fast || options.seed.is_some() || options.json.is_some() {
-            terminal.error(&format!("--kubernetes=cluster takes only --nodes, up to {}", CONTROL_PLANES + MAX_WORKERS));
+        if workers > MAX_WORKERS || options.fast || options.seed.is_some() || options.json.is_some()
+        {
+            terminal.error(&format!(
+                "--kubernetes=cluster takes only --nodes, up to {}",
+                CONTROL_PLANES + MAX_WORKERS
+            ));
             return ExitCode::from(2);
         }
         return cluster::main(&cluster::Options {
@@ -102,7 +110,10 @@ pub fn main(options: &Options) -> ExitCode {
 }
 
 async fn run(options: &Options, terminal: &mut Terminal) -> Result<ExitCode> {
-    let mut config = ClusterConfig { workers: options.nodes - CONTROL_PLANES, ..ClusterConfig::default() };
+    let mut config = ClusterConfig {
+        workers: options.nodes - CONTROL_PLANES,
+        ..ClusterConfig::default()
+    };
     if options.kubernetes.is_some() {
         terminal.print("Building the Kubernetes API servers. This takes minutes the first time, and seconds later.");
         match lab::kubernetes::build().await {
@@ -116,9 +127,16 @@ async fn run(options: &Options, terminal: &mut Terminal) -> Result<ExitCode> {
     let seed = options.seed.unwrap_or_else(|| rand::random_range(1..1000));
     let cluster = Cluster::start(config).await?;
     introduce(terminal, &cluster, options, seed);
-    let kubernetes_clients =
-        if options.kubernetes.is_some() { Some(KubernetesClients::start(&cluster, terminal).await?) } else { None };
-    let paths = if options.kubernetes.is_some() { kubernetes::paths() } else { Paths::default() };
+    let kubernetes_clients = if options.kubernetes.is_some() {
+        Some(KubernetesClients::start(&cluster, terminal).await?)
+    } else {
+        None
+    };
+    let paths = if options.kubernetes.is_some() {
+        kubernetes::paths()
+    } else {
+        Paths::default()
+    };
     let mut demo = Demo::start(cluster, &paths)?;
     terminal.start_clock();
     let mut phases = Vec::new();
@@ -128,16 +146,30 @@ async fn run(options: &Options, terminal: &mut Terminal) -> Result<ExitCode> {
     }
     wait_for_pending_requests(&demo).await;
     let report = Summary::new(&demo, &phases, seed, options.kubernetes.is_some());
-    finish(terminal, &demo, &report, kubernetes_clients.as_ref(), options)
+    finish(
+        terminal,
+        &demo,
+        &report,
+        kubernetes_clients.as_ref(),
+        options,
+    )
 }
 
 fn introduce(terminal: &Terminal, cluster: &Cluster, options: &Options, seed: u64) {
     let nodes = cluster.nodes.len();
-    let kind = if options.kubernetes.is_some() { "real Kubernetes API servers" } else { "small stand-ins for kube-apiserver" };
+    let kind = if options.kubernetes.is_some() {
+        "real Kubernetes API servers"
+    } else {
+        "small stand-ins for kube-apiserver"
+    };
     let flags = format!(
         "{}{}",
         if options.fast { " --fast" } else { "" },
-        if options.kubernetes.is_some() { " --kubernetes" } else { "" }
+        if options.kubernetes.is_some() {
+            " --kubernetes"
+        } else {
+            ""
+        }
     );
     terminal.print(&format!(
         "This demo runs a small Kubernetes control plane on this machine, in {subnet}, and breaks one part of it after another:\n\
@@ -167,20 +199,30 @@ async fn play(terminal: &mut Terminal, demo: &mut Demo, phase: &Phase) -> Result
         Action::End(target, fault) => demo.cluster.end(target, fault)?,
     }
     let mut expected = Reaction::to(phase.action);
-    let (end, latest_end) = (from + phase.duration, from + RECOVERY_TIMEOUT.max(phase.duration));
+    let (end, latest_end) = (
+        from + phase.duration,
+        from + RECOVERY_TIMEOUT.max(phase.duration),
+    );
     let mut ticks = interval(STATUS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
     let mut tick = 0;
     loop {
-        // The next failure comes only after this recovery. A real API server needs some time to start.
-        let until = if matches!(expected, Some(Reaction::InUse(_))) { latest_end } else { end };
+        // The next failure comes only after this recovery. A real API server needs some time to
+        // start.
+        let until = if matches!(expected, Some(Reaction::InUse(_))) {
+            latest_end
+        } else {
+            end
+        };
         tokio::select! {
             _ = ticks.tick() => {}
             () = sleep_until(until) => break,
         }
         let statuses = demo.statuses().await;
-        if let Some(text) = expected.and_then(|reaction| reaction.describe_if_complete(&statuses, &demo.cluster)) {
+        if let Some(text) =
+            expected.and_then(|reaction| reaction.describe_if_complete(&statuses, &demo.cluster))
+        {
             terminal.reaction(from.elapsed(), &text);
             expected = None;
         }
@@ -189,14 +231,22 @@ async fn play(terminal: &mut Terminal, demo: &mut Demo, phase: &Phase) -> Result
             terminal.second(demo, &statuses);
         }
     }
-    Ok(PhaseTimes { name: phase.name.clone(), from, to: Instant::now() })
+    Ok(PhaseTimes {
+        name: phase.name.clone(),
+        from,
+        to: Instant::now(),
+    })
 }
 
-/// Everything works again after the last phase, so the pending requests end soon. Those that do not count as failed.
+/// Everything works again after the last phase, so the pending requests end soon. Those that do not
+/// count as failed.
 async fn wait_for_pending_requests(demo: &Demo) {
     let begin = Instant::now();
     while begin.elapsed() < FINAL_REQUESTS_TIMEOUT {
-        if [&demo.prismesh, &demo.load_balancer].iter().all(|group| group.log.pending_longer_than(begin.elapsed()) == 0) {
+        if [&demo.prismesh, &demo.load_balancer]
+            .iter()
+            .all(|group| group.log.pending_longer_than(begin.elapsed()) == 0)
+        {
             break;
         }
         sleep(STATUS_INTERVAL).await;
@@ -227,8 +277,17 @@ fn finish(
         return Ok(ExitCode::SUCCESS);
     }
     terminal.error(&summary);
-    for request in demo.prismesh.log.all().iter().filter(|request| !request.succeeded()).take(10) {
-        let reason = request.error().map_or("no response yet", |error| error.message.as_str());
+    for request in demo
+        .prismesh
+        .log
+        .all()
+        .iter()
+        .filter(|request| !request.succeeded())
+        .take(10)
+    {
+        let reason = request
+            .error()
+            .map_or("no response yet", |error| error.message.as_str());
         terminal.error(&format!("  after {:?}: {reason}", request.took()));
     }
     Ok(ExitCode::FAILURE)
@@ -242,8 +301,13 @@ mod tests {
 
     #[test]
     fn the_demo_rejects_fewer_nodes_than_apiservers() {
-        let error = Options::augment_args(clap::Command::new("demo")).try_get_matches_from(["demo", "--nodes", "2"]).unwrap_err();
+        let error = Options::augment_args(clap::Command::new("demo"))
+            .try_get_matches_from(["demo", "--nodes", "2"])
+            .unwrap_err();
         assert_eq!(error.exit_code(), 2);
-        assert!(error.to_string().contains("3..=200"), "the error does not give the range");
+        assert!(
+            error.to_string().contains("3..=200"),
+            "the error does not give the range"
+        );
     }
 }

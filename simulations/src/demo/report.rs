@@ -65,11 +65,28 @@ impl Summary {
     /// Evaluates all phases. Pending requests count as failed.
     pub(super) fn new(demo: &Demo, phases: &[PhaseTimes], seed: u64, kubernetes: bool) -> Summary {
         let rows: Vec<Row> = phases.iter().map(|phase| Row::new(demo, phase)).collect();
-        let bounds = phases.first().zip(phases.last()).map(|(first, last)| (first.from, last.to));
+        let bounds = phases
+            .first()
+            .zip(phases.last())
+            .map(|(first, last)| (first.from, last.to));
         let (from, to) = bounds.unwrap_or((Instant::now(), Instant::now()));
-        let total = Row::new(demo, &PhaseTimes { name: "total".to_owned(), from, to });
+        let total = Row::new(
+            demo,
+            &PhaseTimes {
+                name: "total".to_owned(),
+                from,
+                to,
+            },
+        );
         let passed = total.prismesh.failed == 0 && total.prismesh.requests > 0;
-        Summary { passed, seed, nodes: demo.cluster.nodes.len(), kubernetes, phases: rows, total }
+        Summary {
+            passed,
+            seed,
+            nodes: demo.cluster.nodes.len(),
+            kubernetes,
+            phases: rows,
+            total,
+        }
     }
 
     /// A table, or a list for less than 74 columns.
@@ -77,20 +94,52 @@ impl Summary {
         let rows = || self.phases.iter().chain([&self.total]);
         let mut text = String::new();
         if columns < TABLE_COLUMNS {
-            for Row { phase, prismesh, load_balancer, .. } in rows() {
-                let _ = writeln!(text, "{phase}\n  prismesh: {}\n  without:  {}", prismesh.sentence(), load_balancer.sentence());
+            for Row {
+                phase,
+                prismesh,
+                load_balancer,
+                ..
+            } in rows()
+            {
+                let _ = writeln!(
+                    text,
+                    "{phase}\n  prismesh: {}\n  without:  {}",
+                    prismesh.sentence(),
+                    load_balancer.sentence()
+                );
             }
             return text;
         }
         let head = "   failed slowest    gap";
-        let _ = writeln!(text, "{:20} | {:^24} | {:^24}", "", "with prismesh", "without prismesh");
+        let _ = writeln!(
+            text,
+            "{:20} | {:^24} | {:^24}",
+            "", "with prismesh", "without prismesh"
+        );
         let _ = writeln!(text, "{:20} | {head} | {head}", "phase");
         let _ = writeln!(text, "{0}-+-{1}-+-{1}", "-".repeat(20), "-".repeat(24));
-        for Row { phase, prismesh, load_balancer, .. } in rows() {
-            let _ = writeln!(text, "{phase:20} | {} | {}", prismesh.columns(), load_balancer.columns());
+        for Row {
+            phase,
+            prismesh,
+            load_balancer,
+            ..
+        } in rows()
+        {
+            let _ = writeln!(
+                text,
+                "{phase:20} | {} | {}",
+                prismesh.columns(),
+                load_balancer.columns()
+            );
         }
-        let _ = writeln!(text, "\nfailed: requests that failed, of those that began in the phase");
-        let _ = writeln!(text, "gap: longest time without an event on a watch; events come every 0.2 s");
+        let _ = writeln!(
+            text,
+            "\nfailed: requests that failed, of those that began in the phase"
+        );
+        let _ = writeln!(
+            text,
+            "gap: longest time without an event on a watch; events come every 0.2 s"
+        );
         text
     }
 }
@@ -111,7 +160,10 @@ impl Cell {
         let requests = group.log.between(phase.from, phase.to);
         Cell {
             requests: requests.len(),
-            failed: requests.iter().filter(|request| !request.succeeded()).count(),
+            failed: requests
+                .iter()
+                .filter(|request| !request.succeeded())
+                .count(),
             retried: requests.iter().filter(|request| request.retried).count(),
             slowest_ms: whole_ms(requests.iter().map(Request::took).max().unwrap_or_default()),
             longest_watch_silence_ms: whole_ms(group.longest_watch_gap(phase.from, phase.to)),
@@ -121,12 +173,24 @@ impl Cell {
     /// Exactly 24 columns, unless there are more than 9,999 requests.
     fn columns(&self) -> String {
         let failed = format!("{}/{}", self.failed, self.requests);
-        format!("{failed:>9} {:>7} {:>6}", self.slowest(), self.gap().unwrap_or_else(|| "-".to_owned()))
+        format!(
+            "{failed:>9} {:>7} {:>6}",
+            self.slowest(),
+            self.gap().unwrap_or_else(|| "-".to_owned())
+        )
     }
 
     fn sentence(&self) -> String {
-        let gap = self.gap().map(|gap| format!(", gap {gap}")).unwrap_or_default();
-        format!("{}/{} failed, slowest {}{gap}", self.failed, self.requests, self.slowest())
+        let gap = self
+            .gap()
+            .map(|gap| format!(", gap {gap}"))
+            .unwrap_or_default();
+        format!(
+            "{}/{} failed, slowest {}{gap}",
+            self.failed,
+            self.requests,
+            self.slowest()
+        )
     }
 
     fn slowest(&self) -> String {
@@ -148,10 +212,28 @@ mod tests {
 
     #[test]
     fn the_table_fits_80_columns_and_the_list_fits_60() {
-        let cell = || Cell { requests: 1560, failed: 1560, retried: 9, slowest_ms: 19_987, longest_watch_silence_ms: 10_200 };
-        let row = |phase: &str| Row { phase: phase.to_owned(), seconds: 5.0, prismesh: cell(), load_balancer: cell() };
+        let cell = || Cell {
+            requests: 1560,
+            failed: 1560,
+            retried: 9,
+            slowest_ms: 19_987,
+            longest_watch_silence_ms: 10_200,
+        };
+        let row = |phase: &str| Row {
+            phase: phase.to_owned(),
+            seconds: 5.0,
+            prismesh: cell(),
+            load_balancer: cell(),
+        };
         let phases = vec![row("load balancer killed")];
-        let report = Summary { passed: false, seed: 1, nodes: 6, kubernetes: false, phases, total: row("total") };
+        let report = Summary {
+            passed: false,
+            seed: 1,
+            nodes: 6,
+            kubernetes: false,
+            phases,
+            total: row("total"),
+        };
         for columns in [80, 60] {
             let table = report.table(columns);
             assert!(table.lines().all(|line| line.len() <= columns), "{table}");

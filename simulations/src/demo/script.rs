@@ -40,16 +40,30 @@ pub(super) fn phases(seed: u64, fast: bool) -> Vec<Phase> {
     // The load balancer fails first: most clusters depend on one.
     let mut steps = vec![
         (Action::Nothing, [5.0, 2.0]),
-        (Action::Begin(Target::LoadBalancer, Fault::Suspended), [5.0, 2.0]),
-        (Action::Begin(Target::LoadBalancer, Fault::Killed), [4.0, 1.5]),
+        (
+            Action::Begin(Target::LoadBalancer, Fault::Suspended),
+            [5.0, 2.0],
+        ),
+        (
+            Action::Begin(Target::LoadBalancer, Fault::Killed),
+            [4.0, 1.5],
+        ),
         (Action::End(Target::LoadBalancer, Fault::Killed), [3.0, 1.0]),
     ];
     for (target, fault, during, after) in failures {
-        steps.extend([(Action::Begin(target, fault), during), (Action::End(target, fault), after)]);
+        steps.extend([
+            (Action::Begin(target, fault), during),
+            (Action::End(target, fault), after),
+        ]);
     }
     let phase = |(action, seconds): (Action, [f64; 2])| {
         let (name, description) = describe(action);
-        Phase { name, description, action, duration: Duration::from_secs_f64(seconds[usize::from(fast)]) }
+        Phase {
+            name,
+            description,
+            action,
+            duration: Duration::from_secs_f64(seconds[usize::from(fast)]),
+        }
     };
     steps.into_iter().map(phase).collect()
 }
@@ -57,16 +71,27 @@ pub(super) fn phases(seed: u64, fast: bool) -> Vec<Phase> {
 /// The name and the description of a phase.
 fn describe(action: Action) -> (String, String) {
     let (target, verb, text) = match action {
-        Action::Nothing => return ("all healthy".into(), "Everything works, with and without prismesh.".into()),
-        Action::Begin(target @ Target::LoadBalancer, Fault::Suspended) => {
-            (target, "hangs", "hangs (SIGSTOP). It still accepts connections, but forwards nothing.")
+        Action::Nothing => {
+            return (
+                "all healthy".into(),
+                "Everything works, with and without prismesh.".into(),
+            );
         }
-        Action::Begin(target, Fault::Suspended) => {
-            (target, "hangs", "hangs (SIGSTOP). Its port still accepts connections, so a TCP check does not notice.")
-        }
-        Action::Begin(target, Fault::Killed) => {
-            (target, "killed", "is killed (SIGKILL). Its connections are closed, and new ones are refused.")
-        }
+        Action::Begin(target @ Target::LoadBalancer, Fault::Suspended) => (
+            target,
+            "hangs",
+            "hangs (SIGSTOP). It still accepts connections, but forwards nothing.",
+        ),
+        Action::Begin(target, Fault::Suspended) => (
+            target,
+            "hangs",
+            "hangs (SIGSTOP). Its port still accepts connections, so a TCP check does not notice.",
+        ),
+        Action::Begin(target, Fault::Killed) => (
+            target,
+            "killed",
+            "is killed (SIGKILL). Its connections are closed, and new ones are refused.",
+        ),
         Action::Begin(target, _) => (
             target,
             "shuts down",
@@ -76,7 +101,10 @@ fn describe(action: Action) -> (String, String) {
         Action::End(target, _) => (target, "back", "is started again."),
     };
     let target = target.to_string();
-    (format!("{} {verb}", target.trim_start_matches("the ")), format!("{} {text}", target.replace("the ", "The ")))
+    (
+        format!("{} {verb}", target.trim_start_matches("the ")),
+        format!("{} {text}", target.replace("the ", "The ")),
+    )
 }
 
 #[cfg(test)]
@@ -85,26 +113,48 @@ mod tests {
 
     #[test]
     fn another_seed_gives_other_phases() {
-        let names = |seed| phases(seed, false).into_iter().map(|phase| phase.name).collect::<Vec<_>>();
+        let names = |seed| {
+            phases(seed, false)
+                .into_iter()
+                .map(|phase| phase.name)
+                .collect::<Vec<_>>()
+        };
         assert!((0..20).any(|seed| names(seed) != names(7)));
     }
 
     #[test]
     fn every_apiserver_fails_and_recovers() {
         for seed in 0..20 {
-            let actions: Vec<Action> = phases(seed, false).into_iter().map(|phase| phase.action).collect();
+            let actions: Vec<Action> = phases(seed, false)
+                .into_iter()
+                .map(|phase| phase.action)
+                .collect();
             for index in 0..3 {
                 let hit = Target::Apiserver(index);
-                let failed = actions.iter().position(|action| matches!(action, Action::Begin(target, _) if *target == hit));
-                let recovered = actions.iter().position(|action| matches!(action, Action::End(target, _) if *target == hit));
-                assert!(failed.is_some() && failed < recovered, "api-{} in {actions:?}", index + 1);
+                let failed = actions.iter().position(
+                    |action| matches!(action, Action::Begin(target, _) if *target == hit),
+                );
+                let recovered = actions
+                    .iter()
+                    .position(|action| matches!(action, Action::End(target, _) if *target == hit));
+                assert!(
+                    failed.is_some() && failed < recovered,
+                    "api-{} in {actions:?}",
+                    index + 1
+                );
             }
         }
     }
 
     #[test]
     fn the_demo_takes_a_minute_or_half_of_it() {
-        let seconds = |fast| phases(1, fast).iter().map(|phase| phase.duration).sum::<Duration>().as_secs();
+        let seconds = |fast| {
+            phases(1, fast)
+                .iter()
+                .map(|phase| phase.duration)
+                .sum::<Duration>()
+                .as_secs()
+        };
         assert!((45..=60).contains(&seconds(false)), "{}", seconds(false));
         assert!((20..=28).contains(&seconds(true)), "{}", seconds(true));
     }

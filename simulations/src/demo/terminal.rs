@@ -58,11 +58,19 @@ impl Reaction {
     }
 
     /// A description, once all nodes have reacted.
-    pub(super) fn describe_if_complete(self, statuses: &[Status], cluster: &Cluster) -> Option<String> {
+    pub(super) fn describe_if_complete(
+        self,
+        statuses: &[Status],
+        cluster: &Cluster,
+    ) -> Option<String> {
         let nodes = cluster.nodes.len();
         match self {
-            Reaction::Unused(target) if statuses.len() == nodes && nodes_using(statuses, cluster.addr(target)) == 0 => {
-                Some(format!("no node opens new connections to {target} any more"))
+            Reaction::Unused(target)
+                if statuses.len() == nodes && nodes_using(statuses, cluster.addr(target)) == 0 =>
+            {
+                Some(format!(
+                    "no node opens new connections to {target} any more"
+                ))
             }
             Reaction::InUse(target) if nodes_using(statuses, cluster.addr(target)) == nodes => {
                 Some(format!("all {nodes} nodes use {target} again"))
@@ -74,14 +82,23 @@ impl Reaction {
 
 /// Number of nodes that consider an endpoint ready.
 fn nodes_using(statuses: &[Status], endpoint: SocketAddr) -> usize {
-    statuses.iter().filter(|status| status.state(endpoint) == Some("ready")).count()
+    statuses
+        .iter()
+        .filter(|status| status.state(endpoint) == Some("ready"))
+        .count()
 }
 
 impl Terminal {
     pub(super) fn new() -> Terminal {
         let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-        let colour = std::io::stdout().is_terminal() && !dumb && std::env::var_os("NO_COLOR").is_none();
-        Terminal { began: Instant::now(), colour, columns: columns(), lines: 0 }
+        let colour =
+            std::io::stdout().is_terminal() && !dumb && std::env::var_os("NO_COLOR").is_none();
+        Terminal {
+            began: Instant::now(),
+            colour,
+            columns: columns(),
+            lines: 0,
+        }
     }
 
     pub(super) fn columns(&self) -> usize {
@@ -109,47 +126,85 @@ impl Terminal {
 
     /// Prints how the agents have reacted, and after which time.
     pub(super) fn reaction(&self, after: Duration, text: &str) {
-        self.print_with_clock(GREEN, &format!("After {:.1} s {text}.", after.as_secs_f64()));
+        self.print_with_clock(
+            GREEN,
+            &format!("After {:.1} s {text}.", after.as_secs_f64()),
+        );
     }
 
     fn print_with_clock(&self, colour: &str, text: &str) {
-        let text = wrap(text, self.text_columns().saturating_sub(INDENT)).replace('\n', &format!("\n{:INDENT$}", ""));
+        let text = wrap(text, self.text_columns().saturating_sub(INDENT))
+            .replace('\n', &format!("\n{:INDENT$}", ""));
         print(&format!("{}  {}", self.clock(), self.paint(colour, &text)));
     }
 
     /// Prints the endpoints in use, and the requests of the last second.
     pub(super) fn second(&mut self, demo: &Demo, statuses: &[Status]) {
         let nodes = demo.cluster.nodes.len();
-        let mut endpoints: Vec<(&str, SocketAddr)> =
-            demo.cluster.apiservers.iter().map(|apiserver| (apiserver.name.as_str(), apiserver.listen)).collect();
+        let mut endpoints: Vec<(&str, SocketAddr)> = demo
+            .cluster
+            .apiservers
+            .iter()
+            .map(|apiserver| (apiserver.name.as_str(), apiserver.listen))
+            .collect();
         endpoints.push(("LB", demo.cluster.addr(Target::LoadBalancer)));
-        let in_use = endpoints.iter().map(|(name, addr)| (*name, nodes_using(statuses, *addr)));
+        let in_use = endpoints
+            .iter()
+            .map(|(name, addr)| (*name, nodes_using(statuses, *addr)));
         if self.columns < LINE_COLUMNS {
-            let in_use: Vec<String> = in_use.map(|(name, using)| format!("{name} {using}/{nodes}")).collect();
+            let in_use: Vec<String> = in_use
+                .map(|(name, using)| format!("{name} {using}/{nodes}"))
+                .collect();
             let [with, without] = [&demo.prismesh, &demo.load_balancer].map(|group| {
                 let [ok, failed, waiting] = last_second(group);
                 format!("{ok} ok, {failed} failed, {waiting} waiting")
             });
-            self.print_with_clock(DIM, &format!("{}\nwith prismesh: {with}\nwithout: {without}", in_use.join("  ")));
+            self.print_with_clock(
+                DIM,
+                &format!(
+                    "{}\nwith prismesh: {with}\nwithout: {without}",
+                    in_use.join("  ")
+                ),
+            );
             return;
         }
         if self.lines.is_multiple_of(LINES_PER_HEADER) {
             let title = format!("nodes using it, of {nodes}");
-            let names: Vec<String> = endpoints.iter().map(|(name, _)| format!("{name:>5}")).collect();
+            let names: Vec<String> = endpoints
+                .iter()
+                .map(|(name, _)| format!("{name:>5}"))
+                .collect();
             let requests = "    ok failed waiting";
-            print(&self.paint(DIM, &format!("{:INDENT$}{title:<23}  {:<21}  {}", "", "   with prismesh", "   without prismesh")));
-            print(&self.paint(DIM, &format!("{:INDENT$}{}  {requests}  {requests}", "", names.join(" "))));
+            print(&self.paint(
+                DIM,
+                &format!(
+                    "{:INDENT$}{title:<23}  {:<21}  {}",
+                    "", "   with prismesh", "   without prismesh"
+                ),
+            ));
+            print(&self.paint(
+                DIM,
+                &format!("{:INDENT$}{}  {requests}  {requests}", "", names.join(" ")),
+            ));
         }
         self.lines += 1;
-        let in_use: Vec<String> =
-            in_use.map(|(_, using)| self.paint(usage_colour(using, nodes), &format!("{using:>5}"))).collect();
+        let in_use: Vec<String> = in_use
+            .map(|(_, using)| self.paint(usage_colour(using, nodes), &format!("{using:>5}")))
+            .collect();
         let [with, without] = [&demo.prismesh, &demo.load_balancer].map(|group| {
             let [ok, failed, waiting] = last_second(group);
             let failed = self.paint(if failed == 0 { DIM } else { RED }, &format!("{failed:>6}"));
-            let waiting = self.paint(if waiting == 0 { DIM } else { YELLOW }, &format!("{waiting:>7}"));
+            let waiting = self.paint(
+                if waiting == 0 { DIM } else { YELLOW },
+                &format!("{waiting:>7}"),
+            );
             format!("{ok:>6} {failed} {waiting}")
         });
-        print(&format!("{}  {}  {with}  {without}", self.clock(), in_use.join(" ")));
+        print(&format!(
+            "{}  {}  {with}  {without}",
+            self.clock(),
+            in_use.join(" ")
+        ));
     }
 
     fn text_columns(&self) -> usize {
@@ -163,7 +218,11 @@ impl Terminal {
     }
 
     fn paint(&self, code: &str, text: &str) -> String {
-        if self.colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
+        if self.colour {
+            format!("\x1b[{code}m{text}\x1b[0m")
+        } else {
+            text.to_owned()
+        }
     }
 }
 
@@ -184,19 +243,30 @@ fn last_second(group: &ClientGroup) -> [usize; 3] {
 
 /// The value of `COLUMNS`, or else the width of the terminal, or else 80.
 fn columns() -> usize {
-    let set = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
-    let reported = || rustix::termios::tcgetwinsize(std::io::stdout()).ok().map(|size| usize::from(size.ws_col));
-    set.or_else(reported).filter(|columns| *columns > 0).unwrap_or(80)
+    let set = std::env::var("COLUMNS")
+        .ok()
+        .and_then(|columns| columns.parse().ok());
+    let reported = || {
+        rustix::termios::tcgetwinsize(std::io::stdout())
+            .ok()
+            .map(|size| usize::from(size.ws_col))
+    };
+    set.or_else(reported)
+        .filter(|columns| *columns > 0)
+        .unwrap_or(80)
 }
 
-/// Breaks lines at spaces, so that only single words can be longer than `columns`. Continuation lines keep the indentation.
+/// Breaks lines at spaces, so that only single words can be longer than `columns`. Continuation
+/// lines keep the indentation.
 fn wrap(text: &str, columns: usize) -> String {
     let mut wrapped = Vec::new();
     for line in text.split('\n') {
         let indent = " ".repeat(line.len() - line.trim_start().len());
         let mut current = indent.clone();
         for word in line.split_whitespace() {
-            if current.len() > indent.len() && current.chars().count() + 1 + word.chars().count() > columns {
+            if current.len() > indent.len()
+                && current.chars().count() + 1 + word.chars().count() > columns
+            {
                 wrapped.push(std::mem::replace(&mut current, indent.clone()));
             }
             if current.len() > indent.len() {

@@ -27,11 +27,17 @@ impl Scenario {
         expect: |_| {},
         errors: &[],
     };
-    pub(crate) const LONG: Scenario = Scenario { class: Class::Long, ..Scenario::QUICK };
+    pub(crate) const LONG: Scenario = Scenario {
+        class: Class::Long,
+        ..Scenario::QUICK
+    };
 
     /// The plan of a seed. `smallest` uses as few nodes as the scenario permits.
     pub(crate) fn draw(&self, seed: u64, smallest: bool) -> Plan {
-        (self.plan)(&Setup { draw: Draw::of_scenario(seed, self.name), smallest })
+        (self.plan)(&Setup {
+            draw: Draw::of_scenario(seed, self.name),
+            smallest,
+        })
     }
 }
 
@@ -40,7 +46,8 @@ pub(crate) enum Class {
     /// At most 90 virtual seconds.
     Quick,
     Long,
-    /// A cluster of a fixed size, with up to 5,000 nodes. `sweep` runs it only if `--only` names it.
+    /// A cluster of a fixed size, with up to 5,000 nodes. `sweep` runs it only if `--only` names
+    /// it.
     Growth,
 }
 
@@ -78,26 +85,64 @@ mod tests {
         for scenario in scenarios::all().filter(|scenario| scenario.class != Class::Growth) {
             let smallest = scenario.draw(1, true).cluster.nodes.len();
             for seed in 0..SEEDS {
-                let (plan, name) = (scenario.draw(seed, false), format!("{} with seed {seed}", scenario.name));
+                let (plan, name) = (
+                    scenario.draw(seed, false),
+                    format!("{} with seed {seed}", scenario.name),
+                );
                 assert_eq!(plan.problem(), None, "{name}");
-                assert_eq!(scenario.draw(seed, true).problem(), None, "{name}, smallest");
-                assert_eq!(plan.lasts <= QUICK, scenario.class == Class::Quick, "{name} lasts {} ms", plan.lasts);
-                let over = plan.steps.iter().map(|step| step.at + step.lasts.unwrap_or(0)).max().unwrap_or(0);
-                assert!(over <= plan.lasts, "{name} ends before its last step, at {over} ms");
+                assert_eq!(
+                    scenario.draw(seed, true).problem(),
+                    None,
+                    "{name}, smallest"
+                );
+                assert_eq!(
+                    plan.lasts <= QUICK,
+                    scenario.class == Class::Quick,
+                    "{name} lasts {} ms",
+                    plan.lasts
+                );
+                let over = plan
+                    .steps
+                    .iter()
+                    .map(|step| step.at + step.lasts.unwrap_or(0))
+                    .max()
+                    .unwrap_or(0);
+                assert!(
+                    over <= plan.lasts,
+                    "{name} ends before its last step, at {over} ms"
+                );
                 let nodes = plan.cluster.nodes.len();
-                let max = if LARGER.contains(&scenario.name) { usize::MAX } else { MAX_NODES + JOINS };
-                assert!((MIN_NODES..=max).contains(&nodes) && smallest <= nodes, "{name} has {nodes} nodes, {smallest} at least");
+                let max = if LARGER.contains(&scenario.name) {
+                    usize::MAX
+                } else {
+                    MAX_NODES + JOINS
+                };
+                assert!(
+                    (MIN_NODES..=max).contains(&nodes) && smallest <= nodes,
+                    "{name} has {nodes} nodes, {smallest} at least"
+                );
             }
         }
     }
 
     #[test]
     fn chaos_has_at_least_three_steps_and_covers_all_kinds_of_faults() {
-        let kind = |step: &Step| format!("{:?}", step.what).split([' ', '{']).next().map(str::to_owned);
-        let chaos = scenarios::all().find(|scenario| scenario.name == "chaos").expect("a scenario");
+        let kind = |step: &Step| {
+            format!("{:?}", step.what)
+                .split([' ', '{'])
+                .next()
+                .map(str::to_owned)
+        };
+        let chaos = scenarios::all()
+            .find(|scenario| scenario.name == "chaos")
+            .expect("a scenario");
         let plans: Vec<Plan> = (0..SEEDS).map(|seed| chaos.draw(seed, false)).collect();
         assert!(plans.iter().all(|plan| plan.steps.len() >= 3));
-        let kinds: BTreeSet<String> = plans.iter().flat_map(|plan| &plan.steps).filter_map(kind).collect();
+        let kinds: BTreeSet<String> = plans
+            .iter()
+            .flat_map(|plan| &plan.steps)
+            .filter_map(kind)
+            .collect();
         assert_eq!(kinds.len(), 33, "{kinds:?}");
     }
 }

@@ -4,10 +4,18 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn a_client_without_a_complete_head_is_closed_after_2_s() {
-    for sent in ["", "GET /healthz HT", "GET /healthz HTTP/1.1\r\nHost: localhost\r\n"] {
+    for sent in [
+        "",
+        "GET /healthz HT",
+        "GET /healthz HTTP/1.1\r\nHost: localhost\r\n",
+    ] {
         let begun = Instant::now();
         ask(HEALTHY, sent).await;
-        assert_eq!(begun.elapsed().as_secs(), HEAD_TIMEOUT.as_secs(), "{sent:?}");
+        assert_eq!(
+            begun.elapsed().as_secs(),
+            HEAD_TIMEOUT.as_secs(),
+            "{sent:?}"
+        );
     }
 }
 
@@ -18,14 +26,25 @@ async fn idle_clients_delay_no_other_and_the_oldest_is_evicted_first() {
     for _ in 0..MAX_CONNECTIONS {
         silent.push(connect(&clients).await);
     }
-    silent[1].write_all(b"GET /healthz HTTP/1.1\r\n").await.unwrap();
+    silent[1]
+        .write_all(b"GET /healthz HTTP/1.1\r\n")
+        .await
+        .unwrap();
     let begun = Instant::now();
     for _ in 0..3 {
         assert!(healthz(&clients).await.ends_with("ok\n"));
     }
-    assert_eq!((begun.elapsed(), count(&rejections, "evicted")), (Duration::ZERO, 1), "one eviction makes room for all three");
+    assert_eq!(
+        (begun.elapsed(), count(&rejections, "evicted")),
+        (Duration::ZERO, 1),
+        "one eviction makes room for all three"
+    );
     assert_eq!(silent[0].read(&mut [0; 1]).await.unwrap(), 0);
-    assert_eq!(begun.elapsed(), Duration::ZERO, "the oldest client was evicted");
+    assert_eq!(
+        begun.elapsed(),
+        Duration::ZERO,
+        "the oldest client was evicted"
+    );
     for _ in 0..10 * MAX_CONNECTIONS {
         silent.push(connect(&clients).await);
         assert!(healthz(&clients).await.ends_with("ok\n"));
@@ -40,7 +59,9 @@ async fn clients_that_do_not_read_their_answer_delay_no_other() {
     for _ in 0..2 * MAX_CONNECTIONS {
         let (mut near, far) = duplex(64);
         clients.send(Some(far)).await.unwrap();
-        near.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
+        near.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")
+            .await
+            .unwrap();
         yield_now().await;
         stuck.push(near);
     }
@@ -51,17 +72,34 @@ async fn clients_that_do_not_read_their_answer_delay_no_other() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_client_is_reset_while_all_others_are_liveness_checks() {
-    let (clients, rejections) = served_at(address(), FakeBackend { healthy: None, ..HEALTHY });
+    let (clients, rejections) = served_at(
+        address(),
+        FakeBackend {
+            healthy: None,
+            ..HEALTHY
+        },
+    );
     let mut asking = Vec::new();
     for _ in 0..MAX_CONNECTIONS {
         let mut client = connect(&clients).await;
-        client.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
+        client
+            .write_all(b"GET /healthz HTTP/1.0\r\n\r\n")
+            .await
+            .unwrap();
         asking.push(client);
     }
     sleep(Duration::from_millis(1)).await;
     let mut surplus = connect(&clients).await;
     assert_eq!(surplus.read(&mut [0; 1]).await.unwrap(), 0);
-    assert_eq!(rejections.counts(), [("evicted", 0), ("full", 1), ("wrong_host", 0), ("removal", 0)]);
+    assert_eq!(
+        rejections.counts(),
+        [
+            ("evicted", 0),
+            ("full", 1),
+            ("wrong_host", 0),
+            ("removal", 0)
+        ]
+    );
     for mut client in asking {
         let mut answer = String::new();
         client.read_to_string(&mut answer).await.unwrap();
@@ -71,7 +109,11 @@ async fn a_new_client_is_reset_while_all_others_are_liveness_checks() {
 
 #[tokio::test(start_paused = true)]
 async fn a_head_that_is_too_long_is_rejected() {
-    let answer = ask(HEALTHY, &format!("GET / HTTP/1.1\r\nX: {}", "x".repeat(2 * MAX_HEAD))).await;
+    let answer = ask(
+        HEALTHY,
+        &format!("GET / HTTP/1.1\r\nX: {}", "x".repeat(2 * MAX_HEAD)),
+    )
+    .await;
     assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
 }
 
@@ -80,7 +122,10 @@ async fn a_failed_accept_does_not_end_the_listener() {
     let clients = served(HEALTHY);
     clients.send(None).await.unwrap();
     let mut client = connect(&clients).await;
-    client.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
+    client
+        .write_all(b"GET /healthz HTTP/1.0\r\n\r\n")
+        .await
+        .unwrap();
     let mut answer = String::new();
     client.read_to_string(&mut answer).await.unwrap();
     assert!(answer.ends_with("ok\n"), "{answer}");
@@ -90,7 +135,9 @@ async fn a_failed_accept_does_not_end_the_listener() {
 async fn a_client_that_never_reads_is_closed() {
     let (mut near, far) = duplex(16);
     served(HEALTHY).send(Some(far)).await.unwrap();
-    near.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
+    near.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")
+        .await
+        .unwrap();
     sleep(CONNECTION_LIFETIME + Duration::from_secs(1)).await;
     let mut some = Vec::new();
     near.read_to_end(&mut some).await.unwrap();

@@ -72,7 +72,9 @@ impl Backend for FakeBackend {
             match removal.as_slice() {
                 b"signed" => Ok("cp-3 is removed up to generation 7".to_owned()),
                 b"" => Err(RemovalError::Unavailable("gossip does not run".to_owned())),
-                _ => Err(RemovalError::Rejected("the signature does not verify".to_owned())),
+                _ => Err(RemovalError::Rejected(
+                    "the signature does not verify".to_owned(),
+                )),
             }
         })
     }
@@ -84,7 +86,10 @@ impl Backend for FakeBackend {
     }
 }
 
-const HEALTHY: FakeBackend = FakeBackend { healthy: Some(Ok(())), ready: Ok(()) };
+const HEALTHY: FakeBackend = FakeBackend {
+    healthy: Some(Ok(())),
+    ready: Ok(()),
+};
 
 fn address() -> SocketAddr {
     "127.0.0.1:7446".parse().unwrap()
@@ -102,7 +107,10 @@ fn a_status() -> Status {
         cluster: "test".to_owned(),
         cluster_size: 5,
         version: "0.1.0".to_owned(),
-        listen: vec!["127.0.0.1:7445".parse().unwrap(), "[::1]:7445".parse().unwrap()],
+        listen: vec![
+            "127.0.0.1:7445".parse().unwrap(),
+            "[::1]:7445".parse().unwrap(),
+        ],
         admin: address(),
         gossip: None,
         seeds: Vec::new(),
@@ -149,18 +157,38 @@ fn a_status() -> Status {
 fn some_metrics() -> Metrics {
     let mut metrics = Metrics::default();
     metrics.gauge("prismesh_ready", "Whether it is ready", true);
-    let dials = [(["10.0.0.1:6443".to_owned(), "connected".to_owned()], 7_u64), (["\"\\\n".to_owned(), "refused".to_owned()], 1)];
-    metrics.add(Kind::Counter, "prismesh_dials_total", "Dials", ["endpoint", "outcome"], dials);
+    let dials = [
+        (["10.0.0.1:6443".to_owned(), "connected".to_owned()], 7_u64),
+        (["\"\\\n".to_owned(), "refused".to_owned()], 1),
+    ];
+    metrics.add(
+        Kind::Counter,
+        "prismesh_dials_total",
+        "Dials",
+        ["endpoint", "outcome"],
+        dials,
+    );
     let mut durations = Histogram::new(&[0.5, 1.0]);
     for seconds in [0.25, 0.5, 0.75, 4.0] {
         durations.observe(seconds);
     }
-    metrics.add(Kind::Histogram, "prismesh_dial_duration_seconds", "Durations", ["source"], [(["static".to_owned()], durations)]);
+    metrics.add(
+        Kind::Histogram,
+        "prismesh_dial_duration_seconds",
+        "Durations",
+        ["source"],
+        [(["static".to_owned()], durations)],
+    );
     metrics
 }
 
 fn count(rejections: &Rejections, reason: &str) -> u64 {
-    rejections.counts().iter().find(|(known, _)| *known == reason).unwrap().1
+    rejections
+        .counts()
+        .iter()
+        .find(|(known, _)| *known == reason)
+        .unwrap()
+        .1
 }
 
 /// Serves a backend. Returns where to send its clients.
@@ -169,11 +197,20 @@ fn served(backend: FakeBackend) -> mpsc::Sender<Option<DuplexStream>> {
 }
 
 /// The same for a listener at an address. Returns the counted rejections too.
-fn served_at(listener: SocketAddr, backend: FakeBackend) -> (mpsc::Sender<Option<DuplexStream>>, Arc<Rejections>) {
+fn served_at(
+    listener: SocketAddr,
+    backend: FakeBackend,
+) -> (mpsc::Sender<Option<DuplexStream>>, Arc<Rejections>) {
     let (clients, queue) = mpsc::channel(1000);
     let rejections = Arc::new(Rejections::default());
     let task = Arc::new(Supervised::new("admin"));
-    serve(Box::new(Queue(Mutex::new(queue))), listener, Arc::new(backend), rejections.clone(), task);
+    serve(
+        Box::new(Queue(Mutex::new(queue))),
+        listener,
+        Arc::new(backend),
+        rejections.clone(),
+        task,
+    );
     (clients, rejections)
 }
 
@@ -192,15 +229,25 @@ async fn ask(backend: FakeBackend, request: &str) -> String {
 }
 
 async fn get(backend: FakeBackend, path: &str) -> (u16, String) {
-    let answer = ask(backend, &format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")).await;
+    let answer = ask(
+        backend,
+        &format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"),
+    )
+    .await;
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-    (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
+    (
+        head.split(' ').nth(1).unwrap().parse().unwrap(),
+        body.to_owned(),
+    )
 }
 
 /// Sends a liveness check to a shared server.
 async fn healthz(clients: &mpsc::Sender<Option<DuplexStream>>) -> String {
     let mut client = connect(clients).await;
-    client.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
+    client
+        .write_all(b"GET /healthz HTTP/1.0\r\n\r\n")
+        .await
+        .unwrap();
     let mut answer = String::new();
     client.read_to_string(&mut answer).await.unwrap();
     answer
@@ -209,18 +256,41 @@ async fn healthz(clients: &mpsc::Sender<Option<DuplexStream>>) -> String {
 #[tokio::test(start_paused = true)]
 async fn healthz_fails_if_the_agent_is_unhealthy_or_does_not_respond() {
     assert_eq!(get(HEALTHY, "/healthz").await, (200, "ok\n".to_owned()));
-    let stuck = FakeBackend { healthy: Some(Err(Unavailable::AcceptLoopStuck)), ..HEALTHY };
-    assert_eq!(get(stuck, "/healthz").await, (503, "an accept loop does not answer\n".to_owned()));
+    let stuck = FakeBackend {
+        healthy: Some(Err(Unavailable::AcceptLoopStuck)),
+        ..HEALTHY
+    };
+    assert_eq!(
+        get(stuck, "/healthz").await,
+        (503, "an accept loop does not answer\n".to_owned())
+    );
     let begun = Instant::now();
-    assert_eq!(get(FakeBackend { healthy: None, ..HEALTHY }, "/healthz").await.0, 503);
+    assert_eq!(
+        get(
+            FakeBackend {
+                healthy: None,
+                ..HEALTHY
+            },
+            "/healthz"
+        )
+        .await
+        .0,
+        503
+    );
     assert_eq!(begun.elapsed(), HEALTH_TIMEOUT);
 }
 
 #[tokio::test(start_paused = true)]
 async fn readyz_fails_with_the_reason_while_no_apiserver_answers() {
     assert_eq!(get(HEALTHY, "/readyz").await.0, 200);
-    let unready = FakeBackend { ready: Err(Unavailable::NoUpstream), ..HEALTHY };
-    assert_eq!(get(unready, "/readyz").await, (503, "no upstream answers\n".to_owned()));
+    let unready = FakeBackend {
+        ready: Err(Unavailable::NoUpstream),
+        ..HEALTHY
+    };
+    assert_eq!(
+        get(unready, "/readyz").await,
+        (503, "no upstream answers\n".to_owned())
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -237,7 +307,12 @@ async fn the_status_is_json_with_the_documented_fields() {
             "reason": "", "unreachable": false,
             "cluster_connections": null, "connections": 2, "best": true, "eligible": true, "reasons": ["answers its probes"]})
     );
-    let mut fields: Vec<&str> = value.as_object().unwrap().keys().map(String::as_str).collect();
+    let mut fields: Vec<&str> = value
+        .as_object()
+        .unwrap()
+        .keys()
+        .map(String::as_str)
+        .collect();
     fields.sort_unstable();
     let documented = [
         "admin",
@@ -278,18 +353,26 @@ prismesh_dial_duration_seconds_count{source="static"} 4
 #[tokio::test(start_paused = true)]
 async fn metrics_are_openmetrics_if_the_request_accepts_it_else_classic_text() {
     let ready = "# HELP prismesh_ready Whether it is ready\n# TYPE prismesh_ready gauge\nprismesh_ready 1\n";
-    let request = |accept: &str| format!("GET /metrics HTTP/1.1\r\nHost: localhost\r\n{accept}Connection: close\r\n\r\n");
+    let request = |accept: &str| {
+        format!("GET /metrics HTTP/1.1\r\nHost: localhost\r\n{accept}Connection: close\r\n\r\n")
+    };
     for accept in ["", "Accept: text/plain;version=0.0.4;q=0.5,*/*;q=0.1\r\n"] {
         let answer = ask(HEALTHY, &request(accept)).await;
         let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        assert!(head.contains("content-type: text/plain; version=0.0.4; charset=utf-8"), "{head}");
+        assert!(
+            head.contains("content-type: text/plain; version=0.0.4; charset=utf-8"),
+            "{head}"
+        );
         let dials = "# HELP prismesh_dials_total Dials\n# TYPE prismesh_dials_total counter\n";
         assert_eq!(body, format!("{ready}{dials}{SERIES}{DURATIONS}"));
     }
     let prometheus = "Accept: application/openmetrics-text;version=1.0.0;q=0.6,text/plain;version=0.0.4;q=0.5\r\n";
     let answer = ask(HEALTHY, &request(prometheus)).await;
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-    assert!(head.contains("content-type: application/openmetrics-text; version=1.0.0; charset=utf-8"), "{head}");
+    assert!(
+        head.contains("content-type: application/openmetrics-text; version=1.0.0; charset=utf-8"),
+        "{head}"
+    );
     let dials = "# HELP prismesh_dials Dials\n# TYPE prismesh_dials counter\n";
     assert_eq!(body, format!("{ready}{dials}{SERIES}{DURATIONS}# EOF\n"));
 }
@@ -298,14 +381,25 @@ async fn metrics_are_openmetrics_if_the_request_accepts_it_else_classic_text() {
 async fn unknown_paths_get_404_and_other_methods_405() {
     assert_eq!(get(HEALTHY, "/secrets").await.0, 404);
     assert_eq!(get(HEALTHY, "/").await, (200, HELP.to_owned()));
-    let answer = ask(HEALTHY, "DELETE /status HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 405 ") && answer.contains("allow: GET, HEAD"), "{answer}");
+    let answer = ask(
+        HEALTHY,
+        "DELETE /status HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n",
+    )
+    .await;
+    assert!(
+        answer.starts_with("HTTP/1.1 405 ") && answer.contains("allow: GET, HEAD"),
+        "{answer}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_request_with_a_body_is_answered_without_reading_it() {
     let begun = Instant::now();
-    let answer = ask(HEALTHY, "POST /status HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000000\r\n\r\n").await;
+    let answer = ask(
+        HEALTHY,
+        "POST /status HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000000\r\n\r\n",
+    )
+    .await;
     assert!(answer.starts_with("HTTP/1.1 405 "), "{answer}");
     assert!(begun.elapsed() <= HEAD_TIMEOUT);
 }
@@ -316,7 +410,10 @@ async fn code(listener: &str, request: &str) -> (String, u64) {
     client.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
     client.read_to_string(&mut answer).await.unwrap();
-    (answer.split(' ').nth(1).unwrap_or_default().to_owned(), count(&rejections, "wrong_host"))
+    (
+        answer.split(' ').nth(1).unwrap_or_default().to_owned(),
+        count(&rejections, "wrong_host"),
+    )
 }
 
 #[tokio::test(start_paused = true)]
@@ -346,22 +443,40 @@ async fn cluster_data_is_served_only_to_requests_that_name_this_agent() {
     ];
     for (listener, host, own) in hosts {
         for path in ["/status", "/metrics"] {
-            let found = code(listener, &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")).await;
-            let expected = if own { ("200".to_owned(), 0) } else { ("421".to_owned(), 1) };
+            let found = code(
+                listener,
+                &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"),
+            )
+            .await;
+            let expected = if own {
+                ("200".to_owned(), 0)
+            } else {
+                ("421".to_owned(), 1)
+            };
             assert_eq!(found, expected, "{path} of {host:?} at {listener}");
         }
     }
     let two_hosts = "GET /status HTTP/1.1\r\nHost: localhost\r\nHost: evil.example\r\nConnection: close\r\n\r\n";
     assert_eq!(code("127.0.0.1:7446", two_hosts).await.0, "421");
-    let in_line = "GET http://evil.example/status HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    let in_line =
+        "GET http://evil.example/status HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     assert_eq!(code("127.0.0.1:7446", in_line).await.0, "421");
     assert_eq!(
-        code("127.0.0.1:7446", "GET /status HTTP/1.0\r\n\r\n").await.0,
+        code("127.0.0.1:7446", "GET /status HTTP/1.0\r\n\r\n")
+            .await
+            .0,
         "200",
         "no browser sends a request without a host"
     );
     for path in ["/healthz", "/readyz", "/"] {
-        let found = code("127.0.0.1:7446", &format!("GET {path} HTTP/1.1\r\nHost: any\r\nConnection: close\r\n\r\n")).await;
-        assert_eq!(found.0, "200", "{path} holds no cluster data, and checks use any name");
+        let found = code(
+            "127.0.0.1:7446",
+            &format!("GET {path} HTTP/1.1\r\nHost: any\r\nConnection: close\r\n\r\n"),
+        )
+        .await;
+        assert_eq!(
+            found.0, "200",
+            "{path} holds no cluster data, and checks use any name"
+        );
     }
 }

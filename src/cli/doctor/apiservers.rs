@@ -25,14 +25,40 @@ type Inspections = BTreeMap<SocketAddr, Inspection>;
 /// `announced` are the apiservers that the seeds have named.
 pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
     let (found, failures) = inspect_all(facts, announced).await;
-    let answered = || if found.is_empty() { Err(skipped("no apiserver answers")) } else { Ok(&found) };
+    let answered = || {
+        if found.is_empty() {
+            Err(skipped("no apiserver answers"))
+        } else {
+            Ok(&found)
+        }
+    };
     let have_all_answered = failures.is_empty();
     let mut checks = vec![
-        ("reachable", "all endpoints answer", reachable(facts, &found, failures)),
-        ("trust", "the CA and the server name fit all certificates", answered().and_then(|found| trust(facts, found))),
-        ("names", "all certificates cover the same local names", answered().and_then(|found| names(found, have_all_answered))),
-        ("expiry", "their certificates are valid for 30 more days", answered().and_then(expiry)),
-        ("clock", "the clock agrees with those of the apiservers", answered().and_then(clock)),
+        (
+            "reachable",
+            "all endpoints answer",
+            reachable(facts, &found, failures),
+        ),
+        (
+            "trust",
+            "the CA and the server name fit all certificates",
+            answered().and_then(|found| trust(facts, found)),
+        ),
+        (
+            "names",
+            "all certificates cover the same local names",
+            answered().and_then(|found| names(found, have_all_answered)),
+        ),
+        (
+            "expiry",
+            "their certificates are valid for 30 more days",
+            answered().and_then(expiry),
+        ),
+        (
+            "clock",
+            "the clock agrees with those of the apiservers",
+            answered().and_then(clock),
+        ),
     ];
     if !facts.is_before_start {
         checks.push(("ready", "the agent finds all endpoints ready", ready(facts)));
@@ -42,16 +68,37 @@ pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
 
 async fn inspect_all(facts: &Facts, announced: Vec<Endpoint>) -> (Inspections, Vec<String>) {
     let (mut found, mut failures) = (Inspections::new(), Vec::new());
-    let Some((config, trust)) = facts.config.as_ref().zip(facts.trust.as_ref()) else { return (found, failures) };
-    let known = facts.status.as_ref().map_or(announced, |status| status.upstreams.iter().map(|one| one.endpoint).collect());
-    let known = known.iter().map(|endpoint| endpoint.addr()).chain(config.local_apiserver);
-    let mut server_names: BTreeMap<SocketAddr, Option<&str>> = known.map(|addr| (addr, None)).collect();
+    let Some((config, trust)) = facts.config.as_ref().zip(facts.trust.as_ref()) else {
+        return (found, failures);
+    };
+    let known = facts.status.as_ref().map_or(announced, |status| {
+        status.upstreams.iter().map(|one| one.endpoint).collect()
+    });
+    let known = known
+        .iter()
+        .map(|endpoint| endpoint.addr())
+        .chain(config.local_apiserver);
+    let mut server_names: BTreeMap<SocketAddr, Option<&str>> =
+        known.map(|addr| (addr, None)).collect();
     for endpoint in config.load_balancers.iter().chain(&config.static_endpoints) {
         let addrs = resolve(&endpoint.address).await;
-        failures.extend(addrs.is_empty().then(|| format!("{} has no address", endpoint.address)));
-        server_names.extend(addrs.into_iter().map(|addr| (addr, endpoint.server_name.as_deref())));
+        failures.extend(
+            addrs
+                .is_empty()
+                .then(|| format!("{} has no address", endpoint.address)),
+        );
+        server_names.extend(
+            addrs
+                .into_iter()
+                .map(|addr| (addr, endpoint.server_name.as_deref())),
+        );
     }
-    let results = join_all(server_names.iter().map(|(addr, name)| trust.inspect(&RealNet, *addr, *name))).await;
+    let results = join_all(
+        server_names
+            .iter()
+            .map(|(addr, name)| trust.inspect(&RealNet, *addr, *name)),
+    )
+    .await;
     for (addr, result) in server_names.keys().zip(results) {
         match result {
             Ok(inspection) => found.extend([(*addr, inspection)]),
@@ -62,59 +109,133 @@ async fn inspect_all(facts: &Facts, announced: Vec<Endpoint>) -> (Inspections, V
 }
 
 fn reachable(facts: &Facts, found: &Inspections, failures: Vec<String>) -> Finding {
-    facts.trust.as_ref().ok_or_else(|| skipped("needs a valid configuration"))?;
+    facts
+        .trust
+        .as_ref()
+        .ok_or_else(|| skipped("needs a valid configuration"))?;
     // In a new cluster the agents start before the apiservers.
-    let level = if found.is_empty() && !facts.is_before_start { Level::Error } else { Level::Warning };
+    let level = if found.is_empty() && !facts.is_before_start {
+        Level::Error
+    } else {
+        Level::Warning
+    };
     none_of(level, failures)?;
-    none_of(level, found.is_empty().then(|| "no endpoint is known".into()))?;
+    none_of(
+        level,
+        found.is_empty().then(|| "no endpoint is known".into()),
+    )?;
     Ok(list(found.keys()))
 }
 
-fn problems(level: Level, found: &Inspections, problem: impl Fn(&Inspection) -> Option<String>) -> Finding {
-    none_of(level, found.iter().filter_map(|(addr, inspection)| Some(format!("{addr}: {}", problem(inspection)?))))
+fn problems(
+    level: Level,
+    found: &Inspections,
+    problem: impl Fn(&Inspection) -> Option<String>,
+) -> Finding {
+    none_of(
+        level,
+        found
+            .iter()
+            .filter_map(|(addr, inspection)| Some(format!("{addr}: {}", problem(inspection)?))),
+    )
 }
 
 fn trust(facts: &Facts, found: &Inspections) -> Finding {
     if !facts.trust.as_ref().is_some_and(Trust::has_ca) {
         return Err(skipped("needs a CA"));
     }
-    problems(Level::Error, found, |inspection| inspection.rejection.clone())
+    problems(Level::Error, found, |inspection| {
+        inspection.rejection.clone()
+    })
 }
 
 /// A name that only some certificates cover works until the agent chooses another apiserver.
 fn names(found: &Inspections, have_all_answered: bool) -> Finding {
-    let of_any: BTreeSet<&str> = found.values().flat_map(|inspection| &inspection.names).map(String::as_str).collect();
+    let of_any: BTreeSet<&str> = found
+        .values()
+        .flat_map(|inspection| &inspection.names)
+        .map(String::as_str)
+        .collect();
     problems(Level::Warning, found, |inspection| {
-        let missing = list(LOCAL_NAMES.iter().filter(|name| of_any.contains(*name) && !inspection.names.contains(**name)));
+        let missing = list(
+            LOCAL_NAMES
+                .iter()
+                .filter(|name| of_any.contains(*name) && !inspection.names.contains(**name)),
+        );
         (!missing.is_empty()).then(|| format!("lacks {missing}, which other certificates cover"))
     })?;
-    let of_all = list(of_any.iter().filter(|name| found.values().all(|inspection| inspection.names.contains(**name))));
+    let of_all = list(of_any.iter().filter(|name| {
+        found
+            .values()
+            .all(|inspection| inspection.names.contains(**name))
+    }));
     match (of_all.is_empty(), have_all_answered) {
         (true, _) => Err(warning("no name is in all certificates")),
-        (false, false) => Err(skipped(format!("some endpoints do not answer; the others cover {of_all}"))),
+        (false, false) => Err(skipped(format!(
+            "some endpoints do not answer; the others cover {of_all}"
+        ))),
         (false, true) => Ok(format!("all cover {of_all}")),
     }
 }
 
 fn expiry(found: &Inspections) -> Finding {
-    let days = |inspection: &Inspection| inspection.remaining_validity.unwrap_or_default().as_secs() / 86_400;
-    problems(Level::Error, found, |inspection| inspection.validity_problem.clone())?;
-    problems(Level::Warning, found, |one| (days(one) < MIN_DAYS_LEFT).then(|| format!("{} days left", days(one))))?;
-    Ok(format!("{} days left", found.values().map(days).min().unwrap_or_default()))
+    let days = |inspection: &Inspection| {
+        inspection.remaining_validity.unwrap_or_default().as_secs() / 86_400
+    };
+    problems(Level::Error, found, |inspection| {
+        inspection.validity_problem.clone()
+    })?;
+    problems(Level::Warning, found, |one| {
+        (days(one) < MIN_DAYS_LEFT).then(|| format!("{} days left", days(one)))
+    })?;
+    Ok(format!(
+        "{} days left",
+        found.values().map(days).min().unwrap_or_default()
+    ))
 }
 
 fn clock(found: &Inspections) -> Finding {
-    found.values().find_map(|inspection| inspection.clock_offset).ok_or_else(|| skipped("no answer has a date"))?;
+    found
+        .values()
+        .find_map(|inspection| inspection.clock_offset)
+        .ok_or_else(|| skipped("no answer has a date"))?;
     problems(Level::Warning, found, |inspection| {
-        let offset = inspection.clock_offset.filter(|offset| offset.abs() > MAX_CLOCK_OFFSET_S)?;
-        Some(format!("its clock is {:.0} s {} this node's", offset.abs(), if offset > 0.0 { "ahead of" } else { "behind" }))
+        let offset = inspection
+            .clock_offset
+            .filter(|offset| offset.abs() > MAX_CLOCK_OFFSET_S)?;
+        Some(format!(
+            "its clock is {:.0} s {} this node's",
+            offset.abs(),
+            if offset > 0.0 { "ahead of" } else { "behind" }
+        ))
     })
 }
 
 fn ready(facts: &Facts) -> Finding {
     let status = facts.status()?;
-    let others = status.upstreams.iter().filter(|upstream| upstream.state != HealthState::Ready);
-    let level = if status.can_serve() { Level::Warning } else { Level::Error };
-    none_of(level, others.map(|upstream| format!("{} is {}: {}", upstream.endpoint, upstream.state.as_str(), upstream.reason)))?;
-    if status.can_serve() { Ok(String::new()) } else { Err(error("no endpoint can take connections")) }
+    let others = status
+        .upstreams
+        .iter()
+        .filter(|upstream| upstream.state != HealthState::Ready);
+    let level = if status.can_serve() {
+        Level::Warning
+    } else {
+        Level::Error
+    };
+    none_of(
+        level,
+        others.map(|upstream| {
+            format!(
+                "{} is {}: {}",
+                upstream.endpoint,
+                upstream.state.as_str(),
+                upstream.reason
+            )
+        }),
+    )?;
+    if status.can_serve() {
+        Ok(String::new())
+    } else {
+        Err(error("no endpoint can take connections"))
+    }
 }

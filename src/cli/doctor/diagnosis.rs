@@ -24,7 +24,8 @@ pub(super) enum Level {
     Error,
 }
 
-/// The details of a successful check, or its problem. A problem is an [`Err`], so that `?` ends the check at the first problem.
+/// The details of a successful check, or its problem. A problem is an [`Err`], so that `?` ends the
+/// check at the first problem.
 pub(super) type Finding = Result<String, Problem>;
 
 pub(super) struct Problem {
@@ -33,18 +34,28 @@ pub(super) struct Problem {
 }
 
 pub(super) fn skipped(reason: impl fmt::Display) -> Problem {
-    Problem { level: Level::Skipped, detail: reason.to_string() }
+    Problem {
+        level: Level::Skipped,
+        detail: reason.to_string(),
+    }
 }
 
 pub(super) fn warning(problem: impl fmt::Display) -> Problem {
-    Problem { level: Level::Warning, detail: problem.to_string() }
+    Problem {
+        level: Level::Warning,
+        detail: problem.to_string(),
+    }
 }
 
 pub(super) fn error(problem: impl fmt::Display) -> Problem {
-    Problem { level: Level::Error, detail: problem.to_string() }
+    Problem {
+        level: Level::Error,
+        detail: problem.to_string(),
+    }
 }
 
-/// Succeeds without details if there is no problem. Otherwise lists the first ten problems, one on each line.
+/// Succeeds without details if there is no problem. Otherwise lists the first ten problems, one on
+/// each line.
 pub(super) fn none_of(level: Level, problems: impl IntoIterator<Item = String>) -> Finding {
     const MAX_LINES: usize = 10;
     let mut lines: Vec<String> = problems.into_iter().collect();
@@ -52,7 +63,14 @@ pub(super) fn none_of(level: Level, problems: impl IntoIterator<Item = String>) 
         let more = lines.drain(MAX_LINES..).count();
         lines.push(format!("and {more} more"));
     }
-    if lines.is_empty() { Ok(String::new()) } else { Err(Problem { level, detail: lines.join("\n") }) }
+    if lines.is_empty() {
+        Ok(String::new())
+    } else {
+        Err(Problem {
+            level,
+            detail: lines.join("\n"),
+        })
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -79,25 +97,50 @@ struct Check {
 
 impl Category {
     /// Takes the id, the description and the finding of each check.
-    pub(super) fn new(name: &'static str, checks: impl IntoIterator<Item = (&'static str, &'static str, Finding)>) -> Category {
-        let directory = if Path::new(INSTALLED).join(PAGE).exists() { INSTALLED } else { "" };
-        let check = |(id, description, finding): (_, _, Finding)| {
-            let (result, detail) =
-                finding.map_or_else(|problem| (problem.level, problem.detail), |detail| (Level::Success, detail));
-            Check { id, description, result, detail, hint: format!("{directory}{PAGE}#{id}") }
+    pub(super) fn new(
+        name: &'static str,
+        checks: impl IntoIterator<Item = (&'static str, &'static str, Finding)>,
+    ) -> Category {
+        let directory = if Path::new(INSTALLED).join(PAGE).exists() {
+            INSTALLED
+        } else {
+            ""
         };
-        Category { name, checks: checks.into_iter().map(check).collect() }
+        let check = |(id, description, finding): (_, _, Finding)| {
+            let (result, detail) = finding.map_or_else(
+                |problem| (problem.level, problem.detail),
+                |detail| (Level::Success, detail),
+            );
+            Check {
+                id,
+                description,
+                result,
+                detail,
+                hint: format!("{directory}{PAGE}#{id}"),
+            }
+        };
+        Category {
+            name,
+            checks: checks.into_iter().map(check).collect(),
+        }
     }
 }
 
 impl Diagnosis {
     pub(super) fn new(categories: Vec<Category>) -> Diagnosis {
-        Diagnosis { success: count(&categories, Level::Error) == 0, categories }
+        Diagnosis {
+            success: count(&categories, Level::Error) == 0,
+            categories,
+        }
     }
 }
 
 fn count(categories: &[Category], level: Level) -> usize {
-    categories.iter().flat_map(|category| &category.checks).filter(|check| check.result == level).count()
+    categories
+        .iter()
+        .flat_map(|category| &category.checks)
+        .filter(|check| check.result == level)
+        .count()
 }
 
 impl fmt::Display for Diagnosis {
@@ -107,14 +150,20 @@ impl fmt::Display for Diagnosis {
             checks.iter().try_for_each(|check| check.fmt(f))?;
             writeln!(f)?;
         }
-        let [errors, warnings] = [Level::Error, Level::Warning].map(|level| count(&self.categories, level));
+        let [errors, warnings] =
+            [Level::Error, Level::Warning].map(|level| count(&self.categories, level));
         writeln!(f, "Errors: {errors}. Warnings: {warnings}.")
     }
 }
 
 impl fmt::Display for Check {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Check { description, detail, hint, .. } = self;
+        let Check {
+            description,
+            detail,
+            hint,
+            ..
+        } = self;
         let label = match self.result {
             Level::Success if detail.is_empty() => return writeln!(f, "ok    {description}"),
             Level::Success => return writeln!(f, "ok    {description} ({})", printable(detail)),
@@ -123,7 +172,9 @@ impl fmt::Display for Check {
             Level::Error => "FAIL",
         };
         writeln!(f, "{label}  not true: {description}")?;
-        detail.lines().try_for_each(|line| writeln!(f, "        {}", printable(line)))?;
+        detail
+            .lines()
+            .try_for_each(|line| writeln!(f, "        {}", printable(line)))?;
         writeln!(f, "        see {hint}")
     }
 }

@@ -1,6 +1,8 @@
-//! `prismesh doctor`: checks this node and its view of the cluster, and changes nothing. `docs/DOCTOR.md` explains each check.
+//! `prismesh doctor`: checks this node and its view of the cluster, and changes nothing.
+//! `docs/DOCTOR.md` explains each check.
 //!
-//! Each file is one category of checks. A check runs whenever its own inputs exist, so that one mistake does not hide the others.
+//! Each file is one category of checks. A check runs whenever its own inputs exist, so that one
+//! mistake does not hide the others.
 
 use clap::{Args, ValueEnum};
 
@@ -55,11 +57,15 @@ struct Facts {
 
 impl Facts {
     fn config(&self) -> Result<&Config, Problem> {
-        self.config.as_ref().ok_or_else(|| skipped("needs a valid configuration"))
+        self.config
+            .as_ref()
+            .ok_or_else(|| skipped("needs a valid configuration"))
     }
 
     fn status(&self) -> Result<&Status, Problem> {
-        self.status.as_ref().ok_or_else(|| skipped("needs a running agent"))
+        self.status
+            .as_ref()
+            .ok_or_else(|| skipped("needs a running agent"))
     }
 }
 
@@ -68,18 +74,32 @@ impl Doctor {
         let diagnosis = runtime()?.block_on(examine(&self.settings.sources(), self.pre));
         let printed = print(&match self.output {
             Format::Text => diagnosis.to_string(),
-            Format::Json => serde_json::to_string_pretty(&diagnosis).map_err(anyhow::Error::from)? + "\n",
+            Format::Json => {
+                serde_json::to_string_pretty(&diagnosis).map_err(anyhow::Error::from)? + "\n"
+            }
         });
-        if diagnosis.success { printed } else { Err(Failure::Reported(1)) }
+        if diagnosis.success {
+            printed
+        } else {
+            Err(Failure::Reported(1))
+        }
     }
 }
 
 pub(super) async fn examine(sources: &Sources, is_before_start: bool) -> Diagnosis {
-    let mut facts = Facts { is_before_start, ..Facts::default() };
+    let mut facts = Facts {
+        is_before_start,
+        ..Facts::default()
+    };
     let configuration = configuration::check(&mut facts, sources).await;
     let service = service::check(&mut facts, &AdminClient(sources.clone())).await;
     let (gossip, announced) = gossip::check(&facts).await;
-    let mut categories = vec![configuration, service, gossip, apiservers::check(&facts, announced).await];
+    let mut categories = vec![
+        configuration,
+        service,
+        gossip,
+        apiservers::check(&facts, announced).await,
+    ];
     if !is_before_start {
         categories.push(clients::check(&facts).await);
     }

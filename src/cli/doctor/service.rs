@@ -12,16 +12,30 @@ use crate::world::real::socket_table::{Holder, Protocol, listeners};
 /// Enough for about 2,000 connections.
 const MIN_DESCRIPTORS: f64 = 4096.0;
 /// In the order of their precedence.
-const UNIT_DIRECTORIES: [&str; 4] =
-    ["/etc/systemd/system", "/run/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
+const UNIT_DIRECTORIES: [&str; 4] = [
+    "/etc/systemd/system",
+    "/run/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+];
 
 pub(super) async fn check(facts: &mut Facts, agent: &AdminClient) -> Category {
     let mut checks = Vec::new();
     if !facts.is_before_start {
         checks.extend([
             ("agent", "the agent answers", ask(facts, agent).await),
-            ("notes", "the agent reports no problem", facts.status().and_then(|one| none_of(Level::Warning, one.notes.clone()))),
-            ("descriptors", "the agent may open enough files", descriptors(agent).await),
+            (
+                "notes",
+                "the agent reports no problem",
+                facts
+                    .status()
+                    .and_then(|one| none_of(Level::Warning, one.notes.clone())),
+            ),
+            (
+                "descriptors",
+                "the agent may open enough files",
+                descriptors(agent).await,
+            ),
         ]);
     }
     checks.push(("ports", "no other program uses the ports", ports(facts)));
@@ -30,61 +44,140 @@ pub(super) async fn check(facts: &mut Facts, agent: &AdminClient) -> Category {
 }
 
 async fn ask(facts: &mut Facts, agent: &AdminClient) -> Finding {
-    let status = facts.status.insert(agent.status().await.map_err(error)?.parsed);
-    facts.peers = status.peers.iter().filter(|peer| peer.alive).cloned().collect();
-    if let Some(config) =
-        facts.config.as_ref().filter(|config| (&config.cluster, &config.node) != (&status.cluster, &status.node))
+    let status = facts
+        .status
+        .insert(agent.status().await.map_err(error)?.parsed);
+    facts.peers = status
+        .peers
+        .iter()
+        .filter(|peer| peer.alive)
+        .cloned()
+        .collect();
+    if let Some(config) = facts
+        .config
+        .as_ref()
+        .filter(|config| (&config.cluster, &config.node) != (&status.cluster, &status.node))
     {
-        let running = format!("it runs as node {} of cluster {}", status.node, status.cluster);
-        return Err(warning(format!("{running}, but the configuration says {} of {}; restart it", config.node, config.cluster)));
+        let running = format!(
+            "it runs as node {} of cluster {}",
+            status.node, status.cluster
+        );
+        return Err(warning(format!(
+            "{running}, but the configuration says {} of {}; restart it",
+            config.node, config.cluster
+        )));
     }
     Ok(format!("{} at {}", status.role.as_str(), status.admin))
 }
 
 async fn descriptors(agent: &AdminClient) -> Finding {
-    let metrics = agent.metrics().await.map_err(|_| skipped("needs a running agent"))?;
-    let value = |name: &str| metrics.lines().find_map(|line| line.strip_prefix(name)?.parse::<f64>().ok());
-    let (open, max) =
-        value("process_open_fds ").zip(value("process_max_fds ")).ok_or_else(|| skipped("the agent has no /proc"))?;
+    let metrics = agent
+        .metrics()
+        .await
+        .map_err(|_| skipped("needs a running agent"))?;
+    let value = |name: &str| {
+        metrics
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.parse::<f64>().ok())
+    };
+    let (open, max) = value("process_open_fds ")
+        .zip(value("process_max_fds "))
+        .ok_or_else(|| skipped("the agent has no /proc"))?;
     let usage = format!("{open} of {max} in use");
-    if max < MIN_DESCRIPTORS || open > 0.8 * max { Err(warning(format!("{usage}; raise LimitNOFILE"))) } else { Ok(usage) }
+    if max < MIN_DESCRIPTORS || open > 0.8 * max {
+        Err(warning(format!("{usage}; raise LimitNOFILE")))
+    } else {
+        Ok(usage)
+    }
 }
 
 fn ports(facts: &Facts) -> Finding {
     let config = facts.config()?;
-    let tcp = config.listen.iter().chain([&config.admin]).map(|listen| (Protocol::Tcp, listen.addr));
-    let udp = config.gossip.iter().map(|gossip| (Protocol::Udp, gossip.listen.addr));
+    let tcp = config
+        .listen
+        .iter()
+        .chain([&config.admin])
+        .map(|listen| (Protocol::Tcp, listen.addr));
+    let udp = config
+        .gossip
+        .iter()
+        .map(|gossip| (Protocol::Udp, gossip.listen.addr));
     let problem = |(protocol, addr)| {
         // systemd holds the sockets of a socket unit.
         let is_own = |holder: &Holder| holder.is_prismesh() || holder.pid == 1;
         let is_agents = facts.status.as_ref().is_some_and(|status| {
-            protocol == Protocol::Udp && status.gossip.is_some() || status.admin == addr || status.listen.contains(&addr)
+            protocol == Protocol::Udp && status.gossip.is_some()
+                || status.admin == addr
+                || status.listen.contains(&addr)
         });
-        let holders = if is_agents { None } else { listeners(protocol, addr) }?;
-        let names = if holders.is_empty() { "a process that only root can see".to_owned() } else { list(&holders) };
+        let holders = if is_agents {
+            None
+        } else {
+            listeners(protocol, addr)
+        }?;
+        let names = if holders.is_empty() {
+            "a process that only root can see".to_owned()
+        } else {
+            list(&holders)
+        };
         (!holders.iter().any(is_own)).then(|| format!("{addr} is used by {names}"))
     };
     none_of(Level::Error, tcp.chain(udp).filter_map(problem))
 }
 
 fn unit(facts: &Facts) -> Finding {
-    let in_directories = |name: &'static str| UNIT_DIRECTORIES.iter().map(move |directory| Path::new(directory).join(name));
-    let unit =
-        in_directories("prismesh.service").find(|path| path.exists()).ok_or_else(|| skipped("there is no prismesh.service"))?;
-    let drop_ins = in_directories("prismesh.service.d").flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
-    let mut drop_ins: Vec<PathBuf> =
-        drop_ins.filter(|path| path.extension().is_some_and(|extension| extension == "conf")).collect();
+    let in_directories = |name: &'static str| {
+        UNIT_DIRECTORIES
+            .iter()
+            .map(move |directory| Path::new(directory).join(name))
+    };
+    let unit = in_directories("prismesh.service")
+        .find(|path| path.exists())
+        .ok_or_else(|| skipped("there is no prismesh.service"))?;
+    let drop_ins = in_directories("prismesh.service.d")
+        .flat_map(fs::read_dir)
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    let mut drop_ins: Vec<PathBuf> = drop_ins
+        .filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "conf")
+        })
+        .collect();
     drop_ins.sort_by_key(|path| path.file_name().map(ToOwned::to_owned));
-    let text = [&unit].into_iter().chain(&drop_ins).flat_map(fs::read_to_string).collect::<Vec<_>>().join("\n");
+    let text = [&unit]
+        .into_iter()
+        .chain(&drop_ins)
+        .flat_map(fs::read_to_string)
+        .collect::<Vec<_>>()
+        .join("\n");
     let directives = || text.lines().filter_map(|line| line.split_once('='));
     // As in systemd, the last assignment wins.
-    let value = |name: &str| directives().rfind(|(key, _)| key.trim() == name).map(|(_, value)| value.trim());
-    let is_enabled = in_directories("multi-user.target.wants/prismesh.service").any(|link| link.exists());
+    let value = |name: &str| {
+        directives()
+            .rfind(|(key, _)| key.trim() == name)
+            .map(|(_, value)| value.trim())
+    };
+    let is_enabled =
+        in_directories("multi-user.target.wants/prismesh.service").any(|link| link.exists());
     let problems = [
-        (value("Type") != Some("notify"), "its Type is not notify, so kubelet may start before the agent listens"),
-        (value("Restart") != Some("always"), "it lacks Restart=always"),
-        (!is_enabled && !facts.is_before_start, "it is not enabled, so it does not start after a reboot"),
+        (
+            value("Type") != Some("notify"),
+            "its Type is not notify, so kubelet may start before the agent listens",
+        ),
+        (
+            value("Restart") != Some("always"),
+            "it lacks Restart=always",
+        ),
+        (
+            !is_enabled && !facts.is_before_start,
+            "it is not enabled, so it does not start after a reboot",
+        ),
     ];
     let problems = problems.iter().filter(|(applies, _)| *applies);
-    none_of(Level::Warning, problems.map(|(_, problem)| format!("{}: {problem}", unit.display())))
+    none_of(
+        Level::Warning,
+        problems.map(|(_, problem)| format!("{}: {problem}", unit.display())),
+    )
 }

@@ -30,7 +30,9 @@ impl Store for Files {
         let answer = match self.0.get(path) {
             None => Err(io::ErrorKind::NotFound.into()),
             Some((None, _)) => Err(io::ErrorKind::PermissionDenied.into()),
-            Some((Some(content), _)) if content.len() > max => Err(io::ErrorKind::FileTooLarge.into()),
+            Some((Some(content), _)) if content.len() > max => {
+                Err(io::ErrorKind::FileTooLarge.into())
+            }
             Some((Some(content), _)) => Ok(content.clone()),
         };
         Box::pin(async { answer })
@@ -41,7 +43,11 @@ impl Store for Files {
     }
 
     fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
-        let access = self.0.get(path).map(|(_, mode)| Access { owner: self.user(), mode: *mode, link_owners: [].into() });
+        let access = self.0.get(path).map(|(_, mode)| Access {
+            owner: self.user(),
+            mode: *mode,
+            link_owners: [].into(),
+        });
         Box::pin(async { access.ok_or_else(|| io::ErrorKind::NotFound.into()) })
     }
 }
@@ -68,7 +74,10 @@ fn flags(line: &str) -> Layer {
     let mut words = line.split_whitespace();
     while let (Some(name), Some(value)) = (words.next(), words.next()) {
         let flag = name.trim_start_matches("--");
-        let setting = Setting::ALL.into_iter().find(|setting| setting.about().flag == flag).unwrap();
+        let setting = Setting::ALL
+            .into_iter()
+            .find(|setting| setting.about().flag == flag)
+            .unwrap();
         values.entry(setting).or_default().push(value);
     }
     let mut layer = Layer::default();
@@ -79,11 +88,19 @@ fn flags(line: &str) -> Layer {
 }
 
 fn sources(line: &str) -> Sources {
-    Sources { flags: flags(line), hostname: Some("host".to_owned()), ..Sources::default() }
+    Sources {
+        flags: flags(line),
+        hostname: Some("host".to_owned()),
+        ..Sources::default()
+    }
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(future)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap()
+        .block_on(future)
 }
 
 fn load(line: &str) -> Result<Loaded, String> {
@@ -107,32 +124,89 @@ fn the_defaults_are_the_documented_ones() {
     let config = good("");
     let shown = |listen: &Listen| (listen.addr.to_string(), listen.is_explicit);
     let listen: Vec<_> = config.listen.iter().map(shown).collect();
-    assert_eq!(listen, [("127.0.0.1:7445".to_owned(), false), ("[::1]:7445".to_owned(), false)]);
+    assert_eq!(
+        listen,
+        [
+            ("127.0.0.1:7445".to_owned(), false),
+            ("[::1]:7445".to_owned(), false)
+        ]
+    );
     assert_eq!(shown(&config.admin), ("127.0.0.1:7446".to_owned(), false));
-    assert_eq!(shown(&config.gossip.as_ref().unwrap().listen), ("[::]:7447".to_owned(), false));
-    assert_eq!((config.node.as_str(), config.server_name.as_str(), config.log_level.as_str()), ("host", "kubernetes", "info"));
-    assert_eq!((config.state_dir.as_path(), config.log_format), (Path::new("/var/lib/prismesh"), LogFormat::Human));
-    assert_eq!((config.apiservers.len(), config.local_apiserver, config.max_connections), (0, None, None));
+    assert_eq!(
+        shown(&config.gossip.as_ref().unwrap().listen),
+        ("[::]:7447".to_owned(), false)
+    );
+    assert_eq!(
+        (
+            config.node.as_str(),
+            config.server_name.as_str(),
+            config.log_level.as_str()
+        ),
+        ("host", "kubernetes", "info")
+    );
+    assert_eq!(
+        (config.state_dir.as_path(), config.log_format),
+        (Path::new("/var/lib/prismesh"), LogFormat::Human)
+    );
+    assert_eq!(
+        (
+            config.apiservers.len(),
+            config.local_apiserver,
+            config.max_connections
+        ),
+        (0, None, None)
+    );
 }
 
 #[test]
 fn flags_override_the_environment_which_overrides_the_file() {
-    let files =
-        files().with("/c.yaml", 0o644, "cluster: file\nnode: file\nlog-level: warn\nseeds: [\"f1:1\", \"f2:2\"]\nkeyring: /k\n");
-    let environment = [("PRISMESH_NODE", "env"), ("PRISMESH_LOG_LEVEL", "error"), ("PRISMESH_CA", "/ca")];
+    let files = files().with(
+        "/c.yaml",
+        0o644,
+        "cluster: file\nnode: file\nlog-level: warn\nseeds: [\"f1:1\", \"f2:2\"]\nkeyring: /k\n",
+    );
+    let environment = [
+        ("PRISMESH_NODE", "env"),
+        ("PRISMESH_LOG_LEVEL", "error"),
+        ("PRISMESH_CA", "/ca"),
+    ];
     let sources = Sources {
         file: Some("/c.yaml".into()),
-        environment: environment.map(|(name, value)| (OsString::from(name), OsString::from(value))).to_vec(),
+        environment: environment
+            .map(|(name, value)| (OsString::from(name), OsString::from(value)))
+            .to_vec(),
         flags: flags("--log-level debug --seed x:9"),
         hostname: None,
     };
     let loaded = block_on(Config::load(&sources, &files)).unwrap();
     let origin = |setting| loaded.effective.get(setting).unwrap().origin.to_string();
-    assert_eq!((loaded.config.cluster.as_str(), origin(Setting::Cluster).as_str()), ("file", "/c.yaml:1"));
-    assert_eq!((loaded.config.node.as_str(), origin(Setting::Node).as_str()), ("env", "environment PRISMESH_NODE"));
-    assert_eq!((loaded.config.log_level.as_str(), origin(Setting::LogLevel).as_str()), ("debug", "flag --log-level"));
+    assert_eq!(
+        (
+            loaded.config.cluster.as_str(),
+            origin(Setting::Cluster).as_str()
+        ),
+        ("file", "/c.yaml:1")
+    );
+    assert_eq!(
+        (loaded.config.node.as_str(), origin(Setting::Node).as_str()),
+        ("env", "environment PRISMESH_NODE")
+    );
+    assert_eq!(
+        (
+            loaded.config.log_level.as_str(),
+            origin(Setting::LogLevel).as_str()
+        ),
+        ("debug", "flag --log-level")
+    );
     assert_eq!(origin(Setting::StateDir), "default");
-    let seeds: Vec<String> = loaded.config.gossip.unwrap().seeds.iter().map(ToString::to_string).collect();
+    let seeds: Vec<String> = loaded
+        .config
+        .gossip
+        .unwrap()
+        .seeds
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     assert_eq!(seeds, ["x:9"], "a list replaces the one of a lower source");
     assert_eq!(loaded.config.file.as_deref(), Some(Path::new("/c.yaml")));
 }
@@ -144,15 +218,39 @@ fn an_invalid_value_in_the_file_is_reported_with_its_line() {
             "cluster: a\nlisten:\n  - 127.0.0.1:1\n  - 127.0.0.1:70000\n",
             "/c.yaml:4: listen: \"70000\" is not a port, which is 0 to 65535; ",
         ),
-        ("max-connections: many\n", "/c.yaml:1: max-connections: \"many\" is not a number of connections; "),
-        ("\n\nallow-cidrs: [\"10.0.0.0/40\"]\n", "/c.yaml:3: allow-cidrs: \"10.0.0.0/40\" is not a network; "),
+        (
+            "max-connections: many\n",
+            "/c.yaml:1: max-connections: \"many\" is not a number of connections; ",
+        ),
+        (
+            "\n\nallow-cidrs: [\"10.0.0.0/40\"]\n",
+            "/c.yaml:3: allow-cidrs: \"10.0.0.0/40\" is not a network; ",
+        ),
         ("colour: red\n", "/c.yaml:1: unknown setting \"colour\"; "),
-        ("listen: []\n", "/c.yaml:1: listen: no address to listen on; "),
+        (
+            "listen: []\n",
+            "/c.yaml:1: listen: no address to listen on; ",
+        ),
     ] {
         // The flags provide what is required, so that each text has only one fault.
-        let sources = Sources { file: Some("/c.yaml".into()), ..sources("--keyring /k --ca /ca") };
-        let sources = if text.contains("cluster") { sources } else { Sources { flags: flags(GOOD), ..sources } };
-        let error = block_on(Config::load(&sources, &files().with("/c.yaml", 0o644, text))).unwrap_err().to_string();
+        let sources = Sources {
+            file: Some("/c.yaml".into()),
+            ..sources("--keyring /k --ca /ca")
+        };
+        let sources = if text.contains("cluster") {
+            sources
+        } else {
+            Sources {
+                flags: flags(GOOD),
+                ..sources
+            }
+        };
+        let error = block_on(Config::load(
+            &sources,
+            &files().with("/c.yaml", 0o644, text),
+        ))
+        .unwrap_err()
+        .to_string();
         assert!(error.starts_with(complaint), "{error}");
     }
 }
@@ -160,10 +258,18 @@ fn an_invalid_value_in_the_file_is_reported_with_its_line() {
 #[test]
 fn a_missing_unreadable_or_too_long_file_is_rejected_by_name() {
     let with = |files: Files| {
-        let sources = Sources { file: Some("/c".into()), ..sources(GOOD) };
-        block_on(Config::load(&sources, &files)).unwrap_err().to_string()
+        let sources = Sources {
+            file: Some("/c".into()),
+            ..sources(GOOD)
+        };
+        block_on(Config::load(&sources, &files))
+            .unwrap_err()
+            .to_string()
     };
-    assert!(with(files()).starts_with("/c: the configuration file (--config, PRISMESH_CONFIG) does not exist; "));
+    assert!(
+        with(files())
+            .starts_with("/c: the configuration file (--config, PRISMESH_CONFIG) does not exist; ")
+    );
     assert!(with(files().with_unreadable("/c")).contains("permission denied"));
     assert!(with(files().with("/c", 0o644, vec![b'#'; 2 * 1024 * 1024])).contains("longer than"));
 }
@@ -171,29 +277,55 @@ fn a_missing_unreadable_or_too_long_file_is_rejected_by_name() {
 #[test]
 fn the_cluster_is_required_and_a_node_name_is_printable() {
     assert!(
-        load("--keyring /k")
-            .unwrap_err()
-            .starts_with("cluster: not set, and it is required; give --cluster ID, PRISMESH_CLUSTER")
+        load("--keyring /k").unwrap_err().starts_with(
+            "cluster: not set, and it is required; give --cluster ID, PRISMESH_CLUSTER"
+        )
     );
-    assert!(rejected(&format!("--cluster {}", "c".repeat(65))).starts_with("flag --cluster: the cluster's ID has 65 bytes"));
+    assert!(
+        rejected(&format!("--cluster {}", "c".repeat(65)))
+            .starts_with("flag --cluster: the cluster's ID has 65 bytes")
+    );
     assert!(rejected("--node knöten").contains("is not a node name"));
 }
 
 #[test]
 fn gossip_needs_a_keyring_unless_it_is_off() {
     let error = load("--cluster a").unwrap_err();
-    assert!(error.starts_with("keyring: not set") && error.contains("--gossip-listen off"), "{error}");
-    assert_eq!(load("--cluster a --gossip-listen off --seed a:1").unwrap().config.gossip, None);
+    assert!(
+        error.starts_with("keyring: not set") && error.contains("--gossip-listen off"),
+        "{error}"
+    );
+    assert_eq!(
+        load("--cluster a --gossip-listen off --seed a:1")
+            .unwrap()
+            .config
+            .gossip,
+        None
+    );
 }
 
 #[test]
 fn a_keyring_that_others_can_read_is_rejected() {
     for mode in [0o640, 0o604, 0o644, 0o620, 0o601] {
-        let error = block_on(Config::load(&sources(GOOD), &files().with("/k", mode, "key"))).unwrap_err().to_string();
-        assert!(error.contains("is open to others") && error.ends_with("chmod 600 /k"), "{error}");
+        let error = block_on(Config::load(
+            &sources(GOOD),
+            &files().with("/k", mode, "key"),
+        ))
+        .unwrap_err()
+        .to_string();
+        assert!(
+            error.contains("is open to others") && error.ends_with("chmod 600 /k"),
+            "{error}"
+        );
     }
     for mode in [0o600, 0o400] {
-        assert!(block_on(Config::load(&sources(GOOD), &files().with("/k", mode, "key"))).is_ok());
+        assert!(
+            block_on(Config::load(
+                &sources(GOOD),
+                &files().with("/k", mode, "key")
+            ))
+            .is_ok()
+        );
     }
 }
 
@@ -201,28 +333,71 @@ fn a_keyring_that_others_can_read_is_rejected() {
 fn an_unreadable_keyring_is_missing_and_an_empty_one_is_rejected() {
     let missing = load(&format!("{GOOD} --keyring /none")).unwrap().missing;
     let message = missing[0].error.to_string();
-    assert_eq!(message, "flag --keyring: /none does not exist; write the path of an existing file");
-    let missing = block_on(Config::load(&sources(GOOD), &files().with_unreadable("/k"))).unwrap().missing;
-    assert!(missing[0].error.to_string().contains("cannot be read: permission denied"));
-    let with = |files: Files| block_on(Config::load(&sources(GOOD), &files)).unwrap_err().to_string();
+    assert_eq!(
+        message,
+        "flag --keyring: /none does not exist; write the path of an existing file"
+    );
+    let missing = block_on(Config::load(&sources(GOOD), &files().with_unreadable("/k")))
+        .unwrap()
+        .missing;
+    assert!(
+        missing[0]
+            .error
+            .to_string()
+            .contains("cannot be read: permission denied")
+    );
+    let with = |files: Files| {
+        block_on(Config::load(&sources(GOOD), &files))
+            .unwrap_err()
+            .to_string()
+    };
     assert!(with(files().with("/k", 0o600, " \n")).contains("is empty"));
 }
 
 #[test]
 fn a_dialled_address_names_one_host_and_port() {
-    for setting in ["--apiserver", "--load-balancer", "--static-endpoint", "--seed", "--gossip-advertise"] {
-        assert!(rejected(&format!("{setting} 10.0.0.1:0")).contains("port 0 cannot be dialled"), "{setting}");
-        assert!(rejected(&format!("{setting} 10.0.0.1:70000")).contains("is not a port"), "{setting}");
-        assert!(rejected(&format!("{setting} 0.0.0.0:6443")).contains("cannot be dialled"), "{setting}");
-        assert!(rejected(&format!("{setting} [::]:6443")).contains("cannot be dialled"), "{setting}");
+    for setting in [
+        "--apiserver",
+        "--load-balancer",
+        "--static-endpoint",
+        "--seed",
+        "--gossip-advertise",
+    ] {
+        assert!(
+            rejected(&format!("{setting} 10.0.0.1:0")).contains("port 0 cannot be dialled"),
+            "{setting}"
+        );
+        assert!(
+            rejected(&format!("{setting} 10.0.0.1:70000")).contains("is not a port"),
+            "{setting}"
+        );
+        assert!(
+            rejected(&format!("{setting} 0.0.0.0:6443")).contains("cannot be dialled"),
+            "{setting}"
+        );
+        assert!(
+            rejected(&format!("{setting} [::]:6443")).contains("cannot be dialled"),
+            "{setting}"
+        );
     }
-    let config = good("--listen 127.0.0.1:0 --listen [::1]:0 --admin 127.0.0.1:0 --gossip-listen 127.0.0.1:0");
-    assert!(config.listen.iter().chain([&config.admin]).all(|listen| listen.is_explicit && listen.addr.port() == 0));
+    let config = good(
+        "--listen 127.0.0.1:0 --listen [::1]:0 --admin 127.0.0.1:0 --gossip-listen 127.0.0.1:0",
+    );
+    assert!(
+        config
+            .listen
+            .iter()
+            .chain([&config.admin])
+            .all(|listen| listen.is_explicit && listen.addr.port() == 0)
+    );
 }
 
 #[test]
 fn an_address_given_to_two_listeners_is_rejected() {
-    assert!(rejected("--listen 127.0.0.1:7000 --admin 127.0.0.1:7000").contains("is a listen address too"));
+    assert!(
+        rejected("--listen 127.0.0.1:7000 --admin 127.0.0.1:7000")
+            .contains("is a listen address too")
+    );
     assert!(rejected("--admin 127.0.0.1:7445").contains("is a listen address too"));
     assert!(rejected("--listen 127.0.0.1:7000 --listen 127.0.0.1:7000").contains("is given twice"));
 }
@@ -240,7 +415,10 @@ fn the_own_proxy_listener_is_rejected_as_an_endpoint() {
         "--listen [::]:6443 --static-endpoint 127.0.0.1:6443",
         "--listen [::]:6443 --static-endpoint [::1]:6443",
     ] {
-        assert!(rejected(line).contains("is our own proxy listener"), "{line}");
+        assert!(
+            rejected(line).contains("is our own proxy listener"),
+            "{line}"
+        );
     }
     for line in [
         "--static-endpoint 127.0.0.1:6443",
@@ -262,49 +440,86 @@ fn an_address_that_other_nodes_cannot_use_is_not_announced() {
     good("--apiserver 127.0.0.1:6443 --gossip-listen 127.0.0.1:0");
     good("--apiserver 127.0.0.1:6443 --gossip-advertise 127.0.0.1:7447");
     good("--apiserver 127.0.0.1:6443 --gossip-listen off");
-    for ours in ["--gossip-listen 127.0.0.1:7447", "--gossip-listen [::1]:7447", "--gossip-advertise 127.0.0.1:7447"] {
+    for ours in [
+        "--gossip-listen 127.0.0.1:7447",
+        "--gossip-listen [::1]:7447",
+        "--gossip-advertise 127.0.0.1:7447",
+    ] {
         assert!(
-            rejected(&format!("{ours} --seed 10.0.0.1:7447")).contains("the seed 10.0.0.1:7447 on another machine cannot answer")
+            rejected(&format!("{ours} --seed 10.0.0.1:7447"))
+                .contains("the seed 10.0.0.1:7447 on another machine cannot answer")
         );
         good(&format!("{ours} --seed 127.0.0.1:7448"));
         good(&format!("{ours} --seed localhost:7448"));
     }
-    let nodes = good("--gossip-allow-cidr 10.0.0.0/8 --gossip-allow-cidr fd00::/8 --gossip-names-per-address 9").gossip.unwrap();
+    let nodes = good(
+        "--gossip-allow-cidr 10.0.0.0/8 --gossip-allow-cidr fd00::/8 --gossip-names-per-address 9",
+    )
+    .gossip
+    .unwrap();
     assert_eq!((nodes.allow_cidrs.len(), nodes.names_per_address), (2, 9));
-    let nine: String = (1..=9).map(|host| format!("--apiserver 10.0.0.{host}:6443 ")).collect();
+    let nine: String = (1..=9)
+        .map(|host| format!("--apiserver 10.0.0.{host}:6443 "))
+        .collect();
     assert!(rejected(&nine).contains("9 addresses; give at most 8"));
 }
 
 #[test]
 fn the_local_apiserver_defaults_to_the_first_apiserver() {
     let config = good("--apiserver 10.0.0.1:6443 --apiserver [fd00::1]:6443");
-    assert_eq!(config.local_apiserver, Some("10.0.0.1:6443".parse().unwrap()));
+    assert_eq!(
+        config.local_apiserver,
+        Some("10.0.0.1:6443".parse().unwrap())
+    );
     let config = good("--apiserver 10.0.0.1:6443 --local-apiserver 127.0.0.1:6443");
-    assert_eq!(config.local_apiserver, Some("127.0.0.1:6443".parse().unwrap()));
-    assert!(rejected("--local-apiserver 127.0.0.1:6443").starts_with("flag --local-apiserver: given without apiservers; "));
+    assert_eq!(
+        config.local_apiserver,
+        Some("127.0.0.1:6443".parse().unwrap())
+    );
+    assert!(
+        rejected("--local-apiserver 127.0.0.1:6443")
+            .starts_with("flag --local-apiserver: given without apiservers; ")
+    );
 }
 
 #[test]
 fn more_than_64_endpoints_are_rejected() {
-    let line = |number: usize| (0..number).map(|host| format!("--static-endpoint e{host}:6443 ")).collect::<String>();
+    let line = |number: usize| {
+        (0..number)
+            .map(|host| format!("--static-endpoint e{host}:6443 "))
+            .collect::<String>()
+    };
     good(&line(64));
     assert!(rejected(&line(65)).contains("65 endpoints; name at most 64"));
 }
 
 #[test]
 fn a_probe_token_implies_the_default_ca_even_if_it_is_missing() {
-    let expects = load("--cluster a --keyring /k --probe-token-file /token").unwrap().config.ca;
+    let expects = load("--cluster a --keyring /k --probe-token-file /token")
+        .unwrap()
+        .config
+        .ca;
     assert_eq!(expects, Some(DEFAULT_CA.into()));
-    assert_eq!(good("--probe-token-file /token").probe_credentials, Some(ProbeCredentials::Token("/token".into())));
+    assert_eq!(
+        good("--probe-token-file /token").probe_credentials,
+        Some(ProbeCredentials::Token("/token".into()))
+    );
 }
 
 #[test]
 fn probe_credentials_are_a_certificate_with_its_key_or_a_token() {
     assert!(rejected("--probe-cert /cert").contains("without probe-key"));
     assert!(rejected("--probe-key /key").contains("without probe-cert"));
-    assert!(rejected("--probe-cert /cert --probe-key /key --probe-token-file /token").contains("one of them"));
+    assert!(
+        rejected("--probe-cert /cert --probe-key /key --probe-token-file /token")
+            .contains("one of them")
+    );
     assert!(rejected("--ca /k").contains("/k holds no certificate in PEM"));
-    assert_eq!(good("--ca /none").ca, Some("/none".into()), "it may appear later");
+    assert_eq!(
+        good("--ca /none").ca,
+        Some("/none".into()),
+        "it may appear later"
+    );
     good("--probe-cert /cert --probe-key /key");
 }
 
@@ -312,10 +527,20 @@ fn probe_credentials_are_a_certificate_with_its_key_or_a_token() {
 fn the_ca_of_kubeadm_is_the_default_and_having_none_is_a_warning() {
     let without = load("--cluster a --keyring /k").unwrap();
     assert_eq!(without.config.ca, None);
-    assert!(without.warnings.iter().any(|warning| warning.starts_with("no CA")), "{:?}", without.warnings);
+    assert!(
+        without
+            .warnings
+            .iter()
+            .any(|warning| warning.starts_with("no CA")),
+        "{:?}",
+        without.warnings
+    );
     let files = files().with("/etc/kubernetes/pki/ca.crt", 0o644, pem().0);
     let with = block_on(Config::load(&sources("--cluster a --keyring /k"), &files)).unwrap();
-    assert_eq!((with.config.ca.as_deref(), with.warnings.len()), (Some(Path::new("/etc/kubernetes/pki/ca.crt")), 0));
+    assert_eq!(
+        (with.config.ca.as_deref(), with.warnings.len()),
+        (Some(Path::new("/etc/kubernetes/pki/ca.crt")), 0)
+    );
 }
 
 #[test]
@@ -327,18 +552,32 @@ fn a_reload_applies_what_it_can_and_names_what_needs_a_restart() {
     let reload = old.reload(new.clone());
     assert_eq!((&reload.config, reload.needs_restart.len()), (&new, 0));
 
-    let elsewhere =
-        good("--listen 127.0.0.1:1 --node other --gossip-listen off --log-level debug --seed c:3 --load-balancer lb:1");
+    let elsewhere = good(
+        "--listen 127.0.0.1:1 --node other --gossip-listen off --log-level debug --seed c:3 --load-balancer lb:1",
+    );
     let reload = old.reload(elsewhere);
-    assert_eq!(reload.needs_restart, ["node", "listen", "gossip-listen", "log-level"]);
-    assert_eq!(reload.config, Config { load_balancers: vec!["lb:1".parse().unwrap()], ..old }, "other settings stay");
+    assert_eq!(
+        reload.needs_restart,
+        ["node", "listen", "gossip-listen", "log-level"]
+    );
+    assert_eq!(
+        reload.config,
+        Config {
+            load_balancers: vec!["lb:1".parse().unwrap()],
+            ..old
+        },
+        "other settings stay"
+    );
 }
 
 #[test]
 fn a_reload_never_removes_the_ca() {
     let old = good("");
     let reload = old.reload(load("--cluster prod --keyring /k").unwrap().config);
-    assert_eq!((reload.config.ca, reload.needs_restart), (old.ca, vec!["ca"]));
+    assert_eq!(
+        (reload.config.ca, reload.needs_restart),
+        (old.ca, vec!["ca"])
+    );
 }
 
 #[test]
@@ -377,20 +616,39 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
             .filter(|kept| !change.starts_with(&kept[..5]))
             .collect::<Vec<_>>()
             .join(" ");
-        let old = if setting == Setting::LocalApiserver { good("--apiserver 10.0.0.9:9") } else { good("") };
-        let new = block_on(Config::load(&sources(&format!("{kept} {change}")), &files)).unwrap().config;
+        let old = if setting == Setting::LocalApiserver {
+            good("--apiserver 10.0.0.9:9")
+        } else {
+            good("")
+        };
+        let new = block_on(Config::load(&sources(&format!("{kept} {change}")), &files))
+            .unwrap()
+            .config;
         let restart = needs_restart(&old, &new);
-        assert_eq!(restart.contains(&setting.key()), !setting.about().is_reloadable, "{change}: {restart:?}");
+        assert_eq!(
+            restart.contains(&setting.key()),
+            !setting.about().is_reloadable,
+            "{change}: {restart:?}"
+        );
     }
 }
 
 #[test]
 fn a_change_of_any_watched_file_changes_the_fingerprint() {
     let config = good("--probe-cert /cert --probe-key /key");
-    let before =
-        block_on(config.fingerprint(&files().with("/ca", 0o644, "x").with("/cert", 0o644, "x").with("/key", 0o600, "x")));
+    let before = block_on(
+        config.fingerprint(
+            &files()
+                .with("/ca", 0o644, "x")
+                .with("/cert", 0o644, "x")
+                .with("/key", 0o600, "x"),
+        ),
+    );
     let after = |path: &str| {
-        let same = files().with("/ca", 0o644, "x").with("/cert", 0o644, "x").with("/key", 0o600, "x");
+        let same = files()
+            .with("/ca", 0o644, "x")
+            .with("/cert", 0o644, "x")
+            .with("/key", 0o600, "x");
         block_on(config.fingerprint(&same.with(path, 0o600, "changed")))
     };
     for path in ["/k", "/ca", "/cert", "/key"] {
@@ -402,7 +660,11 @@ fn a_change_of_any_watched_file_changes_the_fingerprint() {
 #[test]
 fn the_default_ca_is_watched_before_it_exists() {
     let config = load("--cluster a --keyring /k").unwrap().config;
-    assert!(config.watched_files().contains(&PathBuf::from("/etc/kubernetes/pki/ca.crt")));
+    assert!(
+        config
+            .watched_files()
+            .contains(&PathBuf::from("/etc/kubernetes/pki/ca.crt"))
+    );
 }
 
 /// A file that grows by one byte with each read.
@@ -420,7 +682,13 @@ impl Store for Growing {
     }
 
     fn access<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
-        Box::pin(async { Ok(Access { owner: self.user(), mode: 0o600, link_owners: [].into() }) })
+        Box::pin(async {
+            Ok(Access {
+                owner: self.user(),
+                mode: 0o600,
+                link_owners: [].into(),
+            })
+        })
     }
 }
 
@@ -429,25 +697,51 @@ fn the_fingerprint_covers_the_bytes_that_were_loaded() {
     let config = good("");
     let growing = std::sync::Arc::new(Growing::default());
     let loaded = Snapshot::new(growing.clone());
-    let (bytes, later) =
-        (block_on(loaded.read(Path::new("/ca"), 100)).unwrap(), block_on(loaded.read(Path::new("/ca"), 100)).unwrap());
-    assert_eq!(bytes, later, "each read through the snapshot returns the same");
+    let (bytes, later) = (
+        block_on(loaded.read(Path::new("/ca"), 100)).unwrap(),
+        block_on(loaded.read(Path::new("/ca"), 100)).unwrap(),
+    );
+    assert_eq!(
+        bytes, later,
+        "each read through the snapshot returns the same"
+    );
     let fingerprint = block_on(config.fingerprint(&loaded));
     assert_eq!(block_on(config.fingerprint(&loaded)), fingerprint);
-    assert_ne!(block_on(config.fingerprint(&Snapshot::new(growing))), fingerprint, "the next snapshot sees the change");
+    assert_ne!(
+        block_on(config.fingerprint(&Snapshot::new(growing))),
+        fingerprint,
+        "the next snapshot sees the change"
+    );
     block_on(loaded.release());
-    assert_ne!(block_on(loaded.read(Path::new("/ca"), 100)).unwrap(), bytes, "a released snapshot reads the current file");
+    assert_ne!(
+        block_on(loaded.read(Path::new("/ca"), 100)).unwrap(),
+        bytes,
+        "a released snapshot reads the current file"
+    );
 }
 
 #[test]
 fn a_file_that_may_appear_later_is_missing_and_not_an_error() {
-    let loaded = load("--cluster prod --keyring /none --ca /ca --probe-cert /cert --probe-key /none").unwrap();
-    let missing: Vec<Setting> = loaded.missing.iter().map(|missing| missing.setting).collect();
+    let loaded =
+        load("--cluster prod --keyring /none --ca /ca --probe-cert /cert --probe-key /none")
+            .unwrap();
+    let missing: Vec<Setting> = loaded
+        .missing
+        .iter()
+        .map(|missing| missing.setting)
+        .collect();
     assert_eq!(missing, [Setting::Keyring, Setting::ProbeKey]);
     let unreadable = files().with_unreadable("/k");
     let loaded = block_on(Config::load(&sources(GOOD), &unreadable)).unwrap();
     assert_eq!(loaded.missing[0].setting, Setting::Keyring);
-    let error = block_on(Config::load(&Sources { file: Some("/none".into()), ..sources(GOOD) }, &files())).unwrap_err();
+    let error = block_on(Config::load(
+        &Sources {
+            file: Some("/none".into()),
+            ..sources(GOOD)
+        },
+        &files(),
+    ))
+    .unwrap_err();
     assert!(error.is_missing_file, "{error}");
     let long = files().with("/k", 0o600, vec![b'x'; 2 << 20]);
     let error = block_on(Config::load(&sources(GOOD), &long)).unwrap_err();
@@ -457,19 +751,36 @@ fn a_file_that_may_appear_later_is_missing_and_not_an_error() {
 #[test]
 fn a_node_is_unnamed_until_its_machine_has_a_hostname() {
     let named = |hostname: Option<&str>| {
-        let sources = Sources { hostname: hostname.map(str::to_owned), ..sources(GOOD) };
+        let sources = Sources {
+            hostname: hostname.map(str::to_owned),
+            ..sources(GOOD)
+        };
         block_on(Config::load(&sources, &files())).unwrap().config
     };
-    for hostname in
-        [None, Some(""), Some("(none)"), Some("localhost"), Some("LOCALHOST.localdomain"), Some("localhost6.localdomain6")]
-    {
+    for hostname in [
+        None,
+        Some(""),
+        Some("(none)"),
+        Some("localhost"),
+        Some("LOCALHOST.localdomain"),
+        Some("localhost6.localdomain6"),
+    ] {
         assert!(named(hostname).is_unnamed(), "{hostname:?}");
     }
     let reload = named(None).reload(named(Some("worker-7")));
-    assert_eq!((reload.config.node.as_str(), reload.needs_restart.as_slice()), ("worker-7", [].as_slice()));
+    assert_eq!(
+        (reload.config.node.as_str(), reload.needs_restart.as_slice()),
+        ("worker-7", [].as_slice())
+    );
     let reload = reload.config.reload(named(Some("worker-8")));
-    assert_eq!((reload.config.node.as_str(), reload.needs_restart.as_slice()), ("worker-7", ["node"].as_slice()));
-    assert!(rejected("--node localhost").starts_with("flag --node: localhost is the name of every machine; "));
+    assert_eq!(
+        (reload.config.node.as_str(), reload.needs_restart.as_slice()),
+        ("worker-7", ["node"].as_slice())
+    );
+    assert!(
+        rejected("--node localhost")
+            .starts_with("flag --node: localhost is the name of every machine; ")
+    );
     assert!(!named(Some("localhosting")).is_unnamed());
 }
 
@@ -479,7 +790,20 @@ fn core_members_are_control_planes_and_nodes_with_gossip_core() {
     assert!(good("--apiserver 10.0.0.1:6443").is_core());
     assert!(good("--gossip-core true").is_core());
     assert!(!good("--gossip-core false").is_core());
-    assert!(rejected("--gossip-core false --apiserver 10.0.0.1:6443").contains("is a core member of gossip"));
-    let (old, new) = (good(""), good("--gossip-core true --gossip-names-per-address 5 --gossip-allow-cidr 10.0.0.0/8"));
-    assert_eq!(old.reload(new).needs_restart, ["gossip-core", "gossip-allow-cidrs", "gossip-names-per-address"]);
+    assert!(
+        rejected("--gossip-core false --apiserver 10.0.0.1:6443")
+            .contains("is a core member of gossip")
+    );
+    let (old, new) = (
+        good(""),
+        good("--gossip-core true --gossip-names-per-address 5 --gossip-allow-cidr 10.0.0.0/8"),
+    );
+    assert_eq!(
+        old.reload(new).needs_restart,
+        [
+            "gossip-core",
+            "gossip-allow-cidrs",
+            "gossip-names-per-address"
+        ]
+    );
 }

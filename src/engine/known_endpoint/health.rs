@@ -1,13 +1,15 @@
 //! The health state of one endpoint, and the evidence behind it.
 //!
-//! Two layers of evidence decide. The lower layer is the result of this node's own probes ([`ProbeState`]). Only probes can make an
-//! endpoint `down`: after two consecutive failures, the second on a fresh connection that was made [`CONFIRM_DELAY`] after the first.
-//! The upper layer is what traffic and other nodes show ([`Suspicion`]), and what the endpoint's own node claims ([`OwnerClaim`]). This
-//! layer can lower an answering endpoint to `suspect` or `draining`, until newer evidence of the same kind refutes it. False evidence
-//! therefore costs one probe and takes no endpoint out of service.
+//! Two layers of evidence decide. The lower layer is the result of this node's own probes
+//! ([`ProbeState`]). Only probes can make an endpoint `down`: after two consecutive failures, the
+//! second on a fresh connection that was made [`CONFIRM_DELAY`] after the first. The upper layer is
+//! what traffic and other nodes show ([`Suspicion`]), and what the endpoint's own node claims
+//! ([`OwnerClaim`]). This layer can lower an answering endpoint to `suspect` or `draining`, until
+//! newer evidence of the same kind refutes it. False evidence therefore costs one probe and takes
+//! no endpoint out of service.
 //!
-//! `down` only tells new clients to prefer other endpoints. Established connections are reset if the process *hangs*, which is one of
-//! several ways to be `down`.
+//! `down` only tells new clients to prefer other endpoints. Established connections are reset if
+//! the process *hangs*, which is one of several ways to be `down`.
 
 use std::collections::VecDeque;
 
@@ -15,8 +17,8 @@ use super::probe_assessment::{Answer, Failure, Readiness};
 use super::suspicion::{Evidence, Suspicion};
 use crate::engine::event::{ApiserverState, HealthState, ProbeOutcome, ProbeResult};
 use crate::engine::policy::{
-    CONFIRM_DELAY, FLAP_WINDOW, HUNG_RESET_DELAY, LOAD_BALANCER_DETECTION_TIME, MAX_RECOVERY_GAP, MIN_HUNG_PROBES,
-    MIN_HUNG_PROBES_LOAD_BALANCER, RECOVERY_GAP, TRAFFIC_SUSPICION_TIMEOUT,
+    CONFIRM_DELAY, FLAP_WINDOW, HUNG_RESET_DELAY, LOAD_BALANCER_DETECTION_TIME, MAX_RECOVERY_GAP,
+    MIN_HUNG_PROBES, MIN_HUNG_PROBES_LOAD_BALANCER, RECOVERY_GAP, TRAFFIC_SUSPICION_TIMEOUT,
 };
 use crate::engine::selection::FailureMode;
 use crate::engine::{HealthReason, Moment, NodeId};
@@ -49,7 +51,8 @@ enum ProbeState {
         run: FailureRun,
     },
     Down(FailureRun),
-    /// Still `down`. The first of the two answers that end this state was received at `first_answer`.
+    /// Still `down`. The first of the two answers that end this state was received at
+    /// `first_answer`.
     Recovering {
         first_answer: Moment,
         run: FailureRun,
@@ -88,7 +91,8 @@ struct OwnerClaim {
     node: NodeId,
     is_down: bool,
     received: Moment,
-    /// The node no longer claims this. The next answered probe removes the claim, even if the answer does not tell the readiness.
+    /// The node no longer claims this. The next answered probe removes the claim, even if the
+    /// answer does not tell the readiness.
     is_retracted: bool,
 }
 
@@ -97,7 +101,9 @@ impl Health {
         Health {
             probes: ProbeState::Unknown,
             reason: HealthReason::NotProbed,
-            verification: Verification::Unverified { since: Moment::START },
+            verification: Verification::Unverified {
+                since: Moment::START,
+            },
             was_verified: false,
             suspicion: None,
             owner_claim: None,
@@ -108,14 +114,21 @@ impl Health {
 
     pub(crate) fn state(&self) -> HealthState {
         match self.probes {
-            ProbeState::Failing { was_answering: true, .. } => HealthState::Suspect,
-            ProbeState::Unknown | ProbeState::Unverifiable(_) | ProbeState::Failing { .. } => HealthState::Unverified,
+            ProbeState::Failing {
+                was_answering: true,
+                ..
+            } => HealthState::Suspect,
+            ProbeState::Unknown | ProbeState::Unverifiable(_) | ProbeState::Failing { .. } => {
+                HealthState::Unverified
+            }
             ProbeState::Down(_) | ProbeState::Recovering { .. } => HealthState::Down,
             ProbeState::Answering(answer) => match self.owner_claim {
                 _ if self.suspicion.is_some() => HealthState::Suspect,
                 _ if answer.unverified => HealthState::Unverified,
                 Some(claim) if claim.is_down => HealthState::Suspect,
-                None if answer.readiness != Readiness::NotReady && !answer.expired => HealthState::Ready,
+                None if answer.readiness != Readiness::NotReady && !answer.expired => {
+                    HealthState::Ready
+                }
                 _ => HealthState::Draining,
             },
         }
@@ -131,7 +144,8 @@ impl Health {
         }
     }
 
-    /// How the endpoint fails new connections: as its last probe showed, or the worst that traffic has shown since.
+    /// How the endpoint fails new connections: as its last probe showed, or the worst that traffic
+    /// has shown since.
     pub(crate) fn failure_mode(&self) -> FailureMode {
         match (&self.probes, &self.suspicion) {
             (ProbeState::Failing { run, .. } | ProbeState::Down(run), _) => run.failure_mode,
@@ -140,10 +154,13 @@ impl Health {
         }
     }
 
-    /// The state that this node publishes about its own apiserver; [`None`] while the probes are not conclusive.
+    /// The state that this node publishes about its own apiserver; [`None`] while the probes are
+    /// not conclusive.
     pub(crate) fn apiserver_state(&self) -> Option<ApiserverState> {
         match self.probes {
-            ProbeState::Answering(answer) if answer.readiness == Readiness::NotReady => Some(ApiserverState::Draining),
+            ProbeState::Answering(answer) if answer.readiness == Readiness::NotReady => {
+                Some(ApiserverState::Draining)
+            }
             ProbeState::Answering(_) => Some(ApiserverState::Ready),
             _ => (self.state() == HealthState::Down).then_some(ApiserverState::Down),
         }
@@ -153,7 +170,8 @@ impl Health {
         self.verification == Verification::Verified
     }
 
-    /// Whether the endpoint was ever verified. Such an endpoint is probed without backoff, whatever answers there now.
+    /// Whether the endpoint was ever verified. Such an endpoint is probed without backoff, whatever
+    /// answers there now.
     pub(crate) fn was_verified(&self) -> bool {
         self.was_verified
     }
@@ -164,10 +182,15 @@ impl Health {
 
     /// Why the endpoint is not an apiserver of this cluster, if that is known.
     pub(crate) fn rejection(&self) -> Option<&HealthReason> {
-        if let Verification::Rejected(reason) = &self.verification { Some(reason) } else { None }
+        if let Verification::Rejected(reason) = &self.verification {
+            Some(reason)
+        } else {
+            None
+        }
     }
 
-    /// Whether the last probe was answered. False while the endpoint is `down`, even after the first answer.
+    /// Whether the last probe was answered. False while the endpoint is `down`, even after the
+    /// first answer.
     pub(crate) fn is_answering(&self) -> bool {
         matches!(self.probes, ProbeState::Answering(_))
     }
@@ -179,7 +202,10 @@ impl Health {
 
     /// Whether the endpoint answers with a certificate outside its validity period.
     pub(crate) fn has_expired_certificate(&self) -> bool {
-        matches!(self.probes, ProbeState::Answering(Answer { expired: true, .. }))
+        matches!(
+            self.probes,
+            ProbeState::Answering(Answer { expired: true, .. })
+        )
     }
 
     /// When the first of the consecutive failed probes was sent.
@@ -195,13 +221,23 @@ impl Health {
     fn failure_run(&self) -> Option<&FailureRun> {
         use ProbeState::{Down, Failing, Recovering, Unverifiable};
         match &self.probes {
-            Failing { run, .. } | Down(run) | Recovering { run, .. } | Unverifiable(run) => Some(run),
+            Failing { run, .. } | Down(run) | Recovering { run, .. } | Unverifiable(run) => {
+                Some(run)
+            }
             _ => None,
         }
     }
 
-    /// `is_slow`: the TLS handshake took longer than the first-byte timeout. While `clients_wait`, one answer is enough to end `down`.
-    pub(crate) fn record_answer(&mut self, now: Moment, probe: &ProbeResult, answer: Answer, is_slow: bool, clients_wait: bool) {
+    /// `is_slow`: the TLS handshake took longer than the first-byte timeout. While `clients_wait`,
+    /// one answer is enough to end `down`.
+    pub(crate) fn record_answer(
+        &mut self,
+        now: Moment,
+        probe: &ProbeResult,
+        answer: Answer,
+        is_slow: bool,
+        clients_wait: bool,
+    ) {
         if matches!(self.verification, Verification::Unverified { since } if probe.sent < since) {
             return;
         }
@@ -209,12 +245,20 @@ impl Health {
             self.verification = Verification::Verified;
             self.was_verified = true;
         }
-        self.suspicion.take_if(|suspicion| suspicion.is_refuted_by(probe, is_slow));
+        self.suspicion
+            .take_if(|suspicion| suspicion.is_refuted_by(probe, is_slow));
         self.last_answer = Some(now);
         if let ProbeState::Down(run) = &self.probes {
             // Only consecutive probes can confirm a hang.
-            let run = FailureRun { hung_probes: 0, pending_resets: VecDeque::new(), ..*run };
-            self.probes = ProbeState::Recovering { first_answer: now, run };
+            let run = FailureRun {
+                hung_probes: 0,
+                pending_resets: VecDeque::new(),
+                ..*run
+            };
+            self.probes = ProbeState::Recovering {
+                first_answer: now,
+                run,
+            };
         }
         if !clients_wait && self.recovery_due().is_some_and(|due| probe.sent < due) {
             self.reason = HealthReason::Recovering;
@@ -224,11 +268,13 @@ impl Health {
         self.reason = HealthReason::Probe(probe.outcome.clone());
         let is_refuted = |claim: &OwnerClaim| match answer.readiness {
             Readiness::Ready => true,
-            // The apiserver serves, so it is not down. Its agent may have stopped, and then never retracts the claim.
+            // The apiserver serves, so it is not down. Its agent may have stopped, and then never
+            // retracts the claim.
             Readiness::Unknown => claim.is_retracted || claim.is_down,
             Readiness::NotReady => false,
         };
-        self.owner_claim.take_if(|claim| claim.received <= probe.sent && is_refuted(claim));
+        self.owner_claim
+            .take_if(|claim| claim.received <= probe.sent && is_refuted(claim));
     }
 
     pub(crate) fn record_failure(&mut self, now: Moment, probe: &ProbeResult, failure: Failure) {
@@ -243,29 +289,39 @@ impl Health {
             self.verification = Verification::Rejected(self.reason.clone());
         }
         // An unverifiable endpoint has answered, so its next real failure begins a new run.
-        let earlier = self.failure_run().filter(|_| failure == Failure::Unverifiable || !self.is_unverifiable());
+        let earlier = self
+            .failure_run()
+            .filter(|_| failure == Failure::Unverifiable || !self.is_unverifiable());
         let run = FailureRun::extend(earlier, now, probe.sent, failure);
-        let is_confirmed = earlier.is_some() && probe.fresh && probe.sent >= run.first_sent + CONFIRM_DELAY;
+        let is_confirmed =
+            earlier.is_some() && probe.fresh && probe.sent >= run.first_sent + CONFIRM_DELAY;
         self.probes = match self.probes {
             _ if failure == Failure::Unverifiable => ProbeState::Unverifiable(run),
             ProbeState::Down(_) | ProbeState::Recovering { .. } => ProbeState::Down(run),
             // A rejection needs no second probe.
             _ if is_confirmed || failure == Failure::Rejected => {
-                self.down_times.retain(|then| now.since(*then) < FLAP_WINDOW);
+                self.down_times
+                    .retain(|then| now.since(*then) < FLAP_WINDOW);
                 self.down_times.push(now);
                 ProbeState::Down(run)
             }
             ProbeState::Failing { was_answering, .. } => ProbeState::Failing { was_answering, run },
-            _ => ProbeState::Failing { was_answering: self.is_answering(), run },
+            _ => ProbeState::Failing {
+                was_answering: self.is_answering(),
+                run,
+            },
         };
     }
 
     /// The endpoint has shown a certificate that could be neither verified nor rejected.
     pub(crate) fn lose_verification(&mut self) {
-        self.verification = Verification::Unverified { since: Moment::START };
+        self.verification = Verification::Unverified {
+            since: Moment::START,
+        };
     }
 
-    /// Treats the endpoint as unverified until it answers a probe that is sent from now on. This does not count as a failure.
+    /// Treats the endpoint as unverified until it answers a probe that is sent from now on. This
+    /// does not count as a failure.
     pub(crate) fn withdraw_verification(&mut self, now: Moment, reason: HealthReason) {
         self.verification = Verification::Unverified { since: now };
         self.suspicion = None;
@@ -277,7 +333,8 @@ impl Health {
         }
     }
 
-    /// Raises a suspicion, or adds evidence to the current one. Does nothing unless the endpoint answers probes.
+    /// Raises a suspicion, or adds evidence to the current one. Does nothing unless the endpoint
+    /// answers probes.
     pub(crate) fn suspect(&mut self, now: Moment, reason: HealthReason) {
         if !self.is_answering() {
             return;
@@ -291,12 +348,17 @@ impl Health {
 
     /// The endpoint has answered a client's ClientHello of this size.
     pub(crate) fn record_answered_hello(&mut self, hello_bytes: u32) {
-        self.suspicion.take_if(|suspicion| suspicion.is_refuted_by_hello(hello_bytes));
+        self.suspicion
+            .take_if(|suspicion| suspicion.is_refuted_by_hello(hello_bytes));
     }
 
-    /// Only a suspicion about a ClientHello expires, because the ClientHello of a probe may be too small to refute it.
+    /// Only a suspicion about a ClientHello expires, because the ClientHello of a probe may be too
+    /// small to refute it.
     pub(crate) fn suspicion_expiry(&self) -> Option<Moment> {
-        let suspicion = self.suspicion.as_ref().filter(|suspicion| matches!(suspicion.evidence, Evidence::ClientHello(_)))?;
+        let suspicion = self
+            .suspicion
+            .as_ref()
+            .filter(|suspicion| matches!(suspicion.evidence, Evidence::ClientHello(_)))?;
         Some(suspicion.raised_at + TRAFFIC_SUSPICION_TIMEOUT)
     }
 
@@ -306,11 +368,17 @@ impl Health {
         }
     }
 
-    /// The endpoint's node has published a new state. That also ends the claim of a node that had the address before.
+    /// The endpoint's node has published a new state. That also ends the claim of a node that had
+    /// the address before.
     pub(crate) fn record_owner_claim(&mut self, now: Moment, node: NodeId, state: ApiserverState) {
         if state != ApiserverState::Ready {
             let is_down = state == ApiserverState::Down;
-            self.owner_claim = Some(OwnerClaim { node, is_down, received: now, is_retracted: false });
+            self.owner_claim = Some(OwnerClaim {
+                node,
+                is_down,
+                received: now,
+                is_retracted: false,
+            });
         } else if let Some(claim) = &mut self.owner_claim {
             claim.is_retracted = true;
         }
@@ -327,47 +395,76 @@ impl Health {
     pub(crate) fn confirmation_due(&self, may_be_load_balancer: bool) -> Option<Moment> {
         match &self.probes {
             ProbeState::Failing { run, .. } => Some(run.first_sent + CONFIRM_DELAY),
-            // Two failures make an endpoint `down`. A load balancer needs one more to count as hung.
-            ProbeState::Down(run) if may_be_load_balancer && run.hung_probes < MIN_HUNG_PROBES_LOAD_BALANCER => {
+            // Two failures make an endpoint `down`. A load balancer needs one more to count as
+            // hung.
+            ProbeState::Down(run)
+                if may_be_load_balancer && run.hung_probes < MIN_HUNG_PROBES_LOAD_BALANCER =>
+            {
                 run.pending_resets.back().map(|sent| *sent + CONFIRM_DELAY)
             }
             _ => self.recovery_due(),
         }
     }
 
-    /// When to send the probe whose answer ends `down`. The gap doubles with each flap (exponential backoff).
+    /// When to send the probe whose answer ends `down`. The gap doubles with each flap (exponential
+    /// backoff).
     fn recovery_due(&self) -> Option<Moment> {
-        let ProbeState::Recovering { first_answer, .. } = self.probes else { return None };
+        let ProbeState::Recovering { first_answer, .. } = self.probes else {
+            return None;
+        };
         let flaps = self.down_times.iter().skip(1);
         Some(first_answer + flaps.fold(RECOVERY_GAP, |gap, _| MAX_RECOVERY_GAP.min(2 * gap)))
     }
 
-    /// If the last probe found that the process hangs: since when this node knows that the endpoint fails.
+    /// If the last probe found that the process hangs: since when this node knows that the endpoint
+    /// fails.
     pub(crate) fn hung_since(&self) -> Option<Moment> {
-        self.failure_run().filter(|run| run.hung_probes > 0).map(|run| run.known_since)
+        self.failure_run()
+            .filter(|run| run.hung_probes > 0)
+            .map(|run| run.known_since)
     }
 
-    /// Whether a load balancer may still choose this endpoint although it does not answer. A load balancer soon notices an address
-    /// that answers no dial, and may never notice a process that hangs.
+    /// Whether a load balancer may still choose this endpoint although it does not answer. A load
+    /// balancer soon notices an address that answers no dial, and may never notice a process that
+    /// hangs.
     pub(crate) fn may_still_be_chosen(&self, now: Moment) -> bool {
         self.failure_run().is_some_and(|run| {
             run.hung_probes > 0
-                || run.failure_mode == FailureMode::Silent && now.since(run.first_sent) < LOAD_BALANCER_DETECTION_TIME
+                || run.failure_mode == FailureMode::Silent
+                    && now.since(run.first_sent) < LOAD_BALANCER_DETECTION_TIME
         })
     }
 
-    /// When the next reset of connections to a hung process is due. Each failed probe causes a reset, because a connection that was
-    /// not silent at the first probe may be silent at a later probe.
+    /// When the next reset of connections to a hung process is due. Each failed probe causes a
+    /// reset, because a connection that was not silent at the first probe may be silent at a later
+    /// probe.
     pub(crate) fn reset_due(&self, may_be_load_balancer: bool) -> Option<Moment> {
-        let ProbeState::Down(run) = &self.probes else { return None };
-        let min_probes = if may_be_load_balancer { MIN_HUNG_PROBES_LOAD_BALANCER } else { MIN_HUNG_PROBES };
-        run.pending_resets.front().filter(|_| run.hung_probes >= min_probes).map(|sent| *sent + HUNG_RESET_DELAY)
+        let ProbeState::Down(run) = &self.probes else {
+            return None;
+        };
+        let min_probes = if may_be_load_balancer {
+            MIN_HUNG_PROBES_LOAD_BALANCER
+        } else {
+            MIN_HUNG_PROBES
+        };
+        run.pending_resets
+            .front()
+            .filter(|_| run.hung_probes >= min_probes)
+            .map(|sent| *sent + HUNG_RESET_DELAY)
     }
 
-    /// Takes the resets that are due. Returns since when the connections to reset must have been silent; [`None`] if no reset is due.
-    pub(crate) fn take_due_reset(&mut self, now: Moment, may_be_load_balancer: bool) -> Option<Moment> {
-        self.reset_due(may_be_load_balancer).filter(|due| *due <= now)?;
-        let ProbeState::Down(run) = &mut self.probes else { return None };
+    /// Takes the resets that are due. Returns since when the connections to reset must have been
+    /// silent; [`None`] if no reset is due.
+    pub(crate) fn take_due_reset(
+        &mut self,
+        now: Moment,
+        may_be_load_balancer: bool,
+    ) -> Option<Moment> {
+        self.reset_due(may_be_load_balancer)
+            .filter(|due| *due <= now)?;
+        let ProbeState::Down(run) = &mut self.probes else {
+            return None;
+        };
         run.merge_due_resets(now);
         run.pending_resets.pop_front()
     }
@@ -375,28 +472,44 @@ impl Health {
 
 impl FailureRun {
     /// Adds a failed probe to the `earlier` run, or begins a run.
-    fn extend(earlier: Option<&FailureRun>, now: Moment, sent: Moment, failure: Failure) -> FailureRun {
+    fn extend(
+        earlier: Option<&FailureRun>,
+        now: Moment,
+        sent: Moment,
+        failure: Failure,
+    ) -> FailureRun {
         let is_silent = matches!(failure, Failure::Silent | Failure::Hung);
         let mut run = FailureRun {
             first_sent: earlier.map_or(sent, |run| run.first_sent),
             known_since: earlier.map_or(now, |run| run.known_since),
             count: earlier.map_or(1, |run| run.count.saturating_add(1)),
-            failure_mode: if is_silent { FailureMode::Silent } else { FailureMode::Refuses },
+            failure_mode: if is_silent {
+                FailureMode::Silent
+            } else {
+                FailureMode::Refuses
+            },
             hung_probes: 0,
             pending_resets: VecDeque::new(),
         };
         if failure == Failure::Hung {
             run.hung_probes = earlier.map_or(1, |run| run.hung_probes.saturating_add(1));
-            run.pending_resets = earlier.map(|run| run.pending_resets.clone()).unwrap_or_default();
+            run.pending_resets = earlier
+                .map(|run| run.pending_resets.clone())
+                .unwrap_or_default();
             run.pending_resets.push_back(sent);
             run.merge_due_resets(now);
         }
         run
     }
 
-    /// Keeps only the latest of the resets that are due. It covers all connections that the earlier resets would.
+    /// Keeps only the latest of the resets that are due. It covers all connections that the earlier
+    /// resets would.
     fn merge_due_resets(&mut self, now: Moment) {
-        while self.pending_resets.get(1).is_some_and(|next| *next + HUNG_RESET_DELAY <= now) {
+        while self
+            .pending_resets
+            .get(1)
+            .is_some_and(|next| *next + HUNG_RESET_DELAY <= now)
+        {
             self.pending_resets.pop_front();
         }
     }

@@ -1,13 +1,16 @@
-//! Estimates the round trip to an endpoint from this node's own samples. The round trip that other nodes measure (the *prior*) stands
-//! in until there are enough samples.
+//! Estimates the round trip to an endpoint from this node's own samples. The round trip that other
+//! nodes measure (the *prior*) stands in until there are enough samples.
 //!
-//! Noise only ever lengthens a round trip, and so does the apiserver's own work where a sample measures a request instead of a TCP
-//! handshake. The estimate therefore follows the minimum of the last [`FRESH_PROBE_EVERY`] samples, at least one of which is a handshake.
-//! One slow answer changes nothing, and an endpoint without connections is measured in the same way as one that clients dial.
+//! Noise only ever lengthens a round trip, and so does the apiserver's own work where a sample
+//! measures a request instead of a TCP handshake. The estimate therefore follows the minimum of the
+//! last [`FRESH_PROBE_EVERY`] samples, at least one of which is a handshake. One slow answer
+//! changes nothing, and an endpoint without connections is measured in the same way as one that
+//! clients dial.
 //!
-//! A minimum near the estimate changes it slowly, as noise should. A minimum far from it means that the path has changed, and replaces
-//! it at once. With a single gain for both, the latency band changed four times in 10 minutes for an endpoint at 1.6 times the lowest
-//! round trip; without smoothing, the same happened at 1.7 times.
+//! A minimum near the estimate changes it slowly, as noise should. A minimum far from it means that
+//! the path has changed, and replaces it at once. With a single gain for both, the latency band
+//! changed four times in 10 minutes for an endpoint at 1.6 times the lowest round trip; without
+//! smoothing, the same happened at 1.7 times.
 
 use std::time::Duration;
 
@@ -44,7 +47,11 @@ impl Latency {
         let smoothed = self.smoothed.unwrap_or(lowest);
         let is_step = lowest.max(smoothed) > lowest.min(smoothed) * STEP_FACTOR;
         // The mean of the first samples, then an exponential average.
-        let gain = if is_step { 1.0 } else { 1.0 / f64::from(self.samples + 1) };
+        let gain = if is_step {
+            1.0
+        } else {
+            1.0 / f64::from(self.samples + 1)
+        };
         self.smoothed = Some(smoothed + gain * (lowest - smoothed));
         self.samples = (self.samples + 1).min(SETTLED_SAMPLES);
     }
@@ -73,7 +80,8 @@ impl Latency {
         self.smoothed.map(Duration::from_secs_f64)
     }
 
-    /// The best available estimate; [`None`] if neither this node nor another node has measured the round trip.
+    /// The best available estimate; [`None`] if neither this node nor another node has measured the
+    /// round trip.
     pub(crate) fn estimate(&self) -> Option<Duration> {
         match (self.own_estimate(), self.prior()) {
             (Some(own), Some(prior)) => {
@@ -98,9 +106,15 @@ mod tests {
         let mut latency = Latency::default();
         assert_eq!(latency.to_string(), "round trip not measured yet");
         latency.set_prior(Some(millis(30)));
-        assert_eq!(latency.to_string(), "round trip 30.00 ms, as other nodes report");
+        assert_eq!(
+            latency.to_string(),
+            "round trip 30.00 ms, as other nodes report"
+        );
         latency.add_sample(millis(10));
-        assert_eq!(latency.to_string(), "round trip 10.00 ms from 1 own samples; other nodes report 30.00 ms");
+        assert_eq!(
+            latency.to_string(),
+            "round trip 10.00 ms from 1 own samples; other nodes report 30.00 ms"
+        );
         (0..SETTLED_SAMPLES).for_each(|_| latency.add_sample(millis(10)));
         assert_eq!(latency.to_string(), "round trip 10.00 ms from own samples");
     }
@@ -112,7 +126,10 @@ mod tests {
         assert_eq!(latency.estimate(), Some(millis(30)));
         latency.add_sample(millis(10));
         let blended = latency.estimate().unwrap();
-        assert!(blended > millis(20) && blended < millis(30), "one sample weighs less than the prior: {blended:?}");
+        assert!(
+            blended > millis(20) && blended < millis(30),
+            "one sample weighs less than the prior: {blended:?}"
+        );
         for _ in 0..SETTLED_SAMPLES {
             latency.add_sample(millis(10));
         }

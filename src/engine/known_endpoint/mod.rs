@@ -1,4 +1,5 @@
-//! All that the engine knows about one endpoint: its sources, its health, its schedule of probes, and why it may have to be removed.
+//! All that the engine knows about one endpoint: its sources, its health, its schedule of probes,
+//! and why it may have to be removed.
 
 mod health;
 mod latency;
@@ -10,8 +11,8 @@ use std::time::Duration;
 
 use super::event::{Configured, HealthState, ProbeLimits, UpstreamEvent};
 use super::policy::{
-    CACHED_ENDPOINT_LIFETIME, HUNG_HANDSHAKE_TIMEOUT, LONG_TIMEOUT_EVERY, MAX_PROBE_PHASE_TIMEOUT, MIN_PROBE_PHASE_TIMEOUT,
-    PROBE_PHASE_TIMEOUT_ROUND_TRIPS, UNNAMED_ENDPOINT_TIMEOUT,
+    CACHED_ENDPOINT_LIFETIME, HUNG_HANDSHAKE_TIMEOUT, LONG_TIMEOUT_EVERY, MAX_PROBE_PHASE_TIMEOUT,
+    MIN_PROBE_PHASE_TIMEOUT, PROBE_PHASE_TIMEOUT_ROUND_TRIPS, UNNAMED_ENDPOINT_TIMEOUT,
 };
 use super::probing::{Pace, Schedule};
 use super::selection::{Candidate, Distance, Score, first_byte_timeout};
@@ -33,7 +34,8 @@ pub(super) struct KnownEndpoint {
     pub(super) members: BTreeSet<NodeId>,
     /// The owner: the first node that named the endpoint.
     pub(super) node: Option<NodeId>,
-    /// If the peer cache named the endpoint: the time from its last verification to this agent's start.
+    /// If the peer cache named the endpoint: the time from its last verification to this agent's
+    /// start.
     pub(super) cached_age: Option<Duration>,
     pub(super) dropped: Option<Dropped>,
     pub(super) life: Life,
@@ -55,7 +57,8 @@ pub(super) struct KnownEndpoint {
     pub(super) logged_state: HealthState,
     pub(super) logged_expired: bool,
 
-    /// The endpoint has not answered since it became known or failed. The next answer begins a slow start.
+    /// The endpoint has not answered since it became known or failed. The next answer begins a slow
+    /// start.
     needs_slow_start: bool,
     pub(super) slow_start_began: Option<Moment>,
     /// The score in the last ranking; [`None`] if the endpoint was not eligible.
@@ -68,16 +71,19 @@ pub(super) enum Life {
     /// A load balancer just after the agent's start, while an apiserver may still be found.
     Deferred,
     Active,
-    /// The endpoint is removed when its last connection ends. It becomes active again if the reason lapses.
+    /// The endpoint is removed when its last connection ends. It becomes active again if the reason
+    /// lapses.
     Terminating {
         since: Moment,
         reason: RemovalReason,
     },
 }
 
-/// How an endpoint lost its last source. The engine forgets this when any source names the endpoint again.
+/// How an endpoint lost its last source. The engine forgets this when any source names the endpoint
+/// again.
 ///
-/// This is independent of [`Life`], because a dropped endpoint stays active while no other endpoint can replace it.
+/// This is independent of [`Life`], because a dropped endpoint stays active while no other endpoint
+/// can replace it.
 #[derive(Debug, PartialEq)]
 pub(super) enum Dropped {
     /// The configuration had these entries. They still say how to probe the endpoint.
@@ -126,7 +132,10 @@ impl KnownEndpoint {
 
     /// Sorted. An endpoint that only gossip has named, and no longer names, counts as cached.
     pub(super) fn sources(&self) -> Vec<Source> {
-        let mut sources: Vec<Source> = self.last_configuration().map(|configured| configured.source).collect();
+        let mut sources: Vec<Source> = self
+            .last_configuration()
+            .map(|configured| configured.source)
+            .collect();
         if !self.members.is_empty() {
             sources.push(Source::Gossip);
         }
@@ -140,12 +149,19 @@ impl KnownEndpoint {
 
     /// Whether the endpoint is this node's own apiserver.
     pub(super) fn is_local(&self) -> bool {
-        self.configured.iter().any(|configured| configured.source == Source::Local)
+        self.configured
+            .iter()
+            .any(|configured| configured.source == Source::Local)
     }
 
     /// Whether the endpoint is known only as a load balancer.
     pub(super) fn is_load_balancer(&self) -> bool {
-        !self.is_discovered() && self.members.is_empty() && self.configured.iter().all(|one| one.source == Source::LoadBalancer)
+        !self.is_discovered()
+            && self.members.is_empty()
+            && self
+                .configured
+                .iter()
+                .all(|one| one.source == Source::LoadBalancer)
     }
 
     /// Whether only gossip or the peer cache names the endpoint.
@@ -174,9 +190,11 @@ impl KnownEndpoint {
         }
     }
 
-    /// Whether several apiservers may be behind the address. A kept connection would then reach only one of them.
+    /// Whether several apiservers may be behind the address. A kept connection would then reach
+    /// only one of them.
     pub(super) fn may_be_load_balancer(&self) -> bool {
-        self.last_configuration().any(|configured| configured.by_name || configured.source == Source::LoadBalancer)
+        self.last_configuration()
+            .any(|configured| configured.by_name || configured.source == Source::LoadBalancer)
     }
 
     /// Whether exactly one apiserver is behind the address, as a record or the configuration shows.
@@ -186,15 +204,20 @@ impl KnownEndpoint {
 
     /// The name that the certificate must cover, if it is not the cluster's usual name.
     pub(super) fn server_name(&self) -> Option<String> {
-        self.last_configuration().find_map(|configured| configured.server_name.clone())
+        self.last_configuration()
+            .find_map(|configured| configured.server_name.clone())
     }
 
-    /// Whether the endpoint may receive new connections. A discovered endpoint must have been verified first.
+    /// Whether the endpoint may receive new connections. A discovered endpoint must have been
+    /// verified first.
     pub(super) fn is_eligible(&self) -> bool {
-        self.life == Life::Active && self.health.rejection().is_none() && (self.health.is_verified() || !self.is_discovered())
+        self.life == Life::Active
+            && self.health.rejection().is_none()
+            && (self.health.is_verified() || !self.is_discovered())
     }
 
-    /// Whether a client would fail: the endpoint is down, is unreachable from this node, or answers without being eligible.
+    /// Whether a client would fail: the endpoint is down, is unreachable from this node, or answers
+    /// without being eligible.
     pub(super) fn cannot_serve(&self) -> bool {
         let answers = self.health.is_unverifiable() || self.health.is_answering();
         self.health.state() == HealthState::Down
@@ -203,21 +226,31 @@ impl KnownEndpoint {
     }
 
     pub(super) fn unreachable_since(&self) -> Option<Moment> {
-        if let Some(DialError::Unreachable { since, .. }) = self.dial_error { Some(since) } else { None }
+        if let Some(DialError::Unreachable { since, .. }) = self.dial_error {
+            Some(since)
+        } else {
+            None
+        }
     }
 
     /// The error of the last dial if there is one, else the main evidence for the health state.
     pub(super) fn reason(&self) -> HealthReason {
         match &self.dial_error {
-            Some(DialError::Unreachable { error, .. }) => HealthReason::Traffic(UpstreamEvent::Unreachable(error.clone())),
-            Some(DialError::Local(error)) => HealthReason::Traffic(UpstreamEvent::LocalError(error.clone())),
+            Some(DialError::Unreachable { error, .. }) => {
+                HealthReason::Traffic(UpstreamEvent::Unreachable(error.clone()))
+            }
+            Some(DialError::Local(error)) => {
+                HealthReason::Traffic(UpstreamEvent::LocalError(error.clone()))
+            }
             None => self.health.reason(),
         }
     }
 
     /// Whether a TLS handshake or a request took longer than a client waits for its first byte.
     pub(super) fn is_slow(&self, took: Option<Duration>) -> bool {
-        took > Some(first_byte_timeout(self.latency.estimate().unwrap_or_default()))
+        took > Some(first_byte_timeout(
+            self.latency.estimate().unwrap_or_default(),
+        ))
     }
 
     /// When the next reset of connections is due because the process hangs.
@@ -226,30 +259,48 @@ impl KnownEndpoint {
     }
 
     pub(super) fn next_probe(&self) -> Moment {
-        self.schedule.next_probe(self.health.confirmation_due(self.may_be_load_balancer()))
+        self.schedule
+            .next_probe(self.health.confirmation_due(self.may_be_load_balancer()))
     }
 
     pub(super) fn pace(&self, cluster_size: u32) -> Pace {
         let has_backoff = self.is_discovered() && !self.health.was_verified();
-        let unverified_failures = if has_backoff { self.health.failures() } else { 0 };
-        Pace { is_local: self.is_local(), unverified_failures, cluster_size }
+        let unverified_failures = if has_backoff {
+            self.health.failures()
+        } else {
+            0
+        };
+        Pace {
+            is_local: self.is_local(),
+            unverified_failures,
+            cluster_size,
+        }
     }
 
-    /// The timeouts of the next probe. They are never shorter than the path to the endpoint requires.
+    /// The timeouts of the next probe. They are never shorter than the path to the endpoint
+    /// requires.
     pub(super) fn probe_limits(&self, some_endpoint_answers: bool) -> ProbeLimits {
         let failures = self.health.failures();
         let own = self.latency.own_estimate();
-        // The prior is about the paths of other nodes: it may lengthen the timeouts, and never shortens them.
+        // The prior is about the paths of other nodes: it may lengthen the timeouts, and never
+        // shortens them.
         let rtt = own.max(self.latency.estimate());
         let is_first_contact = own.is_none() && !some_endpoint_answers;
-        // The path may be longer than this node knows. Without a long timeout now and then, the endpoint would never answer in time.
+        // The path may be longer than this node knows. Without a long timeout now and then, the
+        // endpoint would never answer in time.
         if is_first_contact || (failures > 0 && (failures + 1).is_multiple_of(LONG_TIMEOUT_EVERY)) {
             return ProbeLimits::of(MAX_PROBE_PHASE_TIMEOUT);
         }
-        let by_round_trip = rtt.unwrap_or_default().saturating_mul(PROBE_PHASE_TIMEOUT_ROUND_TRIPS);
-        let limits = ProbeLimits::of(by_round_trip.clamp(MIN_PROBE_PHASE_TIMEOUT, MAX_PROBE_PHASE_TIMEOUT));
+        let by_round_trip = rtt
+            .unwrap_or_default()
+            .saturating_mul(PROBE_PHASE_TIMEOUT_ROUND_TRIPS);
+        let limits =
+            ProbeLimits::of(by_round_trip.clamp(MIN_PROBE_PHASE_TIMEOUT, MAX_PROBE_PHASE_TIMEOUT));
         match self.health.hung_since() {
-            Some(_) => ProbeLimits { handshake: limits.handshake.max(HUNG_HANDSHAKE_TIMEOUT), ..limits },
+            Some(_) => ProbeLimits {
+                handshake: limits.handshake.max(HUNG_HANDSHAKE_TIMEOUT),
+                ..limits
+            },
             None => limits,
         }
     }
@@ -259,9 +310,12 @@ impl KnownEndpoint {
         self.logged_state = state;
         match state {
             HealthState::Unverified | HealthState::Down => self.needs_slow_start = true,
-            // A probe failed. The endpoint may have lost its connections, even if it recovers before it is `down`.
+            // A probe failed. The endpoint may have lost its connections, even if it recovers
+            // before it is `down`.
             HealthState::Suspect if self.health.failures() > 0 => self.needs_slow_start = true,
-            HealthState::Ready | HealthState::Draining if std::mem::take(&mut self.needs_slow_start) => {
+            HealthState::Ready | HealthState::Draining
+                if std::mem::take(&mut self.needs_slow_start) =>
+            {
                 self.slow_start_began = Some(now);
             }
             _ => {}
@@ -272,11 +326,14 @@ impl KnownEndpoint {
     pub(super) fn verification_age(&self, now: Moment) -> Option<Duration> {
         match self.health.last_answer() {
             Some(answer) => Some(now.since(answer)),
-            None => self.cached_age.map(|age| age.saturating_add(now.since(Moment::START))),
+            None => self
+                .cached_age
+                .map(|age| age.saturating_add(now.since(Moment::START))),
         }
     }
 
-    /// Why the endpoint has to be removed, whatever other endpoints there are; [`None`] if it remains.
+    /// Why the endpoint has to be removed, whatever other endpoints there are; [`None`] if it
+    /// remains.
     pub(super) fn removal_reason(&self, now: Moment) -> Option<RemovalReason> {
         let failing_for = now.since(self.health.failing_since().unwrap_or(now));
         match self.dropped {
@@ -284,17 +341,22 @@ impl KnownEndpoint {
             Some(Dropped::Unconfigured(_)) => Some(RemovalReason::Unconfigured),
             Some(Dropped::NodeRemoved) => Some(RemovalReason::NodeRemoved),
             // A forged record must not remove an endpoint that answers or has connections.
-            Some(Dropped::Moved) if !self.health.is_answering() && self.connections == 0 => Some(RemovalReason::Moved),
-            _ if self.cached_age.is_some() => {
-                (self.verification_age(now)? >= CACHED_ENDPOINT_LIFETIME).then_some(RemovalReason::CacheExpired)
+            Some(Dropped::Moved) if !self.health.is_answering() && self.connections == 0 => {
+                Some(RemovalReason::Moved)
             }
+            _ if self.cached_age.is_some() => (self.verification_age(now)?
+                >= CACHED_ENDPOINT_LIFETIME)
+                .then_some(RemovalReason::CacheExpired),
             _ => (failing_for >= UNNAMED_ENDPOINT_TIMEOUT).then_some(RemovalReason::Abandoned),
         }
     }
 
     pub(super) fn candidate(&self, now: Moment, connections: u32) -> Candidate {
-        // The band has no hysteresis across a change of state, nor while the prior influences the round trip.
-        let last = self.last_score.filter(|last| last.state == self.health.state() && self.latency.is_settled());
+        // The band has no hysteresis across a change of state, nor while the prior influences the
+        // round trip.
+        let last = self
+            .last_score
+            .filter(|last| last.state == self.health.state() && self.latency.is_settled());
         Candidate {
             endpoint: self.endpoint,
             state: self.health.state(),

@@ -1,13 +1,16 @@
-//! What the outcome of a probe says about its endpoint: the table under "Health checks" in `docs/ARCHITECTURE.md`.
+//! What the outcome of a probe says about its endpoint: the table under "Health checks" in
+//! `docs/ARCHITECTURE.md`.
 
 use crate::engine::event::ProbeOutcome;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeAssessment {
-    /// An apiserver of this cluster answered. If the endpoint is configured, its certificate need not be verified.
+    /// An apiserver of this cluster answered. If the endpoint is configured, its certificate need
+    /// not be verified.
     Answered(Answer),
     Failed(Failure),
-    /// A kept connection was not answered. Only a fresh connection can distinguish a late answer from a process that hangs.
+    /// A kept connection was not answered. Only a fresh connection can distinguish a late answer
+    /// from a process that hangs.
     Inconclusive,
     /// The outcome says nothing about the endpoint.
     NoEvidence,
@@ -58,28 +61,42 @@ pub(crate) enum Failure {
 }
 
 impl ProbeAssessment {
-    /// `discovered`: only gossip or the cache names the endpoint. `fresh`: the probe used a new connection.
+    /// `discovered`: only gossip or the cache names the endpoint. `fresh`: the probe used a new
+    /// connection.
     pub(crate) fn of(outcome: &ProbeOutcome, discovered: bool, fresh: bool) -> ProbeAssessment {
         use ProbeAssessment::{Answered, Failed};
         let answered = |readiness: Option<Readiness>, expired, unverified| {
-            readiness.map_or(Failed(Failure::Refused), |readiness| Answered(Answer { readiness, expired, unverified }))
+            readiness.map_or(Failed(Failure::Refused), |readiness| {
+                Answered(Answer {
+                    readiness,
+                    expired,
+                    unverified,
+                })
+            })
         };
         match *outcome {
             ProbeOutcome::Status { code, expired } => answered(Readiness::of(code), expired, false),
             ProbeOutcome::Unverified { .. } if discovered => Failed(Failure::Unverifiable),
             ProbeOutcome::Unverified { code, .. } => answered(Readiness::of(code), false, true),
-            // The TLS handshake succeeded: the process works, but something that it depends on may not.
-            ProbeOutcome::AnswerTimedOut if fresh => answered(Some(Readiness::NotReady), false, false),
+            // The TLS handshake succeeded: the process works, but something that it depends on may
+            // not.
+            ProbeOutcome::AnswerTimedOut if fresh => {
+                answered(Some(Readiness::NotReady), false, false)
+            }
             ProbeOutcome::AnswerTimedOut => Self::Inconclusive,
             ProbeOutcome::HandshakeTimedOut { hung: true } => Failed(Failure::Hung),
-            ProbeOutcome::HandshakeTimedOut { .. } | ProbeOutcome::DialTimedOut => Failed(Failure::Silent),
+            ProbeOutcome::HandshakeTimedOut { .. } | ProbeOutcome::DialTimedOut => {
+                Failed(Failure::Silent)
+            }
             ProbeOutcome::Untrusted(_) | ProbeOutcome::WrongName(_) => Failed(Failure::Rejected),
-            // A configured endpoint is not rejected for this: it may be a load balancer with a temporary fault.
+            // A configured endpoint is not rejected for this: it may be a load balancer with a
+            // temporary fault.
             ProbeOutcome::NotTls if discovered => Failed(Failure::Rejected),
             // The server may have closed a kept connection because it was idle.
             ProbeOutcome::Stale if !fresh => Self::NoEvidence,
             ProbeOutcome::LocalError(_) => Self::NoEvidence,
-            // The caller decides whether `Unreachable` counts, because that depends on the other endpoints.
+            // The caller decides whether `Unreachable` counts, because that depends on the other
+            // endpoints.
             ProbeOutcome::NotTls
             | ProbeOutcome::NotHttp
             | ProbeOutcome::Refused

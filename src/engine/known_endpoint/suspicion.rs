@@ -1,7 +1,9 @@
-//! Suspicions: evidence from traffic or other nodes against an endpoint that answers this node's probes.
+//! Suspicions: evidence from traffic or other nodes against an endpoint that answers this node's
+//! probes.
 //!
-//! Only newer evidence of the same kind refutes a suspicion. A probe on a kept connection, for example, does not show that new
-//! connections work, and a small ClientHello does not show that a large one arrives.
+//! Only newer evidence of the same kind refutes a suspicion. A probe on a kept connection, for
+//! example, does not show that new connections work, and a small ClientHello does not show that a
+//! large one arrives.
 
 use crate::engine::event::{ProbeResult, UpstreamEvent};
 use crate::engine::selection::FailureMode;
@@ -12,9 +14,11 @@ use crate::engine::{HealthReason, Moment};
 pub(super) enum Evidence {
     /// Other nodes find that the endpoint fails. Any answered probe refutes this.
     OtherNodes,
-    /// A dial failed, or an established connection fell silent. A probe on a fresh connection refutes this.
+    /// A dial failed, or an established connection fell silent. A probe on a fresh connection
+    /// refutes this.
     Connection,
-    /// A ClientHello of this size in bytes was not answered. An answer to a ClientHello of about the same size refutes this.
+    /// A ClientHello of this size in bytes was not answered. An answer to a ClientHello of about
+    /// the same size refutes this.
     ClientHello(u32),
 }
 
@@ -45,15 +49,24 @@ impl Suspicion {
         let (failure_mode, evidence) = match reason {
             HealthReason::FailingElsewhere => (Responds, Evidence::OtherNodes),
             HealthReason::SlowHandshake => (Responds, Evidence::Connection),
-            Traffic(UpstreamEvent::NoFirstByte { hello_bytes, .. }) => (Silent, Evidence::ClientHello(hello_bytes)),
-            Traffic(UpstreamEvent::ClosedEarly { hello_bytes }) => (Refuses, Evidence::ClientHello(hello_bytes)),
-            Traffic(UpstreamEvent::Refused | UpstreamEvent::NotTls | UpstreamEvent::Unreachable(_)) => {
-                (Refuses, Evidence::Connection)
+            Traffic(UpstreamEvent::NoFirstByte { hello_bytes, .. }) => {
+                (Silent, Evidence::ClientHello(hello_bytes))
             }
+            Traffic(UpstreamEvent::ClosedEarly { hello_bytes }) => {
+                (Refuses, Evidence::ClientHello(hello_bytes))
+            }
+            Traffic(
+                UpstreamEvent::Refused | UpstreamEvent::NotTls | UpstreamEvent::Unreachable(_),
+            ) => (Refuses, Evidence::Connection),
             // All other evidence is a timeout: of a dial, a probe or an established connection.
             _ => (Silent, Evidence::Connection),
         };
-        Suspicion { raised_at, reason, evidence, failure_mode }
+        Suspicion {
+            raised_at,
+            reason,
+            evidence,
+            failure_mode,
+        }
     }
 
     /// Adds evidence. The suspicion keeps its age, unless the new evidence is harder to refute.
@@ -65,19 +78,22 @@ impl Suspicion {
         self.failure_mode = failure_mode;
     }
 
-    /// Whether this answered probe was sent after the suspicion arose, and could have failed in the same way. `is_slow`: its TLS
-    /// handshake took longer than the first-byte timeout.
+    /// Whether this answered probe was sent after the suspicion arose, and could have failed in the
+    /// same way. `is_slow`: its TLS handshake took longer than the first-byte timeout.
     pub(super) fn is_refuted_by(&self, probe: &ProbeResult, is_slow: bool) -> bool {
         self.raised_at <= probe.sent
             && match self.evidence {
                 Evidence::OtherNodes => true,
                 Evidence::Connection => probe.fresh,
-                Evidence::ClientHello(_) => probe.fresh && !is_slow && self.is_refuted_by_hello(probe.hello_bytes),
+                Evidence::ClientHello(_) => {
+                    probe.fresh && !is_slow && self.is_refuted_by_hello(probe.hello_bytes)
+                }
             }
     }
 
-    /// Whether an answer to a ClientHello of this size refutes the suspicion. Sizes vary with the length of the server name, so a
-    /// ClientHello that is an eighth smaller counts as the same size.
+    /// Whether an answer to a ClientHello of this size refutes the suspicion. Sizes vary with the
+    /// length of the server name, so a ClientHello that is an eighth smaller counts as the same
+    /// size.
     pub(super) fn is_refuted_by_hello(&self, hello_bytes: u32) -> bool {
         matches!(self.evidence, Evidence::ClientHello(bytes) if hello_bytes.saturating_add(hello_bytes / 8) >= bytes)
     }

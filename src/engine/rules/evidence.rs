@@ -1,21 +1,33 @@
-//! Applies evidence to the health of endpoints: the results of this node's probes, and what the proxy observes about its upstreams.
+//! Applies evidence to the health of endpoints: the results of this node's probes, and what the
+//! proxy observes about its upstreams.
 //!
-//! If the kernel cannot reach an endpoint, the errno does not tell whether the path or this node is at fault. Without a default route
-//! every destination is unreachable, and no endpoint is to blame. With a firewall rule a single destination is unreachable, and waiting
-//! for it is useless. The other endpoints decide: an unreachable endpoint has failed if another endpoint connects after the first error.
+//! If the kernel cannot reach an endpoint, the errno does not tell whether the path or this node is
+//! at fault. Without a default route every destination is unreachable, and no endpoint is to blame.
+//! With a firewall rule a single destination is unreachable, and waiting for it is useless. The
+//! other endpoints decide: an unreachable endpoint has failed if another endpoint connects after
+//! the first error.
 
-use crate::engine::event::{Notice, ProbeLimits, ProbeOutcome, ProbeResult, UnverifiedReason, UpstreamEvent};
+use crate::engine::event::{
+    Notice, ProbeLimits, ProbeOutcome, ProbeResult, UnverifiedReason, UpstreamEvent,
+};
 use crate::engine::known_endpoint::{DialError, Failure, ProbeAssessment};
-use crate::engine::policy::{CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_TIMER_LATENESS, MIN_OVERTAKEN_DIALS};
+use crate::engine::policy::{
+    CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_TIMER_LATENESS, MIN_OVERTAKEN_DIALS,
+};
 use crate::engine::probing::interval_for_rate;
 use crate::engine::{Endpoint, Engine, HealthReason, Moment, hash, share};
 
 impl Engine {
     pub(crate) fn handle_probe_result(&mut self, probe: &ProbeResult) {
         let (now, endpoint) = (self.now, probe.endpoint);
-        let Some(known) = self.endpoints.get_mut(&endpoint) else { return };
-        let Some(pending) = known.schedule.finish(probe.id) else { return };
-        let mut assessment = ProbeAssessment::of(&probe.outcome, known.is_discovered(), probe.fresh);
+        let Some(known) = self.endpoints.get_mut(&endpoint) else {
+            return;
+        };
+        let Some(pending) = known.schedule.finish(probe.id) else {
+            return;
+        };
+        let mut assessment =
+            ProbeAssessment::of(&probe.outcome, known.is_discovered(), probe.fresh);
         let may_be_load_balancer = known.may_be_load_balancer();
         match &probe.outcome {
             ProbeOutcome::Unreachable(error) => {
@@ -23,33 +35,48 @@ impl Engine {
                     assessment = ProbeAssessment::NoEvidence;
                 }
             }
-            ProbeOutcome::LocalError(error) => known.dial_error = Some(DialError::Local(error.clone())),
-            ProbeOutcome::Status { .. } | ProbeOutcome::HandshakeTimedOut { .. } => self.record_connected(endpoint),
+            ProbeOutcome::LocalError(error) => {
+                known.dial_error = Some(DialError::Local(error.clone()))
+            }
+            ProbeOutcome::Status { .. } | ProbeOutcome::HandshakeTimedOut { .. } => {
+                self.record_connected(endpoint)
+            }
             _ => known.dial_error = None,
         }
         if is_late_timeout(now, probe, pending.limits) {
             assessment = ProbeAssessment::NoEvidence;
         }
-        if assessment == ProbeAssessment::Failed(Failure::Hung) && may_be_load_balancer && self.apiserver_explains_hang(endpoint)
+        if assessment == ProbeAssessment::Failed(Failure::Hung)
+            && may_be_load_balancer
+            && self.apiserver_explains_hang(endpoint)
         {
             assessment = ProbeAssessment::Failed(Failure::Silent);
         }
         self.record_certificate(probe);
         self.apply_assessment(probe, assessment);
-        // A reset needs an answer of another endpoint that is newer than the hang. Without a control probe it could take an interval.
+        // A reset needs an answer of another endpoint that is newer than the hang. Without a
+        // control probe it could take an interval.
         let known = &self.endpoints[&endpoint];
-        if known.connections > 0 && known.health.hung_since().is_some() && !self.is_hang_corroborated(known) {
+        if known.connections > 0
+            && known.health.hung_since().is_some()
+            && !self.is_hang_corroborated(known)
+        {
             self.probe_control_endpoint(endpoint);
         }
     }
 
-    /// Records a certificate that could be neither verified nor rejected, and logs once if the cause is its algorithm.
+    /// Records a certificate that could be neither verified nor rejected, and logs once if the
+    /// cause is its algorithm.
     fn record_certificate(&mut self, probe: &ProbeResult) {
         let known = self.known(probe.endpoint);
         let algorithm = match &probe.outcome {
             ProbeOutcome::Unverified { reason, .. } => {
                 known.health.lose_verification();
-                if let UnverifiedReason::Algorithm(name) = reason { Some(name.clone()) } else { None }
+                if let UnverifiedReason::Algorithm(name) = reason {
+                    Some(name.clone())
+                } else {
+                    None
+                }
             }
             ProbeOutcome::Status { .. } | ProbeOutcome::Untrusted(_) => None,
             _ => return,
@@ -58,7 +85,11 @@ impl Engine {
             && let Some(algorithm) = algorithm
         {
             let eligible = known.is_eligible();
-            self.log(Notice::UnsupportedAlgorithm { endpoint: probe.endpoint, algorithm, eligible });
+            self.log(Notice::UnsupportedAlgorithm {
+                endpoint: probe.endpoint,
+                algorithm,
+                eligible,
+            });
         }
     }
 
@@ -71,11 +102,20 @@ impl Engine {
                     known.latency.add_sample(rtt);
                 }
                 known.overtaken_dials = 0;
-                let is_slow = known.is_slow(if probe.fresh { probe.handshake } else { probe.rtt });
-                known.health.record_answer(now, probe, answer, is_slow, clients_wait);
-                // Clients do not wait for a slow handshake while there is another endpoint, so two in a row raise a suspicion.
+                let is_slow = known.is_slow(if probe.fresh {
+                    probe.handshake
+                } else {
+                    probe.rtt
+                });
+                known
+                    .health
+                    .record_answer(now, probe, answer, is_slow, clients_wait);
+                // Clients do not wait for a slow handshake while there is another endpoint, so two
+                // in a row raise a suspicion.
                 match (is_slow, probe.fresh) {
-                    (true, true) if known.had_slow_handshake => known.health.suspect(now, HealthReason::SlowHandshake),
+                    (true, true) if known.had_slow_handshake => {
+                        known.health.suspect(now, HealthReason::SlowHandshake)
+                    }
                     (true, true) => known.schedule.request_fresh(now + CONFIRM_DELAY),
                     // A slow answer on a kept connection counts as the first of the two.
                     (true, false) => known.schedule.request_fresh(now),
@@ -89,8 +129,11 @@ impl Engine {
                 known.health.suspect(now, HealthReason::KeptProbeTimedOut);
                 known.schedule.request_fresh(now);
             }
-            // A probe that could not be sent fails at once. Without a delay, it would be repeated in a busy loop.
-            ProbeAssessment::NoEvidence if known.dial_error.is_some() => known.schedule.request(now + CONFIRM_DELAY),
+            // A probe that could not be sent fails at once. Without a delay, it would be repeated
+            // in a busy loop.
+            ProbeAssessment::NoEvidence if known.dial_error.is_some() => {
+                known.schedule.request(now + CONFIRM_DELAY)
+            }
             ProbeAssessment::NoEvidence => known.schedule.request_fresh(now),
         }
     }
@@ -102,7 +145,9 @@ impl Engine {
         {
             return;
         }
-        let Some(known) = self.endpoints.get_mut(&endpoint) else { return };
+        let Some(known) = self.endpoints.get_mut(&endpoint) else {
+            return;
+        };
         match event {
             UpstreamEvent::Connected(rtt) => {
                 known.overtaken_dials = 0;
@@ -119,26 +164,33 @@ impl Engine {
             | UpstreamEvent::DialTimedOut { deadline }
             | UpstreamEvent::NoFirstByte { deadline, .. }
                 if now.since(deadline) > MAX_TIMER_LATENESS => {}
-            // One lost packet is enough for a dial to be overtaken, so only the last of several in a row counts.
+            // One lost packet is enough for a dial to be overtaken, so only the last of several in
+            // a row counts.
             UpstreamEvent::Overtaken { .. } if known.overtaken_dials + 1 < MIN_OVERTAKEN_DIALS => {
                 known.overtaken_dials += 1;
                 self.prompt_probe(endpoint);
             }
             _ => {
-                // A configured endpoint that does not speak TLS may be a load balancer with a temporary fault, and stays eligible.
-                let is_distrusted = event == UpstreamEvent::NotTls && known.is_discovered() && known.health.is_verified();
+                // A configured endpoint that does not speak TLS may be a load balancer with a
+                // temporary fault, and stays eligible.
+                let is_distrusted = event == UpstreamEvent::NotTls
+                    && known.is_discovered()
+                    && known.health.is_verified();
                 let reason = HealthReason::Traffic(event);
                 known.health.suspect(now, reason.clone());
                 self.client_unanswered_at = Some(now);
                 self.prompt_probe(endpoint);
                 if is_distrusted {
-                    self.known(endpoint).health.withdraw_verification(now, reason);
+                    self.known(endpoint)
+                        .health
+                        .withdraw_verification(now, reason);
                 }
             }
         }
     }
 
-    /// A dial has connected. This node therefore has a network, and the endpoints that it cannot reach have failed.
+    /// A dial has connected. This node therefore has a network, and the endpoints that it cannot
+    /// reach have failed.
     fn record_connected(&mut self, endpoint: Endpoint) {
         let now = self.now;
         self.last_connected = Some(now);
@@ -150,10 +202,16 @@ impl Engine {
         }
     }
 
-    /// Returns whether the error counts as a failure: another endpoint has connected since the first such error.
+    /// Returns whether the error counts as a failure: another endpoint has connected since the
+    /// first such error.
     fn record_unreachable(&mut self, endpoint: Endpoint, error: &str) -> bool {
-        let since = self.endpoints[&endpoint].unreachable_since().unwrap_or(self.now);
-        self.known(endpoint).dial_error = Some(DialError::Unreachable { since, error: error.to_owned() });
+        let since = self.endpoints[&endpoint]
+            .unreachable_since()
+            .unwrap_or(self.now);
+        self.known(endpoint).dial_error = Some(DialError::Unreachable {
+            since,
+            error: error.to_owned(),
+        });
         let has_failed = self.last_connected > Some(since);
         if !has_failed {
             self.probe_control_endpoint(endpoint);
@@ -161,20 +219,28 @@ impl Engine {
         has_failed
     }
 
-    /// Probes an endpoint soon because of evidence. The delay is random, because many nodes may have the same evidence. If the endpoint
-    /// fails already, the evidence is not new, and prompts nothing.
+    /// Probes an endpoint soon because of evidence. The delay is random, because many nodes may
+    /// have the same evidence. If the endpoint fails already, the evidence is not new, and prompts
+    /// nothing.
     pub(super) fn prompt_probe(&mut self, endpoint: Endpoint) {
         let (now, size) = (self.now, self.cluster.size());
-        let drawn = share(hash(&[self.settings.seed, endpoint.tag().0.into(), now.as_nanos()]));
+        let drawn = share(hash(&[
+            self.settings.seed,
+            endpoint.tag().0.into(),
+            now.as_nanos(),
+        ]));
         let delay = interval_for_rate(size, CONFIRMING_NODES_PER_SECOND).mul_f64(drawn);
         let known = self.known(endpoint);
         if known.health.is_answering() {
-            known.schedule.prompt(now, delay, known.pace(size).interval());
+            known
+                .schedule
+                .prompt(now, delay, known.pace(size).interval());
         }
     }
 }
 
-/// Whether a timeout was handled so late that this agent must have been stalled, and may have missed the answer.
+/// Whether a timeout was handled so late that this agent must have been stalled, and may have
+/// missed the answer.
 fn is_late_timeout(now: Moment, probe: &ProbeResult, limits: ProbeLimits) -> bool {
     let due = match probe.outcome {
         ProbeOutcome::DialTimedOut => limits.dial,

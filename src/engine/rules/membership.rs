@@ -1,18 +1,28 @@
-//! Adds and removes endpoints as their sources change: the configuration, the peer cache, and the records of core members.
+//! Adds and removes endpoints as their sources change: the configuration, the peer cache, and the
+//! records of core members.
 //!
 //! This file also handles what other nodes say about the health of endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::engine::event::{ApiserverState, CachedEndpoint, Configured, MemberRecord, Notice, Role};
+use crate::engine::event::{
+    ApiserverState, CachedEndpoint, Configured, MemberRecord, Notice, Role,
+};
 use crate::engine::known_endpoint::{Dropped, KnownEndpoint, Life};
 use crate::engine::policy::{MAX_ENDPOINTS, MAX_ENDPOINTS_PER_MEMBER};
-use crate::engine::{Effect, Endpoint, EndpointTag, Engine, HealthReason, NodeId, RemovalReason, Source};
+use crate::engine::{
+    Effect, Endpoint, EndpointTag, Engine, HealthReason, NodeId, RemovalReason, Source,
+};
 
 impl Engine {
     pub(crate) fn set_configuration(&mut self, all: &[Configured]) {
-        let entries = |endpoint| all.iter().filter(|one| one.endpoint == endpoint).cloned().collect();
+        let entries = |endpoint| {
+            all.iter()
+                .filter(|one| one.endpoint == endpoint)
+                .cloned()
+                .collect()
+        };
         for known in self.endpoints.values_mut() {
             let previous = std::mem::replace(&mut known.configured, entries(known.endpoint));
             if known.configured != previous {
@@ -48,8 +58,11 @@ impl Engine {
         self.apply_record(&record);
         let (node, apiserver, generation) = (record.node, record.apiserver, record.generation);
         let previous = self.cluster.store(record);
-        // After a restart, every state is news: a machine that lost power never published that its apiserver was no longer ready.
-        let claimed = previous.filter(|previous| previous.generation == generation).and_then(|previous| previous.apiserver);
+        // After a restart, every state is news: a machine that lost power never published that its
+        // apiserver was no longer ready.
+        let claimed = previous
+            .filter(|previous| previous.generation == generation)
+            .and_then(|previous| previous.apiserver);
         if let Some(state) = apiserver
             && claimed != Some(state)
         {
@@ -81,8 +94,9 @@ impl Engine {
         }
     }
 
-    /// The node no longer names any endpoint but these. Returns the endpoints that it has moved away from. Only the node that named an
-    /// endpoint first can move it: a node that claims another node's address and drops it again removes nothing.
+    /// The node no longer names any endpoint but these. Returns the endpoints that it has moved
+    /// away from. Only the node that named an endpoint first can move it: a node that claims
+    /// another node's address and drops it again removes nothing.
     fn withdraw_unnamed(&mut self, node: NodeId, named: &BTreeSet<Endpoint>) -> Vec<Endpoint> {
         let mut moved = Vec::new();
         for known in self.endpoints.values_mut() {
@@ -104,13 +118,18 @@ impl Engine {
         moved
     }
 
-    /// Of several nodes that name one address, only the node that started last counts. Records of the nodes that it replaced can arrive
-    /// late.
+    /// Of several nodes that name one address, only the node that started last counts. Records of
+    /// the nodes that it replaced can arrive late.
     fn handle_owner_claim(&mut self, node: NodeId, state: ApiserverState) {
         let now = self.now;
-        let is_newer = |other: &NodeId| self.cluster.generation(*other) > self.cluster.generation(node);
-        for endpoint in self.select(|known| known.members.contains(&node) && !known.members.iter().any(is_newer)) {
-            self.known(endpoint).health.record_owner_claim(now, node, state);
+        let is_newer =
+            |other: &NodeId| self.cluster.generation(*other) > self.cluster.generation(node);
+        for endpoint in self
+            .select(|known| known.members.contains(&node) && !known.members.iter().any(is_newer))
+        {
+            self.known(endpoint)
+                .health
+                .record_owner_claim(now, node, state);
             self.check_news(endpoint, state != ApiserverState::Ready);
         }
     }
@@ -118,11 +137,18 @@ impl Engine {
     /// Only changes count: an endpoint that enters or leaves the set.
     pub(crate) fn set_failing_elsewhere(&mut self, failing: BTreeSet<EndpointTag>) {
         let (now, max_age) = (self.now, 2 * self.probe_interval());
-        for endpoint in self.select(|known| failing.contains(&known.tag) != self.cluster.failing.contains(&known.tag)) {
+        for endpoint in self.select(|known| {
+            failing.contains(&known.tag) != self.cluster.failing.contains(&known.tag)
+        }) {
             let known = self.known(endpoint);
             let is_failing = failing.contains(&known.tag);
             // A recent answer to this node's own probe outweighs all other nodes.
-            if is_failing && known.health.last_answer().is_none_or(|answer| now.since(answer) > max_age) {
+            if is_failing
+                && known
+                    .health
+                    .last_answer()
+                    .is_none_or(|answer| now.since(answer) > max_age)
+            {
                 known.health.suspect(now, HealthReason::FailingElsewhere);
             }
             self.check_news(endpoint, is_failing);
@@ -130,13 +156,16 @@ impl Engine {
         self.cluster.failing = failing;
     }
 
-    /// Schedules this node's own probe after other nodes have found that an endpoint fails, or has recovered.
+    /// Schedules this node's own probe after other nodes have found that an endpoint fails, or has
+    /// recovered.
     fn check_news(&mut self, endpoint: Endpoint, is_failing: bool) {
         if !is_failing {
             // This overrides the backoff of an endpoint that was never verified.
             let deadline = self.now + self.probe_interval();
             self.known(endpoint).schedule.request(deadline);
-        } else if self.endpoints[&endpoint].connections > 0 || self.cluster.is_confirming_node(endpoint) {
+        } else if self.endpoints[&endpoint].connections > 0
+            || self.cluster.is_confirming_node(endpoint)
+        {
             self.prompt_probe(endpoint);
         }
     }
@@ -156,11 +185,15 @@ impl Engine {
         }
     }
 
-    /// The endpoints that only this node named must go, whether they answer or not. As in [`Engine::withdraw_unnamed`], an endpoint that
-    /// another node named first remains.
+    /// The endpoints that only this node named must go, whether they answer or not. As in
+    /// [`Engine::withdraw_unnamed`], an endpoint that another node named first remains.
     pub(crate) fn remove_node(&mut self, node: NodeId) {
         self.expire_record(node);
-        for known in self.endpoints.values_mut().filter(|known| known.node == Some(node)) {
+        for known in self
+            .endpoints
+            .values_mut()
+            .filter(|known| known.node == Some(node))
+        {
             known.cached_age = None;
             known.node = known.members.first().copied();
             if known.is_unnamed() {
@@ -169,19 +202,34 @@ impl Engine {
         }
     }
 
-    /// Returns the endpoint that `source` names, and adds it if it is new; [`None`] if the endpoint is not acceptable or there is no room.
+    /// Returns the endpoint that `source` names, and adds it if it is new; [`None`] if the endpoint
+    /// is not acceptable or there is no room.
     fn admit(&mut self, endpoint: Endpoint, source: Source) -> Option<&mut KnownEndpoint> {
         let is_configured = source.is_configured();
-        // This node reaches its own apiserver at the configured address, and not at an advertised address.
-        let is_excluded = !is_configured && (!self.is_allowed(endpoint) || self.settings.advertised.contains(&endpoint));
+        // This node reaches its own apiserver at the configured address, and not at an advertised
+        // address.
+        let is_excluded = !is_configured
+            && (!self.is_allowed(endpoint) || self.settings.advertised.contains(&endpoint));
         if is_excluded || self.is_own_listener(endpoint, source) {
             return None;
         }
         if !self.endpoints.contains_key(&endpoint) {
-            if self.endpoints.values().filter(|known| !known.is_terminating()).count() >= MAX_ENDPOINTS {
-                // Evict the unverified endpoint with the most failures. A configured endpoint is added even if there is none.
-                let discovered = self.endpoints.values().filter(|known| known.is_discovered() && known.connections == 0);
-                let worst = discovered.filter(|known| !known.health.is_verified()).max_by_key(|known| known.health.failures());
+            if self
+                .endpoints
+                .values()
+                .filter(|known| !known.is_terminating())
+                .count()
+                >= MAX_ENDPOINTS
+            {
+                // Evict the unverified endpoint with the most failures. A configured endpoint is
+                // added even if there is none.
+                let discovered = self
+                    .endpoints
+                    .values()
+                    .filter(|known| known.is_discovered() && known.connections == 0);
+                let worst = discovered
+                    .filter(|known| !known.health.is_verified())
+                    .max_by_key(|known| known.health.failures());
                 match worst.filter(|worst| is_configured || worst.health.failures() > 0) {
                     Some(worst) => self.remove(worst.endpoint, RemovalReason::Evicted),
                     None if is_configured => {}
@@ -189,7 +237,9 @@ impl Engine {
                 }
             }
             let mut known = KnownEndpoint::new(endpoint, self.now);
-            known.latency.set_prior(self.cluster.priors.get(&known.tag).copied());
+            known
+                .latency
+                .set_prior(self.cluster.priors.get(&known.tag).copied());
             self.endpoints.insert(endpoint, known);
             self.log(Notice::EndpointAdded { endpoint, source });
         }

@@ -1,7 +1,8 @@
-//! The rules about all endpoints together, one subject in each file. Each file extends [`Engine`](super::Engine).
+//! The rules about all endpoints together, one subject in each file. Each file extends
+//! [`Engine`](super::Engine).
 //!
-//! An event changes what the engine knows. [`Engine::reconcile`](super::Engine::reconcile) then compares that with what the driver was
-//! told, and returns the difference as effects.
+//! An event changes what the engine knows. [`Engine::reconcile`](super::Engine::reconcile) then
+//! compares that with what the driver was told, and returns the difference as effects.
 
 mod evidence;
 mod hangs;

@@ -1,12 +1,14 @@
 //! Ignores this agent's own listeners as endpoints.
 //!
-//! An endpoint that is the agent's own proxy would look like a very near apiserver: the proxy forwards the TLS connection to a real
-//! apiserver. Each connection would return to the agent as another client, in a loop that ends when another upstream is drawn or the file
-//! descriptors run out. The engine therefore accepts such an endpoint from no source, and logs it once.
+//! An endpoint that is the agent's own proxy would look like a very near apiserver: the proxy
+//! forwards the TLS connection to a real apiserver. Each connection would return to the agent as
+//! another client, in a loop that ends when another upstream is drawn or the file descriptors run
+//! out. The engine therefore accepts such an endpoint from no source, and logs it once.
 //!
-//! The driver sends the addresses as [`Event::OwnListeners`](crate::engine::Event::OwnListeners), and again when this machine gets or
-//! loses an address at which a wildcard listener answers. An address that this machine has lost, such as a virtual IP that has moved to
-//! another node, can be an endpoint again.
+//! The driver sends the addresses as [`Event::OwnListeners`](crate::engine::Event::OwnListeners),
+//! and again when this machine gets or loses an address at which a wildcard listener answers. An
+//! address that this machine has lost, such as a virtual IP that has moved to another node, can be
+//! an endpoint again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +25,9 @@ pub(crate) struct OwnListeners {
 impl OwnListeners {
     /// Forgets the ignored listeners that the configuration named, and no longer names.
     pub(super) fn retain_configured(&mut self, all: &[Configured]) {
-        self.ignored.retain(|endpoint, source| !source.is_configured() || all.iter().any(|one| one.endpoint == *endpoint));
+        self.ignored.retain(|endpoint, source| {
+            !source.is_configured() || all.iter().any(|one| one.endpoint == *endpoint)
+        });
     }
 }
 
@@ -40,9 +44,12 @@ impl Engine {
 
     pub(crate) fn set_own_listeners(&mut self, addresses: BTreeSet<Endpoint>) {
         let has_lost_one = !self.own_listeners.addresses.is_subset(&addresses);
-        self.own_listeners.ignored.retain(|endpoint, _| addresses.contains(endpoint));
+        self.own_listeners
+            .ignored
+            .retain(|endpoint, _| addresses.contains(endpoint));
         self.own_listeners.addresses = addresses;
-        for endpoint in self.select(|known| self.own_listeners.addresses.contains(&known.endpoint)) {
+        for endpoint in self.select(|known| self.own_listeners.addresses.contains(&known.endpoint))
+        {
             let source = self.endpoints[&endpoint].sources()[0];
             self.remove(endpoint, RemovalReason::OwnListener);
             self.is_own_listener(endpoint, source);
@@ -52,9 +59,12 @@ impl Engine {
         }
     }
 
-    /// The endpoints that are ignored because they are own listeners, each with a source that names it.
+    /// The endpoints that are ignored because they are own listeners, each with a source that names
+    /// it.
     pub(crate) fn ignored_listeners(&self) -> Vec<(Endpoint, Source)> {
         let ignored = self.own_listeners.ignored.clone().into_iter();
-        ignored.filter(|(endpoint, source)| *source != Source::Gossip || self.cluster.names(*endpoint)).collect()
+        ignored
+            .filter(|(endpoint, source)| *source != Source::Gossip || self.cluster.names(*endpoint))
+            .collect()
     }
 }

@@ -16,7 +16,8 @@ use crate::engine::{Effect, Endpoint, Engine, Moment, NodeId};
 
 /// The peer cache is written at least this often, so that the ages in it are approximately right.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
-/// A round trip or a number of connections has changed considerably if it differs by more than this factor.
+/// A round trip or a number of connections has changed considerably if it differs by more than this
+/// factor.
 const CHANGE_FACTOR: f64 = 1.5;
 /// Added to both numbers of connections before they are compared: a few more or less do not matter.
 const CONNECTIONS_SLACK: f64 = 4.0;
@@ -34,7 +35,8 @@ pub(crate) struct Published {
     cache: Option<(Moment, CacheContent)>,
 }
 
-/// The part of the peer cache that is written at once when it changes: endpoints with their nodes, and the cluster's size.
+/// The part of the peer cache that is written at once when it changes: endpoints with their nodes,
+/// and the cluster's size.
 type CacheContent = (BTreeSet<(Endpoint, Option<NodeId>)>, u32);
 
 impl Engine {
@@ -44,7 +46,11 @@ impl Engine {
         let is_new_apiserver_state = published.health.apiserver != health.apiserver;
         published.next_due = if is_new_apiserver_state {
             Some(published.apiserver_due)
-        } else if has_state_change(&published.health, &health, self.endpoints.len() <= MAX_OBSERVATIONS) {
+        } else if has_state_change(
+            &published.health,
+            &health,
+            self.endpoints.len() <= MAX_OBSERVATIONS,
+        ) {
             Some(self.now)
         } else {
             has_considerable_change(&published.health, &health).then_some(published.numbers_due)
@@ -55,23 +61,37 @@ impl Engine {
             }
             published.numbers_due = self.now + PUBLISH_INTERVAL;
             published.health = health.clone();
-            self.effects.push(Effect::Publish { health, urgent: is_new_apiserver_state });
+            self.effects.push(Effect::Publish {
+                health,
+                urgent: is_new_apiserver_state,
+            });
         }
     }
 
     fn local_health(&self) -> LocalHealth {
         let mut nearest: Vec<&KnownEndpoint> = self.endpoints.values().collect();
-        nearest.sort_by_key(|known| (known.latency.estimate().unwrap_or(Duration::MAX), self.public_tag(known)));
-        let observations = nearest.iter().take(MAX_OBSERVATIONS).map(|known| Observation {
-            endpoint: self.public_tag(known),
-            // The round trip to this node's own apiserver says nothing about the path of any other node.
-            rtt: known.latency.own_estimate().filter(|_| !known.is_local()),
-            state: known.health.state(),
-            connections: known.connections,
+        nearest.sort_by_key(|known| {
+            (
+                known.latency.estimate().unwrap_or(Duration::MAX),
+                self.public_tag(known),
+            )
         });
+        let observations = nearest
+            .iter()
+            .take(MAX_OBSERVATIONS)
+            .map(|known| Observation {
+                endpoint: self.public_tag(known),
+                // The round trip to this node's own apiserver says nothing about the path of any
+                // other node.
+                rtt: known.latency.own_estimate().filter(|_| !known.is_local()),
+                state: known.health.state(),
+                connections: known.connections,
+            });
         let local = self.endpoints.values().find(|known| known.is_local());
         LocalHealth {
-            apiserver: local.and_then(|known| known.health.apiserver_state()).or(self.published.health.apiserver),
+            apiserver: local
+                .and_then(|known| known.health.apiserver_state())
+                .or(self.published.health.apiserver),
             observations: observations.collect(),
         }
     }
@@ -80,44 +100,74 @@ impl Engine {
         let kept: Vec<&KnownEndpoint> = self
             .endpoints
             .values()
-            .filter(|known| known.is_discovered() && matches!(known.dropped, None | Some(Dropped::Moved)))
-            .filter(|known| known.health.is_verified() || (known.cached_age.is_some() && known.health.rejection().is_none()))
+            .filter(|known| {
+                known.is_discovered() && matches!(known.dropped, None | Some(Dropped::Moved))
+            })
+            .filter(|known| {
+                known.health.is_verified()
+                    || (known.cached_age.is_some() && known.health.rejection().is_none())
+            })
             .collect();
-        let content: CacheContent = (kept.iter().map(|known| (known.endpoint, known.node)).collect(), self.cluster.size());
+        let content: CacheContent = (
+            kept.iter()
+                .map(|known| (known.endpoint, known.node))
+                .collect(),
+            self.cluster.size(),
+        );
         let is_due = match &self.published.cache {
             Some((then, last)) => *last != content || self.now.since(*then) >= SAVE_INTERVAL,
-            // After a start, a node that has found nothing yet must not overwrite the cache of an earlier run.
+            // After a start, a node that has found nothing yet must not overwrite the cache of an
+            // earlier run.
             None => content != (BTreeSet::new(), 1),
         };
         if !is_due {
             return;
         }
         let endpoints = kept.iter().filter_map(|known| {
-            Some(CachedEndpoint { endpoint: known.endpoint, node: known.node, age: known.verification_age(self.now)? })
+            Some(CachedEndpoint {
+                endpoint: known.endpoint,
+                node: known.node,
+                age: known.verification_age(self.now)?,
+            })
         });
-        self.effects.push(Effect::SaveEndpoints { endpoints: endpoints.collect(), cluster_size: self.cluster.size() });
+        self.effects.push(Effect::SaveEndpoints {
+            endpoints: endpoints.collect(),
+            cluster_size: self.cluster.size(),
+        });
         self.published.cache = Some((self.now, content));
     }
 }
 
-/// Whether the health state of an endpoint has changed. Unless the observations cover all endpoints (`is_complete`), noise decides which
-/// endpoints are among them, so a newcomer is no change.
+/// Whether the health state of an endpoint has changed. Unless the observations cover all endpoints
+/// (`is_complete`), noise decides which endpoints are among them, so a newcomer is no change.
 fn has_state_change(last: &LocalHealth, health: &LocalHealth, is_complete: bool) -> bool {
     health.observations.iter().any(|observation| {
-        let previous = last.observations.iter().find(|previous| previous.endpoint == observation.endpoint);
+        let previous = last
+            .observations
+            .iter()
+            .find(|previous| previous.endpoint == observation.endpoint);
         previous.map_or(is_complete, |previous| previous.state != observation.state)
     })
 }
 
 fn has_considerable_change(last: &LocalHealth, health: &LocalHealth) -> bool {
     let differs = |one: f64, two: f64| one.max(two) > one.min(two) * CHANGE_FACTOR;
-    let connections = |observation: &Observation| f64::from(observation.connections) + CONNECTIONS_SLACK;
+    let connections =
+        |observation: &Observation| f64::from(observation.connections) + CONNECTIONS_SLACK;
     // An unmeasured round trip differs from every measured round trip.
-    let seconds = |observation: &Observation| observation.rtt.map_or(f64::MAX, |rtt| rtt.as_secs_f64().max(1e-4));
+    let seconds = |observation: &Observation| {
+        observation
+            .rtt
+            .map_or(f64::MAX, |rtt| rtt.as_secs_f64().max(1e-4))
+    };
     last.observations.len() != health.observations.len()
         || health.observations.iter().any(|observation| {
-            last.observations.iter().find(|previous| previous.endpoint == observation.endpoint).is_none_or(|previous| {
-                differs(connections(observation), connections(previous)) || differs(seconds(observation), seconds(previous))
-            })
+            last.observations
+                .iter()
+                .find(|previous| previous.endpoint == observation.endpoint)
+                .is_none_or(|previous| {
+                    differs(connections(observation), connections(previous))
+                        || differs(seconds(observation), seconds(previous))
+                })
         })
 }

@@ -1,4 +1,5 @@
-//! Reconciles the outside world with the engine's state after each event: probes, notices, resets, the routing, and what is published.
+//! Reconciles the outside world with the engine's state after each event: probes, notices, resets,
+//! the routing, and what is published.
 
 use std::time::Duration;
 
@@ -6,7 +7,8 @@ use crate::engine::event::{HealthState, Notice, ProbeRequest};
 use crate::engine::known_endpoint::{KnownEndpoint, Life};
 use crate::engine::policy::{
     CLIENT_WAIT_TIMEOUT, LOAD_BALANCER_START_DELAY, MAX_KEPT_PROBE_INTERVAL, MAX_PROBE_GAP_IN_USE,
-    MIN_PROBE_INTERVAL_WHILE_WAITING, PROBING_NODES_PER_SECOND_WHILE_WAITING, SLOW_START, SLOW_START_STEP,
+    MIN_PROBE_INTERVAL_WHILE_WAITING, PROBING_NODES_PER_SECOND_WHILE_WAITING, SLOW_START,
+    SLOW_START_STEP,
 };
 use crate::engine::probing::{PendingProbe, interval_for_rate};
 use crate::engine::selection::rank;
@@ -34,15 +36,23 @@ impl Engine {
 
     fn send_due_probes(&mut self) {
         let (now, max_gap) = (self.now, self.max_probe_gap());
-        let some_endpoint_answers = self.endpoints.values().any(|known| known.health.is_answering());
+        let some_endpoint_answers = self
+            .endpoints
+            .values()
+            .any(|known| known.health.is_answering());
         for known in self.endpoints.values_mut() {
             let seed = hash(&[self.settings.seed, known.tag.0.into()]);
             match (known.schedule.last_sent(), max_gap) {
-                (Some(sent), Some(max_gap)) => known.schedule.request(sent + max_gap.min(MAX_PROBE_GAP_IN_USE)),
+                (Some(sent), Some(max_gap)) => known
+                    .schedule
+                    .request(sent + max_gap.min(MAX_PROBE_GAP_IN_USE)),
                 (Some(sent), None) if known.connections > 0 => {
-                    // After a failure all nodes move their connections at once. Their probes must not coincide too.
+                    // After a failure all nodes move their connections at once. Their probes must
+                    // not coincide too.
                     let earliest = now + MAX_PROBE_GAP_IN_USE.mul_f64(share(seed));
-                    known.schedule.request(earliest.max(sent + MAX_PROBE_GAP_IN_USE.mul_f64(0.8 + 0.2 * share(seed))));
+                    known.schedule.request(
+                        earliest.max(sent + MAX_PROBE_GAP_IN_USE.mul_f64(0.8 + 0.2 * share(seed))),
+                    );
                 }
                 _ => {}
             }
@@ -51,24 +61,40 @@ impl Engine {
             }
             let pace = known.pace(self.cluster.size());
             let keep = pace.interval() <= MAX_KEPT_PROBE_INTERVAL && !known.may_be_load_balancer();
-            let fresh = known.schedule.is_fresh() || !keep || known.health.state() != HealthState::Ready;
+            let fresh =
+                known.schedule.is_fresh() || !keep || known.health.state() != HealthState::Ready;
             let limits = known.probe_limits(some_endpoint_answers);
             self.last_probe_id += 1;
-            let (id, endpoint, server_name) = (self.last_probe_id, known.endpoint, known.server_name());
-            known.schedule.record_sent(now, PendingProbe { id, limits }, pace, seed);
-            self.effects.push(Effect::Probe(ProbeRequest { id, endpoint, server_name, fresh, keep, limits }));
+            let (id, endpoint, server_name) =
+                (self.last_probe_id, known.endpoint, known.server_name());
+            known
+                .schedule
+                .record_sent(now, PendingProbe { id, limits }, pace, seed);
+            self.effects.push(Effect::Probe(ProbeRequest {
+                id,
+                endpoint,
+                server_name,
+                fresh,
+                keep,
+                limits,
+            }));
         }
     }
 
-    /// The longest time between two probes of any endpoint while clients get no answer. It overrides the backoff.
+    /// The longest time between two probes of any endpoint while clients get no answer. It
+    /// overrides the backoff.
     fn max_probe_gap(&self) -> Option<Duration> {
         if self.waiting_clients > 0 {
-            let interval = interval_for_rate(self.cluster.size(), PROBING_NODES_PER_SECOND_WHILE_WAITING);
+            let interval =
+                interval_for_rate(self.cluster.size(), PROBING_NODES_PER_SECOND_WHILE_WAITING);
             return Some(interval.max(MIN_PROBE_INTERVAL_WHILE_WAITING));
         }
-        // A client may wait at an upstream instead of in the wait queue. That is a guess, so the probes stay within the usual budget.
+        // A client may wait at an upstream instead of in the wait queue. That is a guess, so the
+        // probes stay within the usual budget.
         let is_client_waiting = !self.routing.has_available_upstream()
-            && self.client_unanswered_at.is_some_and(|then| self.now.since(then) < CLIENT_WAIT_TIMEOUT);
+            && self
+                .client_unanswered_at
+                .is_some_and(|then| self.now.since(then) < CLIENT_WAIT_TIMEOUT);
         is_client_waiting.then(|| self.probe_interval())
     }
 
@@ -79,10 +105,16 @@ impl Engine {
             if from != to {
                 known.set_logged_state(self.now, to);
                 let reason = known.health.reason();
-                self.effects.push(Effect::Notice(Notice::HealthChanged { endpoint: known.endpoint, from, to, reason }));
+                self.effects.push(Effect::Notice(Notice::HealthChanged {
+                    endpoint: known.endpoint,
+                    from,
+                    to,
+                    reason,
+                }));
             }
             if known.health.has_expired_certificate() && !known.logged_expired {
-                self.effects.push(Effect::Notice(Notice::CertificateExpired(known.endpoint)));
+                self.effects
+                    .push(Effect::Notice(Notice::CertificateExpired(known.endpoint)));
             }
             if known.health.is_answering() {
                 known.logged_expired = known.health.has_expired_certificate();
@@ -90,17 +122,27 @@ impl Engine {
         }
     }
 
-    /// An outage begins when all endpoints have failed, or a client waits and no endpoint is known. It ends only with an answer, so a new
-    /// endpoint that fails too does not begin a second outage.
+    /// An outage begins when all endpoints have failed, or a client waits and no endpoint is known.
+    /// It ends only with an answer, so a new endpoint that fails too does not begin a second
+    /// outage.
     fn log_outage(&mut self) {
         let all = || self.endpoints.values();
-        let has_waited_for_gossip = self.waiting_clients > 0 && self.now.since(Moment::START) > CLIENT_WAIT_TIMEOUT;
+        let has_waited_for_gossip =
+            self.waiting_clients > 0 && self.now.since(Moment::START) > CLIENT_WAIT_TIMEOUT;
         match self.outage_began {
-            None if all().all(KnownEndpoint::cannot_serve) && (!self.endpoints.is_empty() || has_waited_for_gossip) => {
-                self.log(Notice::OutageBegan(all().map(|known| (known.endpoint, known.reason())).collect()));
+            None if all().all(KnownEndpoint::cannot_serve)
+                && (!self.endpoints.is_empty() || has_waited_for_gossip) =>
+            {
+                self.log(Notice::OutageBegan(
+                    all()
+                        .map(|known| (known.endpoint, known.reason()))
+                        .collect(),
+                ));
                 self.outage_began = Some(self.now);
             }
-            Some(began) if all().any(|known| known.health.is_answering() && !known.cannot_serve()) => {
+            Some(began)
+                if all().any(|known| known.health.is_answering() && !known.cannot_serve()) =>
+            {
                 self.log(Notice::OutageEnded(self.now.since(began)));
                 self.outage_began = None;
             }
@@ -108,12 +150,16 @@ impl Engine {
         }
     }
 
-    /// After a restart, all clients of the node connect at once, before a cached apiserver is verified. Their connections last for days,
-    /// and would stay on the load balancer. So the clients wait a moment, unless an apiserver answers already.
+    /// After a restart, all clients of the node connect at once, before a cached apiserver is
+    /// verified. Their connections last for days, and would stay on the load balancer. So the
+    /// clients wait a moment, unless an apiserver answers already.
     fn defer_load_balancers(&mut self) {
         let is_deferred = self.settings.has_gossip
             && self.now.since(Moment::START) < LOAD_BALANCER_START_DELAY
-            && !self.endpoints.values().any(|known| !known.is_load_balancer() && known.health.is_answering());
+            && !self
+                .endpoints
+                .values()
+                .any(|known| !known.is_load_balancer() && known.health.is_answering());
         for known in self.endpoints.values_mut() {
             if is_deferred && known.is_load_balancer() {
                 known.life = Life::Deferred;
@@ -124,14 +170,21 @@ impl Engine {
         }
     }
 
-    /// Whether a step of slow start is due, or a timeout has changed which endpoints are eligible, or their states.
+    /// Whether a step of slow start is due, or a timeout has changed which endpoints are eligible,
+    /// or their states.
     fn has_time_changed_ranking(&self) -> bool {
         let is_outdated = |known: &KnownEndpoint| {
-            known.last_score.map(|score| score.state) != known.is_eligible().then(|| known.health.state())
+            known.last_score.map(|score| score.state)
+                != known.is_eligible().then(|| known.health.state())
         };
-        self.slow_start_step_due().is_some_and(|due| due <= self.now)
+        self.slow_start_step_due()
+            .is_some_and(|due| due <= self.now)
             || self.endpoints.values().any(is_outdated)
-            || self.routing.upstreams.iter().any(|upstream| !self.endpoints.contains_key(&upstream.endpoint))
+            || self
+                .routing
+                .upstreams
+                .iter()
+                .any(|upstream| !self.endpoints.contains_key(&upstream.endpoint))
     }
 
     /// Ranks the endpoints, and publishes the routing if the difference matters to the proxy.
@@ -139,18 +192,29 @@ impl Engine {
         self.ranked_at = self.now;
         let (routing, scores) = rank(&self.candidates());
         for known in self.endpoints.values_mut() {
-            let position = routing.upstreams.iter().position(|upstream| upstream.endpoint == known.endpoint);
+            let position = routing
+                .upstreams
+                .iter()
+                .position(|upstream| upstream.endpoint == known.endpoint);
             known.last_score = position.map(|position| scores[position]);
         }
         if !routing.differs_from(&self.routing) {
             return;
         }
         let best = |routing: &Routing| -> Vec<Endpoint> {
-            routing.upstreams.iter().filter(|upstream| upstream.group == 0).map(|upstream| upstream.endpoint).collect()
+            routing
+                .upstreams
+                .iter()
+                .filter(|upstream| upstream.group == 0)
+                .map(|upstream| upstream.endpoint)
+                .collect()
         };
         let endpoints = best(&routing);
         if endpoints != best(&self.routing) {
-            self.log(Notice::BestChanged { endpoints, score: scores.first().copied() });
+            self.log(Notice::BestChanged {
+                endpoints,
+                score: scores.first().copied(),
+            });
         }
         self.routing = routing.clone();
         self.effects.push(Effect::UpdateRouting(routing));
@@ -159,7 +223,10 @@ impl Engine {
     /// When the weights must next be updated because an endpoint is in slow start.
     pub(crate) fn slow_start_step_due(&self) -> Option<Moment> {
         let is_growing = |began: Moment| self.ranked_at.since(began) < SLOW_START;
-        let some_endpoint_grows = self.endpoints.values().any(|known| known.slow_start_began.is_some_and(is_growing));
+        let some_endpoint_grows = self
+            .endpoints
+            .values()
+            .any(|known| known.slow_start_began.is_some_and(is_growing));
         some_endpoint_grows.then(|| self.ranked_at + SLOW_START_STEP)
     }
 }

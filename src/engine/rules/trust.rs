@@ -1,7 +1,9 @@
-//! Handles changes of what is trusted: another CA, or other networks in which discovered endpoints may be.
+//! Handles changes of what is trusted: another CA, or other networks in which discovered endpoints
+//! may be.
 //!
-//! This is the only reason to reset connections that work. A client must not continue to send data to an endpoint that is not an
-//! apiserver of this cluster. The connections are therefore reset at once; in a large cluster, the next probe may be many seconds away.
+//! This is the only reason to reset connections that work. A client must not continue to send data
+//! to an endpoint that is not an apiserver of this cluster. The connections are therefore reset at
+//! once; in a large cluster, the next probe may be many seconds away.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,17 +23,24 @@ impl Engine {
     /// | neither, or none | unverified | remain |
     ///
     /// All endpoints that are not ready are probed at once.
-    pub(crate) fn handle_trust_change(&mut self, certificates: &BTreeMap<Endpoint, Reverification>) {
+    pub(crate) fn handle_trust_change(
+        &mut self,
+        certificates: &BTreeMap<Endpoint, Reverification>,
+    ) {
         let now = self.now;
         for known in self.endpoints.values_mut() {
             match certificates.get(&known.endpoint) {
                 Some(Reverification::Verified) => {}
                 Some(Reverification::Rejected(error)) => {
-                    known.health.withdraw_verification(now, HealthReason::RejectedByNewCa(error.clone()));
+                    known
+                        .health
+                        .withdraw_verification(now, HealthReason::RejectedByNewCa(error.clone()));
                     self.effects.push(reset(known.endpoint));
                 }
                 // This also discards the result of a pending probe, which the old CA has judged.
-                _ => known.health.withdraw_verification(now, HealthReason::UnverifiedByNewCa),
+                _ => known
+                    .health
+                    .withdraw_verification(now, HealthReason::UnverifiedByNewCa),
             }
             if known.health.state() != HealthState::Ready {
                 known.schedule.request_fresh(now);
@@ -39,8 +48,9 @@ impl Engine {
         }
     }
 
-    /// Replaces the allowed networks. Adds the endpoints of stored records that are allowed now, because their nodes may not send a new
-    /// record for a long time. [`Engine::remove_disallowed_endpoints`] removes the others.
+    /// Replaces the allowed networks. Adds the endpoints of stored records that are allowed now,
+    /// because their nodes may not send a new record for a long time.
+    /// [`Engine::remove_disallowed_endpoints`] removes the others.
     pub(crate) fn set_allowed_networks(&mut self, networks: Vec<IpNet>) {
         self.allowed_networks = networks;
         self.reapply_records();
@@ -48,14 +58,20 @@ impl Engine {
 
     /// Whether gossip and the peer cache may name this endpoint.
     pub(super) fn is_allowed(&self, endpoint: Endpoint) -> bool {
-        self.allowed_networks.is_empty() || self.allowed_networks.iter().any(|network| network.contains(&endpoint.addr().ip()))
+        self.allowed_networks.is_empty()
+            || self
+                .allowed_networks
+                .iter()
+                .any(|network| network.contains(&endpoint.addr().ip()))
     }
 
-    /// Removes the discovered endpoints outside the allowed networks and resets their connections. Even the last verified endpoint goes.
+    /// Removes the discovered endpoints outside the allowed networks and resets their connections.
+    /// Even the last verified endpoint goes.
     pub(super) fn remove_disallowed_endpoints(&mut self) {
         // An address that has left the configuration, or the answers of DNS, terminates instead.
-        for endpoint in self.select(|known| known.is_discovered() && !known.is_unconfigured() && !self.is_allowed(known.endpoint))
-        {
+        for endpoint in self.select(|known| {
+            known.is_discovered() && !known.is_unconfigured() && !self.is_allowed(known.endpoint)
+        }) {
             self.effects.push(reset(endpoint));
             self.remove(endpoint, RemovalReason::Disallowed);
         }
@@ -63,5 +79,10 @@ impl Engine {
 }
 
 fn reset(endpoint: Endpoint) -> Effect {
-    Effect::Reset { endpoint, reason: ResetReason::TrustWithdrawn, silent_since: None, spread: Duration::ZERO }
+    Effect::Reset {
+        endpoint,
+        reason: ResetReason::TrustWithdrawn,
+        silent_since: None,
+        spread: Duration::ZERO,
+    }
 }

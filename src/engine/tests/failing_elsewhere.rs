@@ -21,7 +21,10 @@ fn a_reported_failure_makes_suspect_without_a_recent_answer() {
     harness.handle(Event::ClusterSize(200));
     harness.run_for(secs(60));
     // This node cannot send probes, so there are neither answers nor failures.
-    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::LocalError("no ports".into())));
+    harness.set_server(
+        apiserver(1),
+        Server::Ends(ProbeOutcome::LocalError("no ports".into())),
+    );
     harness.run_for(secs(40));
     assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
     harness.failing_elsewhere(&[apiserver(1)]);
@@ -34,8 +37,12 @@ fn a_reported_failure_is_confirmed_by_few_nodes_and_by_affected_ones() {
     let mut confirming = 0;
     for (n, name) in nodes.iter().enumerate() {
         for has_connections in [false, true] {
-            let mut harness =
-                Harness::node(EngineSettings { name: name.clone(), advertised: Vec::new(), has_gossip: false, seed: n as u64 });
+            let mut harness = Harness::node(EngineSettings {
+                name: name.clone(),
+                advertised: Vec::new(),
+                has_gossip: false,
+                seed: n as u64,
+            });
             let endpoint = apiserver(99);
             harness.set_server(endpoint, Server::Status(200));
             harness.record(99, &[endpoint]);
@@ -46,18 +53,26 @@ fn a_reported_failure_is_confirmed_by_few_nodes_and_by_affected_ones() {
             }
             // Begin after a periodic probe, so that the next one is more than a second away.
             let before = harness.now;
-            harness.run_until(secs(4), |harness| !harness.probes(endpoint, before).is_empty());
+            harness.run_until(secs(4), |harness| {
+                !harness.probes(endpoint, before).is_empty()
+            });
             harness.run_for(ms(10));
             let since = harness.now;
             harness.failing_elsewhere(&[endpoint]);
             harness.run_for(ms(610));
             match harness.probes(endpoint, since).len() {
-                0 => assert!(!has_connections, "a node with connections confirms within N / 100 s"),
+                0 => assert!(
+                    !has_connections,
+                    "a node with connections confirms within N / 100 s"
+                ),
                 probes => confirming += usize::from(!has_connections) * probes,
             }
         }
     }
-    assert!((1..=10).contains(&confirming), "{confirming} of 40 nodes, and 5 are expected");
+    assert!(
+        (1..=10).contains(&confirming),
+        "{confirming} of 40 nodes, and 5 are expected"
+    );
 }
 
 #[test]
@@ -73,7 +88,8 @@ fn flapping_reports_prompt_one_probe_per_interval() {
             harness.failing_elsewhere(&[]);
             harness.run_for(ms(100));
         }
-        let intervals = harness.now.since(since).as_secs_f64() / harness.engine.probe_interval().as_secs_f64();
+        let intervals =
+            harness.now.since(since).as_secs_f64() / harness.engine.probe_interval().as_secs_f64();
         let per_interval = harness.probes(apiserver(1), since).len() as f64 / intervals;
         assert!(
             (1.5..=2.3).contains(&per_interval),
@@ -97,7 +113,12 @@ fn flapping_reports_prompt_one_probe_of_an_unverified_endpoint() {
         harness.run_for(ms(100));
     }
     let probes = harness.probes(apiserver(1), since);
-    assert!(probes.windows(2).all(|pair| pair[1].0.since(pair[0].0) >= harness.engine.probe_interval()), "{probes:?}");
+    assert!(
+        probes
+            .windows(2)
+            .all(|pair| pair[1].0.since(pair[0].0) >= harness.engine.probe_interval()),
+        "{probes:?}"
+    );
 }
 
 #[test]
@@ -108,5 +129,10 @@ fn a_repeated_report_prompts_no_probe() {
     let since = harness.now;
     harness.failing_elsewhere(&[apiserver(1), apiserver(9)]);
     harness.run_for(ms(50));
-    assert!(harness.probes(apiserver(1), since).iter().all(|(_, request)| !request.fresh));
+    assert!(
+        harness
+            .probes(apiserver(1), since)
+            .iter()
+            .all(|(_, request)| !request.fresh)
+    );
 }

@@ -16,13 +16,30 @@ fn each_answer_to_a_probe_has_its_health_state() {
     assert_eq!(state_after(Server::Status(401)), HealthState::Ready);
     assert_eq!(state_after(Server::Status(403)), HealthState::Ready);
     for draining in [429, 500, 503] {
-        assert_eq!(state_after(Server::Status(draining)), HealthState::Draining, "{draining}");
+        assert_eq!(
+            state_after(Server::Status(draining)),
+            HealthState::Draining,
+            "{draining}"
+        );
     }
     for failing in [100, 204, 301, 404, 502, 504, 999] {
-        assert_eq!(state_after(Server::Status(failing)), HealthState::Down, "{failing}");
+        assert_eq!(
+            state_after(Server::Status(failing)),
+            HealthState::Down,
+            "{failing}"
+        );
     }
-    for failing in [ProbeOutcome::NotHttp, ProbeOutcome::Refused, ProbeOutcome::DialTimedOut, ProbeOutcome::NotTls] {
-        assert_eq!(state_after(Server::Ends(failing.clone())), HealthState::Down, "{failing:?}");
+    for failing in [
+        ProbeOutcome::NotHttp,
+        ProbeOutcome::Refused,
+        ProbeOutcome::DialTimedOut,
+        ProbeOutcome::NotTls,
+    ] {
+        assert_eq!(
+            state_after(Server::Ends(failing.clone())),
+            HealthState::Down,
+            "{failing:?}"
+        );
     }
     assert_eq!(state_after(Server::Expired), HealthState::Draining);
 }
@@ -33,7 +50,14 @@ fn an_endpoint_that_answers_401_is_ready_with_unknown_readiness() {
     harness.set_server(apiserver(1), Server::Status(401));
     harness.run_for(secs(3));
     let explanation = harness.explain(apiserver(1)).unwrap();
-    assert!(explanation.reasons.iter().any(|reason| reason.contains("readiness unknown")), "{:?}", explanation.reasons);
+    assert!(
+        explanation
+            .reasons
+            .iter()
+            .any(|reason| reason.contains("readiness unknown")),
+        "{:?}",
+        explanation.reasons
+    );
 }
 
 #[test]
@@ -52,7 +76,11 @@ fn two_failures_make_an_unverified_endpoint_down() {
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
     harness.record(1, &[apiserver(1)]);
     harness.run_for(ms(900));
-    assert_eq!(harness.state(apiserver(1)), HealthState::Unverified, "after one failure");
+    assert_eq!(
+        harness.state(apiserver(1)),
+        HealthState::Unverified,
+        "after one failure"
+    );
     harness.run_for(ms(200));
     assert_eq!(harness.state(apiserver(1)), HealthState::Down);
 }
@@ -62,11 +90,20 @@ fn one_failure_makes_suspect_and_one_success_ends_it() {
     let mut harness = Harness::with_apiservers(2, 1);
     let since = harness.now;
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
-    harness.run_until(secs(2), |harness| harness.state(apiserver(1)) == HealthState::Suspect);
-    assert_eq!(harness.ranked(), [apiserver(2), apiserver(1)], "below every ready one");
+    harness.run_until(secs(2), |harness| {
+        harness.state(apiserver(1)) == HealthState::Suspect
+    });
+    assert_eq!(
+        harness.ranked(),
+        [apiserver(2), apiserver(1)],
+        "below every ready one"
+    );
     harness.set_server(apiserver(1), Server::Status(200));
     harness.run_for(ms(1100));
-    assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Suspect, HealthState::Ready]);
+    assert_eq!(
+        harness.state_changes(apiserver(1), since),
+        [HealthState::Suspect, HealthState::Ready]
+    );
 }
 
 #[test]
@@ -75,7 +112,9 @@ fn a_failure_is_confirmed_after_1_s_over_a_fresh_connection() {
         let mut harness = Harness::with_apiservers(2, seed);
         harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
         let failing_from = harness.now;
-        harness.run_until(secs(4), |harness| harness.state(apiserver(1)) == HealthState::Down);
+        harness.run_until(secs(4), |harness| {
+            harness.state(apiserver(1)) == HealthState::Down
+        });
         let probes = harness.probes(apiserver(1), failing_from);
         assert_eq!(probes.len(), 2);
         assert_eq!(probes[1].0.since(probes[0].0), policy::CONFIRM_DELAY);
@@ -105,11 +144,20 @@ fn a_pause_of_600_ms_under_traffic_makes_suspect_and_resets_nothing() {
         let since = harness.now;
         harness.set_server(apiserver(1), Server::PausedUntil(harness.now + ms(600)));
         harness.run_for(ms(550));
-        harness.observe(apiserver(1), UpstreamEvent::NoFirstByte { deadline: harness.now, hello_bytes: HELLO_BYTES });
+        harness.observe(
+            apiserver(1),
+            UpstreamEvent::NoFirstByte {
+                deadline: harness.now,
+                hello_bytes: HELLO_BYTES,
+            },
+        );
         harness.run_for(ms(50));
         harness.set_server(apiserver(1), Server::Status(200));
         harness.run_for(secs(10));
-        assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Suspect, HealthState::Ready]);
+        assert_eq!(
+            harness.state_changes(apiserver(1), since),
+            [HealthState::Suspect, HealthState::Ready]
+        );
         assert!(harness.resets(apiserver(1), since).is_empty());
     }
 }
@@ -118,7 +166,9 @@ fn a_pause_of_600_ms_under_traffic_makes_suspect_and_resets_nothing() {
 fn a_discovered_endpoint_without_tls_is_rejected() {
     let mut harness = Harness::with_apiservers(2, 1);
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::NotTls));
-    harness.run_until(secs(2), |harness| harness.state(apiserver(1)) == HealthState::Down);
+    harness.run_until(secs(2), |harness| {
+        harness.state(apiserver(1)) == HealthState::Down
+    });
     assert!(!harness.is_eligible(apiserver(1)));
 }
 
@@ -128,22 +178,37 @@ fn a_configured_endpoint_without_tls_fails_and_remains_eligible() {
     for n in [1, 2] {
         harness.set_server(apiserver(n), Server::Status(200));
     }
-    harness.configure(&[(apiserver(1), Source::LoadBalancer), (apiserver(2), Source::Static)]);
+    harness.configure(&[
+        (apiserver(1), Source::LoadBalancer),
+        (apiserver(2), Source::Static),
+    ]);
     harness.run_for(secs(5));
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::NotTls));
     harness.run_for(secs(5));
     assert_eq!(harness.state(apiserver(1)), HealthState::Down);
-    assert!(harness.is_eligible(apiserver(1)), "a load balancer may have a temporary fault");
+    assert!(
+        harness.is_eligible(apiserver(1)),
+        "a load balancer may have a temporary fault"
+    );
 }
 
 #[test]
 fn a_wrong_certificate_makes_down_at_once_and_ends_eligibility() {
-    for outcome in [ProbeOutcome::Untrusted("another CA".into()), ProbeOutcome::WrongName("other.example".into())] {
+    for outcome in [
+        ProbeOutcome::Untrusted("another CA".into()),
+        ProbeOutcome::WrongName("other.example".into()),
+    ] {
         let mut harness = Harness::with_apiservers(2, 1);
         let since = harness.now;
         harness.set_server(apiserver(1), Server::Ends(outcome));
-        harness.run_until(secs(2), |harness| !harness.state_changes(apiserver(1), since).is_empty());
-        assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Down], "it is never suspect");
+        harness.run_until(secs(2), |harness| {
+            !harness.state_changes(apiserver(1), since).is_empty()
+        });
+        assert_eq!(
+            harness.state_changes(apiserver(1), since),
+            [HealthState::Down],
+            "it is never suspect"
+        );
         assert!(!harness.is_eligible(apiserver(1)));
     }
 }
@@ -151,14 +216,23 @@ fn a_wrong_certificate_makes_down_at_once_and_ends_eligibility() {
 #[test]
 fn a_rejected_endpoint_is_never_eligible_whatever_names_it() {
     let mut harness = Harness::worker(1);
-    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Untrusted("another CA".into())));
+    harness.set_server(
+        apiserver(1),
+        Server::Ends(ProbeOutcome::Untrusted("another CA".into())),
+    );
     harness.configure(&[(apiserver(1), Source::Static)]);
-    assert!(harness.is_eligible(apiserver(1)), "it is configured and was not probed yet");
+    assert!(
+        harness.is_eligible(apiserver(1)),
+        "it is configured and was not probed yet"
+    );
     harness.run_for(RTT);
     assert!(!harness.is_eligible(apiserver(1)));
     harness.handle(Event::ClientsWaiting(5));
     harness.run_for(secs(5));
-    harness.configure(&[(apiserver(1), Source::Static), (apiserver(1), Source::LoadBalancer)]);
+    harness.configure(&[
+        (apiserver(1), Source::Static),
+        (apiserver(1), Source::LoadBalancer),
+    ]);
     harness.record(1, &[apiserver(1)]);
     assert!(!harness.is_eligible(apiserver(1)));
 }
@@ -166,7 +240,10 @@ fn a_rejected_endpoint_is_never_eligible_whatever_names_it() {
 #[test]
 fn a_rejected_endpoint_with_a_valid_certificate_is_eligible_again() {
     let mut harness = Harness::with_apiservers(2, 1);
-    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Untrusted("another CA".into())));
+    harness.set_server(
+        apiserver(1),
+        Server::Ends(ProbeOutcome::Untrusted("another CA".into())),
+    );
     harness.run_for(secs(5));
     harness.set_server(apiserver(1), Server::Status(200));
     harness.run_for(secs(10));
@@ -209,7 +286,11 @@ fn if_all_certificates_are_expired_all_endpoints_are_used() {
         harness.set_server(apiserver(n), Server::Expired);
     }
     harness.run_for(secs(10));
-    assert_eq!(harness.best().len(), 3, "a wrong clock on this node must not stop the cluster");
+    assert_eq!(
+        harness.best().len(),
+        3,
+        "a wrong clock on this node must not stop the cluster"
+    );
 }
 
 #[test]
@@ -237,8 +318,14 @@ fn a_lack_of_local_resources_is_no_evidence() {
     let mut harness = Harness::with_connections(3, 1);
     let since = harness.now;
     for n in 1..=3 {
-        harness.set_server(apiserver(n), Server::Ends(ProbeOutcome::LocalError("too many open files".into())));
-        harness.observe(apiserver(n), UpstreamEvent::LocalError("too many open files".into()));
+        harness.set_server(
+            apiserver(n),
+            Server::Ends(ProbeOutcome::LocalError("too many open files".into())),
+        );
+        harness.observe(
+            apiserver(n),
+            UpstreamEvent::LocalError("too many open files".into()),
+        );
     }
     harness.run_for(secs(30));
     harness.assert_unchanged(since);
@@ -258,14 +345,28 @@ fn timeouts_that_are_handled_late_do_not_count_and_are_repeated() {
         harness.stall(secs(10));
         for n in 1..=3 {
             harness.set_server(apiserver(n), Server::Status(200));
-            harness.observe(apiserver(n), UpstreamEvent::NoFirstByte { deadline: since + secs(2), hello_bytes: HELLO_BYTES });
-            harness.observe(apiserver(n), UpstreamEvent::Overtaken { deadline: since + secs(2) });
+            harness.observe(
+                apiserver(n),
+                UpstreamEvent::NoFirstByte {
+                    deadline: since + secs(2),
+                    hello_bytes: HELLO_BYTES,
+                },
+            );
+            harness.observe(
+                apiserver(n),
+                UpstreamEvent::Overtaken {
+                    deadline: since + secs(2),
+                },
+            );
         }
         let woke = harness.now;
         harness.run_for(secs(10));
         harness.assert_unchanged(since);
         for n in 1..=3 {
-            assert!(harness.probes(apiserver(n), woke)[0].0.since(woke) <= ms(10), "each endpoint is probed again at once");
+            assert!(
+                harness.probes(apiserver(n), woke)[0].0.since(woke) <= ms(10),
+                "each endpoint is probed again at once"
+            );
         }
     }
 }
@@ -275,10 +376,17 @@ fn a_closed_kept_connection_is_no_evidence_and_the_probe_is_repeated() {
     let mut harness = Harness::with_apiservers(2, 1);
     let since = harness.now;
     harness.set_server(apiserver(1), Server::ClosedKept);
-    harness.run_until(secs(3), |harness| harness.probes(apiserver(1), since).iter().any(|(_, request)| !request.fresh));
+    harness.run_until(secs(3), |harness| {
+        harness
+            .probes(apiserver(1), since)
+            .iter()
+            .any(|(_, request)| !request.fresh)
+    });
     harness.run_for(RTT);
     let probes = harness.probes(apiserver(1), since);
-    let [.., kept, repeated] = &probes[..] else { panic!("{probes:?}") };
+    let [.., kept, repeated] = &probes[..] else {
+        panic!("{probes:?}")
+    };
     assert!(!kept.1.fresh && repeated.1.fresh);
     assert_eq!(repeated.0.since(kept.0), RTT);
     harness.set_server(apiserver(1), Server::Status(200));
@@ -288,7 +396,10 @@ fn a_closed_kept_connection_is_no_evidence_and_the_probe_is_repeated() {
 
 #[test]
 fn a_fresh_connection_closed_before_the_answer_is_a_failure() {
-    assert_eq!(state_after(Server::Ends(ProbeOutcome::Stale)), HealthState::Down);
+    assert_eq!(
+        state_after(Server::Ends(ProbeOutcome::Stale)),
+        HealthState::Down
+    );
 }
 
 #[test]
@@ -298,11 +409,16 @@ fn recovery_from_down_takes_two_successes_200_ms_apart() {
     harness.run_for(secs(10));
     let since = harness.now;
     harness.set_server(apiserver(1), Server::Status(200));
-    harness.run_until(secs(2), |harness| harness.state(apiserver(1)) == HealthState::Ready);
+    harness.run_until(secs(2), |harness| {
+        harness.state(apiserver(1)) == HealthState::Ready
+    });
     let probes = harness.probes(apiserver(1), since);
     assert_eq!(probes.len(), 2);
     let apart = probes[1].0.since(probes[0].0);
-    assert!(apart >= policy::RECOVERY_GAP && apart <= policy::RECOVERY_GAP + ms(10), "{apart:?}");
+    assert!(
+        apart >= policy::RECOVERY_GAP && apart <= policy::RECOVERY_GAP + ms(10),
+        "{apart:?}"
+    );
 }
 
 #[test]
@@ -312,23 +428,31 @@ fn a_failure_between_the_two_successes_restarts_the_recovery() {
     harness.run_for(secs(10));
     let since = harness.now;
     harness.set_server(apiserver(1), Server::Status(200));
-    harness.run_until(secs(2), |harness| !harness.probes(apiserver(1), since).is_empty());
+    harness.run_until(secs(2), |harness| {
+        !harness.probes(apiserver(1), since).is_empty()
+    });
     harness.run_for(ms(50));
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
     harness.run_for(ms(300));
     harness.set_server(apiserver(1), Server::Status(200));
     let over = harness.now;
-    harness.run_until(secs(3), |harness| harness.state(apiserver(1)) == HealthState::Ready);
+    harness.run_until(secs(3), |harness| {
+        harness.state(apiserver(1)) == HealthState::Ready
+    });
     assert_eq!(harness.probes(apiserver(1), over).len(), 2);
 }
 
 /// Makes the apiserver `down` and ready again. Returns the time between the two successes.
 fn fail_and_recover(harness: &mut Harness) -> Duration {
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
-    harness.run_until(secs(5), |harness| harness.state(apiserver(1)) == HealthState::Down);
+    harness.run_until(secs(5), |harness| {
+        harness.state(apiserver(1)) == HealthState::Down
+    });
     let since = harness.now;
     harness.set_server(apiserver(1), Server::Status(200));
-    harness.run_until(secs(10), |harness| harness.state(apiserver(1)) == HealthState::Ready);
+    harness.run_until(secs(10), |harness| {
+        harness.state(apiserver(1)) == HealthState::Ready
+    });
     let probes = harness.probes(apiserver(1), since);
     probes[probes.len() - 1].0.since(probes[0].0)
 }
@@ -336,10 +460,16 @@ fn fail_and_recover(harness: &mut Harness) -> Duration {
 #[test]
 fn each_return_to_down_within_5_min_doubles_the_recovery_gap() {
     let mut harness = Harness::with_apiservers(2, 1);
-    let gaps: Vec<u128> = (0..7).map(|_| fail_and_recover(&mut harness).as_millis() / 100).collect();
+    let gaps: Vec<u128> = (0..7)
+        .map(|_| fail_and_recover(&mut harness).as_millis() / 100)
+        .collect();
     assert_eq!(gaps, [2, 4, 8, 16, 32, 32, 32], "in tenths of a second");
     harness.run_for(secs(301));
-    assert_eq!(fail_and_recover(&mut harness).as_millis() / 100, 2, "after five minutes without a failure");
+    assert_eq!(
+        fail_and_recover(&mut harness).as_millis() / 100,
+        2,
+        "after five minutes without a failure"
+    );
 }
 
 #[test]
@@ -351,8 +481,13 @@ fn a_recovered_apiserver_is_ready_after_an_interval_and_the_gap() {
             harness.set_server(apiserver(1), server);
             harness.run_for(secs(10));
             harness.set_server(apiserver(1), Server::Status(200));
-            let took = harness.run_until(secs(5), |harness| harness.state(apiserver(1)) == HealthState::Ready);
-            let bound = longest_interval(1) + policy::RECOVERY_GAP + ms(10) + if is_silent { ms(20) } else { ms(0) };
+            let took = harness.run_until(secs(5), |harness| {
+                harness.state(apiserver(1)) == HealthState::Ready
+            });
+            let bound = longest_interval(1)
+                + policy::RECOVERY_GAP
+                + ms(10)
+                + if is_silent { ms(20) } else { ms(0) };
             assert!(took <= bound, "seed {seed}: {took:?}");
         }
     }

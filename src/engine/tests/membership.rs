@@ -17,11 +17,17 @@ fn an_endpoint_from_gossip_is_eligible_once_verified() {
 #[test]
 fn an_endpoint_from_the_cache_is_eligible_once_verified() {
     let mut harness = Harness::worker(1);
-    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(60))], cluster_size: 5 });
+    harness.handle(Event::Cached {
+        endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(60))],
+        cluster_size: 5,
+    });
     assert!(!harness.is_eligible(apiserver(1)));
     harness.set_server(apiserver(1), Server::Status(200));
     harness.run_for(RTT);
-    assert!(harness.is_eligible(apiserver(1)), "within one round trip of the start");
+    assert!(
+        harness.is_eligible(apiserver(1)),
+        "within one round trip of the start"
+    );
 }
 
 #[test]
@@ -55,7 +61,11 @@ fn an_endpoint_leaves_the_routing_with_the_configuration() {
     for n in 1..=3 {
         harness.set_server(apiserver(n), Server::Status(200));
     }
-    harness.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::LoadBalancer), (apiserver(3), Source::Static)]);
+    harness.configure(&[
+        (apiserver(1), Source::Static),
+        (apiserver(2), Source::LoadBalancer),
+        (apiserver(3), Source::Static),
+    ]);
     harness.run_for(secs(2));
     harness.configure(&[(apiserver(1), Source::Static)]);
     assert_eq!(harness.ranked(), [apiserver(1)], "at once");
@@ -67,7 +77,10 @@ fn with_two_static_endpoints() -> Harness {
     for n in 1..=2 {
         harness.set_server(apiserver(n), Server::Status(200));
     }
-    harness.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
+    harness.configure(&[
+        (apiserver(1), Source::Static),
+        (apiserver(2), Source::Static),
+    ]);
     harness.run_for(secs(3));
     harness.set_connections(apiserver(1), 3);
     harness
@@ -77,14 +90,26 @@ fn with_two_static_endpoints() -> Harness {
 fn a_terminating_endpoint_is_probed_while_it_has_connections() {
     let mut harness = with_two_static_endpoints();
     harness.configure(&[(apiserver(2), Source::Static)]);
-    assert_eq!(harness.ranked(), [apiserver(2)], "the other endpoint gets no new connections");
+    assert_eq!(
+        harness.ranked(),
+        [apiserver(2)],
+        "the other endpoint gets no new connections"
+    );
     let since = harness.now;
     harness.run_for(secs(60));
-    assert!(harness.probes(apiserver(1), since).len() > 20, "it is still probed");
+    assert!(
+        harness.probes(apiserver(1), since).len() > 20,
+        "it is still probed"
+    );
     harness.set_server(apiserver(1), Server::Silent);
-    harness.run_until(secs(6), |harness| harness.state(apiserver(1)) == HealthState::Down);
+    harness.run_until(secs(6), |harness| {
+        harness.state(apiserver(1)) == HealthState::Down
+    });
     harness.set_connections(apiserver(1), 0);
-    assert!(!harness.is_known(apiserver(1)), "it is removed when the last connection ends");
+    assert!(
+        !harness.is_known(apiserver(1)),
+        "it is removed when the last connection ends"
+    );
 }
 
 #[test]
@@ -102,7 +127,10 @@ fn a_terminating_endpoint_waits_for_pending_dials() {
     harness.set_connections(apiserver(1), 0);
     harness.configure(&[(apiserver(2), Source::Static)]);
     let took = harness.run_until(secs(20), |harness| !harness.is_known(apiserver(1)));
-    assert!(took >= policy::TERMINATION_GRACE && took <= policy::TERMINATION_GRACE + ms(10), "{took:?}");
+    assert!(
+        took >= policy::TERMINATION_GRACE && took <= policy::TERMINATION_GRACE + ms(10),
+        "{took:?}"
+    );
 }
 
 #[test]
@@ -110,12 +138,18 @@ fn a_terminating_endpoint_is_eligible_again_when_it_is_named_again() {
     let mut harness = with_two_static_endpoints();
     harness.configure(&[(apiserver(2), Source::Static)]);
     harness.run_for(secs(10));
-    harness.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
+    harness.configure(&[
+        (apiserver(1), Source::Static),
+        (apiserver(2), Source::Static),
+    ]);
     assert!(harness.is_eligible(apiserver(1)));
     harness.configure(&[(apiserver(2), Source::Static)]);
     assert!(!harness.is_eligible(apiserver(1)));
     harness.record(1, &[apiserver(1)]);
-    assert!(harness.is_eligible(apiserver(1)), "a record can name it too");
+    assert!(
+        harness.is_eligible(apiserver(1)),
+        "a record can name it too"
+    );
 }
 
 #[test]
@@ -124,15 +158,21 @@ fn a_terminating_endpoint_is_eligible_again_as_the_only_one() {
     harness.configure(&[(apiserver(2), Source::Static)]);
     harness.run_for(secs(2));
     harness.configure(&[]);
-    assert!(!harness.ranked().is_empty(), "the routing never becomes empty");
+    assert!(
+        !harness.ranked().is_empty(),
+        "the routing never becomes empty"
+    );
     harness.run_for(secs(60));
     assert!(!harness.ranked().is_empty());
 }
 
 #[test]
 fn a_terminating_endpoint_is_probed_as_it_was_configured() {
-    let named =
-        |n: u8| Configured { server_name: Some("api.example".into()), by_name: true, ..configured(apiserver(n), Source::Static) };
+    let named = |n: u8| Configured {
+        server_name: Some("api.example".into()),
+        by_name: true,
+        ..configured(apiserver(n), Source::Static)
+    };
     let mut harness = Harness::worker(1);
     for n in 1..=2 {
         harness.set_server(apiserver(n), Server::Status(200));
@@ -165,24 +205,39 @@ fn an_unnamed_endpoint_stays_while_it_has_connections() {
 fn an_endpoint_that_a_record_names_outlives_its_configuration() {
     let mut harness = Harness::worker(1);
     harness.set_server(apiserver(1), Server::Status(200));
-    harness.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
+    harness.configure(&[
+        (apiserver(1), Source::Static),
+        (apiserver(2), Source::Static),
+    ]);
     harness.record(1, &[apiserver(1)]);
-    assert_eq!(harness.explain(apiserver(1)).unwrap().sources, [Source::Static, Source::Gossip]);
+    assert_eq!(
+        harness.explain(apiserver(1)).unwrap().sources,
+        [Source::Static, Source::Gossip]
+    );
     harness.configure(&[]);
-    assert_eq!(harness.explain(apiserver(1)).unwrap().sources, [Source::Gossip]);
+    assert_eq!(
+        harness.explain(apiserver(1)).unwrap().sources,
+        [Source::Gossip]
+    );
 }
 
 #[test]
 fn the_last_verified_endpoint_stays_until_another_is_verified() {
     let mut harness = Harness::worker(1);
     harness.set_server(apiserver(1), Server::Status(200));
-    harness.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
+    harness.configure(&[
+        (apiserver(1), Source::Static),
+        (apiserver(2), Source::Static),
+    ]);
     harness.run_for(secs(2));
     harness.set_server(apiserver(1), Server::Silent);
     harness.run_for(secs(5));
     harness.configure(&[(apiserver(2), Source::Static)]);
     harness.run_for(secs(600));
-    assert!(harness.is_eligible(apiserver(1)), "it is the only verified one");
+    assert!(
+        harness.is_eligible(apiserver(1)),
+        "it is the only verified one"
+    );
     harness.set_server(apiserver(2), Server::Status(200));
     // A probe with the maximum timeout may be pending.
     harness.run_for(policy::MAX_PROBE_PHASE_TIMEOUT + policy::TERMINATION_GRACE + secs(3));
@@ -193,10 +248,15 @@ fn the_last_verified_endpoint_stays_until_another_is_verified() {
 fn the_old_address_of_a_moved_node_is_removed_if_it_fails() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
-    harness.run_until(secs(2), |harness| harness.state(apiserver(1)) == HealthState::Suspect);
+    harness.run_until(secs(2), |harness| {
+        harness.state(apiserver(1)) == HealthState::Suspect
+    });
     harness.set_server(apiserver(9), Server::Status(200));
     harness.record(1, &[apiserver(9)]);
-    assert!(!harness.is_known(apiserver(1)), "as soon as the record arrives");
+    assert!(
+        !harness.is_known(apiserver(1)),
+        "as soon as the record arrives"
+    );
     harness.run_for(ms(10));
     assert_eq!(harness.best(), [apiserver(2), apiserver(3), apiserver(9)]);
 }
@@ -216,7 +276,10 @@ fn an_old_address_with_connections_stays_until_they_end() {
 fn the_old_address_of_a_moved_node_is_removed_from_the_cache_too() {
     let mut harness = Harness::worker(1);
     harness.set_server(apiserver(9), Server::Status(200));
-    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(60))], cluster_size: 5 });
+    harness.handle(Event::Cached {
+        endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(60))],
+        cluster_size: 5,
+    });
     harness.run_for(secs(3));
     harness.record(1, &[apiserver(9)]);
     assert!(!harness.is_known(apiserver(1)));
@@ -230,7 +293,10 @@ fn an_old_address_is_probed_at_once_and_removed_on_the_first_failure() {
     harness.set_server(apiserver(1), Server::Silent);
     harness.record(1, &[apiserver(9)]);
     let took = harness.run_until(secs(3), |harness| !harness.is_known(apiserver(1)));
-    assert!(took <= policy::MIN_PROBE_PHASE_TIMEOUT + policy::MIN_PROMPTED_PROBE_GAP + ms(50), "{took:?}");
+    assert!(
+        took <= policy::MIN_PROBE_PHASE_TIMEOUT + policy::MIN_PROMPTED_PROBE_GAP + ms(50),
+        "{took:?}"
+    );
 }
 
 #[test]
@@ -244,10 +310,18 @@ fn a_forged_move_removes_no_apiserver_that_answers() {
     for n in 1..=3 {
         assert!(harness.is_eligible(apiserver(n)));
         assert_eq!(harness.state_changes(apiserver(n), since), []);
-        assert_eq!(harness.explain(apiserver(n)).unwrap().sources, [Source::Cache], "no record names it");
+        assert_eq!(
+            harness.explain(apiserver(n)).unwrap().sources,
+            [Source::Cache],
+            "no record names it"
+        );
     }
     harness.record(1, &[apiserver(1)]);
-    assert_eq!(harness.explain(apiserver(1)).unwrap().sources, [Source::Gossip], "the true record restores it");
+    assert_eq!(
+        harness.explain(apiserver(1)).unwrap().sources,
+        [Source::Gossip],
+        "the true record restores it"
+    );
 }
 
 #[test]
@@ -274,7 +348,10 @@ fn an_address_stays_while_one_of_two_nodes_names_it() {
     harness.record(1, &[apiserver(9)]);
     assert!(harness.is_known(apiserver(1)));
     harness.record(2, &[apiserver(2)]);
-    assert!(!harness.is_known(apiserver(1)), "the second node has moved too");
+    assert!(
+        !harness.is_known(apiserver(1)),
+        "the second node has moved too"
+    );
 }
 
 #[test]
@@ -284,7 +361,11 @@ fn without_a_record_an_endpoint_is_removed_after_failing_for_60_s() {
     harness.handle(Event::RecordExpired(control_plane(2)));
     harness.handle(Event::RecordExpired(control_plane(3)));
     harness.run_for(secs(1800));
-    assert_eq!(harness.ranked().len(), 3, "a wrong keyring drops all records, and must take no apiserver away");
+    assert_eq!(
+        harness.ranked().len(),
+        3,
+        "a wrong keyring drops all records, and must take no apiserver away"
+    );
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
     harness.run_for(secs(58));
     assert!(harness.is_known(apiserver(1)));
@@ -299,10 +380,22 @@ fn an_endpoint_that_no_record_names_gives_way_to_a_named_one() {
     harness.handle(Event::RecordExpired(control_plane(1)));
     harness.record(2, &[apiserver(9)]);
     harness.set_server(apiserver(4), Server::Status(200));
-    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(4), None, secs(60))], cluster_size: 3 });
+    harness.handle(Event::Cached {
+        endpoints: vec![cached(apiserver(4), None, secs(60))],
+        cluster_size: 3,
+    });
     harness.run_for(secs(30));
-    assert_eq!(harness.ranked(), [apiserver(3)], "a removed key, a former address and the cache may all name relays");
-    assert!(harness.effects_since(since, |effect| matches!(effect, Effect::Reset { .. }).then_some(())).is_empty());
+    assert_eq!(
+        harness.ranked(),
+        [apiserver(3)],
+        "a removed key, a former address and the cache may all name relays"
+    );
+    assert!(
+        harness
+            .effects_since(since, |effect| matches!(effect, Effect::Reset { .. })
+                .then_some(()))
+            .is_empty()
+    );
 }
 
 #[test]
@@ -319,7 +412,10 @@ fn a_cached_endpoint_is_removed_7_days_after_its_verification() {
     harness.set_server(apiserver(2), Server::Status(200));
     harness.record(2, &[apiserver(2)]);
     let age = secs(7 * 24 * 3600) - secs(3600);
-    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), None, age)], cluster_size: 3 });
+    harness.handle(Event::Cached {
+        endpoints: vec![cached(apiserver(1), None, age)],
+        cluster_size: 3,
+    });
     harness.run_for(secs(3500));
     assert!(harness.is_known(apiserver(1)));
     harness.run_for(secs(500));
@@ -331,7 +427,10 @@ fn a_record_has_at_most_8_endpoints_and_all_together_64() {
     let mut harness = Harness::worker(1);
     let named: Vec<Endpoint> = (0..200).map(|n| address([10, 1, 0, n])).collect();
     harness.record(1, &named);
-    assert_eq!(harness.explain_all().len(), policy::MAX_ENDPOINTS_PER_MEMBER);
+    assert_eq!(
+        harness.explain_all().len(),
+        policy::MAX_ENDPOINTS_PER_MEMBER
+    );
     for member in 2..40 {
         let named: Vec<Endpoint> = (0..8).map(|n| address([10, 1, member, n])).collect();
         harness.record(member, &named);
@@ -356,7 +455,11 @@ fn a_flood_of_endpoints_displaces_no_verified_one() {
     harness.set_server(apiserver(4), Server::Status(200));
     harness.record(4, &[apiserver(4)]);
     harness.run_for(ms(10));
-    assert_eq!(harness.state(apiserver(4)), HealthState::Ready, "it replaces one that never answered");
+    assert_eq!(
+        harness.state(apiserver(4)),
+        HealthState::Ready,
+        "it replaces one that never answered"
+    );
 }
 
 #[test]
@@ -374,25 +477,40 @@ fn a_configured_endpoint_is_added_even_if_too_many_are_known() {
 #[test]
 fn endpoints_in_the_record_of_a_worker_are_ignored() {
     let mut harness = Harness::worker(1);
-    let record = MemberRecord { role: Role::Worker, ..harness.next_record(1, &[apiserver(1)]) };
+    let record = MemberRecord {
+        role: Role::Worker,
+        ..harness.next_record(1, &[apiserver(1)])
+    };
     harness.handle(Event::Record(record));
     assert!(!harness.is_known(apiserver(1)));
 }
 
 #[test]
 fn a_node_does_not_discover_its_own_apiserver() {
-    let mut harness =
-        Harness::node(EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
+    let mut harness = Harness::node(EngineSettings {
+        name: "cp-1".into(),
+        advertised: vec![apiserver(1)],
+        has_gossip: false,
+        seed: 1,
+    });
     harness.configure(&[(address([127, 0, 0, 1]), Source::Local)]);
     harness.record(2, &[apiserver(1), apiserver(2)]);
-    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(1))], cluster_size: 3 });
+    harness.handle(Event::Cached {
+        endpoints: vec![cached(apiserver(1), Some(control_plane(1)), secs(1))],
+        cluster_size: 3,
+    });
     assert!(!harness.is_known(apiserver(1)));
     assert!(harness.is_known(apiserver(2)));
 }
 
 #[test]
 fn a_node_ignores_its_own_record() {
-    let mut harness = Harness::node(EngineSettings { name: "cp-1".into(), advertised: Vec::new(), has_gossip: false, seed: 1 });
+    let mut harness = Harness::node(EngineSettings {
+        name: "cp-1".into(),
+        advertised: Vec::new(),
+        has_gossip: false,
+        seed: 1,
+    });
     harness.record(1, &[apiserver(1)]);
     assert!(!harness.is_known(apiserver(1)));
 }
@@ -402,8 +520,14 @@ fn a_record_of_the_same_version_with_other_endpoints_is_applied() {
     let mut harness = Harness::worker(1);
     let record = harness.next_record(1, &[apiserver(1)]);
     harness.handle(Event::Record(record.clone()));
-    harness.handle(Event::Record(MemberRecord { endpoints: vec![apiserver(1), apiserver(2)], ..record }));
-    assert!(harness.is_known(apiserver(2)), "gossip may have admitted a loopback address since");
+    harness.handle(Event::Record(MemberRecord {
+        endpoints: vec![apiserver(1), apiserver(2)],
+        ..record
+    }));
+    assert!(
+        harness.is_known(apiserver(2)),
+        "gossip may have admitted a loopback address since"
+    );
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests of the engine's rules against scripted endpoints.
 //!
-//! A [`Harness`] has one engine, endpoints that answer its probes in a given way, and a clock that jumps from one deadline to the next. It
-//! records all events and effects.
+//! A [`Harness`] has one engine, endpoints that answer its probes in a given way, and a clock that
+//! jumps from one deadline to the next. It records all events and effects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use super::endpoint::{Endpoint, NodeId, Source};
 use super::event::{
-    AgentState, ApiserverState, CachedEndpoint, Configured, Effect, Event, HealthState, LocalHealth, MemberRecord, Notice,
-    ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult, ResetReason, Reverification, Role, UnverifiedReason, UpstreamEvent,
+    AgentState, ApiserverState, CachedEndpoint, Configured, Effect, Event, HealthState,
+    LocalHealth, MemberRecord, Notice, ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult,
+    ResetReason, Reverification, Role, UnverifiedReason, UpstreamEvent,
 };
 use super::{Engine, EngineSettings, Explanation, Moment, policy};
 
@@ -112,11 +113,20 @@ fn control_plane(n: u8) -> NodeId {
 }
 
 fn configured(endpoint: Endpoint, source: Source) -> Configured {
-    Configured { endpoint, source, by_name: false, server_name: None }
+    Configured {
+        endpoint,
+        source,
+        by_name: false,
+        server_name: None,
+    }
 }
 
 fn cached(endpoint: Endpoint, node: Option<NodeId>, age: Duration) -> CachedEndpoint {
-    CachedEndpoint { endpoint, node, age }
+    CachedEndpoint {
+        endpoint,
+        node,
+        age,
+    }
 }
 
 /// The longest periodic interval of one node in a cluster of this size.
@@ -127,7 +137,12 @@ fn longest_interval(nodes: u32) -> Duration {
 impl Harness {
     /// A worker that knows no endpoint.
     fn worker(seed: u64) -> Harness {
-        Harness::node(EngineSettings { name: "worker".into(), advertised: Vec::new(), has_gossip: false, seed })
+        Harness::node(EngineSettings {
+            name: "worker".into(),
+            advertised: Vec::new(),
+            has_gossip: false,
+            seed,
+        })
     }
 
     fn node(settings: EngineSettings) -> Harness {
@@ -147,7 +162,8 @@ impl Harness {
         }
     }
 
-    /// A worker that has known `count` ready apiservers from gossip for 40 s, longer than their slow start.
+    /// A worker that has known `count` ready apiservers from gossip for 40 s, longer than their
+    /// slow start.
     fn with_apiservers(count: u8, seed: u64) -> Harness {
         let mut harness = Harness::worker(seed);
         for n in 1..=count {
@@ -170,7 +186,8 @@ impl Harness {
         harness
     }
 
-    /// As [`Harness::with_connections`] with three apiservers, in a cluster of this size for a minute.
+    /// As [`Harness::with_connections`] with three apiservers, in a cluster of this size for a
+    /// minute.
     fn in_cluster_of(nodes: u32, seed: u64) -> Harness {
         let mut harness = Harness::with_connections(3, seed);
         harness.handle(Event::ClusterSize(nodes));
@@ -189,7 +206,10 @@ impl Harness {
     /// Adds a load balancer with five connections, and waits until it is ready.
     fn with_load_balancer(mut self) -> (Harness, Endpoint) {
         let load_balancer = apiserver(9);
-        self.handle(Event::Configured(vec![configured(load_balancer, Source::LoadBalancer)]));
+        self.handle(Event::Configured(vec![configured(
+            load_balancer,
+            Source::LoadBalancer,
+        )]));
         self.set_server(load_balancer, Server::Status(200));
         self.set_connections(load_balancer, 5);
         self.run_for(secs(10));
@@ -226,13 +246,18 @@ impl Harness {
 
     /// Control-plane node `n` reports this state of its own apiserver.
     fn owner_claims(&mut self, n: u8, state: ApiserverState) {
-        let record = MemberRecord { apiserver: Some(state), ..self.next_record(n, &[apiserver(n)]) };
+        let record = MemberRecord {
+            apiserver: Some(state),
+            ..self.next_record(n, &[apiserver(n)])
+        };
         self.handle(Event::Record(record));
     }
 
     /// Other nodes report exactly these endpoints as failing.
     fn failing_elsewhere(&mut self, failing: &[Endpoint]) {
-        self.handle(Event::FailingElsewhere { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() });
+        self.handle(Event::FailingElsewhere {
+            failing: failing.iter().map(|endpoint| endpoint.tag()).collect(),
+        });
     }
 
     /// The proxy observes something about an upstream.
@@ -247,7 +272,12 @@ impl Harness {
     }
 
     fn configure(&mut self, endpoints: &[(Endpoint, Source)]) {
-        self.handle(Event::Configured(endpoints.iter().map(|(endpoint, source)| configured(*endpoint, *source)).collect()));
+        self.handle(Event::Configured(
+            endpoints
+                .iter()
+                .map(|(endpoint, source)| configured(*endpoint, *source))
+                .collect(),
+        ));
     }
 
     /// Passes an event to the engine now.
@@ -262,17 +292,30 @@ impl Harness {
             self.effects.push((self.now, effect.clone()));
         }
         if is_wake {
-            assert!(self.engine.next_deadline().is_none_or(|due| due > self.now), "after a wake-up the next deadline is later");
+            assert!(
+                self.engine.next_deadline().is_none_or(|due| due > self.now),
+                "after a wake-up the next deadline is later"
+            );
         }
         effects
     }
 
     fn start_probe(&mut self, request: ProbeRequest) {
-        let rtt = self.round_trips.get(&request.endpoint).copied().unwrap_or(RTT);
+        let rtt = self
+            .round_trips
+            .get(&request.endpoint)
+            .copied()
+            .unwrap_or(RTT);
         self.draws += 1;
         let drawn = super::share(super::hash(&[self.draws, request.endpoint.tag().0.into()]));
         let rtt = rtt.mul_f64(1.0 + self.noise * (2.0 * drawn - 1.0));
-        self.pending.insert((self.now + rtt, request.id), PendingProbe { request, sent: self.now });
+        self.pending.insert(
+            (self.now + rtt, request.id),
+            PendingProbe {
+                request,
+                sent: self.now,
+            },
+        );
     }
 
     /// Lets time pass, from deadline to deadline.
@@ -280,12 +323,19 @@ impl Harness {
         let end = self.now + duration;
         loop {
             let probe = self.pending.keys().next().map(|(when, _)| *when);
-            let Some(next) = probe.into_iter().chain(self.engine.next_deadline()).min().filter(|next| *next <= end) else {
+            let Some(next) = probe
+                .into_iter()
+                .chain(self.engine.next_deadline())
+                .min()
+                .filter(|next| *next <= end)
+            else {
                 break;
             };
             self.now = self.now.max(next);
             match self.pending.pop_first() {
-                Some(((when, id), probe)) if when <= self.now => self.advance_probe(when, id, probe),
+                Some(((when, id), probe)) if when <= self.now => {
+                    self.advance_probe(when, id, probe)
+                }
                 Some((key, probe)) => {
                     self.pending.insert(key, probe);
                     self.handle(Event::Wake);
@@ -299,10 +349,17 @@ impl Harness {
     }
 
     /// Lets time pass until the condition holds. Fails after `max`. Returns how long it took.
-    fn run_until(&mut self, max: Duration, mut condition: impl FnMut(&Harness) -> bool) -> Duration {
+    fn run_until(
+        &mut self,
+        max: Duration,
+        mut condition: impl FnMut(&Harness) -> bool,
+    ) -> Duration {
         let began = self.now;
         while !condition(self) {
-            assert!(self.now.since(began) < max, "the condition does not hold within {max:?}");
+            assert!(
+                self.now.since(began) < max,
+                "the condition does not hold within {max:?}"
+            );
             self.run_for(ms(5));
         }
         self.now.since(began)
@@ -311,26 +368,45 @@ impl Harness {
     /// Ends a probe, or moves it to the next moment at which something can happen to it.
     fn advance_probe(&mut self, when: Moment, id: u64, probe: PendingProbe) {
         let (limits, fresh) = (probe.request.limits, probe.request.fresh);
-        let server =
-            if self.is_cut_off { &Server::Silent } else { self.servers.get(&probe.request.endpoint).unwrap_or(&Server::Silent) };
-        // The outcome if the server does not answer, and the timeout for it. A probe on a kept connection has only the last phase.
+        let server = if self.is_cut_off {
+            &Server::Silent
+        } else {
+            self.servers
+                .get(&probe.request.endpoint)
+                .unwrap_or(&Server::Silent)
+        };
+        // The outcome if the server does not answer, and the timeout for it. A probe on a kept
+        // connection has only the last phase.
         let (timed_out, timeout) = match server {
             _ if !fresh => (ProbeOutcome::AnswerTimedOut, limits.answer),
             Server::Silent => (ProbeOutcome::DialTimedOut, limits.dial),
             Server::NoAnswer => (ProbeOutcome::AnswerTimedOut, limits.answer),
-            _ => (ProbeOutcome::HandshakeTimedOut { hung: true }, limits.handshake),
+            _ => (
+                ProbeOutcome::HandshakeTimedOut { hung: true },
+                limits.handshake,
+            ),
         };
         let deadline = probe.sent + timeout;
-        let ok = ProbeOutcome::Status { code: 200, expired: false };
+        let ok = ProbeOutcome::Status {
+            code: 200,
+            expired: false,
+        };
         let outcome = match server {
             _ if when >= deadline => timed_out,
-            Server::Status(code) => ProbeOutcome::Status { code: *code, expired: false },
-            Server::Expired => ProbeOutcome::Status { code: 200, expired: true },
+            Server::Status(code) => ProbeOutcome::Status {
+                code: *code,
+                expired: false,
+            },
+            Server::Expired => ProbeOutcome::Status {
+                code: 200,
+                expired: true,
+            },
             Server::ClosedKept if !fresh => ProbeOutcome::Stale,
             Server::ClosedKept => ok,
             Server::Slow(by) if when >= probe.sent + *by => ok,
             Server::Slow(by) => {
-                self.pending.insert(((probe.sent + *by).min(deadline), id), probe);
+                self.pending
+                    .insert(((probe.sent + *by).min(deadline), id), probe);
                 return;
             }
             Server::Ends(outcome) => outcome.clone(),
@@ -350,7 +426,11 @@ impl Harness {
     fn finish_probe(&mut self, when: Moment, id: u64, probe: &PendingProbe, outcome: ProbeOutcome) {
         let is_answered = matches!(outcome, ProbeOutcome::Status { .. });
         let took = when.since(probe.sent);
-        let slow = if let Some(Server::Slow(by)) = self.servers.get(&probe.request.endpoint) { *by } else { Duration::ZERO };
+        let slow = if let Some(Server::Slow(by)) = self.servers.get(&probe.request.endpoint) {
+            *by
+        } else {
+            Duration::ZERO
+        };
         self.handle(Event::ProbeFinished(ProbeResult {
             id,
             endpoint: probe.request.endpoint,
@@ -367,7 +447,11 @@ impl Harness {
     fn stall(&mut self, duration: Duration) {
         self.now += duration;
         for ((_, id), probe) in std::mem::take(&mut self.pending) {
-            let outcome = if probe.request.fresh { ProbeOutcome::DialTimedOut } else { ProbeOutcome::AnswerTimedOut };
+            let outcome = if probe.request.fresh {
+                ProbeOutcome::DialTimedOut
+            } else {
+                ProbeOutcome::AnswerTimedOut
+            };
             self.finish_probe(self.now, id, &probe, outcome);
         }
     }
@@ -377,7 +461,9 @@ impl Harness {
     }
 
     fn explain(&self, endpoint: Endpoint) -> Option<Explanation> {
-        self.explain_all().into_iter().find(|one| one.endpoint == endpoint)
+        self.explain_all()
+            .into_iter()
+            .find(|one| one.endpoint == endpoint)
     }
 
     fn is_known(&self, endpoint: Endpoint) -> bool {
@@ -385,22 +471,39 @@ impl Harness {
     }
 
     fn state(&self, endpoint: Endpoint) -> HealthState {
-        self.explain(endpoint).unwrap_or_else(|| panic!("{endpoint} is not known")).state
+        self.explain(endpoint)
+            .unwrap_or_else(|| panic!("{endpoint} is not known"))
+            .state
     }
 
     /// Whether the routing has it, so that new connections may use it.
     fn is_eligible(&self, endpoint: Endpoint) -> bool {
-        self.engine.routing().upstreams.iter().any(|upstream| upstream.endpoint == endpoint)
+        self.engine
+            .routing()
+            .upstreams
+            .iter()
+            .any(|upstream| upstream.endpoint == endpoint)
     }
 
     /// The endpoints of the routing by rank.
     fn ranked(&self) -> Vec<Endpoint> {
-        self.engine.routing().upstreams.iter().map(|upstream| upstream.endpoint).collect()
+        self.engine
+            .routing()
+            .upstreams
+            .iter()
+            .map(|upstream| upstream.endpoint)
+            .collect()
     }
 
     /// The endpoints of the best group.
     fn best(&self) -> Vec<Endpoint> {
-        self.engine.routing().upstreams.iter().filter(|upstream| upstream.group == 0).map(|upstream| upstream.endpoint).collect()
+        self.engine
+            .routing()
+            .upstreams
+            .iter()
+            .filter(|upstream| upstream.group == 0)
+            .map(|upstream| upstream.endpoint)
+            .collect()
     }
 
     fn weight(&self, endpoint: Endpoint) -> u32 {
@@ -413,9 +516,15 @@ impl Harness {
     }
 
     /// What `pick` selects from the effects since this moment.
-    fn effects_since<T>(&self, since: Moment, pick: impl Fn(&Effect) -> Option<T>) -> Vec<(Moment, T)> {
+    fn effects_since<T>(
+        &self,
+        since: Moment,
+        pick: impl Fn(&Effect) -> Option<T>,
+    ) -> Vec<(Moment, T)> {
         let later = self.effects.iter().filter(|(when, _)| *when >= since);
-        later.filter_map(|(when, effect)| Some((*when, pick(effect)?))).collect()
+        later
+            .filter_map(|(when, effect)| Some((*when, pick(effect)?)))
+            .collect()
     }
 
     /// The probes of an endpoint, with the times when they were sent.
@@ -429,7 +538,11 @@ impl Harness {
     /// When connections to an endpoint were reset, and since when they had to be silent for that.
     fn resets(&self, of: Endpoint, since: Moment) -> Vec<(Moment, Moment)> {
         self.effects_since(since, |effect| match effect {
-            Effect::Reset { endpoint, silent_since, .. } if *endpoint == of => Some(silent_since.unwrap_or(self.now)),
+            Effect::Reset {
+                endpoint,
+                silent_since,
+                ..
+            } if *endpoint == of => Some(silent_since.unwrap_or(self.now)),
             _ => None,
         })
     }
@@ -437,7 +550,9 @@ impl Harness {
     /// The new health states of an endpoint, in order.
     fn state_changes(&self, of: Endpoint, since: Moment) -> Vec<HealthState> {
         let changes = self.effects_since(since, |effect| match effect {
-            Effect::Notice(Notice::HealthChanged { endpoint, to, .. }) if *endpoint == of => Some(*to),
+            Effect::Notice(Notice::HealthChanged { endpoint, to, .. }) if *endpoint == of => {
+                Some(*to)
+            }
             _ => None,
         });
         changes.into_iter().map(|(_, state)| state).collect()
@@ -454,7 +569,9 @@ impl Harness {
     /// No connection was reset and no health state changed.
     fn assert_unchanged(&self, since: Moment) {
         let changes = self.effects_since(since, |effect| match effect {
-            Effect::Reset { .. } | Effect::Notice(Notice::HealthChanged { .. }) => Some(effect.clone()),
+            Effect::Reset { .. } | Effect::Notice(Notice::HealthChanged { .. }) => {
+                Some(effect.clone())
+            }
             _ => None,
         });
         assert!(changes.is_empty(), "there are changes: {changes:?}");

@@ -13,7 +13,9 @@ fn set_own_listeners(harness: &mut Harness, listeners: &[Endpoint]) {
 
 /// Number of notices that an own listener was ignored.
 fn notices(harness: &Harness) -> usize {
-    let is_ignored = |effect: &&(Moment, Effect)| matches!(effect.1, Effect::Notice(Notice::OwnListenerIgnored { .. }));
+    let is_ignored = |effect: &&(Moment, Effect)| {
+        matches!(effect.1, Effect::Notice(Notice::OwnListenerIgnored { .. }))
+    };
     harness.effects.iter().filter(is_ignored).count()
 }
 
@@ -29,11 +31,20 @@ fn an_own_listener_is_ignored_from_every_source_and_reported_once() {
         (Source::Gossip, |harness| harness.record(1, &[own()])),
         (Source::Cache, |harness| {
             let endpoints = vec![cached(own(), None, secs(1))];
-            harness.handle(Event::Cached { endpoints, cluster_size: 3 });
+            harness.handle(Event::Cached {
+                endpoints,
+                cluster_size: 3,
+            });
         }),
-        (Source::Local, |harness| harness.configure(&[(own(), Source::Local)])),
-        (Source::Static, |harness| harness.configure(&[(own(), Source::Static)])),
-        (Source::LoadBalancer, |harness| harness.configure(&[(own(), Source::LoadBalancer)])),
+        (Source::Local, |harness| {
+            harness.configure(&[(own(), Source::Local)])
+        }),
+        (Source::Static, |harness| {
+            harness.configure(&[(own(), Source::Static)])
+        }),
+        (Source::LoadBalancer, |harness| {
+            harness.configure(&[(own(), Source::LoadBalancer)])
+        }),
     ];
     for (source, add) in sources {
         let mut harness = Harness::worker(1);
@@ -42,8 +53,15 @@ fn an_own_listener_is_ignored_from_every_source_and_reported_once() {
         add(&mut harness);
         add(&mut harness);
         harness.run_for(secs(10));
-        assert!(!harness.is_known(own()) && harness.ranked().is_empty(), "{source:?}");
-        assert_eq!((notices(&harness), probes_to(&harness, own())), (1, 0), "{source:?}");
+        assert!(
+            !harness.is_known(own()) && harness.ranked().is_empty(),
+            "{source:?}"
+        );
+        assert_eq!(
+            (notices(&harness), probes_to(&harness, own())),
+            (1, 0),
+            "{source:?}"
+        );
         assert_eq!(harness.engine.ignored_listeners(), [(own(), source)]);
     }
 }
@@ -86,7 +104,11 @@ fn an_address_that_this_machine_has_lost_is_an_endpoint_again() {
     assert_eq!(harness.ranked(), [own()]);
     assert_eq!(harness.engine.ignored_listeners(), []);
     set_own_listeners(&mut harness, &[own()]);
-    assert_eq!((notices(&harness), harness.ranked()), (2, vec![]), "it is reported again when the address returns");
+    assert_eq!(
+        (notices(&harness), harness.ranked()),
+        (2, vec![]),
+        "it is reported again when the address returns"
+    );
 }
 
 #[test]

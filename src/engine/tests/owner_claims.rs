@@ -7,7 +7,11 @@ fn a_draining_report_applies_until_a_later_probe_answers_200() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(apiserver(1), Server::Status(503));
     harness.owner_claims(1, ApiserverState::Draining);
-    assert_eq!(harness.state(apiserver(1)), HealthState::Draining, "at once");
+    assert_eq!(
+        harness.state(apiserver(1)),
+        HealthState::Draining,
+        "at once"
+    );
     assert_eq!(harness.ranked().last(), Some(&apiserver(1)));
     harness.run_for(secs(20));
     assert_eq!(harness.state(apiserver(1)), HealthState::Draining);
@@ -21,7 +25,9 @@ fn an_answer_to_an_earlier_probe_does_not_end_a_draining_report() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_round_trip(apiserver(1), ms(100));
     let since = harness.now;
-    harness.run_until(secs(2), |harness| !harness.probes(apiserver(1), since).is_empty());
+    harness.run_until(secs(2), |harness| {
+        !harness.probes(apiserver(1), since).is_empty()
+    });
     harness.owner_claims(1, ApiserverState::Draining);
     harness.run_for(ms(101));
     assert_eq!(harness.state(apiserver(1)), HealthState::Draining);
@@ -30,10 +36,17 @@ fn an_answer_to_an_earlier_probe_does_not_end_a_draining_report() {
 #[test]
 fn a_draining_report_applies_without_a_recent_answer() {
     let mut harness = Harness::with_apiservers(3, 1);
-    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::LocalError("no ports".into())));
+    harness.set_server(
+        apiserver(1),
+        Server::Ends(ProbeOutcome::LocalError("no ports".into())),
+    );
     harness.run_for(secs(10));
     harness.owner_claims(1, ApiserverState::Draining);
-    assert_eq!(harness.state(apiserver(1)), HealthState::Draining, "it still answers, so it is not suspect");
+    assert_eq!(
+        harness.state(apiserver(1)),
+        HealthState::Draining,
+        "it still answers, so it is not suspect"
+    );
 }
 
 #[test]
@@ -43,7 +56,11 @@ fn without_readable_readiness_draining_ends_with_the_next_report() {
     harness.run_for(secs(3));
     harness.owner_claims(1, ApiserverState::Draining);
     harness.run_for(secs(60));
-    assert_eq!(harness.state(apiserver(1)), HealthState::Draining, "a 401 does not tell the readiness");
+    assert_eq!(
+        harness.state(apiserver(1)),
+        HealthState::Draining,
+        "a 401 does not tell the readiness"
+    );
     harness.owner_claims(1, ApiserverState::Ready);
     harness.run_for(longest_interval(1) + RTT);
     assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
@@ -57,21 +74,36 @@ fn without_readable_readiness_draining_ends_with_the_record() {
     harness.run_for(secs(10));
     harness.handle(Event::RecordExpired(control_plane(1)));
     harness.run_for(longest_interval(1) + RTT);
-    assert_eq!(harness.state(apiserver(1)), HealthState::Ready, "no node can retract the report any more");
+    assert_eq!(
+        harness.state(apiserver(1)),
+        HealthState::Ready,
+        "no node can retract the report any more"
+    );
 }
 
 #[test]
 fn a_node_inherits_no_report_from_the_one_that_had_its_address() {
     use ApiserverState::{Down, Draining, Ready};
-    let cases =
-        [(Draining, Ready, HealthState::Ready), (Down, Ready, HealthState::Ready), (Ready, Draining, HealthState::Draining)];
+    let cases = [
+        (Draining, Ready, HealthState::Ready),
+        (Down, Ready, HealthState::Ready),
+        (Ready, Draining, HealthState::Draining),
+    ];
     for (old, new, expected) in cases {
-        for records in [&[(1, old), (2, new)][..], &[(2, new), (1, old)], &[(1, new), (2, new), (1, old)]] {
+        for records in [
+            &[(1, old), (2, new)][..],
+            &[(2, new), (1, old)],
+            &[(1, new), (2, new), (1, old)],
+        ] {
             let mut harness = Harness::worker(1);
             harness.set_server(apiserver(1), Server::Status(401));
             for &(n, state) in records {
                 let record = harness.next_record(n, &[apiserver(1)]);
-                harness.handle(Event::Record(MemberRecord { generation: n.into(), apiserver: Some(state), ..record }));
+                harness.handle(Event::Record(MemberRecord {
+                    generation: n.into(),
+                    apiserver: Some(state),
+                    ..record
+                }));
                 harness.run_for(secs(10));
             }
             assert_eq!(harness.state(apiserver(1)), expected, "{records:?}");
@@ -96,14 +128,20 @@ fn a_down_report_makes_suspect_until_a_later_probe_answers_200() {
     harness.owner_claims(1, ApiserverState::Down);
     assert_eq!(harness.state(apiserver(1)), HealthState::Suspect);
     harness.run_for(longest_interval(1) + RTT);
-    assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Suspect, HealthState::Ready]);
+    assert_eq!(
+        harness.state_changes(apiserver(1), since),
+        [HealthState::Suspect, HealthState::Ready]
+    );
 }
 
 #[test]
 fn a_leaving_agent_does_not_change_the_state_of_its_apiserver() {
     let mut harness = Harness::with_apiservers(3, 1);
     let since = harness.now;
-    let record = MemberRecord { agent: AgentState::Leaving, ..harness.next_record(1, &[apiserver(1)]) };
+    let record = MemberRecord {
+        agent: AgentState::Leaving,
+        ..harness.next_record(1, &[apiserver(1)])
+    };
     harness.handle(Event::Record(record));
     harness.handle(Event::ClusterSize(1));
     harness.run_for(secs(10));
@@ -136,7 +174,11 @@ fn a_reported_recovery_is_probed_within_the_periodic_interval() {
             harness.owner_claims(1, ApiserverState::Ready);
         }
         harness.run_for(harness.engine.probe_interval() + policy::RECOVERY_GAP + ms(10));
-        assert_eq!(harness.state(apiserver(1)), HealthState::Ready, "the backoff had reached 5 min");
+        assert_eq!(
+            harness.state(apiserver(1)),
+            HealthState::Ready,
+            "the backoff had reached 5 min"
+        );
     }
 }
 
@@ -148,11 +190,23 @@ fn the_first_report_after_a_restart_is_probed_within_the_interval() {
     harness.set_server(apiserver(1), Server::Status(200));
     harness.owner_claims(1, ApiserverState::Ready);
     harness.run_for(harness.engine.probe_interval() + policy::RECOVERY_GAP + ms(10));
-    assert_eq!(harness.state(apiserver(1)), HealthState::Down, "a repeated report changes nothing");
+    assert_eq!(
+        harness.state(apiserver(1)),
+        HealthState::Down,
+        "a repeated report changes nothing"
+    );
     let record = harness.next_record(1, &[apiserver(1)]);
-    harness.handle(Event::Record(MemberRecord { generation: 2, apiserver: Some(ApiserverState::Ready), ..record }));
+    harness.handle(Event::Record(MemberRecord {
+        generation: 2,
+        apiserver: Some(ApiserverState::Ready),
+        ..record
+    }));
     harness.run_for(harness.engine.probe_interval() + policy::RECOVERY_GAP + ms(10));
-    assert_eq!(harness.state(apiserver(1)), HealthState::Ready, "the backoff had reached 5 min");
+    assert_eq!(
+        harness.state(apiserver(1)),
+        HealthState::Ready,
+        "the backoff had reached 5 min"
+    );
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Any sequence of events, hostile ones included: no panic, no unbounded growth, no busy loop, and no loss of the last verified endpoint.
+//! Any sequence of events, hostile ones included: no panic, no unbounded growth, no busy loop, and
+//! no loss of the last verified endpoint.
 
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
@@ -33,8 +34,18 @@ fn a_node() -> impl Strategy<Value = NodeId> {
 }
 
 fn a_hostile_record() -> impl Strategy<Value = Event> {
-    let state = prop::sample::select(vec![ApiserverState::Ready, ApiserverState::Draining, ApiserverState::Down]);
-    let header = (a_node(), 0..3_u64, any::<u64>(), any::<bool>(), any::<bool>());
+    let state = prop::sample::select(vec![
+        ApiserverState::Ready,
+        ApiserverState::Draining,
+        ApiserverState::Down,
+    ]);
+    let header = (
+        a_node(),
+        0..3_u64,
+        any::<u64>(),
+        any::<bool>(),
+        any::<bool>(),
+    );
     (header, prop::option::of(state), vec(an_endpoint(), 0..30)).prop_map(
         |((node, generation, version, serves, leaves), apiserver, endpoints)| {
             Event::Record(MemberRecord {
@@ -42,8 +53,16 @@ fn a_hostile_record() -> impl Strategy<Value = Event> {
                 name: "hostile".into(),
                 generation,
                 version,
-                role: if serves { Role::ControlPlane } else { Role::Worker },
-                agent: if leaves { AgentState::Leaving } else { AgentState::Running },
+                role: if serves {
+                    Role::ControlPlane
+                } else {
+                    Role::Worker
+                },
+                agent: if leaves {
+                    AgentState::Leaving
+                } else {
+                    AgentState::Running
+                },
                 apiserver,
                 endpoints,
             })
@@ -73,14 +92,25 @@ fn traffic() -> impl Strategy<Value = Event> {
     let deadline = (0..2_000_000_000_000_u64).prop_map(Moment::from_nanos);
     let event = prop_oneof![
         a_duration().prop_map(UpstreamEvent::Connected),
-        Just(UpstreamEvent::Answered { hello_bytes: HELLO_BYTES }),
+        Just(UpstreamEvent::Answered {
+            hello_bytes: HELLO_BYTES
+        }),
         Just(UpstreamEvent::Refused),
-        deadline.clone().prop_map(|deadline| UpstreamEvent::Overtaken { deadline }),
-        deadline.clone().prop_map(|deadline| UpstreamEvent::DialTimedOut { deadline }),
-        (deadline, any::<u32>()).prop_map(|(deadline, hello_bytes)| UpstreamEvent::NoFirstByte { deadline, hello_bytes }),
+        deadline
+            .clone()
+            .prop_map(|deadline| UpstreamEvent::Overtaken { deadline }),
+        deadline
+            .clone()
+            .prop_map(|deadline| UpstreamEvent::DialTimedOut { deadline }),
+        (deadline, any::<u32>()).prop_map(|(deadline, hello_bytes)| UpstreamEvent::NoFirstByte {
+            deadline,
+            hello_bytes
+        }),
         Just(UpstreamEvent::FellSilent),
         Just(UpstreamEvent::Unanswered),
-        Just(UpstreamEvent::ClosedEarly { hello_bytes: HELLO_BYTES }),
+        Just(UpstreamEvent::ClosedEarly {
+            hello_bytes: HELLO_BYTES
+        }),
         Just(UpstreamEvent::NotTls),
         Just(UpstreamEvent::LocalError("no descriptors".into())),
         Just(UpstreamEvent::Unreachable("EPERM".into())),
@@ -90,8 +120,11 @@ fn traffic() -> impl Strategy<Value = Event> {
 
 fn configuration() -> impl Strategy<Value = Event> {
     let source = prop::sample::select(vec![Source::Local, Source::Static, Source::LoadBalancer]);
-    let one = (an_endpoint(), source, any::<bool>())
-        .prop_map(|(endpoint, source, by_name)| Configured { by_name, ..configured(endpoint, source) });
+    let one =
+        (an_endpoint(), source, any::<bool>()).prop_map(|(endpoint, source, by_name)| Configured {
+            by_name,
+            ..configured(endpoint, source)
+        });
     vec(one, 0..5).prop_map(Event::Configured)
 }
 
@@ -102,12 +135,13 @@ fn trust_changed() -> impl Strategy<Value = Event> {
         Reverification::Rejected("another CA".into()),
         Reverification::Unverified,
     ]);
-    vec((an_endpoint(), certificate), 0..12).prop_map(|all| Event::TrustChanged(all.into_iter().collect()))
+    vec((an_endpoint(), certificate), 0..12)
+        .prop_map(|all| Event::TrustChanged(all.into_iter().collect()))
 }
 
 fn gossip(max_size: u32) -> impl Strategy<Value = Event> {
-    let cached =
-        (an_endpoint(), prop::option::of(a_node()), a_duration()).prop_map(|(endpoint, node, age)| cached(endpoint, node, age));
+    let cached = (an_endpoint(), prop::option::of(a_node()), a_duration())
+        .prop_map(|(endpoint, node, age)| cached(endpoint, node, age));
     prop_oneof![
         6 => a_hostile_record(),
         1 => (0..max_size).prop_map(Event::ClusterSize),
@@ -147,7 +181,8 @@ struct Checker {
     /// Endpoints whose last certificate was valid.
     verified: BTreeSet<Endpoint>,
     configured: BTreeSet<Endpoint>,
-    /// When an endpoint last lost its verification. Answers to probes that were sent earlier do not verify it.
+    /// When an endpoint last lost its verification. Answers to probes that were sent earlier do not
+    /// verify it.
     withdrawn: BTreeMap<Endpoint, Moment>,
     /// Endpoints whose last conclusive probe found that the process hangs.
     hung: BTreeSet<Endpoint>,
@@ -155,7 +190,12 @@ struct Checker {
 
 impl Checker {
     fn new(seed: u64) -> Checker {
-        let settings = EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed };
+        let settings = EngineSettings {
+            name: "cp-1".into(),
+            advertised: vec![apiserver(1)],
+            has_gossip: false,
+            seed,
+        };
         Checker {
             engine: Engine::new(settings),
             now: Moment::START,
@@ -171,15 +211,26 @@ impl Checker {
         match step {
             Step::Handle(event) => self.handle(event),
             Step::Wait(duration) => self.wait(duration),
-            Step::FinishProbe(outcome, rtt) if !self.pending.is_empty() => self.finish_oldest_probe(outcome, rtt),
+            Step::FinishProbe(outcome, rtt) if !self.pending.is_empty() => {
+                self.finish_oldest_probe(outcome, rtt)
+            }
             Step::FinishProbe(..) => {}
             Step::AnswerAll => {
                 for answers in 0.. {
-                    assert!(answers < 1000, "answers cause an endless number of probes at one moment");
+                    assert!(
+                        answers < 1000,
+                        "answers cause an endless number of probes at one moment"
+                    );
                     if self.pending.is_empty() {
                         break;
                     }
-                    self.finish_oldest_probe(ProbeOutcome::Status { code: 200, expired: false }, Some(ms(1)));
+                    self.finish_oldest_probe(
+                        ProbeOutcome::Status {
+                            code: 200,
+                            expired: false,
+                        },
+                        Some(ms(1)),
+                    );
                 }
                 assert!(self.verified.is_empty() || !self.engine.routing().upstreams.is_empty());
             }
@@ -191,20 +242,32 @@ impl Checker {
             self.configured = all.iter().map(|one| one.endpoint).collect();
         }
         if let Event::TrustChanged(certificates) = &event {
-            self.verified.retain(|endpoint| certificates.get(endpoint) == Some(&Reverification::Verified));
+            self.verified
+                .retain(|endpoint| certificates.get(endpoint) == Some(&Reverification::Verified));
             for endpoint in
-                self.engine.endpoints.keys().filter(|endpoint| certificates.get(endpoint) != Some(&Reverification::Verified))
+                self.engine.endpoints.keys().filter(|endpoint| {
+                    certificates.get(endpoint) != Some(&Reverification::Verified)
+                })
             {
                 self.withdrawn.insert(*endpoint, self.now);
             }
         }
-        if let Event::Traffic { endpoint, event: UpstreamEvent::NotTls } = &event
+        if let Event::Traffic {
+            endpoint,
+            event: UpstreamEvent::NotTls,
+        } = &event
             && !self.configured.contains(endpoint)
             && self.verified.remove(endpoint)
         {
             self.withdrawn.insert(*endpoint, self.now);
         }
-        let before: BTreeSet<Endpoint> = self.engine.routing().upstreams.iter().map(|upstream| upstream.endpoint).collect();
+        let before: BTreeSet<Endpoint> = self
+            .engine
+            .routing()
+            .upstreams
+            .iter()
+            .map(|upstream| upstream.endpoint)
+            .collect();
         let rejected: BTreeSet<Endpoint> = match &event {
             Event::TrustChanged(certificates) => certificates
                 .iter()
@@ -215,21 +278,39 @@ impl Checker {
         };
         for effect in self.engine.handle(self.now, event) {
             match effect {
-                Effect::Reset { endpoint, reason: ResetReason::TrustWithdrawn, silent_since, .. } => {
+                Effect::Reset {
+                    endpoint,
+                    reason: ResetReason::TrustWithdrawn,
+                    silent_since,
+                    ..
+                } => {
                     assert!(
                         rejected.contains(&endpoint) && silent_since.is_none(),
                         "all connections are reset only for a rejected certificate"
                     );
                 }
                 Effect::Probe(request) => {
-                    self.pending.retain(|(_, other)| other.endpoint != request.endpoint);
+                    self.pending
+                        .retain(|(_, other)| other.endpoint != request.endpoint);
                     self.pending.push((self.now, request));
                 }
-                Effect::Reset { endpoint, reason, silent_since, .. } => {
+                Effect::Reset {
+                    endpoint,
+                    reason,
+                    silent_since,
+                    ..
+                } => {
                     assert_eq!(reason, ResetReason::Hung);
                     let since = silent_since.expect("connections that received data are spared");
-                    assert!(self.now.since(since) >= policy::HUNG_RESET_DELAY, "the reset is too early");
-                    assert_eq!(self.state(endpoint), Some(HealthState::Down), "only a `down` endpoint is reset");
+                    assert!(
+                        self.now.since(since) >= policy::HUNG_RESET_DELAY,
+                        "the reset is too early"
+                    );
+                    assert_eq!(
+                        self.state(endpoint),
+                        Some(HealthState::Down),
+                        "only a `down` endpoint is reset"
+                    );
                     assert!(self.hung.contains(&endpoint), "the last probe found a hang");
                 }
                 Effect::Notice(Notice::EndpointRemoved { endpoint, .. }) => {
@@ -238,7 +319,9 @@ impl Checker {
                         "the last verified endpoint was removed"
                     );
                 }
-                Effect::Publish { health, .. } => assert!(health.observations.len() <= policy::MAX_OBSERVATIONS),
+                Effect::Publish { health, .. } => {
+                    assert!(health.observations.len() <= policy::MAX_OBSERVATIONS)
+                }
                 _ => {}
             }
         }
@@ -246,40 +329,67 @@ impl Checker {
     }
 
     fn state(&self, endpoint: Endpoint) -> Option<HealthState> {
-        self.engine.endpoints.get(&endpoint).map(|known| known.health.state())
+        self.engine
+            .endpoints
+            .get(&endpoint)
+            .map(|known| known.health.state())
     }
 
     fn check(&self, before: &BTreeSet<Endpoint>) {
         let known = self.engine.endpoints.len();
-        assert!(known <= policy::MAX_ENDPOINTS + self.configured.len(), "{known} endpoints");
+        assert!(
+            known <= policy::MAX_ENDPOINTS + self.configured.len(),
+            "{known} endpoints"
+        );
         for upstream in &self.engine.routing().upstreams {
-            let is_allowed = self.verified.contains(&upstream.endpoint) || self.configured.contains(&upstream.endpoint);
-            assert!(is_allowed, "{} is eligible, and neither verified nor configured", upstream.endpoint);
+            let is_allowed = self.verified.contains(&upstream.endpoint)
+                || self.configured.contains(&upstream.endpoint);
+            assert!(
+                is_allowed,
+                "{} is eligible, and neither verified nor configured",
+                upstream.endpoint
+            );
             assert!(upstream.weight >= 1 && upstream.weight <= 1400);
         }
         // The routing may only become empty if none of its endpoints is verified.
         let is_emptied = !before.is_empty() && self.engine.routing().upstreams.is_empty();
-        assert!(!is_emptied || before.iter().all(|endpoint| !self.verified.contains(endpoint)), "the routing had {before:?}");
+        assert!(
+            !is_emptied
+                || before
+                    .iter()
+                    .all(|endpoint| !self.verified.contains(endpoint)),
+            "the routing had {before:?}"
+        );
     }
 
     fn finish_oldest_probe(&mut self, outcome: ProbeOutcome, rtt: Option<Duration>) {
         let (sent, request) = self.pending.remove(0);
         let is_known = self.state(request.endpoint).is_some();
-        let is_outdated = self.withdrawn.get(&request.endpoint).is_some_and(|then| sent < *then);
+        let is_outdated = self
+            .withdrawn
+            .get(&request.endpoint)
+            .is_some_and(|then| sent < *then);
         if !matches!(outcome, ProbeOutcome::LocalError(_) | ProbeOutcome::Stale) {
             self.hung.remove(&request.endpoint);
         }
         match &outcome {
-            ProbeOutcome::Status { code: 200 | 401 | 403 | 429 | 500 | 503, .. } if is_known && !is_outdated => {
+            ProbeOutcome::Status {
+                code: 200 | 401 | 403 | 429 | 500 | 503,
+                ..
+            } if is_known && !is_outdated => {
                 self.verified.insert(request.endpoint);
             }
-            ProbeOutcome::AnswerTimedOut if request.fresh && is_known && !is_outdated && !self.is_late(sent, &request) => {
+            ProbeOutcome::AnswerTimedOut
+                if request.fresh && is_known && !is_outdated && !self.is_late(sent, &request) =>
+            {
                 self.verified.insert(request.endpoint);
             }
             ProbeOutcome::HandshakeTimedOut { hung: true } => {
                 self.hung.insert(request.endpoint);
             }
-            ProbeOutcome::Untrusted(_) | ProbeOutcome::WrongName(_) | ProbeOutcome::Unverified { .. } => {
+            ProbeOutcome::Untrusted(_)
+            | ProbeOutcome::WrongName(_)
+            | ProbeOutcome::Unverified { .. } => {
                 self.verified.remove(&request.endpoint);
             }
             ProbeOutcome::NotTls if !self.configured.contains(&request.endpoint) => {
@@ -309,10 +419,15 @@ impl Checker {
     fn wait(&mut self, duration: Duration) {
         let end = self.now + duration;
         for _ in 0..2_000 {
-            let Some(due) = self.engine.next_deadline().filter(|due| *due <= end) else { break };
+            let Some(due) = self.engine.next_deadline().filter(|due| *due <= end) else {
+                break;
+            };
             self.now = self.now.max(due);
             self.handle(Event::Wake);
-            assert!(self.engine.next_deadline().is_none_or(|due| due > self.now), "a wake-up must move the deadline");
+            assert!(
+                self.engine.next_deadline().is_none_or(|due| due > self.now),
+                "a wake-up must move the deadline"
+            );
         }
         self.now = end;
     }

@@ -4,8 +4,12 @@ use super::*;
 
 /// A control-plane node with its own apiserver at the returned address, and two others.
 fn control_plane_node() -> (Harness, Endpoint) {
-    let mut harness =
-        Harness::node(EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
+    let mut harness = Harness::node(EngineSettings {
+        name: "cp-1".into(),
+        advertised: vec![apiserver(1)],
+        has_gossip: false,
+        seed: 1,
+    });
     let local = address([127, 0, 0, 1]);
     harness.set_server(local, Server::Status(200));
     harness.configure(&[(local, Source::Local)]);
@@ -66,7 +70,11 @@ fn a_change_of_the_own_apiserver_is_published_at_once_and_urgently() {
     for (server, state, max) in [
         (Server::Status(500), ApiserverState::Draining, ms(310)),
         (Server::Status(200), ApiserverState::Ready, ms(310)),
-        (Server::Ends(ProbeOutcome::Refused), ApiserverState::Down, ms(1400)),
+        (
+            Server::Ends(ProbeOutcome::Refused),
+            ApiserverState::Down,
+            ms(1400),
+        ),
         (Server::Status(200), ApiserverState::Ready, ms(600)),
     ] {
         harness.run_for(secs(20));
@@ -92,16 +100,29 @@ fn a_flapping_own_apiserver_is_published_at_most_once_a_second() {
         harness.run_for(ms(300));
     }
     let published = harness.published(since);
-    let urgent: Vec<Moment> = published.iter().filter(|(_, (_, urgent))| *urgent).map(|(when, _)| *when).collect();
+    let urgent: Vec<Moment> = published
+        .iter()
+        .filter(|(_, (_, urgent))| *urgent)
+        .map(|(when, _)| *when)
+        .collect();
     assert!(urgent.len() > 20);
-    assert!(urgent.windows(2).all(|pair| pair[1].since(pair[0]) >= secs(1)));
+    assert!(
+        urgent
+            .windows(2)
+            .all(|pair| pair[1].since(pair[0]) >= secs(1))
+    );
     assert!(published.len() < 2 * 60, "{} in a minute", published.len());
 }
 
 #[test]
 fn a_worker_reports_no_own_apiserver() {
     let harness = Harness::with_apiservers(3, 1);
-    assert!(harness.published(Moment::START).iter().all(|(_, (health, urgent))| health.apiserver.is_none() && !urgent));
+    assert!(
+        harness
+            .published(Moment::START)
+            .iter()
+            .all(|(_, (health, urgent))| health.apiserver.is_none() && !urgent)
+    );
 }
 
 #[test]
@@ -114,7 +135,11 @@ fn a_report_has_the_16_nearest_endpoints() {
     }
     harness.run_for(secs(30));
     let (_, (health, _)) = harness.published(Moment::START).pop().unwrap();
-    let reported: Vec<_> = health.observations.iter().map(|observation| observation.endpoint).collect();
+    let reported: Vec<_> = health
+        .observations
+        .iter()
+        .map(|observation| observation.endpoint)
+        .collect();
     let nearest: Vec<_> = (1..=16).map(|n| apiserver(n).tag()).collect();
     assert_eq!(reported, nearest);
 }
@@ -131,7 +156,12 @@ fn the_own_apiserver_is_reported_at_its_advertised_address() {
         .find(|observation| observation.endpoint == apiserver(1).tag())
         .expect("the observations have the own apiserver");
     assert_eq!((own.rtt, own.connections), (None, 40));
-    assert!(health.observations.iter().all(|observation| observation.endpoint != local.tag()));
+    assert!(
+        health
+            .observations
+            .iter()
+            .all(|observation| observation.endpoint != local.tag())
+    );
 }
 
 #[test]
@@ -144,7 +174,10 @@ fn a_report_never_repeats_the_round_trips_of_other_nodes() {
         harness
             .published(Moment::START)
             .iter()
-            .all(|(_, (health, _))| health.observations.iter().all(|observation| observation.rtt.is_none()))
+            .all(|(_, (health, _))| health
+                .observations
+                .iter()
+                .all(|observation| observation.rtt.is_none()))
     );
 }
 
@@ -156,15 +189,28 @@ fn a_change_of_a_health_state_is_published_at_once() {
     harness.observe(apiserver(1), UpstreamEvent::Refused);
     let published = harness.published(since);
     assert_eq!(published.len(), 1);
-    assert!(published[0].1.0.observations.iter().any(|observation| observation.state == HealthState::Suspect));
+    assert!(
+        published[0]
+            .1
+            .0
+            .observations
+            .iter()
+            .any(|observation| observation.state == HealthState::Suspect)
+    );
     harness.run_for(secs(1));
-    assert_eq!(harness.published(since).len(), 2, "the recovery is published too");
+    assert_eq!(
+        harness.published(since).len(),
+        2,
+        "the recovery is published too"
+    );
 }
 
 /// The endpoints that were saved.
 fn saved(harness: &Harness, since: Moment) -> Vec<(Moment, Vec<Endpoint>)> {
     harness.effects_since(since, |effect| match effect {
-        Effect::SaveEndpoints { endpoints, .. } => Some(endpoints.iter().map(|one| one.endpoint).collect()),
+        Effect::SaveEndpoints { endpoints, .. } => {
+            Some(endpoints.iter().map(|one| one.endpoint).collect())
+        }
         _ => None,
     })
 }
@@ -179,7 +225,10 @@ fn verified_discovered_endpoints_are_saved() {
     harness.record(2, &[apiserver(2)]);
     harness.record(3, &[apiserver(3)]);
     harness.run_for(secs(10));
-    assert_eq!(saved(&harness, Moment::START).pop().unwrap().1, [apiserver(2)]);
+    assert_eq!(
+        saved(&harness, Moment::START).pop().unwrap().1,
+        [apiserver(2)]
+    );
 }
 
 #[test]
@@ -188,9 +237,16 @@ fn an_empty_start_does_not_overwrite_the_cache() {
     harness.configure(&[(apiserver(1), Source::Static)]);
     harness.run_for(secs(5));
     assert!(saved(&harness, Moment::START).is_empty());
-    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(2), None, secs(50))], cluster_size: 9 });
+    harness.handle(Event::Cached {
+        endpoints: vec![cached(apiserver(2), None, secs(50))],
+        cluster_size: 9,
+    });
     harness.run_for(secs(5));
-    assert!(saved(&harness, Moment::START).iter().all(|(_, saved)| saved.contains(&apiserver(2))));
+    assert!(
+        saved(&harness, Moment::START)
+            .iter()
+            .all(|(_, saved)| saved.contains(&apiserver(2)))
+    );
 }
 
 #[test]
@@ -216,13 +272,26 @@ fn no_change_of_a_health_state_is_held_back_at_any_cluster_size() {
         harness.run_for(secs(120));
         for _ in 0..20 {
             for (event, state) in [
-                (UpstreamEvent::ClosedEarly { hello_bytes: HELLO_BYTES }, HealthState::Suspect),
-                (UpstreamEvent::Answered { hello_bytes: HELLO_BYTES }, HealthState::Ready),
+                (
+                    UpstreamEvent::ClosedEarly {
+                        hello_bytes: HELLO_BYTES,
+                    },
+                    HealthState::Suspect,
+                ),
+                (
+                    UpstreamEvent::Answered {
+                        hello_bytes: HELLO_BYTES,
+                    },
+                    HealthState::Ready,
+                ),
             ] {
                 harness.run_for(ms(10));
                 harness.observe(apiserver(1), event);
                 let (_, (health, _)) = harness.published(Moment::START).pop().unwrap();
-                let observed = health.observations.iter().find(|observation| observation.endpoint == apiserver(1).tag());
+                let observed = health
+                    .observations
+                    .iter()
+                    .find(|observation| observation.endpoint == apiserver(1).tag());
                 assert_eq!(observed.unwrap().state, state, "{nodes} nodes");
             }
         }

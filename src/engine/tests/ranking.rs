@@ -1,13 +1,22 @@
-//! The ranking as a whole: health, round trips, connections and slow start. The tests of the arithmetic are in `selection.rs`.
+//! The ranking as a whole: health, round trips, connections and slow start. The tests of the
+//! arithmetic are in `selection.rs`.
 
 use super::*;
 
 /// The share of new connections that an endpoint gets.
 fn share_of(harness: &Harness, endpoint: Endpoint) -> f64 {
     let routing = harness.engine.routing();
-    let total: u64 =
-        routing.upstreams.iter().filter(|upstream| upstream.group == 0).map(|upstream| u64::from(upstream.weight)).sum();
-    if harness.best().contains(&endpoint) { f64::from(harness.weight(endpoint)) / total as f64 } else { 0.0 }
+    let total: u64 = routing
+        .upstreams
+        .iter()
+        .filter(|upstream| upstream.group == 0)
+        .map(|upstream| u64::from(upstream.weight))
+        .sum();
+    if harness.best().contains(&endpoint) {
+        f64::from(harness.weight(endpoint)) / total as f64
+    } else {
+        0.0
+    }
 }
 
 #[test]
@@ -22,23 +31,42 @@ fn the_routing_is_sorted_by_health_state() {
     ]);
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
     harness.set_server(apiserver(2), Server::Status(200));
-    harness.set_server(apiserver(3), Server::Ends(ProbeOutcome::LocalError("too many open files".into())));
+    harness.set_server(
+        apiserver(3),
+        Server::Ends(ProbeOutcome::LocalError("too many open files".into())),
+    );
     harness.set_server(apiserver(4), Server::Status(500));
     harness.set_server(apiserver(5), Server::Status(200));
     harness.run_for(secs(5));
     harness.observe(apiserver(2), UpstreamEvent::Refused);
-    let states: Vec<HealthState> = harness.engine.routing().upstreams.iter().map(|upstream| upstream.state).collect();
+    let states: Vec<HealthState> = harness
+        .engine
+        .routing()
+        .upstreams
+        .iter()
+        .map(|upstream| upstream.state)
+        .collect();
     assert_eq!(
         states,
-        [HealthState::Ready, HealthState::Draining, HealthState::Unverified, HealthState::Suspect, HealthState::Down]
+        [
+            HealthState::Ready,
+            HealthState::Draining,
+            HealthState::Unverified,
+            HealthState::Suspect,
+            HealthState::Down
+        ]
     );
     assert_eq!(harness.ranked(), [5, 4, 3, 2, 1].map(apiserver));
 }
 
 #[test]
 fn the_local_apiserver_is_best_whenever_it_is_ready() {
-    let mut harness =
-        Harness::node(EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed: 1 });
+    let mut harness = Harness::node(EngineSettings {
+        name: "cp-1".into(),
+        advertised: vec![apiserver(1)],
+        has_gossip: false,
+        seed: 1,
+    });
     let local = address([127, 0, 0, 1]);
     harness.set_server(local, Server::Status(200));
     harness.set_server(apiserver(2), Server::Status(200));
@@ -88,12 +116,25 @@ fn a_distant_apiserver_is_used_only_if_no_near_one_is_ready() {
 #[test]
 fn a_prior_counts_before_there_are_own_samples() {
     let mut harness = Harness::worker(1);
-    harness.configure(&[(apiserver(1), Source::Static), (apiserver(2), Source::Static)]);
-    harness.handle(Event::Priors([(apiserver(1).tag(), ms(31)), (apiserver(2).tag(), ms(1))].into()));
+    harness.configure(&[
+        (apiserver(1), Source::Static),
+        (apiserver(2), Source::Static),
+    ]);
+    harness.handle(Event::Priors(
+        [(apiserver(1).tag(), ms(31)), (apiserver(2).tag(), ms(1))].into(),
+    ));
     assert_eq!(harness.explain(apiserver(1)).unwrap().rtt, Some(ms(31)));
-    assert_eq!(harness.best(), [apiserver(2)], "before the first answer to a probe");
+    assert_eq!(
+        harness.best(),
+        [apiserver(2)],
+        "before the first answer to a probe"
+    );
     harness.handle(Event::Priors(BTreeMap::new()));
-    assert_eq!(harness.explain(apiserver(1)).unwrap().rtt, None, "other nodes report nothing any more");
+    assert_eq!(
+        harness.explain(apiserver(1)).unwrap().rtt,
+        None,
+        "other nodes report nothing any more"
+    );
 }
 
 #[test]
@@ -111,7 +152,12 @@ fn connections_lower_the_share_of_an_upstream_to_a_bounded_degree() {
         assert!((share_of(&harness, apiserver(n)) - 1.0 / 3.0).abs() < 0.01);
     }
     harness.handle(Event::ClusterConnections(
-        [(apiserver(1).tag(), 3000), (apiserver(2).tag(), 100), (apiserver(3).tag(), 100)].into(),
+        [
+            (apiserver(1).tag(), 3000),
+            (apiserver(2).tag(), 100),
+            (apiserver(3).tag(), 100),
+        ]
+        .into(),
     ));
     let share = share_of(&harness, apiserver(1));
     assert!((share - 0.7 / 3.5).abs() < 0.01, "{share}");
@@ -122,8 +168,13 @@ fn without_gossip_the_own_connections_decide() {
     let mut harness = Harness::with_apiservers(2, 1);
     harness.set_connections(apiserver(1), 100);
     assert!(share_of(&harness, apiserver(1)) < 0.4);
-    harness.handle(Event::ClusterConnections([(apiserver(1).tag(), 5), (apiserver(2).tag(), 5)].into()));
-    assert!((share_of(&harness, apiserver(1)) - 0.5).abs() < 0.01, "the connections of the whole cluster decide");
+    harness.handle(Event::ClusterConnections(
+        [(apiserver(1).tag(), 5), (apiserver(2).tag(), 5)].into(),
+    ));
+    assert!(
+        (share_of(&harness, apiserver(1)) - 0.5).abs() < 0.01,
+        "the connections of the whole cluster decide"
+    );
 }
 
 #[test]
@@ -131,22 +182,37 @@ fn a_recovered_endpoint_gets_its_full_share_after_30_s() {
     for others_have_connections in [false, true] {
         let mut harness = Harness::with_apiservers(3, 1);
         if others_have_connections {
-            harness
-                .handle(Event::ClusterConnections((1..=3).map(|n| (apiserver(n).tag(), if n == 1 { 0 } else { 500 })).collect()));
+            harness.handle(Event::ClusterConnections(
+                (1..=3)
+                    .map(|n| (apiserver(n).tag(), if n == 1 { 0 } else { 500 }))
+                    .collect(),
+            ));
         }
         harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
         harness.run_for(secs(10));
         harness.set_server(apiserver(1), Server::Status(200));
-        harness.run_until(secs(3), |harness| harness.state(apiserver(1)) == HealthState::Ready);
+        harness.run_until(secs(3), |harness| {
+            harness.state(apiserver(1)) == HealthState::Ready
+        });
         let mut shares = Vec::new();
         for _ in 0..40 {
             shares.push(share_of(&harness, apiserver(1)));
             harness.run_for(secs(1));
         }
         let early = shares[..10].iter().sum::<f64>() / 10.0;
-        assert!((0.02..=1.0 / 3.0).contains(&early), "share in the first 10 s: {early}");
-        assert!(shares.windows(2).all(|pair| pair[0] <= pair[1]), "it never shrinks: {shares:?}");
-        let full = if others_have_connections { 1.4 / 2.8 } else { 1.0 / 3.0 };
+        assert!(
+            (0.02..=1.0 / 3.0).contains(&early),
+            "share in the first 10 s: {early}"
+        );
+        assert!(
+            shares.windows(2).all(|pair| pair[0] <= pair[1]),
+            "it never shrinks: {shares:?}"
+        );
+        let full = if others_have_connections {
+            1.4 / 2.8
+        } else {
+            1.0 / 3.0
+        };
         assert!((shares[35] - full).abs() < 0.01, "{}", shares[35]);
     }
 }
@@ -160,7 +226,11 @@ fn slow_start_has_deadlines_of_its_own() {
     harness.run_for(RTT);
     let since = harness.now;
     harness.run_for(secs(31));
-    let steps = harness.effects_since(since, |effect| matches!(effect, Effect::UpdateRouting(_)).then_some(())).len();
+    let steps = harness
+        .effects_since(since, |effect| {
+            matches!(effect, Effect::UpdateRouting(_)).then_some(())
+        })
+        .len();
     assert!((28..=34).contains(&steps), "{steps} steps in 30 s");
 }
 
@@ -182,7 +252,9 @@ fn an_endpoint_that_recovers_to_suspect_enters_slow_start_later() {
     harness.run_for(secs(10));
     harness.set_server(apiserver(1), Server::Status(200));
     let since = harness.now;
-    harness.run_until(secs(3), |harness| harness.probes(apiserver(1), since).len() == 2);
+    harness.run_until(secs(3), |harness| {
+        harness.probes(apiserver(1), since).len() == 2
+    });
     harness.owner_claims(1, ApiserverState::Down);
     harness.run_for(ms(110));
     assert_eq!(harness.state(apiserver(1)), HealthState::Suspect);
@@ -204,14 +276,23 @@ fn a_suspect_endpoint_does_not_enter_the_band_of_the_ready_ones() {
     harness.observe(apiserver(2), UpstreamEvent::Refused);
     harness.run_for(secs(5));
     assert_eq!(harness.state(apiserver(2)), HealthState::Ready);
-    assert_eq!(harness.best(), [apiserver(1)], "18 ms is more than 1.5 times the lowest");
+    assert_eq!(
+        harness.best(),
+        [apiserver(1)],
+        "18 ms is more than 1.5 times the lowest"
+    );
 }
 
 #[test]
 fn the_timeouts_of_an_upstream_follow_its_round_trip() {
-    for (rtt, attempt_delay, first_byte_timeout) in
-        [(1, 10, 500), (20, 60, 500), (150, 250, 1500), (400, 600, 2000), (1000, 1500, 3000)]
-            .map(|(a, b, c)| (ms(a), ms(b), ms(c)))
+    for (rtt, attempt_delay, first_byte_timeout) in [
+        (1, 10, 500),
+        (20, 60, 500),
+        (150, 250, 1500),
+        (400, 600, 2000),
+        (1000, 1500, 3000),
+    ]
+    .map(|(a, b, c)| (ms(a), ms(b), ms(c)))
     {
         let mut harness = Harness::worker(1);
         harness.set_server(apiserver(1), Server::Status(200));
@@ -219,7 +300,11 @@ fn the_timeouts_of_an_upstream_follow_its_round_trip() {
         harness.record(1, &[apiserver(1)]);
         harness.run_for(secs(20));
         let upstream = &harness.engine.routing().upstreams[0];
-        assert_eq!((upstream.attempt_delay, upstream.first_byte_timeout), (attempt_delay, first_byte_timeout), "{rtt:?}");
+        assert_eq!(
+            (upstream.attempt_delay, upstream.first_byte_timeout),
+            (attempt_delay, first_byte_timeout),
+            "{rtt:?}"
+        );
     }
 }
 
@@ -229,11 +314,21 @@ fn explain_gives_reasons_for_each_endpoint() {
     harness.record(3, &[apiserver(3)]);
     harness.run_for(secs(5));
     let all = harness.explain_all();
-    assert_eq!(all.iter().map(|one| one.best).collect::<Vec<_>>(), [true, true, false]);
+    assert_eq!(
+        all.iter().map(|one| one.best).collect::<Vec<_>>(),
+        [true, true, false]
+    );
     for one in &all {
         assert!(one.reasons.len() >= 3, "{one:?}");
     }
-    assert!(all[2].reasons.iter().any(|reason| reason.contains("until it is verified")), "{:?}", all[2].reasons);
+    assert!(
+        all[2]
+            .reasons
+            .iter()
+            .any(|reason| reason.contains("until it is verified")),
+        "{:?}",
+        all[2].reasons
+    );
 }
 
 #[test]
@@ -243,7 +338,11 @@ fn ages_in_explain_are_relative_to_the_time_of_the_question() {
         let reasons = harness.engine.explain(at).remove(0).reasons;
         let sent = reasons
             .iter()
-            .find_map(|reason| reason.strip_prefix("last probe sent ")?.strip_suffix(" s ago"))
+            .find_map(|reason| {
+                reason
+                    .strip_prefix("last probe sent ")?
+                    .strip_suffix(" s ago")
+            })
             .expect("the last probe");
         sent.parse::<f64>().expect("seconds")
     };
@@ -260,27 +359,51 @@ fn a_change_of_the_best_upstreams_is_reported_once() {
         Effect::Notice(Notice::BestChanged { endpoints, .. }) => Some(endpoints.clone()),
         _ => None,
     });
-    assert_eq!(notices.into_iter().map(|(_, best)| best).collect::<Vec<_>>(), [vec![apiserver(2), apiserver(3)]]);
+    assert_eq!(
+        notices
+            .into_iter()
+            .map(|(_, best)| best)
+            .collect::<Vec<_>>(),
+        [vec![apiserver(2), apiserver(3)]]
+    );
 }
 
 #[test]
 fn of_all_down_endpoints_a_recovering_one_is_first_a_silent_one_last() {
     let mut harness = Harness::with_apiservers(3, 1);
-    for (n, server) in [(1, Server::Silent), (2, Server::Ends(ProbeOutcome::Refused)), (3, Server::Ends(ProbeOutcome::Refused))] {
+    for (n, server) in [
+        (1, Server::Silent),
+        (2, Server::Ends(ProbeOutcome::Refused)),
+        (3, Server::Ends(ProbeOutcome::Refused)),
+    ] {
         harness.set_server(apiserver(n), server);
     }
     harness.set_round_trip(apiserver(3), ms(90));
     harness.run_for(secs(20));
-    assert_eq!(harness.ranked().last(), Some(&apiserver(1)), "it costs a client a timeout");
+    assert_eq!(
+        harness.ranked().last(),
+        Some(&apiserver(1)),
+        "it costs a client a timeout"
+    );
     harness.set_server(apiserver(3), Server::Status(200));
     harness.run_until(secs(3), |harness| harness.ranked()[0] == apiserver(3));
-    assert_eq!(harness.state(apiserver(3)), HealthState::Down, "one success does not end `down`");
+    assert_eq!(
+        harness.state(apiserver(3)),
+        HealthState::Down,
+        "one success does not end `down`"
+    );
 }
 
 #[test]
 fn a_suspect_that_refuses_ranks_before_one_that_is_silent() {
     let mut harness = Harness::with_apiservers(2, 1);
-    harness.observe(apiserver(1), UpstreamEvent::NoFirstByte { deadline: harness.now, hello_bytes: HELLO_BYTES });
+    harness.observe(
+        apiserver(1),
+        UpstreamEvent::NoFirstByte {
+            deadline: harness.now,
+            hello_bytes: HELLO_BYTES,
+        },
+    );
     harness.observe(apiserver(2), UpstreamEvent::Refused);
     assert_eq!(harness.ranked(), [apiserver(2), apiserver(1)]);
 }

@@ -3,7 +3,9 @@
 use super::*;
 
 fn remove(harness: &mut Harness, n: u8) {
-    harness.handle(Event::NodeRemoved { node: control_plane(n) });
+    harness.handle(Event::NodeRemoved {
+        node: control_plane(n),
+    });
 }
 
 #[test]
@@ -15,9 +17,15 @@ fn the_endpoint_of_a_removed_node_gets_no_new_connections() {
     assert!(!harness.is_eligible(apiserver(1)));
     harness.run_for(secs(600));
     harness.assert_unchanged(since);
-    assert!(!harness.probes(apiserver(1), since).is_empty(), "it is probed while it has connections");
+    assert!(
+        !harness.probes(apiserver(1), since).is_empty(),
+        "it is probed while it has connections"
+    );
     harness.set_connections(apiserver(1), 0);
-    assert!(!harness.is_known(apiserver(1)), "it is removed when the last connection ends");
+    assert!(
+        !harness.is_known(apiserver(1)),
+        "it is removed when the last connection ends"
+    );
 }
 
 #[test]
@@ -38,16 +46,24 @@ fn the_cached_endpoint_of_a_removed_node_is_removed_and_not_saved() {
     for n in 1..=2 {
         harness.set_server(apiserver(n), Server::Status(200));
     }
-    harness.handle(Event::Cached { endpoints: vec![cached(1), cached(2)], cluster_size: 2 });
+    harness.handle(Event::Cached {
+        endpoints: vec![cached(1), cached(2)],
+        cluster_size: 2,
+    });
     harness.run_for(secs(5));
     let since = harness.now;
     remove(&mut harness, 1);
     assert_eq!(harness.ranked(), [apiserver(2)]);
     let saved = harness.effects_since(since, |effect| match effect {
-        Effect::SaveEndpoints { endpoints, .. } => Some(endpoints.iter().map(|one| one.endpoint).collect::<Vec<_>>()),
+        Effect::SaveEndpoints { endpoints, .. } => {
+            Some(endpoints.iter().map(|one| one.endpoint).collect::<Vec<_>>())
+        }
         _ => None,
     });
-    assert_eq!(saved.last().map(|(_, saved)| &saved[..]), Some(&[apiserver(2)][..]));
+    assert_eq!(
+        saved.last().map(|(_, saved)| &saved[..]),
+        Some(&[apiserver(2)][..])
+    );
 }
 
 #[test]
@@ -70,7 +86,10 @@ fn a_removed_node_that_joins_again_is_used_again() {
     remove(&mut harness, 1);
     assert!(!harness.is_eligible(apiserver(1)));
     harness.record(1, &[apiserver(1)]);
-    assert!(harness.is_eligible(apiserver(1)), "the record is newer than the removal");
+    assert!(
+        harness.is_eligible(apiserver(1)),
+        "the record is newer than the removal"
+    );
 }
 
 #[test]
@@ -84,7 +103,10 @@ fn an_endpoint_with_another_source_stays() {
     assert_eq!(harness.ranked().len(), 3);
     harness.configure(&[]);
     harness.run_for(secs(1));
-    assert!(!harness.is_eligible(apiserver(1)), "the configuration no longer names it");
+    assert!(
+        !harness.is_eligible(apiserver(1)),
+        "the configuration no longer names it"
+    );
 }
 
 #[test]

@@ -4,11 +4,18 @@ use super::*;
 
 /// Some of every kind of event.
 fn scenario(seed: u64) -> Harness {
-    let mut harness =
-        Harness::node(EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed });
+    let mut harness = Harness::node(EngineSettings {
+        name: "cp-1".into(),
+        advertised: vec![apiserver(1)],
+        has_gossip: false,
+        seed,
+    });
     let local = address([127, 0, 0, 1]);
     harness.noise = 0.3;
-    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(5), Some(control_plane(5)), secs(5))], cluster_size: 30 });
+    harness.handle(Event::Cached {
+        endpoints: vec![cached(apiserver(5), Some(control_plane(5)), secs(5))],
+        cluster_size: 30,
+    });
     harness.set_server(local, Server::Status(200));
     for n in 2..=5 {
         harness.set_server(apiserver(n), Server::Status(200));
@@ -21,19 +28,32 @@ fn scenario(seed: u64) -> Harness {
     harness.handle(Event::Priors([(apiserver(2).tag(), ms(4))].into()));
     harness.run_for(secs(10));
     harness.set_connections(apiserver(2), 30);
-    harness.handle(Event::ClusterConnections([(apiserver(2).tag(), 90), (apiserver(3).tag(), 20)].into()));
+    harness.handle(Event::ClusterConnections(
+        [(apiserver(2).tag(), 90), (apiserver(3).tag(), 20)].into(),
+    ));
     harness.owner_claims(3, ApiserverState::Draining);
-    harness.observe(apiserver(5), UpstreamEvent::NoFirstByte { deadline: harness.now, hello_bytes: HELLO_BYTES });
+    harness.observe(
+        apiserver(5),
+        UpstreamEvent::NoFirstByte {
+            deadline: harness.now,
+            hello_bytes: HELLO_BYTES,
+        },
+    );
     harness.set_server(apiserver(2), Server::Silent);
     harness.failing_elsewhere(&[apiserver(2)]);
     harness.run_for(secs(8));
     harness.failing_elsewhere(&[]);
     harness.handle(Event::ClientsWaiting(3));
-    harness.set_server(apiserver(3), Server::Ends(ProbeOutcome::Untrusted("another CA".into())));
+    harness.set_server(
+        apiserver(3),
+        Server::Ends(ProbeOutcome::Untrusted("another CA".into())),
+    );
     harness.run_for(secs(8));
     harness.handle(Event::ClientsWaiting(0));
     harness.handle(Event::RecordExpired(control_plane(2)));
-    harness.handle(Event::NodeRemoved { node: control_plane(5) });
+    harness.handle(Event::NodeRemoved {
+        node: control_plane(5),
+    });
     harness.record(3, &[apiserver(33)]);
     harness.set_server(apiserver(33), Server::Expired);
     harness.run_for(secs(70));
@@ -42,11 +62,19 @@ fn scenario(seed: u64) -> Harness {
 
 /// The events as a log, one in each line.
 fn log_of(events: &[(Moment, Event)]) -> String {
-    events.iter().map(|line| serde_json::to_string(line).unwrap() + "\n").collect()
+    events
+        .iter()
+        .map(|line| serde_json::to_string(line).unwrap() + "\n")
+        .collect()
 }
 
 fn effects_of(log: &str, seed: u64) -> String {
-    let mut engine = Engine::new(EngineSettings { name: "cp-1".into(), advertised: vec![apiserver(1)], has_gossip: false, seed });
+    let mut engine = Engine::new(EngineSettings {
+        name: "cp-1".into(),
+        advertised: vec![apiserver(1)],
+        has_gossip: false,
+        seed,
+    });
     let mut effects = String::new();
     for line in log.lines() {
         let (when, event): (Moment, Event) = serde_json::from_str(line).unwrap();
@@ -62,7 +90,11 @@ fn effects_of(log: &str, seed: u64) -> String {
 fn a_log_of_events_replays_to_the_same_effects_byte_for_byte() {
     let harness = scenario(7);
     let log = log_of(&harness.events);
-    let effects: String = harness.effects.iter().map(|line| serde_json::to_string(line).unwrap() + "\n").collect();
+    let effects: String = harness
+        .effects
+        .iter()
+        .map(|line| serde_json::to_string(line).unwrap() + "\n")
+        .collect();
     assert!(harness.effects.len() > 500, "the scenario is long enough");
     assert_eq!(effects_of(&log, 7), effects);
 }
@@ -77,11 +109,13 @@ fn another_seed_gives_other_times() {
 fn every_event_and_effect_survives_serialisation() {
     let harness = scenario(7);
     for line in &harness.events {
-        let read: (Moment, Event) = serde_json::from_str(&serde_json::to_string(line).unwrap()).unwrap();
+        let read: (Moment, Event) =
+            serde_json::from_str(&serde_json::to_string(line).unwrap()).unwrap();
         assert_eq!(&read, line);
     }
     for line in &harness.effects {
-        let read: (Moment, Effect) = serde_json::from_str(&serde_json::to_string(line).unwrap()).unwrap();
+        let read: (Moment, Effect) =
+            serde_json::from_str(&serde_json::to_string(line).unwrap()).unwrap();
         assert_eq!(&read, line);
     }
 }
@@ -91,7 +125,10 @@ fn an_earlier_time_than_before_changes_nothing() {
     let mut harness = Harness::with_apiservers(3, 1);
     let before = harness.engine.next_deadline();
     let effects = harness.engine.handle(Moment::START, Event::Wake);
-    assert_eq!((effects, harness.engine.next_deadline()), (Vec::new(), before));
+    assert_eq!(
+        (effects, harness.engine.next_deadline()),
+        (Vec::new(), before)
+    );
 }
 
 #[test]
@@ -102,12 +139,14 @@ fn an_early_wake_up_does_nothing() {
     }
 }
 
-/// Replays the log of a simulated node on which an earlier engine failed. The first line is the node's settings, the others are its
-/// events. The log has no effects, because the policy may change and only the rule of the test must hold. `docs/SIMULATIONS.md` describes
-/// how to write such a log.
+/// Replays the log of a simulated node on which an earlier engine failed. The first line is the
+/// node's settings, the others are its events. The log has no effects, because the policy may
+/// change and only the rule of the test must hold. `docs/SIMULATIONS.md` describes how to write
+/// such a log.
 fn replay(log: &str) -> Harness {
     let mut lines = log.lines();
-    let mut harness = Harness::node(serde_json::from_str(lines.next().expect("the settings")).unwrap());
+    let mut harness =
+        Harness::node(serde_json::from_str(lines.next().expect("the settings")).unwrap());
     for line in lines {
         let (when, event): (Moment, Event) = serde_json::from_str(line).unwrap();
         // The deadlines are those of the current engine.
@@ -125,13 +164,19 @@ fn replay(log: &str) -> Harness {
     harness
 }
 
-/// Gives a recorded result to the oldest pending probe of this endpoint, if there is one. The current engine may send its probes at other
-/// times than the recorded one.
+/// Gives a recorded result to the oldest pending probe of this endpoint, if there is one. The
+/// current engine may send its probes at other times than the recorded one.
 fn finish_oldest_probe(harness: &mut Harness, result: ProbeResult) {
-    let mut waiting: Vec<(Moment, u64)> =
-        harness.pending.iter().filter(|(_, it)| it.request.endpoint == result.endpoint).map(|(key, _)| *key).collect();
+    let mut waiting: Vec<(Moment, u64)> = harness
+        .pending
+        .iter()
+        .filter(|(_, it)| it.request.endpoint == result.endpoint)
+        .map(|(key, _)| *key)
+        .collect();
     waiting.sort_unstable_by_key(|(_, id)| *id);
-    let Some(probe) = waiting.first().and_then(|key| harness.pending.remove(key)) else { return };
+    let Some(probe) = waiting.first().and_then(|key| harness.pending.remove(key)) else {
+        return;
+    };
     harness.handle(Event::ProbeFinished(ProbeResult {
         id: probe.request.id,
         sent: probe.sent,
@@ -143,24 +188,39 @@ fn finish_oldest_probe(harness: &mut Harness, result: ProbeResult) {
 /// When the failed probes of an endpoint were sent.
 fn failed_probes(harness: &Harness, endpoint: Endpoint) -> Vec<Moment> {
     let probes = harness.events.iter().filter_map(|(_, event)| match event {
-        Event::ProbeFinished(ProbeResult { outcome: ProbeOutcome::Status { .. }, .. }) => None,
+        Event::ProbeFinished(ProbeResult {
+            outcome: ProbeOutcome::Status { .. },
+            ..
+        }) => None,
         Event::ProbeFinished(result) if result.endpoint == endpoint => Some(result.sent),
         _ => None,
     });
     probes.collect()
 }
 
-/// An apiserver is too slow for probes from 6 s on and therefore `down`, but open connections still receive data. At 11 s it hangs. These
-/// connections have received data since the first failed probe, so only a reset for a later failed probe can reach them.
+/// An apiserver is too slow for probes from 6 s on and therefore `down`, but open connections still
+/// receive data. At 11 s it hangs. These connections have received data since the first failed
+/// probe, so only a reset for a later failed probe can reach them.
 #[test]
 fn connections_that_fall_silent_while_down_are_reset() {
     let harness = replay(include_str!("logs/falls-silent-while-down.jsonl"));
     let (endpoint, hung) = (apiserver(1), at(secs(11)));
     let failed = failed_probes(&harness, endpoint);
     let resets = harness.resets(endpoint, Moment::START);
-    let later = resets.iter().find(|(_, silent_since)| *silent_since >= hung);
+    let later = resets
+        .iter()
+        .find(|(_, silent_since)| *silent_since >= hung);
     let (when, silent_since) = later.expect("connections that are silent since the hang are reset");
-    assert!(failed.contains(silent_since), "they are silent since a failed probe was sent");
-    assert!(when.since(*silent_since) >= policy::HUNG_RESET_DELAY, "they have been silent for long enough");
-    assert!(when.since(hung) <= policy::HUNG_RESET_DELAY + secs(2), "the reset follows the first probe after the hang");
+    assert!(
+        failed.contains(silent_since),
+        "they are silent since a failed probe was sent"
+    );
+    assert!(
+        when.since(*silent_since) >= policy::HUNG_RESET_DELAY,
+        "they have been silent for long enough"
+    );
+    assert!(
+        when.since(hung) <= policy::HUNG_RESET_DELAY + secs(2),
+        "the reset follows the first probe after the hang"
+    );
 }

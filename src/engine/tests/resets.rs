@@ -2,14 +2,18 @@
 
 use super::*;
 
-/// The time until the first reset for apiserver 1, after its server begins to behave like this at this phase of the periodic probes.
+/// The time until the first reset for apiserver 1, after its server begins to behave like this at
+/// this phase of the periodic probes.
 fn time_to_reset(server: Server, seed: u64, phase: Duration) -> Option<Duration> {
     let mut harness = Harness::with_connections(3, seed);
     harness.run_for(phase);
     let fault = harness.now;
     harness.set_server(apiserver(1), server);
     harness.run_for(secs(20));
-    harness.resets(apiserver(1), fault).first().map(|(when, _)| when.since(fault))
+    harness
+        .resets(apiserver(1), fault)
+        .first()
+        .map(|(when, _)| when.since(fault))
 }
 
 #[test]
@@ -17,8 +21,14 @@ fn connections_to_a_hung_process_are_reset_after_4_to_9_s() {
     for seed in 0..6 {
         for phase in (0..1200).step_by(100) {
             let reset = time_to_reset(Server::Hung, seed, ms(phase)).expect("a reset");
-            assert!(reset + policy::RESET_SPREAD <= secs(9), "seed {seed}, phase {phase} ms: {reset:?}");
-            assert!(reset >= policy::HUNG_RESET_DELAY, "seed {seed}, phase {phase} ms: {reset:?}");
+            assert!(
+                reset + policy::RESET_SPREAD <= secs(9),
+                "seed {seed}, phase {phase} ms: {reset:?}"
+            );
+            assert!(
+                reset >= policy::HUNG_RESET_DELAY,
+                "seed {seed}, phase {phase} ms: {reset:?}"
+            );
         }
     }
 }
@@ -39,7 +49,11 @@ fn no_other_failure_than_a_hang_resets_connections() {
     ];
     for server in others {
         for phase in (0..1200).step_by(300) {
-            assert_eq!(time_to_reset(server.clone(), 1, ms(phase)), None, "{server:?}");
+            assert_eq!(
+                time_to_reset(server.clone(), 1, ms(phase)),
+                None,
+                "{server:?}"
+            );
         }
     }
 }
@@ -51,7 +65,11 @@ fn an_apiserver_whose_readyz_times_out_is_draining_and_never_down() {
     harness.set_server(apiserver(1), Server::NoAnswer);
     harness.run_for(secs(60));
     assert_eq!(harness.state(apiserver(1)), HealthState::Draining);
-    assert!(!harness.state_changes(apiserver(1), fault).contains(&HealthState::Down));
+    assert!(
+        !harness
+            .state_changes(apiserver(1), fault)
+            .contains(&HealthState::Down)
+    );
     harness.set_server(apiserver(1), Server::Status(200));
     harness.run_for(secs(3));
     assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
@@ -88,8 +106,13 @@ fn a_killed_apiserver_is_down_after_one_interval_and_a_second() {
             let mut harness = Harness::with_connections(3, seed);
             harness.run_for(ms(phase));
             harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
-            let took = harness.run_until(secs(5), |harness| harness.state(apiserver(1)) == HealthState::Down);
-            assert!(took <= longest_interval(1) + policy::CONFIRM_DELAY + ms(10), "{took:?}");
+            let took = harness.run_until(secs(5), |harness| {
+                harness.state(apiserver(1)) == HealthState::Down
+            });
+            assert!(
+                took <= longest_interval(1) + policy::CONFIRM_DELAY + ms(10),
+                "{took:?}"
+            );
         }
     }
 }
@@ -100,15 +123,27 @@ fn a_reset_follows_each_failed_probe_and_spares_active_connections() {
     let fault = harness.now;
     harness.set_server(apiserver(1), Server::Hung);
     harness.run_for(secs(20));
-    let fresh = harness.probes(apiserver(1), fault).into_iter().filter(|(_, request)| request.fresh);
+    let fresh = harness
+        .probes(apiserver(1), fault)
+        .into_iter()
+        .filter(|(_, request)| request.fresh);
     let fresh: Vec<Moment> = fresh.map(|(sent, _)| sent).collect();
     let resets = harness.resets(apiserver(1), fault);
-    assert_eq!(resets[0].1, fresh[0], "since the first probe that could find the hang");
+    assert_eq!(
+        resets[0].1, fresh[0],
+        "since the first probe that could find the hang"
+    );
     for (when, silent_since) in &resets {
-        assert!(fresh.contains(silent_since), "since a failed probe was sent");
+        assert!(
+            fresh.contains(silent_since),
+            "since a failed probe was sent"
+        );
         assert!(when.since(*silent_since) >= policy::HUNG_RESET_DELAY);
     }
-    assert!(resets.windows(2).all(|pair| pair[0].1 < pair[1].1), "each reset is for a later probe");
+    assert!(
+        resets.windows(2).all(|pair| pair[0].1 < pair[1].1),
+        "each reset is for a later probe"
+    );
 }
 
 #[test]
@@ -120,7 +155,10 @@ fn a_pause_of_less_than_4_s_resets_nothing() {
             let fault = harness.now;
             harness.set_server(apiserver(1), Server::PausedUntil(fault + pause));
             harness.run_for(secs(20));
-            assert!(harness.resets(apiserver(1), fault).is_empty(), "{pause:?}, phase {phase} ms");
+            assert!(
+                harness.resets(apiserver(1), fault).is_empty(),
+                "{pause:?}, phase {phase} ms"
+            );
             assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
         }
     }
@@ -138,9 +176,16 @@ fn in_a_large_cluster_the_reset_follows_the_failed_probe_as_soon() {
         harness.set_server(apiserver(1), Server::Hung);
         harness.run_for(secs(40));
         let (when, silent_since) = harness.resets(apiserver(1), fault)[0];
-        assert!(silent_since.since(fault) <= longest_interval(200) + policy::MIN_PROBE_PHASE_TIMEOUT, "seed {seed}");
+        assert!(
+            silent_since.since(fault) <= longest_interval(200) + policy::MIN_PROBE_PHASE_TIMEOUT,
+            "seed {seed}"
+        );
         let max = policy::MIN_PROBE_PHASE_TIMEOUT + policy::HUNG_HANDSHAKE_TIMEOUT + ms(50);
-        assert!(when.since(silent_since) <= max, "seed {seed}: {:?}", when.since(silent_since));
+        assert!(
+            when.since(silent_since) <= max,
+            "seed {seed}: {:?}",
+            when.since(silent_since)
+        );
     }
 }
 
@@ -159,7 +204,10 @@ fn if_no_endpoint_answers_nothing_is_reset() {
             harness.run_for(secs(15));
             for n in 1..=3 {
                 assert_eq!(harness.state(apiserver(n)), HealthState::Down);
-                assert!(harness.resets(apiserver(n), fault).is_empty(), "seed {seed}, phase {phase} ms");
+                assert!(
+                    harness.resets(apiserver(n), fault).is_empty(),
+                    "seed {seed}, phase {phase} ms"
+                );
             }
         }
     }
@@ -190,7 +238,10 @@ fn a_network_failure_of_this_node_resets_nothing() {
             harness.is_cut_off = false;
             harness.run_for(secs(20));
             for n in 1..=3 {
-                assert!(harness.resets(apiserver(n), fault).is_empty(), "seed {seed}, {outage:?}");
+                assert!(
+                    harness.resets(apiserver(n), fault).is_empty(),
+                    "seed {seed}, {outage:?}"
+                );
                 assert_eq!(harness.state(apiserver(n)), HealthState::Ready);
             }
         }
@@ -207,7 +258,10 @@ fn two_apiservers_that_hang_together_are_both_reset() {
         harness.run_for(secs(15));
         for n in [1, 2] {
             let reset = harness.resets(apiserver(n), fault)[0].0.since(fault);
-            assert!(reset + policy::RESET_SPREAD <= secs(9), "seed {seed}: {reset:?}");
+            assert!(
+                reset + policy::RESET_SPREAD <= secs(9),
+                "seed {seed}: {reset:?}"
+            );
         }
     }
 }
@@ -243,15 +297,30 @@ fn evidence_without_failed_probes_resets_nothing() {
     let failing = [apiserver(1)];
     for round in 0..200 {
         harness.observe(apiserver(1), UpstreamEvent::Refused);
-        harness.observe(apiserver(1), UpstreamEvent::ClosedEarly { hello_bytes: HELLO_BYTES });
-        harness.observe(apiserver(1), UpstreamEvent::NoFirstByte { deadline: harness.now, hello_bytes: HELLO_BYTES });
+        harness.observe(
+            apiserver(1),
+            UpstreamEvent::ClosedEarly {
+                hello_bytes: HELLO_BYTES,
+            },
+        );
+        harness.observe(
+            apiserver(1),
+            UpstreamEvent::NoFirstByte {
+                deadline: harness.now,
+                hello_bytes: HELLO_BYTES,
+            },
+        );
         harness.observe(apiserver(1), UpstreamEvent::FellSilent);
         harness.failing_elsewhere(if round % 2 == 0 { &failing } else { &[] });
         harness.owner_claims(1, ApiserverState::Down);
         harness.run_for(ms(50));
     }
     assert!(harness.resets(apiserver(1), since).is_empty());
-    assert!(!harness.state_changes(apiserver(1), since).contains(&HealthState::Down));
+    assert!(
+        !harness
+            .state_changes(apiserver(1), since)
+            .contains(&HealthState::Down)
+    );
 }
 
 #[test]
@@ -266,7 +335,10 @@ fn a_hung_apiserver_explains_a_hung_load_balancer() {
     let since = harness.now;
     harness.set_server(apiserver(1), Server::Status(200));
     harness.run_for(secs(60));
-    assert!(!harness.resets(load_balancer, since).is_empty(), "nothing else explains the hang now");
+    assert!(
+        !harness.resets(load_balancer, since).is_empty(),
+        "nothing else explains the hang now"
+    );
 }
 
 #[test]
@@ -289,7 +361,11 @@ fn in_a_large_cluster_a_hung_load_balancer_is_confirmed_as_soon() {
         harness.run_for(secs(60));
         let (when, silent_since) = harness.resets(load_balancer, fault)[0];
         let max = policy::MIN_PROBE_PHASE_TIMEOUT + 2 * policy::HUNG_HANDSHAKE_TIMEOUT + ms(50);
-        assert!(when.since(silent_since) <= max, "seed {seed}: {:?}", when.since(silent_since));
+        assert!(
+            when.since(silent_since) <= max,
+            "seed {seed}: {:?}",
+            when.since(silent_since)
+        );
     }
 }
 
@@ -305,11 +381,20 @@ fn two_consecutive_hung_probes_do_not_confirm_a_hung_load_balancer() {
                 && matches!(probed.outcome, ProbeOutcome::HandshakeTimedOut { .. }))
         };
         harness.run_until(secs(60), |harness| {
-            harness.events.iter().filter(|(when, event)| *when >= fault && is_hung(event)).count() >= hung
+            harness
+                .events
+                .iter()
+                .filter(|(when, event)| *when >= fault && is_hung(event))
+                .count()
+                >= hung
         });
         harness.set_server(load_balancer, Server::Status(200));
         harness.run_for(secs(10));
-        assert_eq!(!harness.resets(load_balancer, fault).is_empty(), resets, "{hung} and one more consecutive probes");
+        assert_eq!(
+            !harness.resets(load_balancer, fault).is_empty(),
+            resets,
+            "{hung} and one more consecutive probes"
+        );
     }
 }
 
@@ -331,11 +416,16 @@ fn an_answer_restarts_the_count_of_hung_probes() {
         harness.run_until(secs(60), failed);
         harness.set_server(load_balancer, Server::Status(200));
         let from = harness.now;
-        harness.run_until(secs(60), |harness| !harness.probes(load_balancer, from).is_empty());
+        harness.run_until(secs(60), |harness| {
+            !harness.probes(load_balancer, from).is_empty()
+        });
         harness.run_for(RTT);
     }
     harness.run_for(secs(20));
-    assert!(harness.resets(load_balancer, fault).is_empty(), "there were never three consecutive ones");
+    assert!(
+        harness.resets(load_balancer, fault).is_empty(),
+        "there were never three consecutive ones"
+    );
 }
 
 #[test]
@@ -352,7 +442,10 @@ fn a_long_hung_apiserver_still_explains_a_hung_load_balancer() {
 #[test]
 fn another_address_of_the_same_name_does_not_corroborate_a_hang() {
     let mut harness = Harness::worker(1);
-    let by_name = |n: u8| Configured { by_name: true, ..configured(apiserver(n), Source::Static) };
+    let by_name = |n: u8| Configured {
+        by_name: true,
+        ..configured(apiserver(n), Source::Static)
+    };
     harness.handle(Event::Configured(vec![by_name(1), by_name(2)]));
     for n in 1..=2 {
         harness.set_server(apiserver(n), Server::Status(200));
@@ -362,9 +455,15 @@ fn another_address_of_the_same_name_does_not_corroborate_a_hang() {
     let fault = harness.now;
     harness.set_server(apiserver(1), Server::Hung);
     harness.run_for(secs(60));
-    assert!(harness.resets(apiserver(1), fault).is_empty(), "the same apiservers may be behind both");
+    assert!(
+        harness.resets(apiserver(1), fault).is_empty(),
+        "the same apiservers may be behind both"
+    );
     harness.set_server(apiserver(3), Server::Status(200));
     harness.record(3, &[apiserver(3)]);
     harness.run_for(secs(60));
-    assert!(!harness.resets(apiserver(1), fault).is_empty(), "an apiserver with an address of its own corroborates it");
+    assert!(
+        !harness.resets(apiserver(1), fault).is_empty(),
+        "an apiserver with an address of its own corroborates it"
+    );
 }

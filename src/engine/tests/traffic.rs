@@ -1,4 +1,5 @@
-//! Evidence from the proxy and from slow handshakes. It can make an endpoint suspect and prompt a probe, but never make it `down`.
+//! Evidence from the proxy and from slow handshakes. It can make an endpoint suspect and prompt a
+//! probe, but never make it `down`.
 
 use super::*;
 
@@ -8,8 +9,13 @@ fn failures() -> Vec<UpstreamEvent> {
     vec![
         UpstreamEvent::Refused,
         UpstreamEvent::DialTimedOut { deadline },
-        UpstreamEvent::NoFirstByte { deadline, hello_bytes: HELLO_BYTES },
-        UpstreamEvent::ClosedEarly { hello_bytes: HELLO_BYTES },
+        UpstreamEvent::NoFirstByte {
+            deadline,
+            hello_bytes: HELLO_BYTES,
+        },
+        UpstreamEvent::ClosedEarly {
+            hello_bytes: HELLO_BYTES,
+        },
         UpstreamEvent::FellSilent,
         UpstreamEvent::Unanswered,
     ]
@@ -21,12 +27,27 @@ fn a_failed_connection_makes_suspect_until_a_prompted_probe() {
         let mut harness = Harness::with_apiservers(3, 1);
         let since = harness.now;
         harness.observe(apiserver(1), event.clone());
-        assert_eq!(harness.state(apiserver(1)), HealthState::Suspect, "{event:?}");
-        assert_eq!(harness.ranked().last(), Some(&apiserver(1)), "below every ready one");
+        assert_eq!(
+            harness.state(apiserver(1)),
+            HealthState::Suspect,
+            "{event:?}"
+        );
+        assert_eq!(
+            harness.ranked().last(),
+            Some(&apiserver(1)),
+            "below every ready one"
+        );
         harness.run_for(ms(260));
-        assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Suspect, HealthState::Ready], "{event:?}");
+        assert_eq!(
+            harness.state_changes(apiserver(1), since),
+            [HealthState::Suspect, HealthState::Ready],
+            "{event:?}"
+        );
         assert_eq!(harness.probes(apiserver(1), since).len(), 1);
-        assert!(harness.probes(apiserver(1), since)[0].1.fresh, "only a fresh connection shows whether new ones work");
+        assert!(
+            harness.probes(apiserver(1), since)[0].1.fresh,
+            "only a fresh connection shows whether new ones work"
+        );
     }
 }
 
@@ -36,7 +57,10 @@ fn a_discovered_endpoint_without_tls_must_be_verified_again() {
         let mut harness = Harness::with_apiservers(if from_the_cache { 0 } else { 2 }, 1);
         if from_the_cache {
             harness.set_server(apiserver(3), Server::Status(200));
-            harness.handle(Event::Cached { endpoints: vec![cached(apiserver(3), None, secs(50))], cluster_size: 3 });
+            harness.handle(Event::Cached {
+                endpoints: vec![cached(apiserver(3), None, secs(50))],
+                cluster_size: 3,
+            });
             harness.run_for(secs(30));
         }
         let endpoint = apiserver(if from_the_cache { 3 } else { 1 });
@@ -44,9 +68,15 @@ fn a_discovered_endpoint_without_tls_must_be_verified_again() {
         let since = harness.now;
         harness.observe(endpoint, UpstreamEvent::NotTls);
         assert_eq!(harness.state(endpoint), HealthState::Unverified);
-        assert!(!harness.is_eligible(endpoint), "it receives no connections before the next probe");
+        assert!(
+            !harness.is_eligible(endpoint),
+            "it receives no connections before the next probe"
+        );
         harness.run_for(ms(260));
-        assert_eq!(harness.state_changes(endpoint, since), [HealthState::Unverified, HealthState::Ready]);
+        assert_eq!(
+            harness.state_changes(endpoint, since),
+            [HealthState::Unverified, HealthState::Ready]
+        );
         assert!(harness.is_eligible(endpoint) && harness.resets(endpoint, since).is_empty());
     }
 }
@@ -56,7 +86,9 @@ fn a_probe_from_before_an_answer_without_tls_verifies_nothing() {
     let mut harness = Harness::with_apiservers(2, 1);
     harness.set_round_trip(apiserver(1), ms(100));
     let since = harness.now;
-    harness.run_until(secs(2), |harness| !harness.probes(apiserver(1), since).is_empty());
+    harness.run_until(secs(2), |harness| {
+        !harness.probes(apiserver(1), since).is_empty()
+    });
     harness.observe(apiserver(1), UpstreamEvent::NotTls);
     harness.run_for(ms(101));
     assert_eq!(harness.state(apiserver(1)), HealthState::Unverified);
@@ -71,7 +103,10 @@ fn a_discovered_endpoint_without_tls_is_down_after_one_probe() {
     let since = harness.now;
     harness.observe(apiserver(1), UpstreamEvent::NotTls);
     harness.run_for(ms(260));
-    assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Unverified, HealthState::Down]);
+    assert_eq!(
+        harness.state_changes(apiserver(1), since),
+        [HealthState::Unverified, HealthState::Down]
+    );
 }
 
 #[test]
@@ -84,7 +119,14 @@ fn a_configured_endpoint_without_tls_is_suspect_and_eligible() {
         harness.configure(&[(apiserver(1), source), (apiserver(2), Source::Static)]);
         harness.run_for(secs(30));
         harness.observe(apiserver(1), UpstreamEvent::NotTls);
-        assert_eq!((harness.state(apiserver(1)), harness.is_eligible(apiserver(1))), (HealthState::Suspect, true), "{source:?}");
+        assert_eq!(
+            (
+                harness.state(apiserver(1)),
+                harness.is_eligible(apiserver(1))
+            ),
+            (HealthState::Suspect, true),
+            "{source:?}"
+        );
     }
 }
 
@@ -92,7 +134,10 @@ fn a_configured_endpoint_without_tls_is_suspect_and_eligible() {
 fn the_only_endpoint_is_probed_at_once_after_an_answer_without_tls() {
     let mut harness = Harness::with_apiservers(1, 1);
     harness.observe(apiserver(1), UpstreamEvent::NotTls);
-    assert!(!harness.is_eligible(apiserver(1)), "another process may have its address");
+    assert!(
+        !harness.is_eligible(apiserver(1)),
+        "another process may have its address"
+    );
     let took = harness.run_until(secs(2), |harness| harness.is_eligible(apiserver(1)));
     assert!(took <= policy::MIN_PROMPTED_PROBE_GAP + ms(50), "{took:?}");
 }
@@ -102,7 +147,12 @@ fn a_connection_and_an_answer_change_no_health_state() {
     let mut harness = Harness::with_apiservers(3, 1);
     let since = harness.now;
     harness.observe(apiserver(1), UpstreamEvent::Connected(ms(1)));
-    harness.observe(apiserver(1), UpstreamEvent::Answered { hello_bytes: HELLO_BYTES });
+    harness.observe(
+        apiserver(1),
+        UpstreamEvent::Answered {
+            hello_bytes: HELLO_BYTES,
+        },
+    );
     harness.run_for(secs(5));
     harness.assert_unchanged(since);
 }
@@ -112,10 +162,16 @@ fn only_a_probe_that_is_sent_later_refutes_a_suspicion() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_round_trip(apiserver(1), ms(100));
     let since = harness.now;
-    harness.run_until(secs(2), |harness| !harness.probes(apiserver(1), since).is_empty());
+    harness.run_until(secs(2), |harness| {
+        !harness.probes(apiserver(1), since).is_empty()
+    });
     harness.observe(apiserver(1), UpstreamEvent::Refused);
     harness.run_for(ms(101));
-    assert_eq!(harness.state(apiserver(1)), HealthState::Suspect, "the probe is older than the suspicion");
+    assert_eq!(
+        harness.state(apiserver(1)),
+        HealthState::Suspect,
+        "the probe is older than the suspicion"
+    );
     harness.run_for(secs(1));
     assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
 }
@@ -148,11 +204,26 @@ fn only_a_client_hello_of_the_same_size_refutes_its_failure() {
     let mut harness = Harness::with_apiservers(3, 1);
     let since = harness.now;
     let hello_bytes = 3 * HELLO_BYTES;
-    harness.observe(apiserver(1), UpstreamEvent::NoFirstByte { deadline: since, hello_bytes });
+    harness.observe(
+        apiserver(1),
+        UpstreamEvent::NoFirstByte {
+            deadline: since,
+            hello_bytes,
+        },
+    );
     harness.run_for(secs(20));
-    assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Suspect], "the answers to probes change nothing");
+    assert_eq!(
+        harness.state_changes(apiserver(1), since),
+        [HealthState::Suspect],
+        "the answers to probes change nothing"
+    );
     assert_eq!(harness.best(), [apiserver(2), apiserver(3)]);
-    harness.observe(apiserver(1), UpstreamEvent::Answered { hello_bytes: HELLO_BYTES });
+    harness.observe(
+        apiserver(1),
+        UpstreamEvent::Answered {
+            hello_bytes: HELLO_BYTES,
+        },
+    );
     assert_eq!(harness.state(apiserver(1)), HealthState::Suspect);
     harness.observe(apiserver(1), UpstreamEvent::Answered { hello_bytes });
     assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
@@ -162,7 +233,13 @@ fn only_a_client_hello_of_the_same_size_refutes_its_failure() {
 fn a_suspicion_that_no_probe_can_refute_expires_after_a_minute() {
     let mut harness = Harness::with_apiservers(3, 1);
     let since = harness.now;
-    harness.observe(apiserver(1), UpstreamEvent::NoFirstByte { deadline: since, hello_bytes: 3 * HELLO_BYTES });
+    harness.observe(
+        apiserver(1),
+        UpstreamEvent::NoFirstByte {
+            deadline: since,
+            hello_bytes: 3 * HELLO_BYTES,
+        },
+    );
     harness.run_for(policy::TRAFFIC_SUSPICION_TIMEOUT - ms(1));
     assert_eq!(harness.state(apiserver(1)), HealthState::Suspect);
     harness.run_for(ms(2));
@@ -175,11 +252,22 @@ fn an_endpoint_with_slow_handshakes_is_suspect_until_they_are_fast() {
     let since = harness.now;
     harness.set_server(apiserver(1), Server::Slow(ms(700)));
     harness.run_for(secs(10));
-    assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Suspect], "it is neither down nor ready in between");
-    assert_eq!(harness.ranked(), [apiserver(2), apiserver(1)], "below every ready one");
+    assert_eq!(
+        harness.state_changes(apiserver(1), since),
+        [HealthState::Suspect],
+        "it is neither down nor ready in between"
+    );
+    assert_eq!(
+        harness.ranked(),
+        [apiserver(2), apiserver(1)],
+        "below every ready one"
+    );
     harness.set_server(apiserver(1), Server::Slow(ms(300)));
     harness.run_for(secs(3));
-    assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Suspect, HealthState::Ready]);
+    assert_eq!(
+        harness.state_changes(apiserver(1), since),
+        [HealthState::Suspect, HealthState::Ready]
+    );
 }
 
 #[test]
@@ -188,7 +276,10 @@ fn the_second_consecutive_slow_handshake_makes_suspect() {
     let since = harness.now;
     harness.set_server(apiserver(1), Server::Slow(ms(700)));
     harness.run_for(secs(10));
-    assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Suspect]);
+    assert_eq!(
+        harness.state_changes(apiserver(1), since),
+        [HealthState::Suspect]
+    );
     let slow = harness.events.iter().filter(|(when, event)| {
         *when >= since
             && matches!(event, Event::ProbeFinished(probed) if probed.endpoint == apiserver(1) && probed.handshake > Some(ms(500)))
@@ -201,12 +292,24 @@ fn a_slow_handshake_does_not_refute_a_missing_first_byte() {
     let mut harness = Harness::with_apiservers(3, 1);
     harness.set_server(apiserver(1), Server::Slow(ms(700)));
     let since = harness.now;
-    harness.observe(apiserver(1), UpstreamEvent::NoFirstByte { deadline: since + secs(1), hello_bytes: HELLO_BYTES });
+    harness.observe(
+        apiserver(1),
+        UpstreamEvent::NoFirstByte {
+            deadline: since + secs(1),
+            hello_bytes: HELLO_BYTES,
+        },
+    );
     harness.run_for(secs(10));
-    assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Suspect]);
+    assert_eq!(
+        harness.state_changes(apiserver(1), since),
+        [HealthState::Suspect]
+    );
     harness.set_server(apiserver(1), Server::Status(200));
     harness.run_for(secs(5));
-    assert_eq!(harness.state_changes(apiserver(1), since), [HealthState::Suspect, HealthState::Ready]);
+    assert_eq!(
+        harness.state_changes(apiserver(1), since),
+        [HealthState::Suspect, HealthState::Ready]
+    );
 }
 
 #[test]
@@ -219,12 +322,19 @@ fn a_slow_handshake_is_confirmed_after_1_s() {
             matches!(event, Event::ProbeFinished(probe)
                 if probe.endpoint == apiserver(1) && probe.fresh && probe.handshake > Some(ms(500)))
         };
-        harness.events.iter().find(|(when, event)| *when >= since && is_slow(event)).map(|(when, _)| *when)
+        harness
+            .events
+            .iter()
+            .find(|(when, event)| *when >= since && is_slow(event))
+            .map(|(when, _)| *when)
     };
     harness.run_until(secs(60), |harness| first_slow(harness).is_some());
     let slow = first_slow(&harness).expect("a slow handshake");
     harness.run_for(secs(2));
-    assert_eq!(harness.probes(apiserver(1), slow)[0].0, slow + policy::CONFIRM_DELAY);
+    assert_eq!(
+        harness.probes(apiserver(1), slow)[0].0,
+        slow + policy::CONFIRM_DELAY
+    );
 }
 
 #[test]
@@ -247,7 +357,10 @@ fn any_amount_of_evidence_at_most_doubles_the_probes() {
         }
         let interval = harness.engine.probe_interval().as_secs_f64();
         let per_interval = interval * harness.probes(apiserver(1), since).len() as f64 / 60.0;
-        assert!(per_interval <= 2.6, "{nodes} nodes: {per_interval} probes per interval");
+        assert!(
+            per_interval <= 2.6,
+            "{nodes} nodes: {per_interval} probes per interval"
+        );
     }
 }
 
@@ -276,7 +389,9 @@ fn evidence_does_not_delay_the_confirmation_of_a_failure() {
     let mut harness = Harness::with_apiservers(3, 1);
     let since = harness.now;
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
-    harness.run_until(secs(2), |harness| harness.state(apiserver(1)) == HealthState::Suspect);
+    harness.run_until(secs(2), |harness| {
+        harness.state(apiserver(1)) == HealthState::Suspect
+    });
     harness.set_server(apiserver(1), Server::Silent);
     for _ in 0..10 {
         harness.observe(apiserver(1), UpstreamEvent::Refused);

@@ -14,9 +14,12 @@ impl Harness {
     /// The endpoints for which all connections were reset at once because trust was withdrawn.
     fn resets_for_trust(&self, since: Moment) -> Vec<(Moment, Endpoint)> {
         self.effects_since(since, |effect| match effect {
-            Effect::Reset { endpoint, reason: ResetReason::TrustWithdrawn, silent_since: None, spread: Duration::ZERO } => {
-                Some(*endpoint)
-            }
+            Effect::Reset {
+                endpoint,
+                reason: ResetReason::TrustWithdrawn,
+                silent_since: None,
+                spread: Duration::ZERO,
+            } => Some(*endpoint),
             _ => None,
         })
     }
@@ -26,7 +29,12 @@ impl Harness {
 fn a_new_ca_resets_only_the_endpoints_that_it_rejects() {
     let mut harness = Harness::with_connections(3, 1);
     let since = harness.now;
-    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Untrusted("not signed by the cluster's CA".into())));
+    harness.set_server(
+        apiserver(1),
+        Server::Ends(ProbeOutcome::Untrusted(
+            "not signed by the cluster's CA".into(),
+        )),
+    );
     harness.handle(trust_changed(&[
         (apiserver(1), rejected()),
         (apiserver(2), Reverification::Verified),
@@ -36,10 +44,18 @@ fn a_new_ca_resets_only_the_endpoints_that_it_rejects() {
     assert_eq!(harness.state(apiserver(1)), HealthState::Unverified);
     assert!(!harness.is_eligible(apiserver(1)));
     assert_eq!(harness.best(), [apiserver(2), apiserver(3)]);
-    assert_eq!(harness.probes(apiserver(1), since).len(), 1, "it is probed at once");
+    assert_eq!(
+        harness.probes(apiserver(1), since).len(),
+        1,
+        "it is probed at once"
+    );
     harness.run_for(secs(2));
     assert_eq!(harness.state(apiserver(1)), HealthState::Down);
-    assert_eq!(harness.resets_for_trust(since).len(), 1, "there is only one reset");
+    assert_eq!(
+        harness.resets_for_trust(since).len(),
+        1,
+        "there is only one reset"
+    );
     assert_eq!(harness.state_changes(apiserver(2), since), []);
 }
 
@@ -48,7 +64,9 @@ fn a_rotation_of_the_ca_in_two_steps_changes_nothing() {
     let mut harness = Harness::with_connections(3, 1);
     let since = harness.now;
     for _ in ["old and new", "new"] {
-        harness.handle(trust_changed(&[1, 2, 3].map(|n| (apiserver(n), Reverification::Verified))));
+        harness.handle(trust_changed(
+            &[1, 2, 3].map(|n| (apiserver(n), Reverification::Verified)),
+        ));
         harness.run_for(secs(10));
     }
     harness.assert_unchanged(since);
@@ -59,8 +77,16 @@ fn a_rotation_of_the_ca_in_two_steps_changes_nothing() {
 fn a_probe_that_was_sent_before_the_ca_changed_verifies_nothing() {
     let mut harness = Harness::with_apiservers(2, 1);
     harness.set_round_trip(apiserver(1), ms(200));
-    harness.run_until(secs(5), |harness| harness.pending.values().any(|probe| probe.request.endpoint == apiserver(1)));
-    harness.handle(trust_changed(&[(apiserver(1), rejected()), (apiserver(2), Reverification::Verified)]));
+    harness.run_until(secs(5), |harness| {
+        harness
+            .pending
+            .values()
+            .any(|probe| probe.request.endpoint == apiserver(1))
+    });
+    harness.handle(trust_changed(&[
+        (apiserver(1), rejected()),
+        (apiserver(2), Reverification::Verified),
+    ]));
     harness.set_server(apiserver(1), Server::Silent);
     let ((when, id), probe) = harness.pending.pop_first().unwrap();
     harness.now = when;
@@ -72,7 +98,10 @@ fn a_probe_that_was_sent_before_the_ca_changed_verifies_nothing() {
         rtt: Some(ms(200)),
         handshake: None,
         hello_bytes: 0,
-        outcome: ProbeOutcome::Status { code: 200, expired: false },
+        outcome: ProbeOutcome::Status {
+            code: 200,
+            expired: false,
+        },
     }));
     assert!(!harness.is_eligible(apiserver(1)));
 }
@@ -85,47 +114,90 @@ fn without_a_ca_established_connections_remain() {
     let since = harness.now;
     let reason = UnverifiedReason::Ca("the CA file cannot be read".into());
     for n in [1, 2] {
-        harness.set_server(apiserver(n), Server::Ends(ProbeOutcome::Unverified { code: 200, reason: reason.clone() }));
+        harness.set_server(
+            apiserver(n),
+            Server::Ends(ProbeOutcome::Unverified {
+                code: 200,
+                reason: reason.clone(),
+            }),
+        );
     }
     harness.handle(trust_changed(&[(apiserver(1), Reverification::Unverified)]));
     harness.run_for(secs(10));
     assert_eq!(harness.resets_for_trust(since), []);
     assert!(!harness.is_eligible(apiserver(1)), "only gossip names it");
-    assert!(harness.is_eligible(apiserver(2)), "the configuration names it");
+    assert!(
+        harness.is_eligible(apiserver(2)),
+        "the configuration names it"
+    );
     harness.set_server(apiserver(1), Server::Status(200));
     harness.set_server(apiserver(2), Server::Status(200));
-    harness.handle(trust_changed(&[(apiserver(1), Reverification::Verified), (apiserver(2), Reverification::Verified)]));
+    harness.handle(trust_changed(&[
+        (apiserver(1), Reverification::Verified),
+        (apiserver(2), Reverification::Verified),
+    ]));
     harness.run_for(ms(10));
-    assert!(harness.is_eligible(apiserver(1)), "as soon as the CA can be read");
+    assert!(
+        harness.is_eligible(apiserver(1)),
+        "as soon as the CA can be read"
+    );
     assert_eq!(harness.state(apiserver(2)), HealthState::Ready);
 }
 
 #[test]
 fn with_an_unsupported_algorithm_only_configured_endpoints_are_used() {
     let mut harness = Harness::worker(1);
-    let server = Server::Ends(ProbeOutcome::Unverified { code: 200, reason: UnverifiedReason::Algorithm("RSASSA-PSS".into()) });
+    let server = Server::Ends(ProbeOutcome::Unverified {
+        code: 200,
+        reason: UnverifiedReason::Algorithm("RSASSA-PSS".into()),
+    });
     harness.set_server(apiserver(1), server.clone());
     harness.set_server(apiserver(2), server);
     harness.configure(&[(apiserver(1), Source::Static)]);
     harness.record(2, &[apiserver(2)]);
     harness.run_for(secs(20));
-    assert_eq!([1, 2].map(|n| harness.is_eligible(apiserver(n))), [true, false]);
-    assert_eq!([1, 2].map(|n| harness.state(apiserver(n))), [HealthState::Unverified; 2]);
+    assert_eq!(
+        [1, 2].map(|n| harness.is_eligible(apiserver(n))),
+        [true, false]
+    );
+    assert_eq!(
+        [1, 2].map(|n| harness.state(apiserver(n))),
+        [HealthState::Unverified; 2]
+    );
     for n in [1, 2] {
         let notices = harness.effects_since(Moment::START, |effect| match effect {
-            Effect::Notice(Notice::UnsupportedAlgorithm { endpoint, algorithm, .. }) if *endpoint == apiserver(n) => {
-                Some(algorithm.clone())
-            }
+            Effect::Notice(Notice::UnsupportedAlgorithm {
+                endpoint,
+                algorithm,
+                ..
+            }) if *endpoint == apiserver(n) => Some(algorithm.clone()),
             _ => None,
         });
-        assert_eq!(notices.into_iter().map(|(_, name)| name).collect::<Vec<_>>(), ["RSASSA-PSS"]);
-        assert!(harness.explain(apiserver(n)).unwrap().reasons.iter().any(|reason| reason.contains("RSASSA-PSS")));
+        assert_eq!(
+            notices
+                .into_iter()
+                .map(|(_, name)| name)
+                .collect::<Vec<_>>(),
+            ["RSASSA-PSS"]
+        );
+        assert!(
+            harness
+                .explain(apiserver(n))
+                .unwrap()
+                .reasons
+                .iter()
+                .any(|reason| reason.contains("RSASSA-PSS"))
+        );
     }
     let probes = harness.probes(apiserver(2), Moment::START).len();
     assert!(probes < 8, "there is a backoff: {probes}");
     harness.set_server(apiserver(1), Server::Silent);
     harness.run_for(secs(10));
-    assert_eq!(harness.state(apiserver(1)), HealthState::Down, "its failures count nevertheless");
+    assert_eq!(
+        harness.state(apiserver(1)),
+        HealthState::Down,
+        "its failures count nevertheless"
+    );
 }
 
 #[test]
@@ -135,7 +207,13 @@ fn unverifiable_endpoints_are_replaced_if_too_many_are_known() {
     let all: Vec<Endpoint> = (0..64).map(|host| address([10, 1, 0, host])).collect();
     for (n, eight) in (100..).zip(all.chunks(8)) {
         for endpoint in eight {
-            harness.set_server(*endpoint, Server::Ends(ProbeOutcome::Unverified { code: 200, reason: reason.clone() }));
+            harness.set_server(
+                *endpoint,
+                Server::Ends(ProbeOutcome::Unverified {
+                    code: 200,
+                    reason: reason.clone(),
+                }),
+            );
         }
         harness.record(n, eight);
     }
@@ -147,7 +225,12 @@ fn unverifiable_endpoints_are_replaced_if_too_many_are_known() {
 }
 
 fn allowed_networks(networks: &[&str]) -> Event {
-    Event::AllowedNetworks(networks.iter().map(|network| network.parse().unwrap()).collect())
+    Event::AllowedNetworks(
+        networks
+            .iter()
+            .map(|network| network.parse().unwrap())
+            .collect(),
+    )
 }
 
 #[test]
@@ -159,7 +242,10 @@ fn disallowed_endpoints_are_removed_and_reset_even_the_last_one() {
     assert_eq!(harness.resets_for_trust(since), [(since, apiserver(1))]);
     assert!(!harness.is_eligible(apiserver(1)));
     harness.handle(allowed_networks(&["192.0.2.0/24"]));
-    assert!(!harness.is_known(apiserver(2)), "it was the last verified one");
+    assert!(
+        !harness.is_known(apiserver(2)),
+        "it was the last verified one"
+    );
     harness.handle(allowed_networks(&[]));
     harness.record(1, &[apiserver(1)]);
     harness.run_for(secs(1));
@@ -174,7 +260,10 @@ fn a_configured_endpoint_need_not_be_in_an_allowed_network() {
     assert!(harness.is_eligible(apiserver(1)));
     let since = harness.now;
     harness.configure(&[]);
-    assert!(!harness.is_eligible(apiserver(1)), "its record does not keep it in use");
+    assert!(
+        !harness.is_eligible(apiserver(1)),
+        "its record does not keep it in use"
+    );
     assert!(harness.resets_for_trust(since).is_empty());
 }
 
@@ -197,11 +286,17 @@ fn disallowed_endpoints_are_accepted_from_neither_gossip_nor_cache() {
     let mut harness = Harness::worker(1);
     harness.handle(allowed_networks(&["10.0.0.2/32"]));
     harness.handle(Event::Cached {
-        endpoints: vec![cached(apiserver(1), None, secs(60)), cached(apiserver(2), None, secs(60))],
+        endpoints: vec![
+            cached(apiserver(1), None, secs(60)),
+            cached(apiserver(2), None, secs(60)),
+        ],
         cluster_size: 3,
     });
     harness.record(3, &[apiserver(3)]);
-    assert_eq!([1, 2, 3].map(|n| harness.is_known(apiserver(n))), [false, true, false]);
+    assert_eq!(
+        [1, 2, 3].map(|n| harness.is_known(apiserver(n))),
+        [false, true, false]
+    );
 }
 
 #[test]
@@ -218,5 +313,8 @@ fn more_allowed_networks_apply_to_the_records_received_before() {
     harness.record(1, &[apiserver(1)]);
     harness.handle(allowed_networks(&[]));
     harness.run_for(secs(1));
-    assert!(harness.is_eligible(apiserver(1)), "the record arrived before the networks changed");
+    assert!(
+        harness.is_eligible(apiserver(1)),
+        "the record arrived before the networks changed"
+    );
 }

@@ -1,4 +1,5 @@
-//! While no endpoint answers and clients wait: shorter probe intervals, and the release of the clients.
+//! While no endpoint answers and clients wait: shorter probe intervals, and the release of the
+//! clients.
 
 use super::*;
 
@@ -16,7 +17,9 @@ fn outage(nodes: u32, seed: u64) -> Harness {
 
 fn releases(harness: &Harness, since: Moment) -> Vec<Moment> {
     harness
-        .effects_since(since, |effect| matches!(effect, Effect::ReleaseClients).then_some(()))
+        .effects_since(since, |effect| {
+            matches!(effect, Effect::ReleaseClients).then_some(())
+        })
         .into_iter()
         .map(|(when, ())| when)
         .collect()
@@ -57,14 +60,20 @@ fn while_clients_wait_one_success_ends_down_and_releases_them() {
         harness.run_for(secs(3));
         let back = harness.now;
         harness.set_server(apiserver(2), Server::Status(200));
-        let took = harness.run_until(secs(2), |harness| harness.state(apiserver(2)) == HealthState::Ready);
+        let took = harness.run_until(secs(2), |harness| {
+            harness.state(apiserver(2)) == HealthState::Ready
+        });
         assert!(took <= ms(510), "{took:?}");
         assert_eq!(harness.probes(apiserver(2), back).len(), 1);
         assert_eq!(releases(&harness, back).len(), 1);
         let order = harness.effects_since(back, |effect| {
-            matches!(effect, Effect::UpdateRouting(_) | Effect::ReleaseClients).then(|| effect.clone())
+            matches!(effect, Effect::UpdateRouting(_) | Effect::ReleaseClients)
+                .then(|| effect.clone())
         });
-        assert!(matches!(order[0].1, Effect::UpdateRouting(_)), "the routing is updated first: {order:?}");
+        assert!(
+            matches!(order[0].1, Effect::UpdateRouting(_)),
+            "the routing is updated first: {order:?}"
+        );
     }
 }
 
@@ -75,8 +84,14 @@ fn each_answer_releases_the_waiting_clients_again() {
     harness.set_server(apiserver(2), Server::Status(200));
     let back = harness.now;
     harness.run_for(secs(5));
-    let (answers, released) = (harness.probes(apiserver(2), back).len(), releases(&harness, back).len());
-    assert!(released >= 8 && released <= answers, "{released} of {answers}");
+    let (answers, released) = (
+        harness.probes(apiserver(2), back).len(),
+        releases(&harness, back).len(),
+    );
+    assert!(
+        released >= 8 && released <= answers,
+        "{released} of {answers}"
+    );
 }
 
 #[test]
@@ -85,8 +100,16 @@ fn an_answer_to_a_client_releases_the_waiting_clients() {
     harness.handle(Event::ClientsWaiting(5));
     let since = harness.now;
     harness.observe(apiserver(1), UpstreamEvent::Connected(ms(1)));
-    assert!(releases(&harness, since).is_empty(), "a connection is not an answer");
-    harness.observe(apiserver(1), UpstreamEvent::Answered { hello_bytes: HELLO_BYTES });
+    assert!(
+        releases(&harness, since).is_empty(),
+        "a connection is not an answer"
+    );
+    harness.observe(
+        apiserver(1),
+        UpstreamEvent::Answered {
+            hello_bytes: HELLO_BYTES,
+        },
+    );
     assert_eq!(releases(&harness, since), [since]);
 }
 
@@ -111,14 +134,23 @@ fn while_a_client_gets_no_answer_the_backoff_is_suspended() {
     }
     harness.run_for(secs(1200));
     let since = harness.now;
-    harness.observe(apiserver(9), UpstreamEvent::NoFirstByte { deadline: harness.now, hello_bytes: HELLO_BYTES });
+    harness.observe(
+        apiserver(9),
+        UpstreamEvent::NoFirstByte {
+            deadline: harness.now,
+            hello_bytes: HELLO_BYTES,
+        },
+    );
     harness.run_for(secs(2));
     harness.set_server(apiserver(2), Server::Status(200));
     harness.run_for(harness.engine.probe_interval() + policy::RECOVERY_GAP + ms(10));
     assert_eq!(harness.best(), [apiserver(2)]);
     harness.run_for(secs(600));
     let probes = harness.probes(apiserver(1), since).len();
-    assert!(probes <= 13, "{probes} probes: the backoff continues after the client must have given up");
+    assert!(
+        probes <= 13,
+        "{probes} probes: the backoff continues after the client must have given up"
+    );
 }
 
 #[test]
@@ -128,9 +160,18 @@ fn while_another_endpoint_answers_the_backoff_continues() {
     harness.record(2, &[apiserver(2)]);
     harness.run_for(secs(1200));
     let since = harness.now;
-    harness.observe(apiserver(1), UpstreamEvent::NoFirstByte { deadline: harness.now, hello_bytes: HELLO_BYTES });
+    harness.observe(
+        apiserver(1),
+        UpstreamEvent::NoFirstByte {
+            deadline: harness.now,
+            hello_bytes: HELLO_BYTES,
+        },
+    );
     harness.run_for(secs(9));
-    assert!(harness.probes(apiserver(2), since).len() <= 2, "the answering endpoint was suspect until the prompted probe");
+    assert!(
+        harness.probes(apiserver(2), since).len() <= 2,
+        "the answering endpoint was suspect until the prompted probe"
+    );
 }
 
 #[test]
@@ -143,7 +184,11 @@ fn without_waiting_clients_nothing_is_released() {
 
 #[test]
 fn a_total_outage_and_its_end_are_reported_once_each() {
-    for failure in [ProbeOutcome::Refused, ProbeOutcome::DialTimedOut, ProbeOutcome::Unreachable("EPERM".into())] {
+    for failure in [
+        ProbeOutcome::Refused,
+        ProbeOutcome::DialTimedOut,
+        ProbeOutcome::Unreachable("EPERM".into()),
+    ] {
         let mut harness = Harness::with_apiservers(2, 1);
         let mut notices_after = |n: u8, server: Server| {
             let since = harness.now;
@@ -155,16 +200,33 @@ fn a_total_outage_and_its_end_are_reported_once_each() {
                 Effect::Notice(Notice::OutageEnded(_)) => Some("ended"),
                 _ => None,
             });
-            notices.into_iter().map(|(_, notice)| notice).collect::<String>()
+            notices
+                .into_iter()
+                .map(|(_, notice)| notice)
+                .collect::<String>()
         };
-        assert_eq!([1, 2, 3].map(|n| notices_after(n, Server::Ends(failure.clone()))), ["", "began", ""], "{failure:?}");
-        assert_eq!([1, 2].map(|n| notices_after(n, Server::Status(200))), ["ended", ""], "{failure:?}");
+        assert_eq!(
+            [1, 2, 3].map(|n| notices_after(n, Server::Ends(failure.clone()))),
+            ["", "began", ""],
+            "{failure:?}"
+        );
+        assert_eq!(
+            [1, 2].map(|n| notices_after(n, Server::Status(200))),
+            ["ended", ""],
+            "{failure:?}"
+        );
     }
 }
 
-/// A worker with gossip that has just started. Its load balancer is nearer than the cached apiserver, and a client waits.
+/// A worker with gossip that has just started. Its load balancer is nearer than the cached
+/// apiserver, and a client waits.
 fn restarted_behind_load_balancer(cached_server: Server) -> (Harness, Endpoint) {
-    let mut harness = Harness::node(EngineSettings { name: "worker".into(), advertised: Vec::new(), has_gossip: true, seed: 1 });
+    let mut harness = Harness::node(EngineSettings {
+        name: "worker".into(),
+        advertised: Vec::new(),
+        has_gossip: true,
+        seed: 1,
+    });
     let load_balancer = apiserver(9);
     harness.set_server(load_balancer, Server::Status(200));
     harness.set_server(apiserver(1), cached_server);
@@ -172,7 +234,10 @@ fn restarted_behind_load_balancer(cached_server: Server) -> (Harness, Endpoint) 
     harness.configure(&[(load_balancer, Source::LoadBalancer)]);
     harness.handle(Event::ClientsWaiting(1));
     harness.run_for(ms(10));
-    harness.handle(Event::Cached { endpoints: vec![cached(apiserver(1), None, secs(1))], cluster_size: 3 });
+    harness.handle(Event::Cached {
+        endpoints: vec![cached(apiserver(1), None, secs(1))],
+        cluster_size: 3,
+    });
     (harness, load_balancer)
 }
 
@@ -189,5 +254,9 @@ fn clients_wait_for_a_silent_cached_apiserver_for_half_a_second() {
     let (mut harness, load_balancer) = restarted_behind_load_balancer(Server::Silent);
     harness.run_for(ms(490));
     assert_eq!(harness.ranked(), [load_balancer]);
-    assert!(harness.effects.contains(&(at(ms(500)), Effect::ReleaseClients)));
+    assert!(
+        harness
+            .effects
+            .contains(&(at(ms(500)), Effect::ReleaseClients))
+    );
 }

@@ -5,8 +5,8 @@
 //! 2 | message number 4 | index 1 | count 1 | bytes   a fragment of a compressed message
 //! ```
 //!
-//! Fragments belong together by their sealed message number alone. The source address proves nothing: a recorded fragment can be
-//! sent again from any address.
+//! Fragments belong together by their sealed message number alone. The source address proves
+//! nothing: a recorded fragment can be sent again from any address.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +28,8 @@ const FRAGMENT: u8 = 2;
 const FRAGMENT_HEADER: usize = 1 + 4 + 1 + 1;
 const MAX_FRAGMENT: usize = MAX_PLAINTEXT - FRAGMENT_HEADER;
 const MAX_FRAGMENTS: usize = MAX_MESSAGE.div_ceil(MAX_FRAGMENT);
-/// Shorter messages are not compressed: a digest of fewer than about seven nodes hardly gets shorter.
+/// Shorter messages are not compressed: a digest of fewer than about seven nodes hardly gets
+/// shorter.
 const MIN_COMPRESSED: usize = 384;
 /// The fastest level that still halves a digest (measured with 50 and 200 nodes).
 const COMPRESSION_LEVEL: i32 = 1;
@@ -47,9 +48,12 @@ pub(crate) fn split(message: &[u8]) -> Option<Vec<Vec<u8>>> {
         return whole();
     }
     let fragments = compressed.chunks(MAX_FRAGMENT);
-    let count = u8::try_from(fragments.len()).ok().filter(|count| usize::from(*count) <= MAX_FRAGMENTS)?;
+    let count = u8::try_from(fragments.len())
+        .ok()
+        .filter(|count| usize::from(*count) <= MAX_FRAGMENTS)?;
     let number: [u8; 4] = rand::random();
-    let encode = |(index, bytes): (u8, &[u8])| [&[FRAGMENT][..], &number, &[index, count], bytes].concat();
+    let encode =
+        |(index, bytes): (u8, &[u8])| [&[FRAGMENT][..], &number, &[index, count], bytes].concat();
     Some((0..count).zip(fragments).map(encode).collect())
 }
 
@@ -67,21 +71,40 @@ struct Incomplete {
 
 impl Reassembler {
     /// Takes the plaintext of a datagram. Returns the message that it completes.
-    pub(crate) fn take(&mut self, now: Instant, plaintext: &[u8], stats: &Stats) -> Result<Option<Vec<u8>>, DropReason> {
-        for _ in self.incomplete.extract_if(.., |_, incomplete| now > incomplete.since + REASSEMBLY_TIMEOUT) {
+    pub(crate) fn take(
+        &mut self,
+        now: Instant,
+        plaintext: &[u8],
+        stats: &Stats,
+    ) -> Result<Option<Vec<u8>>, DropReason> {
+        for _ in self.incomplete.extract_if(.., |_, incomplete| {
+            now > incomplete.since + REASSEMBLY_TIMEOUT
+        }) {
             stats.count_drop(DropReason::Incomplete);
         }
         if self.incomplete.len() >= MAX_INCOMPLETE {
-            let oldest = self.incomplete.iter().min_by_key(|(_, incomplete)| incomplete.since).map(|(number, _)| *number);
+            let oldest = self
+                .incomplete
+                .iter()
+                .min_by_key(|(_, incomplete)| incomplete.since)
+                .map(|(number, _)| *number);
             self.incomplete.retain(|number, _| Some(*number) != oldest);
             stats.count_drop(DropReason::Reassembly);
         }
-        let [kind, rest @ ..] = plaintext else { return Err(DropReason::Malformed) };
+        let [kind, rest @ ..] = plaintext else {
+            return Err(DropReason::Malformed);
+        };
         match (*kind, rest) {
             (WHOLE, message) => Ok(Some(message.to_vec())),
             (FRAGMENT, [a, b, c, d, index, count, bytes @ ..]) => {
                 let message = u32::from_be_bytes([*a, *b, *c, *d]);
-                self.take_fragment(now, message, usize::from(*index), usize::from(*count), bytes)
+                self.take_fragment(
+                    now,
+                    message,
+                    usize::from(*index),
+                    usize::from(*count),
+                    bytes,
+                )
             }
             _ => Err(DropReason::Malformed),
         }
@@ -98,7 +121,10 @@ impl Reassembler {
         if count > MAX_FRAGMENTS || index >= count || bytes.is_empty() {
             return Err(DropReason::Malformed);
         }
-        let incomplete = self.incomplete.entry(key).or_insert_with(|| Incomplete { fragments: vec![None; count], since: now });
+        let incomplete = self.incomplete.entry(key).or_insert_with(|| Incomplete {
+            fragments: vec![None; count],
+            since: now,
+        });
         if incomplete.fragments.len() != count {
             return Err(DropReason::Malformed);
         }
@@ -108,10 +134,21 @@ impl Reassembler {
         if incomplete.fragments.iter().any(Option::is_none) {
             return Ok(None);
         }
-        let fragments = self.incomplete.remove(&key).map(|complete| complete.fragments).unwrap_or_default();
-        let compressed: Vec<u8> = fragments.into_iter().flatten().flat_map(Vec::from).collect();
-        // zstd stops when its buffer is full, so a decompression bomb takes no more memory than a message.
-        zstd::bulk::decompress(&compressed, MAX_MESSAGE).map(Some).map_err(|_| DropReason::Malformed)
+        let fragments = self
+            .incomplete
+            .remove(&key)
+            .map(|complete| complete.fragments)
+            .unwrap_or_default();
+        let compressed: Vec<u8> = fragments
+            .into_iter()
+            .flatten()
+            .flat_map(Vec::from)
+            .collect();
+        // zstd stops when its buffer is full, so a decompression bomb takes no more memory than a
+        // message.
+        zstd::bulk::decompress(&compressed, MAX_MESSAGE)
+            .map(Some)
+            .map_err(|_| DropReason::Malformed)
     }
 }
 
@@ -126,7 +163,13 @@ mod tests {
         (message, index, count): (u32, u8, u8),
         bytes: &[u8],
     ) -> Result<Option<Vec<u8>>, DropReason> {
-        let plaintext = [&[FRAGMENT][..], &message.to_be_bytes(), &[index, count], bytes].concat();
+        let plaintext = [
+            &[FRAGMENT][..],
+            &message.to_be_bytes(),
+            &[index, count],
+            bytes,
+        ]
+        .concat();
         reassembler.take(Instant::now(), &plaintext, &Stats::default())
     }
 
@@ -138,7 +181,9 @@ mod tests {
         let mut reassembler = Reassembler::default();
         let mut whole = None;
         for plaintext in plaintexts {
-            whole = whole.or(reassembler.take(Instant::now(), plaintext, &Stats::default()).unwrap());
+            whole = whole.or(reassembler
+                .take(Instant::now(), plaintext, &Stats::default())
+                .unwrap());
         }
         assert!(reassembler.incomplete.is_empty());
         whole
@@ -154,7 +199,11 @@ mod tests {
     fn a_message_is_compressed_if_that_makes_it_shorter() {
         let digest = b"a node, its address and its heartbeat; ".repeat(20);
         let plaintexts = split(&digest).unwrap();
-        assert!(plaintexts.len() == 1 && plaintexts[0].len() < digest.len() / 2, "{} bytes", plaintexts[0].len());
+        assert!(
+            plaintexts.len() == 1 && plaintexts[0].len() < digest.len() / 2,
+            "{} bytes",
+            plaintexts[0].len()
+        );
         assert_eq!(reassembled(&plaintexts), Some(digest));
         let noise = noise(800);
         assert_eq!(split(&noise).unwrap()[0], [&[WHOLE][..], &noise].concat());
@@ -164,7 +213,11 @@ mod tests {
     fn the_largest_message_is_reassembled_in_any_order() {
         let message = noise(MAX_MESSAGE);
         let mut plaintexts = split(&message).unwrap();
-        assert!(plaintexts.iter().all(|plaintext| plaintext.len() <= MAX_PLAINTEXT));
+        assert!(
+            plaintexts
+                .iter()
+                .all(|plaintext| plaintext.len() <= MAX_PLAINTEXT)
+        );
         plaintexts.reverse();
         assert_eq!(reassembled(&plaintexts), Some(message));
         assert_eq!(split(&noise(MAX_MESSAGE + 1)), None);
@@ -174,7 +227,10 @@ mod tests {
     fn a_decompression_bomb_is_rejected() {
         let bomb = zstd::bulk::compress(&vec![0; 64 * MAX_MESSAGE], 1).unwrap();
         let bytes = &bomb[..bomb.len().min(MAX_FRAGMENT)];
-        assert_eq!(take(&mut Reassembler::default(), (1, 0, 1), bytes), Err(DropReason::Malformed));
+        assert_eq!(
+            take(&mut Reassembler::default(), (1, 0, 1), bytes),
+            Err(DropReason::Malformed)
+        );
     }
 
     #[test]
@@ -184,10 +240,21 @@ mod tests {
             assert_eq!(take(&mut reassembler, (message, 0, 2), b"x"), Ok(None));
         }
         assert_eq!(reassembler.incomplete.len(), MAX_INCOMPLETE);
-        assert!(reassembler.incomplete.contains_key(&999), "a new message is still accepted");
+        assert!(
+            reassembler.incomplete.contains_key(&999),
+            "a new message is still accepted"
+        );
         let stats = Stats::default();
-        reassembler.take(Instant::now() + 2 * REASSEMBLY_TIMEOUT, &[WHOLE], &stats).unwrap();
-        assert_eq!((reassembler.incomplete.len(), stats.dropped(DropReason::Incomplete)), (0, MAX_INCOMPLETE as u64));
+        reassembler
+            .take(Instant::now() + 2 * REASSEMBLY_TIMEOUT, &[WHOLE], &stats)
+            .unwrap();
+        assert_eq!(
+            (
+                reassembler.incomplete.len(),
+                stats.dropped(DropReason::Incomplete)
+            ),
+            (0, MAX_INCOMPLETE as u64)
+        );
     }
 
     #[test]
@@ -198,8 +265,14 @@ mod tests {
             assert_eq!(result, Err(DropReason::Malformed), "{index} of {count}");
         }
         assert_eq!(take(&mut reassembler, (1, 0, 2), b"x"), Ok(None));
-        assert_eq!(take(&mut reassembler, (1, 2, 3), b"x"), Err(DropReason::Malformed));
-        assert_eq!(reassembler.take(Instant::now(), &[99, 1, 2], &Stats::default()), Err(DropReason::Malformed));
+        assert_eq!(
+            take(&mut reassembler, (1, 2, 3), b"x"),
+            Err(DropReason::Malformed)
+        );
+        assert_eq!(
+            reassembler.take(Instant::now(), &[99, 1, 2], &Stats::default()),
+            Err(DropReason::Malformed)
+        );
     }
 
     proptest! {

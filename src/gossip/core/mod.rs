@@ -1,7 +1,8 @@
 //! Gossip between core members: one run of chitchat, and what core members publish by it.
 //!
-//! chitchat gets only messages that were sealed with the core key. A core member publishes its signed record, its observations of
-//! endpoints, its agent's version and keys, and the removals that it holds. Which core members are live, only chitchat tells.
+//! chitchat gets only messages that were sealed with the core key. A core member publishes its
+//! signed record, its observations of endpoints, its agent's version and keys, and the removals
+//! that it holds. Which core members are live, only chitchat tells.
 
 mod fragment;
 mod transport;
@@ -14,8 +15,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use chitchat::{
-    ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable as _, FailureDetectorConfig, NodeState,
-    spawn_chitchat,
+    ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable as _,
+    FailureDetectorConfig, NodeState, spawn_chitchat,
 };
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
@@ -29,21 +30,25 @@ use super::wire::{AgentInfo, CoreMessage, EncodedObservation};
 use super::{INTERVAL, Settings, codec};
 use crate::engine::endpoint::NodeId;
 
-/// The keys in chitchat's key-value state. The key of a signed item continues with its node and its generation.
+/// The keys in chitchat's key-value state. The key of a signed item continues with its node and its
+/// generation.
 const OBSERVATIONS: &str = "o";
 const INFO: &str = "i";
 const ITEM: &str = "s";
-/// A member is dead when the time since its last heartbeat is this many times the mean interval. With one exchange in 250 ms a
-/// crash is detected within 2 s, and with 30% loss no live member counts as dead.
+/// A member is dead when the time since its last heartbeat is this many times the mean interval.
+/// With one exchange in 250 ms a crash is detected within 2 s, and with 30% loss no live member
+/// counts as dead.
 const PHI_THRESHOLD: f64 = 8.0;
 /// Number of heartbeat intervals from which the mean is taken.
 const SAMPLING_WINDOW: usize = 100;
 /// A longer interval is not a sample.
 const MAX_SAMPLED_INTERVAL: Duration = Duration::from_secs(10);
-/// An exchange informs both sides, so this node sends no SYN to a member from which it has just received a SYN.
+/// An exchange informs both sides, so this node sends no SYN to a member from which it has just
+/// received a SYN.
 const RECENT_EXCHANGE: Duration = INTERVAL.checked_div(4).expect("not zero").saturating_mul(3);
-/// Minimum time between two old messages of one member. This limits the traffic that replays cause. Old messages are not all dropped, because
-/// a member that was restored from a snapshot sends old sequence numbers too.
+/// Minimum time between two old messages of one member. This limits the traffic that replays cause.
+/// Old messages are not all dropped, because a member that was restored from a snapshot sends old
+/// sequence numbers too.
 const OLD_MESSAGE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of addresses whose last message is remembered.
 const MAX_SENDERS: usize = 256;
@@ -84,18 +89,31 @@ pub(crate) enum Output {
 pub(crate) struct Published {
     pub(crate) node: NodeId,
     pub(crate) member: CoreMember,
-    /// The member's record and the removals that it holds: the node, the generation, and the signed item.
+    /// The member's record and the removals that it holds: the node, the generation, and the signed
+    /// item.
     pub(crate) items: Vec<(NodeId, u64, Vec<u8>)>,
 }
 
 impl ChitchatInstance {
-    pub(crate) async fn start(settings: &Settings, id: ChitchatId, stats: Arc<Stats>) -> anyhow::Result<ChitchatInstance> {
+    pub(crate) async fn start(
+        settings: &Settings,
+        id: ChitchatId,
+        stats: Arc<Stats>,
+    ) -> anyhow::Result<ChitchatInstance> {
         let (transport, incoming, outgoing) = transport::transport(stats);
-        // A generation is a time in milliseconds, and no node sends 1,000 messages in a millisecond. So the numbers ascend across restarts.
+        // A generation is a time in milliseconds, and no node sends 1,000 messages in a
+        // millisecond. So the numbers ascend across restarts.
         let sequence = id.generation_id.wrapping_mul(1_000);
         let handle = spawn_chitchat(config(settings, id), Vec::new(), &transport).await?;
         let live = handle.chitchat().lock().await.live_nodes_watcher();
-        Ok(ChitchatInstance { handle, incoming, outgoing, live, sequence, senders: BTreeMap::new() })
+        Ok(ChitchatInstance {
+            handle,
+            incoming,
+            outgoing,
+            live,
+            sequence,
+            senders: BTreeMap::new(),
+        })
     }
 
     /// Cancel-safe.
@@ -107,13 +125,22 @@ impl ChitchatInstance {
             };
             let Some((to, message)) = sent else {
                 let error = self.handle.termination_watcher().await.err();
-                return Output::Ended(error.unwrap_or_else(|| anyhow::anyhow!("it ended by itself")));
+                return Output::Ended(
+                    error.unwrap_or_else(|| anyhow::anyhow!("it ended by itself")),
+                );
             };
-            let is_recent =
-                self.senders.get(&to).and_then(|sender| sender.syn).is_some_and(|syn| syn.elapsed() < RECENT_EXCHANGE);
+            let is_recent = self
+                .senders
+                .get(&to)
+                .and_then(|sender| sender.syn)
+                .is_some_and(|syn| syn.elapsed() < RECENT_EXCHANGE);
             if !(is_recent && matches!(message, ChitchatMessage::Syn { .. })) {
                 self.sequence = self.sequence.wrapping_add(1);
-                return Output::Message { to, sequence: self.sequence, message };
+                return Output::Message {
+                    to,
+                    sequence: self.sequence,
+                    message,
+                };
             }
         }
     }
@@ -137,14 +164,24 @@ impl ChitchatInstance {
         let _ = self.handle.gossip(addr);
     }
 
-    /// Forgets the sequence numbers of the other core members. The holder of a removed key may have forged them.
+    /// Forgets the sequence numbers of the other core members. The holder of a removed key may have
+    /// forged them.
     pub(crate) fn forget_senders(&mut self) {
         self.senders.clear();
     }
 
     /// Hands over a message of another core member.
-    pub(crate) fn receive(&mut self, now: Instant, message: &CoreMessage) -> Result<(), DropReason> {
-        let CoreMessage { sender: from, sequence, ref message, .. } = *message;
+    pub(crate) fn receive(
+        &mut self,
+        now: Instant,
+        message: &CoreMessage,
+    ) -> Result<(), DropReason> {
+        let CoreMessage {
+            sender: from,
+            sequence,
+            ref message,
+            ..
+        } = *message;
         if self.senders.len() > MAX_SENDERS {
             self.senders.clear();
         }
@@ -152,12 +189,16 @@ impl ChitchatInstance {
         let is_new = sequence > sender.sequence;
         if is_new {
             sender.sequence = sequence;
-        } else if sender.old_message.is_some_and(|last| now < last + OLD_MESSAGE_INTERVAL) {
+        } else if sender
+            .old_message
+            .is_some_and(|last| now < last + OLD_MESSAGE_INTERVAL)
+        {
             return Err(DropReason::Limited);
         } else {
             sender.old_message = Some(now);
         }
-        let message = ChitchatMessage::deserialize(&mut &message[..]).map_err(|_| DropReason::Message)?;
+        let message =
+            ChitchatMessage::deserialize(&mut &message[..]).map_err(|_| DropReason::Message)?;
         if is_new && matches!(message, ChitchatMessage::Syn { .. }) {
             sender.syn = Some(now);
         }
@@ -168,12 +209,18 @@ impl ChitchatInstance {
         }
     }
 
-    /// What the other core members publish. A node that was restarted appears once for each generation.
+    /// What the other core members publish. A node that was restarted appears once for each
+    /// generation.
     pub(crate) async fn members(&self) -> Vec<Published> {
         let chitchat = self.handle.chitchat().lock_owned().await;
         let live: Vec<&ChitchatId> = chitchat.live_nodes().collect();
-        let others = chitchat.node_states().iter().filter(|(id, _)| *id != chitchat.self_chitchat_id());
-        others.filter_map(|(id, state)| published(id, state, live.contains(&id))).collect()
+        let others = chitchat
+            .node_states()
+            .iter()
+            .filter(|(id, _)| *id != chitchat.self_chitchat_id());
+        others
+            .filter_map(|(id, state)| published(id, state, live.contains(&id)))
+            .collect()
     }
 }
 
@@ -183,22 +230,45 @@ impl Drop for ChitchatInstance {
     }
 }
 
-/// What this core member publishes: its observations, what it tells about its agent, its record, and the removals that it holds.
+/// What this core member publishes: its observations, what it tells about its agent, its record,
+/// and the removals that it holds.
 pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String> {
-    let observations: Vec<EncodedObservation> = exchange.me().state.health.observations.iter().map(Into::into).collect();
-    let own = [(OBSERVATIONS.to_owned(), encode(&observations)), (INFO.to_owned(), encode(&exchange.info()))];
+    let observations: Vec<EncodedObservation> = exchange
+        .me()
+        .state
+        .health
+        .observations
+        .iter()
+        .map(Into::into)
+        .collect();
+    let own = [
+        (OBSERVATIONS.to_owned(), encode(&observations)),
+        (INFO.to_owned(), encode(&exchange.info())),
+    ];
     let items = exchange.catalog().own_record_and_removals();
     items
-        .map(|(node, generation, item)| (format!("{ITEM}{node}.{generation}"), URL_SAFE_NO_PAD.encode(item)))
+        .map(|(node, generation, item)| {
+            (
+                format!("{ITEM}{node}.{generation}"),
+                URL_SAFE_NO_PAD.encode(item),
+            )
+        })
         .chain(own)
         .collect()
 }
 
 fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published> {
-    let observations = state.get(OBSERVATIONS).and_then(decode::<Vec<EncodedObservation>>).unwrap_or_default();
+    let observations = state
+        .get(OBSERVATIONS)
+        .and_then(decode::<Vec<EncodedObservation>>)
+        .unwrap_or_default();
     let items = state.iter_prefix(ITEM).filter_map(|(key, value)| {
         let (node, generation) = key.strip_prefix(ITEM)?.split_once('.')?;
-        Some((node.parse().ok()?, generation.parse().ok()?, URL_SAFE_NO_PAD.decode(&value.value).ok()?))
+        Some((
+            node.parse().ok()?,
+            generation.parse().ok()?,
+            URL_SAFE_NO_PAD.decode(&value.value).ok()?,
+        ))
     });
     Some(Published {
         node: id.node_id.parse().ok()?,
@@ -208,7 +278,10 @@ fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published
             live,
             heartbeat: u64::from(state.heartbeat()),
             heard: None,
-            observations: observations.into_iter().filter_map(EncodedObservation::decode).collect(),
+            observations: observations
+                .into_iter()
+                .filter_map(EncodedObservation::decode)
+                .collect(),
             info: state.get(INFO).and_then(decode).filter(AgentInfo::is_valid),
         },
         items: items.collect(),
@@ -229,7 +302,8 @@ fn config(settings: &Settings, id: ChitchatId) -> ChitchatConfig {
         gossip_interval: INTERVAL,
         listen_addr: id.gossip_advertise_addr,
         chitchat_id: id,
-        // Seeds are contacted by the caller. chitchat would resolve their names, one after another, and could not change them.
+        // Seeds are contacted by the caller. chitchat would resolve their names, one after another,
+        // and could not change them.
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: PHI_THRESHOLD,

@@ -18,12 +18,27 @@ const QUEUE: usize = 256;
 /// A message, and its receiver or its sender.
 pub(crate) type Addressed = (SocketAddr, ChitchatMessage);
 
-/// The transport for one run of chitchat, the queue of what it receives, and the queue of what it sends.
-pub(super) fn transport(stats: Arc<Stats>) -> (impl Transport, mpsc::Sender<Addressed>, mpsc::Receiver<Addressed>) {
+/// The transport for one run of chitchat, the queue of what it receives, and the queue of what it
+/// sends.
+pub(super) fn transport(
+    stats: Arc<Stats>,
+) -> (
+    impl Transport,
+    mpsc::Sender<Addressed>,
+    mpsc::Receiver<Addressed>,
+) {
     let (to_chitchat, incoming) = mpsc::channel(QUEUE);
     let (outgoing, from_chitchat) = mpsc::channel(QUEUE);
-    let socket = QueueSocket { outgoing, incoming, stats };
-    (QueueTransport(Mutex::new(Some(socket))), to_chitchat, from_chitchat)
+    let socket = QueueSocket {
+        outgoing,
+        incoming,
+        stats,
+    };
+    (
+        QueueTransport(Mutex::new(Some(socket))),
+        to_chitchat,
+        from_chitchat,
+    )
 }
 
 /// chitchat opens its socket once.
@@ -34,8 +49,14 @@ impl Transport for QueueTransport {
     where
         'a: 'b,
     {
-        let socket = self.0.lock().take().map(|socket| Box::new(socket) as Box<dyn Socket>);
-        Box::pin(ready(socket.ok_or_else(|| anyhow::anyhow!("the socket of this run is open already"))))
+        let socket = self
+            .0
+            .lock()
+            .take()
+            .map(|socket| Box::new(socket) as Box<dyn Socket>);
+        Box::pin(ready(socket.ok_or_else(|| {
+            anyhow::anyhow!("the socket of this run is open already")
+        })))
     }
 }
 
@@ -46,7 +67,11 @@ struct QueueSocket {
 }
 
 impl Socket for QueueSocket {
-    fn send<'a, 'b>(&'a mut self, to: SocketAddr, message: ChitchatMessage) -> BoxFuture<'b, anyhow::Result<()>>
+    fn send<'a, 'b>(
+        &'a mut self,
+        to: SocketAddr,
+        message: ChitchatMessage,
+    ) -> BoxFuture<'b, anyhow::Result<()>>
     where
         'a: 'b,
     {
@@ -60,6 +85,11 @@ impl Socket for QueueSocket {
     where
         'a: 'b,
     {
-        Box::pin(async move { self.incoming.recv().await.ok_or_else(|| anyhow::anyhow!("gossip has ended")) })
+        Box::pin(async move {
+            self.incoming
+                .recv()
+                .await
+                .ok_or_else(|| anyhow::anyhow!("gossip has ended"))
+        })
     }
 }

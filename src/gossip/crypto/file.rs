@@ -1,5 +1,5 @@
-//! Files that are sealed with the keyring, for one cluster. A reader of the disk does not learn their content, and a writer cannot
-//! choose it.
+//! Files that are sealed with the keyring, for one cluster. A reader of the disk does not learn
+//! their content, and a writer cannot choose it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -30,12 +30,22 @@ pub enum FileError {
 }
 
 fn sealing_keys(keyring: &Keyring, cluster: &str) -> Vec<SealingKey> {
-    keyring.keys().iter().map(|key| SealingKey::new(key, cluster, &key.derive("cache 1", cluster))).collect()
+    keyring
+        .keys()
+        .iter()
+        .map(|key| SealingKey::new(key, cluster, &key.derive("cache 1", cluster)))
+        .collect()
 }
 
 /// Decrypts and decodes a file with any key of the keyring.
-pub fn open_file<T: DeserializeOwned>(file: &[u8], keyring: &Keyring, cluster: &str) -> Result<T, FileError> {
-    let ([magic @ .., format], _) = file.split_first_chunk::<{ HEADER.len() }>().ok_or(FileError::Malformed)?;
+pub fn open_file<T: DeserializeOwned>(
+    file: &[u8],
+    keyring: &Keyring,
+    cluster: &str,
+) -> Result<T, FileError> {
+    let ([magic @ .., format], _) = file
+        .split_first_chunk::<{ HEADER.len() }>()
+        .ok_or(FileError::Malformed)?;
     if *magic != HEADER[..magic.len()] {
         return Err(FileError::Malformed);
     }

@@ -1,4 +1,5 @@
-//! Keyrings, and what is encrypted with their keys: datagrams and the peer cache. Signatures are in [`wire`](super::wire).
+//! Keyrings, and what is encrypted with their keys: datagrams and the peer cache. Signatures are in
+//! [`wire`](super::wire).
 
 mod cookie;
 mod datagram;

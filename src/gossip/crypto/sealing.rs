@@ -4,9 +4,10 @@
 //! header | key id 4 | nonce 24 | ciphertext | tag 16
 //! ```
 //!
-//! The header and the key id are authenticated. There are no counters and no sessions: the nonce is the front of HMAC-SHA256 over
-//! 32 random bytes, header, key id and plaintext. A process that was forked, or a machine that resumes a snapshot, draws the same
-//! random bytes again, and still repeats a nonce only for an equal message.
+//! The header and the key id are authenticated. There are no counters and no sessions: the nonce is
+//! the front of HMAC-SHA256 over 32 random bytes, header, key id and plaintext. A process that was
+//! forked, or a machine that resumes a snapshot, draws the same random bytes again, and still
+//! repeats a nonce only for an equal message.
 
 use chacha20poly1305::aead::{AeadInPlace, KeyInit};
 use chacha20poly1305::{Tag, XChaCha20Poly1305, XNonce};
@@ -40,9 +41,14 @@ pub(crate) struct SealingKey {
 }
 
 impl SealingKey {
-    /// `secret` is what `key` derives for the purpose. The cipher overwrites its copy when it is dropped.
+    /// `secret` is what `key` derives for the purpose. The cipher overwrites its copy when it is
+    /// dropped.
     pub(crate) fn new(key: &Key, cluster: &str, secret: &[u8; 32]) -> SealingKey {
-        SealingKey { id: key.id(), cipher: XChaCha20Poly1305::new(secret.into()), nonce_key: key.derive("nonce 1", cluster) }
+        SealingKey {
+            id: key.id(),
+            cipher: XChaCha20Poly1305::new(secret.into()),
+            nonce_key: key.derive("nonce 1", cluster),
+        }
     }
 
     pub(super) fn id(&self) -> KeyId {
@@ -52,22 +58,32 @@ impl SealingKey {
     /// `random` is fresh for each message.
     pub(crate) fn seal(&self, random: [u8; 32], header: &[u8], plaintext: &[u8]) -> Vec<u8> {
         let head = [header, &self.id.0].concat();
-        let mut mac = <Hmac<Sha256> as Mac>::new_from_slice(&*self.nonce_key).expect("HMAC takes a key of any length");
+        let mut mac = <Hmac<Sha256> as Mac>::new_from_slice(&*self.nonce_key)
+            .expect("HMAC takes a key of any length");
         for part in [&random[..], &head, plaintext] {
             mac.update(part);
         }
         let hash = mac.finalize().into_bytes();
         let nonce = &hash[..NONCE];
         let mut body = plaintext.to_vec();
-        let tag = self.cipher.encrypt_in_place_detached(XNonce::from_slice(nonce), &head, &mut body);
+        let tag =
+            self.cipher
+                .encrypt_in_place_detached(XNonce::from_slice(nonce), &head, &mut body);
         let tag = tag.expect("XChaCha20 seals up to 256 GiB");
         [&head[..], nonce, &body, &tag[..]].concat()
     }
 }
 
 /// Opens what one of these keys has sealed behind a header of `header` bytes.
-pub(crate) fn open(keys: &[SealingKey], header: usize, sealed: &[u8]) -> Result<(KeyId, Vec<u8>), OpenError> {
-    let short = OpenError { reason: DropReason::Short, key: None };
+pub(crate) fn open(
+    keys: &[SealingKey],
+    header: usize,
+    sealed: &[u8],
+) -> Result<(KeyId, Vec<u8>), OpenError> {
+    let short = OpenError {
+        reason: DropReason::Short,
+        key: None,
+    };
     let (head, rest) = sealed.split_at_checked(header + KEY_ID).ok_or(short)?;
     let (nonce, rest) = rest.split_first_chunk::<NONCE>().ok_or(short)?;
     let (body, tag) = rest.split_last_chunk::<TAG>().ok_or(short)?;
@@ -76,12 +92,20 @@ pub(crate) fn open(keys: &[SealingKey], header: usize, sealed: &[u8]) -> Result<
     // Ids are 32 bits of a hash: two keys of one keyring may share one.
     for key in keys.iter().filter(|key| key.id == id) {
         let mut plaintext = body.to_vec();
-        match key.cipher.decrypt_in_place_detached(XNonce::from_slice(nonce), head, &mut plaintext, Tag::from_slice(tag)) {
+        match key.cipher.decrypt_in_place_detached(
+            XNonce::from_slice(nonce),
+            head,
+            &mut plaintext,
+            Tag::from_slice(tag),
+        ) {
             Ok(()) => return Ok((id, plaintext)),
             Err(_) => reason = DropReason::Unauthentic,
         }
     }
-    Err(OpenError { reason, key: Some(id) })
+    Err(OpenError {
+        reason,
+        key: Some(id),
+    })
 }
 
 #[cfg(test)]

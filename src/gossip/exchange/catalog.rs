@@ -1,8 +1,8 @@
-//! The signed items that this node holds: records, views and removals. All items are merged here, whether chitchat, a Report, an
-//! Update, a push or the peer cache delivered them.
+//! The signed items that this node holds: records, views and removals. All items are merged here,
+//! whether chitchat, a Report, an Update, a push or the peer cache delivered them.
 //!
-//! Of each node one record or removal is held, the newest. A removal is newer than the records up to its generation, and older
-//! than those after it.
+//! Of each node one record or removal is held, the newest. A removal is newer than the records up
+//! to its generation, and older than those after it.
 //!
 //! | received | result |
 //! |---|---|
@@ -24,7 +24,8 @@ use crate::engine::endpoint::NodeId;
 use crate::gossip::crypto::{KeyId, Keyring};
 use crate::gossip::wire::{Echo, Item, ItemError, ItemTag, MAX_TAGS, Record, SignedItem, View};
 
-/// Maximum number of records, of removals and of views. Only holders of the full keyring can make any.
+/// Maximum number of records, of removals and of views. Only holders of the full keyring can make
+/// any.
 const MAX_ITEMS_OF_KIND: usize = 256;
 /// A view is valid for two intervals between Reports and this slack, but at least for the minimum.
 const VIEW_LIFETIME_SLACK: Duration = Duration::from_secs(6);
@@ -40,7 +41,8 @@ pub(crate) enum Merged {
         author: NodeId,
         before: Option<View>,
     },
-    /// The removal of this node is new. `dropped` is the name in the record that it has ended, if one was held.
+    /// The removal of this node is new. `dropped` is the name in the record that it has ended, if
+    /// one was held.
     Removal {
         node: NodeId,
         dropped: Option<String>,
@@ -48,7 +50,8 @@ pub(crate) enum Merged {
     Unchanged,
     /// The held item is newer: it is returned, for the sender.
     Outdated(Vec<u8>),
-    /// Another record with this node's name. `is_ahead`: it is not older than the record that this node has signed last.
+    /// Another record with this node's name. `is_ahead`: it is not older than the record that this
+    /// node has signed last.
     OwnRecord {
         record: Record,
         is_ahead: bool,
@@ -88,7 +91,14 @@ fn revision(item: &Item) -> (u64, u64) {
 
 impl Catalog {
     pub(crate) fn new(own: NodeId, cluster: String, keyring: Keyring) -> Catalog {
-        Catalog { own, cluster, keyring, items: BTreeMap::new(), views: BTreeMap::new(), view_lifetime: MIN_VIEW_LIFETIME }
+        Catalog {
+            own,
+            cluster,
+            keyring,
+            items: BTreeMap::new(),
+            views: BTreeMap::new(),
+            view_lifetime: MIN_VIEW_LIFETIME,
+        }
     }
 
     /// Verifies an item and merges it.
@@ -100,7 +110,12 @@ impl Catalog {
         }
         let new = SignedItem::verify(bytes, &self.keyring, &self.cluster)?;
         Ok(match new.item {
-            Item::View(view) => self.merge_view(StoredView { view, key: new.key, bytes: new.bytes, received: now }),
+            Item::View(view) => self.merge_view(StoredView {
+                view,
+                key: new.key,
+                bytes: new.bytes,
+                received: now,
+            }),
             _ if new.item.node() == self.own => self.merge_own(new),
             _ => self.merge_item(new),
         })
@@ -113,19 +128,31 @@ impl Catalog {
 
     /// Merges the record or the removal of another node.
     fn merge_item(&mut self, new: SignedItem) -> Merged {
-        let (node, order) = (new.item.node(), |signed: &SignedItem| (revision(&signed.item), signed.tag.content));
-        if let Some(held) = self.items.get(&node).filter(|held| order(&new) < order(held)) {
+        let (node, order) = (new.item.node(), |signed: &SignedItem| {
+            (revision(&signed.item), signed.tag.content)
+        });
+        if let Some(held) = self
+            .items
+            .get(&node)
+            .filter(|held| order(&new) < order(held))
+        {
             return Merged::Outdated(held.bytes.clone());
         }
-        let others =
-            self.items.iter().filter(|(other, held)| **other != node && discriminant(&held.item) == discriminant(&new.item));
+        let others = self.items.iter().filter(|(other, held)| {
+            **other != node && discriminant(&held.item) == discriminant(&new.item)
+        });
         if others.count() >= MAX_ITEMS_OF_KIND {
             return Merged::Full;
         }
         let merged = match &new.item {
             Item::Removal(removal) => {
-                self.views.retain(|author, held| *author != node || held.view.generation > removal.generation);
-                Merged::Removal { node, dropped: self.record(node).map(|record| record.name.clone()) }
+                self.views.retain(|author, held| {
+                    *author != node || held.view.generation > removal.generation
+                });
+                Merged::Removal {
+                    node,
+                    dropped: self.record(node).map(|record| record.name.clone()),
+                }
             }
             _ => Merged::Record(node),
         };
@@ -135,11 +162,20 @@ impl Catalog {
 
     /// Merges the record or the removal of this node.
     fn merge_own(&mut self, new: SignedItem) -> Merged {
-        let newer = self.items.get(&self.own).filter(|held| revision(&new.item) < revision(&held.item));
+        let newer = self
+            .items
+            .get(&self.own)
+            .filter(|held| revision(&new.item) < revision(&held.item));
         match (&new.item, newer) {
-            // An older record may be that of another machine with this name, unless a removal has made it void.
-            (Item::Record(record), _) if newer.is_none_or(|held| held.item.as_record().is_some()) => {
-                Merged::OwnRecord { record: record.clone(), is_ahead: newer.is_none() }
+            // An older record may be that of another machine with this name, unless a removal has
+            // made it void.
+            (Item::Record(record), _)
+                if newer.is_none_or(|held| held.item.as_record().is_some()) =>
+            {
+                Merged::OwnRecord {
+                    record: record.clone(),
+                    is_ahead: newer.is_none(),
+                }
             }
             (_, Some(held)) => Merged::Outdated(held.bytes.clone()),
             (removal, None) => {
@@ -151,8 +187,15 @@ impl Catalog {
     }
 
     fn merge_view(&mut self, new: StoredView) -> Merged {
-        let View { author, generation, number, .. } = new.view;
-        let is_known = self.view(author).is_some_and(|held| (held.generation, held.number) >= (generation, number));
+        let View {
+            author,
+            generation,
+            number,
+            ..
+        } = new.view;
+        let is_known = self
+            .view(author)
+            .is_some_and(|held| (held.generation, held.number) >= (generation, number));
         if author == self.own || is_known || self.is_obsolete(author, generation) {
             return Merged::Unchanged;
         }
@@ -168,7 +211,10 @@ impl Catalog {
     }
 
     pub(crate) fn valid_views(&self, now: Instant) -> impl Iterator<Item = &View> {
-        self.views.values().filter(move |held| now < held.received + self.view_lifetime).map(|held| &held.view)
+        self.views
+            .values()
+            .filter(move |held| now < held.received + self.view_lifetime)
+            .map(|held| &held.view)
     }
 
     /// The last view of a core member, valid or not.
@@ -178,7 +224,10 @@ impl Catalog {
 
     /// The records of all nodes but this one.
     pub(crate) fn other_records(&self) -> impl Iterator<Item = (NodeId, &Record)> {
-        self.items.iter().filter(|(node, _)| **node != self.own).filter_map(|(node, held)| Some((*node, held.item.as_record()?)))
+        self.items
+            .iter()
+            .filter(|(node, _)| **node != self.own)
+            .filter_map(|(node, held)| Some((*node, held.item.as_record()?)))
     }
 
     pub(crate) fn record(&self, node: NodeId) -> Option<&Record> {
@@ -187,22 +236,30 @@ impl Catalog {
 
     /// The addresses at which other core members have signed that they gossip.
     pub(crate) fn gossip_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.other_records().flat_map(|(_, record)| &record.gossip).copied()
+        self.other_records()
+            .flat_map(|(_, record)| &record.gossip)
+            .copied()
     }
 
     pub(crate) fn names_address(&self, addr: SocketAddr) -> bool {
         self.gossip_addresses().any(|named| named == addr)
     }
 
-    /// The items that this core member publishes by chitchat, each with its node and its generation.
+    /// The items that this core member publishes by chitchat, each with its node and its
+    /// generation.
     pub(crate) fn own_record_and_removals(&self) -> impl Iterator<Item = (NodeId, u64, &Vec<u8>)> {
-        let items = self.items.iter().filter(|(node, held)| **node == self.own || held.item.as_record().is_none());
+        let items = self
+            .items
+            .iter()
+            .filter(|(node, held)| **node == self.own || held.item.as_record().is_none());
         items.map(|(node, held)| (*node, revision(&held.item).0, &held.bytes))
     }
 
     /// Whether this generation of a node was removed, or a higher generation has a record.
     pub(crate) fn is_obsolete(&self, node: NodeId, generation: u64) -> bool {
-        self.items.get(&node).is_some_and(|held| revision(&held.item) >= (generation, u64::MAX))
+        self.items
+            .get(&node)
+            .is_some_and(|held| revision(&held.item) >= (generation, u64::MAX))
     }
 
     /// This node's own record, as it is sent.
@@ -220,8 +277,8 @@ impl Catalog {
         self.items.values().map(|held| &held.bytes)
     }
 
-    /// The tags of all records and removals, in order. If there are too many for a Report, its random echo selects a window, which
-    /// may wrap around.
+    /// The tags of all records and removals, in order. If there are too many for a Report, its
+    /// random echo selects a window, which may wrap around.
     pub(crate) fn tags(&self, echo: Echo) -> Vec<ItemTag> {
         let mut tags: Vec<ItemTag> = self.sorted_tags().into_iter().collect();
         if tags.len() >= MAX_TAGS {
@@ -238,37 +295,53 @@ impl Catalog {
 
     /// A hash of all records and removals, equal for nodes that hold the same.
     pub(crate) fn digest(&self) -> u64 {
-        let hash =
-            self.sorted_tags().iter().fold(Sha256::new(), |hash, tag| hash.chain_update(tag.subject).chain_update(tag.content));
-        hash.finalize()[..8].iter().fold(0, |number, byte| (number << 8) | u64::from(*byte))
+        let hash = self.sorted_tags().iter().fold(Sha256::new(), |hash, tag| {
+            hash.chain_update(tag.subject).chain_update(tag.content)
+        });
+        hash.finalize()[..8]
+            .iter()
+            .fold(0, |number, byte| (number << 8) | u64::from(*byte))
     }
 
-    /// Items that a node with these tags lacks, or holds with another content. If there are [`MAX_TAGS`] tags, they cover only the
-    /// items between the first tag and the last.
+    /// Items that a node with these tags lacks, or holds with another content. If there are
+    /// [`MAX_TAGS`] tags, they cover only the items between the first tag and the last.
     pub(crate) fn missing_from(&self, theirs: &[ItemTag]) -> Vec<&Vec<u8>> {
         let is_covered = |tag: &ItemTag| match theirs {
             [first, .., last] if theirs.len() >= MAX_TAGS && first <= last => {
                 (first.subject..=last.subject).contains(&tag.subject)
             }
-            [first, .., last] if theirs.len() >= MAX_TAGS => tag.subject >= first.subject || tag.subject <= last.subject,
+            [first, .., last] if theirs.len() >= MAX_TAGS => {
+                tag.subject >= first.subject || tag.subject <= last.subject
+            }
             _ => true,
         };
-        let missing = self.items.values().filter(|held| is_covered(&held.tag) && !theirs.contains(&held.tag));
+        let missing = self
+            .items
+            .values()
+            .filter(|held| is_covered(&held.tag) && !theirs.contains(&held.tag));
         missing.map(|held| &held.bytes).collect()
     }
 
     /// The subjects of which this node holds no item.
     pub(crate) fn unknown_subjects(&self, theirs: &[ItemTag]) -> Vec<[u8; 4]> {
         let held: BTreeSet<[u8; 4]> = self.items.values().map(|held| held.tag.subject).collect();
-        theirs.iter().map(|tag| tag.subject).filter(|subject| !held.contains(subject)).collect()
+        theirs
+            .iter()
+            .map(|tag| tag.subject)
+            .filter(|subject| !held.contains(subject))
+            .collect()
     }
 
     /// The items of these subjects.
     pub(crate) fn of_subjects(&self, subjects: &[[u8; 4]]) -> impl Iterator<Item = &Vec<u8>> {
-        self.items.values().filter(|held| subjects.contains(&held.tag.subject)).map(|held| &held.bytes)
+        self.items
+            .values()
+            .filter(|held| subjects.contains(&held.tag.subject))
+            .map(|held| &held.bytes)
     }
 
-    /// Replaces the keyring, and drops items that none of its keys has signed. Returns the nodes whose record was dropped.
+    /// Replaces the keyring, and drops items that none of its keys has signed. Returns the nodes
+    /// whose record was dropped.
     pub(crate) fn set_keyring(&mut self, keyring: Keyring) -> Vec<NodeId> {
         let ids = keyring.key_ids();
         self.keyring = keyring;
@@ -276,8 +349,13 @@ impl Catalog {
         let before: Vec<NodeId> = self.other_records().map(|(node, _)| node).collect();
         // This node signs its own record again.
         let own = self.own;
-        self.items.retain(|node, held| ids.contains(&held.key) || *node == own && held.item.as_record().is_some());
-        before.into_iter().filter(|node| !self.items.contains_key(node)).collect()
+        self.items.retain(|node, held| {
+            ids.contains(&held.key) || *node == own && held.item.as_record().is_some()
+        });
+        before
+            .into_iter()
+            .filter(|node| !self.items.contains_key(node))
+            .collect()
     }
 
     pub(crate) fn keyring(&self) -> &Keyring {
@@ -321,7 +399,11 @@ mod tests {
         fn new() -> Fixture {
             let keyring = Keyring::random();
             let catalog = Catalog::new(NodeId::of("me"), "c".to_owned(), keyring.clone());
-            Fixture { keyring, catalog, now: Instant::now() }
+            Fixture {
+                keyring,
+                catalog,
+                now: Instant::now(),
+            }
         }
 
         fn signed(&self, item: Item) -> SignedItem {
@@ -339,14 +421,25 @@ mod tests {
 
         /// A view of another core member that lists these as live.
         fn hear_view(&mut self, number: u64, live: &[(&str, u64)]) {
-            let live = live.iter().map(|(name, generation)| (NodeId::of(name), *generation)).collect();
+            let live = live
+                .iter()
+                .map(|(name, generation)| (NodeId::of(name), *generation))
+                .collect();
             let author = NodeId::of("author");
-            let merged = self.merge(Item::View(View { live, ..View::new(author, 1, number) }));
-            assert!(matches!(merged, Merged::View { author: by, .. } if by == author), "{merged:?}");
+            let merged = self.merge(Item::View(View {
+                live,
+                ..View::new(author, 1, number)
+            }));
+            assert!(
+                matches!(merged, Merged::View { author: by, .. } if by == author),
+                "{merged:?}"
+            );
         }
 
         fn held(&self, name: &str) -> Option<(u64, u64)> {
-            self.catalog.record(NodeId::of(name)).map(|record| (record.generation, record.version))
+            self.catalog
+                .record(NodeId::of(name))
+                .map(|record| (record.generation, record.version))
         }
     }
 
@@ -354,13 +447,31 @@ mod tests {
     fn the_newest_item_wins_and_is_returned_for_an_older_one() {
         let mut fixture = Fixture::new();
         let cp = NodeId::of("cp");
-        assert_eq!(fixture.merge_record(record("cp", 5, 2, 1)), Merged::Record(cp));
-        assert_eq!(fixture.merge_record(record("cp", 5, 2, 1)), Merged::Unchanged);
+        assert_eq!(
+            fixture.merge_record(record("cp", 5, 2, 1)),
+            Merged::Record(cp)
+        );
+        assert_eq!(
+            fixture.merge_record(record("cp", 5, 2, 1)),
+            Merged::Unchanged
+        );
         let held = fixture.catalog.signed(cp).unwrap().clone();
-        assert_eq!(fixture.merge_record(record("cp", 5, 1, 1)), Merged::Outdated(held.clone()));
-        assert_eq!(fixture.merge_record(record("cp", 4, 99, 1)), Merged::Outdated(held));
-        assert_eq!(fixture.merge_record(record("cp", 5, 3, 1)), Merged::Record(cp));
-        assert_eq!(fixture.merge_record(record("cp", 6, 1, 1)), Merged::Record(cp));
+        assert_eq!(
+            fixture.merge_record(record("cp", 5, 1, 1)),
+            Merged::Outdated(held.clone())
+        );
+        assert_eq!(
+            fixture.merge_record(record("cp", 4, 99, 1)),
+            Merged::Outdated(held)
+        );
+        assert_eq!(
+            fixture.merge_record(record("cp", 5, 3, 1)),
+            Merged::Record(cp)
+        );
+        assert_eq!(
+            fixture.merge_record(record("cp", 6, 1, 1)),
+            Merged::Record(cp)
+        );
         assert_eq!(fixture.held("cp"), Some((6, 1)));
     }
 
@@ -369,14 +480,31 @@ mod tests {
         let (one, other) = (record("cp", 5, 2, 1), record("cp", 5, 2, 2));
         let mut fixtures = [Fixture::new(), Fixture::new()];
         fixtures[1].keyring = fixtures[0].keyring.clone();
-        fixtures[1].catalog = Catalog::new(NodeId::of("me"), "c".to_owned(), fixtures[0].keyring.clone());
-        let (first, second) = (fixtures[0].signed(Item::Record(one)), fixtures[0].signed(Item::Record(other)));
-        for (fixture, order) in fixtures.iter_mut().zip([[&first, &second], [&second, &first]]) {
+        fixtures[1].catalog = Catalog::new(
+            NodeId::of("me"),
+            "c".to_owned(),
+            fixtures[0].keyring.clone(),
+        );
+        let (first, second) = (
+            fixtures[0].signed(Item::Record(one)),
+            fixtures[0].signed(Item::Record(other)),
+        );
+        for (fixture, order) in fixtures
+            .iter_mut()
+            .zip([[&first, &second], [&second, &first]])
+        {
             for signed in [order, order].concat() {
                 let _ = fixture.catalog.merge(fixture.now, &signed.bytes).unwrap();
             }
         }
-        let kept = |fixture: &Fixture| fixture.catalog.record(NodeId::of("cp")).unwrap().gossip.clone();
+        let kept = |fixture: &Fixture| {
+            fixture
+                .catalog
+                .record(NodeId::of("cp"))
+                .unwrap()
+                .gossip
+                .clone()
+        };
         assert_eq!(kept(&fixtures[0]), kept(&fixtures[1]));
     }
 
@@ -385,27 +513,52 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture.merge_record(record("cp", 5, 1, 1));
         fixture.hear_view(1, &[("cp", 5)]);
-        assert_eq!(fixture.merge_record(record("cp", 6, 1, 1)), Merged::Record(NodeId::of("cp")));
+        assert_eq!(
+            fixture.merge_record(record("cp", 6, 1, 1)),
+            Merged::Record(NodeId::of("cp"))
+        );
         fixture.hear_view(2, &[("cp", 6)]);
-        assert_eq!(fixture.merge_record(record("cp", 7, 1, 2)), Merged::Record(NodeId::of("cp")));
+        assert_eq!(
+            fixture.merge_record(record("cp", 7, 1, 2)),
+            Merged::Record(NodeId::of("cp"))
+        );
     }
 
     #[test]
     fn a_removal_covers_records_up_to_its_generation_and_never_expires() {
         let mut fixture = Fixture::new();
         fixture.merge_record(record("cp", 5, 1, 1));
-        let removal = Removal { name: "cp".to_owned(), generation: 5 };
+        let removal = Removal {
+            name: "cp".to_owned(),
+            generation: 5,
+        };
         assert_eq!(
             fixture.merge(Item::Removal(removal.clone())),
-            Merged::Removal { node: NodeId::of("cp"), dropped: Some("cp".to_owned()) }
+            Merged::Removal {
+                node: NodeId::of("cp"),
+                dropped: Some("cp".to_owned())
+            }
         );
         assert_eq!(fixture.held("cp"), None);
         fixture.now += Duration::from_secs(30 * 24 * 3_600);
         let held = fixture.signed(Item::Removal(removal.clone())).bytes;
-        assert_eq!(fixture.merge_record(record("cp", 5, 99, 1)), Merged::Outdated(held));
-        assert_eq!(fixture.merge_record(record("cp", 6, 1, 1)), Merged::Record(NodeId::of("cp")), "it was started again");
-        let older = Removal { generation: 4, ..removal };
-        assert!(matches!(fixture.merge(Item::Removal(older)), Merged::Outdated(_)));
+        assert_eq!(
+            fixture.merge_record(record("cp", 5, 99, 1)),
+            Merged::Outdated(held)
+        );
+        assert_eq!(
+            fixture.merge_record(record("cp", 6, 1, 1)),
+            Merged::Record(NodeId::of("cp")),
+            "it was started again"
+        );
+        let older = Removal {
+            generation: 4,
+            ..removal
+        };
+        assert!(matches!(
+            fixture.merge(Item::Removal(older)),
+            Merged::Outdated(_)
+        ));
         assert_eq!(fixture.held("cp"), Some((6, 1)));
     }
 
@@ -415,11 +568,26 @@ mod tests {
         let own = fixture.signed(Item::Record(record("me", 5, 3, 1)));
         fixture.catalog.set_own(own);
         let below = record("me", 5, 2, 1);
-        assert_eq!(fixture.merge_record(below.clone()), Merged::OwnRecord { record: below, is_ahead: false });
+        assert_eq!(
+            fixture.merge_record(below.clone()),
+            Merged::OwnRecord {
+                record: below,
+                is_ahead: false
+            }
+        );
         let above = record("me", 5, 9, 1);
-        assert_eq!(fixture.merge_record(above.clone()), Merged::OwnRecord { record: above, is_ahead: true });
+        assert_eq!(
+            fixture.merge_record(above.clone()),
+            Merged::OwnRecord {
+                record: above,
+                is_ahead: true
+            }
+        );
         assert_eq!(fixture.held("me"), Some((5, 3)));
-        let removal = Removal { name: "me".to_owned(), generation: 5 };
+        let removal = Removal {
+            name: "me".to_owned(),
+            generation: 5,
+        };
         assert_eq!(fixture.merge(Item::Removal(removal)), Merged::OwnRemoval(5));
     }
 
@@ -428,14 +596,28 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture.merge_record(record("cp", 5, 1, 1));
         fixture.hear_view(1, &[("cp", 5)]);
-        fixture.merge(Item::Removal(Removal { name: "gone".to_owned(), generation: 1 }));
+        fixture.merge(Item::Removal(Removal {
+            name: "gone".to_owned(),
+            generation: 1,
+        }));
         let next = Keyring::random();
-        let both = Keyring::parse(format!("{}{}", next.to_text(), fixture.keyring.to_text()).as_bytes()).unwrap();
+        let both =
+            Keyring::parse(format!("{}{}", next.to_text(), fixture.keyring.to_text()).as_bytes())
+                .unwrap();
         assert_eq!(fixture.catalog.set_keyring(both), Vec::new());
         assert_eq!(fixture.catalog.set_keyring(next), [NodeId::of("cp")]);
-        assert_eq!((fixture.catalog.items().count(), fixture.catalog.valid_views(fixture.now).count()), (0, 0));
         assert_eq!(
-            fixture.catalog.merge(fixture.now, &fixture.signed(Item::Record(record("cp", 6, 1, 1))).bytes),
+            (
+                fixture.catalog.items().count(),
+                fixture.catalog.valid_views(fixture.now).count()
+            ),
+            (0, 0)
+        );
+        assert_eq!(
+            fixture.catalog.merge(
+                fixture.now,
+                &fixture.signed(Item::Record(record("cp", 6, 1, 1))).bytes
+            ),
             Err(ItemError::UnknownKey)
         );
     }
@@ -455,7 +637,10 @@ mod tests {
         assert_eq!(fixture.catalog.digest(), other.digest());
         assert!(
             fixture.catalog.missing_from(&other.tags([7; 8])).is_empty()
-                && fixture.catalog.unknown_subjects(&other.tags([7; 8])).is_empty()
+                && fixture
+                    .catalog
+                    .unknown_subjects(&other.tags([7; 8]))
+                    .is_empty()
         );
         let empty = Catalog::new(NodeId::of("empty"), "c".to_owned(), fixture.keyring.clone());
         let unknown = empty.unknown_subjects(&other.tags([7; 8]));

@@ -1,4 +1,5 @@
-//! The other core members, as chitchat shows them to this core member. The table is empty on a worker.
+//! The other core members, as chitchat shows them to this core member. The table is empty on a
+//! worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,7 +16,8 @@ pub(crate) struct CoreMember {
     pub(crate) addr: SocketAddr,
     pub(crate) live: bool,
     pub(crate) heartbeat: u64,
-    /// When the heartbeat last advanced; [`None`] if it has not since this node started. [`CoreTable::update`] sets it.
+    /// When the heartbeat last advanced; [`None`] if it has not since this node started.
+    /// [`CoreTable::update`] sets it.
     pub(crate) heard: Option<Instant>,
     pub(crate) observations: Vec<Observation>,
     pub(crate) info: Option<AgentInfo>,
@@ -26,8 +28,9 @@ pub(crate) struct CoreMember {
 pub(crate) struct CoreTable(BTreeMap<NodeId, CoreMember>);
 
 impl CoreTable {
-    /// Replaces the members, and returns the previous table. While chitchat `is_settling` after a restart or a stall, it may not
-    /// have heard all members yet, so those that were live stay live.
+    /// Replaces the members, and returns the previous table. While chitchat `is_settling` after a
+    /// restart or a stall, it may not have heard all members yet, so those that were live stay
+    /// live.
     pub(super) fn update(
         &mut self,
         now: Instant,
@@ -45,8 +48,18 @@ impl CoreTable {
         for (node, before) in &self.0 {
             let stays_live = is_settling && before.live;
             // chitchat forgets dead members after a while.
-            if members.get(node).is_none_or(|member| stays_live && !member.live) && catalog.record(*node).is_some() {
-                members.insert(*node, CoreMember { live: stays_live, ..before.clone() });
+            if members
+                .get(node)
+                .is_none_or(|member| stays_live && !member.live)
+                && catalog.record(*node).is_some()
+            {
+                members.insert(
+                    *node,
+                    CoreMember {
+                        live: stays_live,
+                        ..before.clone()
+                    },
+                );
             }
         }
         std::mem::replace(self, CoreTable(members))
@@ -57,21 +70,36 @@ impl CoreTable {
     }
 
     pub(super) fn live_generations(&self) -> BTreeSet<(NodeId, u64)> {
-        self.0.iter().filter(|(_, member)| member.live).map(|(node, member)| (*node, member.generation)).collect()
+        self.0
+            .iter()
+            .filter(|(_, member)| member.live)
+            .map(|(node, member)| (*node, member.generation))
+            .collect()
     }
 
     pub(crate) fn live_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.0.values().filter(|member| member.live).map(|member| member.addr)
+        self.0
+            .values()
+            .filter(|member| member.live)
+            .map(|member| member.addr)
     }
 
     /// The addresses of the members that this node has heard, whether they are still live or not.
     pub(crate) fn heard_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.0.values().filter(|member| member.heard.is_some()).map(|member| member.addr)
+        self.0
+            .values()
+            .filter(|member| member.heard.is_some())
+            .map(|member| member.addr)
     }
 
     /// The observations of live members.
     pub(super) fn observations(&self) -> impl Iterator<Item = Observed<'_>> {
         let live = self.0.values().filter(|member| member.live);
-        live.flat_map(|member| member.observations.iter().map(|seen| (member.addr.ip(), seen)))
+        live.flat_map(|member| {
+            member
+                .observations
+                .iter()
+                .map(|seen| (member.addr.ip(), seen))
+        })
     }
 }

@@ -9,9 +9,16 @@ use rand::rngs::StdRng;
 use tokio::time::Instant;
 
 /// For requests that are expensive, or whose source address may be forged.
-pub(super) const STRICT_LIMIT: Limit = Limit { per_address: 50, total: 5_000 };
-/// For the Reports of workers. The 256 workers behind one NAT can all acknowledge two pushes in a second.
-pub(super) const REPORT_LIMIT: Limit = Limit { per_address: 512, total: 32_768 };
+pub(super) const STRICT_LIMIT: Limit = Limit {
+    per_address: 50,
+    total: 5_000,
+};
+/// For the Reports of workers. The 256 workers behind one NAT can all acknowledge two pushes in a
+/// second.
+pub(super) const REPORT_LIMIT: Limit = Limit {
+    per_address: 512,
+    total: 32_768,
+};
 const WINDOW: Duration = Duration::from_secs(1);
 
 /// Requests in one second.
@@ -33,17 +40,35 @@ pub(super) struct RateLimiter {
 
 impl RateLimiter {
     pub(super) fn new(now: Instant, limit: Limit) -> RateLimiter {
-        RateLimiter { limit, since: now, admitted: HashMap::new(), requests: 0, before: 0 }
+        RateLimiter {
+            limit,
+            since: now,
+            admitted: HashMap::new(),
+            requests: 0,
+            before: 0,
+        }
     }
 
     pub(super) fn admits(&mut self, now: Instant, from: IpAddr, rng: &mut StdRng) -> bool {
         let elapsed = now.saturating_duration_since(self.since);
         if elapsed >= WINDOW {
-            let before = if elapsed < 2 * WINDOW { self.requests } else { 0 };
-            *self = RateLimiter { before, ..RateLimiter::new(now, self.limit) };
+            let before = if elapsed < 2 * WINDOW {
+                self.requests
+            } else {
+                0
+            };
+            *self = RateLimiter {
+                before,
+                ..RateLimiter::new(now, self.limit)
+            };
         }
-        // This check comes first, so that a flood from one address does not use up the limit of all.
-        if self.admitted.get(&from).is_some_and(|admitted| *admitted >= self.limit.per_address) {
+        // This check comes first, so that a flood from one address does not use up the limit of
+        // all.
+        if self
+            .admitted
+            .get(&from)
+            .is_some_and(|admitted| *admitted >= self.limit.per_address)
+        {
             return false;
         }
         self.requests = self.requests.saturating_add(1);
@@ -64,7 +89,12 @@ mod tests {
     fn a_flood_from_one_address_takes_nothing_from_others() {
         let (now, mut rng) = (Instant::now(), rand::make_rng());
         let mut limiter = RateLimiter::new(now, STRICT_LIMIT);
-        assert_eq!((0..20_000).filter(|_| limiter.admits(now, [10, 0, 0, 1].into(), &mut rng)).count(), 50);
+        assert_eq!(
+            (0..20_000)
+                .filter(|_| limiter.admits(now, [10, 0, 0, 1].into(), &mut rng))
+                .count(),
+            50
+        );
         assert!((2..=255).all(|host| limiter.admits(now, [10, 0, 0, host].into(), &mut rng)));
     }
 
@@ -72,7 +102,11 @@ mod tests {
     fn a_flood_from_many_addresses_is_thinned_out() {
         let (now, mut rng) = (Instant::now(), rand::make_rng());
         let mut limiter = RateLimiter::new(now, STRICT_LIMIT);
-        let mut flood = |at| (0..20_000_u32).filter(|host| limiter.admits(at, host.to_be_bytes().into(), &mut rng)).count();
+        let mut flood = |at| {
+            (0..20_000_u32)
+                .filter(|host| limiter.admits(at, host.to_be_bytes().into(), &mut rng))
+                .count()
+        };
         flood(now);
         assert!((4_500..5_500).contains(&flood(now + WINDOW)));
     }

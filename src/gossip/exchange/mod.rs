@@ -1,7 +1,8 @@
 //! Reports and Updates, as a state machine without sockets, tasks, chitchat and a clock.
 //!
-//! The caller passes in each datagram ([`Exchange::receive`]) and that time has passed ([`Exchange::tick`]). Both return the
-//! datagrams to send. Events for the engine wait in an outbox ([`Exchange::next_event`]).
+//! The caller passes in each datagram ([`Exchange::receive`]) and that time has passed
+//! ([`Exchange::tick`]). Both return the datagrams to send. Events for the engine wait in an outbox
+//! ([`Exchange::next_event`]).
 //!
 //! [`Exchange`] only connects its parts. Each part keeps its state private:
 //!
@@ -53,20 +54,22 @@ use self::responder::{ReportClass, Responder};
 use self::summary::Summarizer;
 use self::worker_table::WorkerTable;
 use super::crypto::{DatagramCipher, DatagramKind, Keyring, MAX_PLAINTEXT, OpenedDatagram};
-use super::wire::{AgentInfo, Item, ItemError, MAX_PRIORS, Record, Report, RoundTrip, SignedItem, UNSET, Update, View, low_bits};
+use super::wire::{
+    AgentInfo, Item, ItemError, MAX_PRIORS, Record, Report, RoundTrip, SignedItem, UNSET, Update,
+    View, low_bits,
+};
 use super::{AcceptedRemoval, DropReason, ForgetError, LocalState, SavedState, Stats};
 use crate::engine::event::{AgentState, LocalHealth};
 use crate::engine::{Endpoint, Event, NodeId, policy};
 
-/// A generation that is further ahead of this node's own cannot be genuine. The limit is 1,000 years in milliseconds, because a
-/// node without a clock starts at 1970.
+/// A generation that is further ahead of this node's own cannot be genuine. The limit is 1,000
+/// years in milliseconds, because a node without a clock starts at 1970.
 const MAX_GENERATION_LEAD: u64 = 1_000 * 366 * 24 * 3_600_000;
 /// How often the peer cache is updated without a special reason.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// How soon the peer cache is updated after the summary has changed: workers may have joined.
 const SAVE_DELAY: Duration = Duration::from_secs(5);
-const REMOVED: &str =
-    "this node was removed from the cluster by an administrator: it no longer announces itself; start it again to return";
+const REMOVED: &str = "this node was removed from the cluster by an administrator: it no longer announces itself; start it again to return";
 
 /// A sealed datagram and its destination.
 type Transmit = (SocketAddr, Vec<u8>);
@@ -87,9 +90,11 @@ pub(crate) struct LocalNode {
     pub(crate) state: LocalState,
     /// 0 while this node does not announce itself.
     pub(crate) generation: u64,
-    /// Other nodes know this node by this generation, or have removed it up to this generation. The next generation must be higher.
+    /// Other nodes know this node by this generation, or have removed it up to this generation. The
+    /// next generation must be higher.
     pub(crate) generation_floor: u64,
-    /// An administrator has removed this node while it ran. It stays away until its process is restarted.
+    /// An administrator has removed this node while it ran. It stays away until its process is
+    /// restarted.
     pub(crate) is_removed: bool,
     /// The advertised gossip address.
     pub(crate) addr: Option<SocketAddr>,
@@ -112,13 +117,28 @@ pub(crate) struct Exchange {
 }
 
 impl Exchange {
-    /// All random choices, echoes and cookies derive from `rng`. Only the cipher draws its own nonces.
-    pub(crate) fn new(now: Instant, config: ExchangeConfig, keyring: Keyring, state: LocalState, mut rng: StdRng) -> Exchange {
+    /// All random choices, echoes and cookies derive from `rng`. Only the cipher draws its own
+    /// nonces.
+    pub(crate) fn new(
+        now: Instant,
+        config: ExchangeConfig,
+        keyring: Keyring,
+        state: LocalState,
+        mut rng: StdRng,
+    ) -> Exchange {
         let node = NodeId::of(&config.name);
         Exchange {
             cipher: DatagramCipher::new(&keyring, &config.cluster),
             catalog: Catalog::new(node, config.cluster.clone(), keyring),
-            me: LocalNode { config, node, state, generation: 0, generation_floor: 0, is_removed: false, addr: None },
+            me: LocalNode {
+                config,
+                node,
+                state,
+                generation: 0,
+                generation_floor: 0,
+                is_removed: false,
+                addr: None,
+            },
             reporter: Reporter::new(now, StdRng::from_rng(&mut rng)),
             responder: Responder::new(now, rng),
             workers: WorkerTable::default(),
@@ -153,11 +173,15 @@ impl Exchange {
         self.summarize(now);
     }
 
-    /// Sets the state of this node's apiserver and its observations. Core members get a Report soon if a health state has changed,
-    /// or if the change is `urgent`.
+    /// Sets the state of this node's apiserver and its observations. Core members get a Report soon
+    /// if a health state has changed, or if the change is `urgent`.
     pub(crate) fn publish(&mut self, now: Instant, health: LocalHealth, urgent: bool) {
         let states = |health: &LocalHealth| -> BTreeMap<_, _> {
-            health.observations.iter().map(|seen| (seen.endpoint, seen.state)).collect()
+            health
+                .observations
+                .iter()
+                .map(|seen| (seen.endpoint, seen.state))
+                .collect()
         };
         if urgent || states(&self.me.state.health) != states(&health) {
             self.reporter.report_change(now);
@@ -165,7 +189,8 @@ impl Exchange {
         self.me.state.health = health;
         self.update_record(now, false);
         // A summary visits all workers, and an endpoint can flap with every client connection.
-        self.summarizer.update_within(now, summary::FAILURE_SUMMARY_INTERVAL);
+        self.summarizer
+            .update_within(now, summary::FAILURE_SUMMARY_INTERVAL);
     }
 
     /// Tells other nodes that this agent is about to end.
@@ -195,32 +220,54 @@ impl Exchange {
         true
     }
 
-    /// Sets the other core members as chitchat shows them. See [`CoreTable::update`] for `is_settling`.
-    pub(crate) fn set_core(&mut self, now: Instant, members: BTreeMap<NodeId, CoreMember>, is_settling: bool) {
+    /// Sets the other core members as chitchat shows them. See [`CoreTable::update`] for
+    /// `is_settling`.
+    pub(crate) fn set_core(
+        &mut self,
+        now: Instant,
+        members: BTreeMap<NodeId, CoreMember>,
+        is_settling: bool,
+    ) {
         if self.me.is_removed {
             return;
         }
         let before = self.core.update(now, members, is_settling, &self.catalog);
         let (live_before, live) = (before.live_generations(), self.core.live_generations());
         self.reporter.search_if(now, live.is_empty());
-        self.push_view(now, live_before.symmetric_difference(&live).map(|(node, _)| ViewChange::Member(*node)).collect());
+        self.push_view(
+            now,
+            live_before
+                .symmetric_difference(&live)
+                .map(|(node, _)| ViewChange::Member(*node))
+                .collect(),
+        );
         if live_before != live || !before.observations().eq(self.core.observations()) {
             self.summarize(now);
         }
     }
 
     /// Takes a removal that an administrator has signed, and spreads it.
-    pub(crate) fn forget(&mut self, now: Instant, bytes: &[u8]) -> Result<AcceptedRemoval, ForgetError> {
+    pub(crate) fn forget(
+        &mut self,
+        now: Instant,
+        bytes: &[u8],
+    ) -> Result<AcceptedRemoval, ForgetError> {
         if self.me.is_removed {
             return Err(ForgetError::NotRunning);
         }
         let signed = SignedItem::verify(bytes, self.catalog.keyring(), &self.me.config.cluster)?;
-        let Item::Removal(removal) = signed.item else { return Err(ForgetError::NotARemoval) };
+        let Item::Removal(removal) = signed.item else {
+            return Err(ForgetError::NotARemoval);
+        };
         let node = NodeId::of(&removal.name);
         if node == self.me.node {
             return Err(ForgetError::OwnNode);
         }
-        if self.catalog.record(node).is_some_and(|record| record.generation > removal.generation) {
+        if self
+            .catalog
+            .record(node)
+            .is_some_and(|record| record.generation > removal.generation)
+        {
             return Err(ForgetError::Outdated);
         }
         let is_new = match self.merge(now, bytes)? {
@@ -230,7 +277,11 @@ impl Exchange {
         if is_new {
             self.spread_removal(now, node, bytes);
         }
-        Ok(AcceptedRemoval { name: removal.name, generation: removal.generation, is_new })
+        Ok(AcceptedRemoval {
+            name: removal.name,
+            generation: removal.generation,
+            is_new,
+        })
     }
 
     /// Handles a Report or an Update. Returns the answer for the sender, if there is one.
@@ -266,7 +317,15 @@ impl Exchange {
 
     /// When to call [`Exchange::tick`].
     pub(crate) fn next_tick(&self) -> Option<Instant> {
-        [self.next_report(), self.pushes.next(), self.summarizer.due(), self.workers.next_expiry()].into_iter().flatten().min()
+        [
+            self.next_report(),
+            self.pushes.next(),
+            self.summarizer.due(),
+            self.workers.next_expiry(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     pub(crate) fn has_events(&self) -> bool {
@@ -284,14 +343,17 @@ impl Exchange {
             SavedState {
                 cluster_size: self.summarizer.summary().cluster_size,
                 items: self.catalog.items().cloned().collect(),
-                peer_addrs: self.reporter.addresses_to_save(self.workers.oldest_addresses()),
+                peer_addrs: self
+                    .reporter
+                    .addresses_to_save(self.workers.oldest_addresses()),
                 cookies: self.reporter.cookies(),
                 workers: self.workers.to_restore().collect(),
             }
         })
     }
 
-    /// Merges a signed item from a message that may be a replay, unless its sender has used up its share of signature checks.
+    /// Merges a signed item from a message that may be a replay, unless its sender has used up its
+    /// share of signature checks.
     pub(crate) fn merge_limited(&mut self, now: Instant, sender: SocketAddr, bytes: &[u8]) {
         if self.responder.admits_unproven(now, sender) {
             let _ = self.merge(now, bytes);
@@ -300,7 +362,10 @@ impl Exchange {
 
     /// Merges a signed item, whichever way it came, and acts on the result.
     pub(crate) fn merge(&mut self, now: Instant, bytes: &[u8]) -> Result<Merged, ItemError> {
-        let merged = self.catalog.merge(now, bytes).inspect_err(|error| self.stats.count_drop(error.reason()))?;
+        let merged = self
+            .catalog
+            .merge(now, bytes)
+            .inspect_err(|error| self.stats.count_drop(error.reason()))?;
         match &merged {
             Merged::Unchanged | Merged::Outdated(_) | Merged::View { .. } => {}
             Merged::Full => self.stats.count_drop(DropReason::TableFull),
@@ -309,7 +374,11 @@ impl Exchange {
                     self.outbox.put_record(record, self.me.addr, &self.stats);
                 }
                 self.catalog_changed(now);
-                if self.workers.iter().any(|worker| worker.unreachable.contains(node)) {
+                if self
+                    .workers
+                    .iter()
+                    .any(|worker| worker.unreachable.contains(node))
+                {
                     self.pushes.begin(now, *node, Audience::Unreached);
                 }
             }
@@ -320,12 +389,21 @@ impl Exchange {
                 self.outbox.put(Event::NodeRemoved { node: *node });
                 self.catalog_changed(now);
             }
-            // Either another machine has signed it, or this machine did before it moved. Only asking there can tell.
-            Merged::OwnRecord { record, .. } if self.me.addr.is_some_and(|own| record.gossip.first() != Some(&own)) => {
+            // Either another machine has signed it, or this machine did before it moved. Only
+            // asking there can tell.
+            Merged::OwnRecord { record, .. }
+                if self
+                    .me
+                    .addr
+                    .is_some_and(|own| record.gossip.first() != Some(&own)) =>
+            {
                 self.names.suspect(now, record);
             }
             // This node's disk was restored, or its clock went back.
-            Merged::OwnRecord { record, is_ahead: true } => self.raise_floor(record.generation),
+            Merged::OwnRecord {
+                record,
+                is_ahead: true,
+            } => self.raise_floor(record.generation),
             Merged::OwnRecord { .. } => {}
             Merged::OwnRemoval(generation) => {
                 self.raise_floor(*generation);
@@ -365,23 +443,36 @@ impl Exchange {
         if self.me.config.core {
             return self.core.get(node).is_some_and(|member| member.live);
         }
-        // The last view of a dead member still lists all members that have died since, so only authors that answer count.
+        // The last view of a dead member still lists all members that have died since, so only
+        // authors that answer count.
         let unreachable = self.reporter.unreachable();
-        let mut views = self.catalog.valid_views(now).filter(|view| view.author != node && !unreachable.contains(&view.author));
-        self.reporter.answers(node) || (views.any(|view| view.lists(node)) && !self.reporter.is_reported_gone(node))
+        let mut views = self
+            .catalog
+            .valid_views(now)
+            .filter(|view| view.author != node && !unreachable.contains(&view.author));
+        self.reporter.answers(node)
+            || (views.any(|view| view.lists(node)) && !self.reporter.is_reported_gone(node))
     }
 
-    /// Whether a core member answers this worker, or this core member hears any other node; and the address that has answered
-    /// within `recent`.
+    /// Whether a core member answers this worker, or this core member hears any other node; and the
+    /// address that has answered within `recent`.
     pub(crate) fn answered(&self, now: Instant, recent: Duration) -> (bool, Option<SocketAddr>) {
-        let recently = self.reporter.last_answer().filter(|(at, _)| now < *at + recent).map(|(_, by)| by);
+        let recently = self
+            .reporter
+            .last_answer()
+            .filter(|(at, _)| now < *at + recent)
+            .map(|(_, by)| by);
         let hears_others = self.me.config.core && (!self.workers.is_empty() || recently.is_some());
         (hears_others || !self.reporter.is_searching(), recently)
     }
 
-    /// Addresses of nodes that may know the core: seeds, samples, the cache and records, without this node's own.
+    /// Addresses of nodes that may know the core: seeds, samples, the cache and records, without
+    /// this node's own.
     pub(crate) fn known_addresses(&self) -> BTreeSet<SocketAddr> {
-        let known = self.reporter.addresses().chain(self.catalog.gossip_addresses());
+        let known = self
+            .reporter
+            .addresses()
+            .chain(self.catalog.gossip_addresses());
         known.filter(|addr| Some(*addr) != self.me.addr).collect()
     }
 
@@ -397,7 +488,9 @@ impl Exchange {
 
     /// Sentences about a name conflict and about this node's removal.
     pub(crate) fn notes(&self) -> impl Iterator<Item = String> + use<> {
-        self.name_conflict().into_iter().chain(self.me.is_removed.then(|| REMOVED.to_owned()))
+        self.name_conflict()
+            .into_iter()
+            .chain(self.me.is_removed.then(|| REMOVED.to_owned()))
     }
 
     fn handle_report(
@@ -409,13 +502,25 @@ impl Exchange {
         let report = Report::decode(&datagram.plaintext).ok_or(DropReason::Malformed)?;
         let has_own_name = report.node == self.me.node;
         // A Report that this node sent to another address of its own machine comes back as well.
-        let is_own = (report.generation, Some(from)) == (self.me.generation, self.me.addr) || self.reporter.awaits(report.echo);
+        let is_own = (report.generation, Some(from)) == (self.me.generation, self.me.addr)
+            || self.reporter.awaits(report.echo);
         if has_own_name && is_own {
             return Err(DropReason::Own);
         }
         let cookie = self.responder.cookie_for(now, from);
-        let mut update = Update { echo: report.echo, cookie, ..Update::new(self.me.node, self.me.config.core, from) };
-        let class = self.responder.classify(now, from, &report, datagram.key, &self.me, &mut self.workers);
+        let mut update = Update {
+            echo: report.echo,
+            cookie,
+            ..Update::new(self.me.node, self.me.config.core, from)
+        };
+        let class = self.responder.classify(
+            now,
+            from,
+            &report,
+            datagram.key,
+            &self.me,
+            &mut self.workers,
+        );
         match class {
             ReportClass::Replayed => return Err(DropReason::Replayed),
             ReportClass::Unproven | ReportClass::Untracked => {}
@@ -435,7 +540,8 @@ impl Exchange {
         }
         update.digest = self.catalog.digest();
         let is_in_sync = report.digest == update.digest;
-        // By default the answer is no longer than the Report, because the source address may be a victim's.
+        // By default the answer is no longer than the Report, because the source address may be a
+        // victim's.
         let mut limit = datagram.plaintext.len();
         if class.gets_full_answer() {
             limit = MAX_PLAINTEXT;
@@ -447,46 +553,72 @@ impl Exchange {
             }
             if report.info.is_some() || self.workers.sample_is_due(now, from, report.node) {
                 let priors = summary::priors_for(self, from).into_iter().take(MAX_PRIORS);
-                update.priors = priors.map(|(endpoint, rtt)| RoundTrip::new(endpoint, rtt)).collect();
+                update.priors = priors
+                    .map(|(endpoint, rtt)| RoundTrip::new(endpoint, rtt))
+                    .collect();
                 update.sample = self.responder.sample(now, from, &self.workers);
             }
         }
         let own_addr = self.me.addr.filter(|_| has_own_name);
-        update.proof = own_addr.and_then(|addr| name_watch::proof(self.catalog.keyring(), datagram.key, addr, report.echo));
+        update.proof = own_addr.and_then(|addr| {
+            name_watch::proof(self.catalog.keyring(), datagram.key, addr, report.echo)
+        });
         update.wanted = self.catalog.unknown_subjects(&report.tags);
         update.view = self.view(now);
-        let missing = if is_in_sync { Vec::new() } else { self.catalog.missing_from(&report.tags) };
-        let plaintext = update.encode_with(missing, limit).ok_or(DropReason::Oversized)?;
-        Ok(self.cipher.seal_with(datagram.key, DatagramKind::Update, &plaintext))
+        let missing = if is_in_sync {
+            Vec::new()
+        } else {
+            self.catalog.missing_from(&report.tags)
+        };
+        let plaintext = update
+            .encode_with(missing, limit)
+            .ok_or(DropReason::Oversized)?;
+        Ok(self
+            .cipher
+            .seal_with(datagram.key, DatagramKind::Update, &plaintext))
     }
 
     /// Merges the signed items of a Report.
     fn take_items(&mut self, now: Instant, items: &[Vec<u8>]) {
         for item in items {
             match self.merge(now, item) {
-                // This may be the only core member that the worker tells of a removal. If no record was dropped, the removal is
-                // probably known everywhere else.
-                Ok(Merged::Removal { node, dropped: Some(_) }) => self.spread_removal(now, node, item),
+                // This may be the only core member that the worker tells of a removal. If no record
+                // was dropped, the removal is probably known everywhere else.
+                Ok(Merged::Removal {
+                    node,
+                    dropped: Some(_),
+                }) => self.spread_removal(now, node, item),
                 Err(ItemError::Forged) => return,
                 _ => {}
             }
         }
     }
 
-    fn handle_update(&mut self, now: Instant, from: SocketAddr, datagram: &OpenedDatagram) -> Result<(), DropReason> {
+    fn handle_update(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        datagram: &OpenedDatagram,
+    ) -> Result<(), DropReason> {
         let update = Update::decode(&datagram.plaintext).ok_or(DropReason::Malformed)?;
         let is_push = update.echo == UNSET;
-        // Signatures are expensive to check. A limit for the addresses of core members would let replays displace their pushes.
-        if is_push && !self.catalog.names_address(from) && !self.responder.admits_unproven(now, from) {
+        // Signatures are expensive to check. A limit for the addresses of core members would let
+        // replays displace their pushes.
+        if is_push
+            && !self.catalog.names_address(from)
+            && !self.responder.admits_unproven(now, from)
+        {
             return Err(DropReason::Limited);
         }
         let answered = self.reporter.answered(now, &update);
         if update.node == self.me.node {
-            // The sender has this node's name and has answered its Report, so it is another machine.
+            // The sender has this node's name and has answered its Report, so it is another
+            // machine.
             let asked = answered.ok_or(DropReason::Own)?.to;
             self.name_is_used_at(now, from);
             if update.proof.is_some()
-                && update.proof == name_watch::proof(self.catalog.keyring(), datagram.key, asked, update.echo)
+                && update.proof
+                    == name_watch::proof(self.catalog.keyring(), datagram.key, asked, update.echo)
             {
                 self.names.proven(asked);
                 self.update_record(now, false);
@@ -500,14 +632,18 @@ impl Exchange {
         items.extend(self.catalog.of_subjects(&update.wanted).cloned());
         if let Some(report) = answered {
             self.take_answer(now, from, &update, &report);
-            // The Report left out the tags of this node's items, because the sender was assumed to hold the same items.
-            let is_out_of_sync = report.assumed_digest.is_some_and(|assumed| assumed != update.digest);
+            // The Report left out the tags of this node's items, because the sender was assumed to
+            // hold the same items.
+            let is_out_of_sync = report
+                .assumed_digest
+                .is_some_and(|assumed| assumed != update.digest);
             let needs_tags = is_out_of_sync && self.catalog.digest() != update.digest;
             if !items.is_empty() || update.more || needs_tags {
                 self.reporter.follow_up(now, update.node, items, has_news);
             }
         } else {
-            self.reporter.pushed(now, update.node, update.digest, items, has_news);
+            self.reporter
+                .pushed(now, update.node, update.digest, items, has_news);
         }
         // The summary of a core member comes from Reports only.
         if !self.me.config.core {
@@ -516,7 +652,8 @@ impl Exchange {
         Ok(())
     }
 
-    /// Merges the signed items of an Update. Returns the items of which the sender has an older version, and whether there was news.
+    /// Merges the signed items of an Update. Returns the items of which the sender has an older
+    /// version, and whether there was news.
     fn take_update_items(&mut self, now: Instant, update: &Update) -> (Vec<Vec<u8>>, bool) {
         // A core member sees for itself which members are live.
         let view = Some(&update.view).filter(|view| !view.is_empty() && !self.me.config.core);
@@ -526,8 +663,10 @@ impl Exchange {
                 Ok(Merged::Record(_) | Merged::Removal { .. }) => has_news = true,
                 Ok(Merged::Outdated(held)) => newer.push(held),
                 Ok(Merged::View { author, before }) => {
-                    // A push with a newer view is no replay. Its sender repeats it until it gets an ack, news or not.
-                    has_news |= self.compare_view(now, author, before) || update.echo == UNSET && author == update.node;
+                    // A push with a newer view is no replay. Its sender repeats it until it gets an
+                    // ack, news or not.
+                    has_news |= self.compare_view(now, author, before)
+                        || update.echo == UNSET && author == update.node;
                 }
                 Err(ItemError::Forged) => break,
                 _ => {}
@@ -536,12 +675,23 @@ impl Exchange {
         (newer, has_news)
     }
 
-    /// Compares a core member's new view with its last view. Returns whether the core has changed, or an endpoint has begun to fail.
+    /// Compares a core member's new view with its last view. Returns whether the core has changed,
+    /// or an endpoint has begun to fail.
     fn compare_view(&mut self, now: Instant, author: NodeId, before: Option<View>) -> bool {
         // Views of different authors are not compared: they differ while the core is partitioned.
-        let (Some(before), Some(view)) = (before, self.catalog.view(author)) else { return true };
-        let mut has_news = view.failing.iter().any(|endpoint| !before.failing.contains(endpoint));
-        for (node, _) in before.live.iter().chain(&view.live).filter(|(node, _)| before.lists(*node) != view.lists(*node)) {
+        let (Some(before), Some(view)) = (before, self.catalog.view(author)) else {
+            return true;
+        };
+        let mut has_news = view
+            .failing
+            .iter()
+            .any(|endpoint| !before.failing.contains(endpoint));
+        for (node, _) in before
+            .live
+            .iter()
+            .chain(&view.live)
+            .filter(|(node, _)| before.lists(*node) != view.lists(*node))
+        {
             self.reporter.set_listed(now, *node, view.lists(*node));
             has_news = true;
         }
@@ -553,9 +703,11 @@ impl Exchange {
         if let Some(addr) = update.namesake {
             self.name_is_used_at(now, addr);
         }
-        // Any holder of a reader keyring can answer a search, so only a core member at its signed address is believed here.
+        // Any holder of a reader keyring can answer a search, so only a core member at its signed
+        // address is believed here.
         if report.node.is_some() {
-            self.reporter.set_behind_nat(now, self.me.addr != Some(update.seen));
+            self.reporter
+                .set_behind_nat(now, self.me.addr != Some(update.seen));
             self.reporter.learn_addresses(&update.sample);
             self.raise_floor(update.generation_floor);
         }
@@ -564,7 +716,12 @@ impl Exchange {
     }
 
     fn next_report(&self) -> Option<Instant> {
-        self.reporter.next().into_iter().chain(self.names.next()).min().filter(|_| self.me.generation > 0)
+        self.reporter
+            .next()
+            .into_iter()
+            .chain(self.names.next())
+            .min()
+            .filter(|_| self.me.generation > 0)
     }
 
     fn seal_report(&self, due: DueReport) -> Option<Transmit> {
@@ -572,20 +729,39 @@ impl Exchange {
         let mut report = Report {
             core: self.me.config.core,
             behind_nat: self.reporter.is_behind_nat(),
-            next_within_s: if self.me.state.agent == AgentState::Leaving { 0 } else { due.next_within_s },
+            next_within_s: if self.me.state.agent == AgentState::Leaving {
+                0
+            } else {
+                due.next_within_s
+            },
             cookie: due.cookie,
             echo: due.echo,
             digest,
-            view: due.node.and_then(|node| self.catalog.view(node)).map_or(0, |view| low_bits(view.number)),
-            tags: if due.assumed_digest == Some(digest) { Vec::new() } else { self.catalog.tags(due.echo) },
-            observations: self.me.state.health.observations.iter().map(Into::into).collect(),
+            view: due
+                .node
+                .and_then(|node| self.catalog.view(node))
+                .map_or(0, |view| low_bits(view.number)),
+            tags: if due.assumed_digest == Some(digest) {
+                Vec::new()
+            } else {
+                self.catalog.tags(due.echo)
+            },
+            observations: self
+                .me
+                .state
+                .health
+                .observations
+                .iter()
+                .map(Into::into)
+                .collect(),
             unreachable: self.reporter.unreachable(),
             info: due.with_info.then(|| self.info()),
             items: due.items,
             acknowledges: due.acknowledges,
             ..Report::new(self.me.node, self.me.generation, due.sequence)
         };
-        // A core member reports only to find other members or a namesake. The receiver learns of it by its record.
+        // A core member reports only to find other members or a namesake. The receiver learns of it
+        // by its record.
         report.items.extend(self.catalog.own().cloned());
         // Items that do not fit come with a later Report.
         loop {
@@ -600,21 +776,53 @@ impl Exchange {
     }
 
     fn due_pushes(&mut self, now: Instant) -> Vec<Transmit> {
-        let batch = self.pushes.due(now, self.me.node, &self.catalog, &self.core, &mut self.workers);
-        let Some((receivers, items)) = batch else { return Vec::new() };
+        let batch = self.pushes.due(
+            now,
+            self.me.node,
+            &self.catalog,
+            &self.core,
+            &mut self.workers,
+        );
+        let Some((receivers, items)) = batch else {
+            return Vec::new();
+        };
         let (digest, view) = (self.catalog.digest(), self.view(now));
         let seal = |(to, key)| {
-            let mut update = Update { digest, view: view.clone(), ..Update::new(self.me.node, true, to) };
-            Some((to, self.cipher.seal_with(key, DatagramKind::Update, &update.encode_with(&items, MAX_PLAINTEXT)?)?))
+            let mut update = Update {
+                digest,
+                view: view.clone(),
+                ..Update::new(self.me.node, true, to)
+            };
+            Some((
+                to,
+                self.cipher.seal_with(
+                    key,
+                    DatagramKind::Update,
+                    &update.encode_with(&items, MAX_PLAINTEXT)?,
+                )?,
+            ))
         };
         receivers.into_iter().filter_map(seal).collect()
     }
 
-    /// Signs and pushes this core member's record if its content has changed, or if this node `has_new_keys`.
+    /// Signs and pushes this core member's record if its content has changed, or if this node
+    /// `has_new_keys`.
     fn update_record(&mut self, now: Instant, has_new_keys: bool) {
-        let LocalNode { config, node, state, generation, addr, .. } = &self.me;
-        let Some(addr) = addr.filter(|_| config.core && *generation > 0) else { return };
-        let last = self.catalog.record(*node).filter(|last| last.generation == *generation);
+        let LocalNode {
+            config,
+            node,
+            state,
+            generation,
+            addr,
+            ..
+        } = &self.me;
+        let Some(addr) = addr.filter(|_| config.core && *generation > 0) else {
+            return;
+        };
+        let last = self
+            .catalog
+            .record(*node)
+            .filter(|last| last.generation == *generation);
         let mut record = Record {
             name: config.name.clone(),
             generation: *generation,
@@ -622,31 +830,53 @@ impl Exchange {
             role: state.role,
             agent: state.agent,
             apiserver: state.health.apiserver,
-            endpoints: state.endpoints.iter().copied().map(Endpoint::from).collect(),
+            endpoints: state
+                .endpoints
+                .iter()
+                .copied()
+                .map(Endpoint::from)
+                .collect(),
             gossip: vec![addr],
         };
-        // Other nodes hold one record for each name. While two machines have this name, each record names the addresses of both.
+        // Other nodes hold one record for each name. While two machines have this name, each record
+        // names the addresses of both.
         if let Some(namesake) = self.names.namesake() {
-            record.endpoints.extend(namesake.endpoints.iter().filter(|theirs| !state.endpoints.contains(&theirs.addr())));
+            record.endpoints.extend(
+                namesake
+                    .endpoints
+                    .iter()
+                    .filter(|theirs| !state.endpoints.contains(&theirs.addr())),
+            );
             record.gossip.extend(namesake.gossip.first());
         }
         record.endpoints.truncate(policy::MAX_ENDPOINTS_PER_MEMBER);
         if has_new_keys || last != Some(&record) {
-            self.sign_record(now, Record { version: record.version + 1, ..record });
+            self.sign_record(
+                now,
+                Record {
+                    version: record.version + 1,
+                    ..record
+                },
+            );
         }
     }
 
     fn sign_record(&mut self, now: Instant, record: Record) {
-        let Some(signed) = Item::Record(record).sign(self.catalog.keyring(), &self.me.config.cluster) else {
-            return error!("this node's record cannot be signed, or does not fit; the last one stays published");
+        let Some(signed) =
+            Item::Record(record).sign(self.catalog.keyring(), &self.me.config.cluster)
+        else {
+            return error!(
+                "this node's record cannot be signed, or does not fit; the last one stays published"
+            );
         };
         self.catalog.set_own(signed);
         self.summarizer.renew_view();
         self.pushes.begin(now, self.me.node, Audience::Everyone);
     }
 
-    /// A core member pushes a new removal to all nodes. A worker delivers it to one core member. Nodes that miss it learn of it
-    /// later: core members by chitchat, workers by the digest in their next Report.
+    /// A core member pushes a new removal to all nodes. A worker delivers it to one core member.
+    /// Nodes that miss it learn of it later: core members by chitchat, workers by the digest in
+    /// their next Report.
     fn spread_removal(&mut self, now: Instant, node: NodeId, removal: &[u8]) {
         if self.me.config.core {
             self.pushes.begin(now, node, Audience::Everyone);
@@ -660,12 +890,16 @@ impl Exchange {
         self.save_due = now;
         // A worker reports to every core member. Core members hear each other by chitchat.
         if !self.me.config.core {
-            let core = self.catalog.other_records().filter_map(|(node, record)| Some((node, *record.gossip.first()?)));
+            let core = self
+                .catalog
+                .other_records()
+                .filter_map(|(node, record)| Some((node, *record.gossip.first()?)));
             self.reporter.set_core(now, &core.collect());
         }
     }
 
-    /// The next generation of this node must be above this generation, unless that is too high to be genuine.
+    /// The next generation of this node must be above this generation, unless that is too high to
+    /// be genuine.
     fn raise_floor(&mut self, generation: u64) {
         if generation.saturating_sub(self.me.generation) < MAX_GENERATION_LEAD {
             self.me.generation_floor = self.me.generation_floor.max(generation);
@@ -673,8 +907,11 @@ impl Exchange {
     }
 
     fn summarize(&mut self, now: Instant) {
-        let summary =
-            if self.me.config.core { summary::of_reports(self) } else { self.summarizer.of_views(self.catalog.valid_views(now)) };
+        let summary = if self.me.config.core {
+            summary::of_reports(self)
+        } else {
+            self.summarizer.of_views(self.catalog.valid_views(now))
+        };
         let before = self.summarizer.replace(now, summary.clone());
         if summary == before {
             return;
@@ -682,36 +919,47 @@ impl Exchange {
         self.reporter.set_cluster_size(summary.cluster_size);
         self.catalog.set_report_interval(self.reporter.interval());
         self.save_due = self.save_due.min(now + SAVE_DELAY);
-        // Workers probe an endpoint that begins to fail. An endpoint that this node does not know may be invented.
+        // Workers probe an endpoint that begins to fail. An endpoint that this node does not know
+        // may be invented.
         let known = summary::known_endpoints(self);
-        let begun = summary.failing_in_view.difference(&before.failing_in_view).filter(|endpoint| known.contains(endpoint));
+        let begun = summary
+            .failing_in_view
+            .difference(&before.failing_in_view)
+            .filter(|endpoint| known.contains(endpoint));
         self.push_view(now, begun.copied().map(ViewChange::Endpoint).collect());
         self.outbox.put_summary(&before, summary);
     }
 
     /// This core member's signed view; empty on a worker.
     fn view(&mut self, now: Instant) -> Vec<u8> {
-        self.summarizer.view(now, &self.me, &self.core, self.catalog.keyring())
+        self.summarizer
+            .view(now, &self.me, &self.core, self.catalog.keyring())
     }
 
     fn push_view(&mut self, now: Instant, changes: BTreeSet<ViewChange>) {
         if !changes.is_empty() {
-            self.pushes.push_view(now, self.summarizer.renew_view(), changes);
+            self.pushes
+                .push_view(now, self.summarizer.renew_view(), changes);
         }
     }
 
-    /// Returns the Report that asks whether another machine uses this node's name, if such a question is due.
+    /// Returns the Report that asks whether another machine uses this node's name, if such a
+    /// question is due.
     fn watch_name(&mut self, now: Instant) -> Option<DueReport> {
         match self.names.due(now)? {
             NameStep::Ask(addr) => return Some(self.reporter.ask(now, addr)),
             NameStep::RivalGone { generation } if self.me.config.core => {
-                // Other nodes keep the record with the highest generation, so this node has to get above its former self.
+                // Other nodes keep the record with the highest generation, so this node has to get
+                // above its former self.
                 self.raise_floor(generation);
                 self.update_record(now, false);
             }
             NameStep::RivalGone { .. } => {}
             NameStep::ConflictOver => {
-                info!(node = self.me.config.name, "no other machine has the name of this node any more");
+                info!(
+                    node = self.me.config.name,
+                    "no other machine has the name of this node any more"
+                );
                 self.stats.name_conflict.set(0);
             }
         }
@@ -730,6 +978,8 @@ impl Exchange {
 
     fn name_conflict(&self) -> Option<String> {
         let (name, ours, theirs) = (&self.me.config.name, self.me.addr?, self.names.conflict()?);
-        Some(format!("two machines have the name {name}: this one at {ours}, the other at {theirs}; rename one"))
+        Some(format!(
+            "two machines have the name {name}: this one at {ours}, the other at {theirs}; rename one"
+        ))
     }
 }

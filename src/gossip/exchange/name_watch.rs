@@ -1,15 +1,17 @@
 //! Detects another machine with this node's name.
 //!
-//! There is one rule: **a name is in conflict while a second address keeps using it in Reports and their answers.** Cookies and
-//! echoes show that such a datagram is no replay. Two workers never talk to each other, so the core member that hears both
-//! tells them ([`Update::namesake`](crate::gossip::wire::Update::namesake)). Both machines report the conflict, and both go on.
+//! There is one rule: **a name is in conflict while a second address keeps using it in Reports and
+//! their answers.** Cookies and echoes show that such a datagram is no replay. Two workers never
+//! talk to each other, so the core member that hears both tells them
+//! ([`Update::namesake`](crate::gossip::wire::Update::namesake)). Both machines report the
+//! conflict, and both go on.
 //!
-//! A record with this node's name and another address shows no conflict, because this machine may have signed it before it
-//! moved. It only makes its author a *rival*, to which this node sends Reports. If none is answered, the rival was this node's
-//! former self.
+//! A record with this node's name and another address shows no conflict, because this machine may
+//! have signed it before it moved. It only makes its author a *rival*, to which this node sends
+//! Reports. If none is answered, the rival was this node's former self.
 //!
-//! Any holder of a reader keyring can use any name. So a conflict changes only what this node logs, unless the answer contains a
-//! [`proof`] that its sender holds the full keyring.
+//! Any holder of a reader keyring can use any name. So a conflict changes only what this node logs,
+//! unless the answer contains a [`proof`] that its sender holds the full keyring.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -21,7 +23,8 @@ use crate::gossip::wire::Echo;
 use crate::gossip::{KeyId, Keyring};
 
 const QUESTION_INTERVAL: Duration = Duration::from_millis(500);
-/// A rival is gone after so many questions in a row without a proof. With 30% loss in each direction, 1 in 800 series is lost.
+/// A rival is gone after so many questions in a row without a proof. With 30% loss in each
+/// direction, 1 in 800 series is lost.
 const MAX_UNANSWERED: u32 = 10;
 /// A name conflict is over when there has been no sign of the other machine for this time.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,27 +56,45 @@ struct Rival {
 impl NameWatch {
     /// Another machine has used this node's name. Returns whether a conflict begins.
     pub(super) fn used_at(&mut self, now: Instant, addr: SocketAddr) -> bool {
-        self.conflict.replace((addr, now + CONFLICT_TIMEOUT)).is_none()
+        self.conflict
+            .replace((addr, now + CONFLICT_TIMEOUT))
+            .is_none()
     }
 
-    /// Takes a record with this node's name and another address. Only the newest such record counts, so that replays of older
-    /// records cannot displace it.
+    /// Takes a record with this node's name and another address. Only the newest such record
+    /// counts, so that replays of older records cannot displace it.
     pub(super) fn suspect(&mut self, now: Instant, record: &Record) {
         match &mut self.rival {
-            Some(rival) if (record.generation, record.version) <= (rival.record.generation, rival.record.version) => {}
-            Some(rival) if rival.record.gossip.first() == record.gossip.first() => rival.record = record.clone(),
-            _ => self.rival = Some(Rival { record: record.clone(), next_question: now, unanswered: 0, is_proven: false }),
+            Some(rival)
+                if (record.generation, record.version)
+                    <= (rival.record.generation, rival.record.version) => {}
+            Some(rival) if rival.record.gossip.first() == record.gossip.first() => {
+                rival.record = record.clone()
+            }
+            _ => {
+                self.rival = Some(Rival {
+                    record: record.clone(),
+                    next_question: now,
+                    unanswered: 0,
+                    is_proven: false,
+                })
+            }
         }
     }
 
     /// A question to this address was answered with a valid [`proof`].
     pub(super) fn proven(&mut self, addr: SocketAddr) {
-        if let Some(rival) = self.rival.as_mut().filter(|rival| rival.record.gossip.first() == Some(&addr)) {
+        if let Some(rival) = self
+            .rival
+            .as_mut()
+            .filter(|rival| rival.record.gossip.first() == Some(&addr))
+        {
             (rival.unanswered, rival.is_proven) = (0, true);
         }
     }
 
-    /// For a new keyring: a removed key may have signed the rival's record. A real machine sends its record again.
+    /// For a new keyring: a removed key may have signed the rival's record. A real machine sends
+    /// its record again.
     pub(super) fn forget_rival(&mut self) {
         self.rival = None;
     }
@@ -82,17 +103,26 @@ impl NameWatch {
         if self.conflict.take_if(|(_, over)| now >= *over).is_some() {
             return Some(NameStep::ConflictOver);
         }
-        let rival = self.rival.as_mut().filter(|rival| now >= rival.next_question)?;
+        let rival = self
+            .rival
+            .as_mut()
+            .filter(|rival| now >= rival.next_question)?;
         (rival.next_question, rival.unanswered) = (now + QUESTION_INTERVAL, rival.unanswered + 1);
         match rival.record.gossip.first() {
             Some(addr) if rival.unanswered <= MAX_UNANSWERED => Some(NameStep::Ask(*addr)),
-            _ => Some(NameStep::RivalGone { generation: self.rival.take()?.record.generation }),
+            _ => Some(NameStep::RivalGone {
+                generation: self.rival.take()?.record.generation,
+            }),
         }
     }
 
     /// When to call [`NameWatch::due`].
     pub(super) fn next(&self) -> Option<Instant> {
-        self.rival.iter().map(|rival| rival.next_question).chain(self.conflict.map(|(_, over)| over)).min()
+        self.rival
+            .iter()
+            .map(|rival| rival.next_question)
+            .chain(self.conflict.map(|(_, over)| over))
+            .min()
     }
 
     /// The address of the other machine, during a conflict.
@@ -102,13 +132,30 @@ impl NameWatch {
 
     /// The record of a core member that has this node's name, and has proven that it runs.
     pub(super) fn namesake(&self) -> Option<&Record> {
-        self.rival.as_ref().filter(|rival| rival.is_proven).map(|rival| &rival.record)
+        self.rival
+            .as_ref()
+            .filter(|rival| rival.is_proven)
+            .map(|rival| &rival.record)
     }
 }
 
-/// A keyed hash that shows that the holder of a full keyring who advertises `addr` has received the Report with this echo. The
-/// address keeps an attacker from getting the proof from another core member. [`None`] with a reader keyring.
-pub(super) fn proof(keyring: &Keyring, key: KeyId, addr: SocketAddr, echo: Echo) -> Option<[u8; 8]> {
-    let key = keyring.keys().iter().find(|candidate| candidate.id() == key)?;
-    key.derive_core("name proof 1", &format!("{addr} {}", u64::from_be_bytes(echo)))?.first_chunk().copied()
+/// A keyed hash that shows that the holder of a full keyring who advertises `addr` has received the
+/// Report with this echo. The address keeps an attacker from getting the proof from another core
+/// member. [`None`] with a reader keyring.
+pub(super) fn proof(
+    keyring: &Keyring,
+    key: KeyId,
+    addr: SocketAddr,
+    echo: Echo,
+) -> Option<[u8; 8]> {
+    let key = keyring
+        .keys()
+        .iter()
+        .find(|candidate| candidate.id() == key)?;
+    key.derive_core(
+        "name proof 1",
+        &format!("{addr} {}", u64::from_be_bytes(echo)),
+    )?
+    .first_chunk()
+    .copied()
 }

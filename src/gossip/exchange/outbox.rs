@@ -1,5 +1,6 @@
-//! Events that the engine has not received yet. A later event replaces an earlier event of the same kind about the same node. So an
-//! engine that is slow for a while gets the present state, and the outbox cannot grow beyond the size of the catalog.
+//! Events that the engine has not received yet. A later event replaces an earlier event of the same
+//! kind about the same node. So an engine that is slow for a while gets the present state, and the
+//! outbox cannot grow beyond the size of the catalog.
 
 use std::collections::VecDeque;
 use std::mem::discriminant;
@@ -15,34 +16,77 @@ pub(super) struct Outbox(VecDeque<Event>);
 impl Outbox {
     pub(super) fn put(&mut self, event: Event) {
         let subject = |event: &Event| match event {
-            Event::Record(MemberRecord { node, .. }) | Event::RecordExpired(node) | Event::NodeRemoved { node } => Some(*node),
+            Event::Record(MemberRecord { node, .. })
+            | Event::RecordExpired(node)
+            | Event::NodeRemoved { node } => Some(*node),
             _ => None,
         };
-        self.0.retain(|earlier| (discriminant(earlier), subject(earlier)) != (discriminant(&event), subject(&event)));
+        self.0.retain(|earlier| {
+            (discriminant(earlier), subject(earlier)) != (discriminant(&event), subject(&event))
+        });
         self.0.push_back(event);
     }
 
-    /// Leaves out and counts the endpoints that no record may name. The engine applies `allow-cidrs`.
-    pub(super) fn put_record(&mut self, record: &Record, own_addr: Option<SocketAddr>, stats: &Stats) {
+    /// Leaves out and counts the endpoints that no record may name. The engine applies
+    /// `allow-cidrs`.
+    pub(super) fn put_record(
+        &mut self,
+        record: &Record,
+        own_addr: Option<SocketAddr>,
+        stats: &Stats,
+    ) {
         // A cluster that gossips at loopback addresses has its apiservers there too.
         let allows_loopback = own_addr.is_some_and(|addr| addr.ip().is_loopback());
         let mut endpoints = record.endpoints.clone();
-        for _ in endpoints.extract_if(.., |endpoint| !is_addressable(endpoint.addr(), allows_loopback)) {
+        for _ in endpoints.extract_if(.., |endpoint| {
+            !is_addressable(endpoint.addr(), allows_loopback)
+        }) {
             stats.count_drop(DropReason::Endpoint);
         }
-        let Record { generation, version, role, agent, apiserver, .. } = *record;
+        let Record {
+            generation,
+            version,
+            role,
+            agent,
+            apiserver,
+            ..
+        } = *record;
         let (node, name) = (NodeId::of(&record.name), record.name.clone());
-        self.put(Event::Record(MemberRecord { node, name, generation, version, role, agent, apiserver, endpoints }));
+        self.put(Event::Record(MemberRecord {
+            node,
+            name,
+            generation,
+            version,
+            role,
+            agent,
+            apiserver,
+            endpoints,
+        }));
     }
 
     /// Puts the parts of the summary that have changed.
     pub(super) fn put_summary(&mut self, before: &ClusterSummary, summary: ClusterSummary) {
-        let ClusterSummary { cluster_size, connections, failing, priors, .. } = summary;
+        let ClusterSummary {
+            cluster_size,
+            connections,
+            failing,
+            priors,
+            ..
+        } = summary;
         let parts = [
-            (before.cluster_size != cluster_size, Event::ClusterSize(cluster_size)),
-            (before.failing != failing, Event::FailingElsewhere { failing }),
+            (
+                before.cluster_size != cluster_size,
+                Event::ClusterSize(cluster_size),
+            ),
+            (
+                before.failing != failing,
+                Event::FailingElsewhere { failing },
+            ),
             (before.priors != priors, Event::Priors(priors)),
-            (before.connections != connections, Event::ClusterConnections(connections)),
+            (
+                before.connections != connections,
+                Event::ClusterConnections(connections),
+            ),
         ];
         for (_, event) in parts.into_iter().filter(|(has_changed, _)| *has_changed) {
             self.put(event);
@@ -58,11 +102,13 @@ impl Outbox {
     }
 }
 
-/// Keeps records from aiming the probes of a cluster at each node itself, or at the metadata service of a cloud.
+/// Keeps records from aiming the probes of a cluster at each node itself, or at the metadata
+/// service of a cloud.
 fn is_addressable(addr: SocketAddr, allows_loopback: bool) -> bool {
     let ip = addr.ip().to_canonical();
     let is_special = match ip {
-        // 0.0.0.0/8 is "this network" (RFC 1122); Linux takes its first address for the machine itself.
+        // 0.0.0.0/8 is "this network" (RFC 1122); Linux takes its first address for the machine
+        // itself.
         IpAddr::V4(v4) => v4.octets()[0] == 0 || v4.is_link_local() || v4.is_broadcast(),
         IpAddr::V6(v6) => v6.is_unspecified() || v6.is_unicast_link_local(),
     };
@@ -120,7 +166,9 @@ mod tests {
     fn an_endpoint_that_is_not_permitted_is_left_out_and_counted() {
         let (mut outbox, stats) = (Outbox::default(), Stats::default());
         outbox.put_record(&record(4), Some(addr("10.0.0.2:7447")), &stats);
-        let Some(Event::Record(member)) = outbox.next() else { panic!("a record") };
+        let Some(Event::Record(member)) = outbox.next() else {
+            panic!("a record")
+        };
         assert_eq!(member.endpoints, [Endpoint::from(addr("10.0.0.1:6443"))]);
         assert_eq!((member.generation, member.version), (3, 4));
         assert_eq!(stats.dropped(DropReason::Endpoint), 1);
@@ -129,12 +177,17 @@ mod tests {
     #[test]
     fn a_slow_engine_gets_the_latest_event_of_each_kind_in_order() {
         let (mut outbox, stats) = (Outbox::default(), Stats::default());
-        let removal = Event::NodeRemoved { node: NodeId::of("cp-1") };
+        let removal = Event::NodeRemoved {
+            node: NodeId::of("cp-1"),
+        };
         outbox.put_record(&record(4), None, &stats);
         outbox.put(removal.clone());
         outbox.put_record(&record(5), None, &stats);
         assert_eq!(outbox.next(), Some(removal));
-        assert!(matches!(outbox.next(), Some(Event::Record(MemberRecord { version: 5, .. }))));
+        assert!(matches!(
+            outbox.next(),
+            Some(Event::Record(MemberRecord { version: 5, .. }))
+        ));
         assert!(outbox.is_empty());
     }
 }

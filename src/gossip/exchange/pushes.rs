@@ -1,9 +1,11 @@
-//! Pushes: Updates that a core member sends unasked, because its record is new, a removal is new, another core member went or
-//! came, or an endpoint begins to fail. It also pushes the record of a core member to workers that do not reach that member.
+//! Pushes: Updates that a core member sends unasked, because its record is new, a removal is new,
+//! another core member went or came, or an endpoint begins to fail. It also pushes the record of a
+//! core member to workers that do not reach that member.
 //!
-//! A push is repeated until a Report shows that it has arrived: nine times 200 ms apart, then after 400, 800 and 1,600 ms. A node
-//! that confirms none of these pushes is unreachable or cannot read them, and gets each later push only once. Pushes go out in
-//! batches, so that this node can receive in between.
+//! A push is repeated until a Report shows that it has arrived: nine times 200 ms apart, then after
+//! 400, 800 and 1,600 ms. A node that confirms none of these pushes is unreachable or cannot read
+//! them, and gets each later push only once. Pushes go out in batches, so that this node can
+//! receive in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,7 +25,8 @@ const MAX_REPETITIONS: u32 = 12;
 /// So many repetitions have this interval; after those it doubles.
 const EQUAL_REPETITIONS: u32 = 9;
 const REPETITION_INTERVAL: Duration = Duration::from_millis(200);
-/// The same change of a view, such as a flapping core member, is pushed at once so often; then a backoff begins.
+/// The same change of a view, such as a flapping core member, is pushed at once so often; then a
+/// backoff begins.
 const IMMEDIATE_PUSHES: u32 = 2;
 const MIN_FLAP_PAUSE: Duration = Duration::from_secs(10);
 const MAX_FLAP_PAUSE: Duration = Duration::from_secs(300);
@@ -44,7 +47,8 @@ pub(super) enum Audience {
     #[default]
     Unreached,
     Workers,
-    /// The other core members too, to which chitchat would bring the items a round later. They get no repetitions.
+    /// The other core members too, to which chitchat would bring the items a round later. They get
+    /// no repetitions.
     Everyone,
 }
 
@@ -76,18 +80,32 @@ struct Round {
 }
 
 impl Pushes {
-    /// Pushes the catalog's item about a node. A push that is under way begins again, together with this item.
+    /// Pushes the catalog's item about a node. A push that is under way begins again, together with
+    /// this item.
     pub(super) fn begin(&mut self, now: Instant, node: NodeId, audience: Audience) {
-        let (mut nodes, before) = self.round.take().map(|round| (round.nodes, round.audience)).unwrap_or_default();
+        let (mut nodes, before) = self
+            .round
+            .take()
+            .map(|round| (round.nodes, round.audience))
+            .unwrap_or_default();
         nodes.insert(node);
         let audience = audience.max(before);
-        self.round = Some(Round { nodes, audience, pending: Vec::new(), repetition: 0, began: now, next: now });
+        self.round = Some(Round {
+            nodes,
+            audience,
+            pending: Vec::new(),
+            repetition: 0,
+            began: now,
+            next: now,
+        });
     }
 
-    /// Pushes the view with this number because of these changes: at once, or after the backoff if all of them flap.
+    /// Pushes the view with this number because of these changes: at once, or after the backoff if
+    /// all of them flap.
     pub(super) fn push_view(&mut self, now: Instant, number: u64, changes: BTreeSet<ViewChange>) {
         self.view_number = number;
-        self.recent.retain(|_, (last, _)| now < *last + 2 * MAX_FLAP_PAUSE);
+        self.recent
+            .retain(|_, (last, _)| now < *last + 2 * MAX_FLAP_PAUSE);
         for change in changes {
             let (last, pushes) = self.recent.get(&change).copied().unwrap_or((now, 0));
             let due = last + flap_pause(pushes);
@@ -100,7 +118,12 @@ impl Pushes {
 
     /// When to call [`Pushes::due`].
     pub(super) fn next(&self) -> Option<Instant> {
-        self.round.as_ref().map(|round| round.next).into_iter().chain(self.view_due).min()
+        self.round
+            .as_ref()
+            .map(|round| round.next)
+            .into_iter()
+            .chain(self.view_due)
+            .min()
     }
 
     /// The batch to send now: its receivers, and the signed items beside the view.
@@ -117,26 +140,41 @@ impl Pushes {
         }
         let mut round = self.round.take_if(|round| now >= round.next)?;
         if round.pending.is_empty() {
-            (round.pending, round.began) = (self.outdated_workers(&round, catalog.digest(), workers), now);
-            // Counted now, because a worker's entry may expire before its turn, and a later count would never be removed.
+            (round.pending, round.began) = (
+                self.outdated_workers(&round, catalog.digest(), workers),
+                now,
+            );
+            // Counted now, because a worker's entry may expire before its turn, and a later count
+            // would never be removed.
             for (to, _) in &round.pending {
                 workers.count_push(*to);
             }
             if round.audience == Audience::Everyone {
                 // Batches are taken from the end, so core members come first.
-                round.pending.extend(core.live_addresses().map(|addr| (addr, catalog.keyring().primary().id())));
+                round.pending.extend(
+                    core.live_addresses()
+                        .map(|addr| (addr, catalog.keyring().primary().id())),
+                );
                 round.audience = Audience::Workers;
             }
         }
-        let batch = round.pending.split_off(round.pending.len().saturating_sub(BATCH));
+        let batch = round
+            .pending
+            .split_off(round.pending.len().saturating_sub(BATCH));
         if batch.is_empty() {
             // All receivers have confirmed, so the round is over.
             return None;
         }
-        let items = round.nodes.iter().filter_map(|node| catalog.signed(*node).cloned()).collect();
+        let items = round
+            .nodes
+            .iter()
+            .filter_map(|node| catalog.signed(*node).cloned())
+            .collect();
         round.next = now + BATCH_INTERVAL;
         if round.pending.is_empty() {
-            round.next = round.next.max(round.began + repetition_pause(round.repetition));
+            round.next = round
+                .next
+                .max(round.began + repetition_pause(round.repetition));
             round.repetition += 1;
         }
         self.round = Some(round).filter(|round| round.repetition <= MAX_REPETITIONS);
@@ -146,13 +184,31 @@ impl Pushes {
     /// The workers whose last Report does not show that they hold what is pushed.
     fn outdated_workers(&self, round: &Round, digest: u64, workers: &WorkerTable) -> Vec<Receiver> {
         let to_all = round.audience >= Audience::Workers;
-        let is_receiver = |worker: &Worker| to_all || worker.unreachable.iter().any(|node| round.nodes.contains(node));
-        let is_outdated = |worker: &Worker| worker.digest != digest || worker.view < low_bits(self.view_number);
-        let current = workers.iter().filter(|worker| is_receiver(worker) && is_outdated(worker));
+        let is_receiver = |worker: &Worker| {
+            to_all
+                || worker
+                    .unreachable
+                    .iter()
+                    .any(|node| round.nodes.contains(node))
+        };
+        let is_outdated =
+            |worker: &Worker| worker.digest != digest || worker.view < low_bits(self.view_number);
+        let current = workers
+            .iter()
+            .filter(|worker| is_receiver(worker) && is_outdated(worker));
         // What a node holds is unknown until it has reported to this process.
-        let former = workers.former().filter(|_| to_all).map(|(_, addr, key)| (addr, key));
-        let outdated = current.map(|worker| (worker.addr, worker.key)).chain(former);
-        outdated.filter(|(addr, _)| round.repetition == 0 || workers.unconfirmed_pushes(*addr) <= MAX_REPETITIONS).collect()
+        let former = workers
+            .former()
+            .filter(|_| to_all)
+            .map(|(_, addr, key)| (addr, key));
+        let outdated = current
+            .map(|worker| (worker.addr, worker.key))
+            .chain(former);
+        outdated
+            .filter(|(addr, _)| {
+                round.repetition == 0 || workers.unconfirmed_pushes(*addr) <= MAX_REPETITIONS
+            })
+            .collect()
     }
 }
 
@@ -175,7 +231,12 @@ mod tests {
 
     #[test]
     fn a_push_is_repeated_nine_times_at_200_ms_then_after_400_800_and_1600() {
-        let pauses: Vec<u128> = (0..MAX_REPETITIONS).map(|repetition| repetition_pause(repetition).as_millis()).collect();
-        assert_eq!(pauses, [200, 200, 200, 200, 200, 200, 200, 200, 200, 400, 800, 1_600]);
+        let pauses: Vec<u128> = (0..MAX_REPETITIONS)
+            .map(|repetition| repetition_pause(repetition).as_millis())
+            .collect();
+        assert_eq!(
+            pauses,
+            [200, 200, 200, 200, 200, 200, 200, 200, 200, 400, 800, 1_600]
+        );
     }
 }

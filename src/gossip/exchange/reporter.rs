@@ -27,24 +27,34 @@ use crate::gossip::wire::{Cookie, Echo, UNSET, Update};
 const REPORT_INTERVAL: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(30));
 /// Intervals vary by this share, up and down.
 const JITTER: f64 = 0.2;
-/// Maximum interval behind a NAT, jitter included. Some NATs forget an address after 30 s of silence.
+/// Maximum interval behind a NAT, jitter included. Some NATs forget an address after 30 s of
+/// silence.
 const NAT_INTERVAL: Duration = Duration::from_secs(20);
 /// Pauses before an unanswered Report is repeated.
-const RETRY_DELAYS: [Duration; 3] = [Duration::from_millis(300), Duration::from_millis(600), Duration::from_millis(1_200)];
+const RETRY_DELAYS: [Duration; 3] = [
+    Duration::from_millis(300),
+    Duration::from_millis(600),
+    Duration::from_millis(1_200),
+];
 /// How long the last repetition waits for its answer.
 const LAST_RETRY_TIMEOUT: Duration = Duration::from_millis(900);
 /// How often an unreachable core member is asked.
 const UNREACHABLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum time between two Reports because of changes.
 const MIN_CHANGE_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits the Reports that follow answers without news, so that two nodes that cannot agree do not ask without end.
+/// Limits the Reports that follow answers without news, so that two nodes that cannot agree do not
+/// ask without end.
 const FOLLOW_UPS_PER_SECOND: u32 = 3;
 /// An answer that takes longer is ignored.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Addresses that are asked at a time while no core member answers.
 const SEARCH_WIDTH: usize = 2;
 /// The first pause of a search, and the maximum pause in a small and in a large cluster.
-const SEARCH_PAUSE: (Duration, Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1), Duration::from_secs(5));
+const SEARCH_PAUSE: (Duration, Duration, Duration) = (
+    Duration::from_millis(200),
+    Duration::from_secs(1),
+    Duration::from_secs(5),
+);
 /// Maximum number of unanswered Reports, and of cookies.
 const MAX_PENDING: usize = 256;
 /// Maximum number of known addresses of other nodes, beside seeds and those in records.
@@ -76,7 +86,8 @@ enum LinkState {
     Idle,
     /// A push has arrived, and the next Report is its ack.
     AckDue,
-    /// The last Report was an ack, which gets no answer. If the push comes again, the ack was lost, so a full Report follows.
+    /// The last Report was an ack, which gets no answer. If the push comes again, the ack was lost,
+    /// so a full Report follows.
     Acked,
     /// So many Reports in a row are unanswered.
     Awaiting(usize),
@@ -92,7 +103,8 @@ struct Link {
     due: Instant,
     /// When a change has to be reported. An answer to an earlier Report does not postpone that.
     deadline: Option<Instant>,
-    /// Since when another core member reports this member as gone. An answer to a later Report refutes that.
+    /// Since when another core member reports this member as gone. An answer to a later Report
+    /// refutes that.
     reported_gone: Option<Instant>,
     /// When the member last answered, and the smoothed round trip.
     last_answer: Option<(Instant, Duration)>,
@@ -143,7 +155,11 @@ impl Link {
             self.follow_ups = (now + Duration::from_secs(1), 0);
         }
         self.follow_ups.1 += 1;
-        if self.follow_ups.1 <= FOLLOW_UPS_PER_SECOND { now } else { self.follow_ups.0 }
+        if self.follow_ups.1 <= FOLLOW_UPS_PER_SECOND {
+            now
+        } else {
+            self.follow_ups.0
+        }
     }
 }
 
@@ -180,7 +196,10 @@ impl Reporter {
     pub(super) fn new(now: Instant, rng: StdRng) -> Reporter {
         Reporter {
             links: BTreeMap::new(),
-            search: Some(Search { due: now, pause: SEARCH_PAUSE.0 }),
+            search: Some(Search {
+                due: now,
+                pause: SEARCH_PAUSE.0,
+            }),
             seeds: BTreeSet::new(),
             learned: Vec::new(),
             pending: BTreeMap::new(),
@@ -194,12 +213,17 @@ impl Reporter {
         }
     }
 
-    /// Takes in what an earlier process has stored. If the whole cluster starts, the nodes spread their first Reports.
+    /// Takes in what an earlier process has stored. If the whole cluster starts, the nodes spread
+    /// their first Reports.
     pub(super) fn restore(&mut self, now: Instant, saved: &SavedState) {
         self.cluster_size = saved.cluster_size;
-        self.cookies.extend(saved.cookies.iter().copied().take(MAX_PENDING));
+        self.cookies
+            .extend(saved.cookies.iter().copied().take(MAX_PENDING));
         self.learn_addresses(&saved.peer_addrs);
-        self.search = Some(Search { due: now + spread(self.cluster_size, 2_000, &mut self.rng), pause: SEARCH_PAUSE.0 });
+        self.search = Some(Search {
+            due: now + spread(self.cluster_size, 2_000, &mut self.rng),
+            pause: SEARCH_PAUSE.0,
+        });
     }
 
     pub(super) fn begin_generation(&mut self, now: Instant) {
@@ -212,7 +236,8 @@ impl Reporter {
         // Answers to earlier Reports do not show that a core member knows.
         self.pending.clear();
         for link in self.links.values_mut() {
-            (link.is_introduced, link.due) = (false, now + spread(self.cluster_size, 2_000, &mut self.rng));
+            (link.is_introduced, link.due) =
+                (false, now + spread(self.cluster_size, 2_000, &mut self.rng));
         }
     }
 
@@ -220,7 +245,10 @@ impl Reporter {
     pub(super) fn set_core(&mut self, now: Instant, core: &BTreeMap<NodeId, SocketAddr>) {
         self.links.retain(|node, _| core.contains_key(node));
         for (node, addr) in core {
-            let link = self.links.entry(*node).or_insert_with(|| Link::new(*addr, now));
+            let link = self
+                .links
+                .entry(*node)
+                .or_insert_with(|| Link::new(*addr, now));
             if link.addr != *addr {
                 (link.addr, link.state, link.due) = (*addr, LinkState::Idle, now);
             }
@@ -238,7 +266,8 @@ impl Reporter {
             }
         }
         // Nodes come and go, so the oldest addresses give way.
-        self.learned.drain(..self.learned.len().saturating_sub(MAX_LEARNED_ADDRESSES));
+        self.learned
+            .drain(..self.learned.len().saturating_sub(MAX_LEARNED_ADDRESSES));
     }
 
     pub(super) fn set_cluster_size(&mut self, cluster_size: u32) {
@@ -253,12 +282,21 @@ impl Reporter {
 
     /// Sets whether to search at all. A core member searches only while it is alone.
     pub(super) fn search_if(&mut self, now: Instant, is_alone: bool) {
-        self.search = is_alone.then(|| self.search.unwrap_or(Search { due: now, pause: SEARCH_PAUSE.0 }));
+        self.search = is_alone.then(|| {
+            self.search.unwrap_or(Search {
+                due: now,
+                pause: SEARCH_PAUSE.0,
+            })
+        });
     }
 
     /// All reachable core members get a Report by this time.
     pub(super) fn report_by(&mut self, latest: Instant) {
-        for link in self.links.values_mut().filter(|link| link.state != LinkState::Unreachable) {
+        for link in self
+            .links
+            .values_mut()
+            .filter(|link| link.state != LinkState::Unreachable)
+        {
             link.report_by(latest);
         }
     }
@@ -277,9 +315,12 @@ impl Reporter {
         self.report_by(due);
     }
 
-    /// A view begins or ceases to list this core member as live. If that differs from what this node knows, it checks soon.
+    /// A view begins or ceases to list this core member as live. If that differs from what this
+    /// node knows, it checks soon.
     pub(super) fn set_listed(&mut self, now: Instant, node: NodeId, is_listed: bool) {
-        let Some(link) = self.links.get_mut(&node) else { return };
+        let Some(link) = self.links.get_mut(&node) else {
+            return;
+        };
         if !is_listed {
             link.reported_gone.get_or_insert(now);
         } else if link.state == LinkState::Unreachable || link.reported_gone.is_some() {
@@ -291,21 +332,46 @@ impl Reporter {
     }
 
     /// An answer calls for another Report, which brings these items.
-    pub(super) fn follow_up(&mut self, now: Instant, node: NodeId, items: Vec<Vec<u8>>, had_news: bool) {
-        let Some(link) = self.links.get_mut(&node) else { return };
+    pub(super) fn follow_up(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        items: Vec<Vec<u8>>,
+        had_news: bool,
+    ) {
+        let Some(link) = self.links.get_mut(&node) else {
+            return;
+        };
         link.items.extend(items);
         link.state = LinkState::Idle;
-        link.due = if had_news { now } else { link.due.min(link.next_follow_up(now)) };
+        link.due = if had_news {
+            now
+        } else {
+            link.due.min(link.next_follow_up(now))
+        };
     }
 
     /// A core member has pushed an Update with this digest. `items` are for that member.
-    pub(super) fn pushed(&mut self, now: Instant, node: NodeId, digest: u64, items: Vec<Vec<u8>>, had_news: bool) {
-        let Some(link) = self.links.get_mut(&node) else { return };
+    pub(super) fn pushed(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        digest: u64,
+        items: Vec<Vec<u8>>,
+        had_news: bool,
+    ) {
+        let Some(link) = self.links.get_mut(&node) else {
+            return;
+        };
         link.state = match link.state {
             LinkState::Acked => LinkState::Idle,
             // A push without news may be a replay, and must not cause traffic.
             _ if !had_news => return,
-            LinkState::Idle | LinkState::AckDue if link.is_introduced && link.reported_gone.is_none() => LinkState::AckDue,
+            LinkState::Idle | LinkState::AckDue
+                if link.is_introduced && link.reported_gone.is_none() =>
+            {
+                LinkState::AckDue
+            }
             // An ack would not show whether the member answers, so a full Report follows.
             _ => LinkState::Idle,
         };
@@ -316,9 +382,18 @@ impl Reporter {
     /// Brings an item to the nearest core member that answers, or to all members if none does.
     pub(super) fn deliver(&mut self, now: Instant, item: &[u8]) {
         let answering = self.links.iter().filter(|(_, link)| link.answers());
-        let nearest = answering.min_by_key(|(_, link)| (link.reported_gone.is_some(), link.last_answer.map(|(_, rtt)| rtt)));
+        let nearest = answering.min_by_key(|(_, link)| {
+            (
+                link.reported_gone.is_some(),
+                link.last_answer.map(|(_, rtt)| rtt),
+            )
+        });
         let nearest = nearest.map(|(node, _)| *node);
-        for (_, link) in self.links.iter_mut().filter(|(node, _)| nearest.is_none_or(|nearest| nearest == **node)) {
+        for (_, link) in self
+            .links
+            .iter_mut()
+            .filter(|(node, _)| nearest.is_none_or(|nearest| nearest == **node))
+        {
             link.items.insert(item.to_vec());
             link.reset_retries();
             link.due = now;
@@ -327,9 +402,18 @@ impl Reporter {
 
     /// The Reports to send now. `known` are addresses of nodes that may know the core.
     pub(super) fn due(&mut self, now: Instant, known: &BTreeSet<SocketAddr>) -> Vec<DueReport> {
-        self.pending.retain(|_, (sent, _)| now < *sent + ANSWER_TIMEOUT);
-        let nodes: Vec<NodeId> = self.links.iter().filter(|(_, link)| now >= link.due).map(|(node, _)| *node).collect();
-        let mut reports: Vec<DueReport> = nodes.into_iter().filter_map(|node| self.report_to(now, node)).collect();
+        self.pending
+            .retain(|_, (sent, _)| now < *sent + ANSWER_TIMEOUT);
+        let nodes: Vec<NodeId> = self
+            .links
+            .iter()
+            .filter(|(_, link)| now >= link.due)
+            .map(|(node, _)| *node)
+            .collect();
+        let mut reports: Vec<DueReport> = nodes
+            .into_iter()
+            .filter_map(|node| self.report_to(now, node))
+            .collect();
         for addr in self.due_search(now, known) {
             reports.push(self.ask(now, addr));
         }
@@ -338,7 +422,10 @@ impl Reporter {
 
     /// When to call [`Reporter::due`].
     pub(super) fn next(&self) -> Option<Instant> {
-        let search = self.search.filter(|_| self.is_searching()).map(|search| search.due);
+        let search = self
+            .search
+            .filter(|_| self.is_searching())
+            .map(|search| search.due);
         self.links.values().map(|link| link.due).chain(search).min()
     }
 
@@ -349,32 +436,53 @@ impl Reporter {
         report
     }
 
-    /// Returns the Report that this Update answers. [`None`] if there is no such Report, or it was answered already.
+    /// Returns the Report that this Update answers. [`None`] if there is no such Report, or it was
+    /// answered already.
     pub(super) fn answered(&mut self, now: Instant, update: &Update) -> Option<DueReport> {
-        // A former core member may have become a worker, and an attacker may have sent a recorded Report to another node.
+        // A former core member may have become a worker, and an attacker may have sent a recorded
+        // Report to another node.
         let by = update.core.then_some(update.node);
-        self.pending.get(&update.echo).filter(|(_, report)| report.node.is_none() || report.node == by)?;
-        let (sent, report) = self.pending.remove(&update.echo).filter(|(sent, _)| now < *sent + ANSWER_TIMEOUT)?;
+        self.pending
+            .get(&update.echo)
+            .filter(|(_, report)| report.node.is_none() || report.node == by)?;
+        let (sent, report) = self
+            .pending
+            .remove(&update.echo)
+            .filter(|(sent, _)| now < *sent + ANSWER_TIMEOUT)?;
         self.last_answer = Some((now, report.to));
         if self.cookies.len() >= MAX_PENDING {
-            self.cookies.retain(|addr, _| self.links.values().any(|link| link.addr == *addr));
+            self.cookies
+                .retain(|addr, _| self.links.values().any(|link| link.addr == *addr));
         }
         self.cookies.insert(report.to, update.cookie);
         let interval = self.interval();
         // A search may have reached a core member that counts as unreachable.
-        let link = by.and_then(|by| self.links.get_mut(&by)).filter(|link| report.node.is_some() || link.addr == report.to);
+        let link = by
+            .and_then(|by| self.links.get_mut(&by))
+            .filter(|link| report.node.is_some() || link.addr == report.to);
         if let Some(link) = link {
             link.reported_gone.take_if(|reported| sent >= *reported);
             // Smoothed as TCP does (RFC 6298).
-            let rtt = link.last_answer.map_or(now - sent, |(_, smoothed)| (smoothed * 7 + (now - sent)) / 8);
-            (link.state, link.last_answer, link.digest) = (LinkState::Idle, Some((now, rtt)), Some(update.digest));
-            link.due = link.deadline.unwrap_or_else(|| now + jitter(interval, &mut self.rng));
-            // A new cookie means that the Report's cookie was not valid, so the member has stored nothing.
+            let rtt = link.last_answer.map_or(now - sent, |(_, smoothed)| {
+                (smoothed * 7 + (now - sent)) / 8
+            });
+            (link.state, link.last_answer, link.digest) =
+                (LinkState::Idle, Some((now, rtt)), Some(update.digest));
+            link.due = link
+                .deadline
+                .unwrap_or_else(|| now + jitter(interval, &mut self.rng));
+            // A new cookie means that the Report's cookie was not valid, so the member has stored
+            // nothing.
             link.is_introduced = report.cookie == update.cookie;
             if !link.is_introduced {
-                link.due = link.due.min(link.next_follow_up(now) + spread(self.cluster_size, 10_000, &mut self.rng));
+                link.due = link.due.min(
+                    link.next_follow_up(now) + spread(self.cluster_size, 10_000, &mut self.rng),
+                );
             }
-            self.search = self.search.map(|search| Search { pause: SEARCH_PAUSE.0, ..search });
+            self.search = self.search.map(|search| Search {
+                pause: SEARCH_PAUSE.0,
+                ..search
+            });
         }
         Some(report)
     }
@@ -386,7 +494,11 @@ impl Reporter {
 
     /// The interval between two Reports to one core member.
     pub(super) fn interval(&self) -> Duration {
-        let longest = if self.is_behind_nat { NAT_INTERVAL.div_f64(1.0 + JITTER) } else { REPORT_INTERVAL.1 };
+        let longest = if self.is_behind_nat {
+            NAT_INTERVAL.div_f64(1.0 + JITTER)
+        } else {
+            REPORT_INTERVAL.1
+        };
         report_interval(self.cluster_size, self.links.len()).min(longest)
     }
 
@@ -405,11 +517,17 @@ impl Reporter {
     }
 
     pub(super) fn is_reported_gone(&self, node: NodeId) -> bool {
-        self.links.get(&node).is_some_and(|link| link.reported_gone.is_some())
+        self.links
+            .get(&node)
+            .is_some_and(|link| link.reported_gone.is_some())
     }
 
     pub(super) fn unreachable(&self) -> Vec<NodeId> {
-        self.links.iter().filter(|(_, link)| link.state == LinkState::Unreachable).map(|(node, _)| *node).collect()
+        self.links
+            .iter()
+            .filter(|(_, link)| link.state == LinkState::Unreachable)
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     /// The time and the sender of the last answer, from a core member or not.
@@ -428,8 +546,14 @@ impl Reporter {
     }
 
     /// The addresses for the next start: the `preferred` ones, and learned ones if there is room.
-    pub(super) fn addresses_to_save(&self, preferred: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
-        preferred.chain(self.learned.iter().copied()).take(MAX_LEARNED_ADDRESSES).collect()
+    pub(super) fn addresses_to_save(
+        &self,
+        preferred: impl Iterator<Item = SocketAddr>,
+    ) -> Vec<SocketAddr> {
+        preferred
+            .chain(self.learned.iter().copied())
+            .take(MAX_LEARNED_ADDRESSES)
+            .collect()
     }
 
     pub(super) fn cookies(&self) -> Vec<(SocketAddr, Cookie)> {
@@ -443,12 +567,21 @@ impl Reporter {
         link.state = match before {
             LinkState::AckDue if link.is_introduced => LinkState::Acked,
             LinkState::Idle | LinkState::AckDue | LinkState::Acked => LinkState::Awaiting(1),
-            LinkState::Awaiting(sent) if sent <= RETRY_DELAYS.len() => LinkState::Awaiting(sent + 1),
+            LinkState::Awaiting(sent) if sent <= RETRY_DELAYS.len() => {
+                LinkState::Awaiting(sent + 1)
+            }
             LinkState::Awaiting(_) | LinkState::Unreachable => LinkState::Unreachable,
         };
-        let interval = if link.state == LinkState::Unreachable { UNREACHABLE_INTERVAL } else { interval };
+        let interval = if link.state == LinkState::Unreachable {
+            UNREACHABLE_INTERVAL
+        } else {
+            interval
+        };
         let pause = match link.state {
-            LinkState::Awaiting(sent) => RETRY_DELAYS.get(sent - 1).copied().unwrap_or(LAST_RETRY_TIMEOUT),
+            LinkState::Awaiting(sent) => RETRY_DELAYS
+                .get(sent - 1)
+                .copied()
+                .unwrap_or(LAST_RETRY_TIMEOUT),
             _ => jitter(interval, &mut self.rng),
         };
         (link.due, link.deadline) = (now + pause, None);
@@ -467,19 +600,33 @@ impl Reporter {
             ..self.new_report(to)
         };
         self.await_answer(now, &report);
-        Some(DueReport { items: items.into_iter().collect(), ..report })
+        Some(DueReport {
+            items: items.into_iter().collect(),
+            ..report
+        })
     }
 
     /// The addresses to ask for the core now.
     fn due_search(&mut self, now: Instant, known: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
-        let Some(Search { pause, .. }) = self.search.filter(|search| self.is_searching() && now >= search.due) else {
+        let Some(Search { pause, .. }) = self
+            .search
+            .filter(|search| self.is_searching() && now >= search.due)
+        else {
             return Vec::new();
         };
-        let longest = (Duration::from_secs(self.cluster_size.into()) / 200).clamp(SEARCH_PAUSE.1, SEARCH_PAUSE.2);
+        let longest = (Duration::from_secs(self.cluster_size.into()) / 200)
+            .clamp(SEARCH_PAUSE.1, SEARCH_PAUSE.2);
         let rng = &mut self.rng;
-        self.search = Some(Search { due: now + jitter(pause, rng), pause: (pause * 2).min(longest) });
-        // One seed and one other address, so that neither dead seeds nor an outdated cache hide a node that answers.
-        match (known.intersection(&self.seeds).choose(rng), known.difference(&self.seeds).choose(rng)) {
+        self.search = Some(Search {
+            due: now + jitter(pause, rng),
+            pause: (pause * 2).min(longest),
+        });
+        // One seed and one other address, so that neither dead seeds nor an outdated cache hide a
+        // node that answers.
+        match (
+            known.intersection(&self.seeds).choose(rng),
+            known.difference(&self.seeds).choose(rng),
+        ) {
             (Some(seed), Some(other)) => vec![*seed, *other],
             _ => known.iter().copied().sample(rng, SEARCH_WIDTH),
         }
@@ -511,7 +658,9 @@ impl Reporter {
 fn report_interval(nodes: u32, core_members: usize) -> Duration {
     let by_nodes = Duration::from_secs(nodes.into()) / 125;
     let by_core = Duration::from_secs(4 * core_members as u64) / 3;
-    by_nodes.max(by_core).clamp(REPORT_INTERVAL.0, REPORT_INTERVAL.1)
+    by_nodes
+        .max(by_core)
+        .clamp(REPORT_INTERVAL.0, REPORT_INTERVAL.1)
 }
 
 fn jitter(interval: Duration, rng: &mut StdRng) -> Duration {
@@ -541,10 +690,16 @@ mod tests {
 
     /// The answer of this core member, or of a worker.
     fn answer(by: Option<NodeId>, echo: Echo, cookie: Cookie, digest: u64) -> Update {
-        Update { echo, cookie, digest, ..Update::new(by.unwrap_or(node(1)), by.is_some(), addr(50)) }
+        Update {
+            echo,
+            cookie,
+            digest,
+            ..Update::new(by.unwrap_or(node(1)), by.is_some(), addr(50))
+        }
     }
 
-    /// Runs until `over`, and answers the Reports that `answers` selects. Returns the time and the address of each Report.
+    /// Runs until `over`, and answers the Reports that `answers` selects. Returns the time and the
+    /// address of each Report.
     fn run(
         reporter: &mut Reporter,
         from: Instant,
@@ -557,7 +712,10 @@ mod tests {
                 asked.push(((now - from).as_secs_f64(), report.to));
                 if answers(report.to) {
                     let by = report.node.unwrap_or(node(99));
-                    reporter.answered(now + Duration::from_millis(1), &answer(Some(by), report.echo, [1; 8], 1));
+                    reporter.answered(
+                        now + Duration::from_millis(1),
+                        &answer(Some(by), report.echo, [1; 8], 1),
+                    );
                 }
             }
         }
@@ -588,12 +746,21 @@ mod tests {
         let mut reporter = Reporter::new(now, rand::make_rng());
         reporter.set_core(now, &core(1..=2));
         let silent = |to: SocketAddr| to == addr(1);
-        let asked = run(&mut reporter, now, now + Duration::from_secs(100), |to| !silent(to));
-        let times: Vec<f64> = asked.into_iter().filter(|(_, to)| silent(*to)).map(|(at, _)| at).collect();
+        let asked = run(&mut reporter, now, now + Duration::from_secs(100), |to| {
+            !silent(to)
+        });
+        let times: Vec<f64> = asked
+            .into_iter()
+            .filter(|(_, to)| silent(*to))
+            .map(|(at, _)| at)
+            .collect();
         assert_eq!(times.iter().filter(|at| **at < 2.2).count(), 4, "{times:?}");
         assert!((6..=9).contains(&times.len()), "{times:?}");
         assert_eq!(reporter.unreachable(), [node(1)]);
-        assert_eq!((reporter.answers(node(1)), reporter.answers(node(2))), (false, true));
+        assert_eq!(
+            (reporter.answers(node(1)), reporter.answers(node(2))),
+            (false, true)
+        );
         assert!(!reporter.is_searching(), "one answers");
     }
 
@@ -617,7 +784,12 @@ mod tests {
         for tenth in 1..=30 {
             let at = now + Duration::from_millis(100 * tenth);
             reporter.report_change(at);
-            asked.extend(run(&mut reporter, now, at + Duration::from_millis(99), |_| true));
+            asked.extend(run(
+                &mut reporter,
+                now,
+                at + Duration::from_millis(99),
+                |_| true,
+            ));
         }
         assert!((3..=5).contains(&asked.len()), "{asked:?}");
     }
@@ -631,7 +803,12 @@ mod tests {
         let later = now + Duration::from_secs(1);
         reporter.set_listed(later, node(1), false);
         assert!(!reporter.answers(node(1)));
-        let asked = run(&mut reporter, now, later + Duration::from_millis(50), |_| true);
+        let asked = run(
+            &mut reporter,
+            now,
+            later + Duration::from_millis(50),
+            |_| true,
+        );
         assert_eq!(asked.len(), 1);
         assert!(reporter.answers(node(1)));
     }
@@ -644,20 +821,32 @@ mod tests {
         reporter.set_core(now, &core(1..=1));
         let known = BTreeSet::new();
         // Two without a cookie are under way.
-        let asked = [reporter.due(now, &known).remove(0), reporter.due(now + ms(300), &known).remove(0)];
+        let asked = [
+            reporter.due(now, &known).remove(0),
+            reporter.due(now + ms(300), &known).remove(0),
+        ];
         for report in asked {
             assert!(report.with_info && report.cookie == UNSET);
-            reporter.answered(now + ms(301), &answer(Some(node(1)), report.echo, [1; 8], 0));
+            reporter.answered(
+                now + ms(301),
+                &answer(Some(node(1)), report.echo, [1; 8], 0),
+            );
         }
         let next = reporter.due(now + ms(310), &known).remove(0);
-        assert!(next.with_info && next.cookie == [1; 8], "soon, with the cookie");
+        assert!(
+            next.with_info && next.cookie == [1; 8],
+            "soon, with the cookie"
+        );
         reporter.answered(now + ms(311), &answer(Some(node(1)), next.echo, [1; 8], 0));
         assert!(!reporter.due(now + ms(8_000), &known).remove(0).with_info);
     }
 
     #[test]
     fn a_late_answer_postpones_neither_a_change_nor_new_keys() {
-        for (change, with_info) in [(Reporter::report_change as fn(&mut _, _), false), (Reporter::reintroduce, true)] {
+        for (change, with_info) in [
+            (Reporter::report_change as fn(&mut _, _), false),
+            (Reporter::reintroduce, true),
+        ] {
             let now = Instant::now();
             let mut reporter = Reporter::new(now, rand::make_rng());
             reporter.set_core(now, &core(1..=1));
@@ -666,7 +855,13 @@ mod tests {
             let earlier = reporter.due(now, &BTreeSet::new()).remove(0);
             change(&mut reporter, now);
             reporter.answered(now, &answer(Some(node(1)), earlier.echo, [1; 8], 1));
-            assert_eq!(reporter.due(now, &BTreeSet::new()).pop().map(|report| report.with_info), Some(with_info));
+            assert_eq!(
+                reporter
+                    .due(now, &BTreeSet::new())
+                    .pop()
+                    .map(|report| report.with_info),
+                Some(with_info)
+            );
         }
     }
 
@@ -676,10 +871,30 @@ mod tests {
         let mut reporter = Reporter::new(now, rand::make_rng());
         reporter.set_core(now, &core(1..=1));
         let report = reporter.due(now, &BTreeSet::new()).remove(0);
-        assert_eq!(reporter.answered(now, &answer(Some(node(1)), [9; 8], UNSET, 0)), None, "no Report has this number");
-        assert_eq!(reporter.answered(now, &answer(Some(node(2)), report.echo, UNSET, 0)), None, "another was asked");
-        assert_eq!(reporter.answered(now, &answer(None, report.echo, UNSET, 0)), None, "it has become a worker");
-        assert!(reporter.answered(now, &answer(Some(node(1)), report.echo, UNSET, 0)).is_some());
-        assert_eq!(reporter.answered(now, &answer(Some(node(1)), report.echo, UNSET, 0)), None, "twice");
+        assert_eq!(
+            reporter.answered(now, &answer(Some(node(1)), [9; 8], UNSET, 0)),
+            None,
+            "no Report has this number"
+        );
+        assert_eq!(
+            reporter.answered(now, &answer(Some(node(2)), report.echo, UNSET, 0)),
+            None,
+            "another was asked"
+        );
+        assert_eq!(
+            reporter.answered(now, &answer(None, report.echo, UNSET, 0)),
+            None,
+            "it has become a worker"
+        );
+        assert!(
+            reporter
+                .answered(now, &answer(Some(node(1)), report.echo, UNSET, 0))
+                .is_some()
+        );
+        assert_eq!(
+            reporter.answered(now, &answer(Some(node(1)), report.echo, UNSET, 0)),
+            None,
+            "twice"
+        );
     }
 }

@@ -23,11 +23,13 @@ use super::{DropReason, LocalNode, WorkerTable};
 use crate::gossip::crypto::{Cookie, Cookies, KeyId};
 use crate::gossip::wire::{MAX_SAMPLE, Report};
 
-/// The cost of a sample grows with the number of workers, and so does the time for which it is reused: a second with 5,000.
+/// The cost of a sample grows with the number of workers, and so does the time for which it is
+/// reused: a second with 5,000.
 const SAMPLE_LIFETIME_PER_WORKER: Duration = Duration::from_micros(200);
 /// Nodes that have reported for this long go into a sample before others.
 const SETTLED: Duration = Duration::from_secs(600);
-/// Maximum number of addresses of one network in a sample, as long as other networks have addresses left.
+/// Maximum number of addresses of one network in a sample, as long as other networks have addresses
+/// left.
 const MAX_SAMPLE_PER_NETWORK: usize = 2;
 
 /// All classes but `Unproven` have a valid cookie.
@@ -37,8 +39,8 @@ pub(super) enum ReportClass {
     Unproven,
     /// Not newer than the last Report from this address.
     Replayed,
-    /// Much older than the last Report from this address, which had this generation. The sender runs from a snapshot, or an
-    /// attacker replays the Report to direct its answer at a victim.
+    /// Much older than the last Report from this address, which had this generation. The sender
+    /// runs from a snapshot, or an attacker replays the Report to direct its answer at a victim.
     Behind(u64),
     /// The sender has this node's name.
     OwnName,
@@ -46,7 +48,8 @@ pub(super) enum ReportClass {
     Untracked,
     /// From a worker that may not enter the table, or for which the table has no room.
     Refused(DropReason),
-    /// The newest Report of a worker. `namesake` is another address that keeps reporting under the worker's name.
+    /// The newest Report of a worker. `namesake` is another address that keeps reporting under the
+    /// worker's name.
     Fresh { namesake: Option<SocketAddr> },
 }
 
@@ -103,7 +106,11 @@ impl Responder {
             ReportClass::OwnName
         } else if report.core || !me.config.core {
             ReportClass::Untracked
-        } else if !allowed.is_empty() && !allowed.iter().any(|network| network.contains(&from.ip().to_canonical())) {
+        } else if !allowed.is_empty()
+            && !allowed
+                .iter()
+                .any(|network| network.contains(&from.ip().to_canonical()))
+        {
             ReportClass::Refused(DropReason::NotAllowed)
         } else {
             workers.record(now, from, report, key)
@@ -111,7 +118,13 @@ impl Responder {
     }
 
     /// Counts a Report against the rate limit of its class. Returns whether it may be answered.
-    pub(super) fn admits(&mut self, now: Instant, from: SocketAddr, class: ReportClass, report: &Report) -> bool {
+    pub(super) fn admits(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        class: ReportClass,
+        report: &Report,
+    ) -> bool {
         let limiter = match class {
             ReportClass::Fresh { .. } if report.items.is_empty() => &mut self.ordinary,
             ReportClass::Fresh { .. } => &mut self.with_items,
@@ -127,23 +140,45 @@ impl Responder {
     }
 
     /// Addresses of other workers, which the receiver can ask if it loses the core.
-    pub(super) fn sample(&mut self, now: Instant, receiver: SocketAddr, workers: &WorkerTable) -> Vec<SocketAddr> {
+    pub(super) fn sample(
+        &mut self,
+        now: Instant,
+        receiver: SocketAddr,
+        workers: &WorkerTable,
+    ) -> Vec<SocketAddr> {
         if now >= self.sample_expires {
             self.sample = self.draw_sample(now, workers);
             self.sample_expires = now + SAMPLE_LIFETIME_PER_WORKER.mul_f64(workers.len() as f64);
         }
-        self.sample.iter().copied().filter(|addr| *addr != receiver).collect()
+        self.sample
+            .iter()
+            .copied()
+            .filter(|addr| *addr != receiver)
+            .collect()
     }
 
-    /// Draws from as many networks as possible, and one port of each IP address, so that one machine cannot fill the sample.
+    /// Draws from as many networks as possible, and one port of each IP address, so that one
+    /// machine cannot fill the sample.
     fn draw_sample(&mut self, now: Instant, workers: &WorkerTable) -> Vec<SocketAddr> {
         let mut candidates: Vec<_> = workers.iter().filter(|worker| !worker.behind_nat).collect();
         candidates.shuffle(&mut self.rng);
         candidates.sort_by_key(|worker| now < worker.since + SETTLED);
-        let (mut sample, mut rest, mut seen) = (Vec::<SocketAddr>::new(), Vec::new(), HashSet::new());
-        for addr in candidates.into_iter().map(|worker| worker.addr).filter(|addr| seen.insert(addr.ip())) {
-            let same = sample.iter().filter(|other| same_network(other.ip(), addr.ip())).count();
-            if same < MAX_SAMPLE_PER_NETWORK && sample.len() < MAX_SAMPLE { sample.push(addr) } else { rest.push(addr) }
+        let (mut sample, mut rest, mut seen) =
+            (Vec::<SocketAddr>::new(), Vec::new(), HashSet::new());
+        for addr in candidates
+            .into_iter()
+            .map(|worker| worker.addr)
+            .filter(|addr| seen.insert(addr.ip()))
+        {
+            let same = sample
+                .iter()
+                .filter(|other| same_network(other.ip(), addr.ip()))
+                .count();
+            if same < MAX_SAMPLE_PER_NETWORK && sample.len() < MAX_SAMPLE {
+                sample.push(addr)
+            } else {
+                rest.push(addr)
+            }
         }
         sample.into_iter().chain(rest).take(MAX_SAMPLE).collect()
     }

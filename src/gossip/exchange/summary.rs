@@ -1,5 +1,5 @@
-//! What all nodes together observe of endpoints. A core member computes this summary from Reports, and signs it as its view. A
-//! worker takes the summary from the views of all core members.
+//! What all nodes together observe of endpoints. A core member computes this summary from Reports,
+//! and signs it as its view. A worker takes the summary from the views of all core members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,13 +13,17 @@ use super::{CoreTable, Exchange, Keyring, LocalNode};
 use crate::engine::endpoint::EndpointTag;
 use crate::engine::event::{HealthState, Observation};
 use crate::engine::policy;
-use crate::gossip::wire::{Item, MAX_PRIORS, MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, RoundTrip, View, endpoint_tag, tag_bytes};
+use crate::gossip::wire::{
+    Item, MAX_PRIORS, MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, RoundTrip, View, endpoint_tag,
+    tag_bytes,
+};
 
 /// Minimum time between two views of a core member, and between two summaries.
 pub(super) const VIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two summaries if an endpoint may have begun to fail.
 pub(super) const FAILURE_SUMMARY_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum cluster size that a worker takes from a view: all nodes that can report to a core member, and all core members.
+/// Maximum cluster size that a worker takes from a view: all nodes that can report to a core
+/// member, and all core members.
 const MAX_CLUSTER_SIZE: u32 = MAX_REPORTING_NODES + 256;
 /// Maximum number of nodes whose round trips make a prior.
 const MAX_NODES_PER_PRIOR: usize = 5;
@@ -70,9 +74,22 @@ impl Summarizer {
     }
 
     /// A worker has reported these observations.
-    pub(super) fn reported(&mut self, now: Instant, mut observations: impl Iterator<Item = Observation>) {
-        let has_news = observations.any(|seen| is_failing(&seen) && !self.summary.failing_in_view.contains(&seen.endpoint));
-        self.update_within(now, if has_news { FAILURE_SUMMARY_INTERVAL } else { VIEW_INTERVAL });
+    pub(super) fn reported(
+        &mut self,
+        now: Instant,
+        mut observations: impl Iterator<Item = Observation>,
+    ) {
+        let has_news = observations.any(|seen| {
+            is_failing(&seen) && !self.summary.failing_in_view.contains(&seen.endpoint)
+        });
+        self.update_within(
+            now,
+            if has_news {
+                FAILURE_SUMMARY_INTERVAL
+            } else {
+                VIEW_INTERVAL
+            },
+        );
     }
 
     pub(super) fn add_priors(&mut self, priors: &[RoundTrip]) {
@@ -91,16 +108,31 @@ impl Summarizer {
 
     /// The summary of a worker.
     pub(super) fn of_views<'a>(&self, views: impl Iterator<Item = &'a View>) -> ClusterSummary {
-        let mut summary = ClusterSummary { cluster_size: 1, priors: self.priors.clone(), ..ClusterSummary::default() };
+        let mut summary = ClusterSummary {
+            cluster_size: 1,
+            priors: self.priors.clone(),
+            ..ClusterSummary::default()
+        };
         for view in views {
-            summary.cluster_size = summary.cluster_size.max(view.cluster_size.min(MAX_CLUSTER_SIZE));
-            summary.failing.extend(view.failing.iter().copied().map(endpoint_tag));
+            summary.cluster_size = summary
+                .cluster_size
+                .max(view.cluster_size.min(MAX_CLUSTER_SIZE));
+            summary
+                .failing
+                .extend(view.failing.iter().copied().map(endpoint_tag));
             // All core members count the same workers, so the numbers are not added.
             for (endpoint, connections) in &view.connections {
-                let largest = summary.connections.entry(endpoint_tag(*endpoint)).or_default();
+                let largest = summary
+                    .connections
+                    .entry(endpoint_tag(*endpoint))
+                    .or_default();
                 *largest = (*largest).max(*connections);
             }
-            for (endpoint, rtt) in view.round_trips.iter().filter_map(|round_trip| round_trip.decode()) {
+            for (endpoint, rtt) in view
+                .round_trips
+                .iter()
+                .filter_map(|round_trip| round_trip.decode())
+            {
                 summary.priors.entry(endpoint).or_insert(rtt);
             }
         }
@@ -113,29 +145,63 @@ impl Summarizer {
         self.view_number + 1
     }
 
-    /// This core member's signed view; empty on a worker. A view is reused for a second, because signing is expensive.
-    pub(super) fn view(&mut self, now: Instant, me: &LocalNode, core: &CoreTable, keyring: &Keyring) -> Vec<u8> {
+    /// This core member's signed view; empty on a worker. A view is reused for a second, because
+    /// signing is expensive.
+    pub(super) fn view(
+        &mut self,
+        now: Instant,
+        me: &LocalNode,
+        core: &CoreTable,
+        keyring: &Keyring,
+    ) -> Vec<u8> {
         if !me.config.core || me.generation == 0 {
             return Vec::new();
         }
-        if let Some((_, view)) = self.view.as_ref().filter(|(signed, _)| now < *signed + VIEW_INTERVAL) {
+        if let Some((_, view)) = self
+            .view
+            .as_ref()
+            .filter(|(signed, _)| now < *signed + VIEW_INTERVAL)
+        {
             return view.clone();
         }
         self.view_number += 1;
-        let round_trips = me.state.health.observations.iter().filter_map(|seen| Some(RoundTrip::new(seen.endpoint, seen.rtt?)));
+        let round_trips = me
+            .state
+            .health
+            .observations
+            .iter()
+            .filter_map(|seen| Some(RoundTrip::new(seen.endpoint, seen.rtt?)));
         let view = Item::View(View {
             author: me.node,
             generation: me.generation,
             number: self.view_number,
-            live: [(me.node, me.generation)].into_iter().chain(core.live_generations()).collect(),
+            live: [(me.node, me.generation)]
+                .into_iter()
+                .chain(core.live_generations())
+                .collect(),
             cluster_size: self.summary.cluster_size,
-            connections: self.summary.connections.iter().map(|(tag, sum)| (tag_bytes(*tag), *sum)).collect(),
-            failing: self.summary.failing_in_view.iter().copied().map(tag_bytes).collect(),
+            connections: self
+                .summary
+                .connections
+                .iter()
+                .map(|(tag, sum)| (tag_bytes(*tag), *sum))
+                .collect(),
+            failing: self
+                .summary
+                .failing_in_view
+                .iter()
+                .copied()
+                .map(tag_bytes)
+                .collect(),
             round_trips: round_trips.collect(),
         });
-        let Some(signed) = view.clone().sign(keyring, &me.config.cluster) else { return Vec::new() };
+        let Some(signed) = view.clone().sign(keyring, &me.config.cluster) else {
+            return Vec::new();
+        };
         if !std::mem::replace(&mut self.is_view_cut, signed.item != view) && self.is_view_cut {
-            warn!("this node's view is cut, because there are too many core members or endpoints: workers get only a part of it");
+            warn!(
+                "this node's view is cut, because there are too many core members or endpoints: workers get only a part of it"
+            );
         }
         self.view.insert((now, signed.bytes)).1.clone()
     }
@@ -143,37 +209,69 @@ impl Summarizer {
 
 /// The summary of a core member.
 pub(super) fn of_reports(exchange: &Exchange) -> ClusterSummary {
-    let Exchange { me, core, workers, .. } = exchange;
+    let Exchange {
+        me, core, workers, ..
+    } = exchange;
     let known = known_endpoints(exchange);
     let filter = || EndpointFilter::new(&known, MAX_VIEW_ENDPOINTS);
-    let own_ip = me.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip());
+    let own_ip = me
+        .addr
+        .map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip());
     let others = || core.observations().chain(workers.observations());
-    let all = || me.state.health.observations.iter().map(move |seen| (own_ip, seen)).chain(others());
+    let all = || {
+        me.state
+            .health
+            .observations
+            .iter()
+            .map(move |seen| (own_ip, seen))
+            .chain(others())
+    };
     let nodes = 1 + core.live_addresses().count() + workers.count(me.config.names_per_address);
     ClusterSummary {
         cluster_size: u32::try_from(nodes).unwrap_or(u32::MAX),
         connections: connections(all(), filter()),
         failing: find_failing(others(), filter()),
         failing_in_view: find_failing(all(), filter()),
-        priors: me.addr.map(|addr| priors_for(exchange, addr)).unwrap_or_default(),
+        priors: me
+            .addr
+            .map(|addr| priors_for(exchange, addr))
+            .unwrap_or_default(),
     }
 }
 
 /// Round trips of other nodes, for a node at this address.
 pub(super) fn priors_for(exchange: &Exchange, addr: SocketAddr) -> BTreeMap<EndpointTag, Duration> {
-    let observed = exchange.workers.observations_near(addr.ip(), 2 * MAX_NODES_PER_PRIOR).chain(exchange.core.observations());
-    priors(observed, addr.ip(), EndpointFilter::new(&known_endpoints(exchange), MAX_PRIORS))
+    let observed = exchange
+        .workers
+        .observations_near(addr.ip(), 2 * MAX_NODES_PER_PRIOR)
+        .chain(exchange.core.observations());
+    priors(
+        observed,
+        addr.ip(),
+        EndpointFilter::new(&known_endpoints(exchange), MAX_PRIORS),
+    )
 }
 
 /// The endpoints that this node observes itself, or that a record names.
 pub(super) fn known_endpoints(Exchange { me, catalog, .. }: &Exchange) -> BTreeSet<EndpointTag> {
-    let records = catalog.other_records().map(|(_, record)| record).chain(catalog.record(me.node));
-    let named = records.flat_map(|record| &record.endpoints).map(|endpoint| endpoint.tag());
-    me.state.health.observations.iter().map(|seen| seen.endpoint).chain(named).collect()
+    let records = catalog
+        .other_records()
+        .map(|(_, record)| record)
+        .chain(catalog.record(me.node));
+    let named = records
+        .flat_map(|record| &record.endpoints)
+        .map(|endpoint| endpoint.tag());
+    me.state
+        .health
+        .observations
+        .iter()
+        .map(|seen| seen.endpoint)
+        .chain(named)
+        .collect()
 }
 
-/// Limits the number of endpoints. The endpoints that this node knows always pass, because a hostile node can invent any number of
-/// others.
+/// Limits the number of endpoints. The endpoints that this node knows always pass, because a
+/// hostile node can invent any number of others.
 pub(super) struct EndpointFilter<'a> {
     known: &'a BTreeSet<EndpointTag>,
     others: BTreeSet<EndpointTag>,
@@ -182,7 +280,11 @@ pub(super) struct EndpointFilter<'a> {
 
 impl<'a> EndpointFilter<'a> {
     pub(super) fn new(known: &'a BTreeSet<EndpointTag>, limit: usize) -> EndpointFilter<'a> {
-        EndpointFilter { known, others: BTreeSet::new(), limit }
+        EndpointFilter {
+            known,
+            others: BTreeSet::new(),
+            limit,
+        }
     }
 
     fn admits(&mut self, endpoint: EndpointTag) -> bool {
@@ -214,10 +316,15 @@ pub(super) fn find_failing<'a>(
     let mut reporters: BTreeMap<EndpointTag, BTreeSet<IpAddr>> = BTreeMap::new();
     for (addr, observation) in observed.filter(|(_, observation)| is_failing(observation)) {
         if filter.admits(observation.endpoint) {
-            reporters.entry(observation.endpoint).or_default().insert(addr);
+            reporters
+                .entry(observation.endpoint)
+                .or_default()
+                .insert(addr);
         }
     }
-    let enough = reporters.into_iter().filter(|(_, addrs)| addrs.len() >= policy::MIN_REPORTING_NODES);
+    let enough = reporters
+        .into_iter()
+        .filter(|(_, addrs)| addrs.len() >= policy::MIN_REPORTING_NODES);
     enough.map(|(endpoint, _)| endpoint).collect()
 }
 
@@ -225,17 +332,21 @@ fn is_failing(observation: &Observation) -> bool {
     matches!(observation.state, HealthState::Suspect | HealthState::Down)
 }
 
-/// The median round trip by endpoint that a few other nodes report, those in the same network as `near` first.
+/// The median round trip by endpoint that a few other nodes report, those in the same network as
+/// `near` first.
 pub(super) fn priors<'a>(
     observed: impl Iterator<Item = Observed<'a>>,
     near: IpAddr,
     mut filter: EndpointFilter<'_>,
 ) -> BTreeMap<EndpointTag, Duration> {
     let others = observed.filter(|(addr, _)| *addr != near);
-    let (same, different): (Vec<_>, Vec<_>) = others.partition(|(addr, _)| same_network(*addr, near));
+    let (same, different): (Vec<_>, Vec<_>) =
+        others.partition(|(addr, _)| same_network(*addr, near));
     let mut reports: BTreeMap<EndpointTag, Vec<Duration>> = BTreeMap::new();
     for (_, observation) in same.into_iter().chain(different) {
-        let (Some(rtt), true) = (observation.rtt, filter.admits(observation.endpoint)) else { continue };
+        let (Some(rtt), true) = (observation.rtt, filter.admits(observation.endpoint)) else {
+            continue;
+        };
         let reports = reports.entry(observation.endpoint).or_default();
         if reports.len() < MAX_NODES_PER_PRIOR {
             reports.push(rtt);
@@ -245,7 +356,10 @@ pub(super) fn priors<'a>(
         rtts.sort_unstable();
         rtts[(rtts.len() - 1) / 2]
     };
-    reports.into_iter().map(|(endpoint, rtts)| (endpoint, median(rtts))).collect()
+    reports
+        .into_iter()
+        .map(|(endpoint, rtts)| (endpoint, median(rtts)))
+        .collect()
 }
 
 /// Whether two addresses are in the same /24 or /64.

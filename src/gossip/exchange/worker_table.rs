@@ -1,7 +1,8 @@
 //! The nodes that report to this core member.
 //!
-//! An entry belongs to one source address and one name: a Report from one address never changes the entry of another address. An
-//! entry expires after twice the time within which the next Report was announced, plus 6 s.
+//! An entry belongs to one source address and one name: a Report from one address never changes the
+//! entry of another address. An entry expires after twice the time within which the next Report was
+//! announced, plus 6 s.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -24,10 +25,12 @@ const EXPIRY_SLACK: Duration = Duration::from_secs(6);
 const MAX_ANNOUNCED: Duration = Duration::from_secs(40);
 /// Minimum and maximum time between two samples for one node.
 const SAMPLE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3_600));
-/// A sequence number that is further below the last number comes from a resumed snapshot: no network reorders that many Reports.
+/// A sequence number that is further below the last number comes from a resumed snapshot: no
+/// network reorders that many Reports.
 const MAX_REORDERED: u32 = 16;
 /// How long a node that reported to an earlier process gets pushes, unless it reports again.
-const FORMER_LIFETIME: Duration = Duration::from_secs(2 * MAX_ANNOUNCED.as_secs() + EXPIRY_SLACK.as_secs());
+const FORMER_LIFETIME: Duration =
+    Duration::from_secs(2 * MAX_ANNOUNCED.as_secs() + EXPIRY_SLACK.as_secs());
 /// Maximum number of departed nodes. The nodes that were heard last are kept.
 const MAX_DEPARTED: usize = 1_024;
 /// How long a departed node is listed after it was heard last.
@@ -63,13 +66,16 @@ pub(super) struct Worker {
     /// The worker has announced that it leaves.
     pub(super) left: bool,
     pub(super) behind_nat: bool,
-    /// Another address had sent a later Report with the same name and generation. Only clones do that.
+    /// Another address had sent a later Report with the same name and generation. Only clones do
+    /// that.
     is_overtaken: bool,
 }
 
 impl Worker {
     fn observed(&self) -> impl Iterator<Item = Observed<'_>> {
-        self.observations.iter().map(|observation| (self.addr.ip(), observation))
+        self.observations
+            .iter()
+            .map(|observation| (self.addr.ip(), observation))
     }
 }
 
@@ -81,7 +87,8 @@ pub(super) struct WorkerTable {
     expiry: Option<Instant>,
     /// Nodes whose last entry expired.
     departed: BTreeMap<NodeId, Worker>,
-    /// Nodes that reported to an earlier process and not yet to this one, with the key that they used.
+    /// Nodes that reported to an earlier process and not yet to this one, with the key that they
+    /// used.
     former: BTreeMap<(NodeId, SocketAddr), KeyId>,
     former_until: Option<Instant>,
     /// Pushes to each address since the node there last confirmed a push.
@@ -91,23 +98,37 @@ pub(super) struct WorkerTable {
 impl WorkerTable {
     /// Takes in the nodes that reported to an earlier process.
     pub(super) fn restore(&mut self, now: Instant, nodes: &[(NodeId, SocketAddr, KeyId)]) {
-        self.former = nodes.iter().map(|(node, addr, key)| ((*node, *addr), *key)).take(MAX_WORKERS).collect();
+        self.former = nodes
+            .iter()
+            .map(|(node, addr, key)| ((*node, *addr), *key))
+            .take(MAX_WORKERS)
+            .collect();
         self.former_until = Some(now + FORMER_LIFETIME).filter(|_| !self.former.is_empty());
     }
 
     /// The nodes to restore after the next start.
     pub(super) fn to_restore(&self) -> impl Iterator<Item = (NodeId, SocketAddr, KeyId)> {
-        let current = self.iter().map(|worker| (worker.node, worker.addr, worker.key));
+        let current = self
+            .iter()
+            .map(|worker| (worker.node, worker.addr, worker.key));
         current.chain(self.former()).take(MAX_WORKERS)
     }
 
     /// Nodes that reported to an earlier process and not yet to this one.
     pub(super) fn former(&self) -> impl Iterator<Item = (NodeId, SocketAddr, KeyId)> {
-        self.former.iter().map(|((node, addr), key)| (*node, *addr, *key))
+        self.former
+            .iter()
+            .map(|((node, addr), key)| (*node, *addr, *key))
     }
 
     /// Records a Report from an address that has shown that it receives.
-    pub(super) fn record(&mut self, now: Instant, from: SocketAddr, report: &Report, key: KeyId) -> ReportClass {
+    pub(super) fn record(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        report: &Report,
+        key: KeyId,
+    ) -> ReportClass {
         let place = (report.node, from);
         let version = (report.generation, report.sequence);
         let before = self.entries.get(&place);
@@ -116,20 +137,35 @@ impl WorkerTable {
             self.entries.len() >= MAX_WORKERS || held >= policy::MAX_NODES_PER_ADDRESS
         };
         match before {
-            Some(before) if (version.0, version.1.saturating_add(MAX_REORDERED)) < before.version => {
+            Some(before)
+                if (version.0, version.1.saturating_add(MAX_REORDERED)) < before.version =>
+            {
                 return ReportClass::Behind(before.version.0);
             }
             Some(before) if version <= before.version => return ReportClass::Replayed,
             None if is_full() => return ReportClass::Refused(DropReason::TableFull),
             _ => {}
         }
-        // A node tells about its agent once in each generation, and may have done so before it departed.
-        let departed = self.departed.remove(&report.node).filter(|worker| worker.version.0 == report.generation);
-        let info = report.info.as_ref().or(before.and_then(|before| before.info.as_ref()));
-        let info = info.or(departed.as_ref().and_then(|worker| worker.info.as_ref())).cloned();
+        // A node tells about its agent once in each generation, and may have done so before it
+        // departed.
+        let departed = self
+            .departed
+            .remove(&report.node)
+            .filter(|worker| worker.version.0 == report.generation);
+        let info = report
+            .info
+            .as_ref()
+            .or(before.and_then(|before| before.info.as_ref()));
+        let info = info
+            .or(departed.as_ref().and_then(|worker| worker.info.as_ref()))
+            .cloned();
         let (since, sampled) = before.map_or((now, now), |before| (before.since, before.sampled));
-        let expires = now + 2 * Duration::from_secs(report.next_within_s.into()).min(MAX_ANNOUNCED) + EXPIRY_SLACK;
-        let is_overtaken = self.entries_of(report.node).any(|other| other.version.0 == version.0 && other.version >= version);
+        let expires = now
+            + 2 * Duration::from_secs(report.next_within_s.into()).min(MAX_ANNOUNCED)
+            + EXPIRY_SLACK;
+        let is_overtaken = self
+            .entries_of(report.node)
+            .any(|other| other.version.0 == version.0 && other.version >= version);
         let worker = Worker {
             node: report.node,
             addr: from,
@@ -153,17 +189,24 @@ impl WorkerTable {
         if self.entries.insert(place, worker).is_none() {
             self.by_address.entry(from.ip()).or_default().insert(place);
         }
-        // A node that moves is not its own namesake. If it has restarted, its old address is not heard again. If it has not, its
-        // sequence numbers ascend over all its addresses.
-        let is_other_process = |other: &Worker| other.version.0 != version.0 || is_overtaken || other.is_overtaken;
-        let namesake =
-            self.entries_of(report.node).find(|other| other.addr != from && other.heard > since && is_other_process(other));
-        ReportClass::Fresh { namesake: namesake.map(|other| other.addr) }
+        // A node that moves is not its own namesake. If it has restarted, its old address is not
+        // heard again. If it has not, its sequence numbers ascend over all its addresses.
+        let is_other_process =
+            |other: &Worker| other.version.0 != version.0 || is_overtaken || other.is_overtaken;
+        let namesake = self
+            .entries_of(report.node)
+            .find(|other| other.addr != from && other.heard > since && is_other_process(other));
+        ReportClass::Fresh {
+            namesake: namesake.map(|other| other.addr),
+        }
     }
 
-    /// Whether a node is due for a new sample of other nodes' addresses. The interval grows with the age of its entry.
+    /// Whether a node is due for a new sample of other nodes' addresses. The interval grows with
+    /// the age of its entry.
     pub(super) fn sample_is_due(&mut self, now: Instant, addr: SocketAddr, node: NodeId) -> bool {
-        let Some(worker) = self.entries.get_mut(&(node, addr)) else { return false };
+        let Some(worker) = self.entries.get_mut(&(node, addr)) else {
+            return false;
+        };
         let age = worker.sampled.saturating_duration_since(worker.since);
         let is_due = now >= worker.sampled + (3 * age).clamp(SAMPLE_INTERVAL.0, SAMPLE_INTERVAL.1);
         if is_due {
@@ -174,7 +217,10 @@ impl WorkerTable {
 
     /// Pushes to this address since the node there last confirmed a push.
     pub(super) fn unconfirmed_pushes(&self, addr: SocketAddr) -> u32 {
-        self.unconfirmed_pushes.get(&addr).copied().unwrap_or_default()
+        self.unconfirmed_pushes
+            .get(&addr)
+            .copied()
+            .unwrap_or_default()
     }
 
     pub(super) fn count_push(&mut self, to: SocketAddr) {
@@ -185,12 +231,19 @@ impl WorkerTable {
         self.unconfirmed_pushes.remove(&from);
     }
 
-    /// One address for each IP address that is not behind a NAT. Workers that have reported for longest come first.
+    /// One address for each IP address that is not behind a NAT. Workers that have reported for
+    /// longest come first.
     pub(super) fn oldest_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        let by_age: BTreeSet<_> =
-            self.iter().filter(|worker| !worker.behind_nat).map(|worker| (worker.since, worker.addr)).collect();
+        let by_age: BTreeSet<_> = self
+            .iter()
+            .filter(|worker| !worker.behind_nat)
+            .map(|worker| (worker.since, worker.addr))
+            .collect();
         let mut seen = BTreeSet::new();
-        by_age.into_iter().map(|(_, addr)| addr).filter(move |addr| seen.insert(addr.ip()))
+        by_age
+            .into_iter()
+            .map(|(_, addr)| addr)
+            .filter(move |addr| seen.insert(addr.ip()))
     }
 
     /// Drops expired entries. Returns whether there were any.
@@ -205,12 +258,28 @@ impl WorkerTable {
             return false;
         }
         let before = self.entries.len();
-        for (_, worker) in self.entries.extract_if(.., |_, worker| now >= worker.expires) {
+        for (_, worker) in self
+            .entries
+            .extract_if(.., |_, worker| now >= worker.expires)
+        {
             self.unconfirmed_pushes.remove(&worker.addr);
-            self.by_address.entry(worker.addr.ip()).or_default().remove(&(worker.node, worker.addr));
-            self.departed.insert(worker.node, Worker { observations: Vec::new(), ..worker });
+            self.by_address
+                .entry(worker.addr.ip())
+                .or_default()
+                .remove(&(worker.node, worker.addr));
+            self.departed.insert(
+                worker.node,
+                Worker {
+                    observations: Vec::new(),
+                    ..worker
+                },
+            );
             if self.departed.len() > MAX_DEPARTED {
-                let oldest = self.departed.values().min_by_key(|worker| worker.heard).map(|worker| worker.node);
+                let oldest = self
+                    .departed
+                    .values()
+                    .min_by_key(|worker| worker.heard)
+                    .map(|worker| worker.node);
                 oldest.and_then(|node| self.departed.remove(&node));
             }
         }
@@ -227,14 +296,20 @@ impl WorkerTable {
 
     /// Nodes that departed within the last hour and have not returned to any address.
     pub(super) fn departed(&self, now: Instant) -> impl Iterator<Item = &Worker> {
-        let recent = self.departed.values().filter(move |worker| now < worker.heard + DEPARTED_LIFETIME);
+        let recent = self
+            .departed
+            .values()
+            .filter(move |worker| now < worker.heard + DEPARTED_LIFETIME);
         recent.filter(|worker| self.entries_of(worker.node).next().is_none())
     }
 
     /// The entries of one name.
     fn entries_of(&self, node: NodeId) -> impl Iterator<Item = &Worker> {
         let first = (node, SocketAddr::from(([0, 0, 0, 0], 0)));
-        self.entries.range(first..).map(|(_, worker)| worker).take_while(move |worker| worker.node == node)
+        self.entries
+            .range(first..)
+            .map(|(_, worker)| worker)
+            .take_while(move |worker| worker.node == node)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Worker> {
@@ -253,20 +328,38 @@ impl WorkerTable {
     pub(super) fn count(&self, nodes_per_address: usize) -> usize {
         // The entries of an address are sorted by node.
         let nodes = |places: &BTreeSet<(NodeId, SocketAddr)>| {
-            1 + places.iter().zip(places.iter().skip(1)).filter(|(one, next)| one.0 != next.0).count()
+            1 + places
+                .iter()
+                .zip(places.iter().skip(1))
+                .filter(|(one, next)| one.0 != next.0)
+                .count()
         };
-        self.by_address.values().map(|places| nodes(places).min(nodes_per_address)).sum()
+        self.by_address
+            .values()
+            .map(|places| nodes(places).min(nodes_per_address))
+            .sum()
     }
 
     pub(super) fn observations(&self) -> impl Iterator<Item = Observed<'_>> {
         self.iter().flat_map(Worker::observed)
     }
 
-    /// The observations of one worker at each of the next `count` addresses above `ip`, and below `ip`.
-    pub(super) fn observations_near(&self, ip: IpAddr, count: usize) -> impl Iterator<Item = Observed<'_>> {
-        let above = self.by_address.range((Bound::Excluded(ip), Bound::Unbounded)).take(count);
+    /// The observations of one worker at each of the next `count` addresses above `ip`, and below
+    /// `ip`.
+    pub(super) fn observations_near(
+        &self,
+        ip: IpAddr,
+        count: usize,
+    ) -> impl Iterator<Item = Observed<'_>> {
+        let above = self
+            .by_address
+            .range((Bound::Excluded(ip), Bound::Unbounded))
+            .take(count);
         let below = self.by_address.range(..ip).rev().take(count);
-        above.chain(below).filter_map(|(_, places)| self.entries.get(places.first()?)).flat_map(Worker::observed)
+        above
+            .chain(below)
+            .filter_map(|(_, places)| self.entries.get(places.first()?))
+            .flat_map(Worker::observed)
     }
 }
 
@@ -287,7 +380,10 @@ mod tests {
 
     fn report(name: &str, generation: u64, sequence: u32, seen: &[Observation]) -> Report {
         let observations = seen.iter().map(EncodedObservation::from).collect();
-        Report { observations, ..Report::new(NodeId::of(name), generation, sequence) }
+        Report {
+            observations,
+            ..Report::new(NodeId::of(name), generation, sequence)
+        }
     }
 
     /// Whatever is reported.
@@ -297,17 +393,37 @@ mod tests {
     }
 
     fn observation(endpoint: u32, state: HealthState, ms: u64) -> Observation {
-        Observation { endpoint: EndpointTag(endpoint), rtt: Some(Duration::from_millis(ms)), state, connections: 2 }
+        Observation {
+            endpoint: EndpointTag(endpoint),
+            rtt: Some(Duration::from_millis(ms)),
+            state,
+            connections: 2,
+        }
     }
 
     #[test]
     fn an_old_report_changes_nothing_and_a_former_generation_is_reported() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY), STORED);
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY), ReportClass::Replayed);
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 8, &[]), KEY), ReportClass::Replayed);
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 4, 99, &[]), KEY), ReportClass::Behind(5));
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 6, 1, &[]), KEY), STORED);
+        assert_eq!(
+            workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY),
+            STORED
+        );
+        assert_eq!(
+            workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY),
+            ReportClass::Replayed
+        );
+        assert_eq!(
+            workers.record(now, addr(1, 1), &report("w", 5, 8, &[]), KEY),
+            ReportClass::Replayed
+        );
+        assert_eq!(
+            workers.record(now, addr(1, 1), &report("w", 4, 99, &[]), KEY),
+            ReportClass::Behind(5)
+        );
+        assert_eq!(
+            workers.record(now, addr(1, 1), &report("w", 6, 1, &[]), KEY),
+            STORED
+        );
         assert_eq!(workers.entries.len(), 1);
     }
 
@@ -315,17 +431,33 @@ mod tests {
     fn a_node_that_runs_from_a_snapshot_is_behind() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         workers.record(now, addr(1, 1), &report("w", 5, 100, &[]), KEY);
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 83, &[]), KEY), ReportClass::Behind(5));
-        assert_eq!(workers.record(now, addr(1, 1), &report("w", 5, 84, &[]), KEY), ReportClass::Replayed, "it may be late");
+        assert_eq!(
+            workers.record(now, addr(1, 1), &report("w", 5, 83, &[]), KEY),
+            ReportClass::Behind(5)
+        );
+        assert_eq!(
+            workers.record(now, addr(1, 1), &report("w", 5, 84, &[]), KEY),
+            ReportClass::Replayed,
+            "it may be late"
+        );
     }
 
     #[test]
     fn nodes_of_an_earlier_process_are_known_until_they_report_or_86_s() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
-        workers.restore(now, &[(NodeId::of("a"), addr(1, 1), KEY), (NodeId::of("b"), addr(2, 1), KEY)]);
+        workers.restore(
+            now,
+            &[
+                (NodeId::of("a"), addr(1, 1), KEY),
+                (NodeId::of("b"), addr(2, 1), KEY),
+            ],
+        );
         assert!(workers.is_empty() && workers.former().count() == 2 && workers.count(4) == 0);
         workers.record(now, addr(1, 1), &report("a", 5, 9, &[]), KEY);
-        assert_eq!(workers.former().map(|(node, ..)| node).collect::<Vec<_>>(), [NodeId::of("b")]);
+        assert_eq!(
+            workers.former().map(|(node, ..)| node).collect::<Vec<_>>(),
+            [NodeId::of("b")]
+        );
         assert_eq!(workers.to_restore().count(), 2);
         assert!(workers.next_expiry().unwrap() <= now + Duration::from_secs(16));
         workers.expire(now + Duration::from_secs(86));
@@ -335,14 +467,41 @@ mod tests {
     #[test]
     fn one_address_changes_nothing_of_another() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
-        workers.record(now, addr(1, 1), &report("w", 5, 9, &[observation(1, HealthState::Ready, 1)]), KEY);
+        workers.record(
+            now,
+            addr(1, 1),
+            &report("w", 5, 9, &[observation(1, HealthState::Ready, 1)]),
+            KEY,
+        );
         let later = now + Duration::from_secs(4);
-        assert_eq!(workers.record(later, addr(2, 1), &report("w", u64::MAX, u32::MAX, &[]), KEY), STORED);
+        assert_eq!(
+            workers.record(
+                later,
+                addr(2, 1),
+                &report("w", u64::MAX, u32::MAX, &[]),
+                KEY
+            ),
+            STORED
+        );
         assert_eq!(workers.entries.len(), 2);
         let result = workers.record(later, addr(1, 1), &report("w", 5, 10, &[]), KEY);
-        assert_eq!(result, ReportClass::Fresh { namesake: Some(addr(2, 1)) }, "it is held, and the other is reported");
+        assert_eq!(
+            result,
+            ReportClass::Fresh {
+                namesake: Some(addr(2, 1))
+            },
+            "it is held, and the other is reported"
+        );
         let later = later + Duration::from_secs(4);
-        assert_eq!(workers.record(later, addr(2, 1), &report("w", u64::MAX, u32::MAX, &[]), KEY), ReportClass::Replayed);
+        assert_eq!(
+            workers.record(
+                later,
+                addr(2, 1),
+                &report("w", u64::MAX, u32::MAX, &[]),
+                KEY
+            ),
+            ReportClass::Replayed
+        );
     }
 
     #[test]
@@ -350,7 +509,10 @@ mod tests {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         for (sequence, host) in (1..).zip([1, 2, 1, 2, 1]) {
             let at = now + Duration::from_secs(sequence.into());
-            assert_eq!(workers.record(at, addr(host, 1), &report("w", 5, sequence, &[]), KEY), STORED);
+            assert_eq!(
+                workers.record(at, addr(host, 1), &report("w", 5, sequence, &[]), KEY),
+                STORED
+            );
         }
     }
 
@@ -358,12 +520,27 @@ mod tests {
     fn two_clones_with_one_generation_are_both_told() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         let mut record = |second, host, sequence| {
-            workers.record(now + Duration::from_secs(second), addr(host, 1), &report("w", 5, sequence, &[]), KEY)
+            workers.record(
+                now + Duration::from_secs(second),
+                addr(host, 1),
+                &report("w", 5, sequence, &[]),
+                KEY,
+            )
         };
         record(0, 1, 20);
         record(1, 2, 10);
-        assert_eq!(record(4, 1, 21), ReportClass::Fresh { namesake: Some(addr(2, 1)) });
-        assert_eq!(record(5, 2, 11), ReportClass::Fresh { namesake: Some(addr(1, 1)) });
+        assert_eq!(
+            record(4, 1, 21),
+            ReportClass::Fresh {
+                namesake: Some(addr(2, 1))
+            }
+        );
+        assert_eq!(
+            record(5, 2, 11),
+            ReportClass::Fresh {
+                namesake: Some(addr(1, 1))
+            }
+        );
     }
 
     #[test]
@@ -372,7 +549,10 @@ mod tests {
         workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY);
         assert!(!workers.expire(now + Duration::from_millis(15_999)));
         assert!(workers.expire(now + Duration::from_secs(16)));
-        let forever = Report { next_within_s: 255, ..report("w", 5, 10, &[]) };
+        let forever = Report {
+            next_within_s: 255,
+            ..report("w", 5, 10, &[])
+        };
         workers.record(now, addr(1, 1), &forever, KEY);
         assert!(workers.expire(now + Duration::from_secs(86)));
     }
@@ -382,17 +562,37 @@ mod tests {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         let seconds = Duration::from_secs;
         workers.record(now, addr(1, 1), &report("away", 5, 1, &[]), KEY);
-        workers.record(now, addr(2, 1), &Report { next_within_s: 0, ..report("left", 5, 1, &[]) }, KEY);
+        workers.record(
+            now,
+            addr(2, 1),
+            &Report {
+                next_within_s: 0,
+                ..report("left", 5, 1, &[])
+            },
+            KEY,
+        );
         assert_eq!(workers.departed(now).count(), 0);
         assert!(workers.expire(now + seconds(16)));
         let gone = |workers: &WorkerTable, at: Instant| {
-            workers.departed(at).map(|worker| (worker.node, worker.left)).collect::<BTreeMap<_, _>>()
+            workers
+                .departed(at)
+                .map(|worker| (worker.node, worker.left))
+                .collect::<BTreeMap<_, _>>()
         };
         let both = BTreeMap::from([(NodeId::of("away"), false), (NodeId::of("left"), true)]);
         assert_eq!(gone(&workers, now + seconds(3_599)), both);
         assert!(gone(&workers, now + seconds(3_600)).is_empty());
-        workers.record(now + seconds(20), addr(3, 1), &report("away", 6, 1, &[]), KEY);
-        assert_eq!(gone(&workers, now + seconds(20)).len(), 1, "it is back at another address");
+        workers.record(
+            now + seconds(20),
+            addr(3, 1),
+            &report("away", 6, 1, &[]),
+            KEY,
+        );
+        assert_eq!(
+            gone(&workers, now + seconds(20)).len(),
+            1,
+            "it is back at another address"
+        );
     }
 
     #[test]
@@ -401,12 +601,24 @@ mod tests {
         for n in 0..2_000_u16 {
             let [high, low] = n.to_be_bytes();
             let from = SocketAddr::from(([10, 1, high, low], 7447));
-            workers.record(now + Duration::from_millis(n.into()), from, &report(&format!("w-{n}"), 1, 1, &[]), KEY);
+            workers.record(
+                now + Duration::from_millis(n.into()),
+                from,
+                &report(&format!("w-{n}"), 1, 1, &[]),
+                KEY,
+            );
         }
         let later = now + Duration::from_secs(60);
         workers.expire(later);
-        let oldest = workers.departed(later).map(|worker| worker.heard).min().unwrap();
-        assert_eq!((workers.departed(later).count(), oldest), (1_024, now + Duration::from_millis(2_000 - 1_024)));
+        let oldest = workers
+            .departed(later)
+            .map(|worker| worker.heard)
+            .min()
+            .unwrap();
+        assert_eq!(
+            (workers.departed(later).count(), oldest),
+            (1_024, now + Duration::from_millis(2_000 - 1_024))
+        );
     }
 
     #[test]
@@ -417,11 +629,20 @@ mod tests {
                 let [high, low] = u16::try_from(n).unwrap().to_be_bytes();
                 SocketAddr::from(([10, 1, high, low], 7447))
             };
-            assert_eq!(workers.record(now, from, &report(&format!("w-{n}"), 1, 1, &[]), KEY), STORED);
+            assert_eq!(
+                workers.record(now, from, &report(&format!("w-{n}"), 1, 1, &[]), KEY),
+                STORED
+            );
         }
-        assert_eq!(workers.record(now, addr(1, 1), &report("new", 1, 1, &[]), KEY), ReportClass::Refused(DropReason::TableFull));
+        assert_eq!(
+            workers.record(now, addr(1, 1), &report("new", 1, 1, &[]), KEY),
+            ReportClass::Refused(DropReason::TableFull)
+        );
         let inside = SocketAddr::from(([10, 1, 0, 0], 7447));
-        assert_eq!(workers.record(now, inside, &report("w-0", 1, 2, &[]), KEY), STORED);
+        assert_eq!(
+            workers.record(now, inside, &report("w-0", 1, 2, &[]), KEY),
+            STORED
+        );
         assert_eq!(workers.entries.len(), MAX_WORKERS);
     }
 
@@ -432,10 +653,16 @@ mod tests {
             workers.record(now, addr(1, n), &report(&format!("w-{n}"), 1, 1, &[]), KEY);
         }
         assert_eq!(workers.entries.len(), policy::MAX_NODES_PER_ADDRESS);
-        assert_eq!(workers.record(now, addr(2, 1), &report("other", 1, 1, &[]), KEY), STORED);
+        assert_eq!(
+            workers.record(now, addr(2, 1), &report("other", 1, 1, &[]), KEY),
+            STORED
+        );
         let later = now + Duration::from_secs(60);
         assert!(workers.expire(later) && workers.is_empty());
-        assert_eq!(workers.record(later, addr(1, 1), &report("w", 1, 1, &[]), KEY), STORED);
+        assert_eq!(
+            workers.record(later, addr(1, 1), &report("w", 1, 1, &[]), KEY),
+            STORED
+        );
     }
 
     #[test]
@@ -452,11 +679,29 @@ mod tests {
     fn one_address_alone_makes_no_endpoint_fail() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         for n in 0..50 {
-            workers.record(now, addr(1, n), &report(&format!("w-{n}"), 1, 1, &[observation(7, HealthState::Down, 1)]), KEY);
+            workers.record(
+                now,
+                addr(1, n),
+                &report(
+                    &format!("w-{n}"),
+                    1,
+                    1,
+                    &[observation(7, HealthState::Down, 1)],
+                ),
+                KEY,
+            );
         }
         assert!(find_failing(workers.observations(), all()).is_empty());
-        workers.record(now, addr(2, 1), &report("other", 1, 1, &[observation(7, HealthState::Suspect, 1)]), KEY);
-        assert_eq!(find_failing(workers.observations(), all()), [EndpointTag(7)].into());
+        workers.record(
+            now,
+            addr(2, 1),
+            &report("other", 1, 1, &[observation(7, HealthState::Suspect, 1)]),
+            KEY,
+        );
+        assert_eq!(
+            find_failing(workers.observations(), all()),
+            [EndpointTag(7)].into()
+        );
     }
 
     #[test]
@@ -465,15 +710,26 @@ mod tests {
         let known = BTreeSet::from([EndpointTag(u32::MAX)]);
         for host in 1..=200_u8 {
             let first = 1 + u32::from(host) * 20;
-            let mut seen: Vec<Observation> = (first..first + 20).map(|tag| observation(tag, HealthState::Down, 1)).collect();
+            let mut seen: Vec<Observation> = (first..first + 20)
+                .map(|tag| observation(tag, HealthState::Down, 1))
+                .collect();
             seen.push(observation(u32::MAX, HealthState::Down, 1));
-            workers.record(now, addr(host, 1), &report(&format!("w-{host}"), 1, 1, &seen), KEY);
+            workers.record(
+                now,
+                addr(host, 1),
+                &report(&format!("w-{host}"), 1, 1, &seen),
+                KEY,
+            );
         }
         let filter = || EndpointFilter::new(&known, 32);
         let sums = connections(workers.observations(), filter());
         assert_eq!((sums.len(), sums[&EndpointTag(u32::MAX)]), (32, 400));
         assert!(find_failing(workers.observations(), filter()).contains(&EndpointTag(u32::MAX)));
-        let priors = priors(workers.observations(), addr(250, 1).ip(), EndpointFilter::new(&known, 8));
+        let priors = priors(
+            workers.observations(),
+            addr(250, 1).ip(),
+            EndpointFilter::new(&known, 8),
+        );
         assert!(priors.len() == 8 && priors.contains_key(&EndpointTag(u32::MAX)));
     }
 
@@ -484,7 +740,12 @@ mod tests {
             workers.record(
                 now,
                 addr(host, 1),
-                &report(&format!("near-{host}"), 1, 1, &[observation(7, HealthState::Ready, 3)]),
+                &report(
+                    &format!("near-{host}"),
+                    1,
+                    1,
+                    &[observation(7, HealthState::Ready, 3)],
+                ),
                 KEY,
             );
         }
@@ -492,12 +753,20 @@ mod tests {
             workers.record(
                 now,
                 addr(host, 1),
-                &report(&format!("far-{host}"), 1, 1, &[observation(7, HealthState::Ready, 80)]),
+                &report(
+                    &format!("far-{host}"),
+                    1,
+                    1,
+                    &[observation(7, HealthState::Ready, 80)],
+                ),
                 KEY,
             );
         }
         let near = priors(workers.observations(), addr(9, 1).ip(), all())[&EndpointTag(7)];
         assert!(near < Duration::from_millis(4), "{near:?}");
-        assert!(priors(workers.observations(), addr(160, 1).ip(), all())[&EndpointTag(7)] > Duration::from_millis(70));
+        assert!(
+            priors(workers.observations(), addr(160, 1).ip(), all())[&EndpointTag(7)]
+                > Duration::from_millis(70)
+        );
     }
 }

@@ -10,7 +10,9 @@ use tokio::time::Instant;
 use tracing::{error, warn};
 
 use crate::engine::NodeId;
-use crate::gossip::core::{ChitchatInstance, Output, Published, Reassembler, split, values_to_publish};
+use crate::gossip::core::{
+    ChitchatInstance, Output, Published, Reassembler, split, values_to_publish,
+};
 use crate::gossip::crypto::DatagramKind;
 use crate::gossip::exchange::CoreMember;
 use crate::gossip::wire::CoreMessage;
@@ -28,7 +30,8 @@ const CONTACTS: usize = 2;
 const CONTACT_INTERVAL: Duration = Duration::from_secs(5);
 /// chitchat has found all live core members within this time after a restart.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-/// If this process did not run for this long, the missing heartbeats say nothing about other members.
+/// If this process did not run for this long, the missing heartbeats say nothing about other
+/// members.
 const MIN_STALL: Duration = Duration::from_millis(750);
 /// chitchat has heard all live core members within this time after such a stall.
 const STALL_RECOVERY_TIME: Duration = Duration::from_secs(2);
@@ -40,7 +43,8 @@ pub(super) struct CoreLink {
     reconnect: Reconnect,
     /// When the members were last read from chitchat.
     last_read: Instant,
-    /// Until then chitchat may not have heard all live members, because it was restarted or this process stalled.
+    /// Until then chitchat may not have heard all live members, because it was restarted or this
+    /// process stalled.
     settled: Instant,
     /// The last attempt to give each core member a receive buffer of its own has failed.
     lacks_buffers: bool,
@@ -91,10 +95,18 @@ impl CoreLink {
         Some(self.chitchat.as_mut()?.next_output().await)
     }
 
-    /// Hands a message of another core member to chitchat. The answer goes to the address that is sealed in the message, and only
-    /// if a signed record names that address. So a replayed message cannot direct an answer elsewhere.
-    pub(super) fn receive(&mut self, state: &GossipState, now: Instant, plaintext: &[u8]) -> Result<(), DropReason> {
-        let Some(message) = self.reassembler.take(now, plaintext, &state.stats)? else { return Ok(()) };
+    /// Hands a message of another core member to chitchat. The answer goes to the address that is
+    /// sealed in the message, and only if a signed record names that address. So a replayed message
+    /// cannot direct an answer elsewhere.
+    pub(super) fn receive(
+        &mut self,
+        state: &GossipState,
+        now: Instant,
+        plaintext: &[u8],
+    ) -> Result<(), DropReason> {
+        let Some(message) = self.reassembler.take(now, plaintext, &state.stats)? else {
+            return Ok(());
+        };
         let message = CoreMessage::decode(&message).ok_or(DropReason::Malformed)?;
         let mut exchange = state.exchange();
         if !message.record.is_empty() {
@@ -103,7 +115,9 @@ impl CoreLink {
         if !exchange.catalog().names_address(message.sender) {
             return Err(DropReason::UnknownAddress);
         }
-        self.chitchat.as_mut().map_or(Ok(()), |chitchat| chitchat.receive(now, &message))
+        self.chitchat
+            .as_mut()
+            .map_or(Ok(()), |chitchat| chitchat.receive(now, &message))
     }
 
     /// Publishes to the other core members what this member holds now.
@@ -116,21 +130,36 @@ impl CoreLink {
 
     /// Passes what the other core members publish to the exchange.
     pub(super) async fn read_members(&mut self, state: &GossipState) {
-        let Some(chitchat) = &self.chitchat else { return };
+        let Some(chitchat) = &self.chitchat else {
+            return;
+        };
         let others = chitchat.members().await;
         let (now, mut exchange) = (Instant::now(), state.exchange());
         let mut members: BTreeMap<NodeId, CoreMember> = BTreeMap::new();
-        for Published { node, member, items } in others {
+        for Published {
+            node,
+            member,
+            items,
+        } in others
+        {
             for (subject, generation, item) in items {
-                // chitchat keeps dead generations for a while. Their signatures need not be checked in each round.
+                // chitchat keeps dead generations for a while. Their signatures need not be checked
+                // in each round.
                 if !exchange.catalog().is_obsolete(subject, generation) {
                     let _ = exchange.merge(now, &item);
                 }
             }
-            // chitchat shows each generation of a node. A node that has never published a signed record does not count.
-            let is_best =
-                members.get(&node).is_none_or(|other| (member.live, member.generation) > (other.live, other.generation));
-            if is_best && exchange.catalog().other_records().any(|(other, _)| other == node) {
+            // chitchat shows each generation of a node. A node that has never published a signed
+            // record does not count.
+            let is_best = members.get(&node).is_none_or(|other| {
+                (member.live, member.generation) > (other.live, other.generation)
+            });
+            if is_best
+                && exchange
+                    .catalog()
+                    .other_records()
+                    .any(|(other, _)| other == node)
+            {
                 members.insert(node, member);
             }
         }
@@ -143,18 +172,34 @@ impl CoreLink {
 
     /// Contacts core members that chitchat does not know.
     pub(super) fn reconnect(&mut self, state: &GossipState, now: Instant, seeds: &[SocketAddr]) {
-        let Some(chitchat) = &self.chitchat else { return };
+        let Some(chitchat) = &self.chitchat else {
+            return;
+        };
         let exchange = state.exchange();
-        let known = seeds.iter().copied().chain(exchange.catalog().gossip_addresses());
-        let known = known.filter(|addr| Some(*addr) != exchange.me().addr).collect();
-        for addr in self.reconnect.due(now, &known, &exchange.core().live_addresses().collect()) {
+        let known = seeds
+            .iter()
+            .copied()
+            .chain(exchange.catalog().gossip_addresses());
+        let known = known
+            .filter(|addr| Some(*addr) != exchange.me().addr)
+            .collect();
+        for addr in self
+            .reconnect
+            .due(now, &known, &exchange.core().live_addresses().collect())
+        {
             chitchat.contact(addr);
         }
     }
 
-    /// Keeps floods from displacing the heartbeats of other core members in the socket's receive buffer.
+    /// Keeps floods from displacing the heartbeats of other core members in the socket's receive
+    /// buffer.
     pub(super) fn reserve_buffers(&mut self, state: &GossipState, socket: &dyn DatagramSocket) {
-        let members = state.exchange().core().heard_addresses().take(MANY_CORE_MEMBERS[1]).collect();
+        let members = state
+            .exchange()
+            .core()
+            .heard_addresses()
+            .take(MANY_CORE_MEMBERS[1])
+            .collect();
         let result = socket.reserve_buffers(&members);
         if let Some(error) = result.as_ref().err().filter(|_| !self.lacks_buffers) {
             warn!(%error, "traffic among core members shares a receive buffer with all other gossip: a flood can displace it");
@@ -162,38 +207,68 @@ impl CoreLink {
         self.lacks_buffers = result.is_err();
     }
 
-    /// Warns of a large core: every member exchanges datagrams with all other nodes, and can sign anything.
+    /// Warns of a large core: every member exchanges datagrams with all other nodes, and can sign
+    /// anything.
     fn check_size(&mut self, size: usize) {
-        let exceeded = MANY_CORE_MEMBERS.into_iter().filter(|limit| size > *limit).max().unwrap_or_default();
+        let exceeded = MANY_CORE_MEMBERS
+            .into_iter()
+            .filter(|limit| size > *limit)
+            .max()
+            .unwrap_or_default();
         if exceeded > self.logged_size {
             self.logged_size = exceeded;
             let text = format!(
                 "{size} core members gossip; more than {exceeded} cause much traffic, and each of them holds the signing key"
             );
-            if exceeded == MANY_CORE_MEMBERS[0] { warn!("{text}") } else { error!("{text}") }
+            if exceeded == MANY_CORE_MEMBERS[0] {
+                warn!("{text}")
+            } else {
+                error!("{text}")
+            }
         }
     }
 }
 
 /// The datagrams that carry a message of chitchat.
-pub(super) fn seal(state: &GossipState, to: SocketAddr, sequence: u64, message: &ChitchatMessage) -> Vec<Vec<u8>> {
+pub(super) fn seal(
+    state: &GossipState,
+    to: SocketAddr,
+    sequence: u64,
+    message: &ChitchatMessage,
+) -> Vec<Vec<u8>> {
     let exchange = state.exchange();
-    let Some(sender) = exchange.me().addr else { return Vec::new() };
+    let Some(sender) = exchange.me().addr else {
+        return Vec::new();
+    };
     // A member that is not live yet may not hold this node's record.
     let is_live = exchange.core().live_addresses().any(|addr| addr == to);
-    let record = exchange.catalog().own().filter(|_| !is_live).cloned().unwrap_or_default();
-    let message = CoreMessage { sender, sequence, record, message: message.serialize_to_vec() };
+    let record = exchange
+        .catalog()
+        .own()
+        .filter(|_| !is_live)
+        .cloned()
+        .unwrap_or_default();
+    let message = CoreMessage {
+        sender,
+        sequence,
+        record,
+        message: message.serialize_to_vec(),
+    };
     let Some(fragments) = message.encode().and_then(|message| split(&message)) else {
         state.stats.count_drop(DropReason::Oversized);
         return Vec::new();
     };
-    fragments.iter().filter_map(|fragment| exchange.cipher().seal(DatagramKind::Core, fragment)).collect()
+    fragments
+        .iter()
+        .filter_map(|fragment| exchange.cipher().seal(DatagramKind::Core, fragment))
+        .collect()
 }
 
 /// Decides which addresses chitchat contacts, beside those of live members.
 ///
-/// chitchat forgets dead members after a while. It would then never heal a longer partition, nor a partition that began while the seeds
-/// were gone. So all known addresses are contacted again and again, a few at a time.
+/// chitchat forgets dead members after a while. It would then never heal a longer partition, nor a
+/// partition that began while the seeds were gone. So all known addresses are contacted again and
+/// again, a few at a time.
 #[derive(Default)]
 struct Reconnect {
     /// [`None`] before the first contacts.
@@ -201,7 +276,12 @@ struct Reconnect {
 }
 
 impl Reconnect {
-    fn due(&mut self, now: Instant, known: &BTreeSet<SocketAddr>, live: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
+    fn due(
+        &mut self,
+        now: Instant,
+        known: &BTreeSet<SocketAddr>,
+        live: &BTreeSet<SocketAddr>,
+    ) -> Vec<SocketAddr> {
         let contacts = match self.next {
             None => FIRST_CONTACTS,
             Some(_) if live.is_empty() => CONTACTS_WHILE_ALONE,
@@ -209,7 +289,10 @@ impl Reconnect {
             Some(_) => return Vec::new(),
         };
         self.next = Some(now + CONTACT_INTERVAL);
-        known.difference(live).copied().sample(&mut rand::rng(), contacts)
+        known
+            .difference(live)
+            .copied()
+            .sample(&mut rand::rng(), contacts)
     }
 }
 
@@ -218,22 +301,35 @@ mod tests {
     use super::*;
 
     fn addresses(places: std::ops::Range<u16>) -> BTreeSet<SocketAddr> {
-        places.map(|place| SocketAddr::from(([10, 0, 0, 1], 10_000 + place))).collect()
+        places
+            .map(|place| SocketAddr::from(([10, 0, 0, 1], 10_000 + place)))
+            .collect()
     }
 
     /// The addresses that are contacted within an hour.
-    fn contacted(known: &BTreeSet<SocketAddr>, live: &BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
+    fn contacted(
+        known: &BTreeSet<SocketAddr>,
+        live: &BTreeSet<SocketAddr>,
+    ) -> BTreeSet<SocketAddr> {
         let (mut reconnect, now) = (Reconnect::default(), Instant::now());
-        (1..=720).flat_map(|tick| reconnect.due(now + CONTACT_INTERVAL * tick, known, live)).collect()
+        (1..=720)
+            .flat_map(|tick| reconnect.due(now + CONTACT_INTERVAL * tick, known, live))
+            .collect()
     }
 
     #[test]
     fn lost_members_are_contacted_even_if_many_others_are_live() {
-        assert_eq!(contacted(&addresses(0..1_000), &addresses(2..1_000)), addresses(0..2));
+        assert_eq!(
+            contacted(&addresses(0..1_000), &addresses(2..1_000)),
+            addresses(0..2)
+        );
     }
 
     #[test]
     fn a_returned_member_is_not_contacted() {
-        assert_eq!(contacted(&addresses(0..1_000), &addresses(0..1_000)), BTreeSet::new());
+        assert_eq!(
+            contacted(&addresses(0..1_000), &addresses(0..1_000)),
+            BTreeSet::new()
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! Generations: the start counter of this node's gossip.
 //!
-//! If a node returned under its old generation, chitchat would take it for its dead former self, for minutes. So a generation is
-//! higher than all before, and is stored before it is used. It is the time of day in milliseconds, or one more than the last
-//! generation if that is higher: the clock makes up for a lost disk, and the disk for a clock that went back. If both fail, other
+//! If a node returned under its old generation, chitchat would take it for its dead former self,
+//! for minutes. So a generation is higher than all before, and is stored before it is used. It is
+//! the time of day in milliseconds, or one more than the last generation if that is higher: the
+//! clock makes up for a lost disk, and the disk for a clock that went back. If both fail, other
 //! nodes still hold the former generation, and this node then starts a generation above that.
 
 use std::io;
@@ -19,7 +20,8 @@ const FILE: &str = "generation";
 const MAX_FILE: usize = 64;
 /// A disk that takes longer counts as broken.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The backoff before a restart doubles from the minimum to the maximum. A generation that has lasted for the maximum resets it.
+/// The backoff before a restart doubles from the minimum to the maximum. A generation that has
+/// lasted for the maximum resets it.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
@@ -28,14 +30,20 @@ pub(super) struct Generations {
     file: PathBuf,
     /// The last generation that was started; 0 before the first.
     last: u64,
-    /// [`None`] before the first generation, between two generations, and after this node was removed.
+    /// [`None`] before the first generation, between two generations, and after this node was
+    /// removed.
     running_since: Option<Instant>,
     backoff: Backoff,
 }
 
 impl Generations {
     pub(super) fn new(now: Instant, state_dir: &Path) -> Generations {
-        Generations { file: state_dir.join(FILE), last: 0, running_since: None, backoff: Backoff::new(now) }
+        Generations {
+            file: state_dir.join(FILE),
+            last: 0,
+            running_since: None,
+            backoff: Backoff::new(now),
+        }
     }
 
     pub(super) fn has_started(&self) -> bool {
@@ -50,12 +58,21 @@ impl Generations {
         !self.is_running() && self.backoff.is_over(now)
     }
 
-    /// Returns a generation above `floor` and above all earlier generations. It is stored already, if the disk works.
+    /// Returns a generation above `floor` and above all earlier generations. It is stored already,
+    /// if the disk works.
     pub(super) async fn start(&mut self, now: Instant, world: &World, floor: u64) -> u64 {
         let before = self.read(&*world.store).await.max(self.last).max(floor);
-        (self.last, self.running_since) = (before.saturating_add(1).max(world.wall.unix_millis()), Some(now));
+        (self.last, self.running_since) = (
+            before.saturating_add(1).max(world.wall.unix_millis()),
+            Some(now),
+        );
         // The store reports and repeats a failed write.
-        let _ = disk(world.store.write(&self.file, format!("{}\n", self.last).as_bytes())).await;
+        let _ = disk(
+            world
+                .store
+                .write(&self.file, format!("{}\n", self.last).as_bytes()),
+        )
+        .await;
         self.last
     }
 
@@ -68,7 +85,10 @@ impl Generations {
     /// The stored generation; 0 if there is none.
     async fn read(&self, store: &dyn Store) -> u64 {
         let problem = match disk(store.read(&self.file, MAX_FILE)).await {
-            Ok(bytes) => match std::str::from_utf8(&bytes).ok().and_then(|text| text.trim().parse().ok()) {
+            Ok(bytes) => match std::str::from_utf8(&bytes)
+                .ok()
+                .and_then(|text| text.trim().parse().ok())
+            {
                 Some(generation) if generation < u64::MAX => return generation,
                 _ => "it contains no generation".to_owned(),
             },
@@ -84,8 +104,8 @@ async fn disk<T>(operation: impl Future<Output = io::Result<T>>) -> io::Result<T
     timeout(DISK_TIMEOUT, operation).await?
 }
 
-/// Decides when the next generation may start. Each generation adds an id to the digests of all core members, so generations that end
-/// soon are followed by longer and longer pauses.
+/// Decides when the next generation may start. Each generation adds an id to the digests of all
+/// core members, so generations that end soon are followed by longer and longer pauses.
 struct Backoff {
     next: Instant,
     /// The pause after the next end.
@@ -94,17 +114,29 @@ struct Backoff {
 
 impl Backoff {
     fn new(now: Instant) -> Backoff {
-        Backoff { next: now, pause: Duration::ZERO }
+        Backoff {
+            next: now,
+            pause: Duration::ZERO,
+        }
     }
 
     fn is_over(&self, now: Instant) -> bool {
         now >= self.next
     }
 
-    /// The generation that began at `since` has ended. The next generation starts at once only after the first planned end.
+    /// The generation that began at `since` has ended. The next generation starts at once only
+    /// after the first planned end.
     fn ended(&mut self, now: Instant, since: Instant, has_failed: bool) {
-        let pause = if now >= since + MAX_PAUSE { Duration::ZERO } else { self.pause };
-        let pause = if has_failed { pause.max(MIN_PAUSE) } else { pause };
+        let pause = if now >= since + MAX_PAUSE {
+            Duration::ZERO
+        } else {
+            self.pause
+        };
+        let pause = if has_failed {
+            pause.max(MIN_PAUSE)
+        } else {
+            pause
+        };
         self.next = now + pause;
         self.pause = (2 * pause).clamp(MIN_PAUSE, MAX_PAUSE);
     }
@@ -126,7 +158,11 @@ mod tests {
         }
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
         backoff.ended(now + MAX_PAUSE, now, true);
-        assert_eq!(backoff.next, now + MAX_PAUSE + MIN_PAUSE, "a long life clears the record");
+        assert_eq!(
+            backoff.next,
+            now + MAX_PAUSE + MIN_PAUSE,
+            "a long life clears the record"
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! Detects that no other node answers this node, and finds the most likely cause.
 //!
-//! The result is for the log and `prismesh status`: after 10 s without an answer, when the cause changes, and when the
-//! isolation is over. No other decision depends on it.
+//! The result is for the log and `prismesh status`: after 10 s without an answer, when the cause
+//! changes, and when the isolation is over. No other decision depends on it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use crate::gossip::Seeds;
 use crate::gossip::crypto::{KeyId, OpenError};
 use crate::gossip::stats::DropReason;
 
-/// A node without an answer for this time is isolated. Another cause is reported at most this often.
+/// A node without an answer for this time is isolated. Another cause is reported at most this
+/// often.
 pub(super) const ISOLATION_DELAY: Duration = Duration::from_secs(10);
 /// Older observations do not count.
 const EVIDENCE_LIFETIME: Duration = Duration::from_secs(30);
@@ -42,18 +43,24 @@ pub(super) struct Connectivity {
 pub(super) enum Cause {
     #[error("this node finds no address of its own; set --gossip-advertise")]
     NoAddress,
-    #[error("this node gossips at a loopback address, which {0} cannot reach; correct --gossip-listen or --gossip-advertise")]
+    #[error(
+        "this node gossips at a loopback address, which {0} cannot reach; correct --gossip-listen or --gossip-advertise"
+    )]
     Loopback(SocketAddr),
     #[error("datagrams cannot be sent: {0}")]
     Unsendable(Arc<std::io::Error>),
-    #[error("datagrams from {0} use the unknown key {1}: one of the two keyrings is outdated, or belongs to another cluster")]
+    #[error(
+        "datagrams from {0} use the unknown key {1}: one of the two keyrings is outdated, or belongs to another cluster"
+    )]
     OtherKey(SocketAddr, KeyId),
     #[error(
         "datagrams from {0} cannot be decrypted although the key {1} is known: the setting `cluster` differs, or they were \
          modified in transit"
     )]
     OtherCluster(SocketAddr, KeyId),
-    #[error("datagrams from {0} have an unknown format: the sender is another program, or another version of prismesh")]
+    #[error(
+        "datagrams from {0} have an unknown format: the sender is another program, or another version of prismesh"
+    )]
     OtherFormat(SocketAddr),
     #[error("{0} answers, but knows no core member that does")]
     NoCore(SocketAddr),
@@ -103,7 +110,14 @@ pub(super) struct Isolation {
 
 impl Isolation {
     pub(super) fn new(now: Instant) -> Isolation {
-        Isolation { since: Some(now), reported: None, opened: None, foreign: None, unsendable: None, warned: None }
+        Isolation {
+            since: Some(now),
+            reported: None,
+            opened: None,
+            foreign: None,
+            unsendable: None,
+            warned: None,
+        }
     }
 
     /// A datagram of another node has arrived and was decrypted.
@@ -112,7 +126,12 @@ impl Isolation {
     }
 
     /// A datagram could not be decrypted. Returns its cause for a warning, at most once a minute.
-    pub(super) fn rejected(&mut self, now: Instant, from: SocketAddr, error: OpenError) -> Option<Cause> {
+    pub(super) fn rejected(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        error: OpenError,
+    ) -> Option<Cause> {
         let cause = match (error.reason, error.key) {
             (DropReason::UnknownKey, Some(key)) => Cause::OtherKey(from, key),
             (DropReason::Unauthentic, Some(key)) => Cause::OtherCluster(from, key),
@@ -120,7 +139,10 @@ impl Isolation {
             _ => return None,
         };
         self.foreign = Some((now, cause.clone()));
-        if self.warned.is_some_and(|warned| now < warned + WARNING_INTERVAL) {
+        if self
+            .warned
+            .is_some_and(|warned| now < warned + WARNING_INTERVAL)
+        {
             return None;
         }
         self.warned = Some(now);
@@ -133,7 +155,8 @@ impl Isolation {
     }
 
     pub(super) fn check(&mut self, now: Instant, node: &Connectivity) -> Option<IsolationEvent> {
-        let is_alone = node.core && !node.seeds.configured && node.asked.is_empty() && node.own_addr.is_some();
+        let is_alone =
+            node.core && !node.seeds.configured && node.asked.is_empty() && node.own_addr.is_some();
         if node.answered || is_alone {
             let since = self.since.take();
             self.reported.take()?;
@@ -145,19 +168,30 @@ impl Isolation {
         }
         let cause = self.cause(now, node);
         if let Some((at, reported)) = &self.reported
-            && (std::mem::discriminant(reported) == std::mem::discriminant(&cause) || now < *at + ISOLATION_DELAY)
+            && (std::mem::discriminant(reported) == std::mem::discriminant(&cause)
+                || now < *at + ISOLATION_DELAY)
         {
             return None;
         }
         self.reported = Some((now, cause.clone()));
-        Some(IsolationEvent::Isolated(Isolated { cause, asked: node.asked.clone() }))
+        Some(IsolationEvent::Isolated(Isolated {
+            cause,
+            asked: node.asked.clone(),
+        }))
     }
 
     fn cause(&self, now: Instant, node: &Connectivity) -> Cause {
         let is_recent = |at: &Instant| now < *at + EVIDENCE_LIFETIME;
-        let Some(own) = node.own_addr else { return Cause::NoAddress };
+        let Some(own) = node.own_addr else {
+            return Cause::NoAddress;
+        };
         // The configuration rejects this unless the seed is a name.
-        if let Some(seed) = node.seeds.addrs.iter().find(|seed| own.ip().is_loopback() && !seed.ip().is_loopback()) {
+        if let Some(seed) = node
+            .seeds
+            .addrs
+            .iter()
+            .find(|seed| own.ip().is_loopback() && !seed.ip().is_loopback())
+        {
             return Cause::Loopback(*seed);
         }
         if let Some((_, cause)) = self.foreign.as_ref().filter(|(at, _)| is_recent(at)) {
@@ -167,7 +201,10 @@ impl Isolation {
             return Cause::NoCore(worker);
         }
         // The last answers before the isolation do not show that datagrams still arrive.
-        if let Some((_, from)) = self.opened.filter(|(at, _)| is_recent(at) && Some(*at) > self.since) {
+        if let Some((_, from)) = self
+            .opened
+            .filter(|(at, _)| is_recent(at) && Some(*at) > self.since)
+        {
             return Cause::OneWay(from);
         }
         if node.asked.is_empty() {
@@ -189,8 +226,15 @@ fn list(asked: &[SocketAddr]) -> String {
         return String::new();
     }
     let more = asked.len().saturating_sub(MAX_NAMED);
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    format!("; tried {}{more}", crate::log::list(asked.iter().take(MAX_NAMED)))
+    let more = if more > 0 {
+        format!(" and {more} more")
+    } else {
+        String::new()
+    };
+    format!(
+        "; tried {}{more}",
+        crate::log::list(asked.iter().take(MAX_NAMED))
+    )
 }
 
 #[cfg(test)]
@@ -204,20 +248,38 @@ mod tests {
     }
 
     fn asking() -> Connectivity {
-        Connectivity { seeds: Seeds { configured: true, addrs: vec![addr(1)] }, asked: vec![addr(1)], ..without_seeds() }
+        Connectivity {
+            seeds: Seeds {
+                configured: true,
+                addrs: vec![addr(1)],
+            },
+            asked: vec![addr(1)],
+            ..without_seeds()
+        }
     }
 
     fn without_seeds() -> Connectivity {
-        Connectivity { own_addr: Some(addr(2)), ..Connectivity::default() }
+        Connectivity {
+            own_addr: Some(addr(2)),
+            ..Connectivity::default()
+        }
     }
 
     fn error(reason: DropReason) -> OpenError {
-        OpenError { reason, key: Some(KEY) }
+        OpenError {
+            reason,
+            key: Some(KEY),
+        }
     }
 
     /// The report after ten seconds in this state.
     fn told(isolation: &mut Isolation, from: Instant, node: &Connectivity) -> String {
-        assert!(isolation.check(from + Duration::from_millis(9_900), node).is_none(), "not yet");
+        assert!(
+            isolation
+                .check(from + Duration::from_millis(9_900), node)
+                .is_none(),
+            "not yet"
+        );
         match isolation.check(from + ISOLATION_DELAY, node) {
             Some(IsolationEvent::Isolated(isolated)) => isolated.to_string(),
             other => panic!("{other:?}"),
@@ -231,7 +293,10 @@ mod tests {
         let mut seen = Isolation::new(now);
         seen.rejected(soon, addr(7), error(DropReason::UnknownKey));
         let text = told(&mut seen, now, &asking());
-        assert!(text.contains("10.0.0.7:7447 use the unknown key 01020304"), "{text}");
+        assert!(
+            text.contains("10.0.0.7:7447 use the unknown key 01020304"),
+            "{text}"
+        );
         let mut seen = Isolation::new(now);
         seen.rejected(soon, addr(7), error(DropReason::Unauthentic));
         assert!(told(&mut seen, now, &asking()).contains("the setting `cluster` differs"));
@@ -242,17 +307,46 @@ mod tests {
         seen.unsendable(soon, std::io::ErrorKind::NetworkUnreachable.into());
         assert!(told(&mut seen, now, &asking()).contains("cannot be sent"));
         let text = told(&mut Isolation::new(now), now, &asking());
-        assert!(text.contains("nothing arrives") && text.contains("tried 10.0.0.1:7447"), "{text}");
-        let itself = Connectivity { asked: Vec::new(), ..asking() };
+        assert!(
+            text.contains("nothing arrives") && text.contains("tried 10.0.0.1:7447"),
+            "{text}"
+        );
+        let itself = Connectivity {
+            asked: Vec::new(),
+            ..asking()
+        };
         assert!(told(&mut Isolation::new(now), now, &itself).contains("this node itself"));
-        let unresolved = Connectivity { seeds: Seeds { configured: true, addrs: Vec::new() }, ..itself };
-        assert!(told(&mut Isolation::new(now), now, &unresolved).contains("no seed has an address"));
+        let unresolved = Connectivity {
+            seeds: Seeds {
+                configured: true,
+                addrs: Vec::new(),
+            },
+            ..itself
+        };
+        assert!(
+            told(&mut Isolation::new(now), now, &unresolved).contains("no seed has an address")
+        );
         assert!(told(&mut Isolation::new(now), now, &without_seeds()).contains("give --seed"));
-        let worker = Connectivity { worker: Some(addr(8)), ..asking() };
-        assert!(told(&mut Isolation::new(now), now, &worker).contains("10.0.0.8:7447 answers, but knows no core member"));
-        let loopback = Connectivity { own_addr: "127.0.0.1:7447".parse().ok(), ..asking() };
-        assert!(told(&mut Isolation::new(now), now, &loopback).contains("loopback address, which 10.0.0.1:7447 cannot reach"));
-        let nowhere = Connectivity { own_addr: None, ..asking() };
+        let worker = Connectivity {
+            worker: Some(addr(8)),
+            ..asking()
+        };
+        assert!(
+            told(&mut Isolation::new(now), now, &worker)
+                .contains("10.0.0.8:7447 answers, but knows no core member")
+        );
+        let loopback = Connectivity {
+            own_addr: "127.0.0.1:7447".parse().ok(),
+            ..asking()
+        };
+        assert!(
+            told(&mut Isolation::new(now), now, &loopback)
+                .contains("loopback address, which 10.0.0.1:7447 cannot reach")
+        );
+        let nowhere = Connectivity {
+            own_addr: None,
+            ..asking()
+        };
         assert!(told(&mut Isolation::new(now), now, &nowhere).contains("--gossip-advertise"));
     }
 
@@ -261,7 +355,13 @@ mod tests {
         let now = Instant::now();
         let mut isolation = Isolation::new(now);
         isolation.opened(now, addr(1));
-        isolation.check(now, &Connectivity { answered: true, ..asking() });
+        isolation.check(
+            now,
+            &Connectivity {
+                answered: true,
+                ..asking()
+            },
+        );
         let since = now + Duration::from_secs(7);
         isolation.check(since, &asking());
         assert!(told(&mut isolation, since, &asking()).contains("nothing arrives"));
@@ -275,15 +375,35 @@ mod tests {
         let at = |s: u64| now + Duration::from_secs(s);
         assert!(seen.check(at(60), &asking()).is_none(), "the same cause");
         seen.rejected(at(61), addr(7), error(DropReason::UnknownKey));
-        assert!(matches!(seen.check(at(62), &asking()), Some(IsolationEvent::Isolated(_))), "another cause");
+        assert!(
+            matches!(
+                seen.check(at(62), &asking()),
+                Some(IsolationEvent::Isolated(_))
+            ),
+            "another cause"
+        );
         seen.rejected(at(63), addr(8), error(DropReason::UnknownKey));
-        assert!(seen.check(at(63), &asking()).is_none(), "another sender is no other cause");
+        assert!(
+            seen.check(at(63), &asking()).is_none(),
+            "another sender is no other cause"
+        );
         assert!(seen.reported.is_some());
-        let answered = Connectivity { answered: true, ..asking() };
-        assert!(matches!(seen.check(at(70), &answered), Some(IsolationEvent::Over(lasted)) if lasted.as_secs() == 70));
+        let answered = Connectivity {
+            answered: true,
+            ..asking()
+        };
+        assert!(
+            matches!(seen.check(at(70), &answered), Some(IsolationEvent::Over(lasted)) if lasted.as_secs() == 70)
+        );
         assert!(seen.check(at(71), &answered).is_none() && seen.reported.is_none());
         assert!(seen.check(at(80), &asking()).is_none());
-        assert!(matches!(seen.check(at(90), &asking()), Some(IsolationEvent::Isolated(_))), "ten seconds later it is again");
+        assert!(
+            matches!(
+                seen.check(at(90), &asking()),
+                Some(IsolationEvent::Isolated(_))
+            ),
+            "ten seconds later it is again"
+        );
     }
 
     #[test]
@@ -293,21 +413,37 @@ mod tests {
         let (mut lines, mut warnings) = (0, 0);
         for tenth in 0..1_200_u32 {
             let at = now + Duration::from_millis(100) * tenth;
-            let reason = if tenth % 2 == 0 { DropReason::UnknownKey } else { DropReason::Unauthentic };
+            let reason = if tenth % 2 == 0 {
+                DropReason::UnknownKey
+            } else {
+                DropReason::Unauthentic
+            };
             warnings += u32::from(seen.rejected(at, addr(7), error(reason)).is_some());
             lines += u32::from(seen.check(at, &asking()).is_some());
         }
-        assert!(lines <= 12 && warnings == 2, "{lines} lines, {warnings} warnings");
+        assert!(
+            lines <= 12 && warnings == 2,
+            "{lines} lines, {warnings} warnings"
+        );
     }
 
     #[test]
     fn a_core_member_without_known_nodes_is_alone_but_not_isolated() {
         let now = Instant::now();
         let mut seen = Isolation::new(now);
-        let alone = Connectivity { core: true, ..without_seeds() };
+        let alone = Connectivity {
+            core: true,
+            ..without_seeds()
+        };
         assert!(seen.check(now + Duration::from_secs(60), &alone).is_none());
-        let named = Connectivity { core: true, ..asking() };
+        let named = Connectivity {
+            core: true,
+            ..asking()
+        };
         assert!(seen.check(now + Duration::from_secs(61), &named).is_none());
-        assert!(seen.check(now + Duration::from_secs(71), &named).is_some(), "it was told of others");
+        assert!(
+            seen.check(now + Duration::from_secs(71), &named).is_some(),
+            "it was told of others"
+        );
     }
 }

@@ -1,8 +1,8 @@
-//! The task that runs gossip. It owns the socket, and passes datagrams and time to the [`Exchange`] and, on a core member, to
-//! chitchat.
+//! The task that runs gossip. It owns the socket, and passes datagrams and time to the [`Exchange`]
+//! and, on a core member, to chitchat.
 //!
-//! The task waits for nothing but the socket and, when it starts a generation, the disk, for two seconds at most. If it panics it
-//! is restarted after a pause, and what was known stays known.
+//! The task waits for nothing but the socket and, when it starts a generation, the disk, for two
+//! seconds at most. If it panics it is restarted after a pause, and what was known stays known.
 //!
 //! [`Exchange`]: super::exchange::Exchange
 
@@ -35,7 +35,8 @@ use crate::world::{Received, World};
 
 /// The pause after a receive error, so that the task does not spin.
 const RECEIVE_ERROR_PAUSE: Duration = Duration::from_millis(10);
-/// How often a worker checks its seeds and its own address. A core member does so with each round of chitchat.
+/// How often a worker checks its seeds and its own address. A core member does so with each round
+/// of chitchat.
 const WORKER_TICK: Duration = Duration::from_secs(1);
 
 /// Runs gossip until the last handle is dropped or this node has left.
@@ -58,7 +59,9 @@ pub(super) async fn keep_running(
             isolation: Isolation::new(now),
             leaving: None,
         };
-        let Err(reason) = catch_panic(node.run(&mut signals, &events)).await else { return };
+        let Err(reason) = catch_panic(node.run(&mut signals, &events)).await else {
+            return;
+        };
         state.task.count_panic();
         let pause = Instant::now() + state.task.failed(&reason);
         while let Ok(signal) = timeout_at(pause, signals.recv()).await {
@@ -85,8 +88,14 @@ struct Node<'a> {
 }
 
 impl Node<'_> {
-    async fn run(mut self, signals: &mut mpsc::UnboundedReceiver<TaskSignal>, events: &mpsc::Sender<Event>) {
-        let Node { settings, state, .. } = self;
+    async fn run(
+        mut self,
+        signals: &mut mpsc::UnboundedReceiver<TaskSignal>,
+        events: &mpsc::Sender<Event>,
+    ) {
+        let Node {
+            settings, state, ..
+        } = self;
         let mut saved = settings.saved.subscribe();
         let saved = tokio::select! {
             Ok(saved) = saved.wait_for(Option::is_some) => saved.clone().unwrap_or_default(),
@@ -144,7 +153,11 @@ impl Node<'_> {
             TaskSignal::KeysChanged => self.core.forget_senders(),
             TaskSignal::Leave => {
                 // Other nodes need two rounds of chitchat to hear it.
-                let delay = if self.generations.is_running() { 2 * INTERVAL } else { Duration::ZERO };
+                let delay = if self.generations.is_running() {
+                    2 * INTERVAL
+                } else {
+                    Duration::ZERO
+                };
                 self.leaving.get_or_insert(Instant::now() + delay);
             }
             #[cfg(test)]
@@ -157,7 +170,13 @@ impl Node<'_> {
 
     async fn received(&mut self, received: io::Result<Received>, buffer: &[u8]) {
         let stats = &self.state.stats;
-        let Ok(Received { length, from, at, overflowed }) = received else {
+        let Ok(Received {
+            length,
+            from,
+            at,
+            overflowed,
+        }) = received
+        else {
             stats.count_drop(DropReason::Receive);
             return sleep(RECEIVE_ERROR_PAUSE).await;
         };
@@ -166,7 +185,8 @@ impl Node<'_> {
         stats.datagrams_in.add(1);
         stats.bytes_in.add(datagram.len() as u64);
         match self.receive(from, datagram) {
-            // An answer leaves from the address that the Report was sent to: a firewall on the path may insist on that.
+            // An answer leaves from the address that the Report was sent to: a firewall on the path
+            // may insist on that.
             Ok(Some(answer)) => self.send(at, from, &answer).await,
             Ok(None) => {}
             Err(reason) => stats.count_drop(reason),
@@ -174,20 +194,40 @@ impl Node<'_> {
     }
 
     /// Returns the answer, if there is one.
-    fn receive(&mut self, from: SocketAddr, datagram: &[u8]) -> Result<Option<Vec<u8>>, DropReason> {
+    fn receive(
+        &mut self,
+        from: SocketAddr,
+        datagram: &[u8],
+    ) -> Result<Option<Vec<u8>>, DropReason> {
         let now = Instant::now();
-        let opened = self.state.exchange().cipher().open(datagram).map_err(|error| {
-            // A worker receives only answers and pushes. If it cannot decrypt them, the note about its isolation says so.
-            if let Some(cause) = self.isolation.rejected(now, from, error).filter(|_| self.settings.core) {
-                warn!("{cause}");
-            }
-            error.reason
-        })?;
+        let opened = self
+            .state
+            .exchange()
+            .cipher()
+            .open(datagram)
+            .map_err(|error| {
+                // A worker receives only answers and pushes. If it cannot decrypt them, the note
+                // about its isolation says so.
+                if let Some(cause) = self
+                    .isolation
+                    .rejected(now, from, error)
+                    .filter(|_| self.settings.core)
+                {
+                    warn!("{cause}");
+                }
+                error.reason
+            })?;
         if opened.kind == DatagramKind::Core {
             self.isolation.opened(now, from);
-            return self.core.receive(self.state, now, &opened.plaintext).map(|()| None);
+            return self
+                .core
+                .receive(self.state, now, &opened.plaintext)
+                .map(|()| None);
         }
-        self.state.exchange().receive(now, from, &opened).inspect(|_| self.isolation.opened(now, from))
+        self.state
+            .exchange()
+            .receive(now, from, &opened)
+            .inspect(|_| self.isolation.opened(now, from))
     }
 
     async fn send(&mut self, source: Option<IpAddr>, to: SocketAddr, datagram: &[u8]) {
@@ -226,19 +266,32 @@ impl Node<'_> {
         }
         self.check_isolation(now);
         self.core.reconnect(self.state, now, &seeds);
-        self.core.reserve_buffers(self.state, &*self.settings.socket);
+        self.core
+            .reserve_buffers(self.state, &*self.settings.socket);
     }
 
     /// Starts a generation, unless this node was removed or has no address yet.
     async fn start_generation(&mut self, now: Instant, seeds: &[SocketAddr]) {
-        let Some(addr) = self.find_address(seeds).filter(|_| !self.state.exchange().me().is_removed) else { return };
-        let (floor, is_restart) = (self.state.exchange().me().generation_floor, self.generations.has_started());
+        let Some(addr) = self
+            .find_address(seeds)
+            .filter(|_| !self.state.exchange().me().is_removed)
+        else {
+            return;
+        };
+        let (floor, is_restart) = (
+            self.state.exchange().me().generation_floor,
+            self.generations.has_started(),
+        );
         let generation = self.generations.start(now, self.world, floor).await;
         self.state.exchange().begin(now, generation, addr);
         let node = NodeId::of(&self.settings.name);
         if self.settings.core {
             let id = chitchat::ChitchatId::new(node.as_str(), generation, addr);
-            if let Err(error) = self.core.start(self.state, self.settings, id, is_restart).await {
+            if let Err(error) = self
+                .core
+                .start(self.state, self.settings, id, is_restart)
+                .await
+            {
                 return self.chitchat_failed(&error);
             }
         }
@@ -248,7 +301,8 @@ impl Node<'_> {
         }
     }
 
-    /// Ends the generation if other nodes know a later state of this node, or if this node was removed.
+    /// Ends the generation if other nodes know a later state of this node, or if this node was
+    /// removed.
     fn check_generation(&mut self) {
         let exchange = self.state.exchange();
         let me = exchange.me();
@@ -263,7 +317,9 @@ impl Node<'_> {
     }
 
     fn chitchat_failed(&mut self, reason: &anyhow::Error) {
-        self.state.task.failed(&format!("gossip has ended: {reason:#}; known endpoints are kept"));
+        self.state.task.failed(&format!(
+            "gossip has ended: {reason:#}; known endpoints are kept"
+        ));
         self.end_generation(true);
     }
 
@@ -273,10 +329,20 @@ impl Node<'_> {
     }
 
     fn find_address(&self, seeds: &[SocketAddr]) -> Option<SocketAddr> {
-        let Settings { advertise, socket, apiservers, .. } = self.settings;
+        let Settings {
+            advertise,
+            socket,
+            apiservers,
+            ..
+        } = self.settings;
         address::find(
             &*self.world.datagram,
-            &Hints { advertise: *advertise, bound: socket.local_addr().ok()?, apiservers, seeds },
+            &Hints {
+                advertise: *advertise,
+                bound: socket.local_addr().ok()?,
+                apiservers,
+                seeds,
+            },
         )
     }
 
@@ -301,7 +367,10 @@ impl Node<'_> {
                 self.set_isolated(Some(isolated));
             }
             Some(IsolationEvent::Over(lasted)) => {
-                info!(after_s = lasted.as_secs(), "gossip works again: a core member answers this node");
+                info!(
+                    after_s = lasted.as_secs(),
+                    "gossip works again: a core member answers this node"
+                );
                 self.set_isolated(None);
             }
             None => {}

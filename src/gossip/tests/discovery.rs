@@ -24,7 +24,11 @@ async fn all_know(nodes: &mut [Node], machines: &[&Machine]) {
             let others: Vec<&Machine> = machines
                 .iter()
                 .copied()
-                .filter(|machine| node.gossip.advertised().is_none_or(|own| own.ip() != machine.ip()))
+                .filter(|machine| {
+                    node.gossip
+                        .advertised()
+                        .is_none_or(|own| own.ip() != machine.ip())
+                })
                 .collect();
             node.knows(&others)
         })
@@ -36,7 +40,10 @@ async fn all_know(nodes: &mut [Node], machines: &[&Machine]) {
 async fn a_worker_with_one_seed_knows_every_control_plane_within_3_s() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     let worker = Machine::new(&lan, 9, Role::Worker);
     let mut node = worker.start(&keyring, &[at(2)]);
@@ -46,19 +53,29 @@ async fn a_worker_with_one_seed_knows_every_control_plane_within_3_s() {
     took.await;
     let members = node.gossip.members();
     assert_eq!(members.len(), 3);
-    assert!(members.iter().all(|member| member.alive && member.role == Role::ControlPlane));
+    assert!(
+        members
+            .iter()
+            .all(|member| member.alive && member.role == Role::ControlPlane)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_worker_measures_its_round_trip_to_every_core_member() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     let mut worker = Machine::new(&lan, 9, Role::Worker).start(&keyring, &[at(1)]);
     let measured = |node: &Node| {
         let members = node.gossip.members();
-        members.len() == 3 && members.iter().all(|member| member.rtt.is_some() && member.last_heard_s.is_some())
+        members.len() == 3
+            && members
+                .iter()
+                .all(|member| member.rtt.is_some() && member.last_heard_s.is_some())
     };
     worker.until(2 * SECOND, "all round trips", measured).await;
 }
@@ -67,7 +84,10 @@ async fn a_worker_measures_its_round_trip_to_every_core_member() {
 async fn a_change_of_an_apiserver_is_known_before_the_next_gossip_round() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     // Between two rounds of chitchat, which could deliver the change by chance.
     nodes[0].idle(5 * SECOND + Duration::from_millis(130)).await;
@@ -76,7 +96,9 @@ async fn a_change_of_an_apiserver_is_known_before_the_next_gossip_round() {
     nodes[0].gossip.publish(state.health, true);
     for node in &mut nodes[1..] {
         node.catch_up();
-        let draining = |node: &Node| node.record("node-1").unwrap().apiserver == Some(ApiserverState::Draining);
+        let draining = |node: &Node| {
+            node.record("node-1").unwrap().apiserver == Some(ApiserverState::Draining)
+        };
         let took = node.until(SECOND, "draining", draining).await;
         assert!(took < Duration::from_millis(20), "{took:?}");
     }
@@ -86,14 +108,18 @@ async fn a_change_of_an_apiserver_is_known_before_the_next_gossip_round() {
 async fn chitchat_delivers_what_a_push_could_not() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     // Nodes 1 and 3 reach each other only through node 2.
     lan.cut(&[ip(1)], &[ip(3)]);
     let mut state = machines[0].state();
     state.health.apiserver = Some(ApiserverState::Draining);
     nodes[0].gossip.publish(state.health, true);
-    let draining = |node: &Node| node.record("node-1").unwrap().apiserver == Some(ApiserverState::Draining);
+    let draining =
+        |node: &Node| node.record("node-1").unwrap().apiserver == Some(ApiserverState::Draining);
     nodes[2].until(4 * SECOND, "draining", draining).await;
 }
 
@@ -101,14 +127,22 @@ async fn chitchat_delivers_what_a_push_could_not() {
 async fn an_unchanged_state_is_not_published_again() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     let versions = |node: &Node| {
-        let its = |heard: &&Event| matches!(heard, Event::Record(record) if record.name == "node-1");
+        let its =
+            |heard: &&Event| matches!(heard, Event::Record(record) if record.name == "node-1");
         node.all.iter().filter(its).count()
     };
     let before = versions(&nodes[1]);
-    for apiserver in [ApiserverState::Ready, ApiserverState::Draining, ApiserverState::Down] {
+    for apiserver in [
+        ApiserverState::Ready,
+        ApiserverState::Draining,
+        ApiserverState::Down,
+    ] {
         let mut state = machines[0].state();
         state.health.apiserver = Some(apiserver);
         nodes[0].gossip.publish(state.health.clone(), false);
@@ -133,21 +167,55 @@ fn seeing(machine: &Machine, seen: Observation) -> LocalState {
 async fn an_endpoint_fails_if_two_other_live_nodes_report_it() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     let failing = |node: &Node| node.failing.contains(&EndpointTag(7));
-    let seen = |state| Observation { endpoint: EndpointTag(7), rtt: None, state, connections: 0 };
-    nodes[0].gossip.publish(seeing(&machines[0], seen(HealthState::Down)).health, false);
-    nodes[1].gossip.publish(seeing(&machines[1], seen(HealthState::Suspect)).health, false);
-    nodes[2].until(2 * SECOND, "two others report it", failing).await;
+    let seen = |state| Observation {
+        endpoint: EndpointTag(7),
+        rtt: None,
+        state,
+        connections: 0,
+    };
+    nodes[0]
+        .gossip
+        .publish(seeing(&machines[0], seen(HealthState::Down)).health, false);
+    nodes[1].gossip.publish(
+        seeing(&machines[1], seen(HealthState::Suspect)).health,
+        false,
+    );
+    nodes[2]
+        .until(2 * SECOND, "two others report it", failing)
+        .await;
     nodes[0].idle(2 * SECOND).await;
-    assert!(!failing(&nodes[0]), "its own report does not count, and node 3 reports nothing");
-    nodes[1].gossip.publish(seeing(&machines[1], seen(HealthState::Ready)).health, false);
-    nodes[2].until(2 * SECOND, "one of them reports it as ready", |node| !failing(node)).await;
-    nodes[1].gossip.publish(seeing(&machines[1], seen(HealthState::Down)).health, false);
-    nodes[2].until(2 * SECOND, "two others report it again", failing).await;
+    assert!(
+        !failing(&nodes[0]),
+        "its own report does not count, and node 3 reports nothing"
+    );
+    nodes[1]
+        .gossip
+        .publish(seeing(&machines[1], seen(HealthState::Ready)).health, false);
+    nodes[2]
+        .until(2 * SECOND, "one of them reports it as ready", |node| {
+            !failing(node)
+        })
+        .await;
+    nodes[1]
+        .gossip
+        .publish(seeing(&machines[1], seen(HealthState::Down)).health, false);
+    nodes[2]
+        .until(2 * SECOND, "two others report it again", failing)
+        .await;
     drop(nodes.remove(0));
-    nodes[1].until(20 * SECOND, "the report of a dead node no longer counts", |node| !failing(node)).await;
+    nodes[1]
+        .until(
+            20 * SECOND,
+            "the report of a dead node no longer counts",
+            |node| !failing(node),
+        )
+        .await;
 }
 
 /// The engine publishes each change of a health state at once, so only gossip limits the rate.
@@ -156,25 +224,57 @@ async fn an_endpoint_that_flaps_25_times_a_second_causes_little_gossip() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let workers = [8, 9].map(|host| Machine::new(&lan, host, Role::Worker));
     let machines: Vec<Machine> = control_planes(&lan).into_iter().chain(workers).collect();
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     nodes[0].idle(10 * SECOND).await;
     let endpoint = Endpoint::from(machines[0].endpoint()).tag();
     let mut sent = Vec::new();
-    for states in [[HealthState::Ready; 2], [HealthState::Suspect, HealthState::Ready]] {
-        let before: Vec<u64> = nodes.iter().map(|node| node.gossip.stats().datagrams_out.get()).collect();
+    for states in [
+        [HealthState::Ready; 2],
+        [HealthState::Suspect, HealthState::Ready],
+    ] {
+        let before: Vec<u64> = nodes
+            .iter()
+            .map(|node| node.gossip.stats().datagrams_out.get())
+            .collect();
         for state in states.into_iter().cycle().take(500) {
             for (node, machine) in nodes.iter_mut().zip(&machines) {
-                node.gossip.publish(seeing(machine, Observation { endpoint, rtt: None, state, connections: 0 }).health, false);
+                node.gossip.publish(
+                    seeing(
+                        machine,
+                        Observation {
+                            endpoint,
+                            rtt: None,
+                            state,
+                            connections: 0,
+                        },
+                    )
+                    .health,
+                    false,
+                );
                 node.catch_up();
             }
             tokio::time::sleep(SECOND / 25).await;
         }
-        let after = nodes.iter().map(|node| node.gossip.stats().datagrams_out.get());
-        sent.push(after.zip(before).map(|(after, before)| after - before).collect::<Vec<_>>());
+        let after = nodes
+            .iter()
+            .map(|node| node.gossip.stats().datagrams_out.get());
+        sent.push(
+            after
+                .zip(before)
+                .map(|(after, before)| after - before)
+                .collect::<Vec<_>>(),
+        );
     }
-    // In each of the 20 s, a worker sends one Report to each of three core members. A few pushes and their acks add to that.
+    // In each of the 20 s, a worker sends one Report to each of three core members. A few pushes
+    // and their acks add to that.
     for (calm, flapping) in sent[0].iter().zip(&sent[1]) {
-        assert!(*flapping <= calm + 5 * 20, "datagrams of each node without and with flapping: {sent:?}");
+        assert!(
+            *flapping <= calm + 5 * 20,
+            "datagrams of each node without and with flapping: {sent:?}"
+        );
     }
 }
 
@@ -182,45 +282,84 @@ async fn an_endpoint_that_flaps_25_times_a_second_causes_little_gossip() {
 async fn the_median_round_trip_of_other_nodes_is_reported() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     for (place, rtt) in [(0, 30), (1, 40)] {
         let rtt = Some(Duration::from_millis(rtt));
-        let seen = Observation { endpoint: EndpointTag(7), rtt, state: HealthState::Ready, connections: 0 };
-        nodes[place].gossip.publish(seeing(&machines[place], seen).health, false);
+        let seen = Observation {
+            endpoint: EndpointTag(7),
+            rtt,
+            state: HealthState::Ready,
+            connections: 0,
+        };
+        nodes[place]
+            .gossip
+            .publish(seeing(&machines[place], seen).health, false);
     }
     // Round trips are encoded with an error of up to 3%.
     let median = |node: &Node| node.priors.get(&EndpointTag(7)).map(Duration::as_millis);
-    nodes[2].until(5 * SECOND, "the lower of two", |node| matches!(median(node), Some(29..=31))).await;
-    nodes[0].until(5 * SECOND, "the median without its own", |node| matches!(median(node), Some(38..=42))).await;
+    nodes[2]
+        .until(5 * SECOND, "the lower of two", |node| {
+            matches!(median(node), Some(29..=31))
+        })
+        .await;
+    nodes[0]
+        .until(5 * SECOND, "the median without its own", |node| {
+            matches!(median(node), Some(38..=42))
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn connections_are_summed_over_live_members_and_this_node() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     for (node, connections) in nodes.iter().zip([1, 10, 100]) {
         let mut state = machines[0].state();
-        let seen = Observation { endpoint: EndpointTag(7), rtt: None, state: HealthState::Ready, connections };
+        let seen = Observation {
+            endpoint: EndpointTag(7),
+            rtt: None,
+            state: HealthState::Ready,
+            connections,
+        };
         state.health.observations = vec![seen];
         node.gossip.publish(state.health, false);
     }
-    nodes[0].until(20 * SECOND, "the sum of three nodes", |node| node.connections.get(&EndpointTag(7)) == Some(&111)).await;
+    nodes[0]
+        .until(20 * SECOND, "the sum of three nodes", |node| {
+            node.connections.get(&EndpointTag(7)) == Some(&111)
+        })
+        .await;
     drop(nodes.remove(2));
-    nodes[0].until(20 * SECOND, "the sum without the dead node", |node| node.connections.get(&EndpointTag(7)) == Some(&11)).await;
+    nodes[0]
+        .until(20 * SECOND, "the sum without the dead node", |node| {
+            node.connections.get(&EndpointTag(7)) == Some(&11)
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_is_detected_within_2_s_and_the_record_stays() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     nodes[0].idle(10 * SECOND).await;
     drop(nodes.remove(2));
-    nodes[0].until(2 * SECOND, "node 3 is dead", |node| !node.sees("node-3")).await;
+    nodes[0]
+        .until(2 * SECOND, "node 3 is dead", |node| !node.sees("node-3"))
+        .await;
     nodes[0].idle(2 * DEAD_MEMBER_GRACE).await;
     assert!(nodes[0].record("node-3").is_some() && !nodes[0].sees("node-3"));
     assert!(nodes[0].record("node-2").is_some() && nodes[0].sees("node-2"));
@@ -229,10 +368,16 @@ async fn a_crash_is_detected_within_2_s_and_the_record_stays() {
 #[tokio::test(start_paused = true)]
 async fn with_30_percent_loss_no_live_core_member_counts_as_dead() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
-    let machines: Vec<Machine> = (1..=3).map(|host| Machine::new(&lan, host, Role::ControlPlane)).collect();
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let machines: Vec<Machine> = (1..=3)
+        .map(|host| Machine::new(&lan, host, Role::ControlPlane))
+        .collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     for node in &mut nodes {
-        node.until(10 * SECOND, "all live", |node| node.cluster_size == 3).await;
+        node.until(10 * SECOND, "all live", |node| node.cluster_size == 3)
+            .await;
     }
     lan.lose(0.3);
     let mut dead = Vec::new();
@@ -241,14 +386,25 @@ async fn with_30_percent_loss_no_live_core_member_counts_as_dead() {
         nodes[0].idle(SECOND / 4).await;
         for (place, node) in nodes.iter_mut().enumerate() {
             node.catch_up();
-            let missing = ["node-1", "node-2", "node-3"].into_iter().filter(|name| !node.sees(name));
+            let missing = ["node-1", "node-2", "node-3"]
+                .into_iter()
+                .filter(|name| !node.sees(name));
             dead.extend(missing.map(|name| (place + 1, name, began.elapsed())));
         }
     }
-    assert!(dead.is_empty(), "{} looks, the first {:?}", dead.len(), dead.first());
+    assert!(
+        dead.is_empty(),
+        "{} looks, the first {:?}",
+        dead.len(),
+        dead.first()
+    );
     // A real crash is still detected.
     drop(nodes.pop());
-    let took = nodes[0].until(10 * SECOND, "the crash is detected", |node| !node.sees("node-3")).await;
+    let took = nodes[0]
+        .until(10 * SECOND, "the crash is detected", |node| {
+            !node.sees("node-3")
+        })
+        .await;
     assert!(took <= 3 * SECOND, "{took:?}");
 }
 
@@ -260,14 +416,24 @@ async fn a_core_member_that_was_stalled_declares_no_other_one_dead() {
     nodes[0].all.clear();
     tokio::time::advance(5 * SECOND).await;
     nodes[0].idle(5 * SECOND).await;
-    assert!(!nodes[0].all.iter().any(|event| matches!(event, Event::ClusterSize(_))), "{:?}", nodes[0].all);
+    assert!(
+        !nodes[0]
+            .all
+            .iter()
+            .any(|event| matches!(event, Event::ClusterSize(_))),
+        "{:?}",
+        nodes[0].all
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leaving_member_announces_it_and_its_record_stays() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     let leaver = nodes.remove(0);
     leaver.gossip.leave().await;
@@ -283,7 +449,10 @@ async fn a_leaving_member_announces_it_and_its_record_stays() {
 async fn a_control_plane_at_a_new_address_is_known_within_5_s() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     drop(nodes.remove(2));
     nodes[0].idle(2 * SECOND).await;
@@ -291,7 +460,9 @@ async fn a_control_plane_at_a_new_address_is_known_within_5_s() {
     let _back = machines[2].start(&keyring, &[at(1)]);
     for node in &mut nodes {
         node.until(5 * SECOND, "the new address and no other", |node| {
-            node.sees("node-3") && node.record("node-3").unwrap().endpoints == [Endpoint::from(machines[2].endpoint())]
+            node.sees("node-3")
+                && node.record("node-3").unwrap().endpoints
+                    == [Endpoint::from(machines[2].endpoint())]
         })
         .await;
     }
@@ -301,14 +472,22 @@ async fn a_control_plane_at_a_new_address_is_known_within_5_s() {
 async fn gossip_waits_for_an_address_and_follows_it_when_it_changes() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines[..2].iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
-    let (settings, state) = (machines[2].settings(&keyring, &[at(1)]), machines[2].state());
+    let mut nodes: Vec<Node> = machines[..2]
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
+    let (settings, state) = (
+        machines[2].settings(&keyring, &[at(1)]),
+        machines[2].state(),
+    );
     *machines[2].ip.lock() = None;
     let late = Node::start(&machines[2].world(), settings, state);
     nodes[0].idle(5 * SECOND).await;
     assert_eq!(late.gossip.advertised(), None);
     *machines[2].ip.lock() = Some(ip(3));
-    nodes[0].until(6 * SECOND, "the late node", |node| node.sees("node-3")).await;
+    nodes[0]
+        .until(6 * SECOND, "the late node", |node| node.sees("node-3"))
+        .await;
     let before = late.gossip.state.exchange().me().generation;
     *machines[2].ip.lock() = Some(ip(4));
     nodes[0].idle(12 * SECOND).await;
@@ -320,7 +499,10 @@ async fn gossip_waits_for_an_address_and_follows_it_when_it_changes() {
 async fn the_cache_leads_to_the_cluster_when_every_seed_is_dead() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     nodes[2].idle(SECOND).await;
     // The seed dies, and node 3 restarts without a live seed.
@@ -328,32 +510,47 @@ async fn the_cache_leads_to_the_cluster_when_every_seed_is_dead() {
     drop(nodes.remove(1));
     nodes[0].idle(10 * SECOND).await;
     let mut back = machines[2].start(&keyring, &[at(1)]);
-    back.until(3 * SECOND, "node 2 is found", |node| node.sees("node-2")).await;
+    back.until(3 * SECOND, "node 2 is found", |node| node.sees("node-2"))
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_long_partition_heals_even_if_the_seed_is_dead() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
-    let machines: Vec<Machine> = (1..=5).map(|host| Machine::new(&lan, host, Role::ControlPlane)).collect();
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let machines: Vec<Machine> = (1..=5)
+        .map(|host| Machine::new(&lan, host, Role::ControlPlane))
+        .collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.iter().collect::<Vec<_>>()).await;
     drop(nodes.remove(0));
     lan.cut(&[ip(2), ip(3)], &[ip(4), ip(5)]);
     nodes[0].idle(2 * DEAD_MEMBER_GRACE).await;
     assert!(!nodes[0].sees("node-4") && nodes[0].sees("node-3"));
     lan.heal();
-    nodes[0].until(15 * SECOND, "the partition has healed", |node| node.sees("node-4") && node.sees("node-5")).await;
+    nodes[0]
+        .until(15 * SECOND, "the partition has healed", |node| {
+            node.sees("node-4") && node.sees("node-5")
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn chitchat_is_restarted_after_a_failure_and_nothing_is_lost() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
     nodes[0].idle(3 * SECOND).await;
     let told = nodes[0].all.len();
-    nodes[0].gossip.signal(super::super::TaskSignal::StopChitchat);
+    nodes[0]
+        .gossip
+        .signal(super::super::TaskSignal::StopChitchat);
     nodes[0].idle(10 * SECOND).await;
     assert_eq!(nodes[0].gossip.task().restarts(), 1);
     for heard in &nodes[0].all[told..] {
@@ -369,16 +566,26 @@ async fn chitchat_is_restarted_after_a_failure_and_nothing_is_lost() {
     nodes[1].gossip.publish(state.health, true);
     let down = |node: &Node| node.record("node-2").unwrap().apiserver == Some(ApiserverState::Down);
     nodes[0].until(3 * SECOND, "node 2's state", down).await;
-    nodes[1].until(SECOND, "node 1 lives", |node| node.sees("node-1")).await;
+    nodes[1]
+        .until(SECOND, "node 1 lives", |node| node.sees("node-1"))
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn twenty_nodes_know_one_another_within_ten_seconds_and_idle_cheaply() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
-    let machines: Vec<Machine> = (1..=20).map(|host| Machine::new(&lan, host, Role::ControlPlane)).collect();
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(&keyring, &[at(1)])).collect();
+    let machines: Vec<Machine> = (1..=20)
+        .map(|host| Machine::new(&lan, host, Role::ControlPlane))
+        .collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
     for node in &mut nodes {
-        node.until(10 * SECOND, "all live and known", |node| node.cluster_size == 20 && node.records.len() == 19).await;
+        node.until(10 * SECOND, "all live and known", |node| {
+            node.cluster_size == 20 && node.records.len() == 19
+        })
+        .await;
     }
     let before = nodes[7].gossip.stats().bytes_out.get();
     nodes[7].idle(10 * SECOND).await;

@@ -18,25 +18,56 @@ fn generation(node: &Node) -> u64 {
 }
 
 fn removal(keyring: &Keyring, name: &str, generation: u64) -> Vec<u8> {
-    Item::Removal(Removal { name: name.to_owned(), generation }).sign(keyring, CLUSTER).unwrap().bytes.to_vec()
+    Item::Removal(Removal {
+        name: name.to_owned(),
+        generation,
+    })
+    .sign(keyring, CLUSTER)
+    .unwrap()
+    .bytes
+    .to_vec()
 }
 
 fn machines(lan: &Lan) -> Vec<Machine> {
-    (1..=5).map(|host| Machine::new(lan, host, if host <= 3 { Role::ControlPlane } else { Role::Worker })).collect()
+    (1..=5)
+        .map(|host| {
+            Machine::new(
+                lan,
+                host,
+                if host <= 3 {
+                    Role::ControlPlane
+                } else {
+                    Role::Worker
+                },
+            )
+        })
+        .collect()
 }
 
 async fn together(machines: &[Machine], keyring: &Keyring) -> Vec<Node> {
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(keyring, &[at(1)]))
+        .collect();
     for node in &mut nodes {
-        node.until(10 * SECOND, "all live", |node| node.cluster_size as usize == machines.len()).await;
+        node.until(10 * SECOND, "all live", |node| {
+            node.cluster_size as usize == machines.len()
+        })
+        .await;
     }
     nodes
 }
 
 fn is_gone(node: &Node, name: &str) -> bool {
     node.record(name).is_none()
-        && node.all.contains(&Event::NodeRemoved { node: NodeId::of(name) })
-        && node.gossip.members().iter().all(|member| member.name != name)
+        && node.all.contains(&Event::NodeRemoved {
+            node: NodeId::of(name),
+        })
+        && node
+            .gossip
+            .members()
+            .iter()
+            .all(|member| member.name != name)
 }
 
 #[tokio::test(start_paused = true)]
@@ -51,10 +82,14 @@ async fn a_removal_ends_a_node_everywhere_from_any_node() {
         drop(dead);
         nodes[0].idle(10 * SECOND).await;
         let entry = if entry == 3 { 2 } else { entry };
-        let taken = nodes[entry].gossip.forget(&removal(&keyring, "node-3", up_to)).unwrap();
+        let taken = nodes[entry]
+            .gossip
+            .forget(&removal(&keyring, "node-3", up_to))
+            .unwrap();
         assert!(taken.is_new && taken.name == "node-3");
         for node in &mut nodes {
-            node.until(2 * SECOND, "it is removed", |node| is_gone(node, "node-3")).await;
+            node.until(2 * SECOND, "it is removed", |node| is_gone(node, "node-3"))
+                .await;
         }
         for node in &mut nodes {
             node.idle(60 * SECOND).await;
@@ -74,19 +109,34 @@ async fn a_core_member_that_was_away_or_lost_its_disk_learns_of_a_removal() {
     // Node 3 has ended, node 2 is down, and no worker runs.
     nodes.truncate(1);
     nodes[0].idle(10 * SECOND).await;
-    nodes[0].gossip.forget(&removal(&keyring, "node-3", up_to)).unwrap();
-    nodes[0].until(SECOND, "it is removed", |node| is_gone(node, "node-3")).await;
+    nodes[0]
+        .gossip
+        .forget(&removal(&keyring, "node-3", up_to))
+        .unwrap();
+    nodes[0]
+        .until(SECOND, "it is removed", |node| is_gone(node, "node-3"))
+        .await;
     let mut away = machines[1].start(&keyring, &[at(1)]);
-    away.until(5 * SECOND, "the node that was down", |node| node.sees("node-1") && is_gone(node, "node-3")).await;
+    away.until(5 * SECOND, "the node that was down", |node| {
+        node.sees("node-1") && is_gone(node, "node-3")
+    })
+    .await;
     drop(away);
     machines[1].lose_disk();
     let mut without_disk = machines[1].start(&keyring, &[at(1)]);
-    without_disk.until(5 * SECOND, "the node without its disk", |node| node.sees("node-1") && is_gone(node, "node-3")).await;
+    without_disk
+        .until(5 * SECOND, "the node without its disk", |node| {
+            node.sees("node-1") && is_gone(node, "node-3")
+        })
+        .await;
     // Now the other node can learn of the removal only from this one.
     drop(nodes);
     machines[0].lose_disk();
     let mut last = machines[0].start(&keyring, &[at(2)]);
-    last.until(10 * SECOND, "the other node", |node| node.sees("node-2") && is_gone(node, "node-3")).await;
+    last.until(10 * SECOND, "the other node", |node| {
+        node.sees("node-2") && is_gone(node, "node-3")
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -95,16 +145,27 @@ async fn a_restarted_node_returns_after_its_removal() {
     let machines = machines(&lan);
     let mut nodes = together(&machines, &keyring).await;
     let up_to = generation(&nodes[2]);
-    nodes[0].gossip.forget(&removal(&keyring, "node-3", up_to)).unwrap();
+    nodes[0]
+        .gossip
+        .forget(&removal(&keyring, "node-3", up_to))
+        .unwrap();
     let mut removed = nodes.remove(2);
     for node in &mut nodes {
-        node.until(2 * SECOND, "it is removed although it runs", |node| is_gone(node, "node-3")).await;
+        node.until(2 * SECOND, "it is removed although it runs", |node| {
+            is_gone(node, "node-3")
+        })
+        .await;
         node.idle(20 * SECOND).await;
         assert!(is_gone(node, "node-3"), "it stays silent");
         assert_eq!(node.cluster_size, 4);
     }
     removed.idle(SECOND).await;
-    assert_eq!(removed.gossip.forget(&removal(&keyring, "node-1", generation(&nodes[0]))), Err(ForgetError::NotRunning));
+    assert_eq!(
+        removed
+            .gossip
+            .forget(&removal(&keyring, "node-1", generation(&nodes[0]))),
+        Err(ForgetError::NotRunning)
+    );
     drop(removed);
     // Its clock went back, and the file with its generation is lost.
     *machines[2].wall.date.lock().unwrap() = SECOND;
@@ -118,12 +179,22 @@ async fn a_restarted_node_returns_after_its_removal() {
     assert!(generation(&again) > up_to);
     // A worker that starts now learns that the node has returned.
     let mut worker = Machine::new(&lan, 9, Role::Worker).start(&keyring, &[at(4)]);
-    worker.until(5 * SECOND, "a new worker", |node| node.record("node-3").is_some()).await;
+    worker
+        .until(5 * SECOND, "a new worker", |node| {
+            node.record("node-3").is_some()
+        })
+        .await;
     worker.idle(60 * SECOND).await;
     assert!(worker.record("node-3").is_some());
-    assert_eq!(nodes[0].gossip.forget(&removal(&keyring, "node-3", up_to)), Err(ForgetError::Outdated));
+    assert_eq!(
+        nodes[0].gossip.forget(&removal(&keyring, "node-3", up_to)),
+        Err(ForgetError::Outdated)
+    );
     nodes[0].idle(30 * SECOND).await;
-    assert!(nodes[0].record("node-3").is_some(), "its old removal has no effect");
+    assert!(
+        nodes[0].record("node-3").is_some(),
+        "its old removal has no effect"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -134,7 +205,10 @@ async fn the_removal_of_a_later_machine_with_the_same_name_ends_no_node() {
         let machines = machines(&lan);
         let mut nodes = together(&machines, &keyring).await;
         let later = generation(&nodes[index]) + 7_200_000;
-        nodes[0].gossip.forget(&removal(&keyring, name, later)).unwrap();
+        nodes[0]
+            .gossip
+            .forget(&removal(&keyring, name, later))
+            .unwrap();
         nodes[0].idle(60 * SECOND).await;
         assert!(generation(&nodes[index]) > later, "{name}");
         assert_eq!(nodes[0].cluster_size, 5, "{name}");
@@ -146,16 +220,32 @@ async fn a_removed_node_whose_task_panics_stays_away() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = machines(&lan);
     let mut nodes = together(&machines, &keyring).await;
-    nodes[0].gossip.forget(&removal(&keyring, "node-3", generation(&nodes[2]))).unwrap();
-    nodes[0].until(2 * SECOND, "it is removed although it runs", |node| is_gone(node, "node-3")).await;
+    nodes[0]
+        .gossip
+        .forget(&removal(&keyring, "node-3", generation(&nodes[2])))
+        .unwrap();
+    nodes[0]
+        .until(2 * SECOND, "it is removed although it runs", |node| {
+            is_gone(node, "node-3")
+        })
+        .await;
     nodes[2].idle(SECOND).await;
     nodes[2].gossip.signal(TaskSignal::Panic);
     nodes[2].idle(30 * SECOND).await;
     assert_eq!(nodes[2].gossip.task().panics(), 1, "the task was restarted");
-    assert!(nodes[2].gossip.notes().iter().any(|note| note.contains("was removed")));
+    assert!(
+        nodes[2]
+            .gossip
+            .notes()
+            .iter()
+            .any(|note| note.contains("was removed"))
+    );
     for place in [0, 1, 3] {
         nodes[place].catch_up();
-        assert!(is_gone(&nodes[place], "node-3"), "a panic does not bring it back");
+        assert!(
+            is_gone(&nodes[place], "node-3"),
+            "a panic does not bring it back"
+        );
     }
 }
 
@@ -167,9 +257,16 @@ async fn a_restarted_worker_remembers_removals() {
     let up_to = generation(&nodes[2]);
     nodes.remove(2);
     nodes[0].idle(10 * SECOND).await;
-    nodes[2].gossip.forget(&removal(&keyring, "node-3", up_to)).unwrap();
+    nodes[2]
+        .gossip
+        .forget(&removal(&keyring, "node-3", up_to))
+        .unwrap();
     nodes[2].idle(SECOND).await;
     drop(nodes);
     let mut alone = machines[3].start(&keyring, &[]);
-    alone.until(5 * SECOND, "the stored removal", |node| is_gone(node, "node-3") && node.record("node-1").is_some()).await;
+    alone
+        .until(5 * SECOND, "the stored removal", |node| {
+            is_gone(node, "node-3") && node.record("node-1").is_some()
+        })
+        .await;
 }

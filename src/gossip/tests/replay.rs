@@ -21,7 +21,10 @@ async fn next_core_datagram(here: &LanSocket, keyring: &Keyring) -> Option<Vec<u
     let arrives = async {
         loop {
             let len = here.receive(&mut buffer).await.unwrap().length;
-            if envelopes.open(&buffer[..len]).is_ok_and(|opened| opened.kind == DatagramKind::Core) {
+            if envelopes
+                .open(&buffer[..len])
+                .is_ok_and(|opened| opened.kind == DatagramKind::Core)
+            {
                 return buffer[..len].to_vec();
             }
         }
@@ -39,7 +42,10 @@ async fn a_replayed_core_message_is_answered_at_the_signed_address_only() {
     let mut asked = Machine::new(&lan, 1, Role::ControlPlane).start(&keyring, &[]);
     let third = Machine::new(&lan, 3, Role::ControlPlane).start(&keyring, &[at(1), at(2)]);
     for node in [&mut asker, &mut asked] {
-        node.until(5 * SECOND, "both are live", |node| node.sees("node-1") && node.sees("node-2")).await;
+        node.until(5 * SECOND, "both are live", |node| {
+            node.sees("node-1") && node.sees("node-2")
+        })
+        .await;
     }
     while next_core_datagram(&elsewhere, &keyring).await.is_some() {
         lan.cut(&[at(2).ip()], &[at(66).ip()]);
@@ -47,16 +53,36 @@ async fn a_replayed_core_message_is_answered_at_the_signed_address_only() {
     for _ in 0..10 {
         lan.inject(at(66), at(1), &recorded);
     }
-    assert_eq!(next_core_datagram(&elsewhere, &keyring).await, None, "the answer goes to the original sender");
+    assert_eq!(
+        next_core_datagram(&elsewhere, &keyring).await,
+        None,
+        "the answer goes to the original sender"
+    );
     let limited = asked.gossip.stats().dropped(DropReason::Limited);
-    assert!(limited >= 9, "of ten at the same time one is answered: {limited}");
+    assert!(
+        limited >= 9,
+        "of ten at the same time one is answered: {limited}"
+    );
     drop(third);
-    let removal = Item::Removal(Removal { name: "node-2".to_owned(), generation: u64::MAX / 2 }).sign(&keyring, CLUSTER).unwrap();
-    asked.gossip.state.exchange().merge(Instant::now(), &removal.bytes).unwrap();
+    let removal = Item::Removal(Removal {
+        name: "node-2".to_owned(),
+        generation: u64::MAX / 2,
+    })
+    .sign(&keyring, CLUSTER)
+    .unwrap();
+    asked
+        .gossip
+        .state
+        .exchange()
+        .merge(Instant::now(), &removal.bytes)
+        .unwrap();
     let before = asked.gossip.stats().dropped(DropReason::UnknownAddress);
     lan.inject(at(66), at(1), &recorded);
     asked.idle(SECOND).await;
-    assert!(asked.gossip.stats().dropped(DropReason::UnknownAddress) > before, "a removed member gets no answer");
+    assert!(
+        asked.gossip.stats().dropped(DropReason::UnknownAddress) > before,
+        "a removed member gets no answer"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,7 +92,9 @@ async fn a_flood_of_one_replayed_syn_does_not_hide_its_senders_heartbeats() {
     let _sender = Machine::new(&lan, 2, Role::ControlPlane).start(&keyring, &[at(66)]);
     let recorded = next_core_datagram(&elsewhere, &keyring).await.unwrap();
     let mut receiver = Machine::new(&lan, 1, Role::ControlPlane).start(&keyring, &[at(2)]);
-    receiver.until(5 * SECOND, "the sender is live", |node| node.sees("node-2")).await;
+    receiver
+        .until(5 * SECOND, "the sender is live", |node| node.sees("node-2"))
+        .await;
     for _ in 0..2_000 {
         lan.inject(at(66), at(1), &recorded);
         receiver.idle(Duration::from_millis(3)).await;

@@ -10,9 +10,15 @@ use crate::gossip::crypto::Keyring;
 const SECOND: Duration = Duration::from_secs(1);
 
 async fn together(machines: &[Machine], keyring: &Keyring) -> Vec<Node> {
-    let mut nodes: Vec<Node> = machines.iter().map(|machine| machine.start(keyring, &[at(1)])).collect();
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(keyring, &[at(1)]))
+        .collect();
     for node in &mut nodes {
-        node.until(5 * SECOND, "all live", |node| node.cluster_size as usize == machines.len()).await;
+        node.until(5 * SECOND, "all live", |node| {
+            node.cluster_size as usize == machines.len()
+        })
+        .await;
     }
     nodes
 }
@@ -24,7 +30,9 @@ async fn a_key_rotation_node_by_node_loses_no_member() {
     let first = Keyring::random();
     let added = Keyring::append(first.to_text().as_bytes()).unwrap().text;
     let promoted = Keyring::promote(added.as_bytes(), None).unwrap().text;
-    let retired = Keyring::remove(promoted.as_bytes(), first.key_ids()[0]).unwrap().text;
+    let retired = Keyring::remove(promoted.as_bytes(), first.key_ids()[0])
+        .unwrap()
+        .text;
     let mut nodes = together(&machines, &first).await;
     for text in [added, promoted, retired] {
         let keyring = Keyring::parse(text.as_bytes()).unwrap();
@@ -33,7 +41,9 @@ async fn a_key_rotation_node_by_node_loses_no_member() {
             for node in &mut nodes {
                 let told = node.all.len();
                 node.idle(4 * SECOND).await;
-                let lost = node.all[told..].iter().any(|heard| matches!(heard, Event::ClusterSize(_)));
+                let lost = node.all[told..]
+                    .iter()
+                    .any(|heard| matches!(heard, Event::ClusterSize(_)));
                 assert!(!lost && node.cluster_size == 3);
             }
         }
@@ -43,10 +53,15 @@ async fn a_key_rotation_node_by_node_loses_no_member() {
 #[tokio::test(start_paused = true)]
 async fn a_reload_with_the_same_keys_signs_no_new_record() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
-    let machines = [Machine::new(&lan, 1, Role::ControlPlane), Machine::new(&lan, 2, Role::Worker)];
+    let machines = [
+        Machine::new(&lan, 1, Role::ControlPlane),
+        Machine::new(&lan, 2, Role::Worker),
+    ];
     let mut nodes = together(&machines, &keyring).await;
     let before = nodes[1].record("node-1").unwrap().version;
-    nodes[0].gossip.set_keyring(Keyring::parse(keyring.to_text().as_bytes()).unwrap());
+    nodes[0]
+        .gossip
+        .set_keyring(Keyring::parse(keyring.to_text().as_bytes()).unwrap());
     nodes[1].idle(10 * SECOND).await;
     assert_eq!(nodes[1].record("node-1").unwrap().version, before);
 }

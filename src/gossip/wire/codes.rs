@@ -41,16 +41,25 @@ impl Code for Option<ApiserverState> {
     }
 
     fn from_code(code: u8) -> Option<Option<ApiserverState>> {
-        if code == 0 { Some(None) } else { ApiserverState::from_code(code).map(Some) }
+        if code == 0 {
+            Some(None)
+        } else {
+            ApiserverState::from_code(code).map(Some)
+        }
     }
 }
 
 /// For `#[serde(with = "codes")]`.
-pub(super) fn serialize<T: Code, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+pub(super) fn serialize<T: Code, S: Serializer>(
+    value: &T,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.serialize_u8(value.code())
 }
 
-pub(super) fn deserialize<'de, T: Code, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+pub(super) fn deserialize<'de, T: Code, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
     T::from_code(u8::deserialize(deserializer)?).ok_or_else(|| D::Error::custom("unknown code"))
 }
 
@@ -60,11 +69,18 @@ const MIN_RTT: Duration = Duration::from_micros(10);
 const RTT_STEP: f64 = 1.06;
 const NO_RTT: u8 = 255;
 
-/// Rounds to within 3%: far finer than the latency band, and coarse enough that the code of a steady path seldom changes.
+/// Rounds to within 3%: far finer than the latency band, and coarse enough that the code of a
+/// steady path seldom changes.
 fn encode_rtt(rtt: Option<Duration>) -> u8 {
     let Some(rtt) = rtt else { return NO_RTT };
-    let steps = (rtt.max(MIN_RTT).as_secs_f64() / MIN_RTT.as_secs_f64()).log(RTT_STEP).round();
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "clamped to 0..=254 just before")]
+    let steps = (rtt.max(MIN_RTT).as_secs_f64() / MIN_RTT.as_secs_f64())
+        .log(RTT_STEP)
+        .round();
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "clamped to 0..=254 just before"
+    )]
     let code = steps.clamp(0.0, f64::from(NO_RTT - 1)) as u8;
     code
 }

@@ -38,8 +38,12 @@ mod tests {
     #[test]
     fn a_message_survives_its_encoding_and_is_rejected_when_cut_off() {
         for sender in ["10.0.0.1:7447", "[fd00::1]:65535"] {
-            let message =
-                CoreMessage { sender: sender.parse().unwrap(), sequence: 7, record: b"signed".into(), message: b"hello".into() };
+            let message = CoreMessage {
+                sender: sender.parse().unwrap(),
+                sequence: 7,
+                record: b"signed".into(),
+                message: b"hello".into(),
+            };
             let bytes = message.encode().unwrap();
             assert_eq!(CoreMessage::decode(&bytes), Some(message));
             assert_eq!(CoreMessage::decode(&bytes[..bytes.len() - 6]), None);

@@ -1,5 +1,5 @@
-//! Reports and Updates. Each is harmless when it is replayed: what a message changes is signed, or belongs to its source
-//! address, or answers a request that is answered once.
+//! Reports and Updates. Each is harmless when it is replayed: what a message changes is signed, or
+//! belongs to its source address, or answers a request that is answered once.
 
 use std::net::SocketAddr;
 
@@ -15,7 +15,8 @@ use crate::gossip::crypto::{Cookie, KeyId, MAX_PLAINTEXT, UNSET};
 /// Eight random bytes of a Report that its answer returns; [`UNSET`] in a push.
 pub(crate) type Echo = [u8; 8];
 
-/// Minimum bytes of a Report's plaintext. If its cookie has expired, the new cookie must fit into an answer of the same length.
+/// Minimum bytes of a Report's plaintext. If its cookie has expired, the new cookie must fit into
+/// an answer of the same length.
 const MIN_REPORT: usize = 72;
 /// Maximum number of item tags in a message.
 pub(crate) const MAX_TAGS: usize = 24;
@@ -41,7 +42,8 @@ pub struct ItemTag {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     pub node: NodeId,
-    /// The sender is a core member that searches for the others. It does not enter the worker table.
+    /// The sender is a core member that searches for the others. It does not enter the worker
+    /// table.
     pub core: bool,
     /// The sender is behind a NAT: core members see it at another address than its own.
     pub behind_nat: bool,
@@ -140,11 +142,15 @@ impl Report {
         }
     }
 
-    /// Encodes; [`None`] if it does not fit a datagram. A Report without a cookie is padded, because its answer is never longer
-    /// than the Report.
+    /// Encodes; [`None`] if it does not fit a datagram. A Report without a cookie is padded,
+    /// because its answer is never longer than the Report.
     pub fn encode(&self) -> Option<Vec<u8>> {
         let mut bytes = codec::encode(self).filter(|bytes| bytes.len() <= MAX_PLAINTEXT)?;
-        let min = if self.cookie == UNSET { MAX_PLAINTEXT } else { MIN_REPORT };
+        let min = if self.cookie == UNSET {
+            MAX_PLAINTEXT
+        } else {
+            MIN_REPORT
+        };
         bytes.resize(bytes.len().max(min), 0);
         Some(bytes)
     }
@@ -160,14 +166,20 @@ impl Report {
     }
 
     pub fn observations(&self) -> impl Iterator<Item = Observation> {
-        self.observations.iter().filter_map(|observation| observation.decode())
+        self.observations
+            .iter()
+            .filter_map(|observation| observation.decode())
     }
 }
 
 impl AgentInfo {
     /// Whether all fields are short enough, and can be shown on a terminal.
     pub(crate) fn is_valid(&self) -> bool {
-        let version = self.version.len() <= 64 && self.version.bytes().all(|byte| (b' '..=b'~').contains(&byte));
+        let version = self.version.len() <= 64
+            && self
+                .version
+                .bytes()
+                .all(|byte| (b' '..=b'~').contains(&byte));
         version && is_name(&self.name) && self.keys.len() <= MAX_KEY_IDS
     }
 }
@@ -199,14 +211,20 @@ impl Update {
         codec::encode(self).filter(|bytes| bytes.len() <= MAX_PLAINTEXT)
     }
 
-    /// Encodes with as many of these items as fit into `limit` bytes of plaintext. `more` says that some did not fit.
-    /// The view is left out if the first item would not fit beside it.
-    pub fn encode_with(&mut self, items: impl IntoIterator<Item = impl AsRef<[u8]>>, limit: usize) -> Option<Vec<u8>> {
+    /// Encodes with as many of these items as fit into `limit` bytes of plaintext. `more` says that
+    /// some did not fit. The view is left out if the first item would not fit beside it.
+    pub fn encode_with(
+        &mut self,
+        items: impl IntoIterator<Item = impl AsRef<[u8]>>,
+        limit: usize,
+    ) -> Option<Vec<u8>> {
         let limit = limit.min(MAX_PLAINTEXT);
         // The item, its length, and one more byte for their number.
         let room_for = |item: &[u8]| item.len() + 4;
         let mut items = items.into_iter().peekable();
-        if codec::encode(self)?.len() + items.peek().map_or(0, |item| room_for(item.as_ref())) > limit {
+        if codec::encode(self)?.len() + items.peek().map_or(0, |item| room_for(item.as_ref()))
+            > limit
+        {
             self.view.clear();
         }
         let mut length = codec::encode(self)?.len();
@@ -225,7 +243,9 @@ impl Update {
     /// [`None`] if it is malformed, or if a list exceeds its limit.
     pub fn decode(bytes: &[u8]) -> Option<Update> {
         codec::decode(bytes).filter(|update: &Update| {
-            update.sample.len() <= MAX_SAMPLE && update.priors.len() <= MAX_PRIORS && update.wanted.len() <= MAX_TAGS
+            update.sample.len() <= MAX_SAMPLE
+                && update.priors.len() <= MAX_PRIORS
+                && update.wanted.len() <= MAX_TAGS
         })
     }
 }
@@ -274,7 +294,10 @@ mod tests {
     #[test]
     fn a_report_of_an_idle_worker_fits_its_budget_of_140_bytes_a_second() {
         let datagram = 20 + 8 + OVERHEAD + idle().encode().unwrap().len();
-        assert!(3 * datagram / 4 <= 140, "{datagram} bytes every four seconds to each of three");
+        assert!(
+            3 * datagram / 4 <= 140,
+            "{datagram} bytes every four seconds to each of three"
+        );
     }
 
     #[test]
@@ -298,7 +321,10 @@ mod tests {
 
     #[test]
     fn a_report_without_a_cookie_is_as_long_as_any_answer() {
-        let report = Report { cookie: UNSET, ..idle() };
+        let report = Report {
+            cookie: UNSET,
+            ..idle()
+        };
         let bytes = report.encode().unwrap();
         assert_eq!(bytes.len(), MAX_PLAINTEXT);
         assert_eq!(Report::decode(&bytes), Some(report));
@@ -318,8 +344,12 @@ mod tests {
 
     #[test]
     fn a_large_view_does_not_keep_a_record_from_its_receiver() {
-        let mut update = Update { view: vec![1; 960], ..update() };
-        let back = Update::decode(&update.encode_with([vec![3; 300]], MAX_PLAINTEXT).unwrap()).unwrap();
+        let mut update = Update {
+            view: vec![1; 960],
+            ..update()
+        };
+        let back =
+            Update::decode(&update.encode_with([vec![3; 300]], MAX_PLAINTEXT).unwrap()).unwrap();
         assert_eq!((back.items.len(), back.more), (1, false));
     }
 

@@ -1,4 +1,5 @@
-//! What nodes send to each other: Reports and Updates, the signed items in them, and their encoding.
+//! What nodes send to each other: Reports and Updates, the signed items in them, and their
+//! encoding.
 
 mod codes;
 mod core_message;
@@ -11,7 +12,9 @@ pub(crate) use self::codes::{endpoint_tag, low_bits, tag_bytes};
 pub use self::core_message::CoreMessage;
 pub use self::message::{AgentInfo, MAX_SAMPLE, Report, Update};
 pub(crate) use self::message::{Echo, ItemTag, MAX_PRIORS, MAX_TAGS};
-pub use self::signed_item::{FORMAT, Item, ItemError, Record, Removal, SignedItem, View, decode_item};
+pub use self::signed_item::{
+    FORMAT, Item, ItemError, Record, Removal, SignedItem, View, decode_item,
+};
 pub(crate) use self::signed_item::{MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, is_name};
 use super::codec;
 pub use super::crypto::{Cookie, UNSET};

@@ -1,13 +1,15 @@
 //! What core members sign: records, views and removals.
 //!
-//! An item is forwarded and stored as the bytes that its author made, and those bytes are verified, never a new encoding of them.
+//! An item is forwarded and stored as the bytes that its author made, and those bytes are verified,
+//! never a new encoding of them.
 //!
 //! ```text
 //! format 1 | kind 1 | key id 4 | signature 64 | body
 //! ```
 //!
-//! The signature is Ed25519 over "prismesh " ‖ name of the kind ‖ format ‖ length of the cluster's id (2) ‖ cluster's id ‖ body.
-//! Verification is strict: no weak keys, and only one valid signature for a key and a message.
+//! The signature is Ed25519 over "prismesh " ‖ name of the kind ‖ format ‖ length of the cluster's
+//! id (2) ‖ cluster's id ‖ body. Verification is strict: no weak keys, and only one valid signature
+//! for a key and a message.
 
 use std::net::SocketAddr;
 
@@ -26,7 +28,8 @@ use crate::gossip::stats::DropReason;
 
 /// The format of this build.
 pub const FORMAT: u8 = 1;
-/// Maximum bytes of a signed item. Such an item fits a datagram together with the other fields of a message.
+/// Maximum bytes of a signed item. Such an item fits a datagram together with the other fields of a
+/// message.
 const MAX_ITEM: usize = 960;
 /// Format, kind, key id and signature.
 const HEADER: usize = 1 + 1 + 4 + SIGNATURE_LENGTH;
@@ -41,7 +44,8 @@ pub(crate) const MAX_VIEW_ENDPOINTS: usize = 32;
 /// Maximum number of nodes that can report to one core member.
 pub(crate) const MAX_REPORTING_NODES: u32 = 16_384;
 
-/// What a core member says about itself. The order of the fields is the format; a later build appends.
+/// What a core member says about itself. The order of the fields is the format; a later build
+/// appends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub name: String,
@@ -63,8 +67,8 @@ pub struct Record {
     pub gossip: Vec<SocketAddr>,
 }
 
-/// The cluster as one core member sees it, the same for all workers. The order of the fields is the format; a later build
-/// appends.
+/// The cluster as one core member sees it, the same for all workers. The order of the fields is the
+/// format; a later build appends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     pub author: NodeId,
@@ -165,8 +169,8 @@ impl Item {
         }
     }
 
-    /// Signs with the primary key. Lists are cut to what receivers accept, and a view is cut until it fits. [`None`] with a reader keyring, and if the item is too
-    /// large.
+    /// Signs with the primary key. Lists are cut to what receivers accept, and a view is cut until
+    /// it fits. [`None`] with a reader keyring, and if the item is too large.
     pub fn sign(mut self, keyring: &Keyring, cluster: &str) -> Option<SignedItem> {
         let key = keyring.primary();
         let body = match &mut self {
@@ -180,7 +184,8 @@ impl Item {
                 view.connections.truncate(MAX_VIEW_ENDPOINTS);
                 view.failing.truncate(MAX_VIEW_ENDPOINTS);
                 view.round_trips.truncate(MAX_VIEW_ENDPOINTS);
-                // Live members and failing endpoints always fit. Round trips go first, because workers also measure their own.
+                // Live members and failing endpoints always fit. Round trips go first, because
+                // workers also measure their own.
                 while HEADER + codec::encode(view)?.len() > MAX_ITEM {
                     if view.round_trips.pop().is_none() {
                         view.connections.pop()?;
@@ -190,21 +195,47 @@ impl Item {
             }
             Item::Removal(removal) => codec::encode(removal),
         }?;
-        let signature = key.signing()?.sign(&signed_message(self.kind(), cluster, &body)?);
-        let bytes = [&[FORMAT, self.kind()][..], &key.id().0, &signature.to_bytes(), &body].concat();
+        let signature = key
+            .signing()?
+            .sign(&signed_message(self.kind(), cluster, &body)?);
+        let bytes = [
+            &[FORMAT, self.kind()][..],
+            &key.id().0,
+            &signature.to_bytes(),
+            &body,
+        ]
+        .concat();
         (bytes.len() <= MAX_ITEM).then(|| SignedItem::new(self, key.id(), bytes))
     }
 
     pub(crate) fn as_record(&self) -> Option<&Record> {
-        if let Item::Record(record) = self { Some(record) } else { None }
+        if let Item::Record(record) = self {
+            Some(record)
+        } else {
+            None
+        }
     }
 
     fn is_valid(&self) -> bool {
         match self {
-            Item::Record(Record { name, endpoints, gossip, .. }) => {
-                is_name(name) && endpoints.len() <= policy::MAX_ENDPOINTS_PER_MEMBER && gossip.len() <= MAX_GOSSIP_ADDRESSES
+            Item::Record(Record {
+                name,
+                endpoints,
+                gossip,
+                ..
+            }) => {
+                is_name(name)
+                    && endpoints.len() <= policy::MAX_ENDPOINTS_PER_MEMBER
+                    && gossip.len() <= MAX_GOSSIP_ADDRESSES
             }
-            Item::View(View { live, cluster_size, connections, failing, round_trips, .. }) => {
+            Item::View(View {
+                live,
+                cluster_size,
+                connections,
+                failing,
+                round_trips,
+                ..
+            }) => {
                 // Each core member counts itself and the nodes that report to it.
                 let most_nodes = live.len() as u64 * u64::from(1 + MAX_REPORTING_NODES);
                 let lists = [connections.len(), failing.len(), round_trips.len()];
@@ -227,25 +258,48 @@ impl SignedItem {
     fn new(item: Item, key: KeyId, bytes: Vec<u8>) -> SignedItem {
         let front = |hash: Sha256| hash.finalize().first_chunk().copied().unwrap_or_default();
         // In tags the kinds have the codes 0 to 2.
-        let subject = Sha256::new().chain_update([item.kind() - 1]).chain_update(item.node().as_str());
-        let tag = ItemTag { subject: front(subject), content: front(Sha256::new().chain_update(&bytes)) };
-        SignedItem { item, key, bytes, tag }
+        let subject = Sha256::new()
+            .chain_update([item.kind() - 1])
+            .chain_update(item.node().as_str());
+        let tag = ItemTag {
+            subject: front(subject),
+            content: front(Sha256::new().chain_update(&bytes)),
+        };
+        SignedItem {
+            item,
+            key,
+            bytes,
+            tag,
+        }
     }
 
     /// Verifies and decodes an item that was received.
     pub fn verify(bytes: &[u8], keyring: &Keyring, cluster: &str) -> Result<SignedItem, ItemError> {
         let ([format, kind], rest) = bytes.split_first_chunk::<2>().ok_or(ItemError::Malformed)?;
         let (key, rest) = rest.split_first_chunk::<4>().ok_or(ItemError::Malformed)?;
-        let (signature, body) = rest.split_first_chunk::<SIGNATURE_LENGTH>().ok_or(ItemError::Malformed)?;
-        let message = signed_message(*kind, cluster, body).filter(|_| *format == FORMAT).ok_or(ItemError::UnsupportedVersion)?;
+        let (signature, body) = rest
+            .split_first_chunk::<SIGNATURE_LENGTH>()
+            .ok_or(ItemError::Malformed)?;
+        let message = signed_message(*kind, cluster, body)
+            .filter(|_| *format == FORMAT)
+            .ok_or(ItemError::UnsupportedVersion)?;
         if bytes.len() > MAX_ITEM {
             return Err(ItemError::Malformed);
         }
         let key = KeyId(*key);
         let signature = Signature::from_bytes(signature);
-        let mut candidates = keyring.keys().iter().filter(|candidate| candidate.id() == key).peekable();
+        let mut candidates = keyring
+            .keys()
+            .iter()
+            .filter(|candidate| candidate.id() == key)
+            .peekable();
         candidates.peek().ok_or(ItemError::UnknownKey)?;
-        if !candidates.any(|candidate| candidate.verifying().verify_strict(&message, &signature).is_ok()) {
+        if !candidates.any(|candidate| {
+            candidate
+                .verifying()
+                .verify_strict(&message, &signature)
+                .is_ok()
+        }) {
             return Err(ItemError::Forged);
         }
         let item = decode_item(*kind, body).ok_or(ItemError::Malformed)?;
@@ -256,11 +310,24 @@ impl SignedItem {
 /// What is signed of a body. [`None`] for an unknown kind.
 fn signed_message(kind: u8, cluster: &str, body: &[u8]) -> Option<Vec<u8>> {
     let name = KINDS.get(usize::from(kind).checked_sub(1)?)?;
-    let length = u16::try_from(cluster.len()).unwrap_or(u16::MAX).to_be_bytes();
-    Some([&b"prismesh "[..], name.as_bytes(), &[FORMAT], &length, cluster.as_bytes(), body].concat())
+    let length = u16::try_from(cluster.len())
+        .unwrap_or(u16::MAX)
+        .to_be_bytes();
+    Some(
+        [
+            &b"prismesh "[..],
+            name.as_bytes(),
+            &[FORMAT],
+            &length,
+            cluster.as_bytes(),
+            body,
+        ]
+        .concat(),
+    )
 }
 
-/// Decodes and checks the body of an item. [`None`] for an unknown kind, and for a content that no item may have.
+/// Decodes and checks the body of an item. [`None`] for an unknown kind, and for a content that no
+/// item may have.
 pub fn decode_item(kind: u8, body: &[u8]) -> Option<Item> {
     let item = match kind {
         1 => Item::Record(codec::decode(body)?),
@@ -310,23 +377,37 @@ mod tests {
             author: NodeId::of("cp-1"),
             generation: 1_800_000_000_000,
             number: u64::MAX,
-            live: (0..16).map(|n| (NodeId::of(&format!("cp-{n}")), u64::MAX - n)).collect(),
+            live: (0..16)
+                .map(|n| (NodeId::of(&format!("cp-{n}")), u64::MAX - n))
+                .collect(),
             cluster_size: 10_000,
-            connections: numbers.clone().map(|n| (tag_bytes(tag(n)), 60_000)).collect(),
+            connections: numbers
+                .clone()
+                .map(|n| (tag_bytes(tag(n)), 60_000))
+                .collect(),
             failing: (0..16).map(tag).map(tag_bytes).collect(),
-            round_trips: numbers.map(|n| RoundTrip::new(tag(n), Duration::from_millis(3))).collect(),
+            round_trips: numbers
+                .map(|n| RoundTrip::new(tag(n), Duration::from_millis(3)))
+                .collect(),
         }
     }
 
     fn removal() -> Removal {
-        Removal { name: "cp-9".to_owned(), generation: 9 }
+        Removal {
+            name: "cp-9".to_owned(),
+            generation: 9,
+        }
     }
 
     #[test]
     fn a_reader_keyring_verifies_what_a_full_keyring_signed() {
         let keyring = Keyring::random();
         let reader = Keyring::parse(keyring.reader_text().as_bytes()).unwrap();
-        for item in [Item::Record(record()), Item::View(full_view()), Item::Removal(removal())] {
+        for item in [
+            Item::Record(record()),
+            Item::View(full_view()),
+            Item::Removal(removal()),
+        ] {
             let signed = item.clone().sign(&keyring, "c").unwrap();
             assert_eq!(SignedItem::verify(&signed.bytes, &reader, "c"), Ok(signed));
             assert_eq!(item.sign(&reader, "c"), None, "a reader signs nothing");
@@ -335,19 +416,35 @@ mod tests {
 
     #[test]
     fn a_view_of_sixteen_core_members_and_all_endpoints_fits_a_datagram() {
-        let signed = Item::View(full_view()).sign(&Keyring::random(), "c").unwrap();
+        let signed = Item::View(full_view())
+            .sign(&Keyring::random(), "c")
+            .unwrap();
         assert!(signed.bytes.len() <= MAX_ITEM, "{}", signed.bytes.len());
     }
 
     #[test]
     fn a_view_that_is_too_large_keeps_live_members_and_failures() {
-        let live: Vec<_> = (0..32).map(|n| (NodeId::of(&format!("cp-{n}")), u64::MAX - n)).collect();
+        let live: Vec<_> = (0..32)
+            .map(|n| (NodeId::of(&format!("cp-{n}")), u64::MAX - n))
+            .collect();
         let failing: Vec<_> = (0..32).map(|n| [n; 4]).collect();
-        let large = View { live: live.clone(), failing: failing.clone(), ..full_view() };
+        let large = View {
+            live: live.clone(),
+            failing: failing.clone(),
+            ..full_view()
+        };
         let keyring = Keyring::random();
         let signed = Item::View(large).sign(&keyring, "c").unwrap();
-        let Item::View(view) = SignedItem::verify(&signed.bytes, &keyring, "c").unwrap().item else { panic!("a view") };
-        assert_eq!((view.live, view.failing, view.cluster_size), (live, failing, 10_000));
+        let Item::View(view) = SignedItem::verify(&signed.bytes, &keyring, "c")
+            .unwrap()
+            .item
+        else {
+            panic!("a view")
+        };
+        assert_eq!(
+            (view.live, view.failing, view.cluster_size),
+            (live, failing, 10_000)
+        );
         assert!(view.round_trips.is_empty() && !view.connections.is_empty());
     }
 
@@ -356,7 +453,13 @@ mod tests {
         let keyring = Keyring::random();
         let verified = |cluster_size| {
             let live = full_view().live[..2].to_vec();
-            let signed = Item::View(View { live, cluster_size, ..full_view() }).sign(&keyring, "c").unwrap();
+            let signed = Item::View(View {
+                live,
+                cluster_size,
+                ..full_view()
+            })
+            .sign(&keyring, "c")
+            .unwrap();
             SignedItem::verify(&signed.bytes, &keyring, "c").map(|signed| signed.item.node())
         };
         assert_eq!(verified(2 * 16_385), Ok(NodeId::of("cp-1")));
@@ -365,12 +468,26 @@ mod tests {
 
     #[test]
     fn the_longest_name_and_eight_endpoints_fit() {
-        let endpoints = (0..20).map(|n| endpoint(&format!("[fd00:1:2:3:4:5:6:{n:x}]:65535"))).collect();
-        let full = Record { name: "n".repeat(MAX_NAME), endpoints, ..record() };
+        let endpoints = (0..20)
+            .map(|n| endpoint(&format!("[fd00:1:2:3:4:5:6:{n:x}]:65535")))
+            .collect();
+        let full = Record {
+            name: "n".repeat(MAX_NAME),
+            endpoints,
+            ..record()
+        };
         let keyring = Keyring::random();
         let signed = Item::Record(full.clone()).sign(&keyring, "c").unwrap();
-        let Item::Record(back) = SignedItem::verify(&signed.bytes, &keyring, "c").unwrap().item else { panic!("a record") };
-        assert_eq!(back.endpoints, full.endpoints[..policy::MAX_ENDPOINTS_PER_MEMBER]);
+        let Item::Record(back) = SignedItem::verify(&signed.bytes, &keyring, "c")
+            .unwrap()
+            .item
+        else {
+            panic!("a record")
+        };
+        assert_eq!(
+            back.endpoints,
+            full.endpoints[..policy::MAX_ENDPOINTS_PER_MEMBER]
+        );
     }
 
     #[test]
@@ -380,23 +497,48 @@ mod tests {
         for place in 0..signed.bytes.len() {
             let mut changed = signed.bytes.to_vec();
             changed[place] ^= 1;
-            assert!(SignedItem::verify(&changed, &keyring, "c").is_err(), "byte {place}");
+            assert!(
+                SignedItem::verify(&changed, &keyring, "c").is_err(),
+                "byte {place}"
+            );
         }
         let mut other_kind = signed.bytes.to_vec();
         other_kind[1] = 2;
-        assert_eq!(SignedItem::verify(&other_kind, &keyring, "c"), Err(ItemError::Forged));
-        assert_eq!(SignedItem::verify(&signed.bytes, &keyring, "d"), Err(ItemError::Forged));
-        assert_eq!(SignedItem::verify(&signed.bytes, &Keyring::random(), "c"), Err(ItemError::UnknownKey));
+        assert_eq!(
+            SignedItem::verify(&other_kind, &keyring, "c"),
+            Err(ItemError::Forged)
+        );
+        assert_eq!(
+            SignedItem::verify(&signed.bytes, &keyring, "d"),
+            Err(ItemError::Forged)
+        );
+        assert_eq!(
+            SignedItem::verify(&signed.bytes, &Keyring::random(), "c"),
+            Err(ItemError::UnknownKey)
+        );
     }
 
     #[test]
     fn a_later_format_is_distinguished_from_a_malformed_item() {
         let keyring = Keyring::random();
-        let mut bytes = Item::Record(record()).sign(&keyring, "c").unwrap().bytes.to_vec();
+        let mut bytes = Item::Record(record())
+            .sign(&keyring, "c")
+            .unwrap()
+            .bytes
+            .to_vec();
         bytes[0] = FORMAT + 1;
-        assert_eq!(SignedItem::verify(&bytes, &keyring, "c"), Err(ItemError::UnsupportedVersion));
-        assert_eq!(SignedItem::verify(&[], &keyring, "c"), Err(ItemError::Malformed));
-        assert_eq!(SignedItem::verify(&[FORMAT, 1], &keyring, "c"), Err(ItemError::Malformed));
+        assert_eq!(
+            SignedItem::verify(&bytes, &keyring, "c"),
+            Err(ItemError::UnsupportedVersion)
+        );
+        assert_eq!(
+            SignedItem::verify(&[], &keyring, "c"),
+            Err(ItemError::Malformed)
+        );
+        assert_eq!(
+            SignedItem::verify(&[FORMAT, 1], &keyring, "c"),
+            Err(ItemError::Malformed)
+        );
     }
 
     proptest! {

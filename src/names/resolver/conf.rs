@@ -1,7 +1,7 @@
 //! The parser for resolv.conf(5). It follows glibc.
 //!
-//! The `resolv-conf` crate cannot replace this parser: the crate rejects a whole line for one byte that is not UTF-8, even in a
-//! comment, and a name server whose interface is called `br-lan`.
+//! The `resolv-conf` crate cannot replace this parser: the crate rejects a whole line for one byte
+//! that is not UTF-8, even in a comment, and a name server whose interface is called `br-lan`.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -18,7 +18,8 @@ use crate::world::Family;
 const MAX_SERVERS: usize = 8;
 /// glibc has no limit.
 const MAX_SEARCH_DOMAINS: usize = 32;
-/// After a name server has failed to answer, look-ups still ask that server, but for this long they do not wait for its answers.
+/// After a name server has failed to answer, look-ups still ask that server, but for this long they
+/// do not wait for its answers.
 const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(60);
 /// The limit of glibc.
 const MAX_NDOTS: usize = 15;
@@ -38,8 +39,8 @@ pub(super) struct Conf {
 #[derive(Debug)]
 pub(super) struct Server {
     ip: IpAddr,
-    /// The interface of a link-local address, by name or number. The interface is looked up for each question, because interfaces
-    /// come and go.
+    /// The interface of a link-local address, by name or number. The interface is looked up for
+    /// each question, because interfaces come and go.
     scope: Option<String>,
     port: u16,
     /// By address family: the answers of this server are not awaited before this time.
@@ -48,10 +49,16 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn new(ip: IpAddr, port: u16) -> Server {
-        Server { ip, scope: None, port, unresponsive_until: Mutex::default() }
+        Server {
+            ip,
+            scope: None,
+            port,
+            unresponsive_until: Mutex::default(),
+        }
     }
 
-    /// Records whether the server has answered a question of this family. Some firewalls drop only questions for IPv6 addresses.
+    /// Records whether the server has answered a question of this family. Some firewalls drop only
+    /// questions for IPv6 addresses.
     pub(super) fn record_response(&self, family: Family, has_answered: bool) {
         let until = (!has_answered).then(|| Instant::now() + UNRESPONSIVE_PERIOD);
         self.unresponsive_until.lock()[family as usize] = until;
@@ -65,16 +72,23 @@ impl Server {
 
     /// Fails if the interface of a link-local address does not exist.
     pub(super) fn address(&self) -> Result<SocketAddr, QueryError> {
-        let (IpAddr::V6(ip), Some(scope)) = (self.ip, &self.scope) else { return Ok(SocketAddr::new(self.ip, self.port)) };
+        let (IpAddr::V6(ip), Some(scope)) = (self.ip, &self.scope) else {
+            return Ok(SocketAddr::new(self.ip, self.port));
+        };
         let index = scope.parse().or_else(|_| index_of(scope))?;
         Ok(SocketAddrV6::new(ip, self.port, 0, index).into())
     }
 
     /// Parses `IP` or `IP%INTERFACE`.
     fn parse(text: &str, port: u16) -> Option<Server> {
-        let Some((ip, scope)) = text.split_once('%') else { return Some(Server::new(text.parse().ok()?, port)) };
+        let Some((ip, scope)) = text.split_once('%') else {
+            return Some(Server::new(text.parse().ok()?, port));
+        };
         let ip: Ipv6Addr = ip.parse().ok()?;
-        (!scope.is_empty()).then(|| Server { scope: Some(scope.to_owned()), ..Server::new(ip.into(), port) })
+        (!scope.is_empty()).then(|| Server {
+            scope: Some(scope.to_owned()),
+            ..Server::new(ip.into(), port)
+        })
     }
 }
 
@@ -88,15 +102,27 @@ impl std::fmt::Display for Server {
 }
 
 fn index_of(interface: &str) -> Result<u32, QueryError> {
-    let any = rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::DGRAM, None);
+    let any = rustix::net::socket(
+        rustix::net::AddressFamily::INET,
+        rustix::net::SocketType::DGRAM,
+        None,
+    );
     rustix::net::netdevice::name_to_index(any.map_err(io::Error::from)?, interface)
         .map_err(|error| QueryError::NoInterface(interface.to_owned(), error))
 }
 
 impl Conf {
-    /// Parses the file. `own_domain` is the domain of this machine's name, which is the default search domain.
+    /// Parses the file. `own_domain` is the domain of this machine's name, which is the default
+    /// search domain.
     pub(super) fn parse(text: &[u8], own_domain: Option<&str>, port: u16) -> Conf {
-        let mut conf = Conf { servers: Vec::new(), domains: Vec::new(), ndots: 1, use_vc: false, edns0: false, no_aaaa: false };
+        let mut conf = Conf {
+            servers: Vec::new(),
+            domains: Vec::new(),
+            ndots: 1,
+            use_vc: false,
+            edns0: false,
+            no_aaaa: false,
+        };
         let mut domains = None;
         for line in text.split(|byte| *byte == b'\n') {
             // Bytes that are not UTF-8 only occur in comments and in words without a meaning here.
@@ -104,32 +130,45 @@ impl Conf {
             let line = line.split(['#', ';']).next().unwrap_or_default();
             let mut words = line.split_ascii_whitespace();
             match words.next() {
-                Some("nameserver") => conf.servers.extend(words.next().and_then(|word| Server::parse(word, port))),
-                Some("domain") => domains = Some(words.take(1).map(str::to_owned).collect::<Vec<_>>()),
+                Some("nameserver") => conf
+                    .servers
+                    .extend(words.next().and_then(|word| Server::parse(word, port))),
+                Some("domain") => {
+                    domains = Some(words.take(1).map(str::to_owned).collect::<Vec<_>>())
+                }
                 Some("search") => domains = Some(words.map(str::to_owned).collect()),
                 Some("options") => words.for_each(|word| conf.option(word)),
                 _ => {}
             }
         }
         if conf.servers.is_empty() {
-            conf.servers.push(Server::new(Ipv4Addr::LOCALHOST.into(), port));
+            conf.servers
+                .push(Server::new(Ipv4Addr::LOCALHOST.into(), port));
         }
         conf.servers.truncate(MAX_SERVERS);
-        let domains = domains.unwrap_or_else(|| own_domain.map(str::to_owned).into_iter().collect());
+        let domains =
+            domains.unwrap_or_else(|| own_domain.map(str::to_owned).into_iter().collect());
         // Network managers write `--` for "none".
         let domains = domains.iter().filter(|domain| *domain != "--");
-        conf.domains = domains.filter_map(|domain| absolute(domain).ok()).take(MAX_SEARCH_DOMAINS).collect();
+        conf.domains = domains
+            .filter_map(|domain| absolute(domain).ok())
+            .take(MAX_SEARCH_DOMAINS)
+            .collect();
         conf
     }
 
     fn option(&mut self, word: &str) {
         match word.split_once(':').unwrap_or((word, "")) {
-            ("ndots", dots) => self.ndots = dots.parse().map_or(self.ndots, |dots: usize| dots.min(MAX_NDOTS)),
+            ("ndots", dots) => {
+                self.ndots = dots
+                    .parse()
+                    .map_or(self.ndots, |dots: usize| dots.min(MAX_NDOTS))
+            }
             ("use-vc", _) => self.use_vc = true,
             ("edns0", _) => self.edns0 = true,
             ("no-aaaa", _) => self.no_aaaa = true,
-            // Timeouts and attempts are constants of this resolver, each question has its own socket, and `rotate` would only
-            // spread load.
+            // Timeouts and attempts are constants of this resolver, each question has its own
+            // socket, and `rotate` would only spread load.
             _ => {}
         }
     }
@@ -141,11 +180,19 @@ impl Conf {
             return Ok(vec![as_it_is]);
         }
         let mut candidates: Vec<Name> = Vec::new();
-        let searched = self.domains.iter().filter_map(|domain| absolute(&format!("{name}.{domain}")).ok());
+        let searched = self
+            .domains
+            .iter()
+            .filter_map(|domain| absolute(&format!("{name}.{domain}")).ok());
         candidates.extend(searched.filter(|searched| *searched != as_it_is));
         let dots = name.bytes().filter(|byte| *byte == b'.').count();
-        // As in glibc, a name with at least `ndots` dots is tried before the search domains, and any other name after them.
-        let place = if dots >= self.ndots { 0 } else { candidates.len() };
+        // As in glibc, a name with at least `ndots` dots is tried before the search domains, and
+        // any other name after them.
+        let place = if dots >= self.ndots {
+            0
+        } else {
+            candidates.len()
+        };
         candidates.insert(place, as_it_is);
         Ok(candidates)
     }
@@ -171,32 +218,68 @@ mod tests {
     }
 
     fn candidates(text: &str, name: &str) -> Vec<String> {
-        conf(text.as_bytes()).candidates(name).unwrap().iter().map(ToString::to_string).collect()
+        conf(text.as_bytes())
+            .candidates(name)
+            .unwrap()
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
     fn name_servers_are_parsed_whatever_else_the_line_contains() {
-        assert_eq!(servers(b"nameserver 10.0.0.1\r\nnameserver fd00::1;x\n"), ["10.0.0.1", "fd00::1"]);
-        assert_eq!(servers(b"# B\xfcro\nnameserver 10.0.0.1 # B\xfcro\nsearch m\xfcnchen\n"), ["10.0.0.1"]);
-        assert_eq!(servers(b"nameserver fe80::1%br-lan.7\nnameserver fe80::1%2"), ["fe80::1%br-lan.7", "fe80::1%2"]);
-        assert_eq!(servers(b"nameserver\nnameserver x\nnameserver 10.0.0.1%eth0\nnameserver fe80::1%\n"), ["127.0.0.1"]);
+        assert_eq!(
+            servers(b"nameserver 10.0.0.1\r\nnameserver fd00::1;x\n"),
+            ["10.0.0.1", "fd00::1"]
+        );
+        assert_eq!(
+            servers(b"# B\xfcro\nnameserver 10.0.0.1 # B\xfcro\nsearch m\xfcnchen\n"),
+            ["10.0.0.1"]
+        );
+        assert_eq!(
+            servers(b"nameserver fe80::1%br-lan.7\nnameserver fe80::1%2"),
+            ["fe80::1%br-lan.7", "fe80::1%2"]
+        );
+        assert_eq!(
+            servers(b"nameserver\nnameserver x\nnameserver 10.0.0.1%eth0\nnameserver fe80::1%\n"),
+            ["127.0.0.1"]
+        );
         assert_eq!(servers(b""), ["127.0.0.1"]);
-        let many: String = (0..100).map(|n| format!("nameserver 10.0.0.{n}\n")).collect();
+        let many: String = (0..100)
+            .map(|n| format!("nameserver 10.0.0.{n}\n"))
+            .collect();
         assert_eq!(servers(many.as_bytes()).len(), MAX_SERVERS);
     }
 
     #[test]
     fn a_scope_is_a_number_or_an_interface_of_this_machine() {
-        let address = |scope: &str| Server::parse(&format!("fe80::1%{scope}"), 53).unwrap().address();
+        let address = |scope: &str| {
+            Server::parse(&format!("fe80::1%{scope}"), 53)
+                .unwrap()
+                .address()
+        };
         assert_eq!(address("7").unwrap().to_string(), "[fe80::1%7]:53");
-        let lo: u32 = std::fs::read_to_string("/sys/class/net/lo/ifindex").unwrap().trim().parse().unwrap();
-        assert_eq!(address("lo").unwrap().to_string(), format!("[fe80::1%{lo}]:53"));
-        assert!(address("no-such-one").unwrap_err().to_string().contains("no-such-one"));
+        let lo: u32 = std::fs::read_to_string("/sys/class/net/lo/ifindex")
+            .unwrap()
+            .trim()
+            .parse()
+            .unwrap();
+        assert_eq!(
+            address("lo").unwrap().to_string(),
+            format!("[fe80::1%{lo}]:53")
+        );
+        assert!(
+            address("no-such-one")
+                .unwrap_err()
+                .to_string()
+                .contains("no-such-one")
+        );
     }
 
     #[test]
     fn known_options_are_parsed_and_others_are_ignored() {
-        let read = conf(b"options edns0 trust-ad no-such:1\noptions use-vc no-aaaa ndots:99 timeout:x\n");
+        let read =
+            conf(b"options edns0 trust-ad no-such:1\noptions use-vc no-aaaa ndots:99 timeout:x\n");
         assert!(read.use_vc && read.edns0 && read.no_aaaa);
         assert_eq!(read.ndots, MAX_NDOTS);
         assert_eq!(conf(b"options ndots:x ndots: rotate").ndots, 1);
@@ -205,14 +288,35 @@ mod tests {
     #[test]
     fn the_search_order_is_that_of_glibc() {
         let text = "search a.example b.example\n";
-        assert_eq!(candidates(text, "api"), ["api.a.example.", "api.b.example.", "api."]);
-        assert_eq!(candidates(text, "api.x"), ["api.x.", "api.x.a.example.", "api.x.b.example."]);
+        assert_eq!(
+            candidates(text, "api"),
+            ["api.a.example.", "api.b.example.", "api."]
+        );
+        assert_eq!(
+            candidates(text, "api.x"),
+            ["api.x.", "api.x.a.example.", "api.x.b.example."]
+        );
         assert_eq!(candidates(text, "api."), ["api."]);
         let more = "search a.example b.example\noptions ndots:2\n";
-        assert_eq!(candidates(more, "api.x"), ["api.x.a.example.", "api.x.b.example.", "api.x."]);
-        assert_eq!(candidates("search a.example\ndomain b.example c.example\n", "api"), ["api.b.example.", "api."]);
-        assert_eq!(candidates("search -- .. c.example .\n", "api"), ["api.c.example.", "api."]);
+        assert_eq!(
+            candidates(more, "api.x"),
+            ["api.x.a.example.", "api.x.b.example.", "api.x."]
+        );
+        assert_eq!(
+            candidates("search a.example\ndomain b.example c.example\n", "api"),
+            ["api.b.example.", "api."]
+        );
+        assert_eq!(
+            candidates("search -- .. c.example .\n", "api"),
+            ["api.c.example.", "api."]
+        );
         assert_eq!(candidates("", "api"), ["api.own.example.", "api."]);
-        assert!(conf(b"").candidates(&"x".repeat(300)).unwrap_err().to_string().contains("not a name"));
+        assert!(
+            conf(b"")
+                .candidates(&"x".repeat(300))
+                .unwrap_err()
+                .to_string()
+                .contains("not a name")
+        );
     }
 }

@@ -44,7 +44,11 @@ pub(super) struct ServerErrors(pub(super) Vec<(String, Arc<QueryError>)>);
 impl fmt::Display for ServerErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut distinct = Vec::new();
-        for line in self.0.iter().map(|(server, error)| format!("{server}: {error}")) {
+        for line in self
+            .0
+            .iter()
+            .map(|(server, error)| format!("{server}: {error}"))
+        {
             // A server usually fails in the same way for each family and search domain.
             if !distinct.contains(&line) {
                 distinct.push(line);

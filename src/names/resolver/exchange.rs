@@ -20,7 +20,8 @@ use crate::world::address::wildcard_for;
 const RETRANSMIT_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 /// A name server that has not answered over UDP after this time is also asked over TCP.
 const TCP_FALLBACK_DELAY: Duration = Duration::from_secs(3);
-/// Time for the complete answer over TCP after a truncated answer over UDP. After that, the truncated answer counts.
+/// Time for the complete answer over TCP after a truncated answer over UDP. After that, the
+/// truncated answer counts.
 const TRUNCATED_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The answer size that is offered with `edns0`: it avoids fragments (DNS flag day 2020).
 const EDNS_PAYLOAD_BYTES: u16 = 1232;
@@ -41,7 +42,12 @@ pub(super) enum DnsAnswer {
 }
 
 /// Asks one name server, and repeats the question if necessary. The caller limits the time.
-pub(super) async fn query_server(server: &Server, conf: &Conf, name: &Name, family: Family) -> Result<DnsAnswer, QueryError> {
+pub(super) async fn query_server(
+    server: &Server,
+    conf: &Conf,
+    name: &Name,
+    family: Family,
+) -> Result<DnsAnswer, QueryError> {
     let question = Question::new(name, family);
     let addr = server.address()?;
     match query_over_any(addr, conf, &question, conf.edns0).await {
@@ -68,17 +74,38 @@ struct Reply {
 }
 
 impl Reply {
-    /// Parses as much as possible. Like glibc, the parser needs only the header, the question and the answers.
+    /// Parses as much as possible. Like glibc, the parser needs only the header, the question and
+    /// the answers.
     fn parse(bytes: &[u8]) -> Option<Reply> {
-        if let Ok(Message { metadata, queries, answers, .. }) = Message::from_vec(bytes) {
-            return Some(Reply { metadata, queries, answers, is_incomplete: false });
+        if let Ok(Message {
+            metadata,
+            queries,
+            answers,
+            ..
+        }) = Message::from_vec(bytes)
+        {
+            return Some(Reply {
+                metadata,
+                queries,
+                answers,
+                is_incomplete: false,
+            });
         }
         let mut decoder = BinDecoder::new(bytes);
         let Header { metadata, counts } = Header::read(&mut decoder).ok()?;
-        let queries: Vec<Query> = (0..counts.queries).map_while(|_| Query::read(&mut decoder).ok()).collect();
-        let answers: Vec<Record> = (0..counts.answers).map_while(|_| Record::read(&mut decoder).ok()).collect();
+        let queries: Vec<Query> = (0..counts.queries)
+            .map_while(|_| Query::read(&mut decoder).ok())
+            .collect();
+        let answers: Vec<Record> = (0..counts.answers)
+            .map_while(|_| Record::read(&mut decoder).ok())
+            .collect();
         let is_incomplete = answers.len() < usize::from(counts.answers);
-        Some(Reply { metadata, queries, answers, is_incomplete })
+        Some(Reply {
+            metadata,
+            queries,
+            answers,
+            is_incomplete,
+        })
     }
 }
 
@@ -88,7 +115,10 @@ impl Question {
             Family::V4 => RecordType::A,
             Family::V6 => RecordType::AAAA,
         };
-        Question { query: Query::query(name.clone(), kind), family }
+        Question {
+            query: Query::query(name.clone(), kind),
+            family,
+        }
     }
 
     /// The message with this question, and its id.
@@ -108,10 +138,15 @@ impl Question {
     /// Parses a message; [`None`] if the message does not belong to this question.
     fn parse_reply(&self, id: u16, bytes: &[u8]) -> Option<Reply> {
         let message = Reply::parse(bytes)?;
-        let is_response = message.metadata.id == id && message.metadata.message_type == MessageType::Response;
+        let is_response =
+            message.metadata.id == id && message.metadata.message_type == MessageType::Response;
         // A server that cannot parse a question may omit it from its answer.
-        let is_error = matches!(message.metadata.response_code, ResponseCode::FormErr | ResponseCode::NotImp);
-        let has_question = message.queries == [self.query.clone()] || (is_error && message.queries.is_empty());
+        let is_error = matches!(
+            message.metadata.response_code,
+            ResponseCode::FormErr | ResponseCode::NotImp
+        );
+        let has_question =
+            message.queries == [self.query.clone()] || (is_error && message.queries.is_empty());
         (is_response && has_question).then_some(message)
     }
 
@@ -129,14 +164,16 @@ impl Question {
             return Err(QueryError::Unreadable);
         }
         let metadata = &message.metadata;
-        // An empty answer of a server that neither recurses nor is authoritative is a referral. It says nothing about the name.
+        // An empty answer of a server that neither recurses nor is authoritative is a referral. It
+        // says nothing about the name.
         if message.answers.is_empty() && !metadata.authoritative && !metadata.recursion_available {
             return Err(QueryError::NoRecursion);
         }
         Ok(DnsAnswer::NoData)
     }
 
-    /// The addresses of the name, or of the end of its CNAME chain, and the lowest TTL of all records involved.
+    /// The addresses of the name, or of the end of its CNAME chain, and the lowest TTL of all
+    /// records involved.
     fn addresses(&self, message: &Reply) -> (Vec<IpAddr>, Duration) {
         let mut names = BTreeSet::from([self.query.name().to_lowercase()]);
         let mut ttl = u32::MAX;
@@ -157,7 +194,10 @@ impl Question {
         }
         let mut addrs = Vec::new();
         for record in &message.answers {
-            let addr = record.data.ip_addr().filter(|ip| Family::of(*ip) == self.family);
+            let addr = record
+                .data
+                .ip_addr()
+                .filter(|ip| Family::of(*ip) == self.family);
             // Some name servers block a name by returning an address that cannot be dialled.
             let addr = addr.filter(|ip| !ip.is_unspecified() && !ip.is_multicast());
             if let Some(addr) = addr.filter(|_| names.contains(&record.name.to_lowercase())) {
@@ -169,7 +209,12 @@ impl Question {
     }
 }
 
-async fn query_over_any(addr: SocketAddr, conf: &Conf, question: &Question, edns: bool) -> Result<DnsAnswer, QueryError> {
+async fn query_over_any(
+    addr: SocketAddr,
+    conf: &Conf,
+    question: &Question,
+    edns: bool,
+) -> Result<DnsAnswer, QueryError> {
     if conf.use_vc {
         return query_over_tcp(addr, question, edns).await;
     }
@@ -185,10 +230,15 @@ async fn query_over_any(addr: SocketAddr, conf: &Conf, question: &Question, edns
     }
 }
 
-async fn query_over_udp(addr: SocketAddr, question: &Question, edns: bool) -> Result<DnsAnswer, QueryError> {
+async fn query_over_udp(
+    addr: SocketAddr,
+    question: &Question,
+    edns: bool,
+) -> Result<DnsAnswer, QueryError> {
     let (id, bytes) = question.message(edns)?;
     let socket = UdpSocket::bind(wildcard_for(addr)).await?;
-    // A connected socket receives datagrams only from this server, and an error if its port is closed.
+    // A connected socket receives datagrams only from this server, and an error if its port is
+    // closed.
     socket.connect(addr).await?;
     socket.send(&bytes).await?;
     let mut again = RETRANSMIT_DELAYS.iter();
@@ -205,16 +255,25 @@ async fn query_over_udp(addr: SocketAddr, question: &Question, edns: bool) -> Re
                 }
             },
         };
-        if let Some(message) = buffer.get(..length).and_then(|bytes| question.parse_reply(id, bytes)) {
+        if let Some(message) = buffer
+            .get(..length)
+            .and_then(|bytes| question.parse_reply(id, bytes))
+        {
             break message;
         }
     };
     if !message.metadata.truncation {
         return question.answer(&message);
     }
-    match timeout(TRUNCATED_RETRY_TIMEOUT, query_over_tcp(addr, question, edns)).await {
+    match timeout(
+        TRUNCATED_RETRY_TIMEOUT,
+        query_over_tcp(addr, question, edns),
+    )
+    .await
+    {
         Ok(Ok(answer)) => Ok(answer),
-        // TCP failed too. The addresses in the truncated answer are usable, but their absence proves nothing.
+        // TCP failed too. The addresses in the truncated answer are usable, but their absence
+        // proves nothing.
         _ => match question.answer(&message)? {
             answer @ DnsAnswer::Addresses(..) => Ok(answer),
             _ => Err(QueryError::Truncated),
@@ -222,11 +281,17 @@ async fn query_over_udp(addr: SocketAddr, question: &Question, edns: bool) -> Re
     }
 }
 
-async fn query_over_tcp(addr: SocketAddr, question: &Question, edns: bool) -> Result<DnsAnswer, QueryError> {
+async fn query_over_tcp(
+    addr: SocketAddr,
+    question: &Question,
+    edns: bool,
+) -> Result<DnsAnswer, QueryError> {
     let (id, bytes) = question.message(edns)?;
     let length = u16::try_from(bytes.len()).map_err(|_| QueryError::TooLong)?;
     let mut stream = TcpStream::connect(addr).await?;
-    stream.write_all(&[&length.to_be_bytes()[..], &bytes].concat()).await?;
+    stream
+        .write_all(&[&length.to_be_bytes()[..], &bytes].concat())
+        .await?;
     let mut answer = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut answer).await?;
     let message = question.parse_reply(id, &answer);

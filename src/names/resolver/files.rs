@@ -1,5 +1,6 @@
-//! Caches of /etc/hosts and /etc/resolv.conf. One thread at a time reads a file. If the read hangs, as on a mount whose server is
-//! gone, look-ups continue after [`READ_TIMEOUT`] with the content that was read last.
+//! Caches of /etc/hosts and /etc/resolv.conf. One thread at a time reads a file. If the read hangs,
+//! as on a mount whose server is gone, look-ups continue after [`READ_TIMEOUT`] with the content
+//! that was read last.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
@@ -18,8 +19,8 @@ use crate::world::real::open_regular;
 
 /// How long a look-up waits for a file.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// /etc/hosts may be a block list of many megabytes. The file is read line by line, and only the names that were asked for are
-/// cached.
+/// /etc/hosts may be a block list of many megabytes. The file is read line by line, and only the
+/// names that were asked for are cached.
 const MAX_HOSTS_BYTES: u64 = 256 << 20;
 const MAX_LINE_BYTES: u64 = 64 << 10;
 const MAX_CACHED_NAMES: usize = 1024;
@@ -51,29 +52,42 @@ impl From<&Metadata> for FileVersion {
 struct CachedFile<T> {
     path: PathBuf,
     cached: Arc<Mutex<T>>,
-    /// Locked by the thread that reads the file. Holds the last problem that was logged, so that each problem is logged once.
+    /// Locked by the thread that reads the file. Holds the last problem that was logged, so that
+    /// each problem is logged once.
     reading: Arc<tokio::sync::Mutex<Option<String>>>,
 }
 
 impl<T: Default + Send + 'static> CachedFile<T> {
     fn new(path: PathBuf) -> CachedFile<T> {
-        CachedFile { path, cached: Arc::default(), reading: Arc::default() }
+        CachedFile {
+            path,
+            cached: Arc::default(),
+            reading: Arc::default(),
+        }
     }
 
-    /// Opens the file and runs `read` on a thread of its own. Waits for the thread up to [`READ_TIMEOUT`]. `read` must not hold
-    /// the cache's lock while it reads.
-    async fn refresh(&self, read: impl FnOnce(File, FileVersion, &Mutex<T>) -> io::Result<()> + Send + 'static) {
-        let (path, cached, reading) = (self.path.clone(), self.cached.clone(), self.reading.clone());
+    /// Opens the file and runs `read` on a thread of its own. Waits for the thread up to
+    /// [`READ_TIMEOUT`]. `read` must not hold the cache's lock while it reads.
+    async fn refresh(
+        &self,
+        read: impl FnOnce(File, FileVersion, &Mutex<T>) -> io::Result<()> + Send + 'static,
+    ) {
+        let (path, cached, reading) =
+            (self.path.clone(), self.cached.clone(), self.reading.clone());
         let refreshed = async move {
             let mut last_problem = reading.lock_owned().await;
-            #[expect(clippy::disallowed_methods, reason = "the real seam: blocking work belongs on a thread of its own")]
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the real seam: blocking work belongs on a thread of its own"
+            )]
             let thread = tokio::task::spawn_blocking(move || {
                 let read = open_regular(&path).and_then(|file| {
                     let version = FileVersion::from(&file.metadata()?);
                     read(file, version, &cached)
                 });
                 let problem = match read {
-                    // A missing file is an empty one. After any other error the cached content stays.
+                    // A missing file is an empty one. After any other error the cached content
+                    // stays.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {
                         *cached.lock() = T::default();
                         None
@@ -112,21 +126,38 @@ impl Hosts {
     pub(super) async fn lookup(&self, name: &str) -> Vec<IpAddr> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let key = name.clone();
-        self.0.refresh(move |file, version, cached| cache_name(&key, file, version, cached)).await;
-        self.0.cached.lock().by_name.get(&name).cloned().unwrap_or_default()
+        self.0
+            .refresh(move |file, version, cached| cache_name(&key, file, version, cached))
+            .await;
+        self.0
+            .cached
+            .lock()
+            .by_name
+            .get(&name)
+            .cloned()
+            .unwrap_or_default()
     }
 }
 
 /// Searches the file for a name, unless the result is cached and the file has not changed.
-fn cache_name(name: &str, file: File, version: FileVersion, cached: &Mutex<Addresses>) -> io::Result<()> {
-    let is_cached = |cached: &Addresses| cached.version == Some(version) && cached.by_name.contains_key(name);
+fn cache_name(
+    name: &str,
+    file: File,
+    version: FileVersion,
+    cached: &Mutex<Addresses>,
+) -> io::Result<()> {
+    let is_cached =
+        |cached: &Addresses| cached.version == Some(version) && cached.by_name.contains_key(name);
     if is_cached(&cached.lock()) {
         return Ok(());
     }
     let addresses = find_addresses(name.as_bytes(), BufReader::new(file))?;
     let mut cached = cached.lock();
     if cached.version != Some(version) || cached.by_name.len() >= MAX_CACHED_NAMES {
-        *cached = Addresses { version: Some(version), by_name: BTreeMap::new() };
+        *cached = Addresses {
+            version: Some(version),
+            by_name: BTreeMap::new(),
+        };
     }
     cached.by_name.insert(name.to_owned(), addresses);
     Ok(())
@@ -138,21 +169,33 @@ fn find_addresses(name: &[u8], mut file: impl io::BufRead) -> io::Result<Vec<IpA
     let (mut line, mut read) = (Vec::new(), 0);
     while read < MAX_HOSTS_BYTES {
         line.clear();
-        let length = file.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)?;
+        let length = file
+            .by_ref()
+            .take(MAX_LINE_BYTES)
+            .read_until(b'\n', &mut line)?;
         if length == 0 {
             return Ok(addresses);
         }
         read += length as u64;
         addresses.extend(address_for(name, &line).filter(|address| !addresses.contains(address)));
     }
-    Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {MAX_HOSTS_BYTES} bytes")))
+    Err(io::Error::new(
+        io::ErrorKind::FileTooLarge,
+        format!("more than {MAX_HOSTS_BYTES} bytes"),
+    ))
 }
 
 fn address_for(name: &[u8], line: &[u8]) -> Option<IpAddr> {
     let text = line.split(|byte| *byte == b'#').next()?;
-    let mut words = text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+    let mut words = text
+        .split(u8::is_ascii_whitespace)
+        .filter(|word| !word.is_empty());
     let address = words.next()?;
-    words.find(|word| word.strip_suffix(b".").unwrap_or(word).eq_ignore_ascii_case(name))?;
+    words.find(|word| {
+        word.strip_suffix(b".")
+            .unwrap_or(word)
+            .eq_ignore_ascii_case(name)
+    })?;
     std::str::from_utf8(address).ok()?.parse().ok()
 }
 
@@ -164,26 +207,48 @@ pub(super) struct ResolvConf {
 impl ResolvConf {
     /// `port` is the port of the name servers.
     pub(super) fn new(path: PathBuf, port: u16) -> ResolvConf {
-        ResolvConf { file: CachedFile::new(path), port }
+        ResolvConf {
+            file: CachedFile::new(path),
+            port,
+        }
     }
 
-    /// The current configuration. If the file is missing, the defaults apply; if the file cannot be read, the previous content
-    /// applies.
+    /// The current configuration. If the file is missing, the defaults apply; if the file cannot be
+    /// read, the previous content applies.
     pub(super) async fn current(&self) -> Arc<Conf> {
         let port = self.port;
-        self.file.refresh(move |file, version, cached| read_conf(file, version, port, cached)).await;
-        let read = self.file.cached.lock().as_ref().map(|(_, conf)| conf.clone());
+        self.file
+            .refresh(move |file, version, cached| read_conf(file, version, port, cached))
+            .await;
+        let read = self
+            .file
+            .cached
+            .lock()
+            .as_ref()
+            .map(|(_, conf)| conf.clone());
         read.unwrap_or_else(|| Arc::new(Conf::parse(b"", own_domain().as_deref(), port)))
     }
 }
 
-fn read_conf(file: File, version: FileVersion, port: u16, cached: &Mutex<Option<(FileVersion, Arc<Conf>)>>) -> io::Result<()> {
-    if cached.lock().as_ref().is_some_and(|(last, _)| *last == version) {
+fn read_conf(
+    file: File,
+    version: FileVersion,
+    port: u16,
+    cached: &Mutex<Option<(FileVersion, Arc<Conf>)>>,
+) -> io::Result<()> {
+    if cached
+        .lock()
+        .as_ref()
+        .is_some_and(|(last, _)| *last == version)
+    {
         return Ok(());
     }
     let mut text = Vec::new();
     file.take(MAX_RESOLV_CONF_BYTES).read_to_end(&mut text)?;
-    *cached.lock() = Some((version, Arc::new(Conf::parse(&text, own_domain().as_deref(), port))));
+    *cached.lock() = Some((
+        version,
+        Arc::new(Conf::parse(&text, own_domain().as_deref(), port)),
+    ));
     Ok(())
 }
 
@@ -198,7 +263,11 @@ mod tests {
     use super::*;
 
     fn found(name: &str, text: &[u8]) -> Vec<String> {
-        find_addresses(name.as_bytes(), text).unwrap().iter().map(ToString::to_string).collect()
+        find_addresses(name.as_bytes(), text)
+            .unwrap()
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]

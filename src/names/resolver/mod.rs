@@ -1,16 +1,20 @@
 //! Name resolution with /etc/hosts and the name servers of /etc/resolv.conf.
 //!
-//! The functions of the C library are unsuitable: they block a thread for as long as a name server is silent, return no TTL, and
-//! wait for both address families. The price is that nsswitch.conf is ignored, so that neither mDNS nor LDAP works. With these
-//! two files, this resolver finds the same addresses as glibc, and is faster when something fails:
+//! The functions of the C library are unsuitable: they block a thread for as long as a name server
+//! is silent, return no TTL, and wait for both address families. The price is that nsswitch.conf is
+//! ignored, so that neither mDNS nor LDAP works. With these two files, this resolver finds the same
+//! addresses as glibc, and is faster when something fails:
 //!
-//! - The resolver asks for both families at once, and reports each answer as soon as it arrives ([`search`]).
-//! - The resolver asks the next name server when the previous server fails, or has not answered for 300 ms ([`servers`]).
-//! - The resolver sends the messages itself ([`exchange`]) and uses hickory-proto only to encode and decode them, because the
-//!   address of a name server may have a scope (`fe80::1%eth0`), and so that a closed port is noticed at once.
+//! - The resolver asks for both families at once, and reports each answer as soon as it arrives
+//!   ([`search`]).
+//! - The resolver asks the next name server when the previous server fails, or has not answered for
+//!   300 ms ([`servers`]).
+//! - The resolver sends the messages itself ([`exchange`]) and uses hickory-proto only to encode
+//!   and decode them, because the address of a name server may have a scope (`fe80::1%eth0`), and
+//!   so that a closed port is noticed at once.
 //!
-//! Both files are checked for changes at each look-up ([`files`]): a DHCP client may rewrite resolv.conf at any time, and an
-//! administrator may move a load balancer by editing /etc/hosts.
+//! Both files are checked for changes at each look-up ([`files`]): a DHCP client may rewrite
+//! resolv.conf at any time, and an administrator may move a load balancer by editing /etc/hosts.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -52,14 +56,28 @@ impl Default for SystemResolver {
 
 impl SystemResolver {
     pub fn with_files(hosts: PathBuf, resolv_conf: PathBuf) -> SystemResolver {
-        SystemResolver { hosts: Hosts::new(hosts), resolv_conf: ResolvConf::new(resolv_conf, DNS_PORT) }
+        SystemResolver {
+            hosts: Hosts::new(hosts),
+            resolv_conf: ResolvConf::new(resolv_conf, DNS_PORT),
+        }
     }
 
     async fn resolve(&self, name: &str, found: LookupCallback<'_>) -> Result<(), ResolveError> {
         let report_all = |addrs: &[IpAddr], ttl, complete| {
             for family in Family::ALL {
-                let addrs = addrs.iter().copied().filter(|ip| Family::of(*ip) == family).collect();
-                found(family, Ok(Lookup { addrs, ttl, complete }));
+                let addrs = addrs
+                    .iter()
+                    .copied()
+                    .filter(|ip| Family::of(*ip) == family)
+                    .collect();
+                found(
+                    family,
+                    Ok(Lookup {
+                        addrs,
+                        ttl,
+                        complete,
+                    }),
+                );
             }
             Ok(())
         };
@@ -68,16 +86,26 @@ impl SystemResolver {
             return report_all(&in_hosts, HOSTS_TTL, true);
         }
         if is_localhost(name) {
-            return report_all(&[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()], MAX_TTL, true);
+            return report_all(
+                &[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
+                MAX_TTL,
+                true,
+            );
         }
         let conf = self.resolv_conf.current().await;
-        let candidates = conf.candidates(name).map_err(|error| ResolveError::Other(Arc::new(error)))?;
+        let candidates = conf
+            .candidates(name)
+            .map_err(|error| ResolveError::Other(Arc::new(error)))?;
         search::search(conf, candidates, found).await
     }
 }
 
 impl Resolver for SystemResolver {
-    fn lookup<'a>(&'a self, name: &'a str, found: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
+    fn lookup<'a>(
+        &'a self,
+        name: &'a str,
+        found: LookupCallback<'a>,
+    ) -> BoxFuture<'a, Result<(), ResolveError>> {
         Box::pin(self.resolve(name, found))
     }
 }

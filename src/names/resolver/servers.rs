@@ -1,12 +1,13 @@
 //! One question to all name servers, in the order of the configuration.
 //!
-//! Name servers may know different things. With split-horizon DNS, the first server may be the company's and know the name, while
-//! the second server denies the name or returns a public address. The first answer to arrive is therefore not always the right
-//! answer:
+//! Name servers may know different things. With split-horizon DNS, the first server may be the
+//! company's and know the name, while the second server denies the name or returns a public
+//! address. The first answer to arrive is therefore not always the right answer:
 //!
-//! - The next server is asked when the previous server fails, or has not answered for [`NEXT_SERVER_DELAY`].
-//! - A server's answer counts when all previous servers have failed, or have not answered for [`PREFERENCE_TIMEOUT`]
-//!   ([`PREFERENCE_TIMEOUT_WITH_ADDRESS`] if the answer has an address).
+//! - The next server is asked when the previous server fails, or has not answered for
+//!   [`NEXT_SERVER_DELAY`].
+//! - A server's answer counts when all previous servers have failed, or have not answered for
+//!   [`PREFERENCE_TIMEOUT`] ([`PREFERENCE_TIMEOUT_WITH_ADDRESS`] if the answer has an address).
 //! - For a minute after that, answers of the silent servers are not awaited.
 
 use std::sync::Arc;
@@ -21,11 +22,13 @@ use super::error::{QueryError, ServerErrors};
 use super::exchange::{DnsAnswer, query_server};
 use crate::world::Family;
 
-/// After this time without an answer the next server is asked as well. Cached answers arrive earlier. glibc waits for 5 s.
+/// After this time without an answer the next server is asked as well. Cached answers arrive
+/// earlier. glibc waits for 5 s.
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(300);
 /// How long the answer of a preferred server is awaited.
 const PREFERENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The shorter wait that applies once another server has returned an address: the preferred server is then probably down.
+/// The shorter wait that applies once another server has returned an address: the preferred server
+/// is then probably down.
 const PREFERENCE_TIMEOUT_WITH_ADDRESS: Duration = Duration::from_millis(600);
 /// Time limit for the whole question.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,8 +42,18 @@ enum QueryState {
 }
 
 /// Asks the name servers for the addresses of a name in one family.
-pub(super) async fn query_servers(conf: Arc<Conf>, name: Name, family: Family) -> Result<DnsAnswer, ServerErrors> {
-    let mut race = ServerRace { conf, name, family, queries: Vec::new(), in_flight: JoinSet::new() };
+pub(super) async fn query_servers(
+    conf: Arc<Conf>,
+    name: Name,
+    family: Family,
+) -> Result<DnsAnswer, ServerErrors> {
+    let mut race = ServerRace {
+        conf,
+        name,
+        family,
+        queries: Vec::new(),
+        in_flight: JoinSet::new(),
+    };
     match timeout(QUERY_TIMEOUT, race.run()).await {
         Ok(answer) => answer,
         Err(_) => Err(race.failures()),
@@ -68,7 +81,8 @@ impl ServerRace {
                 Some(done) = self.in_flight.join_next() => match done {
                     Ok((server, answer)) => {
                         let failed = answer.is_err();
-                        // An error is a response too: waiting for a server that fails fast costs nothing.
+                        // An error is a response too: waiting for a server that fails fast costs
+                        // nothing.
                         self.conf.servers[server].record_response(self.family, true);
                         self.queries[server] = QueryState::Done(answer.map_err(Arc::new));
                         if failed {
@@ -87,14 +101,20 @@ impl ServerRace {
         }
     }
 
-    /// Asks the next server, if there is one. If that server was silent lately, the server after it is asked at once too.
+    /// Asks the next server, if there is one. If that server was silent lately, the server after it
+    /// is asked at once too.
     fn ask_next(&mut self) {
         let index = self.queries.len();
         if index >= self.conf.servers.len() {
             return;
         }
         let (conf, name, family) = (self.conf.clone(), self.name.clone(), self.family);
-        self.in_flight.spawn(async move { (index, query_server(&conf.servers[index], &conf, &name, family).await) });
+        self.in_flight.spawn(async move {
+            (
+                index,
+                query_server(&conf.servers[index], &conf, &name, family).await,
+            )
+        });
         self.queries.push(QueryState::Pending(Instant::now()));
         if self.conf.servers[index].is_unresponsive(self.family) {
             self.ask_next();
@@ -103,9 +123,14 @@ impl ServerRace {
 
     /// Whether the answer of this server is no longer awaited.
     fn is_late(&self, server: usize, since: Instant) -> bool {
-        let has_address = |query: &QueryState| matches!(query, QueryState::Done(Ok(DnsAnswer::Addresses(..))));
+        let has_address =
+            |query: &QueryState| matches!(query, QueryState::Done(Ok(DnsAnswer::Addresses(..))));
         let any_address = self.queries.iter().any(has_address);
-        let wait = if any_address { PREFERENCE_TIMEOUT_WITH_ADDRESS } else { PREFERENCE_TIMEOUT };
+        let wait = if any_address {
+            PREFERENCE_TIMEOUT_WITH_ADDRESS
+        } else {
+            PREFERENCE_TIMEOUT
+        };
         self.conf.servers[server].is_unresponsive(self.family) || since.elapsed() >= wait
     }
 
@@ -121,17 +146,25 @@ impl ServerRace {
     /// When the next server is asked if the current ones do not answer.
     fn next_due(&self) -> Option<Instant> {
         match self.queries.last() {
-            Some(QueryState::Pending(since)) if self.queries.len() < self.conf.servers.len() => Some(*since + NEXT_SERVER_DELAY),
+            Some(QueryState::Pending(since)) if self.queries.len() < self.conf.servers.len() => {
+                Some(*since + NEXT_SERVER_DELAY)
+            }
             _ => None,
         }
     }
 
     fn wake(&self) -> Option<Instant> {
         let timeouts = self.queries.iter().flat_map(|query| match query {
-            QueryState::Pending(since) => vec![*since + PREFERENCE_TIMEOUT_WITH_ADDRESS, *since + PREFERENCE_TIMEOUT],
+            QueryState::Pending(since) => vec![
+                *since + PREFERENCE_TIMEOUT_WITH_ADDRESS,
+                *since + PREFERENCE_TIMEOUT,
+            ],
             QueryState::Done(_) => Vec::new(),
         });
-        self.next_due().into_iter().chain(timeouts.filter(|at| *at > Instant::now())).min()
+        self.next_due()
+            .into_iter()
+            .chain(timeouts.filter(|at| *at > Instant::now()))
+            .min()
     }
 
     /// The answer, as soon as it is certain which server's answer counts.
@@ -145,7 +178,10 @@ impl ServerRace {
             }
         }
         let all_asked = self.queries.len() == self.conf.servers.len();
-        let all_failed = self.queries.iter().all(|query| matches!(query, QueryState::Done(Err(_))));
+        let all_failed = self
+            .queries
+            .iter()
+            .all(|query| matches!(query, QueryState::Done(Err(_))));
         (all_asked && all_failed).then(|| Err(self.failures()))
     }
 
@@ -154,6 +190,13 @@ impl ServerRace {
             QueryState::Done(Err(error)) => error.clone(),
             _ => Arc::new(QueryError::NoAnswer),
         });
-        ServerErrors(self.conf.servers.iter().map(ToString::to_string).zip(errors).collect())
+        ServerErrors(
+            self.conf
+                .servers
+                .iter()
+                .map(ToString::to_string)
+                .zip(errors)
+                .collect(),
+        )
     }
 }

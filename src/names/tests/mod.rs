@@ -18,7 +18,8 @@ enum Answer {
     Addresses(&'static [&'static str], u64),
     /// These addresses as a complete answer.
     File(&'static [&'static str]),
-    /// These addresses of one family with this TTL at once. The other family fails after this many seconds.
+    /// These addresses of one family with this TTL at once. The other family fails after this many
+    /// seconds.
     OneFamily(&'static [&'static str], u64, u64),
     Fails,
     Hangs,
@@ -27,34 +28,76 @@ enum Answer {
 
 impl Script {
     fn of(answers: impl Into<VecDeque<Answer>>) -> Arc<Script> {
-        Arc::new(Script { answers: Mutex::new(answers.into()), lookups: Mutex::default() })
+        Arc::new(Script {
+            answers: Mutex::new(answers.into()),
+            lookups: Mutex::default(),
+        })
     }
 
     fn lookup_times(&self) -> Vec<u64> {
         let lookups = self.lookups.lock().unwrap();
-        lookups.iter().map(|at| (*at - lookups[0]).as_secs()).collect()
+        lookups
+            .iter()
+            .map(|at| (*at - lookups[0]).as_secs())
+            .collect()
     }
 }
 
-fn answer(found: LookupCallback<'_>, addrs: &[&str], ttl: u64, complete: bool, families: &[Family]) {
+fn answer(
+    found: LookupCallback<'_>,
+    addrs: &[&str],
+    ttl: u64,
+    complete: bool,
+    families: &[Family],
+) {
     let addrs: Vec<IpAddr> = addrs.iter().map(|addr| addr.parse().unwrap()).collect();
     for family in families {
-        let addrs = addrs.iter().copied().filter(|addr| Family::of(*addr) == *family).collect();
-        found(*family, Ok(Lookup { addrs, ttl: Duration::from_secs(ttl), complete }));
+        let addrs = addrs
+            .iter()
+            .copied()
+            .filter(|addr| Family::of(*addr) == *family)
+            .collect();
+        found(
+            *family,
+            Ok(Lookup {
+                addrs,
+                ttl: Duration::from_secs(ttl),
+                complete,
+            }),
+        );
     }
 }
 
 impl Resolver for Script {
-    fn lookup<'a>(&'a self, _: &'a str, found: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
+    fn lookup<'a>(
+        &'a self,
+        _: &'a str,
+        found: LookupCallback<'a>,
+    ) -> BoxFuture<'a, Result<(), ResolveError>> {
         self.lookups.lock().unwrap().push(Instant::now());
-        let scripted = self.answers.lock().unwrap().pop_front().unwrap_or(Answer::Fails);
-        let failed = || Err(ResolveError::Other(Arc::new(std::io::Error::other("scripted"))));
+        let scripted = self
+            .answers
+            .lock()
+            .unwrap()
+            .pop_front()
+            .unwrap_or(Answer::Fails);
+        let failed = || {
+            Err(ResolveError::Other(Arc::new(std::io::Error::other(
+                "scripted",
+            ))))
+        };
         Box::pin(async move {
             match scripted {
                 Answer::Addresses(addrs, ttl) => answer(found, addrs, ttl, false, &Family::ALL),
                 Answer::File(addrs) => answer(found, addrs, 10, true, &Family::ALL),
                 Answer::OneFamily(addrs, ttl, late) => {
-                    answer(found, addrs, ttl, false, &[Family::of(addrs[0].parse().unwrap())]);
+                    answer(
+                        found,
+                        addrs,
+                        ttl,
+                        false,
+                        &[Family::of(addrs[0].parse().unwrap())],
+                    );
                     sleep(Duration::from_secs(late)).await;
                     return failed();
                 }
@@ -68,15 +111,29 @@ impl Resolver for Script {
 }
 
 fn named(name: &str) -> HostPort {
-    HostPort { host: Host::Name(name.to_owned()), port: 6443 }
+    HostPort {
+        host: Host::Name(name.to_owned()),
+        port: 6443,
+    }
 }
 
 fn literal(ip: &str) -> HostPort {
-    HostPort { host: Host::Ip(ip.parse().unwrap()), port: 6443 }
+    HostPort {
+        host: Host::Ip(ip.parse().unwrap()),
+        port: 6443,
+    }
 }
 
 fn addresses(names: &Names, target: &HostPort) -> Option<Vec<String>> {
-    Some(names.resolved.borrow().get(target)?.iter().map(ToString::to_string).collect())
+    Some(
+        names
+            .resolved
+            .borrow()
+            .get(target)?
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
+    )
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,21 +141,33 @@ async fn an_ip_address_is_available_at_once_and_a_name_once_it_resolves() {
     let script = Script::of([Answer::Addresses(&["10.0.0.2", "10.0.0.1", "fd00::1"], 60)]);
     let (_targets, watched) = watch::channel(vec![literal("10.1.1.1"), named("api")]);
     let names = Names::start(script, watched);
-    assert_eq!(addresses(&names, &literal("10.1.1.1")).unwrap(), ["10.1.1.1:6443"]);
+    assert_eq!(
+        addresses(&names, &literal("10.1.1.1")).unwrap(),
+        ["10.1.1.1:6443"]
+    );
     assert_eq!(addresses(&names, &named("api")), None);
     names.resolved.clone().changed().await.unwrap();
-    assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.1:6443", "10.0.0.2:6443", "[fd00::1]:6443"]);
+    assert_eq!(
+        addresses(&names, &named("api")).unwrap(),
+        ["10.0.0.1:6443", "10.0.0.2:6443", "[fd00::1]:6443"]
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_name_is_looked_up_again_when_its_ttl_ends() {
-    let script = Script::of([Answer::Addresses(&["10.0.0.1"], 60), Answer::Addresses(&["10.0.0.2"], 600)]);
+    let script = Script::of([
+        Answer::Addresses(&["10.0.0.1"], 60),
+        Answer::Addresses(&["10.0.0.2"], 600),
+    ]);
     let (_targets, watched) = watch::channel(vec![named("api")]);
     let names = Names::start(script.clone(), watched);
     sleep(Duration::from_secs(59)).await;
     assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.1:6443"]);
     sleep(Duration::from_secs(2)).await;
-    assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.1:6443", "10.0.0.2:6443"]);
+    assert_eq!(
+        addresses(&names, &named("api")).unwrap(),
+        ["10.0.0.1:6443", "10.0.0.2:6443"]
+    );
     assert_eq!(script.lookup_times(), [0, 60]);
 }
 
@@ -109,7 +178,10 @@ async fn known_addresses_stay_while_dns_fails_and_retries_back_off() {
     let names = Names::start(script.clone(), watched);
     sleep(Duration::from_secs(3600)).await;
     assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.1:6443"]);
-    assert_eq!(script.lookup_times()[..9], [0, 10, 11, 13, 17, 25, 41, 71, 101]);
+    assert_eq!(
+        script.lookup_times()[..9],
+        [0, 10, 11, 13, 17, 25, 41, 71, 101]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -123,7 +195,11 @@ async fn a_name_without_an_address_is_looked_up_every_2_s() {
 
 #[tokio::test(start_paused = true)]
 async fn a_look_up_that_hangs_delays_no_other_name() {
-    let script = Script::of([Answer::Hangs, Answer::Addresses(&["10.0.0.2"], 600), Answer::Addresses(&["10.0.0.1"], 600)]);
+    let script = Script::of([
+        Answer::Hangs,
+        Answer::Addresses(&["10.0.0.2"], 600),
+        Answer::Addresses(&["10.0.0.1"], 600),
+    ]);
     let (_targets, watched) = watch::channel(vec![named("a"), named("b")]);
     let names = Names::start(script, watched);
     sleep(Duration::from_millis(1)).await;
@@ -135,7 +211,10 @@ async fn a_look_up_that_hangs_delays_no_other_name() {
 
 #[tokio::test(start_paused = true)]
 async fn a_change_of_targets_causes_look_ups_of_new_names_only() {
-    let script = Script::of([Answer::Addresses(&["10.0.0.1"], 600), Answer::Addresses(&["10.0.0.2"], 600)]);
+    let script = Script::of([
+        Answer::Addresses(&["10.0.0.1"], 600),
+        Answer::Addresses(&["10.0.0.2"], 600),
+    ]);
     let (targets, watched) = watch::channel(vec![named("a")]);
     let names = Names::start(script.clone(), watched);
     sleep(Duration::from_secs(5)).await;
@@ -145,7 +224,10 @@ async fn a_change_of_targets_causes_look_ups_of_new_names_only() {
     assert_eq!(names.resolved.borrow().len(), 3);
     targets.send_replace(vec![named("b")]);
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(names.resolved.borrow().keys().cloned().collect::<Vec<_>>(), [named("b")]);
+    assert_eq!(
+        names.resolved.borrow().keys().cloned().collect::<Vec<_>>(),
+        [named("b")]
+    );
     drop(targets);
     sleep(Duration::from_secs(5)).await;
     assert_eq!(addresses(&names, &named("b")).unwrap(), ["10.0.0.2:6443"]);
@@ -153,8 +235,10 @@ async fn a_change_of_targets_causes_look_ups_of_new_names_only() {
 
 #[tokio::test(start_paused = true)]
 async fn an_answer_without_a_change_is_not_published() {
-    let script =
-        Script::of([Answer::Addresses(&["10.0.0.1", "10.0.0.2"], 10), Answer::Addresses(&["10.0.0.2", "10.0.0.1"], 600)]);
+    let script = Script::of([
+        Answer::Addresses(&["10.0.0.1", "10.0.0.2"], 10),
+        Answer::Addresses(&["10.0.0.2", "10.0.0.1"], 600),
+    ]);
     let (_targets, watched) = watch::channel(vec![named("a")]);
     let names = Names::start(script, watched);
     let mut resolved = names.resolved.clone();
@@ -175,7 +259,10 @@ async fn the_addresses_of_a_family_do_not_wait_for_the_other_family() {
     assert!(names.unresolved.borrow().names.is_empty());
     sleep(Duration::from_secs(15)).await;
     let problem = names.unresolved.borrow().names["api"].clone();
-    assert_eq!(problem, "IPv6: scripted (1 times in a row, 0 addresses kept)");
+    assert_eq!(
+        problem,
+        "IPv6: scripted (1 times in a row, 0 addresses kept)"
+    );
     assert_eq!(names.unresolved.borrow().failures, 1);
 }
 
@@ -183,12 +270,23 @@ async fn the_addresses_of_a_family_do_not_wait_for_the_other_family() {
 async fn a_family_that_fails_keeps_its_addresses_while_the_other_answers() {
     let one_family = || Answer::OneFamily(&["10.0.0.1"], 10, 0);
     let script = Script::of(
-        (0..500).map(|n| if n == 0 { Answer::Addresses(&["10.0.0.1", "fd00::1"], 10) } else { one_family() }).collect::<Vec<_>>(),
+        (0..500)
+            .map(|n| {
+                if n == 0 {
+                    Answer::Addresses(&["10.0.0.1", "fd00::1"], 10)
+                } else {
+                    one_family()
+                }
+            })
+            .collect::<Vec<_>>(),
     );
     let (_targets, watched) = watch::channel(vec![named("api")]);
     let names = Names::start(script.clone(), watched);
     sleep(Duration::from_secs(3600)).await;
-    assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.1:6443", "[fd00::1]:6443"]);
+    assert_eq!(
+        addresses(&names, &named("api")).unwrap(),
+        ["10.0.0.1:6443", "[fd00::1]:6443"]
+    );
     // The failed family is looked up again soon, and later when the TTL of the other one ends.
     assert_eq!(script.lookup_times()[..8], [0, 10, 11, 13, 17, 25, 35, 45]);
 }
@@ -205,7 +303,11 @@ async fn empty_answers_remove_addresses_only_if_the_other_family_has_some() {
     let (_targets, watched) = watch::channel(vec![named("api")]);
     let names = Names::start(script, watched);
     sleep(Duration::from_secs(401)).await;
-    assert_eq!(addresses(&names, &named("api")).unwrap().len(), 2, "a name without any address is a mistake in the zone");
+    assert_eq!(
+        addresses(&names, &named("api")).unwrap().len(),
+        2,
+        "a name without any address is a mistake in the zone"
+    );
     sleep(Duration::from_secs(3000)).await;
     assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.1:6443"]);
 }
@@ -230,15 +332,27 @@ async fn a_look_up_that_panics_is_repeated_and_affects_no_other_name() {
 
 #[tokio::test(start_paused = true)]
 async fn rotating_answers_change_nothing_once_all_addresses_are_known() {
-    let turns: [&[&str]; 3] = [&["10.0.0.1", "10.0.0.2"], &["10.0.0.3", "10.0.0.4"], &["10.0.0.5", "fd00::1"]];
+    let turns: [&[&str]; 3] = [
+        &["10.0.0.1", "10.0.0.2"],
+        &["10.0.0.3", "10.0.0.4"],
+        &["10.0.0.5", "fd00::1"],
+    ];
     for ttl in [5, 60, 300] {
-        let script = Script::of((0..1000).map(|n| Answer::Addresses(turns[n % 3], ttl)).collect::<Vec<_>>());
+        let script = Script::of(
+            (0..1000)
+                .map(|n| Answer::Addresses(turns[n % 3], ttl))
+                .collect::<Vec<_>>(),
+        );
         let (_targets, watched) = watch::channel(vec![named("api")]);
         let names = Names::start(script, watched);
         sleep(Duration::from_secs(3 * ttl)).await;
         let mut resolved = names.resolved.clone();
         resolved.mark_unchanged();
-        assert_eq!(addresses(&names, &named("api")).unwrap().len(), 6, "TTL {ttl}");
+        assert_eq!(
+            addresses(&names, &named("api")).unwrap().len(),
+            6,
+            "TTL {ttl}"
+        );
         sleep(Duration::from_secs(900)).await;
         assert!(!resolved.has_changed().unwrap(), "TTL {ttl}");
     }
@@ -253,7 +367,10 @@ async fn an_address_goes_after_5_minutes_and_3_answers_without_it() {
         let names = Names::start(Script::of(answers), watched);
         sleep(Duration::from_millis(1)).await;
         let mut after = 0;
-        while addresses(&names, &named("api")).unwrap().contains(&"10.0.0.1:6443".to_owned()) {
+        while addresses(&names, &named("api"))
+            .unwrap()
+            .contains(&"10.0.0.1:6443".to_owned())
+        {
             sleep(Duration::from_secs(1)).await;
             after += 1;
         }
@@ -263,8 +380,11 @@ async fn an_address_goes_after_5_minutes_and_3_answers_without_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_complete_answer_replaces_all_addresses_at_once() {
-    let script =
-        Script::of([Answer::Addresses(&["10.0.0.1", "fd00::1"], 10), Answer::File(&["10.0.0.2"]), Answer::File(&["10.0.0.3"])]);
+    let script = Script::of([
+        Answer::Addresses(&["10.0.0.1", "fd00::1"], 10),
+        Answer::File(&["10.0.0.2"]),
+        Answer::File(&["10.0.0.3"]),
+    ]);
     let (_targets, watched) = watch::channel(vec![named("api")]);
     let names = Names::start(script, watched);
     sleep(Duration::from_secs(11)).await;
@@ -275,8 +395,16 @@ async fn a_complete_answer_replaces_all_addresses_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn the_number_of_addresses_is_bounded_in_each_family() {
-    let many: Vec<String> = (0..40).map(|n| format!("10.0.0.{n}")).chain((0..40).map(|n| format!("fd00::{n:x}"))).collect();
-    let all: &'static [&'static str] = many.leak().iter().map(String::as_str).collect::<Vec<_>>().leak();
+    let many: Vec<String> = (0..40)
+        .map(|n| format!("10.0.0.{n}"))
+        .chain((0..40).map(|n| format!("fd00::{n:x}")))
+        .collect();
+    let all: &'static [&'static str] = many
+        .leak()
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .leak();
     let answers = (0..200).map(|n| {
         let from = n * 10 % 40;
         Answer::Addresses(if n == 0 { all } else { &all[from..from + 10] }, 5)
@@ -284,7 +412,11 @@ async fn the_number_of_addresses_is_bounded_in_each_family() {
     let (_targets, watched) = watch::channel(vec![named("api")]);
     let names = Names::start(Script::of(answers.collect::<Vec<_>>()), watched);
     sleep(Duration::from_millis(1)).await;
-    assert_eq!(addresses(&names, &named("api")).unwrap().len(), 32, "16 of each family");
+    assert_eq!(
+        addresses(&names, &named("api")).unwrap().len(),
+        32,
+        "16 of each family"
+    );
     sleep(Duration::from_secs(60)).await;
     assert_eq!(addresses(&names, &named("api")).unwrap().len(), 32 + 16);
 }

@@ -13,7 +13,8 @@ use super::fixture::*;
 use crate::engine::event::{ProbeOutcome, UnverifiedReason};
 use crate::world::Prober as _;
 
-/// The certificates that `tests/certificates/make.sh` created for one algorithm: the CA, and a server's certificate and key.
+/// The certificates that `tests/certificates/make.sh` created for one algorithm: the CA, and a
+/// server's certificate and key.
 struct Certificates {
     ca: String,
     chain: Vec<CertificateDer<'static>>,
@@ -21,27 +22,44 @@ struct Certificates {
 }
 
 fn certificates(name: &str) -> Certificates {
-    let path = format!("{}/tests/certificates/{name}.pem", env!("CARGO_MANIFEST_DIR"));
+    let path = format!(
+        "{}/tests/certificates/{name}.pem",
+        env!("CARGO_MANIFEST_DIR")
+    );
     let pem = std::fs::read_to_string(path).unwrap();
-    let all: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().unwrap();
+    let all: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
+        .collect::<Result<_, _>>()
+        .unwrap();
     const END: &str = "-----END CERTIFICATE-----\n";
     let ca = pem[..pem.find(END).unwrap() + END.len()].to_owned();
-    Certificates { ca, chain: all[1..].to_vec(), key: PrivateKeyDer::from_pem_slice(pem.as_bytes()).unwrap() }
+    Certificates {
+        ca,
+        chain: all[1..].to_vec(),
+        key: PrivateKeyDer::from_pem_slice(pem.as_bytes()).unwrap(),
+    }
 }
 
 #[tokio::test]
 async fn certificates_that_go_accepts_are_verified() {
     for name in ["p256-sha512", "p384-sha512", "p521-sha512"] {
         let Certificates { ca, chain, key } = certificates(name);
-        let tls = builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+        let tls = builder()
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .unwrap();
         let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
         let mut fixture = Fixture::without_ca();
         fixture.config.ca = Some(fixture.file("ca.crt", ca));
-        assert_eq!(fixture.outcome(server.endpoint).await, answered(200), "{name}");
+        assert_eq!(
+            fixture.outcome(server.endpoint).await,
+            answered(200),
+            "{name}"
+        );
     }
 }
 
-/// client-go's ClientHello has about 1.7 KB since Go 1.24. A path that loses large packets must lose that of a probe as well.
+/// client-go's ClientHello has about 1.7 KB since Go 1.24. A path that loses large packets must
+/// lose that of a probe as well.
 #[tokio::test]
 async fn the_client_hello_is_as_large_as_that_of_client_go() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -67,16 +85,30 @@ async fn unsupported_certificates_are_unverified_and_name_the_algorithm() {
     ];
     for (name, algorithm) in named {
         let Certificates { ca, chain, key } = certificates(name);
-        let tls = builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+        let tls = builder()
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .unwrap();
         let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
         let mut fixture = Fixture::without_ca().with_token("secret");
         fixture.config.ca = Some(fixture.file("ca.crt", ca));
-        let expected = ProbeOutcome::Unverified { code: 200, reason: UnverifiedReason::Algorithm(algorithm.to_owned()) };
+        let expected = ProbeOutcome::Unverified {
+            code: 200,
+            reason: UnverifiedReason::Algorithm(algorithm.to_owned()),
+        };
         assert_eq!(fixture.outcome(server.endpoint).await, expected, "{name}");
-        assert!(!server.requests()[0].contains("authorization"), "{name}: no token");
+        assert!(
+            !server.requests()[0].contains("authorization"),
+            "{name}: no token"
+        );
         // A server of another CA is still rejected.
-        let outcome = Fixture::with_ca(&TestCa::named("another")).outcome(server.endpoint).await;
-        assert!(matches!(outcome, ProbeOutcome::Untrusted(_)), "{name}: {outcome:?}");
+        let outcome = Fixture::with_ca(&TestCa::named("another"))
+            .outcome(server.endpoint)
+            .await;
+        assert!(
+            matches!(outcome, ProbeOutcome::Untrusted(_)),
+            "{name}: {outcome:?}"
+        );
     }
 }
 
@@ -86,7 +118,9 @@ struct Uncheckable(SignatureScheme);
 
 impl SigningKey for Uncheckable {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        offered.contains(&self.0).then(|| Box::new(Uncheckable(self.0)) as Box<dyn Signer>)
+        offered
+            .contains(&self.0)
+            .then(|| Box::new(Uncheckable(self.0)) as Box<dyn Signer>)
     }
 
     fn algorithm(&self) -> rustls::SignatureAlgorithm {
@@ -108,25 +142,38 @@ impl Signer for Uncheckable {
 async fn a_supported_key_is_verified_whatever_scheme_the_signature_has() {
     let Certificates { ca, chain, .. } = certificates("p256-sha512");
     let key = rustls::sign::CertifiedKey::new(chain, Arc::new(Uncheckable(SignatureScheme::ED448)));
-    let tls = builder().with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
+    let tls = builder()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
     let mut fixture = Fixture::without_ca();
     fixture.config.ca = Some(fixture.file("ca.crt", ca));
-    assert_eq!(fixture.outcome(server.endpoint).await, ProbeOutcome::Refused);
+    assert_eq!(
+        fixture.outcome(server.endpoint).await,
+        ProbeOutcome::Refused
+    );
     assert_eq!(server.requests(), [""; 0]);
 }
 
 #[tokio::test]
 async fn an_unsupported_handshake_signature_names_the_algorithm() {
-    let signed = [("pss-leaf", SignatureScheme::Unknown(0x0809), "RSASSA-PSS"), ("ed448-leaf", SignatureScheme::ED448, "Ed448")];
+    let signed = [
+        ("pss-leaf", SignatureScheme::Unknown(0x0809), "RSASSA-PSS"),
+        ("ed448-leaf", SignatureScheme::ED448, "Ed448"),
+    ];
     for (name, scheme, algorithm) in signed {
         let Certificates { ca, chain, .. } = certificates(name);
         let key = rustls::sign::CertifiedKey::new(chain, Arc::new(Uncheckable(scheme)));
-        let tls = builder().with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
+        let tls = builder()
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
         let mut fixture = Fixture::without_ca();
         fixture.config.ca = Some(fixture.file("ca.crt", ca));
-        let expected = ProbeOutcome::Unverified { code: 200, reason: UnverifiedReason::Algorithm(algorithm.to_owned()) };
+        let expected = ProbeOutcome::Unverified {
+            code: 200,
+            reason: UnverifiedReason::Algorithm(algorithm.to_owned()),
+        };
         assert_eq!(fixture.outcome(server.endpoint).await, expected, "{name}");
     }
 }

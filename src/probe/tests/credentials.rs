@@ -12,26 +12,60 @@ use crate::world::Prober as _;
 #[tokio::test]
 async fn each_connection_reads_the_token_and_an_unreadable_one_is_remembered() {
     let ca = TestCa::new();
-    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let server = Server::tls(
+        ca.server(&["kubernetes"], VALID).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
     let fixture = Fixture::with_ca(&ca).with_token("first\n");
     let prober = fixture.prober().await;
-    let fresh = ProbeRequest { fresh: true, ..request(server.endpoint) };
+    let fresh = ProbeRequest {
+        fresh: true,
+        ..request(server.endpoint)
+    };
     prober.probe(fresh.clone()).await;
     let path = fixture.file("token", "second");
     prober.probe(request(server.endpoint)).await;
     prober.probe(fresh.clone()).await;
     std::fs::remove_file(path).unwrap();
     assert_eq!(prober.probe(fresh).await.outcome, answered(200));
-    let bytes = |request: String| request.split_once("authorization: ").unwrap().1.split('\r').next().unwrap().to_owned();
+    let bytes = |request: String| {
+        request
+            .split_once("authorization: ")
+            .unwrap()
+            .1
+            .split('\r')
+            .next()
+            .unwrap()
+            .to_owned()
+    };
     let tokens: Vec<_> = server.requests().into_iter().map(bytes).collect();
-    assert_eq!(tokens, ["Bearer first", "Bearer first", "Bearer second", "Bearer second"]);
+    assert_eq!(
+        tokens,
+        [
+            "Bearer first",
+            "Bearer first",
+            "Bearer second",
+            "Bearer second"
+        ]
+    );
 }
 
 #[tokio::test]
 async fn a_token_is_never_sent_to_an_untrusted_server() {
     let (ours, theirs) = (TestCa::new(), TestCa::new());
-    let server = Server::tls(theirs.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
-    assert!(matches!(Fixture::with_ca(&ours).with_token("secret").outcome(server.endpoint).await, ProbeOutcome::Untrusted(_)));
+    let server = Server::tls(
+        theirs.server(&["kubernetes"], VALID).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
+    assert!(matches!(
+        Fixture::with_ca(&ours)
+            .with_token("secret")
+            .outcome(server.endpoint)
+            .await,
+        ProbeOutcome::Untrusted(_)
+    ));
     assert_eq!(server.requests(), [""; 0]);
 }
 
@@ -41,10 +75,16 @@ async fn a_client_certificate_is_presented_on_request() {
     let tls = ca.server(&["kubernetes"], VALID).tls_asking(&ca);
     let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
     let mut fixture = Fixture::with_ca(&ca);
-    assert_eq!(fixture.outcome(server.endpoint).await, ProbeOutcome::Refused, "anonymous");
+    assert_eq!(
+        fixture.outcome(server.endpoint).await,
+        ProbeOutcome::Refused,
+        "anonymous"
+    );
     let (cert, key) = ca.client();
-    fixture.config.probe_credentials =
-        Some(ProbeCredentials::Certificate { cert: fixture.file("client.crt", cert), key: fixture.file("client.key", key) });
+    fixture.config.probe_credentials = Some(ProbeCredentials::Certificate {
+        cert: fixture.file("client.crt", cert),
+        key: fixture.file("client.key", key),
+    });
     assert_eq!(fixture.outcome(server.endpoint).await, answered(200));
 }
 
@@ -68,44 +108,102 @@ async fn the_error_for_an_invalid_ca_file_names_the_file_and_the_reason() {
     ] {
         fixture.file("ca.crt", &content);
         let problem = problem(&fixture).await;
-        assert!(problem.contains(text) && problem.contains("ca.crt"), "{problem}");
+        assert!(
+            problem.contains(text) && problem.contains("ca.crt"),
+            "{problem}"
+        );
     }
 }
 
 #[tokio::test]
 async fn with_a_missing_ca_nothing_is_verified_and_no_token_is_sent() {
     let ca = TestCa::new();
-    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let server = Server::tls(
+        ca.server(&["kubernetes"], VALID).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
     let mut fixture = Fixture::with_ca(&ca).with_token("secret");
     let known = fixture.trust().await.unwrap();
     fixture.config.ca = Some(PathBuf::from("/nowhere/ca.crt"));
     let missing = fixture.trust().await.unwrap();
-    assert!(!missing.has_ca() && missing.problem().unwrap().contains("/nowhere/ca.crt"), "{:?}", missing.problem());
+    assert!(
+        !missing.has_ca() && missing.problem().unwrap().contains("/nowhere/ca.crt"),
+        "{:?}",
+        missing.problem()
+    );
     let outcome = fixture.outcome(server.endpoint).await;
     assert!(
         matches!(&outcome, ProbeOutcome::Unverified { code: 200, reason: UnverifiedReason::Ca(why) } if why.contains("/nowhere")),
         "{outcome:?}"
     );
-    assert!(server.requests().iter().all(|request| !request.contains("authorization")), "{:?}", server.requests());
+    assert!(
+        server
+            .requests()
+            .iter()
+            .all(|request| !request.contains("authorization")),
+        "{:?}",
+        server.requests()
+    );
     let slow = Behaviour::AnswersAfter(Duration::from_secs(3), status(200));
     let slow = Server::tls(ca.server(&["kubernetes"], VALID).tls(), slow).await;
-    let late = fixture.prober().await.probe(short_request(slow.endpoint)).await.outcome;
-    assert!(matches!(late, ProbeOutcome::Unverified { .. }), "the handshake proves nothing: {late:?}");
-    let kept = fixture.trust_after(PreviousCa::Loaded(&known)).await.unwrap();
-    assert!(kept.has_ca() && kept.problem().is_some(), "the loaded CA stays in use");
+    let late = fixture
+        .prober()
+        .await
+        .probe(short_request(slow.endpoint))
+        .await
+        .outcome;
+    assert!(
+        matches!(late, ProbeOutcome::Unverified { .. }),
+        "the handshake proves nothing: {late:?}"
+    );
+    let kept = fixture
+        .trust_after(PreviousCa::Loaded(&known))
+        .await
+        .unwrap();
+    assert!(
+        kept.has_ca() && kept.problem().is_some(),
+        "the loaded CA stays in use"
+    );
     (fixture.config.ca, fixture.config.probe_credentials) = (None, None);
-    assert!(fixture.trust_after(PreviousCa::Never).await.unwrap().problem().is_none());
+    assert!(
+        fixture
+            .trust_after(PreviousCa::Never)
+            .await
+            .unwrap()
+            .problem()
+            .is_none()
+    );
     let gone = fixture.trust_after(PreviousCa::EarlierRun).await.unwrap();
-    assert!(!gone.has_ca() && gone.problem().is_some(), "there was one in an earlier run");
+    assert!(
+        !gone.has_ca() && gone.problem().is_some(),
+        "there was one in an earlier run"
+    );
 }
 
 #[tokio::test]
 async fn a_token_is_never_sent_to_a_server_with_an_expired_certificate() {
     let ca = TestCa::new();
     for years in [EXPIRED, NOT_YET_VALID] {
-        let server = Server::tls(ca.server(&["kubernetes"], years).tls(), Behaviour::Answers(status(401))).await;
-        assert_eq!(Fixture::with_ca(&ca).with_token("secret").outcome(server.endpoint).await, expired(401));
-        assert!(!server.requests()[0].to_lowercase().contains("authorization"), "{:?}", server.requests());
+        let server = Server::tls(
+            ca.server(&["kubernetes"], years).tls(),
+            Behaviour::Answers(status(401)),
+        )
+        .await;
+        assert_eq!(
+            Fixture::with_ca(&ca)
+                .with_token("secret")
+                .outcome(server.endpoint)
+                .await,
+            expired(401)
+        );
+        assert!(
+            !server.requests()[0]
+                .to_lowercase()
+                .contains("authorization"),
+            "{:?}",
+            server.requests()
+        );
     }
 }
 
@@ -113,9 +211,16 @@ async fn a_token_is_never_sent_to_a_server_with_an_expired_certificate() {
 async fn every_ca_in_the_ca_file_is_trusted() {
     let (one, other) = (TestCa::new(), TestCa::new());
     let fixture = Fixture::with_ca(&one);
-    fixture.file("ca.crt", format!("# old\n{}\n# new\n{}", one.pem(), other.pem()));
+    fixture.file(
+        "ca.crt",
+        format!("# old\n{}\n# new\n{}", one.pem(), other.pem()),
+    );
     for ca in [one, other] {
-        let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+        let server = Server::tls(
+            ca.server(&["kubernetes"], VALID).tls(),
+            Behaviour::Answers(status(200)),
+        )
+        .await;
         assert_eq!(fixture.outcome(server.endpoint).await, answered(200));
     }
 }
@@ -124,14 +229,34 @@ async fn every_ca_in_the_ca_file_is_trusted() {
 async fn invalid_credentials_are_reported() {
     let ca = TestCa::new();
     let mut fixture = Fixture::with_ca(&ca).with_token("two words");
-    assert!(problem(&fixture).await.contains("one line of printable ASCII"));
+    assert!(
+        problem(&fixture)
+            .await
+            .contains("one line of printable ASCII")
+    );
     let (cert, _) = ca.client();
     let (_, another) = ca.client();
-    let (cert, key) = (fixture.file("client.crt", cert), fixture.file("client.key", another));
-    fixture.config.probe_credentials = Some(ProbeCredentials::Certificate { cert: cert.clone(), key });
-    assert!(problem(&fixture).await.contains("client.crt"), "the key belongs to another certificate");
-    fixture.config.probe_credentials = Some(ProbeCredentials::Certificate { cert: cert.clone(), key: cert });
-    assert!(problem(&fixture).await.contains("a PEM private key is expected"));
+    let (cert, key) = (
+        fixture.file("client.crt", cert),
+        fixture.file("client.key", another),
+    );
+    fixture.config.probe_credentials = Some(ProbeCredentials::Certificate {
+        cert: cert.clone(),
+        key,
+    });
+    assert!(
+        problem(&fixture).await.contains("client.crt"),
+        "the key belongs to another certificate"
+    );
+    fixture.config.probe_credentials = Some(ProbeCredentials::Certificate {
+        cert: cert.clone(),
+        key: cert,
+    });
+    assert!(
+        problem(&fixture)
+            .await
+            .contains("a PEM private key is expected")
+    );
     let without = Fixture::without_ca().with_token("secret");
     assert!(problem(&without).await.contains("needs a CA"));
     let mut unnamed = Fixture::with_ca(&ca);

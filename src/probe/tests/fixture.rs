@@ -10,7 +10,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    KeyUsagePurpose, date_time_ymd,
 };
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -74,7 +75,9 @@ impl TestCa {
     /// An authority with this name whose certificate is valid between these years.
     pub(super) fn of_years(name: &str, years: Years) -> TestCa {
         let mut params = TestCa::params(years);
-        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name);
         TestCa(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
@@ -85,7 +88,9 @@ impl TestCa {
 
     pub(super) fn intermediate(&self, years: Years) -> TestCa {
         let mut params = TestCa::params(years);
-        params.distinguished_name.push(rcgen::DnType::CommonName, "an intermediate");
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, "an intermediate");
         TestCa(CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &self.0).unwrap())
     }
 
@@ -100,11 +105,16 @@ impl TestCa {
 
     pub(super) fn sign(&self, mut params: CertificateParams) -> TestIdentity {
         if params.extended_key_usages.is_empty() {
-            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+            params
+                .extended_key_usages
+                .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let key = KeyPair::generate().unwrap();
         let own = params.signed_by(&key, &self.0).unwrap().der().clone();
-        TestIdentity { chain: vec![own, self.0.der().clone()], key }
+        TestIdentity {
+            chain: vec![own, self.0.der().clone()],
+            key,
+        }
     }
 
     /// A server certificate with changed parameters.
@@ -116,9 +126,14 @@ impl TestCa {
 
     pub(super) fn client(&self) -> (String, String) {
         let mut params = params(&["a-node"], VALID);
-        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        params
+            .extended_key_usages
+            .push(ExtendedKeyUsagePurpose::ClientAuth);
         let key = KeyPair::generate().unwrap();
-        (params.signed_by(&key, &self.0).unwrap().pem(), key.serialize_pem())
+        (
+            params.signed_by(&key, &self.0).unwrap().pem(),
+            key.serialize_pem(),
+        )
     }
 
     pub(super) fn root(&self) -> CertificateDer<'static> {
@@ -138,7 +153,10 @@ impl TestIdentity {
         let mut params = params(names, years);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
-        TestIdentity { chain: vec![params.self_signed(&key).unwrap().der().clone()], key }
+        TestIdentity {
+            chain: vec![params.self_signed(&key).unwrap().der().clone()],
+            key,
+        }
     }
 
     /// The server's own certificate in PEM.
@@ -153,22 +171,32 @@ impl TestIdentity {
         let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).unwrap();
         // The server need not understand its own certificate, so it is not checked.
         let key = CertifiedKey::new(self.chain.clone(), key);
-        builder().with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(key)))
+        builder()
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)))
     }
 
     pub(super) fn tls_asking(&self, clients: &TestCa) -> ServerConfig {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(clients.root()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let asks = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
+        let asks =
+            rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+                .build()
+                .unwrap();
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.serialize_der()));
-        builder().with_client_cert_verifier(asks).with_single_cert(self.chain.clone(), key).unwrap()
+        builder()
+            .with_client_cert_verifier(asks)
+            .with_single_cert(self.chain.clone(), key)
+            .unwrap()
     }
 }
 
 pub(super) fn builder() -> rustls::ConfigBuilder<ServerConfig, rustls::WantsVerifier> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap()
+    ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
 }
 
 /// A scripted server on a loopback port. It stops when dropped.
@@ -230,7 +258,11 @@ impl Server {
                 let (stream, _) = listener.accept().await.unwrap();
                 stream.set_nodelay(true).unwrap();
                 count.fetch_add(1, Ordering::SeqCst);
-                let (tls, behaviour, received) = (current_tls.lock().unwrap().clone(), behaviour.clone(), received.clone());
+                let (tls, behaviour, received) = (
+                    current_tls.lock().unwrap().clone(),
+                    behaviour.clone(),
+                    received.clone(),
+                );
                 tokio::spawn(async move {
                     let _ = match tls {
                         None => perform(stream, behaviour, received).await,
@@ -242,7 +274,13 @@ impl Server {
                 });
             }
         });
-        Server { endpoint, accepted, requests, tls, _task: AbortOnDropHandle::new(task) }
+        Server {
+            endpoint,
+            accepted,
+            requests,
+            tls,
+            _task: AbortOnDropHandle::new(task),
+        }
     }
 
     /// Replaces the certificate that new connections receive.
@@ -283,9 +321,14 @@ async fn perform(
 }
 
 /// Answers one request. Returns false if the connection is to be closed.
-async fn answer(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), behaviour: &Behaviour) -> io::Result<bool> {
+async fn answer(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    behaviour: &Behaviour,
+) -> io::Result<bool> {
     match behaviour {
-        Behaviour::Closes | Behaviour::Sends(_) | Behaviour::ClosesAfterRequest => return Ok(false),
+        Behaviour::Closes | Behaviour::Sends(_) | Behaviour::ClosesAfterRequest => {
+            return Ok(false);
+        }
         Behaviour::Answers(answer) => send(stream, answer.as_bytes()).await?,
         Behaviour::AnswersOnce(answer) => {
             stream.write_all(answer.as_bytes()).await?;
@@ -353,7 +396,12 @@ impl Net for Loopback {
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        let dial = self.script.lock().unwrap().pop_front().unwrap_or(ScriptedDial::Connects);
+        let dial = self
+            .script
+            .lock()
+            .unwrap()
+            .pop_front()
+            .unwrap_or(ScriptedDial::Connects);
         Box::pin(async move {
             match dial {
                 ScriptedDial::Connects => {}
@@ -382,7 +430,10 @@ impl Fixture {
     /// A fixture without a CA, so that nothing is verified.
     pub(super) fn without_ca() -> Fixture {
         let directory = tempfile::tempdir().unwrap();
-        let loopback = Listen { addr: "127.0.0.1:0".parse().unwrap(), is_explicit: true };
+        let loopback = Listen {
+            addr: "127.0.0.1:0".parse().unwrap(),
+            is_explicit: true,
+        };
         let config = Config {
             cluster: "test".to_owned(),
             node: "here".to_owned(),
@@ -403,7 +454,11 @@ impl Fixture {
             log_level: String::new(),
             file: None,
         };
-        Fixture { directory, config, net: Arc::default() }
+        Fixture {
+            directory,
+            config,
+            net: Arc::default(),
+        }
     }
 
     /// A fixture that trusts this CA.
@@ -433,7 +488,11 @@ impl Fixture {
     }
 
     pub(super) async fn prober(&self) -> TlsProber {
-        TlsProber::new(self.net.clone(), Clock::start(), self.trust().await.unwrap())
+        TlsProber::new(
+            self.net.clone(),
+            Clock::start(),
+            self.trust().await.unwrap(),
+        )
     }
 
     /// The outcome of one probe by a new prober.
@@ -447,20 +506,36 @@ pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A request that may use a kept connection, and keeps the connection.
 pub(super) fn request(endpoint: Endpoint) -> ProbeRequest {
-    ProbeRequest { id: 7, endpoint, server_name: None, fresh: false, keep: true, limits: ProbeLimits::of(Duration::from_secs(5)) }
+    ProbeRequest {
+        id: 7,
+        endpoint,
+        server_name: None,
+        fresh: false,
+        keep: true,
+        limits: ProbeLimits::of(Duration::from_secs(5)),
+    }
 }
 
 pub(super) fn short_request(endpoint: Endpoint) -> ProbeRequest {
-    ProbeRequest { limits: ProbeLimits::of(SHORT_TIMEOUT), ..request(endpoint) }
+    ProbeRequest {
+        limits: ProbeLimits::of(SHORT_TIMEOUT),
+        ..request(endpoint)
+    }
 }
 
 /// The outcome of a probe that was answered with this status.
 pub(super) fn answered(code: u16) -> ProbeOutcome {
-    ProbeOutcome::Status { code, expired: false }
+    ProbeOutcome::Status {
+        code,
+        expired: false,
+    }
 }
 
 pub(super) fn expired(code: u16) -> ProbeOutcome {
-    ProbeOutcome::Status { code, expired: true }
+    ProbeOutcome::Status {
+        code,
+        expired: true,
+    }
 }
 
 /// `(fresh, outcome)` of a probe.

@@ -15,7 +15,10 @@ async fn kept(behaviour: Behaviour) -> (TestCa, Server, TlsProber) {
     let ca = TestCa::new();
     let server = Server::tls(ca.server(&["kubernetes", "other"], VALID).tls(), behaviour).await;
     let prober = Fixture::with_ca(&ca).prober().await;
-    assert_eq!(prober.probe(request(server.endpoint)).await.outcome, answered(200));
+    assert_eq!(
+        prober.probe(request(server.endpoint)).await.outcome,
+        answered(200)
+    );
     (ca, server, prober)
 }
 
@@ -35,7 +38,10 @@ async fn one_connection_serves_many_probes() {
 #[tokio::test]
 async fn a_fresh_probe_replaces_the_kept_connection() {
     let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
-    let fresh = ProbeRequest { fresh: true, ..request(server.endpoint) };
+    let fresh = ProbeRequest {
+        fresh: true,
+        ..request(server.endpoint)
+    };
     assert_eq!(seen(&prober.probe(fresh).await), (true, answered(200)));
     assert_eq!(again(&prober, &server).await, (false, answered(200)));
     assert_eq!(server.accepted(), 2);
@@ -44,7 +50,10 @@ async fn a_fresh_probe_replaces_the_kept_connection() {
 #[tokio::test]
 async fn a_connection_is_closed_if_the_request_does_not_keep_it() {
     let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
-    let last = ProbeRequest { keep: false, ..request(server.endpoint) };
+    let last = ProbeRequest {
+        keep: false,
+        ..request(server.endpoint)
+    };
     assert_eq!(seen(&prober.probe(last).await), (false, answered(200)));
     assert_eq!(again(&prober, &server).await, (true, answered(200)));
 }
@@ -58,12 +67,21 @@ async fn a_kept_connection_that_closes_before_its_answer_is_stale() {
 
 #[tokio::test]
 async fn a_connection_that_closed_while_idle_is_stale_whatever_it_sent() {
-    for farewell in ["", "HTTP/1.0 408 Request Time-out\r\nContent-Length: 0\r\n\r\n", "\0\0\0"] {
+    for farewell in [
+        "",
+        "HTTP/1.0 408 Request Time-out\r\nContent-Length: 0\r\n\r\n",
+        "\0\0\0",
+    ] {
         let (_, server, prober) = kept(Behaviour::AnswersThenSends(status(200), farewell)).await;
-        // After a stall, the first sleep ends together with the server's. The second lets its bytes arrive.
+        // After a stall, the first sleep ends together with the server's. The second lets its bytes
+        // arrive.
         sleep(Duration::from_millis(30)).await;
         sleep(Duration::from_millis(30)).await;
-        assert_eq!(again(&prober, &server).await, (false, ProbeOutcome::Stale), "{farewell:?}");
+        assert_eq!(
+            again(&prober, &server).await,
+            (false, ProbeOutcome::Stale),
+            "{farewell:?}"
+        );
         assert_eq!(again(&prober, &server).await, (true, answered(200)));
     }
 }
@@ -77,7 +95,10 @@ async fn a_connection_that_the_server_announced_to_close_is_not_kept() {
 
 #[tokio::test]
 async fn a_missing_body_closes_the_connection_but_the_answer_counts() {
-    let (_, server, prober) = kept(Behaviour::Answers("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n".to_owned())).await;
+    let (_, server, prober) = kept(Behaviour::Answers(
+        "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n".to_owned(),
+    ))
+    .await;
     assert_eq!(again(&prober, &server).await, (true, answered(200)));
 }
 
@@ -91,8 +112,14 @@ async fn a_chunked_body_is_read_to_its_end() {
 #[tokio::test]
 async fn a_connection_verified_for_one_name_does_not_serve_another() {
     let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
-    let other = ProbeRequest { server_name: Some("other".to_owned()), ..request(server.endpoint) };
-    assert_eq!(seen(&prober.probe(other.clone()).await), (true, answered(200)));
+    let other = ProbeRequest {
+        server_name: Some("other".to_owned()),
+        ..request(server.endpoint)
+    };
+    assert_eq!(
+        seen(&prober.probe(other.clone()).await),
+        (true, answered(200))
+    );
     assert_eq!(seen(&prober.probe(other).await), (false, answered(200)));
 }
 
@@ -109,8 +136,10 @@ async fn kept_connections_are_replaced_after_their_lifetime() {
         age += step;
         again(&prober, &server).await;
     }
-    let (min, max) =
-        (PROBE_CONNECTION_LIFETIME.mul_f64(1.0 - PROBE_JITTER), PROBE_CONNECTION_LIFETIME.mul_f64(1.0 + PROBE_JITTER) + step);
+    let (min, max) = (
+        PROBE_CONNECTION_LIFETIME.mul_f64(1.0 - PROBE_JITTER),
+        PROBE_CONNECTION_LIFETIME.mul_f64(1.0 + PROBE_JITTER) + step,
+    );
     assert!((min..=max).contains(&age), "renewed after {age:?}");
 }
 
@@ -120,20 +149,43 @@ async fn idle_and_forgotten_connections_are_closed() {
     pause();
     advance(MAX_IDLE_TIME).await;
     resume();
-    assert_eq!(again(&prober, &server).await, (true, answered(200)), "idle for too long");
+    assert_eq!(
+        again(&prober, &server).await,
+        (true, answered(200)),
+        "idle for too long"
+    );
     prober.forget(server.endpoint);
     assert_eq!(prober.certificate_expiry().len(), 0);
-    assert_eq!(again(&prober, &server).await, (true, answered(200)), "after forget");
+    assert_eq!(
+        again(&prober, &server).await,
+        (true, answered(200)),
+        "after forget"
+    );
 }
 
 #[tokio::test]
 async fn a_new_trust_closes_the_kept_connections() {
     let (ca, server, prober) = kept(Behaviour::Answers(status(200))).await;
-    assert_eq!(prober.replace(Fixture::with_ca(&ca).trust().await.unwrap()).await, None, "the same CA");
+    assert_eq!(
+        prober
+            .replace(Fixture::with_ca(&ca).trust().await.unwrap())
+            .await,
+        None,
+        "the same CA"
+    );
     assert_eq!(again(&prober, &server).await, (true, answered(200)));
-    let results = prober.replace(Fixture::with_ca(&TestCa::new()).trust().await.unwrap()).await.unwrap();
-    assert!(matches!(results[&server.endpoint], Reverification::Rejected(_)), "{results:?}");
-    assert!(matches!(again(&prober, &server).await, (true, ProbeOutcome::Untrusted(_))));
+    let results = prober
+        .replace(Fixture::with_ca(&TestCa::new()).trust().await.unwrap())
+        .await
+        .unwrap();
+    assert!(
+        matches!(results[&server.endpoint], Reverification::Rejected(_)),
+        "{results:?}"
+    );
+    assert!(matches!(
+        again(&prober, &server).await,
+        (true, ProbeOutcome::Untrusted(_))
+    ));
 }
 
 #[tokio::test]
@@ -141,37 +193,76 @@ async fn the_last_certificate_is_verified_with_a_new_ca_without_a_dial() {
     let (ca, server, prober) = kept(Behaviour::Answers(status(200))).await;
     let (asked, fixture) = (server.accepted(), Fixture::with_ca(&ca));
     fixture.file("ca.crt", ca.pem() + &TestCa::named("new").pem());
-    let results = prober.replace(fixture.trust().await.unwrap()).await.unwrap();
-    assert_eq!(results, [(server.endpoint, Reverification::Verified)].into());
+    let results = prober
+        .replace(fixture.trust().await.unwrap())
+        .await
+        .unwrap();
+    assert_eq!(
+        results,
+        [(server.endpoint, Reverification::Verified)].into()
+    );
     assert_eq!(server.accepted(), asked);
     let mut missing = Fixture::without_ca();
     missing.config.ca = Some("/nowhere/ca.crt".into());
-    let results = prober.replace(missing.trust().await.unwrap()).await.unwrap();
-    assert_eq!(results, [(server.endpoint, Reverification::Unverified)].into());
+    let results = prober
+        .replace(missing.trust().await.unwrap())
+        .await
+        .unwrap();
+    assert_eq!(
+        results,
+        [(server.endpoint, Reverification::Unverified)].into()
+    );
     assert_eq!(server.accepted(), asked);
 }
 
 #[tokio::test]
 async fn a_server_is_not_rejected_for_a_certificate_it_has_replaced() {
     let (old, new) = (TestCa::named("old"), TestCa::named("new"));
-    let server = Server::tls(old.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let server = Server::tls(
+        old.server(&["kubernetes"], VALID).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
     let prober = Fixture::with_ca(&old).prober().await;
     assert_eq!(again(&prober, &server).await, (true, answered(200)));
     server.replace_certificate(new.server(&["kubernetes"], VALID).tls());
-    assert_eq!(again(&prober, &server).await, (false, answered(200)), "the kept connection does not show it");
-    let results = prober.replace(Fixture::with_ca(&new).trust().await.unwrap()).await.unwrap();
-    assert_eq!(results, [(server.endpoint, Reverification::Verified)].into());
+    assert_eq!(
+        again(&prober, &server).await,
+        (false, answered(200)),
+        "the kept connection does not show it"
+    );
+    let results = prober
+        .replace(Fixture::with_ca(&new).trust().await.unwrap())
+        .await
+        .unwrap();
+    assert_eq!(
+        results,
+        [(server.endpoint, Reverification::Verified)].into()
+    );
 }
 
 #[tokio::test]
 async fn an_endpoint_that_does_not_answer_does_not_delay_a_new_ca() {
     let (old, new) = (TestCa::named("old"), TestCa::named("new"));
-    let silent = Server::tls(old.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
-    let renewed = Server::tls(new.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let silent = Server::tls(
+        old.server(&["kubernetes"], VALID).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
+    let renewed = Server::tls(
+        new.server(&["kubernetes"], VALID).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
     let fixture = Fixture::with_ca(&old);
     let prober = fixture.prober().await;
     assert_eq!(again(&prober, &silent).await, (true, answered(200)));
-    fixture.net.script.lock().unwrap().push_back(ScriptedDial::Hangs);
+    fixture
+        .net
+        .script
+        .lock()
+        .unwrap()
+        .push_back(ScriptedDial::Hangs);
     let trust = Fixture::with_ca(&new).trust().await.unwrap();
     let probe = async {
         while !fixture.net.script.lock().unwrap().is_empty() {
@@ -190,7 +281,10 @@ async fn an_endpoint_that_does_not_answer_does_not_delay_a_new_ca() {
 async fn the_expiry_of_each_certificate_is_reported() {
     let (_, server, prober) = kept(Behaviour::Answers(status(200))).await;
     let first_of_2036 = 2_082_758_400;
-    assert_eq!(prober.certificate_expiry(), [(server.endpoint, first_of_2036)].into());
+    assert_eq!(
+        prober.certificate_expiry(),
+        [(server.endpoint, first_of_2036)].into()
+    );
 }
 
 #[tokio::test]

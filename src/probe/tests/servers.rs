@@ -20,7 +20,11 @@ async fn every_status_of_readyz_is_reported_unchanged() {
     let ca = TestCa::new();
     let fixture = Fixture::with_ca(&ca);
     for code in [200, 401, 403, 429, 500, 503, 302] {
-        let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(code))).await;
+        let server = Server::tls(
+            ca.server(&["kubernetes"], VALID).tls(),
+            Behaviour::Answers(status(code)),
+        )
+        .await;
         let probed = fixture.prober().await.probe(request(server.endpoint)).await;
         assert_eq!(seen(&probed), (true, answered(code)));
         assert_eq!((probed.id, probed.endpoint), (7, server.endpoint));
@@ -31,31 +35,60 @@ async fn every_status_of_readyz_is_reported_unchanged() {
 #[tokio::test]
 async fn the_request_is_a_valid_get_that_identifies_prismesh() {
     let ca = TestCa::new();
-    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let server = Server::tls(
+        ca.server(&["kubernetes"], VALID).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
     Fixture::with_ca(&ca).outcome(server.endpoint).await;
     let request = server.requests().remove(0).to_lowercase();
     assert!(request.starts_with("get /readyz http/1.1\r\n"), "{request}");
-    assert!(request.contains(&format!("\r\nhost: {}\r\n", server.endpoint)), "{request}");
-    assert!(request.contains(concat!("\r\nuser-agent: prismesh/", env!("CARGO_PKG_VERSION"), "\r\n")), "{request}");
+    assert!(
+        request.contains(&format!("\r\nhost: {}\r\n", server.endpoint)),
+        "{request}"
+    );
+    assert!(
+        request.contains(concat!(
+            "\r\nuser-agent: prismesh/",
+            env!("CARGO_PKG_VERSION"),
+            "\r\n"
+        )),
+        "{request}"
+    );
     assert!(!request.contains("authorization"), "{request}");
 }
 
 #[tokio::test]
 async fn a_free_port_is_refused() {
-    let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    assert_eq!(Fixture::without_ca().outcome(gone.into()).await, ProbeOutcome::Refused);
+    let gone = TcpListener::bind("127.0.0.1:0")
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    assert_eq!(
+        Fixture::without_ca().outcome(gone.into()).await,
+        ProbeOutcome::Refused
+    );
 }
 
 #[tokio::test]
 async fn a_close_at_accept_is_a_refusal() {
     let server = Server::plain(Behaviour::Closes).await;
-    assert_eq!(Fixture::without_ca().outcome(server.endpoint).await, ProbeOutcome::Refused);
+    assert_eq!(
+        Fixture::without_ca().outcome(server.endpoint).await,
+        ProbeOutcome::Refused
+    );
 }
 
 #[tokio::test]
 async fn a_tls_alert_is_a_refusal() {
     let handshake_failure = Server::plain(Behaviour::Sends(vec![21, 3, 3, 0, 2, 2, 40])).await;
-    assert_eq!(Fixture::without_ca().outcome(handshake_failure.endpoint).await, ProbeOutcome::Refused);
+    assert_eq!(
+        Fixture::without_ca()
+            .outcome(handshake_failure.endpoint)
+            .await,
+        ProbeOutcome::Refused
+    );
 }
 
 #[tokio::test]
@@ -69,7 +102,11 @@ async fn other_protocols_are_not_tls() {
     ];
     for bytes in bytes {
         let server = Server::plain(Behaviour::Sends(bytes.to_vec())).await;
-        assert_eq!(Fixture::without_ca().outcome(server.endpoint).await, ProbeOutcome::NotTls, "{bytes:?}");
+        assert_eq!(
+            Fixture::without_ca().outcome(server.endpoint).await,
+            ProbeOutcome::NotTls,
+            "{bytes:?}"
+        );
     }
 }
 
@@ -77,9 +114,19 @@ async fn other_protocols_are_not_tls() {
 async fn a_server_that_does_not_answer_tls_is_hung() {
     let server = Server::plain(Behaviour::Sends(vec![])).await;
     let begun = Instant::now();
-    let probed = Fixture::without_ca().prober().await.probe(short_request(server.endpoint)).await;
-    assert_eq!(seen(&probed), (true, ProbeOutcome::HandshakeTimedOut { hung: true }));
-    assert!(begun.elapsed() >= SHORT_TIMEOUT && begun.elapsed() < allowed(SHORT_TIMEOUT + Duration::from_secs(1)));
+    let probed = Fixture::without_ca()
+        .prober()
+        .await
+        .probe(short_request(server.endpoint))
+        .await;
+    assert_eq!(
+        seen(&probed),
+        (true, ProbeOutcome::HandshakeTimedOut { hung: true })
+    );
+    assert!(
+        begun.elapsed() >= SHORT_TIMEOUT
+            && begun.elapsed() < allowed(SHORT_TIMEOUT + Duration::from_secs(1))
+    );
 }
 
 #[tokio::test]
@@ -88,7 +135,10 @@ async fn a_late_answer_is_an_answer_timeout() {
     let late = Behaviour::AnswersAfter(Duration::from_secs(3), status(200));
     let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), late).await;
     let prober = Fixture::with_ca(&ca).prober().await;
-    assert_eq!(prober.probe(short_request(server.endpoint)).await.outcome, ProbeOutcome::AnswerTimedOut);
+    assert_eq!(
+        prober.probe(short_request(server.endpoint)).await.outcome,
+        ProbeOutcome::AnswerTimedOut
+    );
 }
 
 #[tokio::test]
@@ -96,13 +146,24 @@ async fn a_certificate_of_another_ca_is_untrusted_with_the_reason() {
     let ours = TestCa::new();
     let expected = [
         (TestCa::named("theirs"), "not signed by the cluster's CA"),
-        (TestCa::new(), "not signed by the cluster's CA but by one of its name"),
+        (
+            TestCa::new(),
+            "not signed by the cluster's CA but by one of its name",
+        ),
     ];
     for (theirs, reason) in expected {
-        let server = Server::tls(theirs.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+        let server = Server::tls(
+            theirs.server(&["kubernetes"], VALID).tls(),
+            Behaviour::Answers(status(200)),
+        )
+        .await;
         let outcome = Fixture::with_ca(&ours).outcome(server.endpoint).await;
         assert_eq!(outcome, ProbeOutcome::Untrusted(reason.to_owned()));
-        assert_eq!(server.requests(), [""; 0], "nothing is sent to an untrusted server");
+        assert_eq!(
+            server.requests(),
+            [""; 0],
+            "nothing is sent to an untrusted server"
+        );
     }
 }
 
@@ -118,52 +179,93 @@ async fn a_self_signed_certificate_is_trusted_if_it_is_in_the_ca_file() {
     };
     assert_eq!(trusting(&own).outcome(server.endpoint).await, answered(200));
     let another = TestIdentity::self_signed(&["kubernetes"], VALID);
-    assert!(matches!(trusting(&another).outcome(server.endpoint).await, ProbeOutcome::Untrusted(_)));
+    assert!(matches!(
+        trusting(&another).outcome(server.endpoint).await,
+        ProbeOutcome::Untrusted(_)
+    ));
     let elsewhere = TestIdentity::self_signed(&["etcd"], VALID);
     let server = Server::tls(elsewhere.tls(), Behaviour::Answers(status(200))).await;
-    assert!(matches!(trusting(&elsewhere).outcome(server.endpoint).await, ProbeOutcome::WrongName(_)));
+    assert!(matches!(
+        trusting(&elsewhere).outcome(server.endpoint).await,
+        ProbeOutcome::WrongName(_)
+    ));
 }
 
 /// Changes the parameters of a certificate.
 type Form = fn(&mut CertificateParams);
 
-/// The TLS library rejects such certificates without verifying them, and other clients accept them. They are no evidence against
-/// the server.
+/// The TLS library rejects such certificates without verifying them, and other clients accept them.
+/// They are no evidence against the server.
 #[tokio::test]
 async fn unsupported_forms_are_unverified_unless_another_ca_signed_them() {
     let critical = |params: &mut CertificateParams| {
-        let mut extension = CustomExtension::from_oid_content(&[2, 5, 29, 36], vec![0x30, 0x03, 0x80, 0x01, 0x00]);
+        let mut extension =
+            CustomExtension::from_oid_content(&[2, 5, 29, 36], vec![0x30, 0x03, 0x80, 0x01, 0x00]);
         extension.set_criticality(true);
         params.custom_extensions.push(extension);
     };
-    let signs = |params: &mut CertificateParams| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let any = |params: &mut CertificateParams| params.extended_key_usages.push(ExtendedKeyUsagePurpose::Any);
-    let forms: [(Form, &str); 3] = [(critical, "2.5.29.36"), (signs, "CA:TRUE"), (any, "anyExtendedKeyUsage")];
+    let signs =
+        |params: &mut CertificateParams| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let any = |params: &mut CertificateParams| {
+        params
+            .extended_key_usages
+            .push(ExtendedKeyUsagePurpose::Any)
+    };
+    let forms: [(Form, &str); 3] = [
+        (critical, "2.5.29.36"),
+        (signs, "CA:TRUE"),
+        (any, "anyExtendedKeyUsage"),
+    ];
     let ours = TestCa::new();
     let fixture = Fixture::with_ca(&ours).with_token("secret");
     for (set, what) in forms {
-        let server = Server::tls(ours.server_with(set).tls(), Behaviour::Answers(status(200))).await;
+        let server =
+            Server::tls(ours.server_with(set).tls(), Behaviour::Answers(status(200))).await;
         let outcome = fixture.outcome(server.endpoint).await;
-        let ProbeOutcome::Unverified { code: 200, reason: UnverifiedReason::Algorithm(named) } = &outcome else {
+        let ProbeOutcome::Unverified {
+            code: 200,
+            reason: UnverifiedReason::Algorithm(named),
+        } = &outcome
+        else {
             panic!("{what}: {outcome:?}")
         };
         assert!(named.contains(what), "{named}");
-        assert!(!server.requests()[0].contains("authorization"), "{what}: no token");
-        let other = Server::tls(TestCa::named("another").server_with(set).tls(), Behaviour::Answers(status(200))).await;
+        assert!(
+            !server.requests()[0].contains("authorization"),
+            "{what}: no token"
+        );
+        let other = Server::tls(
+            TestCa::named("another").server_with(set).tls(),
+            Behaviour::Answers(status(200)),
+        )
+        .await;
         let outcome = fixture.outcome(other.endpoint).await;
-        assert!(matches!(outcome, ProbeOutcome::Untrusted(_)), "{what}: {outcome:?}");
+        assert!(
+            matches!(outcome, ProbeOutcome::Untrusted(_)),
+            "{what}: {outcome:?}"
+        );
     }
 }
 
 /// The TLS library does not check the validity of the CA's certificates. Other clients do.
 #[tokio::test]
 async fn a_certificate_of_an_expired_ca_counts_as_expired() {
-    let (old, new) = (TestCa::of_years("kubernetes", Years(2010, 2020)), TestCa::new());
+    let (old, new) = (
+        TestCa::of_years("kubernetes", Years(2010, 2020)),
+        TestCa::new(),
+    );
     let mut fixture = Fixture::without_ca().with_token("secret");
     fixture.config.ca = Some(fixture.file("ca.crt", old.pem() + &new.pem()));
     for (ca, expired) in [(&old, true), (&new, false)] {
-        let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
-        assert_eq!(fixture.outcome(server.endpoint).await, ProbeOutcome::Status { code: 200, expired });
+        let server = Server::tls(
+            ca.server(&["kubernetes"], VALID).tls(),
+            Behaviour::Answers(status(200)),
+        )
+        .await;
+        assert_eq!(
+            fixture.outcome(server.endpoint).await,
+            ProbeOutcome::Status { code: 200, expired }
+        );
         assert_eq!(server.requests()[0].contains("authorization"), !expired);
     }
 }
@@ -174,29 +276,61 @@ async fn an_intermediate_without_a_valid_signature_is_untrusted() {
     let mut identity = theirs.server(&["kubernetes"], VALID);
     identity.chain[1] = ours.root();
     let server = Server::tls(identity.tls(), Behaviour::Answers(status(200))).await;
-    assert!(matches!(Fixture::with_ca(&ours).outcome(server.endpoint).await, ProbeOutcome::Untrusted(_)));
+    assert!(matches!(
+        Fixture::with_ca(&ours).outcome(server.endpoint).await,
+        ProbeOutcome::Untrusted(_)
+    ));
 }
 
 #[tokio::test]
 async fn a_certificate_for_another_name_is_the_wrong_name() {
     let ca = TestCa::new();
-    let server = Server::tls(ca.server(&["etcd"], VALID).tls(), Behaviour::Answers(status(200))).await;
-    let ProbeOutcome::WrongName(reason) = Fixture::with_ca(&ca).outcome(server.endpoint).await else { panic!("not the name") };
-    assert!(reason.contains("kubernetes") && reason.contains("etcd"), "{reason}");
+    let server = Server::tls(
+        ca.server(&["etcd"], VALID).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
+    let ProbeOutcome::WrongName(reason) = Fixture::with_ca(&ca).outcome(server.endpoint).await
+    else {
+        panic!("not the name")
+    };
+    assert!(
+        reason.contains("kubernetes") && reason.contains("etcd"),
+        "{reason}"
+    );
 }
 
 #[tokio::test]
 async fn a_request_may_override_the_server_name() {
     let ca = TestCa::new();
-    let server = Server::tls(ca.server(&["lb.example", "10.0.0.1"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let server = Server::tls(
+        ca.server(&["lb.example", "10.0.0.1"], VALID).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
     let mut fixture = Fixture::with_ca(&ca);
     let request = request(server.endpoint);
-    let named = ProbeRequest { server_name: Some("lb.example".to_owned()), ..request.clone() };
-    assert_eq!(fixture.prober().await.probe(named).await.outcome, answered(200));
-    let nonsense = ProbeRequest { server_name: Some("no name".to_owned()), ..request.clone() };
-    assert!(matches!(fixture.prober().await.probe(nonsense).await.outcome, ProbeOutcome::LocalError(_)));
+    let named = ProbeRequest {
+        server_name: Some("lb.example".to_owned()),
+        ..request.clone()
+    };
+    assert_eq!(
+        fixture.prober().await.probe(named).await.outcome,
+        answered(200)
+    );
+    let nonsense = ProbeRequest {
+        server_name: Some("no name".to_owned()),
+        ..request.clone()
+    };
+    assert!(matches!(
+        fixture.prober().await.probe(nonsense).await.outcome,
+        ProbeOutcome::LocalError(_)
+    ));
     fixture.config.server_name = "10.0.0.1".to_owned();
-    assert_eq!(fixture.prober().await.probe(request).await.outcome, answered(200));
+    assert_eq!(
+        fixture.prober().await.probe(request).await.outcome,
+        answered(200)
+    );
 }
 
 #[tokio::test]
@@ -204,10 +338,21 @@ async fn an_expired_certificate_still_answers_and_is_marked() {
     let ca = TestCa::new();
     let fixture = Fixture::with_ca(&ca);
     for years in [EXPIRED, NOT_YET_VALID] {
-        let server = Server::tls(ca.server(&["kubernetes"], years).tls(), Behaviour::Answers(status(200))).await;
+        let server = Server::tls(
+            ca.server(&["kubernetes"], years).tls(),
+            Behaviour::Answers(status(200)),
+        )
+        .await;
         let prober = fixture.prober().await;
-        assert_eq!(seen(&prober.probe(request(server.endpoint)).await), (true, expired(200)));
-        assert_eq!(seen(&prober.probe(request(server.endpoint)).await), (false, expired(200)), "on the kept connection as well");
+        assert_eq!(
+            seen(&prober.probe(request(server.endpoint)).await),
+            (true, expired(200))
+        );
+        assert_eq!(
+            seen(&prober.probe(request(server.endpoint)).await),
+            (false, expired(200)),
+            "on the kept connection as well"
+        );
     }
 }
 
@@ -216,7 +361,12 @@ async fn an_expired_intermediate_is_marked_as_well() {
     let ca = TestCa::new();
     let fixture = Fixture::with_ca(&ca);
     let overlapping = Years(2024, 2036);
-    for (intermediate, own) in [(EXPIRED, overlapping), (overlapping, EXPIRED), (EXPIRED, EXPIRED), (NOT_YET_VALID, VALID)] {
+    for (intermediate, own) in [
+        (EXPIRED, overlapping),
+        (overlapping, EXPIRED),
+        (EXPIRED, EXPIRED),
+        (NOT_YET_VALID, VALID),
+    ] {
         let identity = ca.intermediate(intermediate).server(&["kubernetes"], own);
         let server = Server::tls(identity.tls(), Behaviour::Answers(status(200))).await;
         assert_eq!(fixture.outcome(server.endpoint).await, expired(200));
@@ -230,15 +380,33 @@ async fn an_expired_intermediate_is_marked_as_well() {
 async fn an_expired_certificate_is_rejected_for_any_other_error() {
     let (ours, theirs) = (TestCa::new(), TestCa::named("theirs"));
     let fixture = Fixture::with_ca(&ours);
-    let foreign = Server::tls(theirs.server(&["kubernetes"], EXPIRED).tls(), Behaviour::Answers(status(200))).await;
-    assert_eq!(fixture.outcome(foreign.endpoint).await, ProbeOutcome::Untrusted("not signed by the cluster's CA".to_owned()));
-    let misnamed = Server::tls(ours.server(&["etcd"], EXPIRED).tls(), Behaviour::Answers(status(200))).await;
-    assert!(matches!(fixture.outcome(misnamed.endpoint).await, ProbeOutcome::WrongName(_)));
+    let foreign = Server::tls(
+        theirs.server(&["kubernetes"], EXPIRED).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
+    assert_eq!(
+        fixture.outcome(foreign.endpoint).await,
+        ProbeOutcome::Untrusted("not signed by the cluster's CA".to_owned())
+    );
+    let misnamed = Server::tls(
+        ours.server(&["etcd"], EXPIRED).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
+    assert!(matches!(
+        fixture.outcome(misnamed.endpoint).await,
+        ProbeOutcome::WrongName(_)
+    ));
     let mut params = CertificateParams::new(vec!["kubernetes".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2025, 1, 1);
-    params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+    params
+        .extended_key_usages
+        .push(ExtendedKeyUsagePurpose::ClientAuth);
     let client = Server::tls(ours.sign(params).tls(), Behaviour::Answers(status(200))).await;
-    let ProbeOutcome::Untrusted(reason) = fixture.outcome(client.endpoint).await else { panic!("a client's certificate") };
+    let ProbeOutcome::Untrusted(reason) = fixture.outcome(client.endpoint).await else {
+        panic!("a client's certificate")
+    };
     assert!(!reason.contains("expired"), "{reason}");
 }
 
@@ -246,9 +414,17 @@ async fn an_expired_certificate_is_rejected_for_any_other_error() {
 async fn without_a_ca_any_certificate_is_accepted_and_its_expiry_reported() {
     let other = TestCa::new();
     let fixture = Fixture::without_ca();
-    let server = Server::tls(other.server(&["whatever"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let server = Server::tls(
+        other.server(&["whatever"], VALID).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
     assert_eq!(fixture.outcome(server.endpoint).await, answered(200));
-    let server = Server::tls(other.server(&["whatever"], EXPIRED).tls(), Behaviour::Answers(status(200))).await;
+    let server = Server::tls(
+        other.server(&["whatever"], EXPIRED).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
     assert_eq!(fixture.outcome(server.endpoint).await, expired(200));
     assert!(!fixture.trust().await.unwrap().has_ca());
 }
@@ -257,44 +433,98 @@ async fn without_a_ca_any_certificate_is_accepted_and_its_expiry_reported() {
 async fn other_protocols_inside_tls_are_not_http() {
     let ca = TestCa::new();
     let fixture = Fixture::with_ca(&ca);
-    let bytes: [&[u8]; 3] = [b"\0\0\x12\x04\0\0\0\0\0\0\x03\0\0\0\x64", b"SSH-2.0-OpenSSH_9.2\r\n", &[0; 64]];
+    let bytes: [&[u8]; 3] = [
+        b"\0\0\x12\x04\0\0\0\0\0\0\x03\0\0\0\x64",
+        b"SSH-2.0-OpenSSH_9.2\r\n",
+        &[0; 64],
+    ];
     for bytes in bytes {
-        let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Sends(bytes.to_vec())).await;
-        assert_eq!(fixture.outcome(server.endpoint).await, ProbeOutcome::NotHttp, "{bytes:?}");
+        let server = Server::tls(
+            ca.server(&["kubernetes"], VALID).tls(),
+            Behaviour::Sends(bytes.to_vec()),
+        )
+        .await;
+        assert_eq!(
+            fixture.outcome(server.endpoint).await,
+            ProbeOutcome::NotHttp,
+            "{bytes:?}"
+        );
     }
-    let garbled = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers("what?\r\n\r\n".into())).await;
-    assert_eq!(fixture.outcome(garbled.endpoint).await, ProbeOutcome::NotHttp);
+    let garbled = Server::tls(
+        ca.server(&["kubernetes"], VALID).tls(),
+        Behaviour::Answers("what?\r\n\r\n".into()),
+    )
+    .await;
+    assert_eq!(
+        fixture.outcome(garbled.endpoint).await,
+        ProbeOutcome::NotHttp
+    );
 }
 
 #[tokio::test]
 async fn a_close_instead_of_an_answer_is_a_refusal() {
     let ca = TestCa::new();
-    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::ClosesAfterRequest).await;
-    assert_eq!(Fixture::with_ca(&ca).outcome(server.endpoint).await, ProbeOutcome::Refused);
+    let server = Server::tls(
+        ca.server(&["kubernetes"], VALID).tls(),
+        Behaviour::ClosesAfterRequest,
+    )
+    .await;
+    assert_eq!(
+        Fixture::with_ca(&ca).outcome(server.endpoint).await,
+        ProbeOutcome::Refused
+    );
 }
 
 #[tokio::test]
 async fn an_endless_head_is_not_http_and_an_endless_body_is_ignored() {
     let ca = TestCa::new();
     let fixture = Fixture::with_ca(&ca);
-    let head = Behaviour::AnswersEndlessly("HTTP/1.1 200 OK\r\n".into(), "X-More: of the same\r\n".repeat(50));
+    let head = Behaviour::AnswersEndlessly(
+        "HTTP/1.1 200 OK\r\n".into(),
+        "X-More: of the same\r\n".repeat(50),
+    );
     let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), head).await;
-    assert_eq!(fixture.outcome(server.endpoint).await, ProbeOutcome::NotHttp);
-    let body = Behaviour::AnswersEndlessly("HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n".into(), "more ".repeat(1000));
+    assert_eq!(
+        fixture.outcome(server.endpoint).await,
+        ProbeOutcome::NotHttp
+    );
+    let body = Behaviour::AnswersEndlessly(
+        "HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n".into(),
+        "more ".repeat(1000),
+    );
     let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), body).await;
     let prober = fixture.prober().await;
-    assert_eq!(seen(&prober.probe(request(server.endpoint)).await), (true, answered(200)));
-    assert_eq!(seen(&prober.probe(request(server.endpoint)).await), (true, answered(200)), "the connection was not kept");
+    assert_eq!(
+        seen(&prober.probe(request(server.endpoint)).await),
+        (true, answered(200))
+    );
+    assert_eq!(
+        seen(&prober.probe(request(server.endpoint)).await),
+        (true, answered(200)),
+        "the connection was not kept"
+    );
 }
 
 #[tokio::test]
 async fn endless_interim_responses_end_with_the_timeout() {
     let ca = TestCa::new();
-    let interim = Behaviour::AnswersEndlessly(String::new(), "HTTP/1.1 102 Processing\r\n\r\n".into());
+    let interim =
+        Behaviour::AnswersEndlessly(String::new(), "HTTP/1.1 102 Processing\r\n\r\n".into());
     let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), interim).await;
     let begun = Instant::now();
-    let probed = Fixture::with_ca(&ca).prober().await.probe(short_request(server.endpoint)).await;
-    assert!(matches!(probed.outcome, ProbeOutcome::AnswerTimedOut | ProbeOutcome::NotHttp), "{:?}", probed.outcome);
+    let probed = Fixture::with_ca(&ca)
+        .prober()
+        .await
+        .probe(short_request(server.endpoint))
+        .await;
+    assert!(
+        matches!(
+            probed.outcome,
+            ProbeOutcome::AnswerTimedOut | ProbeOutcome::NotHttp
+        ),
+        "{:?}",
+        probed.outcome
+    );
     assert!(begun.elapsed() < allowed(SHORT_TIMEOUT + Duration::from_secs(1)));
 }
 
@@ -305,23 +535,52 @@ async fn random_bytes_neither_block_a_probe_nor_count_as_an_answer() {
     let mut tries = tokio::task::JoinSet::new();
     for seed in 0..60 {
         let mut random = rand::rngs::StdRng::seed_from_u64(seed);
-        let mut bytes: Vec<u8> = (0..random.random_range(1..400)).map(|_| random.random()).collect();
-        // Most begin as a TLS record does, to get beyond the first check. Half are sent through TLS.
+        let mut bytes: Vec<u8> = (0..random.random_range(1..400))
+            .map(|_| random.random())
+            .collect();
+        // Most begin as a TLS record does, to get beyond the first check. Half are sent through
+        // TLS.
         if seed % 4 != 0 {
             let length = u8::try_from(bytes.len() % 200).unwrap();
-            bytes.splice(0..0, [random.random_range(20..25), 3, 3, 0, length, random.random_range(0..25), 0, 0, length / 2]);
+            bytes.splice(
+                0..0,
+                [
+                    random.random_range(20..25),
+                    3,
+                    3,
+                    0,
+                    length,
+                    random.random_range(0..25),
+                    0,
+                    0,
+                    length / 2,
+                ],
+            );
         }
         let prober = fixture.prober().await;
         let tls = ca.server(&["kubernetes"], VALID).tls();
         tries.spawn(async move {
             let text = Behaviour::Sends(bytes);
-            let server = if seed % 2 == 0 { Server::plain(text).await } else { Server::tls(tls, text).await };
-            timeout(Duration::from_secs(10), prober.probe(short_request(server.endpoint))).await.expect("it ends").outcome
+            let server = if seed % 2 == 0 {
+                Server::plain(text).await
+            } else {
+                Server::tls(tls, text).await
+            };
+            timeout(
+                Duration::from_secs(10),
+                prober.probe(short_request(server.endpoint)),
+            )
+            .await
+            .expect("it ends")
+            .outcome
         });
     }
     for outcome in tries.join_all().await {
         assert!(
-            !matches!(outcome, ProbeOutcome::Status { .. } | ProbeOutcome::LocalError(_) | ProbeOutcome::Stale),
+            !matches!(
+                outcome,
+                ProbeOutcome::Status { .. } | ProbeOutcome::LocalError(_) | ProbeOutcome::Stale
+            ),
             "{outcome:?}"
         );
     }
@@ -330,15 +589,24 @@ async fn random_bytes_neither_block_a_probe_nor_count_as_an_answer() {
 /// When the next dial starts beside one that has not connected.
 const REDIAL_DELAY: Duration = Duration::from_millis(250);
 
-async fn dialled(script: impl IntoIterator<Item = ScriptedDial>) -> (ProbeOutcome, Option<Duration>, Duration) {
+async fn dialled(
+    script: impl IntoIterator<Item = ScriptedDial>,
+) -> (ProbeOutcome, Option<Duration>, Duration) {
     let ca = TestCa::new();
-    let server = Server::tls(ca.server(&["kubernetes"], VALID).tls(), Behaviour::Answers(status(200))).await;
+    let server = Server::tls(
+        ca.server(&["kubernetes"], VALID).tls(),
+        Behaviour::Answers(status(200)),
+    )
+    .await;
     let fixture = Fixture::with_ca(&ca);
     fixture.net.script.lock().unwrap().extend(script);
     let prober = fixture.prober().await;
     let begun = Instant::now();
     let probed = prober
-        .probe(ProbeRequest { limits: ProbeLimits::of(policy::MAX_DIALS_PER_PROBE * REDIAL_DELAY), ..request(server.endpoint) })
+        .probe(ProbeRequest {
+            limits: ProbeLimits::of(policy::MAX_DIALS_PER_PROBE * REDIAL_DELAY),
+            ..request(server.endpoint)
+        })
         .await;
     (probed.outcome, probed.rtt, begun.elapsed())
 }
@@ -348,18 +616,35 @@ async fn a_second_dial_makes_up_for_a_lost_syn() {
     let (outcome, rtt, took) = dialled([ScriptedDial::Hangs, ScriptedDial::Connects]).await;
     assert_eq!(outcome, answered(200));
     assert!(took >= REDIAL_DELAY);
-    assert!(rtt.unwrap() < REDIAL_DELAY, "{rtt:?} is measured from the start of the second dial");
+    assert!(
+        rtt.unwrap() < REDIAL_DELAY,
+        "{rtt:?} is measured from the start of the second dial"
+    );
 }
 
 #[tokio::test]
 async fn a_probe_that_times_out_dials_three_times() {
     let fixture = Fixture::with_ca(&TestCa::new());
-    fixture.net.script.lock().unwrap().extend((0..10).map(|_| ScriptedDial::Hangs));
+    fixture
+        .net
+        .script
+        .lock()
+        .unwrap()
+        .extend((0..10).map(|_| ScriptedDial::Hangs));
     let prober = fixture.prober().await;
     tokio::time::pause();
     let limits = ProbeLimits::of(policy::MAX_DIALS_PER_PROBE * REDIAL_DELAY);
     let endpoint = std::net::SocketAddr::from(([127, 0, 0, 1], 1)).into();
-    assert_eq!(prober.probe(ProbeRequest { limits, ..request(endpoint) }).await.outcome, ProbeOutcome::DialTimedOut);
+    assert_eq!(
+        prober
+            .probe(ProbeRequest {
+                limits,
+                ..request(endpoint)
+            })
+            .await
+            .outcome,
+        ProbeOutcome::DialTimedOut
+    );
     assert_eq!(10 - fixture.net.script.lock().unwrap().len(), 3);
 }
 
@@ -374,15 +659,27 @@ async fn the_first_dial_may_still_win() {
 #[tokio::test]
 async fn a_dial_that_fails_does_not_end_the_other_one() {
     let refused = |after| ScriptedDial::Fails(Duration::from_millis(after), Errno::CONNREFUSED);
-    let second_fails = dialled([ScriptedDial::ConnectsAfter(Duration::from_millis(350)), refused(0)]).await;
-    let first_fails = dialled([refused(400), ScriptedDial::ConnectsAfter(Duration::from_millis(200))]).await;
+    let second_fails = dialled([
+        ScriptedDial::ConnectsAfter(Duration::from_millis(350)),
+        refused(0),
+    ])
+    .await;
+    let first_fails = dialled([
+        refused(400),
+        ScriptedDial::ConnectsAfter(Duration::from_millis(200)),
+    ])
+    .await;
     let both_fail = dialled([refused(300), refused(100)]).await;
-    assert_eq!((second_fails.0, first_fails.0, both_fail.0), (answered(200), answered(200), ProbeOutcome::Refused));
+    assert_eq!(
+        (second_fails.0, first_fails.0, both_fail.0),
+        (answered(200), answered(200), ProbeOutcome::Refused)
+    );
 }
 
 #[tokio::test]
 async fn a_dial_that_is_refused_early_is_not_repeated() {
-    let (outcome, rtt, took) = dialled([ScriptedDial::Fails(Duration::ZERO, Errno::CONNREFUSED)]).await;
+    let (outcome, rtt, took) =
+        dialled([ScriptedDial::Fails(Duration::ZERO, Errno::CONNREFUSED)]).await;
     assert_eq!((outcome, rtt), (ProbeOutcome::Refused, None));
     assert!(took < allowed(REDIAL_DELAY));
 }

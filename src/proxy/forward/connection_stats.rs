@@ -1,4 +1,5 @@
-//! The statistics of one established connection, and the proxy's requests to the task that forwards the connection.
+//! The statistics of one established connection, and the proxy's requests to the task that forwards
+//! the connection.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,8 +13,8 @@ use crate::engine::liveness::AckHistory;
 use crate::mutex::Mutex;
 use crate::world::{Clock, Stream};
 
-/// Shared between [`forward`](super::forward), which updates the counts and handles the requests, and the proxy, which
-/// reads the counts and makes the requests.
+/// Shared between [`forward`](super::forward), which updates the counts and handles the requests,
+/// and the proxy, which reads the counts and makes the requests.
 #[derive(Debug)]
 pub struct ConnectionStats {
     clock: Clock,
@@ -21,9 +22,11 @@ pub struct ConnectionStats {
     to_client: AtomicU64,
     last_from_upstream: AtomicU64,
     last_to_upstream: AtomicU64,
-    /// When the oldest unanswered bytes of the client were forwarded; 0 if the upstream has sent something since.
+    /// When the oldest unanswered bytes of the client were forwarded; 0 if the upstream has sent
+    /// something since.
     unanswered_since: AtomicU64,
-    /// [`ConnectionStats::newly_unanswered`] has returned true since the upstream last sent something.
+    /// [`ConnectionStats::newly_unanswered`] has returned true since the upstream last sent
+    /// something.
     is_unanswered_reported: AtomicBool,
     acks: Mutex<Option<AckHistory>>,
     is_ack_check_requested: AtomicBool,
@@ -54,13 +57,16 @@ impl ConnectionStats {
         self.to_upstream.fetch_add(bytes as u64, Ordering::Relaxed);
         let now = self.clock.now().as_nanos();
         self.last_to_upstream.store(now, Ordering::Relaxed);
-        let _ = self.unanswered_since.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
+        let _ =
+            self.unanswered_since
+                .compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
     }
 
     /// Counts bytes that were read from the upstream's socket just now.
     pub(crate) fn count_to_client(&self, bytes: usize) {
         self.to_client.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.last_from_upstream.store(self.clock.now().as_nanos(), Ordering::Relaxed);
+        self.last_from_upstream
+            .store(self.clock.now().as_nanos(), Ordering::Relaxed);
         self.unanswered_since.store(0, Ordering::Relaxed);
         self.is_unanswered_reported.store(false, Ordering::Relaxed);
     }
@@ -78,26 +84,33 @@ impl ConnectionStats {
         Moment::from_nanos(self.last_from_upstream.load(Ordering::Relaxed))
     }
 
-    /// Since when the client has been waiting for an answer; [`None`] if the upstream was the last to send.
+    /// Since when the client has been waiting for an answer; [`None`] if the upstream was the last
+    /// to send.
     pub(crate) fn unanswered_since(&self) -> Option<Moment> {
-        Some(self.unanswered_since.load(Ordering::Relaxed)).filter(|since| *since != 0).map(Moment::from_nanos)
+        Some(self.unanswered_since.load(Ordering::Relaxed))
+            .filter(|since| *since != 0)
+            .map(Moment::from_nanos)
     }
 
-    /// Whether the upstream's kernel has acked all bytes of the client, according to a check that was made after the last write.
+    /// Whether the upstream's kernel has acked all bytes of the client, according to a check that
+    /// was made after the last write.
     pub(crate) fn is_acknowledged(&self) -> bool {
         let last_sent = Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed));
-        self.acks().is_some_and(|acks| acks.observed_at() > last_sent && acks.has_acknowledged_all())
+        self.acks()
+            .is_some_and(|acks| acks.observed_at() > last_sent && acks.has_acknowledged_all())
     }
 
-    /// Whether the client has continued to send for at least `after` without an answer. Returns true only once for each such
-    /// silence.
+    /// Whether the client has continued to send for at least `after` without an answer. Returns
+    /// true only once for each such silence.
     pub(crate) fn newly_unanswered(&self, after: Duration) -> bool {
         let last = Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed));
-        self.unanswered_since().is_some_and(|since| last.since(since) >= after)
+        self.unanswered_since()
+            .is_some_and(|since| last.since(since) >= after)
             && !self.is_unanswered_reported.swap(true, Ordering::Relaxed)
     }
 
-    /// Requests a check of the upstream's acks, which costs a system call. The result appears in [`ConnectionStats::acks`].
+    /// Requests a check of the upstream's acks, which costs a system call. The result appears in
+    /// [`ConnectionStats::acks`].
     pub(crate) fn request_ack_check(&self) {
         self.is_ack_check_requested.store(true, Ordering::Relaxed);
         self.requests.notify_one();
@@ -108,14 +121,15 @@ impl ConnectionStats {
         *self.acks.lock()
     }
 
-    /// Requests a reset of both ends. [`None`] means that the upstream is not the reason. Only the first
-    /// request counts.
+    /// Requests a reset of both ends. [`None`] means that the upstream is not the reason. Only the
+    /// first request counts.
     pub fn request_reset(&self, reason: Option<ResetReason>) {
         let _ = self.reset.set(reason);
         self.requests.notify_one();
     }
 
-    /// The reason given to [`ConnectionStats::request_reset`]; the outer [`None`] if no reset was requested.
+    /// The reason given to [`ConnectionStats::request_reset`]; the outer [`None`] if no reset was
+    /// requested.
     pub(crate) fn reset_reason(&self) -> Option<Option<ResetReason>> {
         self.reset.get().copied()
     }
@@ -131,7 +145,8 @@ impl ConnectionStats {
         self.requests.notified().await;
     }
 
-    /// For [`forward`](super::forward): reads the upstream's acks from the kernel, if a check was requested.
+    /// For [`forward`](super::forward): reads the upstream's acks from the kernel, if a check was
+    /// requested.
     pub(crate) fn check_acks_if_requested(&self, upstream: &dyn Stream) {
         if self.is_ack_check_requested.swap(false, Ordering::Relaxed)
             && let Some(state) = upstream.ack_state()

@@ -41,13 +41,14 @@ pub(super) struct Ends<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Direction {
     pub(super) state: State,
-    /// Grows with each large read, up to twice the threshold, and shrinks by a [`CHUNK`] with each small read. A watch that
-    /// follows a large list therefore returns to copying after 17 events at most.
+    /// Grows with each large read, up to twice the threshold, and shrinks by a [`CHUNK`] with each
+    /// small read. A watch that follows a large list therefore returns to copying after 17 events
+    /// at most.
     bulk_bytes: usize,
 }
 
-/// Nothing is read while bytes wait for the sink. That keeps the bytes in order when the path changes, and passes back-pressure
-/// on.
+/// Nothing is read while bytes wait for the sink. That keeps the bytes in order when the path
+/// changes, and passes back-pressure on.
 #[derive(Debug, Default)]
 pub(super) enum State {
     #[default]
@@ -60,15 +61,25 @@ pub(super) enum State {
 }
 
 impl Direction {
-    /// Forwards until the direction has ended or has to wait. `reverse` says how the other direction has ended, if it has.
-    pub(super) fn advance(&mut self, cx: &mut Context<'_>, ends: &mut Ends<'_>, reverse: Option<DirectionEnd>) {
+    /// Forwards until the direction has ended or has to wait. `reverse` says how the other
+    /// direction has ended, if it has.
+    pub(super) fn advance(
+        &mut self,
+        cx: &mut Context<'_>,
+        ends: &mut Ends<'_>,
+        reverse: Option<DirectionEnd>,
+    ) {
         while let Poll::Ready(next) = self.poll_next_state(cx, ends, reverse) {
             self.state = next.unwrap_or_else(State::Ended);
         }
     }
 
     pub(super) fn end(&self) -> Option<DirectionEnd> {
-        if let State::Ended(end) = self.state { Some(end) } else { None }
+        if let State::Ended(end) = self.state {
+            Some(end)
+        } else {
+            None
+        }
     }
 
     /// Whether the direction waits for its sink.
@@ -97,7 +108,8 @@ impl Direction {
             State::Splicing(pipe) => {
                 while let Some(sink) = socket_of(ends.sink).filter(|_| !pipe.is_empty()) {
                     let count = ends.count_written(ready!(pipe.poll_drain(cx, sink)))?;
-                    // tokio's budget counts calls. Charging the budget for bytes lets other connections run after about 2 MiB.
+                    // tokio's budget counts calls. Charging the budget for bytes lets other
+                    // connections run after about 2 MiB.
                     for _ in 0..count / CHUNK {
                         ready!(poll_proceed(cx)).made_progress();
                     }
@@ -105,13 +117,17 @@ impl Direction {
                 State::Reading
             }
             State::Closing => State::Ended(match reverse {
-                // The kernel reports an error only once. If a write received the error, reads see an end of stream that was never
-                // sent. After a real end of stream, the error is a broken pipe.
-                Some(DirectionEnd::WriteFailed(error)) if error != io::ErrorKind::BrokenPipe => DirectionEnd::ReadFailed,
+                // The kernel reports an error only once. If a write received the error, reads see
+                // an end of stream that was never sent. After a real end of stream, the error is a
+                // broken pipe.
+                Some(DirectionEnd::WriteFailed(error)) if error != io::ErrorKind::BrokenPipe => {
+                    DirectionEnd::ReadFailed
+                }
                 // No shutdown is needed, because the caller closes both streams next.
                 Some(DirectionEnd::Complete) => DirectionEnd::Complete,
                 _ => {
-                    // An error means that the sink is gone. For this direction that is as good as closed.
+                    // An error means that the sink is gone. For this direction that is as good as
+                    // closed.
                     let _ = ready!(Pin::new(&mut *ends.sink).poll_shutdown(cx));
                     DirectionEnd::Complete
                 }
@@ -121,23 +137,36 @@ impl Direction {
     }
 
     /// Moves bytes from the source into a pipe. [`None`] if the caller has to copy instead.
-    fn poll_splice(&mut self, cx: &mut Context<'_>, ends: &Ends<'_>) -> Poll<Result<Option<Pipe>, DirectionEnd>> {
+    fn poll_splice(
+        &mut self,
+        cx: &mut Context<'_>,
+        ends: &Ends<'_>,
+    ) -> Poll<Result<Option<Pipe>, DirectionEnd>> {
         if self.bulk_bytes < SPLICE_THRESHOLD {
             return Poll::Ready(Ok(None));
         }
-        let Some(source) = socket_of(ends.sink).and(socket_of(ends.source)) else { return Poll::Ready(Ok(None)) };
-        let pipe = ready!(ends.pipes.poll_fill(cx, source)).map_err(|_| DirectionEnd::ReadFailed)?;
+        let Some(source) = socket_of(ends.sink).and(socket_of(ends.source)) else {
+            return Poll::Ready(Ok(None));
+        };
+        let pipe =
+            ready!(ends.pipes.poll_fill(cx, source)).map_err(|_| DirectionEnd::ReadFailed)?;
         Poll::Ready(Ok(pipe.inspect(|pipe| self.count_read(ends, pipe.len()))))
     }
 
     /// Reads one chunk, and writes as much of it as the sink accepts at once.
-    fn poll_copy(&mut self, cx: &mut Context<'_>, ends: &mut Ends<'_>) -> Poll<Result<State, DirectionEnd>> {
+    fn poll_copy(
+        &mut self,
+        cx: &mut Context<'_>,
+        ends: &mut Ends<'_>,
+    ) -> Poll<Result<State, DirectionEnd>> {
         let mut space = [const { MaybeUninit::uninit() }; CHUNK];
         let mut chunk = ReadBuf::uninit(&mut space);
-        ready!(Pin::new(&mut *ends.source).poll_read(cx, &mut chunk)).map_err(|_| DirectionEnd::ReadFailed)?;
+        ready!(Pin::new(&mut *ends.source).poll_read(cx, &mut chunk))
+            .map_err(|_| DirectionEnd::ReadFailed)?;
         let bytes = chunk.filled();
         if bytes.is_empty() {
-            // Counts the FIN as a write: after a half-close, the client waits for the upstream as it does after a request.
+            // Counts the FIN as a write: after a half-close, the client waits for the upstream as
+            // it does after a request.
             (ends.written)(0);
             return Poll::Ready(Ok(State::Closing));
         }
@@ -146,7 +175,11 @@ impl Direction {
             Poll::Ready(count) => bytes.get(count..).unwrap_or_default(),
             Poll::Pending => bytes,
         };
-        Poll::Ready(Ok(if left.is_empty() { State::Reading } else { State::Writing(left.to_vec()) }))
+        Poll::Ready(Ok(if left.is_empty() {
+            State::Reading
+        } else {
+            State::Writing(left.to_vec())
+        }))
     }
 
     fn count_read(&mut self, ends: &Ends<'_>, bytes: usize) {
@@ -159,8 +192,14 @@ impl Direction {
 }
 
 impl Ends<'_> {
-    fn poll_write(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize, DirectionEnd>> {
-        Pin::new(&mut *self.sink).poll_write(cx, bytes).map(|result| self.count_written(result))
+    fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<Result<usize, DirectionEnd>> {
+        Pin::new(&mut *self.sink)
+            .poll_write(cx, bytes)
+            .map(|result| self.count_written(result))
     }
 
     fn count_written(&self, result: io::Result<usize>) -> Result<usize, DirectionEnd> {

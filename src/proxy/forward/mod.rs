@@ -7,12 +7,13 @@
 //! | copy: reads to the stack and writes from there | small messages, and whenever no pipe is free | at most 16 KiB |
 //! | `splice`: moves pages through a pipe in the kernel | large transfers between sockets | a pipe of the [`PipePool`] |
 //!
-//! An idle connection owns neither a buffer nor a pipe. Thousands of idle watches therefore cost little more than their sockets,
-//! unlike with `tokio::io::copy_bidirectional`. docs/decisions/0010-data-path.md has the alternatives.
+//! An idle connection owns neither a buffer nor a pipe. Thousands of idle watches therefore cost
+//! little more than their sockets, unlike with `tokio::io::copy_bidirectional`.
+//! docs/decisions/0010-data-path.md has the alternatives.
 //!
-//! An end of stream is forwarded as a half-close, a reset as a reset. If *writing* fails, the other direction continues for as
-//! long as that direction makes progress: a server may answer and close without reading the whole request, and its answer is then
-//! still on its way.
+//! An end of stream is forwarded as a half-close, a reset as a reset. If *writing* fails, the other
+//! direction continues for as long as that direction makes progress: a server may answer and close
+//! without reading the whole request, and its answer is then still on its way.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -44,8 +45,9 @@ pub enum ForwardResult {
     Reset,
 }
 
-/// Copies bytes in both directions until both ends have closed, one has failed, or [`ConnectionStats::request_reset`] was called.
-/// Counts the bytes in `stats`, and carries out the requests that arrive there.
+/// Copies bytes in both directions until both ends have closed, one has failed, or
+/// [`ConnectionStats::request_reset`] was called. Counts the bytes in `stats`, and carries out the
+/// requests that arrive there.
 pub fn forward(
     client: Box<dyn Stream>,
     upstream: Box<dyn Stream>,
@@ -75,16 +77,40 @@ async fn forward_with(
         }
         let (client, upstream) = (&mut *client, &mut *upstream);
         let written = &|bytes| stats.count_to_upstream(bytes);
-        to_upstream.advance(cx, &mut Ends { source: client, sink: upstream, pipes, read: &|_| {}, written }, to_client.end());
+        to_upstream.advance(
+            cx,
+            &mut Ends {
+                source: client,
+                sink: upstream,
+                pipes,
+                read: &|_| {},
+                written,
+            },
+            to_client.end(),
+        );
         let read = &|bytes| stats.count_to_client(bytes);
-        to_client.advance(cx, &mut Ends { source: upstream, sink: client, pipes, read, written: &|_| {} }, to_upstream.end());
-        // A write that is pending because the task's budget is used up is not blocked: the task is woken again at once.
-        let has_stopped = |direction: &Direction| direction.end().is_some() || direction.is_blocked() && has_budget_remaining();
+        to_client.advance(
+            cx,
+            &mut Ends {
+                source: upstream,
+                sink: client,
+                pipes,
+                read,
+                written: &|_| {},
+            },
+            to_upstream.end(),
+        );
+        // A write that is pending because the task's budget is used up is not blocked: the task is
+        // woken again at once.
+        let has_stopped = |direction: &Direction| {
+            direction.end().is_some() || direction.is_blocked() && has_budget_remaining()
+        };
         Poll::Ready(match (to_upstream.end(), to_client.end()) {
             (Some(Complete), Some(Complete)) => ForwardResult::Closed,
             (Some(ReadFailed), _) => ForwardResult::ClientFailed,
             (_, Some(ReadFailed)) => ForwardResult::UpstreamFailed,
-            // After a failed write, the other direction first delivers what the failed end has sent.
+            // After a failed write, the other direction first delivers what the failed end has
+            // sent.
             (_, Some(WriteFailed(_))) if has_stopped(&to_upstream) => ForwardResult::ClientFailed,
             (Some(WriteFailed(_)), _) if has_stopped(&to_client) => ForwardResult::UpstreamFailed,
             _ => return Poll::Pending,

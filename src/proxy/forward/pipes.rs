@@ -1,6 +1,7 @@
 //! The pipes through which `splice` moves bytes from one socket to another.
 //!
-//! A connection holds a pipe only while bytes are in it. Forwarding never waits for a pipe: without a pipe, the bytes are copied.
+//! A connection holds a pipe only while bytes are in it. Forwarding never waits for a pipe: without
+//! a pipe, the bytes are copied.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,16 +14,17 @@ use tokio::net::TcpStream;
 
 use crate::mutex::Mutex;
 
-/// The capacity that is requested for each pipe. The kernel grants 64 MiB to each user by default (`fs.pipe-user-pages-soft`).
+/// The capacity that is requested for each pipe. The kernel grants 64 MiB to each user by default
+/// (`fs.pipe-user-pages-soft`).
 const PIPE_SIZE: usize = 256 * 1024;
-/// Maximum number of bytes for one `splice` into a pipe. A pipe can hold more than [`PIPE_SIZE`], because the kernel counts each
-/// buffer as one page, whatever its length.
+/// Maximum number of bytes for one `splice` into a pipe. A pipe can hold more than [`PIPE_SIZE`],
+/// because the kernel counts each buffer as one page, whatever its length.
 const MAX_PIPE_BYTES: usize = 1024 * 1024;
 /// Empty pipes that stay open for the next transfer.
 const MAX_IDLE: usize = 4;
 
-/// One pool for the process, because the limit of descriptors applies to the process. The pool lends nothing before
-/// [`PipePool::set_limit`].
+/// One pool for the process, because the limit of descriptors applies to the process. The pool
+/// lends nothing before [`PipePool::set_limit`].
 pub(crate) static PIPES: PipePool = PipePool::new();
 
 /// A bounded number of pipes, which are created when they are needed.
@@ -63,7 +65,14 @@ pub(super) struct Pipe {
 
 impl PipePool {
     pub(super) const fn new() -> PipePool {
-        PipePool(Mutex::new(Pool { idle: Vec::new(), stats: PipeStats { limit: 0, in_use: 0, spliced_bytes: 0 } }))
+        PipePool(Mutex::new(Pool {
+            idle: Vec::new(),
+            stats: PipeStats {
+                limit: 0,
+                in_use: 0,
+                spliced_bytes: 0,
+            },
+        }))
     }
 
     /// Sets the maximum number of pipes. Each pipe takes two file descriptors.
@@ -77,13 +86,21 @@ impl PipePool {
         self.0.lock().stats
     }
 
-    /// Waits for bytes from `source`, and returns them in a pipe. [`None`] if there is no pipe, or `splice` moved nothing: a read
-    /// then finds out whether the stream has ended.
-    pub(super) fn poll_fill(&'static self, cx: &mut Context<'_>, source: &TcpStream) -> Poll<io::Result<Option<Pipe>>> {
+    /// Waits for bytes from `source`, and returns them in a pipe. [`None`] if there is no pipe, or
+    /// `splice` moved nothing: a read then finds out whether the stream has ended.
+    pub(super) fn poll_fill(
+        &'static self,
+        cx: &mut Context<'_>,
+        source: &TcpStream,
+    ) -> Poll<io::Result<Option<Pipe>>> {
         loop {
             ready!(source.poll_read_ready(cx))?;
-            let Some(mut pipe) = self.take() else { return Poll::Ready(Ok(None)) };
-            match source.try_io(Interest::READABLE, || move_bytes(source, &pipe.descriptors()?.writer, MAX_PIPE_BYTES)) {
+            let Some(mut pipe) = self.take() else {
+                return Poll::Ready(Ok(None));
+            };
+            match source.try_io(Interest::READABLE, || {
+                move_bytes(source, &pipe.descriptors()?.writer, MAX_PIPE_BYTES)
+            }) {
                 Ok(count) => {
                     pipe.len = count;
                     self.0.lock().stats.spliced_bytes += count as u64;
@@ -91,8 +108,8 @@ impl PipePool {
                 }
                 Err(error) => match Errno::from_io_error(&error) {
                     _ if error.kind() == io::ErrorKind::WouldBlock => {}
-                    // A sandbox or a seccomp filter forbids `splice`. With a limit of 0, the next turn of the loop falls back to
-                    // copying.
+                    // A sandbox or a seccomp filter forbids `splice`. With a limit of 0, the next
+                    // turn of the loop falls back to copying.
                     Some(Errno::INVAL | Errno::NOSYS | Errno::PERM) => {
                         tracing::warn!(%error, "the kernel refuses splice: large transfers are copied, which takes more CPU");
                         self.set_limit(0);
@@ -115,7 +132,11 @@ impl PipePool {
             Some(Descriptors { reader, writer })
         })?;
         pool.stats.in_use += 1;
-        Some(Pipe { pool: self, descriptors: Some(descriptors), len: 0 })
+        Some(Pipe {
+            pool: self,
+            descriptors: Some(descriptors),
+            len: 0,
+        })
     }
 }
 
@@ -129,10 +150,16 @@ impl Pipe {
     }
 
     /// Moves some of the bytes to `sink`, and returns their number.
-    pub(super) fn poll_drain(&mut self, cx: &mut Context<'_>, sink: &TcpStream) -> Poll<io::Result<usize>> {
+    pub(super) fn poll_drain(
+        &mut self,
+        cx: &mut Context<'_>,
+        sink: &TcpStream,
+    ) -> Poll<io::Result<usize>> {
         loop {
             ready!(sink.poll_write_ready(cx))?;
-            match sink.try_io(Interest::WRITABLE, || move_bytes(&self.descriptors()?.reader, sink, self.len)) {
+            match sink.try_io(Interest::WRITABLE, || {
+                move_bytes(&self.descriptors()?.reader, sink, self.len)
+            }) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => return Poll::Ready(result.inspect(|count| self.len -= count)),
             }
@@ -156,5 +183,7 @@ impl Drop for Pipe {
 }
 
 fn move_bytes(from: impl AsFd, to: impl AsFd, max_bytes: usize) -> io::Result<usize> {
-    Ok(rustix::io::retry_on_intr(|| splice(&from, None, &to, None, max_bytes, SpliceFlags::NONBLOCK))?)
+    Ok(rustix::io::retry_on_intr(|| {
+        splice(&from, None, &to, None, max_bytes, SpliceFlags::NONBLOCK)
+    })?)
 }

@@ -7,12 +7,20 @@ use super::*;
 use crate::engine::Event;
 
 fn connections(all: &[(u16, u32)]) -> Event {
-    Event::Connections(all.iter().map(|(port, open)| (endpoint(*port), *open)).collect())
+    Event::Connections(
+        all.iter()
+            .map(|(port, open)| (endpoint(*port), *open))
+            .collect(),
+    )
 }
 
 /// The numbers that the engine has received since the last call.
 fn numbers(fixture: &mut Fixture) -> Vec<Event> {
-    fixture.all_events().into_iter().filter(|event| !matches!(event, Event::Traffic { .. })).collect()
+    fixture
+        .all_events()
+        .into_iter()
+        .filter(|event| !matches!(event, Event::Traffic { .. }))
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -21,7 +29,11 @@ async fn the_engine_learns_of_changed_numbers_and_of_nothing_else() {
     let client = fixture.served_client().await;
     drop(fixture.served_client().await);
     sleep(ms(60_000)).await;
-    assert_eq!(numbers(&mut fixture), [connections(&[(1, 1)])], "neither short nor idle connections cause events");
+    assert_eq!(
+        numbers(&mut fixture),
+        [connections(&[(1, 1)])],
+        "neither short nor idle connections cause events"
+    );
     fixture.routing.send_replace(ready(&[2]));
     let _waiting = fixture.client_with_hello().await;
     sleep(ms(2)).await;
@@ -48,9 +60,16 @@ async fn a_thousand_connections_in_a_second_are_counted_twice() {
 #[tokio::test(start_paused = true)]
 async fn an_engine_that_was_busy_learns_the_last_numbers() {
     let mut fixture = Fixture::with_limits(&[(1, Answers), (2, Refuses)], 100, 1);
-    let mut served = vec![fixture.served_client().await, fixture.served_client().await, fixture.served_client().await];
+    let mut served = vec![
+        fixture.served_client().await,
+        fixture.served_client().await,
+        fixture.served_client().await,
+    ];
     fixture.routing.send_replace(ready(&[2]));
-    let mut waiting = vec![fixture.client_with_hello().await, fixture.client_with_hello().await];
+    let mut waiting = vec![
+        fixture.client_with_hello().await,
+        fixture.client_with_hello().await,
+    ];
     sleep(ms(2_000)).await;
     served.pop();
     waiting.pop();

@@ -26,7 +26,10 @@ async fn at_the_connection_limit_the_oldest_silent_client_is_evicted() {
     assert_eq!(begun.elapsed(), ms(0));
     silent[2].write_all(&hello()).await.expect("written");
     assert_eq!(read_answer(&mut silent[2]).await.expect("an answer"), 1);
-    assert_eq!(fixture.proxy.stats().rejections, [(RejectReason::Evicted, 2)].into());
+    assert_eq!(
+        fixture.proxy.stats().rejections,
+        [(RejectReason::Evicted, 2)].into()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -42,12 +45,21 @@ async fn an_incomplete_hello_or_another_protocol_does_not_prevent_eviction() {
         }
         fixture.net.set_behaviour(1, Answers);
         assert_eq!(fixture.served_client().await.1, 1);
-        assert_eq!(read_to_close(&mut first[0]).await, (vec![], StreamEnd::Reset));
-        assert_eq!(fixture.proxy.stats().rejections, [(RejectReason::Evicted, 1)].into());
+        assert_eq!(
+            read_to_close(&mut first[0]).await,
+            (vec![], StreamEnd::Reset)
+        );
+        assert_eq!(
+            fixture.proxy.stats().rejections,
+            [(RejectReason::Evicted, 1)].into()
+        );
         for client in &mut first[1..] {
             read_to_close(client).await;
         }
-        assert_eq!(fixture.clock.now().since(Moment::START).as_secs(), policy::CLIENT_HELLO_TIMEOUT.as_secs());
+        assert_eq!(
+            fixture.clock.now().since(Moment::START).as_secs(),
+            policy::CLIENT_HELLO_TIMEOUT.as_secs()
+        );
         assert_eq!(fixture.proxy.stats().rejections[&RejectReason::Silent], 2);
     }
 }
@@ -59,10 +71,16 @@ async fn a_client_of_another_protocol_is_not_evicted_once_it_is_answered() {
     client.write_all(b"GET").await.expect("written");
     client.read_exact(&mut [0; 3]).await.expect("the echo");
     let mut surplus = fixture.client_with_hello().await;
-    assert_eq!(read_to_close(&mut surplus).await, (vec![], StreamEnd::Reset));
+    assert_eq!(
+        read_to_close(&mut surplus).await,
+        (vec![], StreamEnd::Reset)
+    );
     sleep(ms(60_000)).await;
     client.write_all(b"GET").await.expect("still forwarded");
-    client.read_exact(&mut [0; 3]).await.expect("still forwarded");
+    client
+        .read_exact(&mut [0; 3])
+        .await
+        .expect("still forwarded");
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,11 +89,21 @@ async fn at_the_limit_new_clients_are_reset_if_no_client_is_silent() {
     let first = fixture.served_client().await;
     let _second = fixture.served_client().await;
     let mut surplus = fixture.client_with_hello().await;
-    assert_eq!(read_to_close(&mut surplus).await, (vec![], StreamEnd::Reset));
-    assert_eq!(fixture.proxy.stats().rejections, [(RejectReason::MaxConnections, 1)].into());
+    assert_eq!(
+        read_to_close(&mut surplus).await,
+        (vec![], StreamEnd::Reset)
+    );
+    assert_eq!(
+        fixture.proxy.stats().rejections,
+        [(RejectReason::MaxConnections, 1)].into()
+    );
     drop(first);
     sleep(ms(1)).await;
-    assert_eq!(fixture.served_client().await.1, 1, "the freed place is used at once");
+    assert_eq!(
+        fixture.served_client().await.1,
+        1,
+        "the freed place is used at once"
+    );
     sleep(ms(1)).await;
     let counts = fixture.proxy.stats();
     assert_eq!(counts.clients, 1);
@@ -84,8 +112,15 @@ async fn at_the_limit_new_clients_are_reset_if_no_client_is_silent() {
 #[tokio::test(start_paused = true)]
 async fn accept_errors_are_counted_and_the_loop_continues() {
     let fixture = Fixture::new(&[(1, Answers)]);
-    for kind in [io::ErrorKind::Other, io::ErrorKind::OutOfMemory, io::ErrorKind::ConnectionAborted] {
-        fixture.incoming.send(Err(kind.into())).expect("the listener is open");
+    for kind in [
+        io::ErrorKind::Other,
+        io::ErrorKind::OutOfMemory,
+        io::ErrorKind::ConnectionAborted,
+    ] {
+        fixture
+            .incoming
+            .send(Err(kind.into()))
+            .expect("the listener is open");
     }
     assert_eq!(fixture.served_client().await.1, 1);
     assert!(fixture.proxy.is_responsive().await);
@@ -101,7 +136,10 @@ async fn a_panic_is_counted_and_affects_only_its_own_client() {
     read_to_close(&mut victim).await;
     fixture.net.set_behaviour(1, Answers);
     assert_eq!(fixture.served_client().await.1, 1);
-    bystander.write_all(b"alive").await.expect("still forwarded");
+    bystander
+        .write_all(b"alive")
+        .await
+        .expect("still forwarded");
     sleep(ms(1)).await;
     let counts = fixture.proxy.stats();
     assert_eq!((counts.panics, counts.clients), (1, 1));
@@ -111,7 +149,10 @@ async fn a_panic_is_counted_and_affects_only_its_own_client() {
 async fn a_busy_engine_delays_no_client() {
     let mut fixture = Fixture::with_limits(&[(1, Refuses), (2, Answers)], 100, 1);
     assert_eq!(fixture.served_client().await.1, 2);
-    assert_eq!((fixture.proxy.stats().events_dropped, fixture.events().len()), (2, 1));
+    assert_eq!(
+        (fixture.proxy.stats().events_dropped, fixture.events().len()),
+        (2, 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
 use super::Behaviour::{
-    Answers, Closes, ConnectsAfter, DropsPackets, LocalError, Refuses, Resets, RoundRobin, Silent, SpeaksPlainText,
+    Answers, Closes, ConnectsAfter, DropsPackets, LocalError, Refuses, Resets, RoundRobin, Silent,
+    SpeaksPlainText,
 };
 use super::*;
 use crate::engine::event::UpstreamEvent;
@@ -18,7 +19,15 @@ async fn the_best_upstream_serves_the_client_and_is_reported() {
     assert_eq!(port, 1);
     assert_eq!(
         fixture.events(),
-        [(1, UpstreamEvent::Connected(ms(0))), (1, UpstreamEvent::Answered { hello_bytes: hello_bytes() })]
+        [
+            (1, UpstreamEvent::Connected(ms(0))),
+            (
+                1,
+                UpstreamEvent::Answered {
+                    hello_bytes: hello_bytes()
+                }
+            )
+        ]
     );
     client.write_all(b"request").await.expect("written");
     let mut echo = [0; 7];
@@ -29,7 +38,10 @@ async fn the_best_upstream_serves_the_client_and_is_reported() {
     sleep(ms(1)).await;
     assert!(fixture.connections().is_empty());
     let counts = &fixture.proxy.stats().upstreams[&endpoint(1)];
-    assert_eq!((counts.open, counts.to_upstream, counts.to_client), (0, hello().len() as u64 + 7, 7 + 7));
+    assert_eq!(
+        (counts.open, counts.to_upstream, counts.to_client),
+        (0, hello().len() as u64 + 7, 7 + 7)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -37,7 +49,10 @@ async fn a_silent_client_is_closed_after_10_s_without_any_dial() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let begun = Instant::now();
     let mut client = fixture.client();
-    assert_eq!(read_to_close(&mut client).await, (vec![], StreamEnd::Closed));
+    assert_eq!(
+        read_to_close(&mut client).await,
+        (vec![], StreamEnd::Closed)
+    );
     assert_eq!(begun.elapsed(), policy::CLIENT_HELLO_TIMEOUT);
     assert!(fixture.net.dialled_ports().is_empty() && fixture.events().is_empty());
 }
@@ -55,7 +70,12 @@ async fn after_a_refusal_the_next_upstream_is_dialled_at_once() {
             (1, UpstreamEvent::Refused),
             (2, UpstreamEvent::Refused),
             (3, UpstreamEvent::Connected(ms(0))),
-            (3, UpstreamEvent::Answered { hello_bytes: hello_bytes() })
+            (
+                3,
+                UpstreamEvent::Answered {
+                    hello_bytes: hello_bytes()
+                }
+            )
         ]
     );
 }
@@ -67,7 +87,10 @@ async fn an_address_that_does_not_answer_costs_only_the_attempt_delay() {
     assert_eq!(fixture.served_client().await.1, 3);
     assert_eq!(begun.elapsed(), 2 * ATTEMPT_DELAY);
     let deadline = fixture.clock.now();
-    let overtaken = [(1, UpstreamEvent::Overtaken { deadline }), (2, UpstreamEvent::Overtaken { deadline })];
+    let overtaken = [
+        (1, UpstreamEvent::Overtaken { deadline }),
+        (2, UpstreamEvent::Overtaken { deadline }),
+    ];
     assert_eq!(fixture.events()[1..3], overtaken);
 }
 
@@ -78,9 +101,20 @@ async fn the_first_dial_to_connect_wins_and_a_later_one_is_not_blamed() {
     assert_eq!(fixture.net.dialled_ports(), [1, 2]);
     assert_eq!(
         fixture.events(),
-        [(1, UpstreamEvent::Connected(ms(80))), (1, UpstreamEvent::Answered { hello_bytes: hello_bytes() })]
+        [
+            (1, UpstreamEvent::Connected(ms(80))),
+            (
+                1,
+                UpstreamEvent::Answered {
+                    hello_bytes: hello_bytes()
+                }
+            )
+        ]
     );
-    assert_eq!(fixture.proxy.stats().upstreams[&endpoint(2)].dials, [(DialOutcome::Dropped, 1)].into());
+    assert_eq!(
+        fixture.proxy.stats().upstreams[&endpoint(2)].dials,
+        [(DialOutcome::Dropped, 1)].into()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -88,10 +122,19 @@ async fn a_dial_times_out_after_2_s() {
     let mut fixture = Fixture::new(&[(1, DropsPackets)]);
     let _client = fixture.client_with_hello().await;
     let mut waiting = fixture.clients_waiting();
-    waiting.wait_for(|waiting| *waiting == 1).await.expect("the client waits");
+    waiting
+        .wait_for(|waiting| *waiting == 1)
+        .await
+        .expect("the client waits");
     let deadline = fixture.clock.now();
-    assert_eq!(deadline.since(crate::engine::Moment::START), policy::DIAL_TIMEOUT);
-    assert_eq!(fixture.events(), [(1, UpstreamEvent::DialTimedOut { deadline })]);
+    assert_eq!(
+        deadline.since(crate::engine::Moment::START),
+        policy::DIAL_TIMEOUT
+    );
+    assert_eq!(
+        fixture.events(),
+        [(1, UpstreamEvent::DialTimedOut { deadline })]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,20 +146,31 @@ async fn an_overtaken_upstream_is_dialled_again_if_the_winner_fails() {
 
 #[tokio::test(start_paused = true)]
 async fn a_load_balancer_is_redialled_until_it_leads_to_a_working_backend() {
-    let fixture = Fixture::new(&[(1, RoundRobin(&[Closes, Refuses, Resets, SpeaksPlainText, Answers]))]);
+    let fixture = Fixture::new(&[(
+        1,
+        RoundRobin(&[Closes, Refuses, Resets, SpeaksPlainText, Answers]),
+    )]);
     fixture.routing.send_replace(with_load_balancer(1, &[1]));
     let begun = Instant::now();
     assert_eq!(fixture.served_client().await.1, 1);
-    assert_eq!((fixture.net.dialled_ports().len(), begun.elapsed()), (5, ms(0)));
+    assert_eq!(
+        (fixture.net.dialled_ports().len(), begun.elapsed()),
+        (5, ms(0))
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_load_balancer_is_redialled_after_all_others_and_at_most_four_times() {
     let fixture = Fixture::new(&[(1, Closes), (2, Refuses), (3, Closes)]);
-    fixture.routing.send_replace(with_load_balancer(1, &[1, 2, 3]));
+    fixture
+        .routing
+        .send_replace(with_load_balancer(1, &[1, 2, 3]));
     let _client = fixture.client_with_hello().await;
     let mut waiting = fixture.clients_waiting();
-    waiting.wait_for(|waiting| *waiting == 1).await.expect("the client waits");
+    waiting
+        .wait_for(|waiting| *waiting == 1)
+        .await
+        .expect("the client waits");
     assert_eq!(fixture.net.dialled_ports(), [1, 2, 3, 1, 1, 1, 1]);
 }
 
@@ -126,7 +180,10 @@ async fn a_load_balancer_that_does_not_answer_dials_is_dialled_once() {
     fixture.routing.send_replace(with_load_balancer(1, &[1]));
     let _client = fixture.client_with_hello().await;
     let mut waiting = fixture.clients_waiting();
-    waiting.wait_for(|waiting| *waiting == 1).await.expect("the client waits");
+    waiting
+        .wait_for(|waiting| *waiting == 1)
+        .await
+        .expect("the client waits");
     assert_eq!(fixture.net.dialled_ports(), [1]);
 }
 
@@ -139,16 +196,29 @@ async fn an_incomplete_client_hello_causes_neither_dials_nor_blame() {
     client.write_all(&hello()[..20]).await.expect("written");
     sleep(ms(4_000)).await;
     client.write_all(&hello()[20..40]).await.expect("written");
-    assert_eq!(read_to_close(&mut client).await, (vec![], StreamEnd::Closed));
-    assert_eq!(begun.elapsed(), policy::CLIENT_HELLO_TIMEOUT, "counted from the accept, whatever the client sends meanwhile");
-    assert_eq!((fixture.events(), fixture.net.dialled_ports()), (vec![], vec![]));
+    assert_eq!(
+        read_to_close(&mut client).await,
+        (vec![], StreamEnd::Closed)
+    );
+    assert_eq!(
+        begun.elapsed(),
+        policy::CLIENT_HELLO_TIMEOUT,
+        "counted from the accept, whatever the client sends meanwhile"
+    );
+    assert_eq!(
+        (fixture.events(), fixture.net.dialled_ports()),
+        (vec![], vec![])
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_error_of_this_node_is_reported_as_a_local_error() {
     let mut fixture = Fixture::new(&[(1, LocalError), (2, Answers)]);
     assert_eq!(fixture.served_client().await.1, 2);
-    assert!(matches!(fixture.events()[0], (1, UpstreamEvent::LocalError(_))));
+    assert!(matches!(
+        fixture.events()[0],
+        (1, UpstreamEvent::LocalError(_))
+    ));
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,9 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
-use super::Behaviour::{Answers, AnswersAfter, Closes, Echoes, Refuses, Resets, SendsAlert, Silent, SpeaksPlainText};
+use super::Behaviour::{
+    Answers, AnswersAfter, Closes, Echoes, Refuses, Resets, SendsAlert, Silent, SpeaksPlainText,
+};
 use super::*;
 use crate::engine::event::{HealthState, UpstreamEvent};
 
@@ -14,11 +16,27 @@ async fn the_client_hello_of_a_hung_upstream_is_replayed_unchanged() {
     let (client, port) = fixture.served_client().await;
     assert_eq!((port, begun.elapsed()), (2, FIRST_BYTE_TIMEOUT));
     let deadline = fixture.clock.now();
-    assert_eq!(fixture.events()[1], (1, UpstreamEvent::NoFirstByte { deadline, hello_bytes: hello_bytes() }));
+    assert_eq!(
+        fixture.events()[1],
+        (
+            1,
+            UpstreamEvent::NoFirstByte {
+                deadline,
+                hello_bytes: hello_bytes()
+            }
+        )
+    );
     sleep(ms(1)).await;
     let dials = fixture.net.dials();
-    assert_eq!((&dials[0].received, &dials[1].received), (&hello(), &hello()));
-    assert_eq!(dials[0].end, Some(StreamEnd::Closed), "the losing connection is closed in order");
+    assert_eq!(
+        (&dials[0].received, &dials[1].received),
+        (&hello(), &hello())
+    );
+    assert_eq!(
+        dials[0].end,
+        Some(StreamEnd::Closed),
+        "the losing connection is closed in order"
+    );
     assert_eq!(fixture.proxy.stats().replays, 1);
     drop(client);
 }
@@ -43,7 +61,12 @@ async fn a_late_upstream_still_wins_if_it_answers_first() {
 
 #[tokio::test(start_paused = true)]
 async fn after_two_replays_the_client_waits_without_a_limit() {
-    let fixture = Fixture::new(&[(1, AnswersAfter(ms(60_000))), (2, Silent), (3, Silent), (4, Answers)]);
+    let fixture = Fixture::new(&[
+        (1, AnswersAfter(ms(60_000))),
+        (2, Silent),
+        (3, Silent),
+        (4, Answers),
+    ]);
     let begun = Instant::now();
     assert_eq!(fixture.served_client().await.1, 1);
     assert_eq!(begun.elapsed(), ms(60_000));
@@ -61,8 +84,14 @@ async fn replays_end_when_the_replay_budget_is_empty() {
     }
     sleep(ms(5_000)).await;
     let counts = fixture.proxy.stats();
-    assert_eq!(counts.replays, 10, "nine connections add less than one token");
-    assert_eq!(counts.replays_limited, 8, "one of the nine clients had its second replay");
+    assert_eq!(
+        counts.replays, 10,
+        "nine connections add less than one token"
+    );
+    assert_eq!(
+        counts.replays_limited, 8,
+        "one of the nine clients had its second replay"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -83,7 +112,12 @@ async fn a_limited_client_moves_on_when_the_replay_budget_allows_it() {
     }
     sleep(ms(2_000)).await;
     let counts = fixture.proxy.stats();
-    assert!(counts.replays >= 11, "{} replays, {:?} later", counts.replays, begun.elapsed());
+    assert!(
+        counts.replays >= 11,
+        "{} replays, {:?} later",
+        counts.replays,
+        begun.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -106,7 +140,10 @@ async fn early_data_is_never_replayed() {
     client.write_all(&hello_with(&[42])).await.expect("written");
     sleep(ms(5_000)).await;
     assert_eq!(fixture.net.dialled_ports(), [1]);
-    assert!(matches!(fixture.events()[1], (1, UpstreamEvent::NoFirstByte { .. })), "its silence is reported all the same");
+    assert!(
+        matches!(fixture.events()[1], (1, UpstreamEvent::NoFirstByte { .. })),
+        "its silence is reported all the same"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -116,7 +153,10 @@ async fn data_after_a_client_hello_is_never_replayed() {
     client.write_all(b"more").await.expect("written");
     sleep(ms(5_000)).await;
     assert_eq!(fixture.net.dialled_ports(), [1]);
-    assert_eq!(fixture.net.dials()[0].received, [hello(), b"more".to_vec()].concat());
+    assert_eq!(
+        fixture.net.dials()[0].received,
+        [hello(), b"more".to_vec()].concat()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,18 +167,33 @@ async fn a_client_that_sends_more_after_a_replay_keeps_the_newest_upstream() {
     client.write_all(b"more").await.expect("written");
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 2);
     assert_eq!(fixture.net.dials_to(1)[0].received, hello());
-    assert_eq!(fixture.net.dials_to(2)[0].received, [hello(), b"more".to_vec()].concat());
+    assert_eq!(
+        fixture.net.dials_to(2)[0].received,
+        [hello(), b"more".to_vec()].concat()
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn other_protocols_reach_one_upstream_and_any_answer_wins() {
     let mut fixture = Fixture::new(&[(1, Refuses), (2, Echoes), (3, Answers)]);
     let mut client = fixture.client();
-    client.write_all(b"GET / HTTP/1.0\r\n\r\n").await.expect("written");
+    client
+        .write_all(b"GET / HTTP/1.0\r\n\r\n")
+        .await
+        .expect("written");
     client.shutdown().await.expect("half-closed");
-    assert_eq!(read_to_close(&mut client).await, (b"GET / HTTP/1.0\r\n\r\n".to_vec(), StreamEnd::Closed));
+    assert_eq!(
+        read_to_close(&mut client).await,
+        (b"GET / HTTP/1.0\r\n\r\n".to_vec(), StreamEnd::Closed)
+    );
     assert_eq!(fixture.net.dialled_ports(), [1, 2]);
-    assert_eq!(fixture.events(), [(1, UpstreamEvent::Refused), (2, UpstreamEvent::Connected(ms(0)))]);
+    assert_eq!(
+        fixture.events(),
+        [
+            (1, UpstreamEvent::Refused),
+            (2, UpstreamEvent::Connected(ms(0)))
+        ]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -158,7 +213,11 @@ async fn a_close_or_reset_is_forwarded_if_nothing_may_be_replayed() {
         let mut client = fixture.client();
         client.write_all(b"junk").await.expect("written");
         assert_eq!(read_to_close(&mut client).await, (vec![], ended));
-        assert_eq!(fixture.events(), [(1, UpstreamEvent::Connected(ms(0)))], "without a ClientHello there is no blame");
+        assert_eq!(
+            fixture.events(),
+            [(1, UpstreamEvent::Connected(ms(0)))],
+            "without a ClientHello there is no blame"
+        );
     }
 }
 
@@ -170,8 +229,17 @@ async fn an_early_close_or_reset_moves_on_at_once_without_the_budget() {
     assert_eq!(begun.elapsed(), ms(0));
     let seen = fixture.events();
     assert!(
-        seen.contains(&(1, UpstreamEvent::ClosedEarly { hello_bytes: hello_bytes() }))
-            && seen.contains(&(2, UpstreamEvent::ClosedEarly { hello_bytes: hello_bytes() }))
+        seen.contains(&(
+            1,
+            UpstreamEvent::ClosedEarly {
+                hello_bytes: hello_bytes()
+            }
+        )) && seen.contains(&(
+            2,
+            UpstreamEvent::ClosedEarly {
+                hello_bytes: hello_bytes()
+            }
+        ))
     );
     assert_eq!(fixture.proxy.stats().replays, 0);
 }
@@ -188,7 +256,10 @@ async fn a_tls_alert_is_forwarded_only_if_no_upstream_is_left() {
     assert_eq!(bytes, ALERT);
     assert_eq!(
         fixture.events(),
-        [(1, UpstreamEvent::Connected(ms(0))), (2, UpstreamEvent::Refused)],
+        [
+            (1, UpstreamEvent::Connected(ms(0))),
+            (2, UpstreamEvent::Refused)
+        ],
         "an alert is not reported as an answer"
     );
 }
@@ -199,7 +270,11 @@ async fn a_tls_alert_is_forwarded_even_if_its_upstream_is_down_by_then() {
     let mut client = fixture.client_with_hello().await;
     sleep(ms(100)).await;
     fixture.net.set_behaviour(3, Refuses);
-    fixture.routing.send_replace(ranked(&[(3, HealthState::Suspect), (2, HealthState::Down), (1, HealthState::Down)]));
+    fixture.routing.send_replace(ranked(&[
+        (3, HealthState::Suspect),
+        (2, HealthState::Down),
+        (1, HealthState::Down),
+    ]));
     let mut bytes = [0; 7];
     client.read_exact(&mut bytes).await.expect("the alert");
     assert_eq!((bytes, fixture.net.dialled_ports()), (ALERT, vec![1, 2, 3]));
@@ -213,9 +288,16 @@ async fn an_answer_that_is_not_tls_moves_on_and_is_reported() {
 
     let mut fixture = Fixture::new(&[(1, SpeaksPlainText)]);
     let mut client = fixture.client();
-    client.write_all(b"GET / HTTP/1.0\r\n\r\n").await.expect("written");
+    client
+        .write_all(b"GET / HTTP/1.0\r\n\r\n")
+        .await
+        .expect("written");
     client.read_exact(&mut [0; 4]).await.expect("HTTP");
-    assert_eq!(fixture.events(), [(1, UpstreamEvent::Connected(ms(0)))], "a plain-text client gets the plain-text answer");
+    assert_eq!(
+        fixture.events(),
+        [(1, UpstreamEvent::Connected(ms(0)))],
+        "a plain-text client gets the plain-text answer"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,12 +19,29 @@ async fn if_a_hung_endpoint_sends_nothing_all_connections_are_reset() {
     sleep(ms(1_000)).await;
     let failed_probe = fixture.clock.now();
     sleep(ms(10)).await;
-    fixture.proxy.reset(endpoint(2), ResetReason::Hung, Some(failed_probe), ms(1_000));
-    fixture.proxy.reset(endpoint(1), ResetReason::Hung, Some(failed_probe), ms(1_000));
+    fixture.proxy.reset(
+        endpoint(2),
+        ResetReason::Hung,
+        Some(failed_probe),
+        ms(1_000),
+    );
+    fixture.proxy.reset(
+        endpoint(1),
+        ResetReason::Hung,
+        Some(failed_probe),
+        ms(1_000),
+    );
     assert_eq!(read_to_close(&mut first).await, (vec![], StreamEnd::Reset));
     assert_eq!(read_to_close(&mut second).await, (vec![], StreamEnd::Reset));
-    assert_eq!(fixture.proxy.stats().upstreams[&endpoint(1)].resets, [(ResetReason::Hung, 2)].into());
-    assert_eq!(fixture.net.dials()[0].end, Some(StreamEnd::Reset), "the upstream's side is reset as well");
+    assert_eq!(
+        fixture.proxy.stats().upstreams[&endpoint(1)].resets,
+        [(ResetReason::Hung, 2)].into()
+    );
+    assert_eq!(
+        fixture.net.dials()[0].end,
+        Some(StreamEnd::Reset),
+        "the upstream's side is reset as well"
+    );
 }
 
 /// Connects two clients. Only the second one receives data after the returned moment.
@@ -39,18 +56,31 @@ async fn silent_and_lively_client(fixture: &Fixture) -> (MemStream, MemStream, M
     (silent, lively, failed_probe)
 }
 
-/// A process without free file descriptors behaves like this, and so does a load balancer at its connection limit.
+/// A process without free file descriptors behaves like this, and so does a load balancer at its
+/// connection limit.
 #[tokio::test(start_paused = true)]
 async fn no_connection_is_reset_for_a_hang_while_one_still_receives() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let (mut silent, mut lively, failed_probe) = silent_and_lively_client(&fixture).await;
-    fixture.proxy.reset(endpoint(1), ResetReason::Hung, Some(failed_probe), ms(1_000));
+    fixture.proxy.reset(
+        endpoint(1),
+        ResetReason::Hung,
+        Some(failed_probe),
+        ms(1_000),
+    );
     sleep(ms(5_000)).await;
     for client in [&mut silent, &mut lively] {
         client.write_all(b"alive").await.expect("still forwarded");
-        client.read_exact(&mut [0; 5]).await.expect("still forwarded");
+        client
+            .read_exact(&mut [0; 5])
+            .await
+            .expect("still forwarded");
     }
-    assert!(fixture.proxy.stats().upstreams[&endpoint(1)].resets.is_empty());
+    assert!(
+        fixture.proxy.stats().upstreams[&endpoint(1)]
+            .resets
+            .is_empty()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -60,13 +90,34 @@ async fn no_connection_is_reset_for_a_hang_if_a_closed_one_has_received() {
     drop(lively);
     sleep(ms(10)).await;
     assert_eq!(fixture.connections(), [(endpoint(1), 1)].into());
-    fixture.proxy.reset(endpoint(1), ResetReason::Hung, Some(failed_probe), ms(1_000));
+    fixture.proxy.reset(
+        endpoint(1),
+        ResetReason::Hung,
+        Some(failed_probe),
+        ms(1_000),
+    );
     sleep(ms(5_000)).await;
     silent.write_all(b"alive").await.expect("still forwarded");
-    silent.read_exact(&mut [0; 5]).await.expect("still forwarded");
-    assert!(fixture.proxy.stats().upstreams[&endpoint(1)].resets.is_empty());
-    fixture.proxy.reset(endpoint(1), ResetReason::Hung, Some(fixture.clock.now()), ms(1_000));
-    assert_eq!(read_to_close(&mut silent).await, (vec![], StreamEnd::Reset), "silence after that moment is a reason");
+    silent
+        .read_exact(&mut [0; 5])
+        .await
+        .expect("still forwarded");
+    assert!(
+        fixture.proxy.stats().upstreams[&endpoint(1)]
+            .resets
+            .is_empty()
+    );
+    fixture.proxy.reset(
+        endpoint(1),
+        ResetReason::Hung,
+        Some(fixture.clock.now()),
+        ms(1_000),
+    );
+    assert_eq!(
+        read_to_close(&mut silent).await,
+        (vec![], StreamEnd::Reset),
+        "silence after that moment is a reason"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -75,9 +126,14 @@ async fn withdrawn_trust_resets_connections_that_still_receive() {
     let mut lively = fixture.served_client().await.0;
     lively.write_all(b"alive").await.expect("written");
     lively.read_exact(&mut [0; 5]).await.expect("read");
-    fixture.proxy.reset(endpoint(1), ResetReason::TrustWithdrawn, None, ms(0));
+    fixture
+        .proxy
+        .reset(endpoint(1), ResetReason::TrustWithdrawn, None, ms(0));
     assert_eq!(read_to_close(&mut lively).await, (vec![], StreamEnd::Reset));
-    assert_eq!(fixture.proxy.stats().upstreams[&endpoint(1)].resets, [(ResetReason::TrustWithdrawn, 1)].into());
+    assert_eq!(
+        fixture.proxy.stats().upstreams[&endpoint(1)].resets,
+        [(ResetReason::TrustWithdrawn, 1)].into()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -102,7 +158,12 @@ async fn resets_are_spread_and_end_when_a_connection_receives() {
     }
     sleep(ms(5)).await;
     let begun = Instant::now();
-    fixture.proxy.reset(endpoint(1), ResetReason::Hung, Some(fixture.clock.now()), ms(1_000));
+    fixture.proxy.reset(
+        endpoint(1),
+        ResetReason::Hung,
+        Some(fixture.clock.now()),
+        ms(1_000),
+    );
     let (mut last, mut one_but_last) = (clients.pop().expect("ten"), clients.pop().expect("nine"));
     for (turn, client) in (0_u64..).zip(&mut clients) {
         assert_eq!(read_to_close(client).await, (vec![], StreamEnd::Reset));
@@ -112,13 +173,24 @@ async fn resets_are_spread_and_end_when_a_connection_receives() {
     let mut echo = [0; 5];
     last.read_exact(&mut echo).await.expect("read");
     sleep(ms(1_000)).await;
-    assert_eq!(fixture.proxy.stats().upstreams[&endpoint(1)].resets, [(ResetReason::Hung, 8)].into());
-    one_but_last.write_all(b"alive").await.expect("the endpoint still serves this one");
+    assert_eq!(
+        fixture.proxy.stats().upstreams[&endpoint(1)].resets,
+        [(ResetReason::Hung, 8)].into()
+    );
+    one_but_last
+        .write_all(b"alive")
+        .await
+        .expect("the endpoint still serves this one");
     one_but_last.read_exact(&mut echo).await.expect("read");
 }
 
 fn withdraw(fixture: &Fixture, upstream: u16) {
-    fixture.proxy.reset(endpoint(upstream), ResetReason::TrustWithdrawn, None, Duration::ZERO);
+    fixture.proxy.reset(
+        endpoint(upstream),
+        ResetReason::TrustWithdrawn,
+        None,
+        Duration::ZERO,
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,7 +203,10 @@ async fn withdrawn_trust_resets_only_connections_to_that_endpoint() {
     assert_eq!(of_second, 2);
     withdraw(&fixture, 1);
     assert_eq!(read_to_close(&mut first).await.1, StreamEnd::Reset);
-    assert!(timeout(ms(500), read_to_close(&mut second)).await.is_err(), "the other connection continues");
+    assert!(
+        timeout(ms(500), read_to_close(&mut second)).await.is_err(),
+        "the other connection continues"
+    );
     let counts = fixture.proxy.stats().upstreams[&endpoint(1)].clone();
     assert_eq!(counts.resets, [(ResetReason::TrustWithdrawn, 1)].into());
 }
@@ -147,5 +222,8 @@ async fn an_answer_after_trust_was_withdrawn_does_not_win_the_client() {
     assert_eq!(read_to_close(&mut client).await.1, StreamEnd::Reset);
     fixture.routing.send_replace(ready(&[1]));
     let (mut again, _) = fixture.served_client().await;
-    assert!(timeout(ms(500), read_to_close(&mut again)).await.is_err(), "the connection continues");
+    assert!(
+        timeout(ms(500), read_to_close(&mut again)).await.is_err(),
+        "the connection continues"
+    );
 }

@@ -11,9 +11,14 @@ async fn an_upstream_that_becomes_down_is_left_at_once_without_the_budget() {
     let fixture = Fixture::new(&[(1, Silent), (2, Answers)]);
     let mut client = fixture.client_with_hello().await;
     sleep(ms(100)).await;
-    fixture.routing.send_replace(ranked(&[(2, HealthState::Ready), (1, HealthState::Down)]));
+    fixture
+        .routing
+        .send_replace(ranked(&[(2, HealthState::Ready), (1, HealthState::Down)]));
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 2);
-    assert_eq!((fixture.net.dials()[1].at, fixture.proxy.stats().replays), (ms(100), 0));
+    assert_eq!(
+        (fixture.net.dials()[1].at, fixture.proxy.stats().replays),
+        (ms(100), 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -30,18 +35,24 @@ async fn an_upstream_that_becomes_down_is_kept_if_there_is_no_other() {
     let fixture = Fixture::new(&[(1, AnswersAfter(ms(3_000))), (2, Refuses)]);
     let mut client = fixture.client_with_hello().await;
     sleep(ms(1_000)).await;
-    fixture.routing.send_replace(ranked(&[(1, HealthState::Down), (2, HealthState::Down)]));
+    fixture
+        .routing
+        .send_replace(ranked(&[(1, HealthState::Down), (2, HealthState::Down)]));
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_recovering_upstream_is_not_left_for_one_that_refused() {
     let fixture = Fixture::new(&[(1, AnswersAfter(ms(1_000))), (2, Refuses)]);
-    fixture.routing.send_replace(ranked(&[(2, HealthState::Suspect), (1, HealthState::Down)]));
+    fixture
+        .routing
+        .send_replace(ranked(&[(2, HealthState::Suspect), (1, HealthState::Down)]));
     let mut client = fixture.client_with_hello().await;
     for _ in 0..9 {
         sleep(ms(100)).await;
-        fixture.routing.send_replace(ranked(&[(2, HealthState::Suspect), (1, HealthState::Down)]));
+        fixture
+            .routing
+            .send_replace(ranked(&[(2, HealthState::Suspect), (1, HealthState::Down)]));
     }
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 1);
     assert_eq!(fixture.net.dialled_ports(), [2, 1], "each is dialled once");
@@ -52,7 +63,9 @@ async fn an_upstream_that_becomes_down_is_not_left_for_one_that_refused() {
     let fixture = Fixture::new(&[(1, Refuses), (2, AnswersAfter(ms(400)))]);
     let mut client = fixture.client_with_hello().await;
     sleep(ms(100)).await;
-    fixture.routing.send_replace(ranked(&[(1, HealthState::Suspect), (2, HealthState::Down)]));
+    fixture
+        .routing
+        .send_replace(ranked(&[(1, HealthState::Suspect), (2, HealthState::Down)]));
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 2);
     assert_eq!(fixture.net.dialled_ports(), [1, 2]);
 }
@@ -61,12 +74,19 @@ async fn an_upstream_that_becomes_down_is_not_left_for_one_that_refused() {
 async fn a_recovering_upstream_continues_beside_a_new_one() {
     for (late, winner) in [(ms(400), 1), (ms(800), 2)] {
         let fixture = Fixture::new(&[(1, AnswersAfter(late)), (2, AnswersAfter(ms(200)))]);
-        fixture.routing.send_replace(ranked(&[(1, HealthState::Down)]));
+        fixture
+            .routing
+            .send_replace(ranked(&[(1, HealthState::Down)]));
         let mut client = fixture.client_with_hello().await;
         sleep(ms(300)).await;
-        fixture.routing.send_replace(ranked(&[(2, HealthState::Ready), (1, HealthState::Down)]));
+        fixture
+            .routing
+            .send_replace(ranked(&[(2, HealthState::Ready), (1, HealthState::Down)]));
         assert_eq!(read_answer(&mut client).await.expect("an answer"), winner);
-        assert_eq!((fixture.net.dialled_ports(), fixture.proxy.stats().replays), (vec![1, 2], 0));
+        assert_eq!(
+            (fixture.net.dialled_ports(), fixture.proxy.stats().replays),
+            (vec![1, 2], 0)
+        );
     }
 }
 
@@ -75,10 +95,14 @@ async fn an_upstream_that_refused_is_dialled_again_once_it_recovers() {
     let fixture = Fixture::new(&[(1, Refuses), (2, Silent)]);
     let mut client = fixture.client_with_hello().await;
     sleep(ms(100)).await;
-    fixture.routing.send_replace(ranked(&[(1, HealthState::Suspect), (2, HealthState::Down)]));
+    fixture
+        .routing
+        .send_replace(ranked(&[(1, HealthState::Suspect), (2, HealthState::Down)]));
     sleep(ms(100)).await;
     fixture.net.set_behaviour(1, Answers);
-    fixture.routing.send_replace(ranked(&[(1, HealthState::Ready), (2, HealthState::Down)]));
+    fixture
+        .routing
+        .send_replace(ranked(&[(1, HealthState::Ready), (2, HealthState::Down)]));
     let begun = Instant::now();
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 1);
     assert_eq!((begun.elapsed(), fixture.proxy.stats().replays), (ms(0), 0));

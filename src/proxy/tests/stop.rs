@@ -13,10 +13,16 @@ async fn without_clients_the_proxy_stops_at_once() {
     let fixture = Fixture::new(&[(1, Answers)]);
     assert!(fixture.proxy.is_responsive().await);
     let begun = Instant::now();
-    fixture.proxy.stop(policy::DRAIN_TIMEOUT, CancellationToken::new()).await;
+    fixture
+        .proxy
+        .stop(policy::DRAIN_TIMEOUT, CancellationToken::new())
+        .await;
     assert_eq!(begun.elapsed(), ms(0));
     assert!(fixture.incoming.is_closed());
-    assert!(fixture.proxy.is_responsive().await, "a stopped proxy counts as responsive");
+    assert!(
+        fixture.proxy.is_responsive().await,
+        "a stopped proxy counts as responsive"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -25,7 +31,11 @@ async fn new_clients_are_served_until_the_drain_ends_and_for_some_time_after() {
     let mut old = fixture.served_client().await.0;
     let proxy = fixture.proxy.clone();
     let begun = Instant::now();
-    let stopped = tokio::spawn(async move { proxy.stop(policy::DRAIN_TIMEOUT, CancellationToken::new()).await });
+    let stopped = tokio::spawn(async move {
+        proxy
+            .stop(policy::DRAIN_TIMEOUT, CancellationToken::new())
+            .await
+    });
     sleep(ms(4_600)).await;
     let mut young = fixture.served_client().await.0;
     let mut quick = fixture.client();
@@ -35,14 +45,29 @@ async fn new_clients_are_served_until_the_drain_ends_and_for_some_time_after() {
     assert_eq!(begun.elapsed(), policy::DRAIN_TIMEOUT);
     quick.write_all(&hello()).await.expect("written");
     last.write_all(&hello()).await.expect("written");
-    assert_eq!((read_answer(&mut quick).await.ok(), read_answer(&mut last).await.ok()), (Some(1), Some(1)));
+    assert_eq!(
+        (
+            read_answer(&mut quick).await.ok(),
+            read_answer(&mut last).await.ok()
+        ),
+        (Some(1), Some(1))
+    );
     drop(quick);
     assert_eq!(read_to_close(&mut young).await, (vec![], StreamEnd::Reset));
-    assert_eq!(begun.elapsed(), ms(4_600) + policy::DRAIN_MIN_CONNECTION_AGE);
+    assert_eq!(
+        begun.elapsed(),
+        ms(4_600) + policy::DRAIN_MIN_CONNECTION_AGE
+    );
     assert_eq!(read_to_close(&mut last).await, (vec![], StreamEnd::Reset));
-    assert_eq!(begun.elapsed(), ms(4_999) + policy::DRAIN_MIN_CONNECTION_AGE);
+    assert_eq!(
+        begun.elapsed(),
+        ms(4_999) + policy::DRAIN_MIN_CONNECTION_AGE
+    );
     stopped.await.expect("stopped");
-    assert_eq!((fixture.proxy.stats().clients, begun.elapsed()), (0, ms(4_999) + policy::DRAIN_MIN_CONNECTION_AGE));
+    assert_eq!(
+        (fixture.proxy.stats().clients, begun.elapsed()),
+        (0, ms(4_999) + policy::DRAIN_MIN_CONNECTION_AGE)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -51,7 +76,11 @@ async fn the_drain_ends_when_the_last_client_closes() {
     let client = fixture.served_client().await.0;
     let proxy = fixture.proxy.clone();
     let begun = Instant::now();
-    let stopped = tokio::spawn(async move { proxy.stop(policy::DRAIN_TIMEOUT, CancellationToken::new()).await });
+    let stopped = tokio::spawn(async move {
+        proxy
+            .stop(policy::DRAIN_TIMEOUT, CancellationToken::new())
+            .await
+    });
     sleep(ms(700)).await;
     drop(client);
     stopped.await.expect("stopped");
@@ -84,7 +113,11 @@ async fn a_forced_stop_resets_all_connections_at_once() {
         let stopped = tokio::spawn(async move { proxy.stop(policy::DRAIN_TIMEOUT, force).await });
         let mut old = fixture.served_client().await.0;
         sleep(after.saturating_sub(ms(200))).await;
-        let young = if after < policy::DRAIN_TIMEOUT { Some(fixture.served_client().await.0) } else { None };
+        let young = if after < policy::DRAIN_TIMEOUT {
+            Some(fixture.served_client().await.0)
+        } else {
+            None
+        };
         sleep(after - begun.elapsed()).await;
         second_signal.cancel();
         stopped.await.expect("stopped");
@@ -104,8 +137,15 @@ async fn waiting_and_silent_clients_are_reset_when_the_drain_ends() {
     let mut silent = fixture.client();
     sleep(ms(1)).await;
     let begun = Instant::now();
-    let stopped = tokio::spawn(async move { proxy.stop(policy::DRAIN_TIMEOUT, CancellationToken::new()).await });
-    assert_eq!(read_to_close(&mut waiting).await, (vec![], StreamEnd::Reset));
+    let stopped = tokio::spawn(async move {
+        proxy
+            .stop(policy::DRAIN_TIMEOUT, CancellationToken::new())
+            .await
+    });
+    assert_eq!(
+        read_to_close(&mut waiting).await,
+        (vec![], StreamEnd::Reset)
+    );
     assert_eq!(read_to_close(&mut silent).await, (vec![], StreamEnd::Reset));
     assert_eq!(begun.elapsed(), policy::DRAIN_TIMEOUT);
     stopped.await.expect("stopped");
@@ -120,5 +160,8 @@ async fn a_young_connection_still_works_after_the_listener_has_closed() {
     sleep(ms(500)).await;
     client.write_all(b"request").await.expect("written");
     let mut echo = [0; 7];
-    client.read_exact(&mut echo).await.expect("served after the listener has closed");
+    client
+        .read_exact(&mut echo)
+        .await
+        .expect("served after the listener has closed");
 }

@@ -14,12 +14,19 @@ async fn a_client_waits_while_no_upstream_answers_and_is_served_when_released() 
     let mut client = fixture.client_with_hello().await;
     sleep(ms(3_000)).await;
     assert_eq!(*fixture.clients_waiting().borrow(), 1);
-    assert_eq!(fixture.net.dialled_ports(), [1, 2, 3], "waiting clients do not dial");
+    assert_eq!(
+        fixture.net.dialled_ports(),
+        [1, 2, 3],
+        "waiting clients do not dial"
+    );
     fixture.net.set_behaviour(2, Answers);
     fixture.proxy.release_clients();
     let begun = Instant::now();
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 2);
-    assert_eq!((begun.elapsed(), *fixture.clients_waiting().borrow()), (ms(0), 0));
+    assert_eq!(
+        (begun.elapsed(), *fixture.clients_waiting().borrow()),
+        (ms(0), 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,8 +56,14 @@ async fn a_waiting_client_is_reset_8_s_after_its_client_hello() {
     assert_eq!(read_to_close(&mut client).await, (vec![], StreamEnd::Reset));
     assert_eq!(begun.elapsed(), policy::CLIENT_WAIT_TIMEOUT);
     let counts = fixture.proxy.stats();
-    assert_eq!((fixture.net.dialled_ports().len(), counts.client_waits), (4, 4));
-    assert_eq!((counts.rejections, counts.clients_waiting), ([(RejectReason::QueueTimeout, 1)].into(), 0));
+    assert_eq!(
+        (fixture.net.dialled_ports().len(), counts.client_waits),
+        (4, 4)
+    );
+    assert_eq!(
+        (counts.rejections, counts.clients_waiting),
+        ([(RejectReason::QueueTimeout, 1)].into(), 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,13 +81,23 @@ async fn waiting_clients_are_released_in_order_in_batches_of_32() {
     for client in &mut clients[..32] {
         read_answer(client).await.expect("an answer");
     }
-    assert_eq!(fixture.clock.now().since(Moment::START), begun, "the first batch leaves at once");
+    assert_eq!(
+        fixture.clock.now().since(Moment::START),
+        begun,
+        "the first batch leaves at once"
+    );
     for client in &mut clients[32..] {
         read_answer(client).await.expect("an answer");
     }
-    let dialled_after: Vec<u128> = fixture.net.dials()[before..].iter().map(|dial| (dial.at - begun).as_millis()).collect();
+    let dialled_after: Vec<u128> = fixture.net.dials()[before..]
+        .iter()
+        .map(|dial| (dial.at - begun).as_millis())
+        .collect();
     let pause = policy::RELEASE_BATCH_INTERVAL.as_millis();
-    assert_eq!(dialled_after, [vec![0; 32], vec![pause; 32], vec![2 * pause; 16]].concat());
+    assert_eq!(
+        dialled_after,
+        [vec![0; 32], vec![pause; 32], vec![2 * pause; 16]].concat()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,7 +110,11 @@ async fn a_client_does_not_miss_a_release_during_its_race() {
     fixture.proxy.release_clients();
     let begun = Instant::now();
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 1);
-    assert_eq!(begun.elapsed(), ms(1_000), "when the second dial has timed out");
+    assert_eq!(
+        begun.elapsed(),
+        ms(1_000),
+        "when the second dial has timed out"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -122,7 +149,13 @@ async fn a_release_does_not_apply_to_clients_that_arrive_later() {
     fixture.proxy.release_clients();
     let _client = fixture.client_with_hello().await;
     sleep(ms(1_000)).await;
-    assert_eq!((fixture.net.dialled_ports().len(), *fixture.clients_waiting().borrow()), (1, 1));
+    assert_eq!(
+        (
+            fixture.net.dialled_ports().len(),
+            *fixture.clients_waiting().borrow()
+        ),
+        (1, 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,8 +168,14 @@ async fn at_most_1024_clients_wait_and_a_closed_one_frees_its_slot() {
     sleep(ms(1)).await;
     assert_eq!(*fixture.clients_waiting().borrow(), 1024);
     let mut surplus = fixture.client_with_hello().await;
-    assert_eq!(read_to_close(&mut surplus).await, (vec![], StreamEnd::Reset));
-    assert_eq!(fixture.proxy.stats().rejections[&RejectReason::QueueFull], 1);
+    assert_eq!(
+        read_to_close(&mut surplus).await,
+        (vec![], StreamEnd::Reset)
+    );
+    assert_eq!(
+        fixture.proxy.stats().rejections[&RejectReason::QueueFull],
+        1
+    );
     clients.pop();
     sleep(ms(1)).await;
     assert_eq!(*fixture.clients_waiting().borrow(), 1023);
@@ -145,7 +184,13 @@ async fn at_most_1024_clients_wait_and_a_closed_one_frees_its_slot() {
     assert_eq!(*fixture.clients_waiting().borrow(), 1024);
     clients.clear();
     sleep(ms(1)).await;
-    assert_eq!((*fixture.clients_waiting().borrow(), fixture.proxy.stats().clients), (0, 0));
+    assert_eq!(
+        (
+            *fixture.clients_waiting().borrow(),
+            fixture.proxy.stats().clients
+        ),
+        (0, 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,11 +1,13 @@
 //! UDP sockets of the kernel.
 //!
-//! A socket bound to `[::]` is dual stack. The socket converts addresses, so that callers never see IPv4-mapped addresses. The
-//! kernel reports an ICMP error for an earlier datagram (a closed port, an absent host) at the next receive. Such errors are
-//! skipped, because they say nothing about this socket.
+//! A socket bound to `[::]` is dual stack. The socket converts addresses, so that callers never see
+//! IPv4-mapped addresses. The kernel reports an ICMP error for an earlier datagram (a closed port,
+//! an absent host) at the next receive. Such errors are skipped, because they say nothing about
+//! this socket.
 //!
-//! A socket bound to a wildcard address learns the destination address of each datagram (`IP_PKTINFO`), so that the reply can use
-//! that address as its source. A stateful firewall drops a reply from any other address.
+//! A socket bound to a wildcard address learns the destination address of each datagram
+//! (`IP_PKTINFO`), so that the reply can use that address as its source. A stateful firewall drops
+//! a reply from any other address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -16,7 +18,9 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use nix::sys::socket::sockopt::{Ipv4PacketInfo, Ipv6RecvPacketInfo, RxqOvfl};
-use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt};
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
+};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -26,7 +30,8 @@ use crate::mutex::Mutex;
 use crate::world::address::wildcard_for;
 use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
 
-/// Room for the Reports of 5,000 workers that start at once. The kernel's default of 208 KiB holds about 100 full datagrams.
+/// Room for the Reports of 5,000 workers that start at once. The kernel's default of 208 KiB holds
+/// about 100 full datagrams.
 const RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,7 +39,9 @@ pub struct RealDatagram;
 
 impl Datagram for RealDatagram {
     fn bind(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
-        Box::pin(async move { Ok(Box::new(RealDatagramSocket::bind(addr)?) as Box<dyn DatagramSocket>) })
+        Box::pin(
+            async move { Ok(Box::new(RealDatagramSocket::bind(addr)?) as Box<dyn DatagramSocket>) },
+        )
     }
 
     fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr> {
@@ -51,7 +58,8 @@ pub struct RealDatagramSocket {
     v6: bool,
     /// The kernel's count of dropped datagrams when it was last read (`SO_RXQ_OVFL`).
     overflowed: AtomicU32,
-    /// More sockets on the same port, each connected to one sender. The kernel delivers that sender's datagrams there.
+    /// More sockets on the same port, each connected to one sender. The kernel delivers that
+    /// sender's datagrams there.
     reserved: Mutex<BTreeMap<SocketAddr, RealDatagramSocket>>,
     /// Counts polls, to read the sockets round-robin.
     turn: AtomicUsize,
@@ -82,7 +90,8 @@ impl RealDatagramSocket {
         // The kernel caps the size at `net.core.rmem_max`.
         let _ = SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER);
         let bound = socket.local_addr()?;
-        // Errors are ignored: the agent also works without the drop count and the destination address.
+        // Errors are ignored: the agent also works without the drop count and the destination
+        // address.
         let _ = setsockopt(&socket, RxqOvfl, &1);
         if bound.ip().is_unspecified() {
             let _ = if bound.is_ipv6() {
@@ -100,8 +109,9 @@ impl RealDatagramSocket {
         })
     }
 
-    /// Opens one more socket on this port, which receives only from `sender`. `SO_REUSEPORT` admits only sockets of the same user
-    /// that set the option before they bind. A second agent does not set it, and so still finds the port in use.
+    /// Opens one more socket on this port, which receives only from `sender`. `SO_REUSEPORT` admits
+    /// only sockets of the same user that set the option before they bind. A second agent does not
+    /// set it, and so still finds the port in use.
     fn connected_to(&self, sender: SocketAddr) -> io::Result<RealDatagramSocket> {
         let (common, addr) = (SockRef::from(&self.socket), self.socket.local_addr()?);
         common.set_reuse_port(true)?;
@@ -118,8 +128,13 @@ impl RealDatagramSocket {
     fn poll_receive(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<Received>> {
         loop {
             ready!(self.socket.poll_recv_ready(cx))?;
-            match self.socket.try_io(Interest::READABLE, || self.try_receive(buffer)) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock || is_about_earlier_datagram(&error) => {}
+            match self
+                .socket
+                .try_io(Interest::READABLE, || self.try_receive(buffer))
+            {
+                Err(error)
+                    if error.kind() == io::ErrorKind::WouldBlock
+                        || is_about_earlier_datagram(&error) => {}
                 // On a connected socket anyone can cause many other errors, by ICMP messages.
                 Err(_) if self.socket.peer_addr().is_ok() => {}
                 result => return Poll::Ready(result),
@@ -131,11 +146,13 @@ impl RealDatagramSocket {
         let mut space = nix::cmsg_space!(libc::in6_pktinfo, libc::in_pktinfo, u32);
         let mut parts = [IoSliceMut::new(buffer)];
         let fd = self.socket.as_raw_fd();
-        let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut space), MsgFlags::empty())?;
+        let message =
+            recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut space), MsgFlags::empty())?;
         let mut received = Received::new(message.bytes, sender(message.address.as_ref())?);
         for message_part in message.cmsgs()? {
             match message_part {
-                // The address that the kernel would answer from. For a broadcast this is not the destination address.
+                // The address that the kernel would answer from. For a broadcast this is not the
+                // destination address.
                 ControlMessageOwned::Ipv4PacketInfo(info) => {
                     received.at = Some(IpAddr::from(info.ipi_spec_dst.s_addr.to_ne_bytes()));
                 }
@@ -144,7 +161,8 @@ impl RealDatagramSocket {
                     received.at = Some(at).filter(|at| !at.is_multicast());
                 }
                 ControlMessageOwned::RxqOvfl(dropped) => {
-                    received.overflowed = dropped.wrapping_sub(self.overflowed.swap(dropped, Ordering::Relaxed));
+                    received.overflowed =
+                        dropped.wrapping_sub(self.overflowed.swap(dropped, Ordering::Relaxed));
                 }
                 _ => {}
             }
@@ -159,11 +177,15 @@ impl RealDatagramSocket {
         };
         let to = SockaddrStorage::from(self.to_own_family(to));
         let (parts, fd) = ([IoSlice::new(bytes)], self.socket.as_raw_fd());
-        let send = |from: ControlMessage<'_>| sendmsg(fd, &parts, &[from], MsgFlags::empty(), Some(&to)).map(drop);
+        let send = |from: ControlMessage<'_>| {
+            sendmsg(fd, &parts, &[from], MsgFlags::empty(), Some(&to)).map(drop)
+        };
         // The interface index 0 leaves the choice of the interface to the routing table.
         let sent = match source {
             IpAddr::V4(source) if !self.v6 => {
-                let spec_dst = libc::in_addr { s_addr: u32::from_ne_bytes(source.octets()) };
+                let spec_dst = libc::in_addr {
+                    s_addr: u32::from_ne_bytes(source.octets()),
+                };
                 send(ControlMessage::Ipv4PacketInfo(&libc::in_pktinfo {
                     ipi_ifindex: 0,
                     ipi_spec_dst: spec_dst,
@@ -171,8 +193,13 @@ impl RealDatagramSocket {
                 }))
             }
             source => {
-                let addr = libc::in6_addr { s6_addr: mapped(source).octets() };
-                send(ControlMessage::Ipv6PacketInfo(&libc::in6_pktinfo { ipi6_addr: addr, ipi6_ifindex: 0 }))
+                let addr = libc::in6_addr {
+                    s6_addr: mapped(source).octets(),
+                };
+                send(ControlMessage::Ipv6PacketInfo(&libc::in6_pktinfo {
+                    ipi6_addr: addr,
+                    ipi6_ifindex: 0,
+                }))
             }
         };
         Ok(sent?)
@@ -181,7 +208,9 @@ impl RealDatagramSocket {
     /// Converts an IPv4 address to an IPv4-mapped one if this is an IPv6 socket.
     fn to_own_family(&self, to: SocketAddr) -> SocketAddr {
         match to {
-            SocketAddr::V4(v4) if self.v6 => SocketAddrV6::new(v4.ip().to_ipv6_mapped(), v4.port(), 0, 0).into(),
+            SocketAddr::V4(v4) if self.v6 => {
+                SocketAddrV6::new(v4.ip().to_ipv6_mapped(), v4.port(), 0, 0).into()
+            }
             other => other,
         }
     }
@@ -193,12 +222,25 @@ impl DatagramSocket for RealDatagramSocket {
     }
 
     fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
-        Box::pin(async move { self.socket.send_to(bytes, self.to_own_family(to)).await.map(drop) })
+        Box::pin(async move {
+            self.socket
+                .send_to(bytes, self.to_own_family(to))
+                .await
+                .map(drop)
+        })
     }
 
-    fn send_from<'a>(&'a self, source: IpAddr, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
+    fn send_from<'a>(
+        &'a self,
+        source: IpAddr,
+        to: SocketAddr,
+        bytes: &'a [u8],
+    ) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            let sent = self.socket.async_io(Interest::WRITABLE, || self.try_send_from(source, to, bytes)).await;
+            let sent = self
+                .socket
+                .async_io(Interest::WRITABLE, || self.try_send_from(source, to, bytes))
+                .await;
             match sent {
                 Ok(()) => Ok(()),
                 // The machine may have lost the address. Let the kernel choose a source.
@@ -213,7 +255,10 @@ impl DatagramSocket for RealDatagramSocket {
         let mut result = Ok(());
         for sender in senders {
             if !reserved.contains_key(sender) {
-                result = result.and(self.connected_to(*sender).map(|socket| drop(reserved.insert(*sender, socket))));
+                result = result.and(
+                    self.connected_to(*sender)
+                        .map(|socket| drop(reserved.insert(*sender, socket))),
+                );
             }
         }
         result
@@ -223,32 +268,55 @@ impl DatagramSocket for RealDatagramSocket {
         Box::pin(poll_fn(move |cx| {
             let reserved = self.reserved.lock();
             let count = reserved.len() + 1;
-            // Each poll begins with another socket, so that a flood on one socket cannot starve the others.
+            // Each poll begins with another socket, so that a flood on one socket cannot starve the
+            // others.
             let first = self.turn.fetch_add(1, Ordering::Relaxed) % count;
-            let sockets = reserved.values().chain([self]).cycle().skip(first).take(count);
-            sockets.map(|socket| socket.poll_receive(cx, buffer)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+            let sockets = reserved
+                .values()
+                .chain([self])
+                .cycle()
+                .skip(first)
+                .take(count);
+            sockets
+                .map(|socket| socket.poll_receive(cx, buffer))
+                .find(Poll::is_ready)
+                .unwrap_or(Poll::Pending)
         }))
     }
 }
 
 fn sender(addr: Option<&SockaddrStorage>) -> io::Result<SocketAddr> {
-    let v4 = addr.and_then(SockaddrStorage::as_sockaddr_in).map(|addr| SocketAddr::V4((*addr).into()));
-    let v6 = addr.and_then(SockaddrStorage::as_sockaddr_in6).map(|addr| SocketAddr::V6((*addr).into()));
-    v4.or(v6).map(canonical).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    let v4 = addr
+        .and_then(SockaddrStorage::as_sockaddr_in)
+        .map(|addr| SocketAddr::V4((*addr).into()));
+    let v6 = addr
+        .and_then(SockaddrStorage::as_sockaddr_in6)
+        .map(|addr| SocketAddr::V6((*addr).into()));
+    v4.or(v6)
+        .map(canonical)
+        .ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 fn canonical(addr: SocketAddr) -> SocketAddr {
     match addr.ip() {
-        IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some() => SocketAddr::new(addr.ip().to_canonical(), addr.port()),
+        IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some() => {
+            SocketAddr::new(addr.ip().to_canonical(), addr.port())
+        }
         // The scope of a link-local address must be kept.
         _ => addr,
     }
 }
 
-/// The kernel clears such an error when it reports the error, so a loop that skips these errors ends.
+/// The kernel clears such an error when it reports the error, so a loop that skips these errors
+/// ends.
 fn is_about_earlier_datagram(error: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionRefused, ConnectionReset, HostUnreachable, Interrupted, NetworkUnreachable};
-    matches!(error.kind(), ConnectionRefused | ConnectionReset | HostUnreachable | NetworkUnreachable | Interrupted)
+    use io::ErrorKind::{
+        ConnectionRefused, ConnectionReset, HostUnreachable, Interrupted, NetworkUnreachable,
+    };
+    matches!(
+        error.kind(),
+        ConnectionRefused | ConnectionReset | HostUnreachable | NetworkUnreachable | Interrupted
+    )
 }
 
 #[cfg(test)]
@@ -270,7 +338,12 @@ mod tests {
         let mut buffer = [0; 1_000];
         let (mut received, mut overflowed) = (0, 0);
         while received + overflowed < sent {
-            let Ok(next) = tokio::time::timeout(std::time::Duration::from_millis(500), socket.receive(&mut buffer)).await else {
+            let Ok(next) = tokio::time::timeout(
+                std::time::Duration::from_millis(500),
+                socket.receive(&mut buffer),
+            )
+            .await
+            else {
                 // The kernel reports drops with the next datagram that it keeps.
                 flood.send_to(&[7; 1_000], addr).expect("sent");
                 received -= 1;
@@ -279,23 +352,43 @@ mod tests {
             let next = next.expect("received");
             (received, overflowed) = (received + 1, overflowed + i64::from(next.overflowed));
         }
-        assert!(overflowed > 0 && received + overflowed == sent, "{received} and {overflowed}");
+        assert!(
+            overflowed > 0 && received + overflowed == sent,
+            "{received} and {overflowed}"
+        );
     }
 
     #[tokio::test]
     async fn a_flood_does_not_displace_a_sender_with_a_reserved_buffer() {
-        let socket = RealDatagram.bind((Ipv4Addr::UNSPECIFIED, 0).into()).await.expect("binds");
-        let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, socket.local_addr().expect("bound").port()));
+        let socket = RealDatagram
+            .bind((Ipv4Addr::UNSPECIFIED, 0).into())
+            .await
+            .expect("binds");
+        let addr = SocketAddr::from((
+            Ipv4Addr::LOCALHOST,
+            socket.local_addr().expect("bound").port(),
+        ));
         let [flood, member] = [(); 2].map(|()| std::net::UdpSocket::bind(LOCAL).expect("binds"));
-        socket.reserve_buffers(&[member.local_addr().expect("bound")].into()).expect("reserved");
-        assert!(RealDatagram.bind(addr).await.is_err(), "a second agent finds the port in use");
+        socket
+            .reserve_buffers(&[member.local_addr().expect("bound")].into())
+            .expect("reserved");
+        assert!(
+            RealDatagram.bind(addr).await.is_err(),
+            "a second agent finds the port in use"
+        );
         for _ in 0..20_000 {
             flood.send_to(&[7; 1_000], addr).expect("sent");
         }
         member.send_to(&[7; 999], addr).expect("sent");
         let mut lengths = BTreeSet::new();
         for _ in 0..2 {
-            lengths.insert(socket.receive(&mut [0; 1_000]).await.expect("received").length);
+            lengths.insert(
+                socket
+                    .receive(&mut [0; 1_000])
+                    .await
+                    .expect("received")
+                    .length,
+            );
         }
         assert_eq!(lengths, [999, 1_000].into());
     }
@@ -303,20 +396,36 @@ mod tests {
     #[tokio::test]
     async fn errors_of_earlier_datagrams_are_skipped() {
         let socket = RealDatagram.bind(LOCAL.into()).await.expect("binds");
-        let gone = std::net::UdpSocket::bind(LOCAL).expect("binds").local_addr().expect("bound");
+        let gone = std::net::UdpSocket::bind(LOCAL)
+            .expect("binds")
+            .local_addr()
+            .expect("bound");
         let other = RealDatagram.bind(LOCAL.into()).await.expect("binds");
         let mut buffer = [0; 4];
         for _ in 0..3 {
             socket.send(gone, b"anyone?").await.expect("sent");
-            other.send(socket.local_addr().expect("bound"), b"longer than that").await.expect("sent");
-            assert_eq!(socket.receive(&mut buffer).await.expect("received").length, 4, "cut off at the buffer's end");
+            other
+                .send(socket.local_addr().expect("bound"), b"longer than that")
+                .await
+                .expect("sent");
+            assert_eq!(
+                socket.receive(&mut buffer).await.expect("received").length,
+                4,
+                "cut off at the buffer's end"
+            );
         }
     }
 
     #[test]
     fn the_source_address_is_one_of_this_machine() {
-        let source = RealDatagram.source_address_for((Ipv4Addr::LOCALHOST, 7447).into()).expect("a route");
+        let source = RealDatagram
+            .source_address_for((Ipv4Addr::LOCALHOST, 7447).into())
+            .expect("a route");
         assert_eq!(source, IpAddr::from(Ipv4Addr::LOCALHOST));
-        assert!(RealDatagram.source_address_for((Ipv4Addr::BROADCAST, 7447).into()).is_err());
+        assert!(
+            RealDatagram
+                .source_address_for((Ipv4Addr::BROADCAST, 7447).into())
+                .is_err()
+        );
     }
 }

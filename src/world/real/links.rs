@@ -29,7 +29,10 @@ pub(super) fn owners(path: &Path) -> io::Result<BTreeSet<u32>> {
         }
         links += 1;
         if links > MAX_LINKS {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "too many links lead there"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "too many links lead there",
+            ));
         }
         owners.insert(meta.uid());
         rest.extend(steps(&fs::read_link(&there)?));
@@ -37,11 +40,16 @@ pub(super) fn owners(path: &Path) -> io::Result<BTreeSet<u32>> {
     Ok(owners)
 }
 
-/// The components of a path in reverse order. An absolute path begins with the root, so that [`Path::join`] starts over at an
-/// absolute link.
+/// The components of a path in reverse order. An absolute path begins with the root, so that
+/// [`Path::join`] starts over at an absolute link.
 fn steps(path: &Path) -> Vec<OsString> {
-    let steps = path.components().filter(|step| !matches!(step, Component::CurDir));
-    steps.map(|step| step.as_os_str().to_owned()).rev().collect()
+    let steps = path
+        .components()
+        .filter(|step| !matches!(step, Component::CurDir));
+    steps
+        .map(|step| step.as_os_str().to_owned())
+        .rev()
+        .collect()
 }
 
 #[cfg(test)]
@@ -62,11 +70,20 @@ mod tests {
         symlink("../real/deep/file", at("real/up")).unwrap();
         symlink("loop", at("loop")).unwrap();
         let plain = owners(&at("real/deep/file")).unwrap();
-        for path in ["relative/deep/file", "absolute/file", "real/up", "real/deep/../up", "absolute/missing"] {
+        for path in [
+            "relative/deep/file",
+            "absolute/file",
+            "real/up",
+            "real/deep/../up",
+            "absolute/missing",
+        ] {
             let with_ours: BTreeSet<u32> = plain.iter().copied().chain([user]).collect();
             assert_eq!(owners(&at(path)).unwrap(), with_ours, "{path}");
         }
-        assert_eq!(owners(&at("loop")).unwrap_err().kind(), io::ErrorKind::InvalidInput);
+        assert_eq!(
+            owners(&at("loop")).unwrap_err().kind(),
+            io::ErrorKind::InvalidInput
+        );
         assert_eq!(owners(&at("missing/file")).unwrap(), plain);
         assert_eq!(owners(&at("real/missing")).unwrap(), plain);
     }

@@ -1,12 +1,13 @@
 //! TCP sockets of the kernel.
 //!
-//! All socket options of the data path are set here. The keepalive of upstream connections is shorter than that of client
-//! connections, because a dead upstream must be noticed even if no probe notices. Neither side has `TCP_USER_TIMEOUT`, which
-//! mistakes a closed window for a dead remote end: a client (`kubectl logs | less`) and an apiserver may stop reading for any
-//! time. [`liveness`](crate::engine::liveness) evaluates unacknowledged data instead.
+//! All socket options of the data path are set here. The keepalive of upstream connections is
+//! shorter than that of client connections, because a dead upstream must be noticed even if no
+//! probe notices. Neither side has `TCP_USER_TIMEOUT`, which mistakes a closed window for a dead
+//! remote end: a client (`kubectl logs | less`) and an apiserver may stop reading for any time.
+//! [`liveness`](crate::engine::liveness) evaluates unacknowledged data instead.
 //!
-//! Inherited sockets enter through [`RealListener::from_std`]. These sockets are only closed, never shut down, because the
-//! service manager may continue to listen.
+//! Inherited sockets enter through [`RealListener::from_std`]. These sockets are only closed, never
+//! shut down, because the service manager may continue to listen.
 
 use std::any::Any;
 use std::io;
@@ -21,13 +22,13 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use super::tcp_info::ack_state;
 use crate::engine::liveness::AckState;
 use crate::engine::policy::{
-    CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_PROBES, UPSTREAM_KEEPALIVE_IDLE,
-    UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
+    CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_PROBES,
+    UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
 };
 use crate::world::{BoxFuture, Listener, Net, Stream};
 
-/// Connections that the kernel queues before they are accepted. The kernel limits this to `net.core.somaxconn` (4096 since Linux
-/// 5.4).
+/// Connections that the kernel queues before they are accepted. The kernel limits this to
+/// `net.core.somaxconn` (4096 since Linux 5.4).
 const BACKLOG: i32 = 4096;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,7 +45,11 @@ impl Net for RealNet {
 }
 
 async fn dial(to: SocketAddr) -> io::Result<RealStream> {
-    let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if to.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     socket.set_nodelay(true)?;
     let options = SockRef::from(&socket);
     let keepalive = TcpKeepalive::new()
@@ -53,24 +58,32 @@ async fn dial(to: SocketAddr) -> io::Result<RealStream> {
         .with_retries(UPSTREAM_KEEPALIVE_PROBES);
     options.set_tcp_keepalive(&keepalive)?;
     let stream = socket.connect(to).await?;
-    // The kernel may choose the destination port as the source port of a dial to this machine, so that the socket connects to
-    // itself.
+    // The kernel may choose the destination port as the source port of a dial to this machine, so
+    // that the socket connects to itself.
     if to.ip().is_loopback() && stream.local_addr()? == to {
-        return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "the port is free: the socket connected to itself"));
+        return Err(io::Error::new(
+            io::ErrorKind::ConnectionRefused,
+            "the port is free: the socket connected to itself",
+        ));
     }
     Ok(RealStream(stream))
 }
 
 /// Allows the socket to be bound to an address that this machine does not have.
 pub(super) fn allow_nonlocal(socket: &Socket, addr: SocketAddr) -> io::Result<()> {
-    if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }
+    if addr.is_ipv6() {
+        socket.set_freebind_v6(true)
+    } else {
+        socket.set_freebind_v4(true)
+    }
 }
 
 #[derive(Debug)]
 pub struct RealListener(TcpListener);
 
 impl RealListener {
-    /// Binds and listens. An IPv6 listener accepts only IPv6 connections, so that each family can have its own socket.
+    /// Binds and listens. An IPv6 listener accepts only IPv6 connections, so that each family can
+    /// have its own socket.
     pub fn bind(addr: SocketAddr) -> io::Result<RealListener> {
         RealListener::bind_with(addr, false)
     }
@@ -104,7 +117,10 @@ impl Listener for RealListener {
     }
 
     fn is_dual_stack(&self) -> bool {
-        let wildcard = self.0.local_addr().is_ok_and(|addr| addr.is_ipv6() && addr.ip().is_unspecified());
+        let wildcard = self
+            .0
+            .local_addr()
+            .is_ok_and(|addr| addr.is_ipv6() && addr.ip().is_unspecified());
         // Sockets of this module accept only IPv6. Inherited sockets may accept both.
         wildcard && !SockRef::from(&self.0).only_v6().unwrap_or(false)
     }
@@ -123,12 +139,15 @@ impl Listener for RealListener {
         };
         stream.set_nonblocking(true)?;
         let from = from.as_socket().ok_or(io::ErrorKind::ConnectionAborted)?;
-        Ok(Some((client_stream(TcpStream::from_std(stream.into())?), from)))
+        Ok(Some((
+            client_stream(TcpStream::from_std(stream.into())?),
+            from,
+        )))
     }
 }
 
-/// A connection inherits its socket options from the listener. A connection that was queued on an inherited socket before the
-/// agent started lacks the options, and gets them here.
+/// A connection inherits its socket options from the listener. A connection that was queued on an
+/// inherited socket before the agent started lacks the options, and gets them here.
 fn client_stream(stream: TcpStream) -> Box<dyn Stream> {
     let socket = SockRef::from(&stream);
     if !socket.tcp_nodelay().unwrap_or(false) || !socket.keepalive().unwrap_or(false) {
@@ -149,20 +168,30 @@ fn set_client_options(socket: &Socket) -> io::Result<()> {
 
 /// The socket behind a stream, for `splice`; [`None`] for simulated streams.
 pub(crate) fn socket_of(stream: &dyn Stream) -> Option<&TcpStream> {
-    (stream as &dyn Any).downcast_ref().map(|RealStream(socket)| socket)
+    (stream as &dyn Any)
+        .downcast_ref()
+        .map(|RealStream(socket)| socket)
 }
 
 #[derive(Debug)]
 pub(super) struct RealStream(TcpStream);
 
 impl AsyncRead for RealStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for RealStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }
 
@@ -197,13 +226,23 @@ mod tests {
 
     const ANY: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 
-    /// `TCP_NODELAY`, whether a linger is set, the keepalive's time and interval, and `TCP_USER_TIMEOUT`.
+    /// `TCP_NODELAY`, whether a linger is set, the keepalive's time and interval, and
+    /// `TCP_USER_TIMEOUT`.
     fn options(stream: &RealStream) -> (bool, bool, Duration, Duration, Duration) {
         let socket = SockRef::from(&stream.0);
         assert!(socket.keepalive().expect("read"));
-        let (time, interval) = (socket.tcp_keepalive_time().expect("read"), socket.tcp_keepalive_interval().expect("read"));
+        let (time, interval) = (
+            socket.tcp_keepalive_time().expect("read"),
+            socket.tcp_keepalive_interval().expect("read"),
+        );
         let timeout = socket.tcp_user_timeout().expect("read").unwrap_or_default();
-        (socket.tcp_nodelay().expect("read"), socket.linger().expect("read").is_some(), time, interval, timeout)
+        (
+            socket.tcp_nodelay().expect("read"),
+            socket.linger().expect("read").is_some(),
+            time,
+            interval,
+            timeout,
+        )
     }
 
     fn real(stream: Box<dyn Stream>) -> Box<RealStream> {
@@ -213,29 +252,71 @@ mod tests {
     #[tokio::test]
     async fn both_sides_have_nodelay_and_keepalive_and_no_user_timeout() {
         let listener = RealNet.listen(ANY.into()).await.expect("listens");
-        let upstream = RealNet.connect(listener.local_addr().expect("bound")).await.expect("connects");
+        let upstream = RealNet
+            .connect(listener.local_addr().expect("bound"))
+            .await
+            .expect("connects");
         let (client, _) = listener.accept().await.expect("accepts");
         let (upstream, client) = (real(upstream), real(client));
-        assert_eq!(options(&upstream), (true, false, UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, Duration::ZERO));
-        assert_eq!(options(&client), (true, false, CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, Duration::ZERO));
+        assert_eq!(
+            options(&upstream),
+            (
+                true,
+                false,
+                UPSTREAM_KEEPALIVE_IDLE,
+                UPSTREAM_KEEPALIVE_INTERVAL,
+                Duration::ZERO
+            )
+        );
+        assert_eq!(
+            options(&client),
+            (
+                true,
+                false,
+                CLIENT_KEEPALIVE_IDLE,
+                CLIENT_KEEPALIVE_INTERVAL,
+                Duration::ZERO
+            )
+        );
     }
 
     #[tokio::test]
     async fn a_client_that_was_queued_on_an_inherited_socket_gets_the_options() {
         let theirs = std::net::TcpListener::bind(ANY).expect("listens");
-        let _client = TcpStream::connect(theirs.local_addr().expect("bound")).await.expect("connects");
-        let client = real(RealListener::from_std(theirs).expect("taken over").accept().await.expect("accepts").0);
-        assert_eq!(options(&client), (true, false, CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, Duration::ZERO));
+        let _client = TcpStream::connect(theirs.local_addr().expect("bound"))
+            .await
+            .expect("connects");
+        let client = real(
+            RealListener::from_std(theirs)
+                .expect("taken over")
+                .accept()
+                .await
+                .expect("accepts")
+                .0,
+        );
+        assert_eq!(
+            options(&client),
+            (
+                true,
+                false,
+                CLIENT_KEEPALIVE_IDLE,
+                CLIENT_KEEPALIVE_INTERVAL,
+                Duration::ZERO
+            )
+        );
     }
 
     #[tokio::test]
     async fn a_client_that_vanishes_is_detected_within_a_minute() {
         let listener = RealNet.listen(ANY.into()).await.expect("listens");
-        let _client = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connects");
+        let _client = TcpStream::connect(listener.local_addr().expect("bound"))
+            .await
+            .expect("connects");
         let client = real(listener.accept().await.expect("accepts").0);
         let socket = SockRef::from(&client.0);
         let interval = socket.tcp_keepalive_interval().expect("read");
-        let given_up = socket.tcp_keepalive_time().expect("read") + interval * socket.tcp_keepalive_retries().expect("read");
+        let given_up = socket.tcp_keepalive_time().expect("read")
+            + interval * socket.tcp_keepalive_retries().expect("read");
         assert_eq!(given_up, Duration::from_secs(60));
     }
 
@@ -243,7 +324,10 @@ mod tests {
     async fn dropping_closes_in_order_unless_a_reset_was_requested() {
         let listener = RealNet.listen(ANY.into()).await.expect("listens");
         for reset in [false, true] {
-            let mut dialled = RealNet.connect(listener.local_addr().expect("bound")).await.expect("connects");
+            let mut dialled = RealNet
+                .connect(listener.local_addr().expect("bound"))
+                .await
+                .expect("connects");
             let (mut accepted, _) = listener.accept().await.expect("accepts");
             if reset {
                 dialled.reset_on_drop();
@@ -258,14 +342,19 @@ mod tests {
         let listener = RealListener::bind(ANY.into()).expect("listens");
         let addr = listener.local_addr().expect("bound");
         drop(listener);
-        let error = RealNet.connect(addr).await.map(drop).expect_err("the port is free");
+        let error = RealNet
+            .connect(addr)
+            .await
+            .map(drop)
+            .expect_err("the port is free");
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[tokio::test]
     async fn listening_at_a_used_port_fails_with_addr_in_use() {
         let first = RealListener::bind(ANY.into()).expect("listens");
-        let error = RealListener::bind(first.local_addr().expect("bound")).expect_err("it is taken");
+        let error =
+            RealListener::bind(first.local_addr().expect("bound")).expect_err("it is taken");
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     }
 
@@ -278,7 +367,10 @@ mod tests {
         first.write_all(b"first").await.expect("written");
         ours.accept().await.expect("accepts");
         drop(ours);
-        RealNet.connect(addr).await.expect("queued for the next one");
+        RealNet
+            .connect(addr)
+            .await
+            .expect("queued for the next one");
         let again = RealListener::from_std(theirs).expect("taken over");
         again.accept().await.expect("the queued one");
     }

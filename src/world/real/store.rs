@@ -1,10 +1,11 @@
 //! Files on disk, replaced atomically.
 //!
-//! A write goes to a temporary file in the same directory, which is flushed to the disk and then renamed. Readers therefore see
-//! either the old or the new content, even after a power failure. If the disk is full, the old content remains.
+//! A write goes to a temporary file in the same directory, which is flushed to the disk and then
+//! renamed. Readers therefore see either the old or the new content, even after a power failure. If
+//! the disk is full, the old content remains.
 //!
-//! Symbolic links are followed and remain links. A write follows only links that root or this process's user created: another
-//! user's link could lead to any file that root may write.
+//! Symbolic links are followed and remain links. A write follows only links that root or this
+//! process's user created: another user's link could lead to any file that root may write.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -44,7 +45,11 @@ impl Store for Files {
         let file = path.to_owned();
         Box::pin(run_blocking(path, move || {
             let meta = fs::metadata(&file)?;
-            Ok(Access { owner: meta.uid(), mode: meta.mode() & MODE, link_owners: links::owners(&file)? })
+            Ok(Access {
+                owner: meta.uid(),
+                mode: meta.mode() & MODE,
+                link_owners: links::owners(&file)?,
+            })
         }))
     }
 
@@ -57,32 +62,57 @@ impl Files {
     /// Replaces an existing file atomically, and keeps its owner, group and mode.
     ///
     /// # Errors
-    /// The file does not exist, cannot be written, or its owner cannot be kept. The old content remains.
+    /// The file does not exist, cannot be written, or its owner cannot be kept. The old content
+    /// remains.
     pub async fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let (file, bytes) = (path.to_owned(), bytes.to_owned());
-        run_blocking(path, move || replace_file(&file, &bytes, Some(&fs::metadata(&file)?))).await
+        run_blocking(path, move || {
+            replace_file(&file, &bytes, Some(&fs::metadata(&file)?))
+        })
+        .await
     }
 }
 
-/// Longer calls fail with [`io::ErrorKind::TimedOut`]. The blocking thread may stay stuck after that.
+/// Longer calls fail with [`io::ErrorKind::TimedOut`]. The blocking thread may stay stuck after
+/// that.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent calls for one path, so that a file system that hangs blocks few threads.
+/// Maximum number of concurrent calls for one path, so that a file system that hangs blocks few
+/// threads.
 const MAX_CALLS_PER_PATH: usize = 4;
 
-/// Runs a file operation on a thread of its own, because a slow disk must not block a thread that forwards traffic.
-async fn run_blocking<T: Send + 'static>(path: &Path, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+/// Runs a file operation on a thread of its own, because a slow disk must not block a thread that
+/// forwards traffic.
+async fn run_blocking<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     let called = async {
-        let permit = permits(path).acquire_owned().await.map_err(io::Error::other)?;
-        #[expect(clippy::disallowed_methods, reason = "the real seam: blocking work belongs on a thread of its own")]
+        let permit = permits(path)
+            .acquire_owned()
+            .await
+            .map_err(io::Error::other)?;
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the real seam: blocking work belongs on a thread of its own"
+        )]
         let handle = tokio::task::spawn_blocking(move || {
             let done = work();
             drop(permit);
             done
         });
-        handle.await.unwrap_or_else(|error| Err(io::Error::other(error)))
+        handle
+            .await
+            .unwrap_or_else(|error| Err(io::Error::other(error)))
     };
-    let timed_out = || format!("the file system has not answered within {} s", CALL_TIMEOUT.as_secs());
-    timeout(CALL_TIMEOUT, called).await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, timed_out())))
+    let timed_out = || {
+        format!(
+            "the file system has not answered within {} s",
+            CALL_TIMEOUT.as_secs()
+        )
+    };
+    timeout(CALL_TIMEOUT, called)
+        .await
+        .unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, timed_out())))
 }
 
 /// The semaphore that enforces [`MAX_CALLS_PER_PATH`]. Also drops the semaphores that no call uses.
@@ -90,31 +120,53 @@ fn permits(path: &Path) -> Arc<Semaphore> {
     static PATHS: Mutex<BTreeMap<PathBuf, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
     let mut paths = PATHS.lock();
     paths.retain(|_, permits| Arc::strong_count(permits) > 1);
-    Arc::clone(paths.entry(path.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(MAX_CALLS_PER_PATH))))
+    Arc::clone(
+        paths
+            .entry(path.to_owned())
+            .or_insert_with(|| Arc::new(Semaphore::new(MAX_CALLS_PER_PATH))),
+    )
 }
 
 /// Opens a regular file for reading. Blocks.
 pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
     // Without O_NONBLOCK, opening a FIFO would wait for a writer.
-    let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
-    if file.metadata()?.is_file() { Ok(file) } else { Err(not_regular()) }
+    let file = OpenOptions::new()
+        .read(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(path)?;
+    if file.metadata()?.is_file() {
+        Ok(file)
+    } else {
+        Err(not_regular())
+    }
 }
 
 fn read(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
     let file = open_regular(path)?;
     let mut bytes = Vec::new();
-    let beyond = u64::try_from(max_bytes).unwrap_or(u64::MAX).saturating_add(1);
+    let beyond = u64::try_from(max_bytes)
+        .unwrap_or(u64::MAX)
+        .saturating_add(1);
     file.take(beyond).read_to_end(&mut bytes)?;
     if bytes.len() > max_bytes {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {max_bytes} bytes")));
+        return Err(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            format!("more than {max_bytes} bytes"),
+        ));
     }
     Ok(bytes)
 }
 
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let user = Files.user();
-    if let Some(owner) = links::owners(path)?.iter().find(|owner| **owner != 0 && **owner != user) {
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("a link that belongs to user {owner} leads there")));
+    if let Some(owner) = links::owners(path)?
+        .iter()
+        .find(|owner| **owner != 0 && **owner != user)
+    {
+        return Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            format!("a link that belongs to user {owner} leads there"),
+        ));
     }
     replace_file(path, bytes, None)
 }
@@ -127,31 +179,54 @@ fn replace_file(path: &Path, bytes: &[u8], template: Option<&fs::Metadata>) -> i
     if fs::metadata(&path).is_ok_and(|there| !there.is_file()) {
         return Err(not_regular());
     }
-    let name = path.file_name().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "not a file's name"))?;
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    let temp = TempFile(directory.join(format!(".{}.{:016x}.tmp", name.to_string_lossy(), rand::random::<u64>())));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp.0)?;
+    let name = path
+        .file_name()
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "not a file's name"))?;
+    let directory = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)?;
+    let temp = TempFile(directory.join(format!(
+        ".{}.{:016x}.tmp",
+        name.to_string_lossy(),
+        rand::random::<u64>()
+    )));
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&temp.0)?;
     if let Some(template) = template {
         copy_access(&file, template)?;
     }
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&temp.0, &path)?;
-    // The new file is already in place. The fsync of the directory only ensures that the rename survives a power failure.
+    // The new file is already in place. The fsync of the directory only ensures that the rename
+    // survives a power failure.
     if let Err(error) = File::open(directory).and_then(|directory| directory.sync_all()) {
         tracing::debug!(directory = %directory.display(), %error, "cannot flush the directory");
     }
     Ok(())
 }
 
-/// Copies owner, group and mode. Must precede the write, so that no other user can read the content in between.
+/// Copies owner, group and mode. Must precede the write, so that no other user can read the content
+/// in between.
 fn copy_access(file: &File, template: &fs::Metadata) -> io::Result<()> {
     let new = file.metadata()?;
     if (new.uid(), new.gid()) != (template.uid(), template.gid()) {
         fchown(file, Some(template.uid()), Some(template.gid())).map_err(|error| {
             let (owner, group) = (template.uid(), template.gid());
-            io::Error::new(error.kind(), format!("cannot let it belong to user {owner} and group {group} as before: {error}"))
+            io::Error::new(
+                error.kind(),
+                format!(
+                    "cannot let it belong to user {owner} and group {group} as before: {error}"
+                ),
+            )
         })?;
     }
     file.set_permissions(template.permissions())
@@ -177,7 +252,10 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     fn names_in(directory: &Path) -> Vec<String> {
-        fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+        fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect()
     }
 
     #[tokio::test]
@@ -188,7 +266,10 @@ mod tests {
         Files.write(&path, b"second").await.unwrap();
         assert_eq!(Files.read(&path, 6).await.unwrap(), b"second");
         assert_eq!(Files.access(&path).await.unwrap().mode, 0o600);
-        assert_eq!(Files.access(path.parent().unwrap()).await.unwrap().mode, 0o700);
+        assert_eq!(
+            Files.access(path.parent().unwrap()).await.unwrap().mode,
+            0o700
+        );
         assert_eq!(names_in(path.parent().unwrap()), ["file"], "no litter");
     }
 
@@ -197,17 +278,40 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         Files.write(&path, b"1234567").await.unwrap();
-        assert_eq!(Files.read(&path, 6).await.unwrap_err().kind(), io::ErrorKind::FileTooLarge);
-        assert_eq!(Files.read(Path::new("/dev/zero"), 6).await.unwrap_err().kind(), io::ErrorKind::InvalidInput);
+        assert_eq!(
+            Files.read(&path, 6).await.unwrap_err().kind(),
+            io::ErrorKind::FileTooLarge
+        );
+        assert_eq!(
+            Files
+                .read(Path::new("/dev/zero"), 6)
+                .await
+                .unwrap_err()
+                .kind(),
+            io::ErrorKind::InvalidInput
+        );
     }
 
     #[tokio::test]
     async fn a_fifo_is_neither_read_nor_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("fifo");
-        rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, rustix::fs::Mode::RUSR, 0).unwrap();
-        assert_eq!(Files.read(&path, 6).await.unwrap_err().kind(), io::ErrorKind::InvalidInput);
-        assert_eq!(Files.write(&path, b"new").await.unwrap_err().kind(), io::ErrorKind::InvalidInput);
+        rustix::fs::mknodat(
+            rustix::fs::CWD,
+            &path,
+            rustix::fs::FileType::Fifo,
+            rustix::fs::Mode::RUSR,
+            0,
+        )
+        .unwrap();
+        assert_eq!(
+            Files.read(&path, 6).await.unwrap_err().kind(),
+            io::ErrorKind::InvalidInput
+        );
+        assert_eq!(
+            Files.write(&path, b"new").await.unwrap_err().kind(),
+            io::ErrorKind::InvalidInput
+        );
         assert!(!fs::metadata(&path).unwrap().is_file());
     }
 

@@ -1,8 +1,8 @@
 //! What the kernel knows of a connection's remote end: `TCP_INFO`, see tcp(7).
 //!
-//! No library on crates.io reads `TCP_INFO` without compiling C headers. This is therefore the only `unsafe` block in the agent:
-//! it calls getsockopt(2) with a structure of plain numbers. Older kernels fill only the first part of the structure, and the
-//! rest remains zero.
+//! No library on crates.io reads `TCP_INFO` without compiling C headers. This is therefore the only
+//! `unsafe` block in the agent: it calls getsockopt(2) with a structure of plain numbers. Older
+//! kernels fill only the first part of the structure, and the rest remains zero.
 
 use std::io;
 use std::mem::size_of;
@@ -15,10 +15,13 @@ use crate::engine::liveness::{AckState, Unacknowledged};
 pub(super) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
     let (info, filled) = tcp_info(socket)?;
     // Since Linux 5.4 the kernel reports the window of the remote end.
-    let tells_window = filled >= std::mem::offset_of!(libc::tcp_info, tcpi_snd_wnd) + size_of::<u32>();
-    let window_closed = !tells_window || info.tcpi_snd_wnd == 0 || (info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0);
-    // `tcpi_unacked` counts segments in flight. `tcpi_probes` counts unanswered zero-window probes and keepalives alike, so the
-    // window tells the two apart.
+    let tells_window =
+        filled >= std::mem::offset_of!(libc::tcp_info, tcpi_snd_wnd) + size_of::<u32>();
+    let window_closed = !tells_window
+        || info.tcpi_snd_wnd == 0
+        || (info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0);
+    // `tcpi_unacked` counts segments in flight. `tcpi_probes` counts unanswered zero-window probes
+    // and keepalives alike, so the window tells the two apart.
     let unacknowledged = match (info.tcpi_unacked, info.tcpi_probes) {
         (0, 0) if info.tcpi_notsent_bytes > 0 => Unacknowledged::FreshData,
         (0, 0) => Unacknowledged::Nothing,
@@ -29,8 +32,11 @@ pub(super) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
     };
     Ok(AckState {
         unacknowledged,
-        // Received data counts as an ack too: a connection that only receives never gets a pure ack.
-        since_acknowledged: Duration::from_millis(info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv).into()),
+        // Received data counts as an ack too: a connection that only receives never gets a pure
+        // ack.
+        since_acknowledged: Duration::from_millis(
+            info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv).into(),
+        ),
         acknowledged_bytes: info.tcpi_bytes_acked,
         has_sent: info.tcpi_data_segs_in > 0,
         round_trip: Duration::from_micros(info.tcpi_rtt.into()),
@@ -46,7 +52,8 @@ fn tcp_info(socket: impl AsFd) -> io::Result<(libc::tcp_info, usize)> {
     )]
     unsafe {
         let mut info: libc::tcp_info = std::mem::zeroed();
-        let mut length = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).map_err(io::Error::other)?;
+        let mut length =
+            libc::socklen_t::try_from(size_of::<libc::tcp_info>()).map_err(io::Error::other)?;
         let got = libc::getsockopt(
             fd,
             libc::IPPROTO_TCP,
@@ -54,7 +61,11 @@ fn tcp_info(socket: impl AsFd) -> io::Result<(libc::tcp_info, usize)> {
             std::ptr::from_mut(&mut info).cast(),
             std::ptr::from_mut(&mut length),
         );
-        if got == 0 { Ok((info, usize::try_from(length).map_err(io::Error::other)?)) } else { Err(io::Error::last_os_error()) }
+        if got == 0 {
+            Ok((info, usize::try_from(length).map_err(io::Error::other)?))
+        } else {
+            Err(io::Error::last_os_error())
+        }
     }
 }
 
@@ -70,7 +81,10 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut here = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut there, _) = listener.accept().unwrap();
-        assert_eq!(ack_state(&here).unwrap().unacknowledged, Unacknowledged::Nothing);
+        assert_eq!(
+            ack_state(&here).unwrap().unacknowledged,
+            Unacknowledged::Nothing
+        );
         assert!(!ack_state(&here).unwrap().has_sent);
         there.write_all(b"something").unwrap();
         here.read_exact(&mut [0; 9]).unwrap();
@@ -78,6 +92,12 @@ mod tests {
         here.set_nonblocking(true).unwrap();
         while here.write(&[0; 65_536]).is_ok() {}
         let state = ack_state(&here).unwrap();
-        assert!(matches!(state.unacknowledged, Unacknowledged::FreshData | Unacknowledged::WindowProbes(_)), "{state:?}");
+        assert!(
+            matches!(
+                state.unacknowledged,
+                Unacknowledged::FreshData | Unacknowledged::WindowProbes(_)
+            ),
+            "{state:?}"
+        );
     }
 }

@@ -9,7 +9,10 @@ use crate::world::WallClock;
 pub struct SystemClock;
 
 impl WallClock for SystemClock {
-    #[expect(clippy::disallowed_methods, reason = "this is the seam through which all others ask")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "this is the seam through which all others ask"
+    )]
     fn now(&self) -> SystemTime {
         SystemTime::now()
     }

@@ -1,4 +1,5 @@
-//! What must not reset an established connection, whatever the health state of its endpoint, and what must.
+//! What must not reset an established connection, whatever the health state of its endpoint, and
+//! what must.
 
 use lab::apiserver::Options;
 use lab::network::Blackhole;
@@ -10,26 +11,42 @@ use crate::support::*;
 /// How long connections stay quiet. Every needless reset that was ever found came earlier.
 const QUIET_TIME: Duration = secs(9);
 
-/// Starts an agent whose clients all use the apiserver on host 11, with changed options. It knows a second apiserver as its load
-/// balancer, which it does not use while the first one is ready.
-async fn start_with_fallback(change: impl FnOnce(&mut Options)) -> Result<(TestEnv, [Process; 2], Agent)> {
+/// Starts an agent whose clients all use the apiserver on host 11, with changed options. It knows a
+/// second apiserver as its load balancer, which it does not use while the first one is ready.
+async fn start_with_fallback(
+    change: impl FnOnce(&mut Options),
+) -> Result<(TestEnv, [Process; 2], Agent)> {
     let env = TestEnv::new().await?;
-    let apiservers = [env.start_apiserver_with(11, change).await?, env.start_apiserver(12).await?];
-    let agent = env.agent().endpoint(11).load_balancer(12).start_ready(&[11, 12]).await?;
+    let apiservers = [
+        env.start_apiserver_with(11, change).await?,
+        env.start_apiserver(12).await?,
+    ];
+    let agent = env
+        .agent()
+        .endpoint(11)
+        .load_balancer(12)
+        .start_ready(&[11, 12])
+        .await?;
     Ok((env, apiservers, agent))
 }
 
-/// Checks that quiet connections survive these delays of `/readyz` on two apiservers, in milliseconds.
+/// Checks that quiet connections survive these delays of `/readyz` on two apiservers, in
+/// milliseconds.
 async fn check_slow_readyz(delays: [u64; 2]) -> Result<()> {
     let env = TestEnv::new().await?;
     let mut apiservers = Vec::new();
     for (host, delay) in [11, 12].into_iter().zip(delays) {
-        apiservers.push(env.start_apiserver_with(host, |options| options.readyz_delay_ms = delay).await?);
+        apiservers.push(
+            env.start_apiserver_with(host, |options| options.readyz_delay_ms = delay)
+                .await?,
+        );
     }
     let agent = env.agent().endpoints(&[11, 12]).start().await?;
     for (host, delay) in [11, 12].into_iter().zip(delays) {
         let state = if delay > 0 { "draining" } else { "ready" };
-        agent.wait_for_state(env.endpoint(host), state, START_TIMEOUT).await?;
+        agent
+            .wait_for_state(env.endpoint(host), state, START_TIMEOUT)
+            .await?;
     }
     let mut clients = connect_nine(&env, &agent).await?;
     sleep(QUIET_TIME).await;
@@ -50,11 +67,19 @@ async fn a_readyz_that_takes_a_minute_everywhere_resets_no_connection() -> Resul
 #[tokio::test]
 async fn a_slow_readyz_and_a_quick_500_elsewhere_reset_no_connection() -> Result<()> {
     let env = TestEnv::new().await?;
-    let _slow = env.start_apiserver_with(11, |options| options.readyz_delay_ms = 60_000).await?;
-    let _failing = env.start_apiserver_with(12, |options| options.readyz_status = 500).await?;
+    let _slow = env
+        .start_apiserver_with(11, |options| options.readyz_delay_ms = 60_000)
+        .await?;
+    let _failing = env
+        .start_apiserver_with(12, |options| options.readyz_status = 500)
+        .await?;
     let agent = env.agent().endpoints(&[11, 12]).start().await?;
-    agent.wait_for_state(env.endpoint(11), "draining", START_TIMEOUT).await?;
-    agent.wait_for_state(env.endpoint(12), "draining", START_TIMEOUT).await?;
+    agent
+        .wait_for_state(env.endpoint(11), "draining", START_TIMEOUT)
+        .await?;
+    agent
+        .wait_for_state(env.endpoint(12), "draining", START_TIMEOUT)
+        .await?;
     let mut clients = connect_nine(&env, &agent).await?;
     sleep(QUIET_TIME).await;
     check_all_kept(&mut clients, &agent).await
@@ -62,14 +87,18 @@ async fn a_slow_readyz_and_a_quick_500_elsewhere_reset_no_connection() -> Result
 
 #[tokio::test]
 async fn pending_requests_are_answered_after_an_apiserver_closes_its_port() -> Result<()> {
-    let (env, [mut apiserver, _other], agent) =
-        start_with_fallback(|options| (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000)).await?;
+    let (env, [mut apiserver, _other], agent) = start_with_fallback(|options| {
+        (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000)
+    })
+    .await?;
     let mut clients = connect_nine(&env, &agent).await?;
     let mut pending = clients.pop().context("nine clients")?;
     let slow = tokio::spawn(async move { pending.get("/slow?ms=11000").await });
     sleep(millis(500)).await;
     apiserver.terminate()?;
-    agent.wait_for_state(env.endpoint(11), "down", secs(5)).await?;
+    agent
+        .wait_for_state(env.endpoint(11), "down", secs(5))
+        .await?;
     ensure!(slow.await?? == "late, and answered");
     check_all_kept(&mut clients, &agent).await
 }
@@ -87,7 +116,8 @@ async fn an_upload_that_is_not_read_for_17_s_arrives_completely() -> Result<()> 
 fn connections_to_an_unreachable_peer_are_reset_within_6_s() -> Result<()> {
     in_namespace(async {
         let env = TestEnv::new().await?;
-        // It is the only apiserver, so only the connections themselves can show that it is unreachable.
+        // It is the only apiserver, so only the connections themselves can show that it is
+        // unreachable.
         let (_apiserver, agent) = env.start_agent_with_apiservers(&[11]).await?;
         let mut clients = connect_nine(&env, &agent).await?;
         let blackhole = Blackhole::start(env.endpoint(11).ip())?;
@@ -100,8 +130,15 @@ fn connections_to_an_unreachable_peer_are_reset_within_6_s() -> Result<()> {
             client.check_is_reset(allowed(secs(6))).await?;
         }
         let took = begin.elapsed();
-        ensure!(took >= millis(2_800) && took <= allowed(secs(6)), "reset after {took:?}");
-        agent.wait_for_metric("prismesh_upstream_resets_total", secs(2), |resets| resets == 9.0).await?;
+        ensure!(
+            took >= millis(2_800) && took <= allowed(secs(6)),
+            "reset after {took:?}"
+        );
+        agent
+            .wait_for_metric("prismesh_upstream_resets_total", secs(2), |resets| {
+                resets == 9.0
+            })
+            .await?;
         drop(blackhole);
         agent.check_no_panic().await
     })
@@ -122,7 +159,9 @@ fn packet_loss_for_3_s_resets_no_connection() -> Result<()> {
         sleep_until(end).await;
         drop(blackhole);
         for client in with_data {
-            timeout(allowed(secs(15)), client.read_response()).await.context("no response after the packet loss")??;
+            timeout(allowed(secs(15)), client.read_response())
+                .await
+                .context("no response after the packet loss")??;
         }
         sleep(secs(4)).await;
         check_all_kept(&mut clients, &agent).await
@@ -134,7 +173,8 @@ fn packet_loss_for_3_s_resets_no_connection() -> Result<()> {
 fn short_packet_loss_resets_no_idle_connection_at_any_keepalive_phase() -> Result<()> {
     in_namespace(async {
         let env = TestEnv::new().await?;
-        // The agent checks the connections of each endpoint separately, so many endpoints give many phases.
+        // The agent checks the connections of each endpoint separately, so many endpoints give many
+        // phases.
         let hosts: Vec<u8> = (101..=110).collect();
         let (_apiservers, agent) = env.start_agent_with_apiservers(&hosts).await?;
         let mut clients = Vec::new();
@@ -145,10 +185,14 @@ fn short_packet_loss_resets_no_idle_connection_at_any_keepalive_phase() -> Resul
         }
         for loss_ms in [2_700, 2_750] {
             sleep(secs(3)).await;
-            // Each loss has its own end: the time that it takes to start the others must not lengthen it.
+            // Each loss has its own end: the time that it takes to start the others must not
+            // lengthen it.
             let mut losses = Vec::new();
             for host in &hosts {
-                losses.push((Instant::now() + millis(loss_ms), Blackhole::start(env.endpoint(*host).ip())?));
+                losses.push((
+                    Instant::now() + millis(loss_ms),
+                    Blackhole::start(env.endpoint(*host).ip())?,
+                ));
             }
             for (end, blackhole) in losses {
                 sleep_until(end).await;
@@ -170,25 +214,38 @@ async fn a_3_s_suspension_resets_no_connection_and_a_hang_does_within_10_s() -> 
     sleep(secs(3)).await;
     check_all_kept(&mut clients, &agent).await?;
     apiserver.suspend()?;
-    agent.wait_for_metric("prismesh_upstream_resets_total{", secs(10), |resets| resets > 0.0).await?;
+    agent
+        .wait_for_metric("prismesh_upstream_resets_total{", secs(10), |resets| {
+            resets > 0.0
+        })
+        .await?;
     agent.check_no_panic().await
 }
 
-/// It accepts no new connections and serves the established ones, like a load balancer at its connection limit.
+/// It accepts no new connections and serves the established ones, like a load balancer at its
+/// connection limit.
 #[tokio::test]
 async fn an_apiserver_without_descriptors_keeps_its_connections() -> Result<()> {
     let (env, [apiserver, _other], agent) = start_with_fallback(|_| ()).await?;
     let mut clients = connect_nine(&env, &agent).await?;
-    // Fewer than it has open already, so that a closed probe connection makes no room for another one.
+    // Fewer than it has open already, so that a closed probe connection makes no room for another
+    // one.
     lab::netns::run(&format!("prlimit --pid={} --nofile=8", apiserver.pid()))?;
     let mut active = clients.pop().context("nine clients")?;
     let begin = Instant::now();
     let mut down = false;
     while begin.elapsed() < secs(14) {
-        active.get("/still-there").await.context("an established connection fails")?;
+        active
+            .get("/still-there")
+            .await
+            .context("an established connection fails")?;
         down |= agent.state(env.endpoint(11)).await == "down";
         sleep(millis(500)).await;
     }
-    ensure!(down, "the endpoint still gets new clients:\n{}", agent.log());
+    ensure!(
+        down,
+        "the endpoint still gets new clients:\n{}",
+        agent.log()
+    );
     check_all_kept(&mut clients, &agent).await
 }

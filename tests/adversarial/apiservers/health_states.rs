@@ -4,8 +4,14 @@ use lab::apiserver::{ConnectionMode, Options};
 
 use crate::support::*;
 
-/// What the apiserver does (it follows "an apiserver that ..."), the change of its options, its state, and part of the reason.
-type Case<'a> = (&'static str, &'a dyn Fn(&mut Options), &'static str, &'static str);
+/// What the apiserver does (it follows "an apiserver that ..."), the change of its options, its
+/// state, and part of the reason.
+type Case<'a> = (
+    &'static str,
+    &'a dyn Fn(&mut Options),
+    &'static str,
+    &'static str,
+);
 
 #[tokio::test]
 async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> Result<()> {
@@ -16,17 +22,42 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
     let readyz = |status| move |options: &mut Options| options.readyz_status = status;
     let cases: [Case<'_>; 14] = [
         ("is healthy", &|_| (), "ready", "answers that it is ready"),
-        ("closes at accept", &mode(ConnectionMode::Close), "down", "closed"),
-        ("answers with an alert", &mode(ConnectionMode::Alert), "down", "refused or closed"),
-        ("speaks plain HTTP", &mode(ConnectionMode::PlainHttp), "down", "does not speak TLS"),
-        ("sends garbage", &mode(ConnectionMode::Garbage), "down", "does not speak TLS"),
+        (
+            "closes at accept",
+            &mode(ConnectionMode::Close),
+            "down",
+            "closed",
+        ),
+        (
+            "answers with an alert",
+            &mode(ConnectionMode::Alert),
+            "down",
+            "refused or closed",
+        ),
+        (
+            "speaks plain HTTP",
+            &mode(ConnectionMode::PlainHttp),
+            "down",
+            "does not speak TLS",
+        ),
+        (
+            "sends garbage",
+            &mode(ConnectionMode::Garbage),
+            "down",
+            "does not speak TLS",
+        ),
         (
             "has a certificate of another CA",
             &|options| options.certificate = foreign.clone(),
             "down",
             "not signed by the cluster's CA",
         ),
-        ("has an expired certificate", &|options| options.certificate = expired.clone(), "draining", "outside its validity"),
+        (
+            "has an expired certificate",
+            &|options| options.certificate = expired.clone(),
+            "draining",
+            "outside its validity",
+        ),
         (
             "answers /readyz after 3 s",
             &|options| options.readyz_delay_ms = 3000,
@@ -47,7 +78,10 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
     }
     let agent = agent.start().await?;
     for (host, (name, _, state, _)) in (101..).zip(cases) {
-        agent.wait_for_state(env.endpoint(host), state, START_TIMEOUT).await.context(name)?;
+        agent
+            .wait_for_state(env.endpoint(host), state, START_TIMEOUT)
+            .await
+            .context(name)?;
     }
     // The states must last.
     sleep(secs(3)).await;
@@ -55,10 +89,19 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
     for (host, (name, _, state, reason)) in (101..).zip(cases) {
         let upstream = agent.upstream(env.endpoint(host)).await?.context(name)?;
         let reasons = upstream["reasons"].to_string();
-        ensure!(upstream["state"] == state, "an apiserver that {name} is {upstream:#}");
-        ensure!(reasons.contains(reason), "an apiserver that {name}: {reason:?} is not in {reasons}");
+        ensure!(
+            upstream["state"] == state,
+            "an apiserver that {name} is {upstream:#}"
+        );
+        ensure!(
+            reasons.contains(reason),
+            "an apiserver that {name}: {reason:?} is not in {reasons}"
+        );
         let section = section(&explanation, &env.endpoint(host).to_string());
-        ensure!(section.contains(reason), "an apiserver that {name}:\n{explanation}");
+        ensure!(
+            section.contains(reason),
+            "an apiserver that {name}:\n{explanation}"
+        );
     }
     agent.check_logged(1, &["WARN", "outside its validity"])?;
     let response = env.client(&agent, "/")?.get(allowed(secs(5))).await?;
@@ -66,11 +109,16 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
     agent.check_no_panic().await
 }
 
-/// The section of an endpoint in the output of `explain`. Each section starts with a digit at the beginning of a line.
+/// The section of an endpoint in the output of `explain`. Each section starts with a digit at the
+/// beginning of a line.
 fn section<'e>(explanation: &'e str, endpoint: &str) -> &'e str {
-    let begin = explanation.find(&format!(" {endpoint} ")).unwrap_or(explanation.len());
+    let begin = explanation
+        .find(&format!(" {endpoint} "))
+        .unwrap_or(explanation.len());
     let rest = &explanation[begin..];
-    let end = rest.match_indices('\n').find(|(at, _)| rest[at + 1..].starts_with(|first: char| first.is_ascii_digit()));
+    let end = rest
+        .match_indices('\n')
+        .find(|(at, _)| rest[at + 1..].starts_with(|first: char| first.is_ascii_digit()));
     &rest[..end.map_or(rest.len(), |(at, _)| at)]
 }
 
@@ -79,6 +127,8 @@ async fn an_apiserver_of_another_ca_never_receives_a_byte_of_a_client() -> Resul
     let env = TestEnv::new().await?;
     let (_, apiserver) = env.start_foreign_apiserver(11).await?;
     let agent = env.agent().endpoint(11).start().await?;
-    agent.wait_for_state(env.endpoint(11), "down", START_TIMEOUT).await?;
+    agent
+        .wait_for_state(env.endpoint(11), "down", START_TIMEOUT)
+        .await?;
     env.check_gets_no_client(&apiserver, &agent, secs(3)).await
 }

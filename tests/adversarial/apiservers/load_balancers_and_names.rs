@@ -1,5 +1,6 @@
-//! Established connections through a load balancer, to endpoints from a DNS name, and past a full accept queue. The same must
-//! not reset them as in [`super::established_connections`], where the agent knows the apiservers by address.
+//! Established connections through a load balancer, to endpoints from a DNS name, and past a full
+//! accept queue. The same must not reset them as in [`super::established_connections`], where the
+//! agent knows the apiservers by address.
 
 use std::net::SocketAddr;
 
@@ -11,7 +12,9 @@ use tokio::sync::watch;
 
 use crate::support::emulated_network::RequestStats;
 use crate::support::name_server::Etc;
-use crate::support::raw_client::{RawClient, check_all_kept, check_connections, check_no_resets, connect_nine};
+use crate::support::raw_client::{
+    RawClient, check_all_kept, check_connections, check_no_resets, connect_nine,
+};
 use crate::support::*;
 
 const NAME: &str = "api.cluster.example";
@@ -47,18 +50,37 @@ impl Setup {
         let backends = vec![env.endpoint(11), env.endpoint(12)];
         let (agent, load_balancer, endpoints) = match access {
             Access::Name => {
-                let hosts = format!("{} {NAME}\n{} {NAME}\n", env.endpoint(11).ip(), env.endpoint(12).ip());
+                let hosts = format!(
+                    "{} {NAME}\n{} {NAME}\n",
+                    env.endpoint(11).ip(),
+                    env.endpoint(12).ip()
+                );
                 Etc::mount(env.dir())?.write("hosts", hosts)?;
-                (env.agent().flag("--static-endpoint", format!("{NAME}:6443")), None, backends)
+                (
+                    env.agent()
+                        .flag("--static-endpoint", format!("{NAME}:6443")),
+                    None,
+                    backends,
+                )
             }
             Access::LoadBalancer => {
                 let listen = env.endpoint(LOAD_BALANCER_HOST);
                 let process = env.start_load_balancer(listen, backends).await?;
-                (env.agent().flag("--load-balancer", listen.to_string()), Some(process), vec![listen])
+                (
+                    env.agent().flag("--load-balancer", listen.to_string()),
+                    Some(process),
+                    vec![listen],
+                )
             }
         };
         let agent = agent.start().await?;
-        Ok(Setup { env, apiservers, _load_balancer: load_balancer, agent, endpoints })
+        Ok(Setup {
+            env,
+            apiservers,
+            _load_balancer: load_balancer,
+            agent,
+            endpoints,
+        })
     }
 
     /// As [`Setup::start`], and waits until all endpoints are ready.
@@ -70,7 +92,9 @@ impl Setup {
 
     async fn wait_for_state(&self, state: &str) -> Result<()> {
         for endpoint in &self.endpoints {
-            self.agent.wait_for_state(*endpoint, state, START_TIMEOUT).await?;
+            self.agent
+                .wait_for_state(*endpoint, state, START_TIMEOUT)
+                .await?;
         }
         Ok(())
     }
@@ -79,7 +103,9 @@ impl Setup {
 /// Runs a test with a load balancer, and then with a name, in a namespace with an /etc of its own.
 fn with_both(body: impl AsyncFn(Access) -> Result<()>) -> Result<()> {
     in_namespace(async {
-        body(Access::LoadBalancer).await.context("through a load balancer")?;
+        body(Access::LoadBalancer)
+            .await
+            .context("through a load balancer")?;
         body(Access::Name).await.context("by name")
     })
 }
@@ -100,11 +126,18 @@ fn a_slow_readyz_resets_nothing_behind_a_load_balancer_or_name() -> Result<()> {
 #[ignore = "slow: half a minute"]
 fn a_closed_port_resets_nothing_behind_a_load_balancer_or_name() -> Result<()> {
     with_both(async |access| {
-        let change = |options: &mut Options| (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000);
+        let change = |options: &mut Options| {
+            (options.closes_port_first, options.shutdown_delay_ms) = (true, 30_000)
+        };
         let mut setup = Setup::start_ready(access, change).await?;
         let mut clients = connect_nine(&setup.env, &setup.agent).await?;
-        let (mut one, mut other) = (clients.pop().context("nine clients")?, clients.pop().context("nine clients")?);
-        let slow = tokio::spawn(async move { tokio::try_join!(one.get("/slow?ms=9000"), other.get("/slow?ms=9000")) });
+        let (mut one, mut other) = (
+            clients.pop().context("nine clients")?,
+            clients.pop().context("nine clients")?,
+        );
+        let slow = tokio::spawn(async move {
+            tokio::try_join!(one.get("/slow?ms=9000"), other.get("/slow?ms=9000"))
+        });
         sleep(millis(500)).await;
         // One after the other, so that it happens to all connections.
         setup.apiservers[0].terminate()?;
@@ -133,16 +166,24 @@ fn an_unreachable_load_balancer_or_name_address_resets_within_6_s() -> Result<()
     with_both(async |access| {
         let setup = Setup::start_ready(access, |_| ()).await?;
         let mut clients = connect_nine(&setup.env, &setup.agent).await?;
-        let blackholes: Vec<Blackhole> =
-            setup.endpoints.iter().map(|endpoint| Blackhole::start(endpoint.ip())).collect::<Result<_>>()?;
+        let blackholes: Vec<Blackhole> = setup
+            .endpoints
+            .iter()
+            .map(|endpoint| Blackhole::start(endpoint.ip()))
+            .collect::<Result<_>>()?;
         let begin = Instant::now();
         for client in &mut clients[..4] {
             client.send_get("/").await?;
         }
         for client in &mut clients {
-            client.check_is_reset(allowed(secs(6)).saturating_sub(begin.elapsed())).await?;
+            client
+                .check_is_reset(allowed(secs(6)).saturating_sub(begin.elapsed()))
+                .await?;
         }
-        print_measurement(&format!("the last of nine connections was reset after {:.1?}", begin.elapsed()));
+        print_measurement(&format!(
+            "the last of nine connections was reset after {:.1?}",
+            begin.elapsed()
+        ));
         drop(blackholes);
         setup.agent.check_no_panic().await
     })
@@ -157,7 +198,12 @@ fn only_connections_to_the_unreachable_address_of_a_name_are_reset() -> Result<(
         while unreachable.is_empty() || reachable.len() < 2 {
             let mut client = RawClient::connect(&setup.env, &setup.agent).await?;
             let is_first = client.get("/who").await?.contains("api-11");
-            if is_first { &mut unreachable } else { &mut reachable }.push(client);
+            if is_first {
+                &mut unreachable
+            } else {
+                &mut reachable
+            }
+            .push(client);
         }
         let mut uploading = reachable.pop().context("two clients")?;
         // The upload takes longer than the resets.
@@ -167,23 +213,38 @@ fn only_connections_to_the_unreachable_address_of_a_name_are_reset() -> Result<(
         for client in &mut unreachable {
             client.check_is_reset(allowed(secs(6))).await?;
         }
-        ensure!(upload.await?.context("the upload to the reachable address")? == "20000000");
+        ensure!(
+            upload
+                .await?
+                .context("the upload to the reachable address")?
+                == "20000000"
+        );
         check_connections(&mut reachable).await?;
         let resets = async |host| {
-            let series = format!("prismesh_upstream_resets_total{{endpoint=\"{}\"", setup.env.endpoint(host));
+            let series = format!(
+                "prismesh_upstream_resets_total{{endpoint=\"{}\"",
+                setup.env.endpoint(host)
+            );
             setup.agent.metric(&series).await
         };
-        let are_counted = async || resets(11).await.is_ok_and(|resets| resets == unreachable.len() as f64);
+        let are_counted = async || {
+            resets(11)
+                .await
+                .is_ok_and(|resets| resets == unreachable.len() as f64)
+        };
         wait_until("the resets are counted", TIMEOUT, are_counted).await?;
         let needless = resets(12).await?;
-        ensure!(needless == 0.0, "{needless} connections to the reachable address were reset");
+        ensure!(
+            needless == 0.0,
+            "{needless} connections to the reachable address were reset"
+        );
         drop(blackhole);
         setup.agent.check_no_panic().await
     })
 }
 
-/// Forwards connections to an apiserver until it is told to stop accepting. Then its accept queue fills, and the kernel drops
-/// SYNs.
+/// Forwards connections to an apiserver until it is told to stop accepting. Then its accept queue
+/// fills, and the kernel drops SYNs.
 struct FullQueue {
     addr: SocketAddr,
     accepting: watch::Sender<bool>,
@@ -210,7 +271,11 @@ impl FullQueue {
             let _listener = listener;
             std::future::pending::<()>().await;
         });
-        Ok(FullQueue { addr, accepting, queued: Vec::new() })
+        Ok(FullQueue {
+            addr,
+            accepting,
+            queued: Vec::new(),
+        })
     }
 
     /// Stops accepting, and fills the queue.
@@ -228,13 +293,28 @@ impl FullQueue {
 async fn a_full_accept_queue_resets_nothing_and_delays_no_new_client() -> Result<()> {
     let env = TestEnv::new().await?;
     let behind = env.subnet.addr(11, 7443);
-    let _apiservers = [env.start_apiserver_with(11, |options| options.listen = behind).await?, env.start_apiserver(12).await?];
+    let _apiservers = [
+        env.start_apiserver_with(11, |options| options.listen = behind)
+            .await?,
+        env.start_apiserver(12).await?,
+    ];
     let mut queue = FullQueue::start(env.endpoint(11), behind)?;
-    let agent = env.agent().endpoint(11).load_balancer(12).start_ready(&[11, 12]).await?;
-    // The queue holds one connection. While that is a probe, a client is sent to the other apiserver.
+    let agent = env
+        .agent()
+        .endpoint(11)
+        .load_balancer(12)
+        .start_ready(&[11, 12])
+        .await?;
+    // The queue holds one connection. While that is a probe, a client is sent to the other
+    // apiserver.
     let (mut clients, begin) = (Vec::new(), Instant::now());
     while clients.len() < 9 {
-        ensure!(begin.elapsed() < START_TIMEOUT, "only {} clients reached api-11:\n{}", clients.len(), agent.log());
+        ensure!(
+            begin.elapsed() < START_TIMEOUT,
+            "only {} clients reached api-11:\n{}",
+            clients.len(),
+            agent.log()
+        );
         let mut client = RawClient::connect(&env, &agent).await?;
         if client.get("/who").await?.contains("api-11") {
             clients.push(client);
@@ -242,8 +322,16 @@ async fn a_full_accept_queue_resets_nothing_and_delays_no_new_client() -> Result
     }
     queue.fill().await?;
     let requests = RequestStats::measure(&env.client(&agent, "/")?, millis(50), QUIET_TIME).await;
-    print_measurement(&format!("{} connections fill the queue: {}", queue.queued.len(), requests.summary()));
+    print_measurement(&format!(
+        "{} connections fill the queue: {}",
+        queue.queued.len(),
+        requests.summary()
+    ));
     requests.check_none_failed(&agent)?;
-    ensure!(requests.quantile(1.0) <= allowed(millis(1_000)), "{}", requests.summary());
+    ensure!(
+        requests.quantile(1.0) <= allowed(millis(1_000)),
+        "{}",
+        requests.summary()
+    );
     check_all_kept(&mut clients, &agent).await
 }

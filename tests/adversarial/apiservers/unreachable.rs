@@ -1,4 +1,5 @@
-//! Endpoints to which the kernel has no route, or that a routing rule forbids, while others are reachable.
+//! Endpoints to which the kernel has no route, or that a routing rule forbids, while others are
+//! reachable.
 
 use lab::netns::run;
 
@@ -29,27 +30,43 @@ fn without_any_route_no_endpoint_is_down() -> Result<()> {
 async fn one_unreachable() -> Result<()> {
     let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     run("ip route add unreachable default table 100")?;
-    for (action, errno) in
-        [("prohibit", "EACCES"), ("unreachable", "ENETUNREACH"), ("blackhole", "EINVAL"), ("lookup 100", "EHOSTUNREACH")]
-    {
+    for (action, errno) in [
+        ("prohibit", "EACCES"),
+        ("unreachable", "ENETUNREACH"),
+        ("blackhole", "EINVAL"),
+        ("lookup 100", "EHOSTUNREACH"),
+    ] {
         let rule = format!("to {}/32 pref 10 {action}", env.subnet.ip(11));
         run(&format!("ip rule add {rule}"))?;
-        agent.wait_for_state(env.endpoint(11), "down", TIMEOUT).await.context(action)?;
+        agent
+            .wait_for_state(env.endpoint(11), "down", TIMEOUT)
+            .await
+            .context(action)?;
         let explanation = agent.run_subcommand("explain")?;
-        ensure!(explanation.contains(errno), "{action}: explain does not name {errno}:\n{explanation}");
+        ensure!(
+            explanation.contains(errno),
+            "{action}: explain does not name {errno}:\n{explanation}"
+        );
         for _ in 0..5 {
             let response = env.client(&agent, "/")?.get(TIMEOUT).await?;
-            ensure!(response.server.as_deref() == Some("api-12"), "{action}: {response:?}");
+            ensure!(
+                response.server.as_deref() == Some("api-12"),
+                "{action}: {response:?}"
+            );
         }
         run(&format!("ip rule del {rule}"))?;
-        agent.wait_for_state(env.endpoint(11), "ready", TIMEOUT).await.context(action)?;
+        agent
+            .wait_for_state(env.endpoint(11), "ready", TIMEOUT)
+            .await
+            .context(action)?;
     }
     // The same for an agent that starts while the endpoint is unreachable.
     let rule = format!("to {}/32 pref 10 prohibit", env.subnet.ip(11));
     run(&format!("ip rule add {rule}"))?;
     let late = env.agent().node("late", 32);
     let late = late.endpoints(&[11, 12]).start_ready(&[12]).await?;
-    late.wait_for_state(env.endpoint(11), "down", TIMEOUT).await?;
+    late.wait_for_state(env.endpoint(11), "down", TIMEOUT)
+        .await?;
     run(&format!("ip rule del {rule}"))?;
     agent.check_no_panic().await
 }
@@ -57,11 +74,19 @@ async fn one_unreachable() -> Result<()> {
 async fn all_unreachable() -> Result<()> {
     let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     let _watcher = env.start_watch(&agent).await?;
-    // One rule for both: if one endpoint still connected after the other had lost its route, that one would rightly be down.
-    run(&format!("ip rule add to {}/29 pref 10 prohibit", env.subnet.ip(8)))?;
+    // One rule for both: if one endpoint still connected after the other had lost its route, that
+    // one would rightly be down.
+    run(&format!(
+        "ip rule add to {}/29 pref 10 prohibit",
+        env.subnet.ip(8)
+    ))?;
     sleep(secs(5)).await;
     for host in [11, 12] {
-        ensure!(agent.state(env.endpoint(host)).await != "down", "{host} is down:\n{}", agent.log());
+        ensure!(
+            agent.state(env.endpoint(host)).await != "down",
+            "{host} is down:\n{}",
+            agent.log()
+        );
     }
     agent.check_no_panic().await
 }

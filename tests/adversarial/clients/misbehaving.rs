@@ -15,7 +15,8 @@ const CLIENTS: usize = 40;
 /// A client must have sent its ClientHello by then.
 const CLIENT_HELLO_TIMEOUT: Duration = secs(10);
 
-/// Checks that the agent serves, has no clients left, and considered all apiservers ready all the time.
+/// Checks that the agent serves, has no clients left, and considered all apiservers ready all the
+/// time.
 async fn check_unharmed(env: &TestEnv, agent: &Agent) -> Result<()> {
     env.check_serves(agent).await?;
     agent.wait_until_idle(TIMEOUT).await?;
@@ -25,15 +26,33 @@ async fn check_unharmed(env: &TestEnv, agent: &Agent) -> Result<()> {
 #[tokio::test]
 async fn a_silent_client_is_closed_after_10_s_and_reaches_no_apiserver() -> Result<()> {
     let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
-    let dials = agent.metric("prismesh_upstream_dials_total").await.unwrap_or(0.0);
+    let dials = agent
+        .metric("prismesh_upstream_dials_total")
+        .await
+        .unwrap_or(0.0);
     let begin = Instant::now();
     for mut client in connect_many(agent.proxy, CLIENTS, b"").await? {
-        let end =
-            timeout(allowed(CLIENT_HELLO_TIMEOUT + secs(5)), client.read(&mut [0; 64])).await.context("it is not closed")?;
+        let end = timeout(
+            allowed(CLIENT_HELLO_TIMEOUT + secs(5)),
+            client.read(&mut [0; 64]),
+        )
+        .await
+        .context("it is not closed")?;
         ensure!(matches!(end, Ok(0)), "it is not closed orderly: {end:?}");
     }
-    ensure!(begin.elapsed() > CLIENT_HELLO_TIMEOUT - millis(500), "closed too early: {:?}", begin.elapsed());
-    ensure!(agent.metric("prismesh_upstream_dials_total").await.unwrap_or(0.0) == dials, "an apiserver was dialled");
+    ensure!(
+        begin.elapsed() > CLIENT_HELLO_TIMEOUT - millis(500),
+        "closed too early: {:?}",
+        begin.elapsed()
+    );
+    ensure!(
+        agent
+            .metric("prismesh_upstream_dials_total")
+            .await
+            .unwrap_or(0.0)
+            == dials,
+        "an apiserver was dialled"
+    );
     check_unharmed(&env, &agent).await
 }
 
@@ -77,7 +96,8 @@ async fn a_client_hello_that_arrives_byte_by_byte_is_answered() -> Result<()> {
         clients.spawn(async move {
             let mut client = TcpStream::connect(proxy).await?;
             client.set_nodelay(true)?;
-            // A ClientHello has more than a thousand bytes, and must be complete after 10 s: delays must not add up.
+            // A ClientHello has more than a thousand bytes, and must be complete after 10 s: delays
+            // must not add up.
             let mut ticks = interval(millis(3));
             for byte in hello {
                 ticks.tick().await;
@@ -90,7 +110,10 @@ async fn a_client_hello_that_arrives_byte_by_byte_is_answered() -> Result<()> {
     }
     while let Some(first) = clients.join_next().await {
         let first = first?;
-        ensure!(matches!(first, Ok(22)), "the answer is no handshake record: {first:?}");
+        ensure!(
+            matches!(first, Ok(22)),
+            "the answer is no handshake record: {first:?}"
+        );
     }
     check_unharmed(&env, &agent).await
 }
@@ -98,9 +121,12 @@ async fn a_client_hello_that_arrives_byte_by_byte_is_answered() -> Result<()> {
 #[tokio::test]
 async fn clients_that_do_not_speak_tls_blame_no_apiserver() -> Result<()> {
     let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
-    for junk in
-        [&b"GET / HTTP/1.1\r\nhost: kubernetes\r\n\r\n"[..], &[0; 5000], &[22, 3, 1, 255, 255], &[22, 3, 1, 0, 4, 1, 0, 0, 0]]
-    {
+    for junk in [
+        &b"GET / HTTP/1.1\r\nhost: kubernetes\r\n\r\n"[..],
+        &[0; 5000],
+        &[22, 3, 1, 255, 255],
+        &[22, 3, 1, 0, 4, 1, 0, 0, 0],
+    ] {
         for mut client in connect_many(agent.proxy, CLIENTS, junk).await? {
             let mut response = Vec::new();
             // The apiserver answers with an alert, a close or a reset.
@@ -134,10 +160,21 @@ async fn a_client_reset_ends_the_upstream_connection_and_blames_nothing() -> Res
 async fn watch_and_reset(client: &Client) -> Result<()> {
     let relay = tokio::net::TcpListener::bind((client.addr.ip(), 0)).await?;
     let relayed = client.with_addr(relay.local_addr()?);
-    let watch = tokio::spawn(async move { send_request(relayed.connect().await?, get_request(&relayed.path)?, read_all).await });
+    let watch = tokio::spawn(async move {
+        send_request(
+            relayed.connect().await?,
+            get_request(&relayed.path)?,
+            read_all,
+        )
+        .await
+    });
     let (mut inner, _) = relay.accept().await?;
     let mut outer = TcpStream::connect(client.addr).await?;
-    let _ = timeout(millis(700), tokio::io::copy_bidirectional(&mut inner, &mut outer)).await;
+    let _ = timeout(
+        millis(700),
+        tokio::io::copy_bidirectional(&mut inner, &mut outer),
+    )
+    .await;
     outer.set_zero_linger()?;
     drop(outer);
     watch.abort();
@@ -155,6 +192,8 @@ async fn read_all(mut body: Incoming) -> Result<()> {
 async fn a_client_that_stops_reading_for_a_while_loses_no_byte() -> Result<()> {
     let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
     let pause = if is_strict() { secs(60) } else { secs(7) };
-    env.client(&agent, "/")?.download_with_pause(10_000_000, pause).await?;
+    env.client(&agent, "/")?
+        .download_with_pause(10_000_000, pause)
+        .await?;
     check_unharmed(&env, &agent).await
 }

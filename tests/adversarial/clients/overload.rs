@@ -1,4 +1,5 @@
-//! More clients than a machine can serve: the memory of a connection, and what happens when file descriptors run out.
+//! More clients than a machine can serve: the memory of a connection, and what happens when file
+//! descriptors run out.
 
 use std::net::SocketAddr;
 
@@ -14,11 +15,16 @@ const BUSY_CONNECTIONS: u32 = 500;
 const MAX_KIB_PER_CONNECTION: f64 = 32.0;
 /// A connection whose write has waited this long has full buffers.
 const FULL_AFTER: Duration = millis(500);
-/// The smallest TCP segments. The kernel's buffers grow with the segments, and are not measured here.
+/// The smallest TCP segments. The kernel's buffers grow with the segments, and are not measured
+/// here.
 const SEGMENT_BYTES: u32 = 536;
 
 fn socket(addr: SocketAddr) -> Result<TcpSocket> {
-    let socket = socket2::Socket::new(socket2::Domain::for_address(addr), socket2::Type::STREAM, None)?;
+    let socket = socket2::Socket::new(
+        socket2::Domain::for_address(addr),
+        socket2::Type::STREAM,
+        None,
+    )?;
     socket.set_tcp_mss(SEGMENT_BYTES)?;
     socket.set_nonblocking(true)?;
     Ok(TcpSocket::from_std_stream(socket.into()))
@@ -67,13 +73,26 @@ async fn a_connection_busy_in_both_directions_takes_at_most_32_kib() -> Result<(
         clients.push(client?.with_context(|| agent.process.output())?);
     }
     let connections = agent.metric("prismesh_upstream_connections").await?;
-    ensure!(connections == f64::from(BUSY_CONNECTIONS), "{connections} connections");
+    ensure!(
+        connections == f64::from(BUSY_CONNECTIONS),
+        "{connections} connections"
+    );
     let each = (agent.process.resident_kib()? - before) / f64::from(BUSY_CONNECTIONS);
     for direction in ["to_upstream", "to_client"] {
-        let bytes = agent.metric_with("prismesh_upstream_bytes_total", &format!("direction=\"{direction}\"")).await?;
-        ensure!(bytes > f64::from(BUSY_CONNECTIONS) * 20_000.0, "only {bytes} bytes {direction}");
+        let bytes = agent
+            .metric_with(
+                "prismesh_upstream_bytes_total",
+                &format!("direction=\"{direction}\""),
+            )
+            .await?;
+        ensure!(
+            bytes > f64::from(BUSY_CONNECTIONS) * 20_000.0,
+            "only {bytes} bytes {direction}"
+        );
     }
-    print_measurement(&format!("{BUSY_CONNECTIONS} busy connections: {each:.1} KiB resident each, {before:.0} KiB before"));
+    print_measurement(&format!(
+        "{BUSY_CONNECTIONS} busy connections: {each:.1} KiB resident each, {before:.0} KiB before"
+    ));
     ensure!(each <= MAX_KIB_PER_CONNECTION, "{each:.1} KiB each");
     drop(clients);
     agent.wait_until_idle(TIMEOUT).await?;
@@ -87,7 +106,8 @@ const PROXY_VARIABLE: &str = "ADVERSARIAL_PROXY";
 
 /// Starts this test program again, with [`client_process`] as its only test.
 fn start_client_process(env: &TestEnv, name: &str, proxy: SocketAddr) -> Result<Process> {
-    // Real apiservers have other machines. Here the clients could take their CPU, and they would rightly be blamed as late.
+    // Real apiservers have other machines. Here the clients could take their CPU, and they would
+    // rightly be blamed as late.
     let mut command = std::process::Command::new("nice");
     command
         .arg(std::env::current_exe()?)
@@ -96,16 +116,23 @@ fn start_client_process(env: &TestEnv, name: &str, proxy: SocketAddr) -> Result<
     Process::start(name, env.dir(), command)
 }
 
-/// Clients that connect, send a ClientHello or nothing, stay until they are closed, and connect again.
+/// Clients that connect, send a ClientHello or nothing, stay until they are closed, and connect
+/// again.
 #[tokio::test]
 #[ignore = "a process that other tests start"]
 async fn client_process() -> Result<()> {
-    let Some(proxy) = std::env::var(PROXY_VARIABLE).ok() else { return Ok(()) };
+    let Some(proxy) = std::env::var(PROXY_VARIABLE).ok() else {
+        return Ok(());
+    };
     let proxy: SocketAddr = proxy.parse()?;
     let hello = client_hello()?;
     let mut clients = JoinSet::new();
     for number in 0..CLIENTS_PER_PROCESS {
-        let hello = if number % 4 == 0 { hello.clone() } else { Vec::new() };
+        let hello = if number % 4 == 0 {
+            hello.clone()
+        } else {
+            Vec::new()
+        };
         clients.spawn(async move {
             loop {
                 let _ = connect_and_stay(proxy, &hello).await;
@@ -131,8 +158,16 @@ async fn connect_and_stay(proxy: SocketAddr, hello: &[u8]) -> Result<()> {
 #[ignore = "load: needs an optimised build and an idle machine"]
 async fn an_agent_recovers_at_once_after_running_out_of_descriptors() -> Result<()> {
     let env = TestEnv::exclusive().await?;
-    let _apiservers = [env.start_apiserver(11).await?, env.start_apiserver(12).await?];
-    let agent = env.agent().endpoints(&[11, 12]).after_shell("ulimit -n 1024").start_ready(&[11, 12]).await?;
+    let _apiservers = [
+        env.start_apiserver(11).await?,
+        env.start_apiserver(12).await?,
+    ];
+    let agent = env
+        .agent()
+        .endpoints(&[11, 12])
+        .after_shell("ulimit -n 1024")
+        .start_ready(&[11, 12])
+        .await?;
     overload(&env, agent).await
 }
 
@@ -140,10 +175,19 @@ async fn an_agent_recovers_at_once_after_running_out_of_descriptors() -> Result<
 #[ignore = "load: needs an optimised build and an idle machine"]
 async fn max_connections_is_lowered_to_the_descriptor_limit_with_a_warning() -> Result<()> {
     let env = TestEnv::exclusive().await?;
-    let _apiservers = [env.start_apiserver(11).await?, env.start_apiserver(12).await?];
-    let agent = env.agent().endpoints(&[11, 12]).after_shell("ulimit -n 1024").flag("--max-connections", "20000");
+    let _apiservers = [
+        env.start_apiserver(11).await?,
+        env.start_apiserver(12).await?,
+    ];
+    let agent = env
+        .agent()
+        .endpoints(&[11, 12])
+        .after_shell("ulimit -n 1024")
+        .flag("--max-connections", "20000");
     let agent = agent.start_ready(&[11, 12]).await?;
-    agent.wait_for_log(&["WARN", "max-connections"], TIMEOUT).await?;
+    agent
+        .wait_for_log(&["WARN", "max-connections"], TIMEOUT)
+        .await?;
     overload(&env, agent).await
 }
 
@@ -152,62 +196,111 @@ async fn the_listener_survives_a_lack_of_descriptors_and_recovers() -> Result<()
     const CLIENTS: usize = 500;
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
-    let agent = env.agent().endpoint(11).after_shell("ulimit -n 1024").start_ready(&[11]).await?;
-    // With the default limit, clients with an incomplete ClientHello are evicted before the descriptors run out.
+    let agent = env
+        .agent()
+        .endpoint(11)
+        .after_shell("ulimit -n 1024")
+        .start_ready(&[11])
+        .await?;
+    // With the default limit, clients with an incomplete ClientHello are evicted before the
+    // descriptors run out.
     let clients = connect_many(agent.proxy, CLIENTS, &[22, 3, 1]).await?;
-    agent.wait_for_metric("prismesh_client_rejections_total{reason=\"evicted\"", TIMEOUT, |evicted| evicted > 0.0).await?;
+    agent
+        .wait_for_metric(
+            "prismesh_client_rejections_total{reason=\"evicted\"",
+            TIMEOUT,
+            |evicted| evicted > 0.0,
+        )
+        .await?;
     ensure!(agent.metric("prismesh_accept_errors_total").await? == 0.0);
     drop(clients);
     agent.wait_until_idle(TIMEOUT).await?;
-    // The agent does not know of this lower limit, so now the descriptors do run out. The admin port cannot answer meanwhile.
+    // The agent does not know of this lower limit, so now the descriptors do run out. The admin
+    // port cannot answer meanwhile.
     let pid = agent.process.pid();
     lab::netns::run(&format!("prlimit --pid={pid} --nofile=64"))?;
     let clients = connect_many(agent.proxy, 100, &[22, 3, 1]).await?;
-    let has_none_left = async || std::fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|open| open.count() >= 63);
-    agent.wait_until("the descriptors have run out", TIMEOUT, has_none_left).await?;
+    let has_none_left =
+        async || std::fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|open| open.count() >= 63);
+    agent
+        .wait_until("the descriptors have run out", TIMEOUT, has_none_left)
+        .await?;
     // Long enough for several failed accepts, and for a probe that finds no descriptor.
     sleep(secs(3)).await;
     drop(clients);
     let client = env.client(&agent, "/")?;
     // The rule is one second. A shared machine gets five times that.
-    agent.wait_until("the agent serves again", secs(5), async || client.get(secs(5)).await.is_ok()).await?;
-    ensure!(agent.metric("prismesh_accept_errors_total").await? >= 3.0, "the descriptors did not run out");
-    lab::status::admin_page(agent.admin, "/healthz").await.context("the accept loop does not respond")?;
+    agent
+        .wait_until("the agent serves again", secs(5), async || {
+            client.get(secs(5)).await.is_ok()
+        })
+        .await?;
+    ensure!(
+        agent.metric("prismesh_accept_errors_total").await? >= 3.0,
+        "the descriptors did not run out"
+    );
+    lab::status::admin_page(agent.admin, "/healthz")
+        .await
+        .context("the accept loop does not respond")?;
     agent.check_all_stayed_ready().await
 }
 
-/// Lets five thousand clients connect, and checks that the agent serves again as soon as they are gone.
+/// Lets five thousand clients connect, and checks that the agent serves again as soon as they are
+/// gone.
 async fn overload(env: &TestEnv, agent: Agent) -> Result<()> {
     let mut processes = Vec::new();
     for number in 0..CLIENT_PROCESSES {
-        processes.push(start_client_process(env, &format!("clients-{number}"), agent.proxy)?);
+        processes.push(start_client_process(
+            env,
+            &format!("clients-{number}"),
+            agent.proxy,
+        )?);
     }
     let all = (CLIENT_PROCESSES * CLIENTS_PER_PROCESS) as f64;
-    let connected = async || accepted_clients(&agent).await.is_ok_and(|accepted| accepted >= all * 0.9);
-    wait_until("the clients have connected", secs(30), connected).await.with_context(|| processes[0].output())?;
+    let connected = async || {
+        accepted_clients(&agent)
+            .await
+            .is_ok_and(|accepted| accepted >= all * 0.9)
+    };
+    wait_until("the clients have connected", secs(30), connected)
+        .await
+        .with_context(|| processes[0].output())?;
     let mut slowest = secs(0);
     for _ in 0..20 {
         let begin = Instant::now();
-        agent.status().await.context("the admin port does not answer")?;
+        agent
+            .status()
+            .await
+            .context("the admin port does not answer")?;
         slowest = slowest.max(begin.elapsed());
         sleep(millis(100)).await;
     }
     let descriptors = std::fs::read_dir(format!("/proc/{}/fd", agent.process.pid()))?.count();
-    let (errors, clients) =
-        (agent.metric("prismesh_accept_errors_total").await?, agent.metric("prismesh_client_connections ").await?);
+    let (errors, clients) = (
+        agent.metric("prismesh_accept_errors_total").await?,
+        agent.metric("prismesh_client_connections ").await?,
+    );
     drop(processes);
     let begin = Instant::now();
     let client = env.client(&agent, "/")?;
-    // The backlog may still be full of dead clients, and the kernel would repeat a dropped SYN only after a second.
+    // The backlog may still be full of dead clients, and the kernel would repeat a dropped SYN only
+    // after a second.
     while client.get(allowed(millis(300))).await.is_err() {
-        ensure!(begin.elapsed() < TIMEOUT, "it does not serve again:\n{}", agent.process.output());
+        ensure!(
+            begin.elapsed() < TIMEOUT,
+            "it does not serve again:\n{}",
+            agent.process.output()
+        );
     }
     let recovered = begin.elapsed();
     print_measurement(&format!(
         "overload: {clients} clients, {descriptors} descriptors, {errors} failed accepts, status within {slowest:?}, serves \
          after {recovered:?}"
     ));
-    ensure!(recovered < allowed(secs(1)), "serves again after {recovered:?}");
+    ensure!(
+        recovered < allowed(secs(1)),
+        "serves again after {recovered:?}"
+    );
     agent.wait_until_idle(TIMEOUT).await?;
     agent.check_all_stayed_ready().await
 }
@@ -215,5 +308,8 @@ async fn overload(env: &TestEnv, agent: Agent) -> Result<()> {
 /// Clients that are connected, and those that were rejected.
 async fn accepted_clients(agent: &Agent) -> Result<f64> {
     Ok(agent.metric("prismesh_client_connections ").await?
-        + agent.metric("prismesh_client_rejections_total").await.unwrap_or(0.0))
+        + agent
+            .metric("prismesh_client_rejections_total")
+            .await
+            .unwrap_or(0.0))
 }

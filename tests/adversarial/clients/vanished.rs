@@ -1,5 +1,5 @@
-//! Clients that vanish without closing their connections, like a machine that loses its power: nothing arrives from them, and
-//! they receive nothing.
+//! Clients that vanish without closing their connections, like a machine that loses its power:
+//! nothing arrives from them, and they receive nothing.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -15,9 +15,11 @@ const CLIENTS: usize = 30;
 const MAX_KIB_PER_CONNECTION: f64 = 32.0;
 /// Size of a response that is never read to its end.
 const BULK_BYTES: u64 = 1 << 30;
-/// Lets the kernel of the test's namespace give up unacknowledged data after 3 s instead of a quarter of an hour.
+/// Lets the kernel of the test's namespace give up unacknowledged data after 3 s instead of a
+/// quarter of an hour.
 const FEW_RETRANSMISSIONS: (&str, &str) = ("/proc/sys/net/ipv4/tcp_retries2", "3");
-/// The first keepalive probe is sent to an idle client within 30 s, and the connection is closed 30 s later.
+/// The first keepalive probe is sent to an idle client within 30 s, and the connection is closed
+/// 30 s later.
 const KEEPALIVE_TIMEOUT: Duration = secs(60);
 
 #[test]
@@ -37,9 +39,12 @@ fn vanished_clients_cost_little_memory_and_are_closed() -> Result<()> {
 
         let blackhole = Blackhole::start(vanishing)?;
         let begin = Instant::now();
-        // The kernel closes connections with unacknowledged data. The idle clients and the watch of the other client stay.
+        // The kernel closes connections with unacknowledged data. The idle clients and the watch of
+        // the other client stay.
         let remaining = CLIENTS as f64 + 1.0;
-        let closed = agent.wait_for_metric("prismesh_client_connections ", secs(15), |clients| clients == remaining);
+        let closed = agent.wait_for_metric("prismesh_client_connections ", secs(15), |clients| {
+            clients == remaining
+        });
         let peak_memory = async {
             let mut peak = agent.process.resident_kib()?;
             while begin.elapsed() < secs(2) {
@@ -58,13 +63,30 @@ fn vanished_clients_cost_little_memory_and_are_closed() -> Result<()> {
         ));
         ensure!(each <= MAX_KIB_PER_CONNECTION, "{each:.1} KiB each");
         let upstream = agent.metric("prismesh_upstream_connections").await?;
-        ensure!(upstream == remaining, "{upstream} upstream connections are left");
+        ensure!(
+            upstream == remaining,
+            "{upstream} upstream connections are left"
+        );
         check_keepalives(&agent, vanishing)?;
         if is_strict() {
-            agent.wait_for_metric("prismesh_client_connections ", KEEPALIVE_TIMEOUT + secs(5), |clients| clients == 1.0).await?;
-            print_measurement(&format!("the idle clients were closed after {:?}", begin.elapsed()));
+            agent
+                .wait_for_metric(
+                    "prismesh_client_connections ",
+                    KEEPALIVE_TIMEOUT + secs(5),
+                    |clients| clients == 1.0,
+                )
+                .await?;
+            print_measurement(&format!(
+                "the idle clients were closed after {:?}",
+                begin.elapsed()
+            ));
         }
-        ensure!(other_client.current().is_some_and(|current| current.dialled == stream), "the other client's watch was reset");
+        ensure!(
+            other_client
+                .current()
+                .is_some_and(|current| current.dialled == stream),
+            "the other client's watch was reset"
+        );
         drop((idle, watching, not_reading, blackhole, other_client));
         agent.wait_until_idle(TIMEOUT).await?;
         agent.check_all_stayed_ready().await
@@ -79,7 +101,9 @@ async fn connect(client: &Client, path: Option<&str>) -> Result<Vec<Connection>>
         sleep(millis(20)).await;
         let mut connection = client.connect().await?;
         if let Some(path) = path {
-            connection.write_all(format!("GET {path} HTTP/1.1\r\nhost: kubernetes\r\n\r\n").as_bytes()).await?;
+            connection
+                .write_all(format!("GET {path} HTTP/1.1\r\nhost: kubernetes\r\n\r\n").as_bytes())
+                .await?;
             connection.read_u8().await?;
         }
         connections.push(connection);
@@ -89,25 +113,42 @@ async fn connect(client: &Client, path: Option<&str>) -> Result<Vec<Connection>>
 
 /// Checks that the kernel will soon send a keepalive probe to every client at this address.
 fn check_keepalives(agent: &Agent, client: IpAddr) -> Result<()> {
-    let timers = keepalive_timers(&std::fs::read_to_string("/proc/self/net/tcp")?, agent.proxy, client);
+    let timers = keepalive_timers(
+        &std::fs::read_to_string("/proc/self/net/tcp")?,
+        agent.proxy,
+        client,
+    );
     ensure!(timers.len() == CLIENTS, "{} sockets", timers.len());
-    let late: Vec<_> = timers.iter().filter(|timer| timer.is_none_or(|left| left > CLIENT_KEEPALIVE_IDLE)).collect();
-    ensure!(late.is_empty(), "late or missing keepalive probes: {late:?}");
+    let late: Vec<_> = timers
+        .iter()
+        .filter(|timer| timer.is_none_or(|left| left > CLIENT_KEEPALIVE_IDLE))
+        .collect();
+    ensure!(
+        late.is_empty(),
+        "late or missing keepalive probes: {late:?}"
+    );
     Ok(())
 }
 
-/// For each socket between these addresses the time until the next keepalive probe, from `/proc/net/tcp`. In the kernel's
-/// documentation of `proc_net_tcp`, columns 2 and 3 are the addresses, and column 6 is the timer: kind 2 is keepalive, and the
-/// remaining time is in ticks of 10 ms.
+/// For each socket between these addresses the time until the next keepalive probe, from
+/// `/proc/net/tcp`. In the kernel's documentation of `proc_net_tcp`, columns 2 and 3 are the
+/// addresses, and column 6 is the timer: kind 2 is keepalive, and the remaining time is in ticks of
+/// 10 ms.
 fn keepalive_timers(table: &str, local: SocketAddr, remote: IpAddr) -> Vec<Option<Duration>> {
     let hex = |ip: IpAddr| match ip {
         IpAddr::V4(v4) => format!("{:08X}", u32::from_le_bytes(v4.octets())),
         IpAddr::V6(_) => String::new(),
     };
-    let (local, remote) = (format!("{}:{:04X}", hex(local.ip()), local.port()), hex(remote));
-    let sockets = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let (local, remote) = (
+        format!("{}:{:04X}", hex(local.ip()), local.port()),
+        hex(remote),
+    );
+    let sockets = table
+        .lines()
+        .map(|line| line.split_whitespace().collect::<Vec<_>>());
     let ours = sockets.filter(|columns| {
-        columns.get(1).is_some_and(|addr| *addr == local) && columns.get(2).is_some_and(|addr| addr.starts_with(&remote))
+        columns.get(1).is_some_and(|addr| *addr == local)
+            && columns.get(2).is_some_and(|addr| addr.starts_with(&remote))
     });
     ours.map(|columns| {
         let ticks = u64::from_str_radix(columns.get(5)?.strip_prefix("02:")?, 16).ok()?;

@@ -19,12 +19,25 @@ async fn with_all_apiservers_dead_a_client_is_reset_after_8_s() -> Result<()> {
     let hello = client_hello()?;
     let begin = Instant::now();
     client.write_all(&hello).await?;
-    let end = timeout(secs(20), client.read(&mut [0; 64])).await.context("it still waits")?;
+    let end = timeout(secs(20), client.read(&mut [0; 64]))
+        .await
+        .context("it still waits")?;
     let waited = begin.elapsed();
-    let error = end.err().context("it was closed, not reset: client-go repeats a request only after a reset")?;
-    ensure!(error.kind() == std::io::ErrorKind::ConnectionReset, "{error}");
-    ensure!(waited > millis(7800) && waited < allowed(millis(9500)), "it waited {waited:?}");
-    ensure!(agent.metric("prismesh_client_waits_total").await? >= 1.0, "it is not counted");
+    let error = end
+        .err()
+        .context("it was closed, not reset: client-go repeats a request only after a reset")?;
+    ensure!(
+        error.kind() == std::io::ErrorKind::ConnectionReset,
+        "{error}"
+    );
+    ensure!(
+        waited > millis(7800) && waited < allowed(millis(9500)),
+        "it waited {waited:?}"
+    );
+    ensure!(
+        agent.metric("prismesh_client_waits_total").await? >= 1.0,
+        "it is not counted"
+    );
     agent.check_no_panic().await
 }
 
@@ -34,14 +47,22 @@ async fn a_waiting_client_is_served_when_an_apiserver_returns() -> Result<()> {
     let agent = env.agent().endpoints(&[11, 12]).start().await?;
     let client = env.client(&agent, "/")?;
     let request = tokio::spawn(async move { (client.get(secs(20)).await, Instant::now()) });
-    agent.wait_for_metric("prismesh_clients_waiting", TIMEOUT, |waiting| waiting == 1.0).await?;
+    agent
+        .wait_for_metric("prismesh_clients_waiting", TIMEOUT, |waiting| {
+            waiting == 1.0
+        })
+        .await?;
     sleep(secs(2)).await;
     let _apiserver = env.start_apiserver(12).await?;
     let returned = Instant::now();
     let (response, at) = request.await?;
     let response = response.with_context(|| agent.log())?;
     ensure!(response.server.as_deref() == Some("api-12"), "{response:?}");
-    ensure!(at.duration_since(returned) < allowed(secs(3)), "served after {:?}", at.duration_since(returned));
+    ensure!(
+        at.duration_since(returned) < allowed(secs(3)),
+        "served after {:?}",
+        at.duration_since(returned)
+    );
     agent.check_no_panic().await
 }
 
@@ -49,8 +70,15 @@ async fn a_waiting_client_is_served_when_an_apiserver_returns() -> Result<()> {
 #[ignore = "load: needs an optimised build and an idle machine"]
 async fn clients_beyond_the_queues_capacity_are_reset_at_once() -> Result<()> {
     let env = TestEnv::exclusive().await?;
-    let agent = env.agent().endpoint(11).flag("--max-connections", "3000").start().await?;
-    agent.wait_for_state(env.endpoint(11), "down", TIMEOUT).await?;
+    let agent = env
+        .agent()
+        .endpoint(11)
+        .flag("--max-connections", "3000")
+        .start()
+        .await?;
+    agent
+        .wait_for_state(env.endpoint(11), "down", TIMEOUT)
+        .await?;
     let hello = client_hello()?;
     let mut clients = JoinSet::new();
     for _ in 0..MAX_WAITING_CLIENTS + EXCESS_CLIENTS {
@@ -61,18 +89,31 @@ async fn clients_beyond_the_queues_capacity_are_reset_at_once() -> Result<()> {
         });
     }
     for _ in 0..EXCESS_CLIENTS {
-        let rejected = timeout(secs(6), clients.join_next()).await?.context("too few clients")??;
+        let rejected = timeout(secs(6), clients.join_next())
+            .await?
+            .context("too few clients")??;
         ensure!(rejected.is_err(), "it was not reset: {rejected:?}");
     }
-    ensure!(agent.metric("prismesh_clients_waiting").await? == f64::from(MAX_WAITING_CLIENTS), "the others do not wait");
-    let rejected = agent.metric("prismesh_client_rejections_total{reason=\"queue_full\"").await?;
-    ensure!(rejected == f64::from(EXCESS_CLIENTS), "{rejected} rejections are counted");
+    ensure!(
+        agent.metric("prismesh_clients_waiting").await? == f64::from(MAX_WAITING_CLIENTS),
+        "the others do not wait"
+    );
+    let rejected = agent
+        .metric("prismesh_client_rejections_total{reason=\"queue_full\"")
+        .await?;
+    ensure!(
+        rejected == f64::from(EXCESS_CLIENTS),
+        "{rejected} rejections are counted"
+    );
     // All waiting clients are released, and each ClientHello is answered.
     let _apiserver = env.start_apiserver(11).await?;
     let mut served = 0;
     while let Some(response) = clients.join_next().await {
         served += u16::from(response?.is_ok_and(|bytes| bytes > 0));
     }
-    ensure!(served == MAX_WAITING_CLIENTS, "{served} of {MAX_WAITING_CLIENTS} were served");
+    ensure!(
+        served == MAX_WAITING_CLIENTS,
+        "{served} of {MAX_WAITING_CLIENTS} were served"
+    );
     agent.check_no_panic().await
 }

@@ -18,8 +18,18 @@ fn kubeconfig(env: &TestEnv, name: &str, ca: &Path) -> Result<(String, String)> 
 }
 
 fn expect(agent: &Agent, args: &[&str], succeeds: bool, output: &str) -> Result<()> {
-    let (succeeded, text) = run_prismesh(&[&["kubeconfig"], args, &["--admin", &agent.admin.to_string()]].concat())?;
-    ensure!(succeeded == succeeds && text.contains(output), "{args:?}: {text}");
+    let (succeeded, text) = run_prismesh(
+        &[
+            &["kubeconfig"],
+            args,
+            &["--admin", &agent.admin.to_string()],
+        ]
+        .concat(),
+    )?;
+    ensure!(
+        succeeded == succeeds && text.contains(output),
+        "{args:?}: {text}"
+    );
     Ok(())
 }
 
@@ -32,17 +42,35 @@ async fn point_and_restore_keep_owner_mode_and_later_changes() -> Result<()> {
     if cfg!(has_root) {
         chown(&path, Some(4711), Some(4712))?;
     }
-    let access = |path: &str| fs::metadata(path).map(|file| (file.uid(), file.gid(), file.mode())).ok();
+    let access = |path: &str| {
+        fs::metadata(path)
+            .map(|file| (file.uid(), file.gid(), file.mode()))
+            .ok()
+    };
     let before = access(&path);
-    expect(&agent, &["point", "--dry-run", &path], true, &format!("+    server: https://{}", agent.proxy))?;
+    expect(
+        &agent,
+        &["point", "--dry-run", &path],
+        true,
+        &format!("+    server: https://{}", agent.proxy),
+    )?;
     ensure!(fs::read_to_string(&path)? == original && access(&backup).is_none());
     expect(&agent, &["point", &path], true, "now uses")?;
     expect(&agent, &["point", &path], true, "already")?;
     expect(&agent, &["show", &path], true, " yes ")?;
-    ensure!(fs::read_to_string(&backup)? == original && access(&path) == before && access(&backup) == before);
+    ensure!(
+        fs::read_to_string(&backup)? == original
+            && access(&path) == before
+            && access(&backup) == before
+    );
     fs::write(&path, fs::read_to_string(&path)? + "# renewed\n")?;
     agent.stop().await?;
-    expect(&agent, &["restore", "missing.conf", &path], false, "now uses")?;
+    expect(
+        &agent,
+        &["restore", "missing.conf", &path],
+        false,
+        "now uses",
+    )?;
     expect(&agent, &["restore", &path], true, "already")?;
     ensure!(fs::read_to_string(&path)? == original + "# renewed\n" && access(&path) == before);
     Ok(())
@@ -54,7 +82,12 @@ async fn pointing_at_a_new_listener_keeps_the_backup() -> Result<()> {
     let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     expect(&agent, &["point", &path], true, "now uses")?;
     drop(agent);
-    let agent = env.agent().node("agent", 32).endpoint(11).start_ready(&[11]).await?;
+    let agent = env
+        .agent()
+        .node("agent", 32)
+        .endpoint(11)
+        .start_ready(&[11])
+        .await?;
     expect(&agent, &["point", &path], true, "now uses")?;
     expect(&agent, &["restore", &path], true, "now uses")?;
     ensure!(fs::read_to_string(&path)? == original);
@@ -67,8 +100,16 @@ async fn restore_keeps_a_server_that_was_set_later() -> Result<()> {
     let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     expect(&agent, &["point", &path], true, "now uses")?;
     expect(&agent, &["show", &path], true, " yes ")?;
-    fs::write(&path, original.replace(&env.endpoint(11).to_string(), "192.0.2.1:6443"))?;
-    expect(&agent, &["restore", &path], true, "uses https://192.0.2.1:6443 already")
+    fs::write(
+        &path,
+        original.replace(&env.endpoint(11).to_string(), "192.0.2.1:6443"),
+    )?;
+    expect(
+        &agent,
+        &["restore", &path],
+        true,
+        "uses https://192.0.2.1:6443 already",
+    )
 }
 
 #[tokio::test]
@@ -78,7 +119,12 @@ async fn restore_refuses_a_server_that_was_retired() -> Result<()> {
     expect(&agent, &["point", &path], true, "now uses")?;
     expect(&agent, &["restore", &path], false, "give --force")?;
     expect(&agent, &["show", &path], true, " yes ")?;
-    expect(&agent, &["restore", "--force", &path], true, "does not work")?;
+    expect(
+        &agent,
+        &["restore", "--force", &path],
+        true,
+        "does not work",
+    )?;
     ensure!(fs::read_to_string(&path)? == original);
     Ok(())
 }
@@ -88,7 +134,12 @@ async fn a_change_of_the_context_does_not_hide_a_pointed_cluster() -> Result<()>
     let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (path, one) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     let contexts = "contexts: [{name: a, context: {cluster: a}}, {name: b, context: {cluster: b}}]\ncurrent-context: a\n";
-    let original = [&one, &one.replace("clusters:\n", "").replace("name: a", "name: b"), contexts].concat();
+    let original = [
+        &one,
+        &one.replace("clusters:\n", "").replace("name: a", "name: b"),
+        contexts,
+    ]
+    .concat();
     fs::write(&path, &original)?;
     let use_context = |from, to| fs::write(&path, fs::read_to_string(&path)?.replace(from, to));
     expect(&agent, &["point", &path], true, "now uses")?;
@@ -112,10 +163,22 @@ async fn a_bootstrap_file_has_to_work_without_a_server_name() -> Result<()> {
 async fn show_finds_clients_although_the_configuration_is_broken() -> Result<()> {
     let env = TestEnv::new().await?;
     let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
-    fs::write(&path, original.replace(&env.endpoint(11).to_string(), "127.0.0.1:7445"))?;
+    fs::write(
+        &path,
+        original.replace(&env.endpoint(11).to_string(), "127.0.0.1:7445"),
+    )?;
     let config = env.write("broken.yaml", "cluster: [")?;
-    let (succeeded, text) = run_prismesh(&["kubeconfig", "show", &path, "--config", &config.display().to_string()])?;
-    ensure!(succeeded && text.contains(" yes ") && text.contains("default listeners"), "{text}");
+    let (succeeded, text) = run_prismesh(&[
+        "kubeconfig",
+        "show",
+        &path,
+        "--config",
+        &config.display().to_string(),
+    ])?;
+    ensure!(
+        succeeded && text.contains(" yes ") && text.contains("default listeners"),
+        "{text}"
+    );
     Ok(())
 }
 
@@ -126,7 +189,9 @@ async fn no_file_is_changed_if_one_would_not_work() -> Result<()> {
     let (foreign, _) = kubeconfig(&env, "b.conf", &Ca::create(env.dir(), "other")?.cert_file())?;
     expect(&agent, &["point", &good, &foreign], false, "not signed")?;
     drop(apiservers);
-    agent.wait_for_state(env.endpoint(11), "down", TIMEOUT).await?;
+    agent
+        .wait_for_state(env.endpoint(11), "down", TIMEOUT)
+        .await?;
     expect(&agent, &["point", &good], false, "reaches no apiserver")?;
     ensure!(fs::read_to_string(&good)? == original);
     Ok(())
@@ -139,6 +204,16 @@ async fn on_a_control_plane_node_point_needs_a_flag() -> Result<()> {
     let agent = env.agent().apiserver(11).start_ready(&[11]).await?;
     let (path, _) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     expect(&agent, &["point", &path], false, "--control-plane")?;
-    expect(&agent, &["point", "--kube-proxy", &path], true, "\"kubeconfig.conf\": \"clusters:")?;
-    expect(&agent, &["point", "--control-plane", &path], true, "now uses")
+    expect(
+        &agent,
+        &["point", "--kube-proxy", &path],
+        true,
+        "\"kubeconfig.conf\": \"clusters:",
+    )?;
+    expect(
+        &agent,
+        &["point", "--control-plane", &path],
+        true,
+        "now uses",
+    )
 }

@@ -13,7 +13,9 @@ async fn a_total_outage_is_one_error_one_rejection_line_and_one_info() -> Result
     let (succeeded, text) = run_prismesh(&["status", "--admin", &agent.admin.to_string()])?;
     ensure!(!succeeded && text.matches("refused").count() == 2, "{text}");
     let _apiserver = env.start_apiserver(11).await?;
-    agent.wait_for_log(&["INFO", "can be reached again"], TIMEOUT).await?;
+    agent
+        .wait_for_log(&["INFO", "can be reached again"], TIMEOUT)
+        .await?;
     for words in ["ERROR", "rejected a client", "can be reached again"] {
         agent.check_logged(1, &[words])?;
     }
@@ -27,5 +29,11 @@ async fn a_reload_logs_the_old_and_the_new_value() -> Result<()> {
     let mut agent = env.agent().flag("--config", &file).start().await?;
     std::fs::write(&file, "server-name: other")?;
     agent.reload("configuration reloaded").await?;
-    agent.wait_for_log(&["setting=\"server-name\" from=\"kubernetes\" to=\"other\""], TIMEOUT).await.map(drop)
+    agent
+        .wait_for_log(
+            &["setting=\"server-name\" from=\"kubernetes\" to=\"other\""],
+            TIMEOUT,
+        )
+        .await
+        .map(drop)
 }

@@ -1,4 +1,5 @@
-//! Forged and recorded gossip, also from the address of a core member. None of it changes what a node believes.
+//! Forged and recorded gossip, also from the address of a core member. None of it changes what a
+//! node believes.
 
 use std::net::{SocketAddr, TcpListener};
 
@@ -11,12 +12,17 @@ use tokio::net::UdpSocket;
 use tokio::time::timeout_at;
 
 use crate::support::attacker::{Attacker, CLUSTER, reader_keyring};
-use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, live_peers};
+use crate::support::gossip_cluster::{
+    CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, live_peers,
+};
 use crate::support::*;
 
 /// An item that names the cluster's key, and is signed with another one.
 fn forge(item: Item, reader: &Keyring) -> Result<Vec<u8>> {
-    let mut bytes = item.sign(&Keyring::random(), CLUSTER).context("it can be signed")?.bytes;
+    let mut bytes = item
+        .sign(&Keyring::random(), CLUSTER)
+        .context("it can be signed")?
+        .bytes;
     bytes[2..6].copy_from_slice(&reader.key_ids()[0].0);
     Ok(bytes)
 }
@@ -33,8 +39,14 @@ async fn received(socket: &UdpSocket) -> Vec<Vec<u8>> {
 /// What an agent believes about core members.
 async fn core_members(agent: &Agent) -> Result<Vec<[Value; 4]>> {
     let status = agent.status().await?;
-    let members = status["peers"].as_array().context("a list of peers")?.iter().filter(|peer| peer["core"] == true);
-    Ok(members.map(|peer| ["name", "generation", "endpoints", "alive"].map(|field| peer[field].clone())).collect())
+    let members = status["peers"]
+        .as_array()
+        .context("a list of peers")?
+        .iter()
+        .filter(|peer| peer["core"] == true);
+    Ok(members
+        .map(|peer| ["name", "generation", "endpoints", "alive"].map(|field| peer[field].clone()))
+        .collect())
 }
 
 /// The generation of the first core member, as an agent knows it.
@@ -44,7 +56,9 @@ async fn generation(agent: &Agent) -> Option<u64> {
 
 async fn wait_for_live_peers(agent: &Agent, names: &[&str]) -> Result<()> {
     let are_live = async || live_peers(agent).await.is_ok_and(|peers| peers == names);
-    wait_until(&format!("{names:?} are live"), START_TIMEOUT, are_live).await.map(drop)
+    wait_until(&format!("{names:?} are live"), START_TIMEOUT, are_live)
+        .await
+        .map(drop)
 }
 
 #[tokio::test]
@@ -52,39 +66,84 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let (env, worker, reader) = (&cluster.env, &cluster.worker, reader_keyring(&cluster.env)?);
     let second = control_plane_agent(env, "second", 43, 11).start().await?;
-    let counts_all = async || worker.status().await.is_ok_and(|status| status["cluster_size"] == 3);
+    let counts_all = async || {
+        worker
+            .status()
+            .await
+            .is_ok_and(|status| status["cluster_size"] == 3)
+    };
     wait_until("the worker counts all nodes", START_TIMEOUT, counts_all).await?;
     wait_for_live_peers(worker, &["first", "second"]).await?;
     wait_for_live_peers(&cluster.control_plane, &["second", "worker"]).await?;
     drop(second);
     wait_for_live_peers(worker, &["first"]).await?;
-    let mut attacker = Attacker::new(UdpSocket::bind(env.gossip_addr(43)).await?, "attacker", &reader);
-    let genuine = attacker.exchange(env.gossip_addr(CONTROL_PLANE), Vec::new()).await?;
-    let Item::Record(record) = SignedItem::verify(&genuine.items[0], &reader, CLUSTER)?.item else { anyhow::bail!("no record") };
-    let Item::View(view) = SignedItem::verify(&genuine.view, &reader, CLUSTER)?.item else { anyhow::bail!("no view") };
+    let mut attacker = Attacker::new(
+        UdpSocket::bind(env.gossip_addr(43)).await?,
+        "attacker",
+        &reader,
+    );
+    let genuine = attacker
+        .exchange(env.gossip_addr(CONTROL_PLANE), Vec::new())
+        .await?;
+    let Item::Record(record) = SignedItem::verify(&genuine.items[0], &reader, CLUSTER)?.item else {
+        anyhow::bail!("no record")
+    };
+    let Item::View(view) = SignedItem::verify(&genuine.view, &reader, CLUSTER)?.item else {
+        anyhow::bail!("no view")
+    };
 
     let relay: Vec<SocketAddr> = (100..156).map(|host| env.endpoint(host)).collect();
-    let listeners = relay.iter().map(TcpListener::bind).collect::<Result<Vec<_>, _>>()?;
+    let listeners = relay
+        .iter()
+        .map(TcpListener::bind)
+        .collect::<Result<Vec<_>, _>>()?;
     let records = relay.chunks(8).map(|addrs| {
-        Item::Record(Record { version: 1_000, endpoints: addrs.iter().copied().map(Endpoint::from).collect(), ..record.clone() })
+        Item::Record(Record {
+            version: 1_000,
+            endpoints: addrs.iter().copied().map(Endpoint::from).collect(),
+            ..record.clone()
+        })
     });
     let good = Endpoint::from(env.endpoint(11)).tag().0.to_be_bytes();
     let views = [1, 1_000_000].map(|cluster_size| {
         let (connections, failing) = (vec![(good, 1_000_000)], vec![good]);
-        Item::View(View { number: 1_000, live: Vec::new(), cluster_size, connections, failing, ..view.clone() })
+        Item::View(View {
+            number: 1_000,
+            live: Vec::new(),
+            cluster_size,
+            connections,
+            failing,
+            ..view.clone()
+        })
     });
     let before = core_members(worker).await?;
     for item in records.chain(views) {
         let forged = forge(item, &reader)?;
-        let push =
-            Update { echo: UNSET, node: NodeId::of("second"), items: vec![forged.clone()], view: forged, ..genuine.clone() };
-        let push = attacker.cipher.seal(DatagramKind::Update, &push.encode().context("it fits")?).context("it fits")?;
+        let push = Update {
+            echo: UNSET,
+            node: NodeId::of("second"),
+            items: vec![forged.clone()],
+            view: forged,
+            ..genuine.clone()
+        };
+        let push = attacker
+            .cipher
+            .seal(DatagramKind::Update, &push.encode().context("it fits")?)
+            .context("it fits")?;
         for host in [WORKER, CONTROL_PLANE] {
-            attacker.socket.send_to(&push, env.gossip_addr(host)).await?;
+            attacker
+                .socket
+                .send_to(&push, env.gossip_addr(host))
+                .await?;
         }
     }
     for agent in [worker, &cluster.control_plane] {
-        let forged = async || agent.metric_with("prismesh_gossip_dropped_total", "forged").await.is_ok_and(|count| count == 9.0);
+        let forged = async || {
+            agent
+                .metric_with("prismesh_gossip_dropped_total", "forged")
+                .await
+                .is_ok_and(|count| count == 9.0)
+        };
         wait_until("each forgery is counted", TIMEOUT, forged).await?;
         let size = agent.status().await?["cluster_size"].as_u64();
         ensure!(matches!(size, Some(2 | 3)), "{size:?} nodes");
@@ -103,10 +162,13 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
 async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> {
     let mut cluster = GossipCluster::start().await?;
     let env = &cluster.env;
-    // As a worker it receives pushes and answers, and as a seed Reports and the first SYNs of a core member.
+    // As a worker it receives pushes and answers, and as a seed Reports and the first SYNs of a
+    // core member.
     let mut recorder = Attacker::bind(env, 100, &reader_keyring(env)?).await?;
     for _ in 0..2 {
-        recorder.exchange(env.gossip_addr(CONTROL_PLANE), Vec::new()).await?;
+        recorder
+            .exchange(env.gossip_addr(CONTROL_PLANE), Vec::new())
+            .await?;
     }
     let second = gossip_agent(env, "second", 43)
         .flag("--gossip-core", "true")
@@ -114,26 +176,58 @@ async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> 
     let second = second.seed(CONTROL_PLANE).start().await?;
     wait_for_live_peers(&cluster.worker, &["first", "second"]).await?;
     let report = recorder.report(&[], Vec::new());
-    recorder.send(env.gossip_addr(CONTROL_PLANE), &report).await?;
+    recorder
+        .send(env.gossip_addr(CONTROL_PLANE), &report)
+        .await?;
     let recorded = received(&recorder.socket).await;
-    for kind in [DatagramKind::Report, DatagramKind::Update, DatagramKind::Core] {
-        ensure!(recorded.iter().any(|datagram| datagram[1] == kind as u8), "no {kind:?} was recorded");
+    for kind in [
+        DatagramKind::Report,
+        DatagramKind::Update,
+        DatagramKind::Core,
+    ] {
+        ensure!(
+            recorded.iter().any(|datagram| datagram[1] == kind as u8),
+            "no {kind:?} was recorded"
+        );
     }
     drop(second);
-    let (admin, file) = (cluster.control_plane.admin.to_string(), env.keyring().display().to_string());
-    let (succeeded, text) = run_prismesh(&["forget", "second", "--force", "--admin", &admin, "--keyring", &file])?;
+    let (admin, file) = (
+        cluster.control_plane.admin.to_string(),
+        env.keyring().display().to_string(),
+    );
+    let (succeeded, text) = run_prismesh(&[
+        "forget",
+        "second",
+        "--force",
+        "--admin",
+        &admin,
+        "--keyring",
+        &file,
+    ])?;
     ensure!(succeeded, "{text}");
-    cluster.worker.wait_for_log(&["node=second", "was removed"], TIMEOUT).await?;
+    cluster
+        .worker
+        .wait_for_log(&["node=second", "was removed"], TIMEOUT)
+        .await?;
 
     for has_restarted in [false, true] {
         if has_restarted {
             let cached = generation(&cluster.worker).await.context("a generation")?;
             cluster.worker.stop().await?;
             cluster.control_plane.stop().await?;
-            cluster.control_plane = control_plane_agent(env, "first", CONTROL_PLANE, 11).start_ready(&[11]).await?;
-            cluster.worker = gossip_agent(env, "worker", WORKER).start_ready(&[11]).await?;
+            cluster.control_plane = control_plane_agent(env, "first", CONTROL_PLANE, 11)
+                .start_ready(&[11])
+                .await?;
+            cluster.worker = gossip_agent(env, "worker", WORKER)
+                .start_ready(&[11])
+                .await?;
             let increased = async || generation(&cluster.worker).await > Some(cached);
-            wait_until("the worker knows the new generation", START_TIMEOUT, increased).await?;
+            wait_until(
+                "the worker knows the new generation",
+                START_TIMEOUT,
+                increased,
+            )
+            .await?;
         }
         wait_for_live_peers(&cluster.worker, &["first"]).await?;
         let before = core_members(&cluster.worker).await?;
@@ -145,12 +239,35 @@ async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> 
                 sent += victim.send_to(datagram, env.gossip_addr(host)).await?;
             }
             let answers = received(&victim).await;
-            ensure!(answers.concat().len() <= sent, "the answers are longer than what came");
-            ensure!(answers.iter().all(|answer| answer[1] == DatagramKind::Update as u8), "a push or a SYN was answered");
+            ensure!(
+                answers.concat().len() <= sent,
+                "the answers are longer than what came"
+            );
+            ensure!(
+                answers
+                    .iter()
+                    .all(|answer| answer[1] == DatagramKind::Update as u8),
+                "a push or a SYN was answered"
+            );
         }
-        ensure!(core_members(&cluster.worker).await? == before && core_members(&cluster.control_plane).await?.is_empty());
-        ensure!(cluster.control_plane.metric_with("prismesh_gossip_dropped_total", "unknown_address").await? > 0.0);
-        ensure!(cluster.worker.metric_with("prismesh_gossip_dropped_total", "replayed").await? > 0.0);
+        ensure!(
+            core_members(&cluster.worker).await? == before
+                && core_members(&cluster.control_plane).await?.is_empty()
+        );
+        ensure!(
+            cluster
+                .control_plane
+                .metric_with("prismesh_gossip_dropped_total", "unknown_address")
+                .await?
+                > 0.0
+        );
+        ensure!(
+            cluster
+                .worker
+                .metric_with("prismesh_gossip_dropped_total", "replayed")
+                .await?
+                > 0.0
+        );
         cluster.check_serves().await?;
     }
     Ok(())
@@ -160,15 +277,28 @@ async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> 
 async fn a_far_generation_takes_nothing_from_the_worker_with_that_id() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let (env, worker) = (&cluster.env, &cluster.worker);
-    let mut attacker = Attacker::new(UdpSocket::bind(env.subnet.addr(100, 0)).await?, "worker", &reader_keyring(env)?);
+    let mut attacker = Attacker::new(
+        UdpSocket::bind(env.subnet.addr(100, 0)).await?,
+        "worker",
+        &reader_keyring(env)?,
+    );
     for _ in 0..2 {
-        let report = Report { generation: u64::MAX, ..attacker.report(&[], Vec::new()) };
-        attacker.ask(env.gossip_addr(CONTROL_PLANE), &report).await?;
+        let report = Report {
+            generation: u64::MAX,
+            ..attacker.report(&[], Vec::new())
+        };
+        attacker
+            .ask(env.gossip_addr(CONTROL_PLANE), &report)
+            .await?;
     }
-    worker.wait_for_log(&["two machines have the name worker"], TIMEOUT).await?;
+    worker
+        .wait_for_log(&["two machines have the name worker"], TIMEOUT)
+        .await?;
     let _apiserver = env.start_apiserver(12).await?;
     let _second = control_plane_agent(env, "second", 43, 12).start().await?;
-    worker.wait_for_state(env.endpoint(12), "ready", TIMEOUT).await?;
+    worker
+        .wait_for_state(env.endpoint(12), "ready", TIMEOUT)
+        .await?;
     worker.check_logged(1, &["gossip started"])?;
     env.check_serves(worker).await
 }

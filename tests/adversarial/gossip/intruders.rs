@@ -5,7 +5,8 @@ use std::net::{SocketAddr, UdpSocket};
 use lab::status::admin_page;
 
 use crate::support::gossip_cluster::{
-    CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, live_peers, wait_until_cached,
+    CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent, gossip_agent, live_peers,
+    wait_until_cached,
 };
 use crate::support::*;
 
@@ -16,29 +17,60 @@ async fn agents_with_another_key_or_cluster_learn_and_change_nothing() -> Result
     let other = env.path("other");
     env.create_keyring_at(&other)?;
     let _apiserver = env.start_apiserver(12).await?;
-    let with_other_key = control_plane_agent(env, "other-key", 43, 12).set_flag("--keyring", other).start_ready(&[12]).await?;
-    let of_other_cluster =
-        control_plane_agent(env, "other-cluster", 44, 12).set_flag("--cluster", "other").start_ready(&[12]).await?;
-    // Their datagrams cannot be opened, so they get no answer. The reason is in the log of the control plane.
+    let with_other_key = control_plane_agent(env, "other-key", 43, 12)
+        .set_flag("--keyring", other)
+        .start_ready(&[12])
+        .await?;
+    let of_other_cluster = control_plane_agent(env, "other-cluster", 44, 12)
+        .set_flag("--cluster", "other")
+        .start_ready(&[12])
+        .await?;
+    // Their datagrams cannot be opened, so they get no answer. The reason is in the log of the
+    // control plane.
     for intruder in [&with_other_key, &of_other_cluster] {
-        intruder.wait_for_log(&["WARN", "no core member answers", "nothing arrives"], secs(18)).await?;
+        intruder
+            .wait_for_log(
+                &["WARN", "no core member answers", "nothing arrives"],
+                secs(18),
+            )
+            .await?;
         intruder.wait_for_note("nothing arrives").await?;
         ensure!(intruder.metric("prismesh_gossip_isolated").await? == 1.0);
     }
     let senders = [43, 44].map(|host| format!("datagrams from {}", env.gossip_addr(host)));
-    let warnings = senders.iter().map(|sender| control_plane.log_lines(&["WARN", sender]).len()).sum::<usize>();
-    ensure!(warnings == 1, "it does not warn once a minute: {}", control_plane.log());
+    let warnings = senders
+        .iter()
+        .map(|sender| control_plane.log_lines(&["WARN", sender]).len())
+        .sum::<usize>();
+    ensure!(
+        warnings == 1,
+        "it does not warn once a minute: {}",
+        control_plane.log()
+    );
     ensure!(control_plane.metric("prismesh_gossip_isolated").await? == 0.0);
     for intruder in [&with_other_key, &of_other_cluster] {
         let status = intruder.status().await?;
-        ensure!(intruder.upstream(env.endpoint(11)).await?.is_none(), "it has learned an endpoint: {status}");
-        ensure!(status["peers"] == serde_json::json!([]), "it has learned a peer: {status}");
+        ensure!(
+            intruder.upstream(env.endpoint(11)).await?.is_none(),
+            "it has learned an endpoint: {status}"
+        );
+        ensure!(
+            status["peers"] == serde_json::json!([]),
+            "it has learned a peer: {status}"
+        );
     }
     for agent in [worker, control_plane] {
-        ensure!(agent.upstream(env.endpoint(12)).await?.is_none(), "it was told an endpoint: {}", agent.status().await?);
+        ensure!(
+            agent.upstream(env.endpoint(12)).await?.is_none(),
+            "it was told an endpoint: {}",
+            agent.status().await?
+        );
         let peers = live_peers(agent).await?;
         ensure!(peers.len() == 1, "it was told a peer: {peers:?}");
-        ensure!(agent.metric("prismesh_gossip_dropped_total").await? > 0.0, "no datagram was counted");
+        ensure!(
+            agent.metric("prismesh_gossip_dropped_total").await? > 0.0,
+            "no datagram was counted"
+        );
     }
     cluster.check_serves().await?;
     worker.check_all_stayed_ready().await
@@ -70,7 +102,12 @@ fn junk(number: usize) -> Vec<u8> {
 fn send_junk(from: SocketAddr, to: SocketAddr) -> std::io::Result<()> {
     let socket = UdpSocket::bind(from)?;
     let junk: Vec<Vec<u8>> = (0..1600).map(junk).collect();
-    for (number, datagram) in junk.iter().cycle().take(JUNK_DATAGRAMS / SENDERS).enumerate() {
+    for (number, datagram) in junk
+        .iter()
+        .cycle()
+        .take(JUNK_DATAGRAMS / SENDERS)
+        .enumerate()
+    {
         if number % 250 == 0 {
             // Otherwise the kernel would drop most of them before the agent could read them.
             std::thread::sleep(millis(10));
@@ -89,7 +126,9 @@ async fn a_million_junk_datagrams_are_counted_and_cost_little_memory() -> Result
     let before = worker.process.resident_kib()?;
     let dropped_before = worker.metric("prismesh_gossip_dropped_total").await?;
     let (begin, mut peak) = (Instant::now(), before);
-    let senders: Vec<_> = (0..SENDERS).map(|_| std::thread::spawn(move || send_junk(from, to))).collect();
+    let senders: Vec<_> = (0..SENDERS)
+        .map(|_| std::thread::spawn(move || send_junk(from, to)))
+        .collect();
     while senders.iter().any(|sender| !sender.is_finished()) {
         cluster.check_serves().await?;
         admin_page(worker.admin, "/healthz").await?;
@@ -97,30 +136,53 @@ async fn a_million_junk_datagrams_are_counted_and_cost_little_memory() -> Result
         sleep(millis(50)).await;
     }
     for sender in senders {
-        sender.join().map_err(|_| anyhow::anyhow!("a sender panicked"))??;
+        sender
+            .join()
+            .map_err(|_| anyhow::anyhow!("a sender panicked"))??;
     }
     let duration = begin.elapsed();
-    // The agent learns with the next datagram that arrives how many the kernel has dropped because the socket's buffer was full.
-    let dropped = async || worker.metric("prismesh_gossip_dropped_total").await.map(|dropped| dropped - dropped_before);
-    let are_counted = async || dropped().await.is_ok_and(|dropped| dropped >= JUNK_DATAGRAMS as f64);
+    // The agent learns with the next datagram that arrives how many the kernel has dropped because
+    // the socket's buffer was full.
+    let dropped = async || {
+        worker
+            .metric("prismesh_gossip_dropped_total")
+            .await
+            .map(|dropped| dropped - dropped_before)
+    };
+    let are_counted = async || {
+        dropped()
+            .await
+            .is_ok_and(|dropped| dropped >= JUNK_DATAGRAMS as f64)
+    };
     let counted = wait_until("each datagram is counted", TIMEOUT, are_counted).await;
     let metrics = admin_page(worker.admin, "/metrics").await?;
-    let by_reason: Vec<&str> =
-        metrics.lines().filter(|line| line.starts_with("prismesh_gossip_dropped_total") && !line.ends_with(" 0")).collect();
+    let by_reason: Vec<&str> = metrics
+        .lines()
+        .filter(|line| line.starts_with("prismesh_gossip_dropped_total") && !line.ends_with(" 0"))
+        .collect();
     let (dropped, growth) = (dropped().await?, peak - before);
     print_measurement(&format!(
         "{JUNK_DATAGRAMS} junk datagrams in {duration:?}: {dropped} counted, {growth:.0} KiB more; {by_reason:#?}"
     ));
     counted?;
-    ensure!(by_reason.len() >= 2, "they are not counted by reason: {by_reason:#?}");
+    ensure!(
+        by_reason.len() >= 2,
+        "they are not counted by reason: {by_reason:#?}"
+    );
     ensure!(growth < MAX_GROWTH_KIB, "{growth:.0} KiB more");
-    let is_live = async || live_peers(worker).await.is_ok_and(|peers| peers == ["first"]);
+    let is_live = async || {
+        live_peers(worker)
+            .await
+            .is_ok_and(|peers| peers == ["first"])
+    };
     wait_until("the control plane is live", TIMEOUT, is_live).await?;
     worker.check_all_stayed_ready().await?;
     // Gossip still brings new endpoints.
     let _apiserver = env.start_apiserver(12).await?;
     let _second = control_plane_agent(env, "second", 43, 12).start().await?;
-    worker.wait_for_state(env.endpoint(12), "ready", TIMEOUT).await?;
+    worker
+        .wait_for_state(env.endpoint(12), "ready", TIMEOUT)
+        .await?;
     Ok(())
 }
 
@@ -130,14 +192,21 @@ async fn replayed_and_modified_datagrams_change_nothing() -> Result<()> {
     let (env, worker) = (&cluster.env, &cluster.worker);
     // An agent sends real datagrams to each of its seeds, so this socket receives some.
     let receiver = tokio::net::UdpSocket::bind(env.gossip_addr(61)).await?;
-    let second = control_plane_agent(env, "second", 43, 11).flag("--seed", receiver.local_addr()?.to_string());
+    let second = control_plane_agent(env, "second", 43, 11)
+        .flag("--seed", receiver.local_addr()?.to_string());
     let second = second.start_ready(&[11]).await?;
-    let knows_all = async || live_peers(&second).await.is_ok_and(|peers| peers.len() == 2);
+    let knows_all = async || {
+        live_peers(&second)
+            .await
+            .is_ok_and(|peers| peers.len() == 2)
+    };
     wait_until("all agents know each other", TIMEOUT, knows_all).await?;
     let mut recorded = Vec::new();
     let mut buffer = [0; 2048];
     while recorded.len() < 3 {
-        let (length, _) = timeout(TIMEOUT, receiver.recv_from(&mut buffer)).await.context("no datagram arrives")??;
+        let (length, _) = timeout(TIMEOUT, receiver.recv_from(&mut buffer))
+            .await
+            .context("no datagram arrives")??;
         recorded.push(buffer[..length].to_vec());
     }
     let dropped = async || worker.metric("prismesh_gossip_dropped_total").await;
@@ -145,17 +214,29 @@ async fn replayed_and_modified_datagrams_change_nothing() -> Result<()> {
     for datagram in &recorded {
         let mut modified = datagram.clone();
         *modified.last_mut().context("not empty")? ^= 1;
-        for bytes in [datagram, &modified, &datagram[..datagram.len() - 1].to_vec()] {
+        for bytes in [
+            datagram,
+            &modified,
+            &datagram[..datagram.len() - 1].to_vec(),
+        ] {
             for _ in 0..100 {
                 receiver.send_to(bytes, env.gossip_addr(WORKER)).await?;
             }
         }
     }
     // The unmodified third may be answered, as often as any question from an unverified address.
-    let are_counted = async || dropped().await.is_ok_and(|dropped| dropped - dropped_before >= 600.0);
+    let are_counted = async || {
+        dropped()
+            .await
+            .is_ok_and(|dropped| dropped - dropped_before >= 600.0)
+    };
     wait_until("the modified ones are counted", TIMEOUT, are_counted).await?;
     sleep(secs(1)).await;
-    ensure!(live_peers(worker).await? == peers, "{:?} after {peers:?}", live_peers(worker).await?);
+    ensure!(
+        live_peers(worker).await? == peers,
+        "{:?} after {peers:?}",
+        live_peers(worker).await?
+    );
     cluster.check_serves().await?;
     worker.check_all_stayed_ready().await
 }
@@ -166,11 +247,20 @@ async fn a_forged_endpoint_never_receives_a_byte_of_a_client() -> Result<()> {
     let (env, worker) = (&cluster.env, &cluster.worker);
     let (other_ca, forged) = env.start_foreign_apiserver(13).await?;
     // This agent has the key of the cluster, and trusts the CA of the forged endpoint.
-    let attacker = control_plane_agent(env, "attacker", 43, 13).set_flag("--ca", other_ca.cert_file());
+    let attacker =
+        control_plane_agent(env, "attacker", 43, 13).set_flag("--ca", other_ca.cert_file());
     let _attacker = attacker.start_ready(&[13]).await?;
-    worker.wait_for_state(env.endpoint(13), "down", START_TIMEOUT).await?;
-    let upstream = worker.upstream(env.endpoint(13)).await?.context("it is unknown")?;
-    let rejected = upstream["reasons"].to_string().contains("not signed by the cluster's CA") && upstream["eligible"] == false;
+    worker
+        .wait_for_state(env.endpoint(13), "down", START_TIMEOUT)
+        .await?;
+    let upstream = worker
+        .upstream(env.endpoint(13))
+        .await?
+        .context("it is unknown")?;
+    let rejected = upstream["reasons"]
+        .to_string()
+        .contains("not signed by the cluster's CA")
+        && upstream["eligible"] == false;
     ensure!(rejected, "{upstream:#}");
     let client = env.client(worker, "/")?.with_server_name("test-client")?;
     for _ in 0..20 {
@@ -185,15 +275,29 @@ async fn a_forged_endpoint_never_receives_a_byte_of_a_client() -> Result<()> {
 async fn two_workers_with_one_name_are_reported_and_both_serve() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let (env, first) = (&cluster.env, &cluster.worker);
-    let second = gossip_agent(env, "duplicate", 43).set_flag("--node", "worker").start().await?;
-    let (one, other) = (env.gossip_addr(WORKER).to_string(), env.gossip_addr(43).to_string());
+    let second = gossip_agent(env, "duplicate", 43)
+        .set_flag("--node", "worker")
+        .start()
+        .await?;
+    let (one, other) = (
+        env.gossip_addr(WORKER).to_string(),
+        env.gossip_addr(43).to_string(),
+    );
     for agent in [first, &second] {
-        agent.wait_for_log(&["ERROR", "name", &one, &other], secs(10)).await?;
-        agent.wait_for_metric("prismesh_gossip_name_conflict", TIMEOUT, |value| value == 1.0).await?;
+        agent
+            .wait_for_log(&["ERROR", "name", &one, &other], secs(10))
+            .await?;
+        agent
+            .wait_for_metric("prismesh_gossip_name_conflict", TIMEOUT, |value| {
+                value == 1.0
+            })
+            .await?;
         agent.check_note("two machines have the name").await?;
     }
     let peers = live_peers(&cluster.control_plane).await?;
-    let ready = second.wait_for_state(env.endpoint(11), "ready", TIMEOUT).await;
+    let ready = second
+        .wait_for_state(env.endpoint(11), "ready", TIMEOUT)
+        .await;
     ready.with_context(|| format!("the control plane knows {peers:?}"))?;
     for agent in [first, &second] {
         env.check_serves(agent).await?;
@@ -207,12 +311,20 @@ async fn two_control_planes_with_one_name_are_reported_and_both_used() -> Result
     let cluster = GossipCluster::start().await?;
     let env = &cluster.env;
     let _apiserver = env.start_apiserver(12).await?;
-    let clone = control_plane_agent(env, "clone", 43, 12).set_flag("--node", "first").start().await?;
+    let clone = control_plane_agent(env, "clone", 43, 12)
+        .set_flag("--node", "first")
+        .start()
+        .await?;
     for agent in [&cluster.control_plane, &clone] {
-        agent.wait_for_log(&["ERROR", "two machines have the name first"], secs(10)).await?;
+        agent
+            .wait_for_log(&["ERROR", "two machines have the name first"], secs(10))
+            .await?;
     }
     for host in [12, 11] {
-        cluster.worker.wait_for_state(env.endpoint(host), "ready", START_TIMEOUT).await?;
+        cluster
+            .worker
+            .wait_for_state(env.endpoint(host), "ready", START_TIMEOUT)
+            .await?;
     }
     cluster.worker.check_all_stayed_ready().await
 }
@@ -221,15 +333,30 @@ async fn two_control_planes_with_one_name_are_reported_and_both_used() -> Result
 async fn a_worker_with_a_control_planes_name_does_not_replace_it() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let (env, control_plane) = (&cluster.env, &cluster.control_plane);
-    let imitator = gossip_agent(env, "imitator", 43).set_flag("--node", "first").start().await?;
-    let (one, other) = (env.gossip_addr(CONTROL_PLANE).to_string(), env.gossip_addr(43).to_string());
+    let imitator = gossip_agent(env, "imitator", 43)
+        .set_flag("--node", "first")
+        .start()
+        .await?;
+    let (one, other) = (
+        env.gossip_addr(CONTROL_PLANE).to_string(),
+        env.gossip_addr(43).to_string(),
+    );
     for agent in [control_plane, &imitator] {
-        agent.wait_for_log(&["ERROR", "name", &one, &other], secs(10)).await?;
-        agent.wait_for_metric("prismesh_gossip_name_conflict", TIMEOUT, |value| value == 1.0).await?;
+        agent
+            .wait_for_log(&["ERROR", "name", &one, &other], secs(10))
+            .await?;
+        agent
+            .wait_for_metric("prismesh_gossip_name_conflict", TIMEOUT, |value| {
+                value == 1.0
+            })
+            .await?;
         agent.check_note("two machines have the name").await?;
     }
     cluster.check_serves().await?;
-    ensure!(live_peers(&cluster.worker).await? == ["first"], "the control plane is not known any more");
+    ensure!(
+        live_peers(&cluster.worker).await? == ["first"],
+        "the control plane is not known any more"
+    );
     cluster.worker.check_all_stayed_ready().await
 }
 
@@ -245,7 +372,15 @@ async fn a_damaged_peer_cache_is_ignored_with_one_warning() -> Result<()> {
     let middle = flipped.len() / 2;
     flipped[middle] ^= 1;
     let huge = vec![7; 32 * 1024 * 1024];
-    let damaged = [&good[..good.len() / 2], &good[..5], &flipped, &[], &[0; 4096], b"peers:\n- 10.0.0.1\n", &huge];
+    let damaged = [
+        &good[..good.len() / 2],
+        &good[..5],
+        &flipped,
+        &[],
+        &[0; 4096],
+        b"peers:\n- 10.0.0.1\n",
+        &huge,
+    ];
     let worker = |name: String| gossip_agent(env, "worker", WORKER).name(name);
     for (number, bytes) in damaged.into_iter().enumerate() {
         std::fs::write(&cache, bytes)?;
@@ -255,23 +390,38 @@ async fn a_damaged_peer_cache_is_ignored_with_one_warning() -> Result<()> {
         agent.check_logged(1, &["WARN", "peer cache"])?;
         agent.check_all_stayed_ready().await?;
     }
-    // The cache of another cluster. The agent gets no answer from the others, so it knows no endpoint.
+    // The cache of another cluster. The agent gets no answer from the others, so it knows no
+    // endpoint.
     std::fs::write(&cache, &good)?;
-    let agent = worker("other-cluster".to_owned()).set_flag("--cluster", "other").start().await?;
-    agent.wait_for_log(&["WARN", "peer cache", "another cluster"], TIMEOUT).await?;
+    let agent = worker("other-cluster".to_owned())
+        .set_flag("--cluster", "other")
+        .start()
+        .await?;
+    agent
+        .wait_for_log(&["WARN", "peer cache", "another cluster"], TIMEOUT)
+        .await?;
     sleep(secs(1)).await;
-    ensure!(agent.status().await?["upstreams"] == serde_json::json!([]), "endpoints of another cluster are used");
+    ensure!(
+        agent.status().await?["upstreams"] == serde_json::json!([]),
+        "endpoints of another cluster are used"
+    );
     drop(agent);
-    // With an undamaged cache the agent finds the apiserver without any other node, also after its keyring was corrected.
+    // With an undamaged cache the agent finds the apiserver without any other node, also after its
+    // keyring was corrected.
     std::fs::write(&cache, &good)?;
     cluster.control_plane.process.kill();
     let wrong = env.path("wrong");
     env.create_keyring_at(&wrong)?;
-    let mut agent = worker("wrong-keyring".to_owned()).set_flag("--keyring", &wrong).start().await?;
+    let mut agent = worker("wrong-keyring".to_owned())
+        .set_flag("--keyring", &wrong)
+        .start()
+        .await?;
     agent.wait_for_log(&["WARN", "peer cache"], TIMEOUT).await?;
     std::fs::copy(env.keyring(), &wrong)?;
     agent.reload("configuration reloaded").await?;
-    agent.wait_for_state(env.endpoint(11), "ready", TIMEOUT).await?;
+    agent
+        .wait_for_state(env.endpoint(11), "ready", TIMEOUT)
+        .await?;
     drop(agent);
     let agent = worker("worker-alone".to_owned()).start_ready(&[11]).await?;
     agent.check_logged(0, &["WARN", "peer cache"])?;

@@ -1,4 +1,5 @@
-//! Nodes that are killed and restarted, with their own state directory or with an earlier copy of it.
+//! Nodes that are killed and restarted, with their own state directory or with an earlier copy of
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -9,7 +10,9 @@ use serde_json::Value;
 use tokio::net::UdpSocket;
 
 use crate::support::attacker::{Attacker, CLUSTER, read_keyring, reader_keyring};
-use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, control_plane_agent, gossip_agent, live_peers};
+use crate::support::gossip_cluster::{
+    CONTROL_PLANE, GossipCluster, control_plane_agent, gossip_agent, live_peers,
+};
 use crate::support::*;
 
 fn state_dir(env: &TestEnv, name: &str) -> PathBuf {
@@ -20,12 +23,18 @@ fn state_dir(env: &TestEnv, name: &str) -> PathBuf {
 async fn peer(agent: &Agent, name: &str) -> Result<Value> {
     let status = agent.status().await?;
     let peers = status["peers"].as_array().context("a list of peers")?;
-    peers.iter().find(|peer| peer["name"] == name).cloned().with_context(|| format!("{name} is unknown"))
+    peers
+        .iter()
+        .find(|peer| peer["name"] == name)
+        .cloned()
+        .with_context(|| format!("{name} is unknown"))
 }
 
 /// The generation of another node as an agent knows it.
 async fn generation(agent: &Agent, name: &str) -> Result<u64> {
-    peer(agent, name).await?["generation"].as_u64().context("a generation")
+    peer(agent, name).await?["generation"]
+        .as_u64()
+        .context("a generation")
 }
 
 /// How often a node is killed before its last start.
@@ -33,9 +42,14 @@ const RESTARTS: u32 = 10;
 /// Nodes of the clusters in which one is restarted.
 const NODES: f64 = 4.0;
 
-/// Kills an agent again and again, sometimes before others have heard of it. Checks that its last process is live to all `others`
-/// within 2 s of its start, and stays live.
-async fn check_restarts(cluster: &GossipCluster, agent: AgentBuilder, name: &str, others: &[&Agent]) -> Result<()> {
+/// Kills an agent again and again, sometimes before others have heard of it. Checks that its last
+/// process is live to all `others` within 2 s of its start, and stays live.
+async fn check_restarts(
+    cluster: &GossipCluster,
+    agent: AgentBuilder,
+    name: &str,
+    others: &[&Agent],
+) -> Result<()> {
     let (env, begin) = (&cluster.env, Instant::now());
     for number in 0..RESTARTS {
         let mut agent = agent.clone().start().await?;
@@ -43,7 +57,9 @@ async fn check_restarts(cluster: &GossipCluster, agent: AgentBuilder, name: &str
         agent.process.kill();
         cluster.check_serves().await?;
     }
-    let killed: u64 = std::fs::read_to_string(state_dir(env, name).join("generation"))?.trim().parse()?;
+    let killed: u64 = std::fs::read_to_string(state_dir(env, name).join("generation"))?
+        .trim()
+        .parse()?;
     let (took, begin) = (begin.elapsed(), Instant::now());
     let agent = agent.start().await?;
     let is_live = async || {
@@ -55,7 +71,12 @@ async fn check_restarts(cluster: &GossipCluster, agent: AgentBuilder, name: &str
         }
         true
     };
-    let live = wait_until("it is live to all others", secs(2).saturating_sub(begin.elapsed()), is_live).await;
+    let live = wait_until(
+        "it is live to all others",
+        secs(2).saturating_sub(begin.elapsed()),
+        is_live,
+    )
+    .await;
     print_measurement(&format!(
         "{RESTARTS} restarts in {took:?}: {name} is live to all {:?} after its last start",
         begin.elapsed()
@@ -67,26 +88,45 @@ async fn check_restarts(cluster: &GossipCluster, agent: AgentBuilder, name: &str
         sleep(millis(100)).await;
     }
     for other in others.iter().copied().chain([&agent]) {
-        ensure!(other.metric("prismesh_gossip_name_conflict").await? == 0.0, "a restart is taken for another machine");
+        ensure!(
+            other.metric("prismesh_gossip_name_conflict").await? == 0.0,
+            "a restart is taken for another machine"
+        );
         other.check_all_stayed_ready().await?;
     }
-    let size = cluster.control_plane.metric("prismesh_cluster_size").await?;
-    ensure!(size == NODES, "a restarted node counts more than once: {size} nodes");
+    let size = cluster
+        .control_plane
+        .metric("prismesh_cluster_size")
+        .await?;
+    ensure!(
+        size == NODES,
+        "a restarted node counts more than once: {size} nodes"
+    );
     env.check_serves(&agent).await
 }
 
 #[tokio::test]
 async fn a_core_member_restarted_ten_times_is_live_to_all_within_2_s() -> Result<()> {
     let cluster = GossipCluster::start().await?;
-    let third = gossip_agent(&cluster.env, "third", 44).start_ready(&[11]).await?;
+    let third = gossip_agent(&cluster.env, "third", 44)
+        .start_ready(&[11])
+        .await?;
     let second = control_plane_agent(&cluster.env, "second", 43, 11);
-    check_restarts(&cluster, second, "second", &[&cluster.control_plane, &cluster.worker, &third]).await
+    check_restarts(
+        &cluster,
+        second,
+        "second",
+        &[&cluster.control_plane, &cluster.worker, &third],
+    )
+    .await
 }
 
 #[tokio::test]
 async fn a_worker_restarted_ten_times_is_live_to_all_within_2_s() -> Result<()> {
     let cluster = GossipCluster::start().await?;
-    let second = control_plane_agent(&cluster.env, "second", 43, 11).start_ready(&[11]).await?;
+    let second = control_plane_agent(&cluster.env, "second", 43, 11)
+        .start_ready(&[11])
+        .await?;
     let third = gossip_agent(&cluster.env, "third", 44);
     // Only core members know which workers are live.
     check_restarts(&cluster, third, "third", &[&cluster.control_plane, &second]).await
@@ -99,7 +139,12 @@ fn copy_files(from: &Path, to: &Path) -> Result<()> {
     for file in std::fs::read_dir(from)? {
         let file = file?;
         // A running agent may rename its temporary file at any time.
-        if file.path().extension().is_none_or(|extension| extension != "tmp") && file.file_type()?.is_file() {
+        if file
+            .path()
+            .extension()
+            .is_none_or(|extension| extension != "tmp")
+            && file.file_type()?.is_file()
+        {
             std::fs::copy(file.path(), to.join(file.file_name()))?;
         }
     }
@@ -121,17 +166,44 @@ async fn a_control_plane_restored_from_a_snapshot_continues_its_generation() -> 
     take_snapshot(&state, &snapshot).await?;
     let before = generation(worker, "first").await?;
     cluster.control_plane.process.kill();
-    let restarted = control_plane_agent(env, "first", CONTROL_PLANE, 11).start_ready(&[11]).await?;
-    let increased = async || generation(worker, "first").await.is_ok_and(|now| now > before);
-    wait_until("the generation after a restart is known", START_TIMEOUT, increased).await?;
+    let restarted = control_plane_agent(env, "first", CONTROL_PLANE, 11)
+        .start_ready(&[11])
+        .await?;
+    let increased = async || {
+        generation(worker, "first")
+            .await
+            .is_ok_and(|now| now > before)
+    };
+    wait_until(
+        "the generation after a restart is known",
+        START_TIMEOUT,
+        increased,
+    )
+    .await?;
     let second = generation(worker, "first").await?;
     drop(restarted);
     // The restored agent first uses the same generation as the one before.
     copy_files(&snapshot, &state)?;
-    let restored = control_plane_agent(env, "first", CONTROL_PLANE, 11).name("first-restored").start_ready(&[11]).await?;
-    let increased = async || generation(worker, "first").await.is_ok_and(|now| now > second);
-    wait_until("the restored agent uses a higher generation", START_TIMEOUT, increased).await?;
-    let is_live = async || live_peers(worker).await.is_ok_and(|peers| peers == ["first"]);
+    let restored = control_plane_agent(env, "first", CONTROL_PLANE, 11)
+        .name("first-restored")
+        .start_ready(&[11])
+        .await?;
+    let increased = async || {
+        generation(worker, "first")
+            .await
+            .is_ok_and(|now| now > second)
+    };
+    wait_until(
+        "the restored agent uses a higher generation",
+        START_TIMEOUT,
+        increased,
+    )
+    .await?;
+    let is_live = async || {
+        live_peers(worker)
+            .await
+            .is_ok_and(|peers| peers == ["first"])
+    };
     wait_until("it is live", START_TIMEOUT, is_live).await?;
     cluster.check_serves().await?;
     worker.check_all_stayed_ready().await?;
@@ -142,7 +214,11 @@ async fn a_control_plane_restored_from_a_snapshot_continues_its_generation() -> 
 const ANSWERS: usize = 300;
 
 /// Records what an agent has sent to this address, and its answers to many questions.
-async fn record(recorder: &mut Attacker, agent: SocketAddr, recorded: &mut Vec<Vec<u8>>) -> Result<()> {
+async fn record(
+    recorder: &mut Attacker,
+    agent: SocketAddr,
+    recorded: &mut Vec<Vec<u8>>,
+) -> Result<()> {
     let mut buffer = [0; 2_048];
     while let Ok((length, _)) = recorder.socket.try_recv_from(&mut buffer) {
         recorded.push(buffer[..length].to_vec());
@@ -152,20 +228,25 @@ async fn record(recorder: &mut Attacker, agent: SocketAddr, recorded: &mut Vec<V
     for _ in 0..ANSWERS {
         let report = recorder.report(&[], Vec::new());
         recorder.send(agent, &report).await?;
-        let (length, _) = timeout(TIMEOUT, recorder.socket.recv_from(&mut buffer)).await.context("no answer")??;
+        let (length, _) = timeout(TIMEOUT, recorder.socket.recv_from(&mut buffer))
+            .await
+            .context("no answer")??;
         recorded.push(buffer[..length].to_vec());
     }
     Ok(())
 }
 
-/// A fork, or a machine that resumes its memory, repeats random numbers too. `src/gossip/crypto/sealing.rs` tests that case.
+/// A fork, or a machine that resumes its memory, repeats random numbers too.
+/// `src/gossip/crypto/sealing.rs` tests that case.
 #[tokio::test]
 async fn processes_that_start_from_one_snapshot_repeat_no_nonce() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let env = &cluster.env;
-    // A control plane assumes that its seeds are core members, so this socket receives datagrams of the core, too.
+    // A control plane assumes that its seeds are core members, so this socket receives datagrams of
+    // the core, too.
     let socket = UdpSocket::bind(env.gossip_addr(61)).await?;
-    let second = control_plane_agent(env, "second", 43, 11).flag("--seed", socket.local_addr()?.to_string());
+    let second =
+        control_plane_agent(env, "second", 43, 11).flag("--seed", socket.local_addr()?.to_string());
     let mut recorder = Attacker::new(socket, "recorder", &reader_keyring(env)?);
     let (state, snapshot) = (state_dir(env, "second"), env.path("snapshot"));
     let (mut recorded, mut generations) = (Vec::new(), BTreeSet::new());
@@ -178,7 +259,11 @@ async fn processes_that_start_from_one_snapshot_repeat_no_nonce() -> Result<()> 
             take_snapshot(&state, &snapshot).await?;
         }
         record(&mut recorder, env.gossip_addr(43), &mut recorded).await?;
-        let is_noticed = async || generation(&cluster.worker, "second").await.is_ok_and(|now| !generations.contains(&now));
+        let is_noticed = async || {
+            generation(&cluster.worker, "second")
+                .await
+                .is_ok_and(|now| !generations.contains(&now))
+        };
         wait_until("the worker knows the new process", TIMEOUT, is_noticed).await?;
         generations.insert(generation(&cluster.worker, "second").await?);
         cluster.check_serves().await?;
@@ -188,13 +273,26 @@ async fn processes_that_start_from_one_snapshot_repeat_no_nonce() -> Result<()> 
     let cipher = DatagramCipher::new(&read_keyring(&env.keyring())?, CLUSTER);
     let (mut by_nonce, mut kinds) = (HashMap::new(), BTreeMap::new());
     for datagram in &recorded {
-        let kind = cipher.open(datagram).ok().context("a datagram does not open")?.kind;
+        let kind = cipher
+            .open(datagram)
+            .ok()
+            .context("a datagram does not open")?
+            .kind;
         *kinds.entry(format!("{kind:?}")).or_insert(0) += 1;
         // The nonce follows the format, the kind and the key id.
         let other = by_nonce.insert(&datagram[6..30], datagram);
-        ensure!(other.is_none_or(|other| other == datagram), "two datagrams have the same nonce: {other:?} {datagram:?}");
+        ensure!(
+            other.is_none_or(|other| other == datagram),
+            "two datagrams have the same nonce: {other:?} {datagram:?}"
+        );
     }
-    print_measurement(&format!("{kinds:?} of generations {generations:?} have {} nonces", by_nonce.len()));
-    ensure!(kinds.contains_key("Core") && kinds.contains_key("Update"), "{kinds:?}");
+    print_measurement(&format!(
+        "{kinds:?} of generations {generations:?} have {} nonces",
+        by_nonce.len()
+    ));
+    ensure!(
+        kinds.contains_key("Core") && kinds.contains_key("Update"),
+        "{kinds:?}"
+    );
     Ok(())
 }

@@ -39,27 +39,40 @@ impl Pinger {
     fn new(host: u8) -> Result<Pinger> {
         let socket = UdpSocket::bind((host_ip(TEST_HOST), 0))?;
         socket.set_read_timeout(Some(millis(1_000)))?;
-        Ok(Pinger { socket, to: (host_ip(host), ECHO_PORT).into() })
+        Ok(Pinger {
+            socket,
+            to: (host_ip(host), ECHO_PORT).into(),
+        })
     }
 
     /// The round trip of one datagram; [`None`] if it does not return.
     fn ping(&self, bytes: usize) -> Option<Duration> {
         let begin = Instant::now();
         self.socket.send_to(&vec![1; bytes], self.to).ok()?;
-        self.socket.recv_from(&mut [0; 2000]).ok().map(|_| begin.elapsed())
+        self.socket
+            .recv_from(&mut [0; 2000])
+            .ok()
+            .map(|_| begin.elapsed())
     }
 
     /// The shortest of nine round trips: a busy machine only adds to them.
     fn shortest(&self) -> Result<Duration> {
         let round_trips: Vec<Duration> = (0..9).filter_map(|_| self.ping(100)).collect();
-        ensure!(round_trips.len() == 9, "{} of 9 datagrams returned", round_trips.len());
+        ensure!(
+            round_trips.len() == 9,
+            "{} of 9 datagrams returned",
+            round_trips.len()
+        );
         round_trips.into_iter().min().context("nine")
     }
 }
 
 /// Checks that a measured round trip is the expected one, or at most 2 ms longer.
 fn check_round_trip(measured: Duration, expected: Duration) -> Result<()> {
-    ensure!(measured >= expected && measured <= expected + millis(2), "{measured:.1?} instead of {expected:?}");
+    ensure!(
+        measured >= expected && measured <= expected + millis(2),
+        "{measured:.1?} instead of {expected:?}"
+    );
     Ok(())
 }
 
@@ -75,24 +88,51 @@ fn each_link_has_the_delay_and_jitter_that_was_set() -> Result<()> {
             check_round_trip(second.shortest()?, round_trip)?;
             check_round_trip(first.shortest()?, millis(0))?;
         }
-        network.set_link(SECOND, TEST_HOST, Link { delay: millis(50), ..Link::default() });
+        network.set_link(
+            SECOND,
+            TEST_HOST,
+            Link {
+                delay: millis(50),
+                ..Link::default()
+            },
+        );
         check_round_trip(second.shortest()?, millis(60))?;
-        network.set_links(SECOND, Link { delay: millis(50), jitter: 0.2, ..Link::default() });
+        network.set_links(
+            SECOND,
+            Link {
+                delay: millis(50),
+                jitter: 0.2,
+                ..Link::default()
+            },
+        );
         let round_trips: Vec<Duration> = (0..20).filter_map(|_| second.ping(100)).collect();
         let min = round_trips.iter().min().copied().unwrap_or_default();
         let max = round_trips.iter().max().copied().unwrap_or_default();
-        ensure!(min >= millis(80) && min < millis(98) && max - min >= millis(5), "{min:?} to {max:?}");
+        ensure!(
+            min >= millis(80) && min < millis(98) && max - min >= millis(5),
+            "{min:?} to {max:?}"
+        );
         Ok(())
     })
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[cfg_attr(
+    not(all(has_namespaces, has_tun)),
+    ignore = "needs network namespaces and TUN devices"
+)]
 fn loss_mtu_and_outage_affect_only_their_link() -> Result<()> {
     in_namespace(async {
         let network = start_echo_servers()?;
         let second = Pinger::new(SECOND)?;
-        network.set_link(TEST_HOST, SECOND, Link { loss: 0.05, ..Link::default() });
+        network.set_link(
+            TEST_HOST,
+            SECOND,
+            Link {
+                loss: 0.05,
+                ..Link::default()
+            },
+        );
         second.socket.set_read_timeout(Some(millis(5)))?;
         for _ in 0..4_000 {
             second.ping(100);
@@ -104,29 +144,58 @@ fn loss_mtu_and_outage_affect_only_their_link() -> Result<()> {
         wait_until("all are routed", TIMEOUT, are_routed).await?;
         let counters = network.counters(TEST_HOST, SECOND);
         ensure!(counters.lost + counters.delivered == 4_000, "{counters:?}");
-        ensure!((140..=260).contains(&counters.lost), "5% of 4,000 are 200: {counters:?}");
-        ensure!(network.counters(SECOND, TEST_HOST).lost == 0, "packets were lost on the way back");
+        ensure!(
+            (140..=260).contains(&counters.lost),
+            "5% of 4,000 are 200: {counters:?}"
+        );
+        ensure!(
+            network.counters(SECOND, TEST_HOST).lost == 0,
+            "packets were lost on the way back"
+        );
 
-        network.set_link(TEST_HOST, SECOND, Link { mtu: Some(1_400), ..Link::default() });
+        network.set_link(
+            TEST_HOST,
+            SECOND,
+            Link {
+                mtu: Some(1_400),
+                ..Link::default()
+            },
+        );
         // Late echoes may still wait in the first socket.
         let second = Pinger::new(SECOND)?;
         let fits = second.ping(1_400 - HEADER_BYTES).is_some() && second.ping(100).is_some();
         ensure!(fits && second.ping(1_401 - HEADER_BYTES).is_none());
         ensure!(network.counters(TEST_HOST, SECOND).too_large == 1);
         network.set_link(TEST_HOST, SECOND, Link::default());
-        ensure!(second.ping(1_401 - HEADER_BYTES).is_some(), "the limit still applies");
+        ensure!(
+            second.ping(1_401 - HEADER_BYTES).is_some(),
+            "the limit still applies"
+        );
 
-        network.set_link(SECOND, TEST_HOST, Link { down: true, ..Link::default() });
+        network.set_link(
+            SECOND,
+            TEST_HOST,
+            Link {
+                down: true,
+                ..Link::default()
+            },
+        );
         ensure!(second.ping(100).is_none());
         let dropped = |from, to| network.counters(from, to).dropped_while_down;
         ensure!((dropped(TEST_HOST, SECOND), dropped(SECOND, TEST_HOST)) == (0, 1));
-        ensure!(Pinger::new(FIRST)?.ping(100).is_some(), "the other host is affected");
+        ensure!(
+            Pinger::new(FIRST)?.ping(100).is_some(),
+            "the other host is affected"
+        );
         Ok(())
     })
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[cfg_attr(
+    not(all(has_namespaces, has_tun)),
+    ignore = "needs network namespaces and TUN devices"
+)]
 fn connection_attempts_are_counted_without_retransmitted_syns() -> Result<()> {
     in_namespace(async {
         let network = Network::new(&[SECOND])?;
@@ -136,14 +205,27 @@ fn connection_attempts_are_counted_without_retransmitted_syns() -> Result<()> {
         for _ in 0..3 {
             TcpStream::connect(host.addr(6443)).await?;
         }
-        network.set_link(TEST_HOST, SECOND, Link { down: true, ..Link::default() });
+        network.set_link(
+            TEST_HOST,
+            SECOND,
+            Link {
+                down: true,
+                ..Link::default()
+            },
+        );
         let (connected, ()) = tokio::join!(TcpStream::connect(host.addr(6443)), async {
-            lab::time::time_until(TIMEOUT, async || network.counters(TEST_HOST, SECOND).connection_attempts >= 4).await;
+            lab::time::time_until(TIMEOUT, async || {
+                network.counters(TEST_HOST, SECOND).connection_attempts >= 4
+            })
+            .await;
             network.set_link(TEST_HOST, SECOND, Link::default());
         });
         connected?;
         let counters = network.counters(TEST_HOST, SECOND);
-        ensure!((counters.connection_attempts, counters.syns) == (4, 5), "{counters:?}");
+        ensure!(
+            (counters.connection_attempts, counters.syns) == (4, 5),
+            "{counters:?}"
+        );
         Ok(())
     })
 }

@@ -3,7 +3,9 @@
 use lab::network::Link;
 
 use crate::support::emulated_network::{RankingChanges, RequestStats, with_distant_apiservers};
-use crate::support::raw_client::{check_all_kept, check_connections, check_no_resets, connect_nine};
+use crate::support::raw_client::{
+    check_all_kept, check_connections, check_no_resets, connect_nine,
+};
 use crate::support::*;
 
 const FIRST: u8 = 11;
@@ -18,10 +20,17 @@ fn new_agent(round_trip: Duration) -> Result<()> {
         let agent = setup.agent()?.start().await?;
         let client = setup.env.client(&agent, "/")?;
         let at_start = RequestStats::measure(&client, millis(250), secs(5)).await;
-        let ready = async |host| agent.wait_for_state(setup.endpoint(host)?, "ready", START_TIMEOUT).await;
+        let ready = async |host| {
+            agent
+                .wait_for_state(setup.endpoint(host)?, "ready", START_TIMEOUT)
+                .await
+        };
         let ready_after = (ready(FIRST).await?, ready(SECOND).await?);
         let dials = agent.metric("prismesh_upstream_dials_total").await?;
-        let (attempts, probes) = (setup.connection_attempts(), agent.metric("prismesh_upstream_probes_total").await?);
+        let (attempts, probes) = (
+            setup.connection_attempts(),
+            agent.metric("prismesh_upstream_probes_total").await?,
+        );
         let later = RequestStats::measure(&client, millis(100), secs(5)).await;
         let dials = agent.metric("prismesh_upstream_dials_total").await? - dials;
         let attempts = setup.connection_attempts() - attempts;
@@ -32,10 +41,15 @@ fn new_agent(round_trip: Duration) -> Result<()> {
             later.summary()
         ));
         let clients = later.count();
-        print_measurement(&format!("  {dials} dials for {clients} clients; {attempts} SYNs with those of {probes} probes"));
+        print_measurement(&format!(
+            "  {dials} dials for {clients} clients; {attempts} SYNs with those of {probes} probes"
+        ));
         at_start.check_none_failed(&agent)?;
         later.check_none_failed(&agent)?;
-        ensure!(dials == clients as f64, "{dials} dials for {clients} connections");
+        ensure!(
+            dials == clients as f64,
+            "{dials} dials for {clients} connections"
+        );
         agent.check_logged(0, &["state changed", "to=\"down\""])?;
         agent.check_no_panic().await
     })
@@ -73,24 +87,46 @@ fn growing_round_trip(growing: &[u8]) -> Result<()> {
         setup.network.set_round_trip(SECOND, millis(130));
         let agent = setup.start_ready_agent().await?;
         let (first, client) = (setup.endpoint(FIRST)?, setup.env.client(&agent, "/")?);
-        let prefers_first = async || RequestStats::measure(&client, millis(100), millis(500)).await.share(FIRST) == 1.0;
-        wait_until("the nearer apiserver is preferred", START_TIMEOUT, prefers_first).await?;
+        let prefers_first = async || {
+            RequestStats::measure(&client, millis(100), millis(500))
+                .await
+                .share(FIRST)
+                == 1.0
+        };
+        wait_until(
+            "the nearer apiserver is preferred",
+            START_TIMEOUT,
+            prefers_first,
+        )
+        .await?;
         let mut clients = connect_nine(&setup.env, &agent).await?;
         for host in growing {
             setup.network.set_round_trip(*host, millis(400));
         }
         let requests = RequestStats::measure(&client, millis(50), secs(8)).await;
-        print_measurement(&format!("growing round trip to {growing:?}: {}", requests.summary()));
+        print_measurement(&format!(
+            "growing round trip to {growing:?}: {}",
+            requests.summary()
+        ));
         requests.check_none_failed(&agent)?;
         sleep(secs(1)).await;
         check_connections(&mut clients).await?;
         agent.check_logged(0, &["state changed", "to=\"down\""])?;
         if growing == [FIRST] {
             let later = RequestStats::measure(&client, millis(100), secs(2)).await;
-            print_measurement(&format!("  then {}; {first} is {}", later.summary(), agent.state(first).await));
+            print_measurement(&format!(
+                "  then {}; {first} is {}",
+                later.summary(),
+                agent.state(first).await
+            ));
             later.check_none_failed(&agent)?;
             let prefers_second = later.share(SECOND) == 1.0;
-            ensure!(prefers_second, "{}\n{}", later.summary(), agent.run_subcommand("explain")?);
+            ensure!(
+                prefers_second,
+                "{}\n{}",
+                later.summary(),
+                agent.run_subcommand("explain")?
+            );
         }
         check_no_resets(&agent).await
     })
@@ -103,7 +139,10 @@ fn a_round_trip_that_grows_to_400_ms_resets_nothing_and_is_avoided() -> Result<(
 }
 
 #[test]
-#[cfg_attr(not(all(has_namespaces, has_tun)), ignore = "needs network namespaces and TUN devices")]
+#[cfg_attr(
+    not(all(has_namespaces, has_tun)),
+    ignore = "needs network namespaces and TUN devices"
+)]
 fn round_trips_that_all_grow_to_400_ms_reset_and_fail_nothing() -> Result<()> {
     growing_round_trip(&[FIRST, SECOND])
 }
@@ -117,7 +156,13 @@ fn interruptions(round_trip: Duration) -> Result<()> {
         let mut clients = connect_nine(&setup.env, &agent).await?;
         for number in 0..3 {
             sleep(secs(4) + round_trip + millis(370) * number).await;
-            setup.network.set_links(FIRST, Link { down: true, ..Link::default() });
+            setup.network.set_links(
+                FIRST,
+                Link {
+                    down: true,
+                    ..Link::default()
+                },
+            );
             sleep(secs(3)).await;
             setup.network.set_round_trip(FIRST, round_trip);
         }
@@ -146,15 +191,37 @@ fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_30_ms() -> Result<()>
         setup.network.set_round_trip(SECOND, millis(20));
         let agent = setup.start_ready_agent().await?;
         let client = setup.env.client(&agent, "/")?;
-        let prefers = async |host| RequestStats::measure(&client, millis(50), secs(1)).await.share(host) == 1.0;
-        wait_until("the nearer apiserver is preferred", START_TIMEOUT, async || prefers(FIRST).await).await?;
+        let prefers = async |host| {
+            RequestStats::measure(&client, millis(50), secs(1))
+                .await
+                .share(host)
+                == 1.0
+        };
+        wait_until(
+            "the nearer apiserver is preferred",
+            START_TIMEOUT,
+            async || prefers(FIRST).await,
+        )
+        .await?;
         setup.network.set_round_trip(FIRST, millis(30));
-        let replaced = wait_until("the one at 20 ms is preferred", secs(5), async || prefers(SECOND).await).await;
-        let replaced = replaced.with_context(|| agent.run_subcommand("explain").unwrap_or_default())?;
+        let replaced = wait_until("the one at 20 ms is preferred", secs(5), async || {
+            prefers(SECOND).await
+        })
+        .await;
+        let replaced =
+            replaced.with_context(|| agent.run_subcommand("explain").unwrap_or_default())?;
         let later = RequestStats::measure(&client, millis(50), secs(5)).await;
-        print_measurement(&format!("from 1 to 30 ms, the other at 20 ms: {replaced:.1?}, then {}", later.summary()));
+        print_measurement(&format!(
+            "from 1 to 30 ms, the other at 20 ms: {replaced:.1?}, then {}",
+            later.summary()
+        ));
         later.check_none_failed(&agent)?;
-        ensure!(later.share(SECOND) == 1.0, "{}\n{}", later.summary(), agent.run_subcommand("explain")?);
+        ensure!(
+            later.share(SECOND) == 1.0,
+            "{}\n{}",
+            later.summary(),
+            agent.run_subcommand("explain")?
+        );
         check_no_resets(&agent).await
     })
 }
@@ -163,18 +230,34 @@ fn an_apiserver_at_20_ms_replaces_one_that_moves_from_1_to_30_ms() -> Result<()>
 fn jitter(round_trip: Duration, duration: Duration, max_changes_of_best: usize) -> Result<()> {
     with_distant_apiservers(&[FIRST, SECOND], async |setup| {
         for host in [FIRST, SECOND] {
-            setup.network.set_links(host, Link { delay: round_trip / 2, jitter: 0.2, ..Link::default() });
+            setup.network.set_links(
+                host,
+                Link {
+                    delay: round_trip / 2,
+                    jitter: 0.2,
+                    ..Link::default()
+                },
+            );
         }
         let agent = setup.start_ready_agent().await?;
         let client = setup.env.client(&agent, "/")?;
         // At first the ranking is based on few samples.
-        RequestStats::measure(&client, millis(50), secs(3)).await.check_none_failed(&agent)?;
+        RequestStats::measure(&client, millis(50), secs(3))
+            .await
+            .check_none_failed(&agent)?;
         let before = RankingChanges::count(&agent);
         let requests = RequestStats::measure(&client, millis(100), duration).await;
         let changes = RankingChanges::count(&agent).since(before);
-        print_measurement(&format!("{round_trip:?} with 20% jitter for {duration:?}: {changes:?}, {}", requests.summary()));
+        print_measurement(&format!(
+            "{round_trip:?} with 20% jitter for {duration:?}: {changes:?}, {}",
+            requests.summary()
+        ));
         requests.check_none_failed(&agent)?;
-        ensure!(changes.state == 0 && changes.best <= max_changes_of_best, "{changes:?}\n{}", agent.log());
+        ensure!(
+            changes.state == 0 && changes.best <= max_changes_of_best,
+            "{changes:?}\n{}",
+            agent.log()
+        );
         agent.check_no_panic().await
     })
 }

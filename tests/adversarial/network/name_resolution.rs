@@ -1,6 +1,8 @@
-//! Names of apiservers while DNS misbehaves. Whatever glibc resolves, the agent must resolve too, and as fast.
+//! Names of apiservers while DNS misbehaves. Whatever glibc resolves, the agent must resolve too,
+//! and as fast.
 //!
-//! Each test has a network namespace and an /etc of its own, so that glibc and the agent use the same name servers.
+//! Each test has a network namespace and an /etc of its own, so that glibc and the agent use the
+//! same name servers.
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
@@ -9,7 +11,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use lab::netns::run;
 
 use crate::support::name_server::{
-    Etc, FORMERR, NOTIMP, NameServer, Protocols, Question, REFUSED, Reply, SERVFAIL, resolve_with_glibc,
+    Etc, FORMERR, NOTIMP, NameServer, Protocols, Question, REFUSED, Reply, SERVFAIL,
+    resolve_with_glibc,
 };
 use crate::support::*;
 
@@ -40,7 +43,12 @@ fn with_dns(body: impl AsyncFnOnce(Setup) -> Result<()>) -> Result<()> {
         let etc = Etc::mount(env.dir())?;
         etc.write("resolv.conf", one_server(""))?;
         let apiserver = env.start_apiserver(11).await?;
-        body(Setup { env, etc, _apiserver: apiserver }).await
+        body(Setup {
+            env,
+            etc,
+            _apiserver: apiserver,
+        })
+        .await
     })
 }
 
@@ -57,22 +65,36 @@ impl Setup {
 
     /// Starts an agent whose only endpoint is a name.
     async fn start_agent(&self, name: &str) -> Result<Agent> {
-        self.env.agent().flag("--static-endpoint", format!("{name}:6443")).start().await
+        self.env
+            .agent()
+            .flag("--static-endpoint", format!("{name}:6443"))
+            .start()
+            .await
     }
 
-    /// Checks that a new agent resolves a name to the apiserver's IPv4 address in time. Prints how long glibc needs.
+    /// Checks that a new agent resolves a name to the apiserver's IPv4 address in time. Prints how
+    /// long glibc needs.
     async fn check_resolves(&self, case: &str, name: &str, timeout: Duration) -> Result<Agent> {
         let (found, took) = resolve_with_glibc(name, GLIBC_TIMEOUT).await?;
-        let glibc = if found.is_empty() { format!("nothing in {took:.1?}") } else { format!("{found:?} in {took:.1?}") };
+        let glibc = if found.is_empty() {
+            format!("nothing in {took:.1?}")
+        } else {
+            format!("{found:?} in {took:.1?}")
+        };
         let agent = self.start_agent(name).await?;
-        let resolved = agent.wait_for_endpoint(self.env.endpoint(11), timeout).await;
+        let resolved = agent
+            .wait_for_endpoint(self.env.endpoint(11), timeout)
+            .await;
         print_measurement(&format!("{case}: glibc {glibc}; prismesh {resolved:.1?}"));
         resolved.with_context(|| format!("{case}; glibc: {glibc}"))?;
         Ok(agent)
     }
 }
 
-async fn serve(addr: &str, answer: impl Fn(&Question) -> Reply + Send + Sync + 'static) -> Result<NameServer> {
+async fn serve(
+    addr: &str,
+    answer: impl Fn(&Question) -> Reply + Send + Sync + 'static,
+) -> Result<NameServer> {
     NameServer::start(addr.parse()?, Protocols::Both, answer).await
 }
 
@@ -102,15 +124,24 @@ fn the_second_name_server_is_asked_if_the_first_refuses() -> Result<()> {
         setup.etc.write("resolv.conf", two_servers(""))?;
         // The refusal arrives before the good answer.
         let good = || healthy(Reply::After(millis(50), Box::new(setup.reply(60))));
-        for (error, code) in [("SERVFAIL", SERVFAIL), ("REFUSED", REFUSED), ("NOTIMP", NOTIMP), ("FORMERR", FORMERR)] {
+        for (error, code) in [
+            ("SERVFAIL", SERVFAIL),
+            ("REFUSED", REFUSED),
+            ("NOTIMP", NOTIMP),
+            ("FORMERR", FORMERR),
+        ] {
             for (refusing_addr, good_addr) in [(FIRST, SECOND), (SECOND, FIRST)] {
                 let _refusing = serve(refusing_addr, move |_| Reply::Code(code)).await?;
                 let _good = serve(good_addr, good()).await?;
-                setup.check_resolves(&format!("{error} from {refusing_addr}"), NAME, ONE_ANSWER).await?;
+                setup
+                    .check_resolves(&format!("{error} from {refusing_addr}"), NAME, ONE_ANSWER)
+                    .await?;
             }
         }
         let _good = serve(SECOND, healthy(setup.reply(60))).await?;
-        setup.check_resolves("the first port is closed", NAME, ONE_ANSWER).await?;
+        setup
+            .check_resolves("the first port is closed", NAME, ONE_ANSWER)
+            .await?;
         Ok(())
     })
 }
@@ -122,11 +153,23 @@ fn the_second_name_server_is_asked_if_the_first_is_silent() -> Result<()> {
         let _silent = serve(FIRST, |_| Reply::Silence).await?;
         let _good = serve(SECOND, healthy(setup.reply(60))).await?;
         setup.etc.write("resolv.conf", two_servers(""))?;
-        setup.check_resolves("the first is silent", NAME, ONE_ANSWER).await?;
-        setup.etc.write("resolv.conf", two_servers("options timeout:30 attempts:5\n"))?;
-        setup.check_resolves("the first is silent, timeout:30", NAME, ONE_ANSWER).await?;
-        setup.etc.write("resolv.conf", two_servers("search a.example b.example c.example\noptions ndots:5\n"))?;
-        setup.check_resolves("the first is silent, ndots:5", NAME, ONE_TIMEOUT).await?;
+        setup
+            .check_resolves("the first is silent", NAME, ONE_ANSWER)
+            .await?;
+        setup.etc.write(
+            "resolv.conf",
+            two_servers("options timeout:30 attempts:5\n"),
+        )?;
+        setup
+            .check_resolves("the first is silent, timeout:30", NAME, ONE_ANSWER)
+            .await?;
+        setup.etc.write(
+            "resolv.conf",
+            two_servers("search a.example b.example c.example\noptions ndots:5\n"),
+        )?;
+        setup
+            .check_resolves("the first is silent, ndots:5", NAME, ONE_TIMEOUT)
+            .await?;
         Ok(())
     })
 }
@@ -136,17 +179,28 @@ fn the_second_name_server_is_asked_if_the_first_is_silent() -> Result<()> {
 fn unanswered_aaaa_queries_do_not_delay_ipv4() -> Result<()> {
     with_dns(async |setup| {
         let ipv4 = healthy(setup.reply(60));
-        let answer = move |question: &Question| if question.ipv6 { Reply::Silence } else { ipv4(question) };
+        let answer = move |question: &Question| {
+            if question.ipv6 {
+                Reply::Silence
+            } else {
+                ipv4(question)
+            }
+        };
         let _server = serve(FIRST, answer).await?;
         let search = "search a.example b.example c.example\n";
         for (options, timeout) in [
             (String::new(), ONE_ANSWER),
             ("options timeout:7 attempts:4\n".to_owned(), ONE_ANSWER),
             (format!("{search}options ndots:5\n"), ONE_TIMEOUT),
-            (format!("{search}options ndots:5 timeout:7 attempts:4\n"), ONE_TIMEOUT),
+            (
+                format!("{search}options ndots:5 timeout:7 attempts:4\n"),
+                ONE_TIMEOUT,
+            ),
         ] {
             setup.etc.write("resolv.conf", one_server(&options))?;
-            setup.check_resolves(&format!("no answer for AAAA, {options:?}"), NAME, timeout).await?;
+            setup
+                .check_resolves(&format!("no answer for AAAA, {options:?}"), NAME, timeout)
+                .await?;
         }
         Ok(())
     })
@@ -157,10 +211,18 @@ fn unanswered_aaaa_queries_do_not_delay_ipv4() -> Result<()> {
 fn unanswered_a_queries_do_not_delay_ipv6() -> Result<()> {
     with_dns(async |setup| {
         let ipv6: IpAddr = IPV6.parse()?;
-        let answer = move |question: &Question| if question.ipv6 { Reply::Addresses(vec![ipv6], 60) } else { Reply::Silence };
+        let answer = move |question: &Question| {
+            if question.ipv6 {
+                Reply::Addresses(vec![ipv6], 60)
+            } else {
+                Reply::Silence
+            }
+        };
         let _server = serve(FIRST, answer).await?;
         let agent = setup.start_agent(NAME).await?;
-        agent.wait_for_endpoint(SocketAddr::new(ipv6, 6443), ONE_ANSWER).await?;
+        agent
+            .wait_for_endpoint(SocketAddr::new(ipv6, 6443), ONE_ANSWER)
+            .await?;
         Ok(())
     })
 }
@@ -181,10 +243,21 @@ fn a_family_that_fails_keeps_its_last_addresses() -> Result<()> {
         let agent = setup.start_agent(NAME).await?;
         let ipv6 = SocketAddr::new(ipv6, 6443);
         agent.wait_for_endpoint(ipv6, ONE_ANSWER).await?;
-        wait_until("it has asked again", secs(15), async || questions.load(Ordering::Relaxed) >= 3).await?;
+        wait_until("it has asked again", secs(15), async || {
+            questions.load(Ordering::Relaxed) >= 3
+        })
+        .await?;
         sleep(millis(500)).await;
-        ensure!(agent.upstream(ipv6).await?.is_some(), "SERVFAIL has removed it:\n{}", agent.log());
-        ensure!(agent.upstream(setup.env.endpoint(11)).await?.is_some(), "IPv4 is gone:\n{}", agent.log());
+        ensure!(
+            agent.upstream(ipv6).await?.is_some(),
+            "SERVFAIL has removed it:\n{}",
+            agent.log()
+        );
+        ensure!(
+            agent.upstream(setup.env.endpoint(11)).await?.is_some(),
+            "IPv4 is gone:\n{}",
+            agent.log()
+        );
         agent.check_no_panic().await
     })
 }
@@ -198,15 +271,27 @@ fn answers_that_rotate_through_subsets_keep_all_endpoints() -> Result<()> {
         let counter = questions.clone();
         let answer = move |question: &Question| match question.ipv6 {
             true => Reply::NoData,
-            false => Reply::Addresses(vec![rotation[counter.fetch_add(1, Ordering::Relaxed) % rotation.len()]], 1),
+            false => Reply::Addresses(
+                vec![rotation[counter.fetch_add(1, Ordering::Relaxed) % rotation.len()]],
+                1,
+            ),
         };
         let _server = serve(FIRST, answer).await?;
         let agent = setup.start_agent(NAME).await?;
-        wait_until("each address was in an answer", secs(30), async || questions.load(Ordering::Relaxed) > 3).await?;
-        agent.wait_for_endpoint(setup.env.endpoint(14), TIMEOUT).await?;
+        wait_until("each address was in an answer", secs(30), async || {
+            questions.load(Ordering::Relaxed) > 3
+        })
+        .await?;
+        agent
+            .wait_for_endpoint(setup.env.endpoint(14), TIMEOUT)
+            .await?;
         sleep(millis(500)).await;
         for ip in all {
-            ensure!(agent.upstream(SocketAddr::new(ip, 6443)).await?.is_some(), "{ip} is missing:\n{}", agent.log());
+            ensure!(
+                agent.upstream(SocketAddr::new(ip, 6443)).await?.is_some(),
+                "{ip} is missing:\n{}",
+                agent.log()
+            );
         }
         agent.check_logged(0, &["endpoint removed"])?;
         agent.check_no_panic().await
@@ -221,12 +306,21 @@ fn invalid_utf_8_in_hosts_and_resolv_conf_is_tolerated() -> Result<()> {
         setup.etc.write("resolv.conf", "")?;
         let before = b"127.0.0.1 localhost\n10.0.0.1 m\xfcnchen # B\xfcro\n".to_vec();
         let line = format!("{ipv4} {NAME} # B").into_bytes();
-        setup.etc.write("hosts", [before, line, b"\xfcro\r\n".to_vec()].concat())?;
-        setup.check_resolves("Latin-1 in the hosts file", NAME, ONE_ANSWER).await?;
+        setup
+            .etc
+            .write("hosts", [before, line, b"\xfcro\r\n".to_vec()].concat())?;
+        setup
+            .check_resolves("Latin-1 in the hosts file", NAME, ONE_ANSWER)
+            .await?;
         setup.etc.write("hosts", "127.0.0.1 localhost\n")?;
         let _server = serve(FIRST, healthy(setup.reply(60))).await?;
-        setup.etc.write("resolv.conf", b"# B\xfcro\nsearch m\xfcnchen.example\nnameserver 127.0.0.53 # B\xfcro\n")?;
-        setup.check_resolves("Latin-1 in resolv.conf", NAME, ONE_ANSWER).await?;
+        setup.etc.write(
+            "resolv.conf",
+            b"# B\xfcro\nsearch m\xfcnchen.example\nnameserver 127.0.0.53 # B\xfcro\n",
+        )?;
+        setup
+            .check_resolves("Latin-1 in resolv.conf", NAME, ONE_ANSWER)
+            .await?;
         Ok(())
     })
 }
@@ -236,12 +330,15 @@ fn invalid_utf_8_in_hosts_and_resolv_conf_is_tolerated() -> Result<()> {
 fn a_huge_hosts_file_is_read_completely_with_little_memory() -> Result<()> {
     with_dns(async |setup| {
         setup.etc.write("resolv.conf", "")?;
-        let blocked = (0..700_000).map(|number| format!("0.0.0.0 blocked-{number}.advertising.example\n"));
+        let blocked =
+            (0..700_000).map(|number| format!("0.0.0.0 blocked-{number}.advertising.example\n"));
         let mut hosts: String = blocked.collect();
         hosts.push_str(&format!("{} {NAME}\n", setup.ipv4()));
         ensure!(hosts.len() > 20 << 20, "{} bytes", hosts.len());
         setup.etc.write("hosts", hosts)?;
-        let agent = setup.check_resolves("a hosts file of 28 MB", NAME, secs(10)).await?;
+        let agent = setup
+            .check_resolves("a hosts file of 28 MB", NAME, secs(10))
+            .await?;
         let resident = agent.process.resident_kib()?;
         ensure!(resident < 80.0 * 1024.0, "{resident} KiB");
         Ok(())
@@ -255,7 +352,9 @@ fn an_answer_with_a_missing_additional_record_is_used() -> Result<()> {
         let addresses = vec![setup.ipv4()];
         let answer = move |_: &Question| Reply::MissingRecord(addresses.clone());
         let _server = serve(FIRST, answer).await?;
-        setup.check_resolves("a missing record", NAME, ONE_ANSWER).await?;
+        setup
+            .check_resolves("a missing record", NAME, ONE_ANSWER)
+            .await?;
         Ok(())
     })
 }
@@ -267,13 +366,23 @@ fn a_truncated_answer_is_used_if_tcp_is_refused() -> Result<()> {
         for protocols in [Protocols::Both, Protocols::Udp] {
             let reply = Reply::Truncated(vec![setup.ipv4(), setup.env.subnet.ip(12)]);
             let _server = NameServer::start(FIRST.parse()?, protocols, healthy(reply)).await?;
-            let agent = setup.check_resolves(&format!("truncated, {protocols:?}"), NAME, ONE_ANSWER).await?;
+            let agent = setup
+                .check_resolves(&format!("truncated, {protocols:?}"), NAME, ONE_ANSWER)
+                .await?;
             let complete = agent.upstream(setup.env.endpoint(12)).await?.is_some();
-            ensure!(protocols == Protocols::Udp || complete, "the answer over TCP was not used");
+            ensure!(
+                protocols == Protocols::Udp || complete,
+                "the answer over TCP was not used"
+            );
         }
-        let _server = NameServer::start(FIRST.parse()?, Protocols::Tcp, healthy(setup.reply(60))).await?;
-        setup.etc.write("resolv.conf", one_server("options use-vc\n"))?;
-        setup.check_resolves("only TCP, use-vc", NAME, ONE_ANSWER).await?;
+        let _server =
+            NameServer::start(FIRST.parse()?, Protocols::Tcp, healthy(setup.reply(60))).await?;
+        setup
+            .etc
+            .write("resolv.conf", one_server("options use-vc\n"))?;
+        setup
+            .check_resolves("only TCP, use-vc", NAME, ONE_ANSWER)
+            .await?;
         setup.etc.write("resolv.conf", one_server(""))?;
         setup.check_resolves("only TCP", NAME, secs(6)).await?;
         Ok(())
@@ -288,12 +397,20 @@ fn a_link_local_name_server_is_asked_over_its_interface() -> Result<()> {
         run("ip link set br-lan.7 up")?;
         run("ip link set far up")?;
         run("ip -6 addr add fe80::53/64 dev br-lan.7 nodad")?;
-        let any = rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::DGRAM, None)?;
+        let any = rustix::net::socket(
+            rustix::net::AddressFamily::INET,
+            rustix::net::SocketType::DGRAM,
+            None,
+        )?;
         let index = rustix::net::netdevice::name_to_index(any, "br-lan.7")?;
         let addr = SocketAddrV6::new("fe80::53".parse()?, 53, 0, index).into();
         let _server = NameServer::start(addr, Protocols::Both, healthy(setup.reply(60))).await?;
-        setup.etc.write("resolv.conf", "nameserver fe80::53%br-lan.7\n")?;
-        setup.check_resolves("a link-local name server", NAME, ONE_ANSWER).await?;
+        setup
+            .etc
+            .write("resolv.conf", "nameserver fe80::53%br-lan.7\n")?;
+        setup
+            .check_resolves("a link-local name server", NAME, ONE_ANSWER)
+            .await?;
         Ok(())
     })
 }
@@ -306,13 +423,20 @@ fn without_name_servers_in_resolv_conf_localhost_is_asked() -> Result<()> {
         for (case, text) in [
             ("empty", ""),
             ("only comments", "; none\n# none\n"),
-            ("only invalid lines", "nameserver\nnameserver ::g\noptions no-such:1\nlookup file bind\n"),
+            (
+                "only invalid lines",
+                "nameserver\nnameserver ::g\noptions no-such:1\nlookup file bind\n",
+            ),
         ] {
             setup.etc.write("resolv.conf", text)?;
-            setup.check_resolves(&format!("resolv.conf: {case}"), NAME, ONE_ANSWER).await?;
+            setup
+                .check_resolves(&format!("resolv.conf: {case}"), NAME, ONE_ANSWER)
+                .await?;
         }
         setup.etc.remove("resolv.conf")?;
-        setup.check_resolves("no resolv.conf", NAME, ONE_ANSWER).await?;
+        setup
+            .check_resolves("no resolv.conf", NAME, ONE_ANSWER)
+            .await?;
         Ok(())
     })
 }
@@ -325,17 +449,40 @@ fn resolv_conf_is_parsed_like_glibc_does() -> Result<()> {
         let _refusing = serve(SECOND, |_| Reply::Code(REFUSED)).await?;
         for (text, name) in [
             ("nameserver\t127.0.0.53\r\noptions edns0 trust-ad\r\n", NAME),
-            ("nameserver 127.0.0.53 # the first\n; a comment\n# another\nno-such-keyword x\n", NAME),
-            ("options rotate no-such-option timeout:x ndots: single-request\nnameserver 127.0.0.53\n", NAME),
-            ("nameserver 127.0.0.53\nsearch nowhere.example cluster.example\n", "api"),
+            (
+                "nameserver 127.0.0.53 # the first\n; a comment\n# another\nno-such-keyword x\n",
+                NAME,
+            ),
+            (
+                "options rotate no-such-option timeout:x ndots: single-request\nnameserver 127.0.0.53\n",
+                NAME,
+            ),
+            (
+                "nameserver 127.0.0.53\nsearch nowhere.example cluster.example\n",
+                "api",
+            ),
             ("nameserver 127.0.0.53\ndomain cluster.example\n", "api"),
-            ("nameserver 127.0.0.53\nsearch -- .. x..y cluster.example\n", "api"),
-            ("nameserver 127.0.0.53\nsearch cluster.example\n", "api.cluster.example."),
-            ("nameserver 127.0.0.54\nnameserver 127.0.0.54\nnameserver 127.0.0.53\nnameserver 127.0.0.54\n", NAME),
-            ("nameserver 127.0.0.53\nnameserver 127.0.0.53\nnameserver 127.0.0.53\nnameserver 127.0.0.53\n", NAME),
+            (
+                "nameserver 127.0.0.53\nsearch -- .. x..y cluster.example\n",
+                "api",
+            ),
+            (
+                "nameserver 127.0.0.53\nsearch cluster.example\n",
+                "api.cluster.example.",
+            ),
+            (
+                "nameserver 127.0.0.54\nnameserver 127.0.0.54\nnameserver 127.0.0.53\nnameserver 127.0.0.54\n",
+                NAME,
+            ),
+            (
+                "nameserver 127.0.0.53\nnameserver 127.0.0.53\nnameserver 127.0.0.53\nnameserver 127.0.0.53\n",
+                NAME,
+            ),
         ] {
             setup.etc.write("resolv.conf", text)?;
-            setup.check_resolves(&format!("{text:?}"), name, ONE_ANSWER).await?;
+            setup
+                .check_resolves(&format!("{text:?}"), name, ONE_ANSWER)
+                .await?;
         }
         Ok(())
     })
@@ -347,7 +494,8 @@ fn search_domains_are_tried_like_glibc_does() -> Result<()> {
     with_dns(async |setup| {
         let (ipv4, wrong) = (setup.ipv4(), setup.env.subnet.ip(19));
         let ipv6: IpAddr = IPV6.parse()?;
-        // One domain has the name in IPv6 only, one has a different IPv4 address, and one does not answer.
+        // One domain has the name in IPv6 only, one has a different IPv4 address, and one does not
+        // answer.
         let answer = move |question: &Question| match (question.name.as_str(), question.ipv6) {
             ("api.broken.example", _) => Reply::Code(SERVFAIL),
             ("api.six.example", true) => Reply::Addresses(vec![ipv6], 60),
@@ -363,14 +511,22 @@ fn search_domains_are_tried_like_glibc_does() -> Result<()> {
             ("nowhere.example four.example wrong.example", ipv4),
             ("broken.example four.example", ipv4),
         ] {
-            setup.etc.write("resolv.conf", one_server(&format!("search {search}\n")))?;
+            setup
+                .etc
+                .write("resolv.conf", one_server(&format!("search {search}\n")))?;
             let (found, _) = resolve_with_glibc("api", GLIBC_TIMEOUT).await?;
             ensure!(found == [expected], "glibc: {found:?}");
             let agent = setup.start_agent("api").await?;
-            agent.wait_for_endpoint(SocketAddr::new(expected, 6443), ONE_ANSWER).await?;
+            agent
+                .wait_for_endpoint(SocketAddr::new(expected, 6443), ONE_ANSWER)
+                .await?;
             sleep(millis(700)).await;
             let needless = agent.upstream(SocketAddr::new(wrong, 6443)).await?;
-            ensure!(needless.is_none(), "the endpoint of a later domain is used, {search}:\n{}", agent.log());
+            ensure!(
+                needless.is_none(),
+                "the endpoint of a later domain is used, {search}:\n{}",
+                agent.log()
+            );
         }
         Ok(())
     })
@@ -382,12 +538,24 @@ fn a_removed_endpoint_is_probed_while_it_has_connections() -> Result<()> {
     with_dns(async |setup| {
         let env = &setup.env;
         let mut removed = env.start_apiserver(12).await?;
-        let config = env.write("prismesh.yaml", format!("static-endpoints:\n  - {}\n", env.endpoint(12)))?;
-        let mut agent = env.agent().flag("--config", &config).start_ready(&[12]).await?;
+        let config = env.write(
+            "prismesh.yaml",
+            format!("static-endpoints:\n  - {}\n", env.endpoint(12)),
+        )?;
+        let mut agent = env
+            .agent()
+            .flag("--config", &config)
+            .start_ready(&[12])
+            .await?;
         let watcher = env.start_watch(&agent).await?;
-        std::fs::write(&config, format!("static-endpoints:\n  - {}\n", env.endpoint(11)))?;
+        std::fs::write(
+            &config,
+            format!("static-endpoints:\n  - {}\n", env.endpoint(11)),
+        )?;
         agent.process.signal(rustix::process::Signal::HUP)?;
-        agent.wait_for_state(env.endpoint(11), "ready", TIMEOUT).await?;
+        agent
+            .wait_for_state(env.endpoint(11), "ready", TIMEOUT)
+            .await?;
         sleep(secs(2)).await;
         removed.suspend()?;
         let begin = Instant::now();
@@ -398,7 +566,9 @@ fn a_removed_endpoint_is_probed_while_it_has_connections() -> Result<()> {
         reset.with_context(|| agent.log())?;
         print_measurement(&format!("reset after {:.1?}", begin.elapsed()));
         let is_gone = async || agent.state(env.endpoint(12)).await.is_empty();
-        agent.wait_until("the endpoint is removed", TIMEOUT, is_gone).await?;
+        agent
+            .wait_until("the endpoint is removed", TIMEOUT, is_gone)
+            .await?;
         agent.check_no_panic().await
     })
 }
@@ -409,9 +579,13 @@ fn a_name_that_leads_to_a_foreign_server_gets_no_client_after_a_probe() -> Resul
     with_dns(async |setup| {
         let env = &setup.env;
         let (_, foreign) = env.start_foreign_apiserver(12).await?;
-        setup.etc.write("hosts", format!("{} {NAME}\n", env.subnet.ip(12)))?;
+        setup
+            .etc
+            .write("hosts", format!("{} {NAME}\n", env.subnet.ip(12)))?;
         let agent = setup.start_agent(NAME).await?;
-        agent.wait_for_state(env.endpoint(12), "down", TIMEOUT).await?;
+        agent
+            .wait_for_state(env.endpoint(12), "down", TIMEOUT)
+            .await?;
         env.check_gets_no_client(&foreign, &agent, secs(1)).await
     })
 }

@@ -3,7 +3,9 @@
 use lab::client::Client;
 use lab::network::{Link, TEST_HOST};
 
-use crate::support::emulated_network::{DistantApiservers, RankingChanges, RequestStats, with_distant_apiservers};
+use crate::support::emulated_network::{
+    DistantApiservers, RankingChanges, RequestStats, with_distant_apiservers,
+};
 use crate::support::*;
 
 const NEAREST: u8 = 11;
@@ -30,19 +32,31 @@ fn an_mtu_black_hole_from_an_apiserver_fails_no_client() -> Result<()> {
     mtu_black_hole((NEAREST, TEST_HOST), secs(8))
 }
 
-/// Drops packets over 1,400 bytes on one link of the nearest apiserver. Connections succeed, TLS handshakes do not.
+/// Drops packets over 1,400 bytes on one link of the nearest apiserver. Connections succeed, TLS
+/// handshakes do not.
 fn mtu_black_hole((from, to): (u8, u8), duration: Duration) -> Result<()> {
     with_distant_apiservers(&ALL, async |setup| {
         // That of Go 1.26 has 1,532 bytes.
         let hello = client_hello()?.len();
-        ensure!(hello > PATH_MTU, "a ClientHello of {hello} bytes would not be lost");
+        ensure!(
+            hello > PATH_MTU,
+            "a ClientHello of {hello} bytes would not be lost"
+        );
         let (agent, client) = start_with_nearest(&setup).await?;
         let series = format!(
             "prismesh_upstream_dials_total{{endpoint=\"{}\",source=\"static\",outcome=\"connected\"}}",
             setup.endpoint(NEAREST)?
         );
         let (before, dials) = (RankingChanges::count(&agent), agent.metric(&series).await?);
-        setup.network.set_link(from, to, Link { delay: millis(1), mtu: Some(PATH_MTU), ..Link::default() });
+        setup.network.set_link(
+            from,
+            to,
+            Link {
+                delay: millis(1),
+                mtu: Some(PATH_MTU),
+                ..Link::default()
+            },
+        );
         let requests = RequestStats::measure(&client, millis(100), duration).await;
         let dials = agent.metric(&series).await? - dials;
         let changes = RankingChanges::count(&agent).since(before);
@@ -50,9 +64,13 @@ fn mtu_black_hole((from, to): (u8, u8), duration: Duration) -> Result<()> {
             "MTU black hole for {duration:?}: {}; {dials} dials into it, {changes:?}",
             requests.summary()
         ));
-        ensure!(setup.network.counters(from, to).too_large > 0, "no packet was too large");
+        ensure!(
+            setup.network.counters(from, to).too_large > 0,
+            "no packet was too large"
+        );
         requests.check_none_failed(&agent)?;
-        // Clients dial the endpoint until the first one has waited 500 ms for the first byte; twice as long on a slow machine.
+        // Clients dial the endpoint until the first one has waited 500 ms for the first byte; twice
+        // as long on a slow machine.
         ensure!(dials <= 12.0, "{dials} dials into it\n{}", agent.log());
         ensure!(changes.state <= 4, "{changes:?}\n{}", agent.log());
         agent.check_no_panic().await
@@ -62,11 +80,22 @@ fn mtu_black_hole((from, to): (u8, u8), duration: Duration) -> Result<()> {
 /// Starts an agent whose clients all use the nearest of three apiservers.
 async fn start_with_nearest(setup: &DistantApiservers) -> Result<(Agent, Client)> {
     setup.network.set_round_trip(NEAREST, millis(2));
-    FAR.into_iter().for_each(|host| setup.network.set_round_trip(host, millis(20)));
+    FAR.into_iter()
+        .for_each(|host| setup.network.set_round_trip(host, millis(20)));
     let agent = setup.start_ready_agent().await?;
     let client = setup.env.client(&agent, "/")?;
-    let prefers_nearest = async || RequestStats::measure(&client, millis(50), millis(500)).await.share(NEAREST) == 1.0;
-    wait_until("the nearest apiserver is preferred", START_TIMEOUT, prefers_nearest).await?;
+    let prefers_nearest = async || {
+        RequestStats::measure(&client, millis(50), millis(500))
+            .await
+            .share(NEAREST)
+            == 1.0
+    };
+    wait_until(
+        "the nearest apiserver is preferred",
+        START_TIMEOUT,
+        prefers_nearest,
+    )
+    .await?;
     Ok((agent, client))
 }
 
@@ -80,7 +109,10 @@ fn a_path_that_loses_1_percent_stays_the_best_for_3_minutes() -> Result<()> {
 #[test]
 #[ignore = "slow: three minutes"]
 fn a_path_that_loses_5_percent_stays_the_best_for_3_minutes() -> Result<()> {
-    let max = RankingChanges { state: 20, best: 30 };
+    let max = RankingChanges {
+        state: 20,
+        best: 30,
+    };
     random_loss(0.05, secs(180), max)
 }
 
@@ -91,23 +123,41 @@ fn a_path_that_loses_5_percent_stays_the_best_for_12_s() -> Result<()> {
     random_loss(0.05, secs(12), max)
 }
 
-/// Loses this share of the packets to and from the nearest apiserver. Only a client whose SYN, or the answer to it, is lost may
-/// use another apiserver.
+/// Loses this share of the packets to and from the nearest apiserver. Only a client whose SYN, or
+/// the answer to it, is lost may use another apiserver.
 fn random_loss(loss: f64, duration: Duration, max: RankingChanges) -> Result<()> {
     with_distant_apiservers(&ALL, async |setup| {
         let (agent, client) = start_with_nearest(&setup).await?;
         let before = RankingChanges::count(&agent);
-        setup.network.set_links(NEAREST, Link { delay: millis(1), loss, ..Link::default() });
+        setup.network.set_links(
+            NEAREST,
+            Link {
+                delay: millis(1),
+                loss,
+                ..Link::default()
+            },
+        );
         let requests = RequestStats::measure(&client, millis(50), duration).await;
         let changes = RankingChanges::count(&agent).since(before);
         let (elsewhere, lost) = (1.0 - requests.share(NEAREST), 1.0 - (1.0 - loss).powi(2));
         let percent = elsewhere * 100.0;
-        print_measurement(&format!("loss {loss}: {}; {percent:.1}% used others; {changes:?}", requests.summary()));
+        print_measurement(&format!(
+            "loss {loss}: {}; {percent:.1}% used others; {changes:?}",
+            requests.summary()
+        ));
         requests.check_none_failed(&agent)?;
         // Three standard deviations more than what the loss itself causes.
         let chance = 3.0 * (lost / requests.count() as f64).sqrt();
-        ensure!(elsewhere <= 1.2 * lost + chance, "{elsewhere} used others, {lost} of the dials were lost\n{}", agent.log());
-        ensure!(changes.state <= max.state && changes.best <= max.best, "{changes:?}\n{}", agent.log());
+        ensure!(
+            elsewhere <= 1.2 * lost + chance,
+            "{elsewhere} used others, {lost} of the dials were lost\n{}",
+            agent.log()
+        );
+        ensure!(
+            changes.state <= max.state && changes.best <= max.best,
+            "{changes:?}\n{}",
+            agent.log()
+        );
         agent.check_no_panic().await
     })
 }

@@ -18,16 +18,28 @@ const LIVENESS_CHECKS: usize = 100;
 
 /// Sends a request over a new connection. Returns the status code and the whole response.
 async fn request(admin: SocketAddr, head: &str) -> Result<(u16, String)> {
-    let mut stream = connect_and_send(admin, format!("{head}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
+    let mut stream = connect_and_send(
+        admin,
+        format!("{head}\r\nConnection: close\r\n\r\n").as_bytes(),
+    )
+    .await?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
-    let code = response.split(' ').nth(1).with_context(|| format!("no status code: {response:?}"))?.parse()?;
+    let code = response
+        .split(' ')
+        .nth(1)
+        .with_context(|| format!("no status code: {response:?}"))?
+        .parse()?;
     Ok((code, response))
 }
 
 /// The status code of a GET with this `Host` header.
 pub(crate) async fn get(admin: SocketAddr, path: &str, host: &str) -> Result<u16> {
-    Ok(request(admin, &format!("GET {path} HTTP/1.1\r\nHost: {host}")).await?.0)
+    Ok(
+        request(admin, &format!("GET {path} HTTP/1.1\r\nHost: {host}"))
+            .await?
+            .0,
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -36,7 +48,11 @@ async fn liveness_checks_succeed_while_others_open_many_connections() -> Result<
     let env = TestEnv::exclusive().await?;
     let agent = env.agent().endpoint(11).start().await?;
     let admin = agent.admin;
-    for bytes in ["", "GET /healthz HTTP/1.1\r\nHost: ", "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"] {
+    for bytes in [
+        "",
+        "GET /healthz HTTP/1.1\r\nHost: ",
+        "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    ] {
         let mut idle = Vec::new();
         for _ in 0..IDLE_CONNECTIONS {
             let mut stream = TcpStream::connect(admin).await?;
@@ -73,13 +89,25 @@ async fn liveness_checks_succeed_while_others_open_many_connections() -> Result<
             "{LIVENESS_CHECKS} checks with {IDLE_CONNECTIONS} connections that have sent {bytes:?}, and \
              {NEW_CONNECTIONS_PER_SECOND} new ones per second: slowest {slowest:?}"
         ));
-        ensure!(failed.is_empty(), "{} checks failed with {bytes:?}: {:?}", failed.len(), failed.first());
+        ensure!(
+            failed.is_empty(),
+            "{} checks failed with {bytes:?}: {:?}",
+            failed.len(),
+            failed.first()
+        );
     }
-    ensure!(agent.metric("prismesh_admin_rejections_total{reason=\"evicted\"").await? > 500.0, "they are not counted");
+    ensure!(
+        agent
+            .metric("prismesh_admin_rejections_total{reason=\"evicted\"")
+            .await?
+            > 500.0,
+        "they are not counted"
+    );
     agent.check_no_panic().await
 }
 
-/// The clients request the most expensive page without reading the responses, on more connections than the agent allows.
+/// The clients request the most expensive page without reading the responses, on more connections
+/// than the agent allows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "load: needs an optimised build and an idle machine"]
 async fn liveness_checks_succeed_while_others_send_requests_without_end() -> Result<()> {
@@ -91,7 +119,9 @@ async fn liveness_checks_succeed_while_others_send_requests_without_end() -> Res
         busy.spawn(async move {
             let requests = "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(20);
             loop {
-                let Ok(mut stream) = TcpStream::connect(admin).await else { continue };
+                let Ok(mut stream) = TcpStream::connect(admin).await else {
+                    continue;
+                };
                 let (mut reader, mut writer) = stream.split();
                 let write = async { while writer.write_all(requests.as_bytes()).await.is_ok() {} };
                 let read = async {
@@ -111,7 +141,12 @@ async fn liveness_checks_succeed_while_others_send_requests_without_end() -> Res
         }
     }
     busy.shutdown().await;
-    ensure!(failed.is_empty(), "{} of {LIVENESS_CHECKS} failed: {:?}", failed.len(), failed.first());
+    ensure!(
+        failed.is_empty(),
+        "{} of {LIVENESS_CHECKS} failed: {:?}",
+        failed.len(),
+        failed.first()
+    );
     agent.check_no_panic().await
 }
 
@@ -122,14 +157,23 @@ async fn status_and_metrics_are_served_only_under_the_agents_own_names() -> Resu
     let agent = env.agent().endpoint(11).start().await?;
     let (admin, ip) = (agent.admin, agent.admin.ip());
     for path in ["/status", "/metrics"] {
-        for own in
-            [admin.to_string(), ip.to_string(), "localhost".into(), format!("LOCALHOST:{}", admin.port()), "agent:1".into()]
-        {
+        for own in [
+            admin.to_string(),
+            ip.to_string(),
+            "localhost".into(),
+            format!("LOCALHOST:{}", admin.port()),
+            "agent:1".into(),
+        ] {
             ensure!(get(admin, path, &own).await? == 200, "{path} for {own}");
         }
-        for foreign in
-            ["rebound.example", "rebound.example:7446", "agent.example", &format!("{ip}.example"), "192.0.2.7:7446", ""]
-        {
+        for foreign in [
+            "rebound.example",
+            "rebound.example:7446",
+            "agent.example",
+            &format!("{ip}.example"),
+            "192.0.2.7:7446",
+            "",
+        ] {
             let code = get(admin, path, foreign).await?;
             ensure!(code == 421, "{path} for {foreign:?}: {code}");
         }
@@ -142,17 +186,35 @@ async fn status_and_metrics_are_served_only_under_the_agents_own_names() -> Resu
         let code = get(admin, path, "192.0.2.7:7446").await?;
         ensure!(matches!(code, 200 | 503), "{path}: {code}");
     }
-    ensure!(agent.metric("prismesh_admin_rejections_total{reason=\"wrong_host\"").await? == 14.0, "they are not counted");
-    ensure!(agent.run_subcommand("status").is_ok(), "the subcommands use another name");
+    ensure!(
+        agent
+            .metric("prismesh_admin_rejections_total{reason=\"wrong_host\"")
+            .await?
+            == 14.0,
+        "they are not counted"
+    );
+    ensure!(
+        agent.run_subcommand("status").is_ok(),
+        "the subcommands use another name"
+    );
     agent.check_no_panic().await
 }
 
 #[tokio::test]
 async fn with_a_wildcard_address_all_addresses_of_the_machine_are_own_names() -> Result<()> {
     let env = TestEnv::new().await?;
-    let mut agent = env.agent().endpoint(11).flag("--admin", "0.0.0.0:0").spawn()?;
+    let mut agent = env
+        .agent()
+        .endpoint(11)
+        .flag("--admin", "0.0.0.0:0")
+        .spawn()?;
     let line = agent.wait_for_log(&["prismesh started"], TIMEOUT).await?;
-    let admin: SocketAddr = line.split("admin=").nth(1).and_then(|rest| rest.split(' ').next()).context("admin")?.parse()?;
+    let admin: SocketAddr = line
+        .split("admin=")
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next())
+        .context("admin")?
+        .parse()?;
     agent.admin = SocketAddr::new(env.subnet.ip(77), admin.port());
     ensure!(agent.status().await?["node"] == "agent");
     ensure!(get(agent.admin, "/status", "127.0.0.1").await? == 200);
@@ -161,7 +223,10 @@ async fn with_a_wildcard_address_all_addresses_of_the_machine_are_own_names() ->
     let outward = std::net::UdpSocket::bind("0.0.0.0:0")?;
     if outward.connect("192.0.2.7:9").is_ok() {
         let own = outward.local_addr()?.ip();
-        ensure!(get(agent.admin, "/status", &own.to_string()).await? == 200, "{own}");
+        ensure!(
+            get(agent.admin, "/status", &own.to_string()).await? == 200,
+            "{own}"
+        );
     }
     Ok(())
 }

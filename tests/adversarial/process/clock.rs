@@ -19,7 +19,8 @@ use crate::support::in_process::{InProcessAgent, write_config};
 use crate::support::*;
 
 const HOUR: i64 = 3600;
-/// Time for everything that a wrong clock could disturb: probes, gossip, and resets (3 s after a failed probe).
+/// Time for everything that a wrong clock could disturb: probes, gossip, and resets (3 s after a
+/// failed probe).
 const REACTION_TIME: Duration = secs(4);
 /// Enough watches for both apiservers.
 const WATCHES: usize = 6;
@@ -40,7 +41,11 @@ impl WallClock for ShiftedClock {
     fn now(&self) -> SystemTime {
         let (offset, now) = (self.0.load(Ordering::Relaxed), SystemClock.now());
         let difference = Duration::from_secs(offset.unsigned_abs());
-        if offset < 0 { now - difference } else { now + difference }
+        if offset < 0 {
+            now - difference
+        } else {
+            now + difference
+        }
     }
 }
 
@@ -51,17 +56,27 @@ struct ShiftedAgent {
 }
 
 impl ShiftedAgent {
-    async fn start(env: &TestEnv, host: u8, clock: &Arc<ShiftedClock>, settings: &str) -> Result<ShiftedAgent> {
+    async fn start(
+        env: &TestEnv,
+        host: u8,
+        clock: &Arc<ShiftedClock>,
+        settings: &str,
+    ) -> Result<ShiftedAgent> {
         let notices = Arc::<Mutex<Vec<Notice>>>::default();
         let recorded = notices.clone();
         let wrap_engine = |engine| -> Box<dyn PolicyEngine> {
             Box::new(RecordingEngine::new(engine, move |entry| {
-                let EventLogEntry::Step { effects, .. } = entry else { return };
+                let EventLogEntry::Step { effects, .. } = entry else {
+                    return;
+                };
                 let new = effects.iter().filter_map(|effect| match effect {
                     Effect::Notice(notice) => Some(notice.clone()),
                     _ => None,
                 });
-                recorded.lock().unwrap_or_else(PoisonError::into_inner).extend(new);
+                recorded
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .extend(new);
             }))
         };
         let sources = write_config(env, host, settings)?;
@@ -79,8 +94,14 @@ impl ShiftedAgent {
     async fn hears(&self, name: &str) -> Result<bool> {
         let status: Value = serde_json::from_str(&admin_page(self.agent.admin, "/status").await?)?;
         let peers = status["peers"].as_array().context("a list of peers")?;
-        let is_recent = |peer: &Value| peer["last_heard_s"].as_f64().is_some_and(|age| age < MAX_GOSSIP_AGE_S);
-        Ok(peers.iter().any(|peer| peer["name"] == name && peer["alive"] == true && is_recent(peer)))
+        let is_recent = |peer: &Value| {
+            peer["last_heard_s"]
+                .as_f64()
+                .is_some_and(|age| age < MAX_GOSSIP_AGE_S)
+        };
+        Ok(peers
+            .iter()
+            .any(|peer| peer["name"] == name && peer["alive"] == true && is_recent(peer)))
     }
 
     fn client(&self, env: &TestEnv, path: &str) -> Result<Client> {
@@ -88,7 +109,10 @@ impl ShiftedAgent {
     }
 
     async fn check_serves(&self, env: &TestEnv) -> Result<()> {
-        self.client(env, "/")?.get(TIMEOUT).await.context("it does not serve")?;
+        self.client(env, "/")?
+            .get(TIMEOUT)
+            .await
+            .context("it does not serve")?;
         Ok(())
     }
 }
@@ -100,48 +124,78 @@ async fn a_clock_that_jumps_by_hours_resets_nothing_and_keeps_the_cache() -> Res
     let _apiserver = env.start_apiserver(11).await?;
     // The certificate of the other apiserver is valid only in this hour.
     let (now, hour) = (SystemClock.now(), secs(3600));
-    let certificate = env.ca.server_certificate_valid("short-lived", &[], now - hour, now + hour)?;
-    let _short_lived = env.start_apiserver_with(12, |options| options.certificate = certificate).await?;
+    let certificate =
+        env.ca
+            .server_certificate_valid("short-lived", &[], now - hour, now + hour)?;
+    let _short_lived = env
+        .start_apiserver_with(12, |options| options.certificate = certificate)
+        .await?;
     let (one, short_lived) = (env.endpoint(11), env.endpoint(12));
 
-    let (right, wrong) = (Arc::new(ShiftedClock::default()), Arc::new(ShiftedClock::default()));
+    let (right, wrong) = (
+        Arc::new(ShiftedClock::default()),
+        Arc::new(ShiftedClock::default()),
+    );
     let publishing = format!("apiservers: [\"{one}\"]");
     let control_plane = ShiftedAgent::start(&env, 41, &right, &publishing).await?;
-    let settings = format!("static-endpoints: [\"{short_lived}\"]\nseeds: [\"{}\"]", env.gossip_addr(41));
+    let settings = format!(
+        "static-endpoints: [\"{short_lived}\"]\nseeds: [\"{}\"]",
+        env.gossip_addr(41)
+    );
     let worker = ShiftedAgent::start(&env, 42, &wrong, &settings).await?;
     for endpoint in [one, short_lived] {
         worker.agent.wait_for_state(endpoint, "ready").await?;
     }
     let client = worker.client(&env, "/watch")?;
-    let watchers: Vec<Watcher> = (0..WATCHES).map(|_| Watcher::start(client.clone())).collect();
+    let watchers: Vec<Watcher> = (0..WATCHES)
+        .map(|_| Watcher::start(client.clone()))
+        .collect();
     let undisturbed = || watchers.iter().all(Watcher::is_undisturbed);
     wait_until("all watches have started", TIMEOUT, async || undisturbed()).await?;
 
     // Only the endpoint whose certificate seems to be invalid may change its state.
-    let is_expected = |endpoint: &Endpoint, to: &HealthState| *endpoint == short_lived.into() && *to == HealthState::Draining;
+    let is_expected = |endpoint: &Endpoint, to: &HealthState| {
+        *endpoint == short_lived.into() && *to == HealthState::Draining
+    };
     let mut all_notices = Vec::new();
     worker.take_notices();
     for hours in [-5, 5] {
         wrong.set_offset(hours * HOUR);
         sleep(REACTION_TIME).await;
         let notices = worker.take_notices();
-        let unexpected =
-            |notice: &Notice| matches!(notice, Notice::HealthChanged { endpoint, to, .. } if !is_expected(endpoint, to));
+        let unexpected = |notice: &Notice| matches!(notice, Notice::HealthChanged { endpoint, to, .. } if !is_expected(endpoint, to));
         ensure!(!notices.iter().any(unexpected), "{hours} h: {notices:?}");
         all_notices.extend(notices);
         ensure!(undisturbed(), "{hours} h: a watch was reset");
-        ensure!(worker.hears("node-41").await? && control_plane.hears("node-42").await?, "{hours} h: gossip has stopped");
+        ensure!(
+            worker.hears("node-41").await? && control_plane.hears("node-42").await?,
+            "{hours} h: gossip has stopped"
+        );
         worker.check_serves(&env).await?;
     }
 
     worker.agent.wait_for_state(short_lived, "draining").await?;
     all_notices.extend(worker.take_notices());
-    ensure!(all_notices.contains(&Notice::CertificateExpired(short_lived.into())), "{all_notices:?}");
+    ensure!(
+        all_notices.contains(&Notice::CertificateExpired(short_lived.into())),
+        "{all_notices:?}"
+    );
     ensure!(undisturbed(), "a watch was reset");
 
     // The cache that is written now must be usable after the clock has gone back by ten hours.
-    let _newcomer = ShiftedAgent::start(&env, 43, &right, &format!("seeds: [\"{}\"]", env.gossip_addr(42))).await?;
-    let is_known = async || control_plane.hears("node-43").await.is_ok_and(|hears| hears);
+    let _newcomer = ShiftedAgent::start(
+        &env,
+        43,
+        &right,
+        &format!("seeds: [\"{}\"]", env.gossip_addr(42)),
+    )
+    .await?;
+    let is_known = async || {
+        control_plane
+            .hears("node-43")
+            .await
+            .is_ok_and(|hears| hears)
+    };
     wait_until("the new node is known", TIMEOUT, is_known).await?;
     drop((worker, control_plane, watchers));
     wrong.set_offset(-5 * HOUR);
@@ -149,12 +203,20 @@ async fn a_clock_that_jumps_by_hours_resets_nothing_and_keeps_the_cache() -> Res
     let worker = ShiftedAgent::start(&env, 42, &wrong, "").await?;
     worker.agent.wait_for_state(one, "ready").await?;
     let upstreams = Status::fetch(worker.agent.admin).await?.upstreams;
-    let is_cached =
-        |addr: SocketAddr| upstreams.iter().any(|it| it.endpoint == addr.to_string() && it.sources.contains(&"cache".to_owned()));
+    let is_cached = |addr: SocketAddr| {
+        upstreams
+            .iter()
+            .any(|it| it.endpoint == addr.to_string() && it.sources.contains(&"cache".to_owned()))
+    };
     ensure!(is_cached(one), "{upstreams:?}");
     worker.check_serves(&env).await?;
     let control_plane = ShiftedAgent::start(&env, 41, &right, &publishing).await?;
-    let is_known = async || control_plane.hears("node-42").await.is_ok_and(|hears| hears);
+    let is_known = async || {
+        control_plane
+            .hears("node-42")
+            .await
+            .is_ok_and(|hears| hears)
+    };
     wait_until("the worker is known again", TIMEOUT, is_known).await?;
     Ok(())
 }

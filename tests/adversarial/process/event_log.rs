@@ -1,4 +1,5 @@
-//! The event log (`--record`): the events that the engine received and its effects, for a replay on another machine.
+//! The event log (`--record`): the events that the engine received and its effects, for a replay on
+//! another machine.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,9 +16,13 @@ async fn a_replay_of_the_event_log_gives_the_same_effects() -> Result<()> {
     let mut cluster = GossipCluster::start().await?;
     let env = &cluster.env;
     let log = env.path("events");
-    let mut agent = gossip_agent(env, "newcomer", 43).flag("--record", &log).start_ready(&[11]).await?;
+    let mut agent = gossip_agent(env, "newcomer", 43)
+        .flag("--record", &log)
+        .start_ready(&[11])
+        .await?;
     let endpoint = env.endpoint(11);
-    // Causes several kinds of events: the apiserver dies, a client waits, and the apiserver returns.
+    // Causes several kinds of events: the apiserver dies, a client waits, and the apiserver
+    // returns.
     let client = env.client(&agent, "/")?;
     client.get(TIMEOUT).await?;
     cluster.apiserver.kill();
@@ -29,7 +34,15 @@ async fn a_replay_of_the_event_log_gives_the_same_effects() -> Result<()> {
     waiting.await??;
     agent.stop().await?;
     let kinds = replay(&log)?;
-    for event in ["Configured", "ProbeFinished", "Record", "ClusterSize", "Traffic", "ClientsWaiting", "Wake"] {
+    for event in [
+        "Configured",
+        "ProbeFinished",
+        "Record",
+        "ClusterSize",
+        "Traffic",
+        "ClientsWaiting",
+        "Wake",
+    ] {
         ensure!(kinds.contains(event), "no {event} in {kinds:?}");
     }
     Ok(())
@@ -41,18 +54,27 @@ fn replay(log: &Path) -> Result<BTreeSet<String>> {
     ensure!(text.ends_with('\n'), "the last line is incomplete");
     let mut lines = text.lines();
     let first = lines.next().context("a first line")?;
-    let EventLogEntry::Settings(settings) = serde_json::from_str(first)? else { bail!("no settings: {first}") };
+    let EventLogEntry::Settings(settings) = serde_json::from_str(first)? else {
+        bail!("no settings: {first}")
+    };
     ensure!(settings.name == "newcomer", "{settings:?}");
     let mut engine = Engine::new(settings);
     let mut kinds = BTreeSet::new();
     for line in lines {
-        let EventLogEntry::Step { at, event, .. } = serde_json::from_str(line)? else { bail!("no step: {line}") };
+        let EventLogEntry::Step { at, event, .. } = serde_json::from_str(line)? else {
+            bail!("no step: {line}")
+        };
         let effects = engine.handle(at, event.clone());
         let replayed = serde_json::to_string(&EventLogEntry::Step { at, event, effects })?;
-        ensure!(replayed == line, "after {kinds:?}\nthe log has {line}\nthe replay {replayed}");
+        ensure!(
+            replayed == line,
+            "after {kinds:?}\nthe log has {line}\nthe replay {replayed}"
+        );
         let step: serde_json::Value = serde_json::from_str(line)?;
         let event = &step["step"]["event"];
-        let kind = event.as_str().or_else(|| event.as_object()?.keys().next().map(String::as_str));
+        let kind = event
+            .as_str()
+            .or_else(|| event.as_object()?.keys().next().map(String::as_str));
         kinds.insert(kind.context("a kind of event")?.to_owned());
     }
     Ok(kinds)
@@ -62,8 +84,18 @@ fn replay(log: &Path) -> Result<BTreeSet<String>> {
 async fn a_fifo_is_rejected_as_event_log() -> Result<()> {
     let env = TestEnv::new().await?;
     let fifo = env.path("fifo");
-    ensure!(std::process::Command::new("mkfifo").arg(&fifo).status()?.success());
-    let log = env.agent().endpoint(11).flag("--record", &fifo).check_exits_with(2).await?;
+    ensure!(
+        std::process::Command::new("mkfifo")
+            .arg(&fifo)
+            .status()?
+            .success()
+    );
+    let log = env
+        .agent()
+        .endpoint(11)
+        .flag("--record", &fifo)
+        .check_exits_with(2)
+        .await?;
     ensure!(log.contains("flag --record"), "{log}");
     Ok(())
 }
@@ -72,8 +104,15 @@ async fn a_fifo_is_rejected_as_event_log() -> Result<()> {
 async fn a_full_disk_ends_the_event_log_but_not_the_agent() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
-    let agent = env.agent().endpoint(11).flag("--record", "/dev/full").start_ready(&[11]).await?;
-    agent.wait_for_log(&["ERROR", "event log has ended"], TIMEOUT).await?;
+    let agent = env
+        .agent()
+        .endpoint(11)
+        .flag("--record", "/dev/full")
+        .start_ready(&[11])
+        .await?;
+    agent
+        .wait_for_log(&["ERROR", "event log has ended"], TIMEOUT)
+        .await?;
     sleep(secs(1)).await;
     agent.check_logged(1, &["event log"])?;
     env.check_serves(&agent).await?;

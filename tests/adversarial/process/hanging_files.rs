@@ -26,9 +26,21 @@ impl HangingDir {
     fn mount(path: &Path) -> Result<HangingDir> {
         std::fs::create_dir_all(path)?;
         let server = File::options().read(true).write(true).open("/dev/fuse")?;
-        let options = CString::new(format!("fd={},rootmode=40000,user_id=0,group_id=0", server.as_raw_fd()))?;
-        mount("hanging", path, "fuse", MountFlags::NOSUID | MountFlags::NODEV, Some(options.as_c_str()))?;
-        Ok(HangingDir { path: path.to_owned(), _server: server })
+        let options = CString::new(format!(
+            "fd={},rootmode=40000,user_id=0,group_id=0",
+            server.as_raw_fd()
+        ))?;
+        mount(
+            "hanging",
+            path,
+            "fuse",
+            MountFlags::NOSUID | MountFlags::NODEV,
+            Some(options.as_c_str()),
+        )?;
+        Ok(HangingDir {
+            path: path.to_owned(),
+            _server: server,
+        })
     }
 }
 
@@ -60,33 +72,58 @@ async fn files_that_hang_block_neither_watchdog_nor_signals_nor_clients() -> Res
         let _ = std::fs::remove_file(path("kept-keyring"));
         env.create_keyring_at(&path("kept-keyring"))?;
         std::fs::copy(env.ca.cert_file(), path("kept-trusted.crt"))?;
-        std::fs::write(path("kept-agent.yaml"), format!("static-endpoints:\n  - {}\n", env.endpoint(11)))?;
+        std::fs::write(
+            path("kept-agent.yaml"),
+            format!("static-endpoints:\n  - {}\n", env.endpoint(11)),
+        )?;
         for name in ["trusted.crt", "agent.yaml", "keyring"] {
             set_link(&path(name), &path(&format!("kept-{name}")))?;
         }
         let notify = path(&format!("notify-{hanging}"));
         let service_manager = UnixDatagram::bind(&notify)?;
-        let environment = format!("export NOTIFY_SOCKET={} WATCHDOG_USEC=1000000 WATCHDOG_PID=$$", notify.display());
-        let agent = env.agent().name(hanging).after_shell(&environment).flag("--config", path("agent.yaml"));
-        let agent = agent.set_flag("--ca", path("trusted.crt")).gossip(path("keyring"));
+        let environment = format!(
+            "export NOTIFY_SOCKET={} WATCHDOG_USEC=1000000 WATCHDOG_PID=$$",
+            notify.display()
+        );
+        let agent = env
+            .agent()
+            .name(hanging)
+            .after_shell(&environment)
+            .flag("--config", path("agent.yaml"));
+        let agent = agent
+            .set_flag("--ca", path("trusted.crt"))
+            .gossip(path("keyring"));
         let mut agent = agent.start_ready(&[11]).await?;
         let threads = count_threads(agent.process.pid())?;
         set_link(&path(hanging), &path("mount").join(hanging))?;
 
         let (begin, mut notifications, mut buffer) = (Instant::now(), 0, [0; 256]);
         while begin.elapsed() < HANG_TIME || notifications < 10 {
-            ensure!(begin.elapsed() < allowed(HANG_TIME), "one is due every half second: {notifications} in {HANG_TIME:?}");
+            ensure!(
+                begin.elapsed() < allowed(HANG_TIME),
+                "one is due every half second: {notifications} in {HANG_TIME:?}"
+            );
             agent.process.signal(Signal::HUP)?;
-            let length =
-                timeout(allowed(secs(2)), service_manager.recv(&mut buffer)).await.context("no watchdog notification")??;
+            let length = timeout(allowed(secs(2)), service_manager.recv(&mut buffer))
+                .await
+                .context("no watchdog notification")??;
             notifications += usize::from(buffer[..length].starts_with(b"WATCHDOG=1"));
             env.check_serves(&agent).await?;
         }
-        ensure!(count_threads(agent.process.pid())? <= threads + 8, "threads accumulate: {threads} before");
-        agent.wait_for_state(env.endpoint(11), "ready", Duration::ZERO).await?;
+        ensure!(
+            count_threads(agent.process.pid())? <= threads + 8,
+            "threads accumulate: {threads} before"
+        );
+        agent
+            .wait_for_state(env.endpoint(11), "ready", Duration::ZERO)
+            .await?;
         let begin = Instant::now();
         let status = agent.stop().await?;
-        ensure!(status.success() && begin.elapsed() < allowed(secs(1)), "{hanging}: {status} after {:?}", begin.elapsed());
+        ensure!(
+            status.success() && begin.elapsed() < allowed(secs(1)),
+            "{hanging}: {status} after {:?}",
+            begin.elapsed()
+        );
     }
     Ok(())
 }
@@ -98,15 +135,37 @@ async fn an_agent_waits_for_files_that_hang_at_its_start() -> Result<()> {
     let _dir = HangingDir::mount(&env.path("mount"))?;
     let _apiserver = env.start_apiserver(11).await?;
     set_link(&env.keyring(), &env.path("mount/keyring"))?;
-    let mut agent = env.agent().endpoint(11).gossip(env.keyring()).start_ready(&[11]).await?;
-    agent.wait_for_log(&["WARN", "gossip waits for its keyring", "has not answered within"], TIMEOUT).await?;
+    let mut agent = env
+        .agent()
+        .endpoint(11)
+        .gossip(env.keyring())
+        .start_ready(&[11])
+        .await?;
+    agent
+        .wait_for_log(
+            &[
+                "WARN",
+                "gossip waits for its keyring",
+                "has not answered within",
+            ],
+            TIMEOUT,
+        )
+        .await?;
     std::fs::remove_file(env.keyring())?;
     env.create_keyring()?;
-    agent.wait_for_log(&["gossip started"], START_TIMEOUT).await?;
+    agent
+        .wait_for_log(&["gossip started"], START_TIMEOUT)
+        .await?;
     agent.stop().await?;
     // Without its configuration file the agent cannot serve, but it must exit on SIGTERM.
-    let mut agent = env.agent().name("waiting").flag("--config", env.path("mount/agent.yaml")).spawn()?;
-    agent.wait_for_log(&["WARN", "agent.yaml", "waiting for it"], START_TIMEOUT).await?;
+    let mut agent = env
+        .agent()
+        .name("waiting")
+        .flag("--config", env.path("mount/agent.yaml"))
+        .spawn()?;
+    agent
+        .wait_for_log(&["WARN", "agent.yaml", "waiting for it"], START_TIMEOUT)
+        .await?;
     sleep(millis(200)).await;
     let begin = Instant::now();
     agent.stop().await?;
@@ -119,18 +178,37 @@ async fn a_file_that_changes_while_it_is_loaded_is_loaded_again() -> Result<()> 
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
     let file = env.path("agent.yaml");
-    let text = |number: usize| format!("static-endpoints:\n  - {}\nmax-connections: {}\n", env.endpoint(11), 100 + number);
+    let text = |number: usize| {
+        format!(
+            "static-endpoints:\n  - {}\nmax-connections: {}\n",
+            env.endpoint(11),
+            100 + number
+        )
+    };
     std::fs::write(&file, text(0))?;
-    let mut agent = env.agent().flag("--config", &file).start_ready(&[11]).await?;
+    let mut agent = env
+        .agent()
+        .flag("--config", &file)
+        .start_ready(&[11])
+        .await?;
     for number in 1..300 {
         std::fs::write(&file, text(number))?;
         agent.process.signal(Signal::HUP)?;
     }
     // Only the last content has this endpoint.
     let last = env.subnet.addr(12, 6443);
-    let content = text(300).replacen("static-endpoints:\n", &format!("static-endpoints:\n  - {last}\n"), 1);
+    let content = text(300).replacen(
+        "static-endpoints:\n",
+        &format!("static-endpoints:\n  - {last}\n"),
+        1,
+    );
     std::fs::write(&file, content)?;
-    let is_known = async || agent.upstream(last).await.is_ok_and(|upstream| upstream.is_some());
+    let is_known = async || {
+        agent
+            .upstream(last)
+            .await
+            .is_ok_and(|upstream| upstream.is_some())
+    };
     wait_until("the last content is used", TIMEOUT, is_known).await?;
     Ok(())
 }

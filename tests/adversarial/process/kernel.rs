@@ -15,34 +15,65 @@ const LOCAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 #[tokio::test]
 #[cfg_attr(not(has_ipv6), ignore = "needs IPv6")]
 async fn a_wildcard_socket_is_dual_stack_and_reports_no_mapped_address() {
-    let dual = RealDatagram.bind((Ipv6Addr::UNSPECIFIED, 0).into()).await.expect("binds");
+    let dual = RealDatagram
+        .bind((Ipv6Addr::UNSPECIFIED, 0).into())
+        .await
+        .expect("binds");
     let other = RealDatagram.bind(LOCAL.into()).await.expect("binds");
     let port = dual.local_addr().expect("bound").port();
     let mut buffer = [0; 16];
-    other.send((Ipv4Addr::LOCALHOST, port).into(), b"there").await.expect("sent");
+    other
+        .send((Ipv4Addr::LOCALHOST, port).into(), b"there")
+        .await
+        .expect("sent");
     let Received { length, from, .. } = dual.receive(&mut buffer).await.expect("received");
-    assert_eq!((&buffer[..length], from), (&b"there"[..], other.local_addr().expect("bound")));
+    assert_eq!(
+        (&buffer[..length], from),
+        (&b"there"[..], other.local_addr().expect("bound"))
+    );
     dual.send(from, b"back").await.expect("sent");
     let Received { length, from, .. } = other.receive(&mut buffer).await.expect("received");
-    assert_eq!((&buffer[..length], from), (&b"back"[..], (Ipv4Addr::LOCALHOST, port).into()));
+    assert_eq!(
+        (&buffer[..length], from),
+        (&b"back"[..], (Ipv4Addr::LOCALHOST, port).into())
+    );
 }
 
 #[tokio::test]
 #[cfg_attr(not(has_ipv6), ignore = "needs IPv6")]
 async fn an_answer_is_sent_from_the_address_that_was_asked() {
     let asker = RealDatagram.bind(LOCAL.into()).await.expect("binds");
-    for any in [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()] {
+    for any in [
+        IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        Ipv6Addr::UNSPECIFIED.into(),
+    ] {
         let asked = RealDatagram.bind((any, 0).into()).await.expect("binds");
-        let virtual_address = SocketAddr::from(([127, 0, 0, 9], asked.local_addr().expect("bound").port()));
+        let virtual_address =
+            SocketAddr::from(([127, 0, 0, 9], asked.local_addr().expect("bound").port()));
         let mut buffer = [0; 16];
-        asker.send(virtual_address, b"question").await.expect("sent");
+        asker
+            .send(virtual_address, b"question")
+            .await
+            .expect("sent");
         let Received { from, at, .. } = asked.receive(&mut buffer).await.expect("received");
         assert_eq!(at, Some(virtual_address.ip()));
-        asked.send_from(virtual_address.ip(), from, b"answer").await.expect("sent");
-        assert_eq!(asker.receive(&mut buffer).await.expect("received").from, virtual_address);
+        asked
+            .send_from(virtual_address.ip(), from, b"answer")
+            .await
+            .expect("sent");
+        assert_eq!(
+            asker.receive(&mut buffer).await.expect("received").from,
+            virtual_address
+        );
         // An address that the machine does not have.
-        asked.send_from(IpAddr::from([192, 0, 2, 1]), from, b"answer").await.expect("sent from another one");
-        assert_eq!(asker.receive(&mut buffer).await.expect("received").length, 6);
+        asked
+            .send_from(IpAddr::from([192, 0, 2, 1]), from, b"answer")
+            .await
+            .expect("sent from another one");
+        assert_eq!(
+            asker.receive(&mut buffer).await.expect("received").length,
+            6
+        );
     }
 }
 
@@ -62,9 +93,19 @@ fn with_a_full_disk_the_old_content_remains() -> Result<()> {
         netns::run("mount -t tmpfs -o size=64k none /mnt")?;
         let path = Path::new("/mnt/file");
         Files.write(path, b"old").await?;
-        assert_eq!(Files.write(path, &[0; 100_000]).await.map_err(|error| error.kind()), Err(ErrorKind::StorageFull));
+        assert_eq!(
+            Files
+                .write(path, &[0; 100_000])
+                .await
+                .map_err(|error| error.kind()),
+            Err(ErrorKind::StorageFull)
+        );
         assert_eq!(Files.read(path, 3).await?, b"old");
-        assert_eq!(std::fs::read_dir("/mnt")?.count(), 1, "a temporary file is left");
+        assert_eq!(
+            std::fs::read_dir("/mnt")?.count(),
+            1,
+            "a temporary file is left"
+        );
         Ok(())
     })
 }

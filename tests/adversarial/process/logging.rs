@@ -1,4 +1,5 @@
-//! A log that cannot be written, or that is not read. The agent drops lines, and nothing else changes.
+//! A log that cannot be written, or that is not read. The agent drops lines, and nothing else
+//! changes.
 
 use std::fs::{File, OpenOptions};
 use std::io::Read;
@@ -10,44 +11,75 @@ use rustix::process::Signal;
 
 use crate::support::*;
 
-/// Starts two apiservers and an agent. The shell command `redirect` changes the agent's standard error.
+/// Starts two apiservers and an agent. The shell command `redirect` changes the agent's standard
+/// error.
 async fn start(env: &TestEnv, redirect: &str) -> Result<(Vec<Process>, Agent)> {
-    env.start_with_apiservers(env.agent().after_shell(redirect), &[11, 12]).await
+    env.start_with_apiservers(env.agent().after_shell(redirect), &[11, 12])
+        .await
 }
 
 /// Creates a named pipe, and opens it for reading.
 fn create_fifo(env: &TestEnv) -> Result<(PathBuf, File)> {
     let path = env.path("log");
-    rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU, 0)?;
+    rustix::fs::mknodat(
+        rustix::fs::CWD,
+        &path,
+        rustix::fs::FileType::Fifo,
+        rustix::fs::Mode::RWXU,
+        0,
+    )?;
     // Non-blocking only while it is opened, because there is no writer yet.
-    let reader = OpenOptions::new().read(true).custom_flags(i32::try_from(rustix::fs::OFlags::NONBLOCK.bits())?).open(&path)?;
+    let reader = OpenOptions::new()
+        .read(true)
+        .custom_flags(i32::try_from(rustix::fs::OFlags::NONBLOCK.bits())?)
+        .open(&path)?;
     rustix::io::ioctl_fionbio(&reader, false)?;
     Ok((path, reader))
 }
 
-/// Checks that the agent still follows its apiservers, serves clients, answers on its admin port, and exits on SIGTERM.
-async fn check_unaffected(env: &TestEnv, mut agent: Agent, mut apiservers: Vec<Process>) -> Result<()> {
+/// Checks that the agent still follows its apiservers, serves clients, answers on its admin port,
+/// and exits on SIGTERM.
+async fn check_unaffected(
+    env: &TestEnv,
+    mut agent: Agent,
+    mut apiservers: Vec<Process>,
+) -> Result<()> {
     for host in [11, 12] {
         apiservers.remove(0).kill();
-        agent.wait_for_state(env.endpoint(host), "down", TIMEOUT).await?;
+        agent
+            .wait_for_state(env.endpoint(host), "down", TIMEOUT)
+            .await?;
         let response = env.client(&agent, "/")?.get(TIMEOUT).await;
         ensure!(host == 12 || response.is_ok(), "{response:?}");
         apiservers.push(env.start_apiserver(host).await?);
-        agent.wait_for_state(env.endpoint(host), "ready", TIMEOUT).await?;
+        agent
+            .wait_for_state(env.endpoint(host), "ready", TIMEOUT)
+            .await?;
     }
     env.check_serves(&agent).await?;
     ensure!(admin_page(agent.admin, "/healthz").await? == "ok\n");
-    ensure!(agent.metric("prismesh_panics_total").await? == 0.0, "the agent panicked");
+    ensure!(
+        agent.metric("prismesh_panics_total").await? == 0.0,
+        "the agent panicked"
+    );
     let begin = Instant::now();
     let status = agent.stop().await?;
     ensure!(status.success(), "{status}");
-    ensure!(begin.elapsed() < allowed(secs(1)), "the exit takes {:?}", begin.elapsed());
+    ensure!(
+        begin.elapsed() < allowed(secs(1)),
+        "the exit takes {:?}",
+        begin.elapsed()
+    );
     Ok(())
 }
 
 /// Checks that dropped lines are counted, and that a note gives the reason.
 async fn check_drops_are_reported(agent: &Agent, reason: &str) -> Result<()> {
-    agent.wait_for_metric("prismesh_log_lines_dropped_total", TIMEOUT, |lines| lines > 0.0).await?;
+    agent
+        .wait_for_metric("prismesh_log_lines_dropped_total", TIMEOUT, |lines| {
+            lines > 0.0
+        })
+        .await?;
     agent.wait_for_note(reason).await?;
     Ok(())
 }
@@ -59,10 +91,14 @@ async fn a_closed_log_pipe_only_costs_log_lines() -> Result<()> {
     let (mut apiservers, agent) = start(&env, &format!("exec 2>{}", path.display())).await?;
     drop(reader);
     apiservers[0].kill();
-    agent.wait_for_state(env.endpoint(11), "down", TIMEOUT).await?;
+    agent
+        .wait_for_state(env.endpoint(11), "down", TIMEOUT)
+        .await?;
     check_drops_are_reported(&agent, "Broken pipe").await?;
     apiservers[0] = env.start_apiserver(11).await?;
-    agent.wait_for_state(env.endpoint(11), "ready", TIMEOUT).await?;
+    agent
+        .wait_for_state(env.endpoint(11), "ready", TIMEOUT)
+        .await?;
     check_unaffected(&env, agent, apiservers).await
 }
 
@@ -79,7 +115,8 @@ async fn a_file_size_limit_only_costs_log_lines() -> Result<()> {
     let env = TestEnv::new().await?;
     let log = env.path("limited.log");
     // The unit is 512 or 1,024 bytes, depending on the shell.
-    let (apiservers, agent) = start(&env, &format!("ulimit -f 1; exec 2>>{}", log.display())).await?;
+    let (apiservers, agent) =
+        start(&env, &format!("ulimit -f 1; exec 2>>{}", log.display())).await?;
     check_drops_are_reported(&agent, "File too large").await?;
     check_unaffected(&env, agent, apiservers).await
 }
@@ -104,11 +141,21 @@ async fn a_stalled_log_reader_only_costs_lines_and_the_log_reports_the_gap() -> 
     let env = TestEnv::new().await?;
     let (path, mut reader) = create_fifo(&env)?;
     let file = env.write("prismesh.yaml", "max-connections: 100\n")?;
-    let apiservers = vec![env.start_apiserver(11).await?, env.start_apiserver(12).await?];
-    let agent = env.agent().endpoints(&[11, 12]).flag("--config", &file).after_shell(&format!("exec 2>{}", path.display()));
+    let apiservers = vec![
+        env.start_apiserver(11).await?,
+        env.start_apiserver(12).await?,
+    ];
+    let agent = env
+        .agent()
+        .endpoints(&[11, 12])
+        .flag("--config", &file)
+        .after_shell(&format!("exec 2>{}", path.display()));
     let mut agent = agent.start_ready(&[11, 12]).await?;
     // Each reload logs some lines, until the pipe and the agent's queue are full.
-    std::fs::write(&file, "max-connections: 200\napiservers: [\"10.0.0.1:6443\"]\n")?;
+    std::fs::write(
+        &file,
+        "max-connections: 200\napiservers: [\"10.0.0.1:6443\"]\n",
+    )?;
     let deadline = Instant::now() + secs(120);
     while agent.metric("prismesh_log_lines_dropped_total").await? == 0.0 {
         ensure!(Instant::now() < deadline, "no line is dropped");
@@ -133,8 +180,14 @@ async fn a_stalled_log_reader_only_costs_lines_and_the_log_reports_the_gap() -> 
         }
         Ok(false)
     });
-    wait_until("the log reports the gap", TIMEOUT, async || reading.is_finished()).await?;
-    ensure!(reading.join().expect("no panic")?, "the log does not report the gap");
+    wait_until("the log reports the gap", TIMEOUT, async || {
+        reading.is_finished()
+    })
+    .await?;
+    ensure!(
+        reading.join().expect("no panic")?,
+        "the log does not report the gap"
+    );
     sleep(millis(500)).await;
     check_unaffected(&env, agent, apiservers).await
 }
@@ -142,9 +195,19 @@ async fn a_stalled_log_reader_only_costs_lines_and_the_log_reports_the_gap() -> 
 #[tokio::test]
 async fn a_failed_start_has_its_exit_code_even_without_a_log() -> Result<()> {
     let env = TestEnv::new().await?;
-    for (number, redirect) in ["exec 2>/dev/full", "exec 2>&-", "exec 2</dev/null"].into_iter().enumerate() {
-        for (flag, value, code) in [("--max-connections", "none", 2), ("--listen", "192.0.2.1:7445,", 2)] {
-            let agent = env.agent().name(format!("fails-{number}-{}", &flag[2..])).flag(flag, value).after_shell(redirect);
+    for (number, redirect) in ["exec 2>/dev/full", "exec 2>&-", "exec 2</dev/null"]
+        .into_iter()
+        .enumerate()
+    {
+        for (flag, value, code) in [
+            ("--max-connections", "none", 2),
+            ("--listen", "192.0.2.1:7445,", 2),
+        ] {
+            let agent = env
+                .agent()
+                .name(format!("fails-{number}-{}", &flag[2..]))
+                .flag(flag, value)
+                .after_shell(redirect);
             agent.check_exits_with(code).await.context(redirect)?;
         }
     }

@@ -17,7 +17,8 @@ use prismesh::internal::engine::{Effect, Engine, Event, Moment};
 use prismesh::internal::service::Inherited;
 use prismesh::internal::world::real::{Files, SystemClock};
 use prismesh::internal::world::{
-    BoxFuture, DatagramSocket, Family, Listener, Lookup, LookupCallback, Prober, Received, ResolveError, Resolver, Stream, World,
+    BoxFuture, DatagramSocket, Family, Listener, Lookup, LookupCallback, Prober, Received,
+    ResolveError, Resolver, Stream, World,
 };
 
 use crate::support::in_process::{InProcessAgent, write_config};
@@ -36,7 +37,10 @@ impl PanicSwitch {
     }
 
     fn check(&self, action: &str) {
-        assert!(!self.0.load(Ordering::Relaxed), "{action} panics, because the test wants it");
+        assert!(
+            !self.0.load(Ordering::Relaxed),
+            "{action} panics, because the test wants it"
+        );
     }
 }
 
@@ -90,10 +94,21 @@ impl Listener for Panicking<Box<dyn Listener>> {
 struct OneAddress(IpAddr, PanicSwitch);
 
 impl Resolver for OneAddress {
-    fn lookup<'a>(&'a self, _: &'a str, found: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
+    fn lookup<'a>(
+        &'a self,
+        _: &'a str,
+        found: LookupCallback<'a>,
+    ) -> BoxFuture<'a, Result<(), ResolveError>> {
         Box::pin(async move {
             self.1.check("resolving a name");
-            found(Family::V4, Ok(Lookup { addrs: vec![self.0], ttl: secs(60), complete: true }));
+            found(
+                Family::V4,
+                Ok(Lookup {
+                    addrs: vec![self.0],
+                    ttl: secs(60),
+                    complete: true,
+                }),
+            );
             Ok(())
         })
     }
@@ -129,8 +144,15 @@ struct Setup {
 
 fn sources(env: &TestEnv) -> Result<Sources> {
     env.create_keyring()?;
-    let (addr, name) = (env.endpoint(11), format!("api.test:{}", env.endpoint(12).port()));
-    write_config(env, HOST, &format!("static-endpoints: [\"{addr}\", \"{name}\"]"))
+    let (addr, name) = (
+        env.endpoint(11),
+        format!("api.test:{}", env.endpoint(12).port()),
+    );
+    write_config(
+        env,
+        HOST,
+        &format!("static-endpoints: [\"{addr}\", \"{name}\"]"),
+    )
 }
 
 impl Setup {
@@ -139,38 +161,79 @@ impl Setup {
             let proxy = sockets
                 .proxy
                 .into_iter()
-                .map(|listener| -> Box<dyn Listener> { Box::new(Panicking(listener, switches.proxy.clone())) });
-            let gossip = sockets.gossip.map(|(socket, keyring)| -> (Box<dyn DatagramSocket>, _) {
-                (Box::new(Panicking(socket, switches.datagram.clone())), keyring)
-            });
+                .map(|listener| -> Box<dyn Listener> {
+                    Box::new(Panicking(listener, switches.proxy.clone()))
+                });
+            let gossip = sockets
+                .gossip
+                .map(|(socket, keyring)| -> (Box<dyn DatagramSocket>, _) {
+                    (
+                        Box::new(Panicking(socket, switches.datagram.clone())),
+                        keyring,
+                    )
+                });
             let admin = Box::new(Panicking(sockets.admin, switches.admin.clone()));
-            let sockets = Sockets { proxy: proxy.collect(), admin, gossip };
+            let sockets = Sockets {
+                proxy: proxy.collect(),
+                admin,
+                gossip,
+            };
             let resolver = Arc::new(OneAddress(env.endpoint(12).ip(), switches.resolver.clone()));
             let prober = Arc::new(Panicking(world.prober, switches.prober.clone()));
-            (World { prober, resolver, ..world }, sockets)
+            (
+                World {
+                    prober,
+                    resolver,
+                    ..world
+                },
+                sockets,
+            )
         };
-        let agent = InProcessAgent::start(env, &sources(env)?, Arc::new(SystemClock), replace, |engine| Box::new(engine)).await?;
+        let agent = InProcessAgent::start(
+            env,
+            &sources(env)?,
+            Arc::new(SystemClock),
+            replace,
+            |engine| Box::new(engine),
+        )
+        .await?;
         let client = Client::new(agent.proxy, "/", &env.ca.cert_file(), None)?;
-        Ok(Setup { switches, agent, client })
+        Ok(Setup {
+            switches,
+            agent,
+            client,
+        })
     }
 
     async fn status_contains(&self, text: &str) -> bool {
-        admin_page(self.agent.admin, "/status").await.is_ok_and(|status| status.contains(text))
+        admin_page(self.agent.admin, "/status")
+            .await
+            .is_ok_and(|status| status.contains(text))
     }
 
-    /// Waits until the end of a task is in the notes, and checks that its panic and its restart are counted.
+    /// Waits until the end of a task is in the notes, and checks that its panic and its restart are
+    /// counted.
     async fn check_restarted(&self, task: &str, timeout: Duration) -> Result<()> {
         let note = format!("{task} ended");
-        wait_until(&format!("a note {note:?}"), timeout, async || self.status_contains(&note).await).await?;
+        wait_until(&format!("a note {note:?}"), timeout, async || {
+            self.status_contains(&note).await
+        })
+        .await?;
         let restarts = format!("prismesh_task_restarts_total{{task=\"{task}\"}}");
         let is_restarted = async || self.agent.metric(&restarts).await >= 1.0;
         wait_until(&format!("{task} is started again"), timeout, is_restarted).await?;
-        ensure!(self.agent.metric("prismesh_panics_total").await >= 1.0, "the panic is not counted");
+        ensure!(
+            self.agent.metric("prismesh_panics_total").await >= 1.0,
+            "the panic is not counted"
+        );
         Ok(())
     }
 
     async fn check_serves(&self) -> Result<()> {
-        self.client.get(TIMEOUT).await.context("it does not serve")?;
+        self.client
+            .get(TIMEOUT)
+            .await
+            .context("it does not serve")?;
         Ok(())
     }
 }
@@ -180,17 +243,33 @@ async fn gossip_restarts_after_a_panic_and_connections_continue() -> Result<()> 
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
     let setup = Setup::start(&env, Switches::default()).await?;
-    setup.agent.wait_for_state(env.endpoint(11), "ready").await?;
+    setup
+        .agent
+        .wait_for_state(env.endpoint(11), "ready")
+        .await?;
     let watcher = Watcher::start(setup.client.with_path("/watch"));
-    wait_until("the watch has started", TIMEOUT, async || watcher.current().is_some()).await?;
+    wait_until("the watch has started", TIMEOUT, async || {
+        watcher.current().is_some()
+    })
+    .await?;
     setup.switches.datagram.set(true);
     let gossip = env.gossip_addr(HOST);
     std::net::UdpSocket::bind(env.subnet.addr(32, 0))?.send_to(b"junk", gossip)?;
-    wait_until("a note", TIMEOUT, async || setup.status_contains("gossip ended").await).await?;
+    wait_until("a note", TIMEOUT, async || {
+        setup.status_contains("gossip ended").await
+    })
+    .await?;
     setup.switches.datagram.set(false);
     setup.check_restarted("gossip", START_TIMEOUT).await?;
-    wait_until("gossip runs", TIMEOUT, async || setup.status_contains(&gossip.to_string()).await).await?;
-    ensure!(watcher.is_undisturbed(), "the watch was reset: {:?}", watcher.streams());
+    wait_until("gossip runs", TIMEOUT, async || {
+        setup.status_contains(&gossip.to_string()).await
+    })
+    .await?;
+    ensure!(
+        watcher.is_undisturbed(),
+        "the watch was reset: {:?}",
+        watcher.streams()
+    );
     setup.check_serves().await
 }
 
@@ -204,20 +283,34 @@ async fn a_probe_that_panics_has_no_result_and_is_repeated() -> Result<()> {
     let has_panicked = async || setup.agent.metric("prismesh_panics_total").await >= 2.0;
     wait_until("panics are counted", TIMEOUT, has_panicked).await?;
     setup.switches.prober.set(false);
-    setup.agent.wait_for_state(env.endpoint(11), "ready").await?;
+    setup
+        .agent
+        .wait_for_state(env.endpoint(11), "ready")
+        .await?;
     setup.check_serves().await
 }
 
 #[tokio::test]
 async fn a_name_lookup_that_panics_is_repeated_and_harms_nothing_else() -> Result<()> {
     let env = TestEnv::new().await?;
-    let _apiservers = [env.start_apiserver(11).await?, env.start_apiserver(12).await?];
+    let _apiservers = [
+        env.start_apiserver(11).await?,
+        env.start_apiserver(12).await?,
+    ];
     let switches = Switches::default();
     switches.resolver.set(true);
     let setup = Setup::start(&env, switches).await?;
-    setup.agent.wait_for_state(env.endpoint(11), "ready").await?;
+    setup
+        .agent
+        .wait_for_state(env.endpoint(11), "ready")
+        .await?;
     let is_reported = async || setup.status_contains("because the test wants it").await;
-    wait_until("a note says why the name is not resolved", TIMEOUT, is_reported).await?;
+    wait_until(
+        "a note says why the name is not resolved",
+        TIMEOUT,
+        is_reported,
+    )
+    .await?;
     setup.check_serves().await?;
     setup.switches.resolver.set(false);
     setup.agent.wait_for_state(env.endpoint(12), "ready").await
@@ -228,7 +321,10 @@ async fn the_admin_server_restarts_after_a_panic() -> Result<()> {
     let env = TestEnv::new().await?;
     let setup = Setup::start(&env, Switches::default()).await?;
     let admin = setup.agent.admin;
-    wait_until("it serves", START_TIMEOUT, async || admin_page(admin, "/healthz").await.is_ok()).await?;
+    wait_until("it serves", START_TIMEOUT, async || {
+        admin_page(admin, "/healthz").await.is_ok()
+    })
+    .await?;
     setup.switches.admin.set(true);
     let _ = admin_page(admin, "/healthz").await;
     setup.switches.admin.set(false);
@@ -240,20 +336,37 @@ async fn an_accept_loop_survives_one_panic_and_many_end_the_agent() -> Result<()
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
     let setup = Setup::start(&env, Switches::default()).await?;
-    setup.agent.wait_for_state(env.endpoint(11), "ready").await?;
+    setup
+        .agent
+        .wait_for_state(env.endpoint(11), "ready")
+        .await?;
     let (proxy, agent) = (&setup.switches.proxy, &setup.agent.agent);
     proxy.set(true);
-    ensure!(setup.client.get(TIMEOUT).await.is_err(), "the accept did not panic");
+    ensure!(
+        setup.client.get(TIMEOUT).await.is_err(),
+        "the accept did not panic"
+    );
     proxy.set(false);
     setup.check_serves().await?;
-    ensure!(timeout(Duration::from_millis(200), agent.ended()).await.is_err(), "the agent has ended");
+    ensure!(
+        timeout(Duration::from_millis(200), agent.ended())
+            .await
+            .is_err(),
+        "the agent has ended"
+    );
     proxy.set(true);
     for _ in 0..20 {
         let _ = setup.client.get(TIMEOUT).await;
     }
     let reason = timeout(TIMEOUT, agent.ended()).await?;
-    ensure!(reason.contains("an accept loop has ended") && reason.contains("accepting panics"), "{reason}");
-    ensure!(agent.healthy().await.is_err(), "the watchdog would still be notified");
+    ensure!(
+        reason.contains("an accept loop has ended") && reason.contains("accepting panics"),
+        "{reason}"
+    );
+    ensure!(
+        agent.healthy().await.is_err(),
+        "the watchdog would still be notified"
+    );
     Ok(())
 }
 
@@ -270,10 +383,25 @@ async fn a_panic_of_the_engine_ends_the_process_with_its_reason() -> Result<()> 
         sleep(secs(1)).await;
         switch.set(true);
     });
-    let wrap_engine = |inner| -> Box<dyn PolicyEngine> { Box::new(Panicking::<Engine>(inner, engine)) };
-    let run = process::run(loaded, files, sources, Inherited::default(), process::Signals::new()?, wrap_engine);
-    let result = timeout(START_TIMEOUT, run).await.context("it does not end")?;
-    let Err(StartError::Ended(reason)) = result else { anyhow::bail!("{result:?}") };
-    ensure!(reason.contains("the engine's driver has ended: panicked: the engine panics"), "{reason}");
+    let wrap_engine =
+        |inner| -> Box<dyn PolicyEngine> { Box::new(Panicking::<Engine>(inner, engine)) };
+    let run = process::run(
+        loaded,
+        files,
+        sources,
+        Inherited::default(),
+        process::Signals::new()?,
+        wrap_engine,
+    );
+    let result = timeout(START_TIMEOUT, run)
+        .await
+        .context("it does not end")?;
+    let Err(StartError::Ended(reason)) = result else {
+        anyhow::bail!("{result:?}")
+    };
+    ensure!(
+        reason.contains("the engine's driver has ended: panicked: the engine panics"),
+        "{reason}"
+    );
     Ok(())
 }

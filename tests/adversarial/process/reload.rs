@@ -21,14 +21,26 @@ struct Setup {
 impl Setup {
     async fn start() -> Result<Setup> {
         let env = TestEnv::new().await?;
-        let apiservers = vec![env.start_apiserver(11).await?, env.start_apiserver(12).await?];
+        let apiservers = vec![
+            env.start_apiserver(11).await?,
+            env.start_apiserver(12).await?,
+        ];
         env.create_keyring()?;
         std::fs::copy(env.ca.cert_file(), trusted(&env))?;
         std::fs::write(config_file(&env), config(&env, &[11], ""))?;
-        let agent = env.agent().without_flag("--ca").flag("--config", config_file(&env)).gossip(env.keyring());
+        let agent = env
+            .agent()
+            .without_flag("--ca")
+            .flag("--config", config_file(&env))
+            .gossip(env.keyring());
         let agent = agent.start_ready(&[11]).await?;
         let watcher = env.start_watch(&agent).await?;
-        Ok(Setup { env, agent, watcher, _apiservers: apiservers })
+        Ok(Setup {
+            env,
+            agent,
+            watcher,
+            _apiservers: apiservers,
+        })
     }
 
     /// Writes the configuration, and reloads it. `expected` is the message that the agent logs.
@@ -38,11 +50,16 @@ impl Setup {
     }
 
     /// Repairs a file, and waits until the agent has reloaded it without being told.
-    async fn check_reloads_after(&self, repair: impl FnOnce() -> std::io::Result<()>) -> Result<()> {
+    async fn check_reloads_after(
+        &self,
+        repair: impl FnOnce() -> std::io::Result<()>,
+    ) -> Result<()> {
         let before = self.agent.log_lines(&[RELOADED]).len();
         repair()?;
         let is_reloaded = async || self.agent.log_lines(&[RELOADED]).len() > before;
-        self.agent.wait_until("it is reloaded", START_TIMEOUT, is_reloaded).await?;
+        self.agent
+            .wait_until("it is reloaded", START_TIMEOUT, is_reloaded)
+            .await?;
         Ok(())
     }
 
@@ -53,7 +70,12 @@ impl Setup {
 
     async fn check_watch_undisturbed(&self) -> Result<()> {
         sleep(millis(500)).await;
-        ensure!(self.watcher.is_undisturbed(), "the watch was reset: {:?}\n{}", self.watcher.streams(), self.agent.log());
+        ensure!(
+            self.watcher.is_undisturbed(),
+            "the watch was reset: {:?}\n{}",
+            self.watcher.streams(),
+            self.agent.log()
+        );
         self.agent.check_no_panic().await
     }
 }
@@ -69,8 +91,15 @@ fn trusted(env: &TestEnv) -> PathBuf {
 
 /// A configuration with the apiservers on these hosts, and more lines.
 fn config(env: &TestEnv, hosts: &[u8], more: &str) -> String {
-    let endpoints: Vec<String> = hosts.iter().map(|host| format!("  - {}\n", env.endpoint(*host))).collect();
-    format!("ca: {}\nstatic-endpoints:\n{}{more}", trusted(env).display(), endpoints.concat())
+    let endpoints: Vec<String> = hosts
+        .iter()
+        .map(|host| format!("  - {}\n", env.endpoint(*host)))
+        .collect();
+    format!(
+        "ca: {}\nstatic-endpoints:\n{}{more}",
+        trusted(env).display(),
+        endpoints.concat()
+    )
 }
 
 #[tokio::test]
@@ -79,9 +108,19 @@ async fn another_list_of_endpoints_applies_without_a_reset() -> Result<()> {
     ensure!(setup.server().await? == "api-11");
     let config = config(&setup.env, &[12], "");
     setup.configure(&config, RELOADED).await?;
-    setup.agent.wait_for_state(setup.env.endpoint(12), "ready", TIMEOUT).await?;
-    let old = setup.agent.upstream(setup.env.endpoint(11)).await?.context("it was removed while it has a connection")?;
-    ensure!(old["eligible"] == false, "the old endpoint gets new connections: {old}");
+    setup
+        .agent
+        .wait_for_state(setup.env.endpoint(12), "ready", TIMEOUT)
+        .await?;
+    let old = setup
+        .agent
+        .upstream(setup.env.endpoint(11))
+        .await?
+        .context("it was removed while it has a connection")?;
+    ensure!(
+        old["eligible"] == false,
+        "the old endpoint gets new connections: {old}"
+    );
     ensure!(setup.server().await? == "api-12");
     setup.check_watch_undisturbed().await
 }
@@ -92,12 +131,19 @@ async fn another_ca_applies_without_a_reset() -> Result<()> {
     let (second, _apiserver) = setup.env.start_foreign_apiserver(13).await?;
     let config = config(&setup.env, &[11, 13], "");
     setup.configure(&config, RELOADED).await?;
-    setup.agent.wait_for_state(setup.env.endpoint(13), "down", START_TIMEOUT).await?;
+    setup
+        .agent
+        .wait_for_state(setup.env.endpoint(13), "down", START_TIMEOUT)
+        .await?;
     // During a rotation both CAs are trusted.
-    let both = std::fs::read_to_string(setup.env.ca.cert_file())? + &std::fs::read_to_string(second.cert_file())?;
+    let both = std::fs::read_to_string(setup.env.ca.cert_file())?
+        + &std::fs::read_to_string(second.cert_file())?;
     std::fs::write(trusted(&setup.env), both)?;
     setup.agent.reload(RELOADED).await?;
-    setup.agent.wait_for_state(setup.env.endpoint(13), "ready", START_TIMEOUT).await?;
+    setup
+        .agent
+        .wait_for_state(setup.env.endpoint(13), "ready", START_TIMEOUT)
+        .await?;
     setup.check_watch_undisturbed().await
 }
 
@@ -108,16 +154,30 @@ async fn another_keyring_applies_without_a_reset() -> Result<()> {
     setup.env.create_keyring_at(&other)?;
     // A control plane that has only the other key, and publishes an endpoint.
     let endpoint = setup.env.endpoint(12);
-    let _control_plane = setup.env.agent().node("second", 32).gossip(&other).apiserver(12).seed(31).start_ready(&[12]).await?;
+    let _control_plane = setup
+        .env
+        .agent()
+        .node("second", 32)
+        .gossip(&other)
+        .apiserver(12)
+        .seed(31)
+        .start_ready(&[12])
+        .await?;
     sleep(secs(2)).await;
-    ensure!(setup.agent.state(endpoint).await.is_empty(), "it has learned an endpoint without the key");
+    ensure!(
+        setup.agent.state(endpoint).await.is_empty(),
+        "it has learned an endpoint without the key"
+    );
     let both = std::fs::read_to_string(&keyring)? + &std::fs::read_to_string(&other)?;
     std::fs::write(&keyring, both)?;
     setup.agent.reload(RELOADED).await?;
     // The other agent does not have the first key.
     std::fs::copy(&other, &keyring)?;
     setup.agent.reload(RELOADED).await?;
-    setup.agent.wait_for_state(endpoint, "ready", START_TIMEOUT).await?;
+    setup
+        .agent
+        .wait_for_state(endpoint, "ready", START_TIMEOUT)
+        .await?;
     setup.check_watch_undisturbed().await
 }
 
@@ -127,32 +187,63 @@ async fn an_invalid_file_changes_nothing_and_is_reported_and_counted() -> Result
     let valid = config(&setup.env, &[11], "");
     let invalid = [
         ("static-endpoints: [".to_owned(), "prismesh.yaml"),
-        (config(&setup.env, &[12], "no-such-setting: 1\n"), "no-such-setting"),
-        (config(&setup.env, &[12], "max-connections: many\n"), "max-connections"),
-        (config(&setup.env, &[12], "load-balancers: [\"balancer:0\"]\n"), "port 0 cannot be dialled"),
+        (
+            config(&setup.env, &[12], "no-such-setting: 1\n"),
+            "no-such-setting",
+        ),
+        (
+            config(&setup.env, &[12], "max-connections: many\n"),
+            "max-connections",
+        ),
+        (
+            config(&setup.env, &[12], "load-balancers: [\"balancer:0\"]\n"),
+            "port 0 cannot be dialled",
+        ),
     ];
     let mut failures = 0.0;
     for (config, reason) in &invalid {
         setup.configure(config, FAILED).await?;
         failures += 1.0;
-        ensure!(!setup.agent.log_lines(&["ERROR", FAILED, reason]).is_empty(), "no {reason:?}: {}", setup.agent.log());
-        ensure!(setup.agent.metric("prismesh_reload_failures_total").await? == failures, "not counted: {config}");
-        ensure!(setup.agent.state(setup.env.endpoint(11)).await == "ready", "the old endpoint is gone: {config}");
-        ensure!(setup.agent.state(setup.env.endpoint(12)).await.is_empty(), "the new endpoint is used: {config}");
+        ensure!(
+            !setup.agent.log_lines(&["ERROR", FAILED, reason]).is_empty(),
+            "no {reason:?}: {}",
+            setup.agent.log()
+        );
+        ensure!(
+            setup.agent.metric("prismesh_reload_failures_total").await? == failures,
+            "not counted: {config}"
+        );
+        ensure!(
+            setup.agent.state(setup.env.endpoint(11)).await == "ready",
+            "the old endpoint is gone: {config}"
+        );
+        ensure!(
+            setup.agent.state(setup.env.endpoint(12)).await.is_empty(),
+            "the new endpoint is used: {config}"
+        );
     }
     setup.configure(&valid, RELOADED).await?;
     // The files that the configuration names can be invalid too.
-    for (name, text) in [("trusted.crt", "no certificate\n"), ("keyring", "no key\n"), ("keyring", "")] {
+    for (name, text) in [
+        ("trusted.crt", "no certificate\n"),
+        ("keyring", "no key\n"),
+        ("keyring", ""),
+    ] {
         let path = setup.env.path(name);
         let before = std::fs::read(&path)?;
         std::fs::write(&path, text)?;
         setup.agent.reload(FAILED).await?;
         failures += 1.0;
-        ensure!(setup.agent.metric("prismesh_reload_failures_total").await? == failures, "not counted: {name}");
+        ensure!(
+            setup.agent.metric("prismesh_reload_failures_total").await? == failures,
+            "not counted: {name}"
+        );
         std::fs::write(&path, before)?;
     }
     setup.agent.reload(RELOADED).await?;
-    setup.agent.check_logged(invalid.len() + 3, &["ERROR", FAILED])?;
+    setup
+        .agent
+        .check_logged(invalid.len() + 3, &["ERROR", FAILED])?;
     ensure!(setup.server().await? == "api-11");
     setup.check_watch_undisturbed().await
 }
@@ -163,15 +254,28 @@ async fn a_failed_reload_is_repeated_until_it_succeeds() -> Result<()> {
     let (keyring, other) = (setup.env.keyring(), setup.env.path("other"));
     setup.env.create_keyring_at(&other)?;
     // The repair changes only the mode, not the content that the agent watches.
-    std::fs::write(&keyring, std::fs::read_to_string(&keyring)? + &std::fs::read_to_string(&other)?)?;
+    std::fs::write(
+        &keyring,
+        std::fs::read_to_string(&keyring)? + &std::fs::read_to_string(&other)?,
+    )?;
     std::fs::set_permissions(&keyring, std::fs::Permissions::from_mode(0o644))?;
     setup.agent.reload(FAILED).await?;
-    setup.check_reloads_after(|| std::fs::set_permissions(&keyring, std::fs::Permissions::from_mode(0o600))).await?;
+    setup
+        .check_reloads_after(|| {
+            std::fs::set_permissions(&keyring, std::fs::Permissions::from_mode(0o600))
+        })
+        .await?;
     // Only the new configuration names this file, so the agent does not watch it yet.
     let token = setup.env.path("late-token");
-    let config = config(&setup.env, &[11], &format!("probe-token-file: {}\n", token.display()));
+    let config = config(
+        &setup.env,
+        &[11],
+        &format!("probe-token-file: {}\n", token.display()),
+    );
     setup.configure(&config, FAILED).await?;
-    setup.check_reloads_after(|| std::fs::write(&token, "a.token\n")).await?;
+    setup
+        .check_reloads_after(|| std::fs::write(&token, "a.token\n"))
+        .await?;
     setup.agent.check_logged(2, &["ERROR", FAILED])?;
     setup.check_watch_undisturbed().await
 }
@@ -185,20 +289,35 @@ async fn a_new_ca_is_used_even_if_another_file_is_invalid() -> Result<()> {
     // The old CA stays in the file, so verified endpoints stay verified.
     let before = std::fs::read_to_string(trusted(&setup.env))?;
     let next = Ca::create(&dir, "next")?;
-    std::fs::write(trusted(&setup.env), before + &std::fs::read_to_string(next.cert_file())?)?;
-    setup.agent.wait_for_log(&["CA was loaded again"], START_TIMEOUT).await?;
+    std::fs::write(
+        trusted(&setup.env),
+        before + &std::fs::read_to_string(next.cert_file())?,
+    )?;
+    setup
+        .agent
+        .wait_for_log(&["CA was loaded again"], START_TIMEOUT)
+        .await?;
     setup.agent.check_logged(0, &[RELOADED])?;
-    setup.agent.wait_for_state(setup.env.endpoint(11), "ready", TIMEOUT).await?;
+    setup
+        .agent
+        .wait_for_state(setup.env.endpoint(11), "ready", TIMEOUT)
+        .await?;
     setup.check_watch_undisturbed().await
 }
 
 #[tokio::test]
 async fn a_setting_that_needs_a_restart_is_named_and_keeps_its_value() -> Result<()> {
     let mut setup = Setup::start().await?;
-    let config = config(&setup.env, &[11], "max-connections: 7\napiservers: [\"10.0.0.1:6443\"]\n");
+    let config = config(
+        &setup.env,
+        &[11],
+        "max-connections: 7\napiservers: [\"10.0.0.1:6443\"]\n",
+    );
     setup.configure(&config, RELOADED).await?;
     for setting in ["max-connections", "apiservers", "local-apiserver"] {
-        setup.agent.check_logged(1, &["WARN", "restart", &format!("\"{setting}\"")])?;
+        setup
+            .agent
+            .check_logged(1, &["WARN", "restart", &format!("\"{setting}\"")])?;
     }
     ensure!(setup.agent.status().await?["role"] == "worker");
     setup.check_watch_undisturbed().await

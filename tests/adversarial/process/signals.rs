@@ -19,7 +19,8 @@ async fn a_suspended_agent_resets_nothing_and_blames_no_apiserver() -> Result<()
     let env = TestEnv::new().await?;
     let (_apiservers, mut agent, watcher) = start_with_watch(&env).await?;
     let client = env.client(&agent, "/")?;
-    // Longer than the timeout of a probe, and than it takes until an unreachable connection is reset.
+    // Longer than the timeout of a probe, and than it takes until an unreachable connection is
+    // reset.
     let duration = if is_strict() { secs(10) } else { secs(4) };
     agent.process.suspend()?;
     let pending = tokio::spawn(async move { client.get(secs(30)).await });
@@ -29,9 +30,16 @@ async fn a_suspended_agent_resets_nothing_and_blames_no_apiserver() -> Result<()
     sleep(secs(3)).await;
     let streams = watcher.streams();
     let undisturbed = streams.len() == 1 && watcher.current().is_some();
-    ensure!(undisturbed, "the watch was reset: {streams:?}\n{}", agent.log());
+    ensure!(
+        undisturbed,
+        "the watch was reset: {streams:?}\n{}",
+        agent.log()
+    );
     let now = Instant::now();
-    wait_until("lines arrive", secs(1), async || watcher.streams()[0].last.is_some_and(|last| last > now)).await?;
+    wait_until("lines arrive", secs(1), async || {
+        watcher.streams()[0].last.is_some_and(|last| last > now)
+    })
+    .await?;
     agent.check_all_stayed_ready().await
 }
 
@@ -44,18 +52,36 @@ async fn after_sigterm_the_agent_accepts_clients_until_its_drain_ends() -> Resul
     agent.process.terminate()?;
     while begin.elapsed() < DRAIN_TIMEOUT - millis(500) {
         if let Err(error) = client.get(TIMEOUT).await {
-            let connected_too_late = error.message.starts_with("connect:") && begin.elapsed() >= DRAIN_TIMEOUT;
-            ensure!(connected_too_late, "the agent does not serve: {error}\n{}", agent.log());
+            let connected_too_late =
+                error.message.starts_with("connect:") && begin.elapsed() >= DRAIN_TIMEOUT;
+            ensure!(
+                connected_too_late,
+                "the agent does not serve: {error}\n{}",
+                agent.log()
+            );
         }
         sleep(millis(100)).await;
     }
     let status = agent.process.wait_for_exit(TIMEOUT).await?;
     ensure!(status.success(), "{status}:\n{}", agent.process.output());
-    ensure!(begin.elapsed() < DRAIN_TIMEOUT + allowed(millis(500)), "it exits after {:?}", begin.elapsed());
-    wait_until("the watch is reset", TIMEOUT, async || watcher.streams()[0].ended.is_some()).await?;
+    ensure!(
+        begin.elapsed() < DRAIN_TIMEOUT + allowed(millis(500)),
+        "it exits after {:?}",
+        begin.elapsed()
+    );
+    wait_until("the watch is reset", TIMEOUT, async || {
+        watcher.streams()[0].ended.is_some()
+    })
+    .await?;
     let streams = watcher.streams();
-    let lasted = streams[0].ended.as_ref().is_some_and(|(at, _)| *at >= begin + DRAIN_TIMEOUT);
-    ensure!(lasted, "the watch was reset before the drain ended: {streams:?}");
+    let lasted = streams[0]
+        .ended
+        .as_ref()
+        .is_some_and(|(at, _)| *at >= begin + DRAIN_TIMEOUT);
+    ensure!(
+        lasted,
+        "the watch was reset before the drain ended: {streams:?}"
+    );
     Ok(())
 }
 
@@ -66,7 +92,11 @@ async fn check_exits_immediately(mut agent: Agent) -> Result<()> {
     let output = agent.process.output();
     // Even an ordinary run must tell an immediate exit from a drain.
     let limit = allowed(secs(2)).min(DRAIN_TIMEOUT - millis(500));
-    ensure!(status.success() && begin.elapsed() < limit, "{status} after {:?}:\n{output}", begin.elapsed());
+    ensure!(
+        status.success() && begin.elapsed() < limit,
+        "{status} after {:?}:\n{output}",
+        begin.elapsed()
+    );
     Ok(())
 }
 
@@ -76,7 +106,9 @@ async fn a_second_sigterm_ends_the_drain() -> Result<()> {
     let (_apiservers, mut agent, _watcher) = start_with_watch(&env).await?;
     agent.process.terminate()?;
     // Two signals count as one until the first is handled.
-    agent.wait_for_log(&["stopping: serving until the drain ends"], TIMEOUT).await?;
+    agent
+        .wait_for_log(&["stopping: serving until the drain ends"], TIMEOUT)
+        .await?;
     check_exits_immediately(agent).await
 }
 

@@ -6,18 +6,26 @@ use tokio::net::UnixDatagram;
 
 use crate::support::*;
 
-/// A socket that receives notifications as systemd does, and the shell command that tells the agent of it.
+/// A socket that receives notifications as systemd does, and the shell command that tells the agent
+/// of it.
 fn notify_socket(env: &TestEnv) -> Result<(UnixDatagram, String)> {
     let path = env.path("notify");
     let socket = UnixDatagram::bind(&path)?;
-    Ok((socket, format!("export WATCHDOG_PID=$$ NOTIFY_SOCKET={}", path.display())))
+    Ok((
+        socket,
+        format!("export WATCHDOG_PID=$$ NOTIFY_SOCKET={}", path.display()),
+    ))
 }
 
 /// The next notification.
 async fn receive(socket: &UnixDatagram) -> Result<String> {
     let mut buffer = [0; 256];
-    let length = timeout(TIMEOUT, socket.recv(&mut buffer)).await.context("no notification")??;
-    Ok(String::from_utf8_lossy(&buffer[..length]).trim_end().to_owned())
+    let length = timeout(TIMEOUT, socket.recv(&mut buffer))
+        .await
+        .context("no notification")??;
+    Ok(String::from_utf8_lossy(&buffer[..length])
+        .trim_end()
+        .to_owned())
 }
 
 #[tokio::test]
@@ -26,7 +34,10 @@ async fn systemd_is_notified_of_start_liveness_reload_and_stop() -> Result<()> {
     let (socket, environment) = notify_socket(&env)?;
     let begin = Instant::now();
     // It is ready without an apiserver.
-    let agent = env.agent().endpoint(11).after_shell(&format!("{environment} WATCHDOG_USEC=3000000"));
+    let agent = env
+        .agent()
+        .endpoint(11)
+        .after_shell(&format!("{environment} WATCHDOG_USEC=3000000"));
     let mut agent = agent.spawn()?;
     ensure!(timeout(START_TIMEOUT, receive(&socket)).await?? == "READY=1");
     let ready = begin.elapsed();
@@ -36,14 +47,23 @@ async fn systemd_is_notified_of_start_liveness_reload_and_stop() -> Result<()> {
     for _ in 0..3 {
         let begin = Instant::now();
         ensure!(receive(&socket).await? == "WATCHDOG=1");
-        ensure!(begin.elapsed() < allowed(millis(2700)), "late: {:?}", begin.elapsed());
+        ensure!(
+            begin.elapsed() < allowed(millis(2700)),
+            "late: {:?}",
+            begin.elapsed()
+        );
     }
     agent.process.signal(rustix::process::Signal::HUP)?;
     let mut states = Vec::new();
     while states.last().is_none_or(|last| last != "READY=1") {
         states.push(receive(&socket).await?);
     }
-    ensure!(states.iter().any(|state| state.starts_with("RELOADING=1\nMONOTONIC_USEC=")), "{states:?}");
+    ensure!(
+        states
+            .iter()
+            .any(|state| state.starts_with("RELOADING=1\nMONOTONIC_USEC=")),
+        "{states:?}"
+    );
     agent.process.terminate()?;
     while receive(&socket).await? != "STOPPING=1" {}
     ensure!(agent.process.wait_for_exit(TIMEOUT).await?.success());
@@ -59,7 +79,9 @@ async fn a_notification_is_repeated_if_the_socket_was_full() -> Result<()> {
     other_service.connect(env.path("notify"))?;
     while other_service.send(b"STATUS=of another service").is_ok() {}
     let agent = env.agent().endpoint(11).after_shell(&environment).spawn()?;
-    agent.wait_for_log(&["WARN", "cannot reach the service manager"], START_TIMEOUT).await?;
+    agent
+        .wait_for_log(&["WARN", "cannot reach the service manager"], START_TIMEOUT)
+        .await?;
     while receive(&socket).await? != "READY=1" {}
     Ok(())
 }
@@ -68,11 +90,17 @@ async fn a_notification_is_repeated_if_the_socket_was_full() -> Result<()> {
 async fn a_suspended_agent_sends_no_watchdog_notification() -> Result<()> {
     let env = TestEnv::new().await?;
     let (socket, environment) = notify_socket(&env)?;
-    let mut agent = env.agent().after_shell(&format!("{environment} WATCHDOG_USEC=400000")).spawn()?;
+    let mut agent = env
+        .agent()
+        .after_shell(&format!("{environment} WATCHDOG_USEC=400000"))
+        .spawn()?;
     while receive(&socket).await? != "WATCHDOG=1" {}
     agent.process.suspend()?;
     while timeout(millis(100), receive(&socket)).await.is_ok() {}
-    ensure!(timeout(secs(1), receive(&socket)).await.is_err(), "there is a notification");
+    ensure!(
+        timeout(secs(1), receive(&socket)).await.is_err(),
+        "there is a notification"
+    );
     agent.process.resume()?;
     while receive(&socket).await? != "WATCHDOG=1" {}
     Ok(())
@@ -83,9 +111,14 @@ async fn an_inherited_socket_with_an_unknown_name_is_reported_and_closed() -> Re
     let env = TestEnv::new().await?;
     let socket = TcpListener::bind(env.subnet.addr(33, 0))?;
     let addr = socket.local_addr()?;
-    let agent = env.agent().endpoint(11).spawn_with_sockets(&[("other.socket", &socket)])?;
+    let agent = env
+        .agent()
+        .endpoint(11)
+        .spawn_with_sockets(&[("other.socket", &socket)])?;
     drop(socket);
-    agent.wait_for_log(&[&format!("socket=listening socket {addr}")], START_TIMEOUT).await?;
+    agent
+        .wait_for_log(&[&format!("socket=listening socket {addr}")], START_TIMEOUT)
+        .await?;
     let is_closed = async || std::net::TcpStream::connect(addr).is_err();
     wait_until("the socket is closed", START_TIMEOUT, is_closed).await?;
     Ok(())
@@ -96,13 +129,24 @@ async fn inherited_sockets_are_used_by_name_and_survive_the_agent() -> Result<()
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
     // Other addresses than the configured ones.
-    let (admin, proxy) = (TcpListener::bind(env.subnet.addr(33, 0))?, TcpListener::bind(env.subnet.addr(33, 0))?);
+    let (admin, proxy) = (
+        TcpListener::bind(env.subnet.addr(33, 0))?,
+        TcpListener::bind(env.subnet.addr(33, 0))?,
+    );
     for _ in 0..2 {
-        let mut agent = env.agent().endpoint(11).spawn_with_sockets(&[("admin", &admin), ("proxy", &proxy)])?;
+        let mut agent = env
+            .agent()
+            .endpoint(11)
+            .spawn_with_sockets(&[("admin", &admin), ("proxy", &proxy)])?;
         (agent.admin, agent.proxy) = (admin.local_addr()?, proxy.local_addr()?);
-        agent.wait_for_state(env.endpoint(11), "ready", START_TIMEOUT).await?;
+        agent
+            .wait_for_state(env.endpoint(11), "ready", START_TIMEOUT)
+            .await?;
         env.check_serves(&agent).await?;
-        ensure!(std::net::TcpStream::connect(env.agent().proxy).is_err(), "it also listens on the configured address");
+        ensure!(
+            std::net::TcpStream::connect(env.agent().proxy).is_err(),
+            "it also listens on the configured address"
+        );
         agent.process.terminate()?;
         agent.process.wait_for_exit(secs(5)).await?;
         std::net::TcpStream::connect(agent.proxy).context("the socket is closed")?;

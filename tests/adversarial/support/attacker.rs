@@ -26,7 +26,13 @@ pub(crate) struct Attacker {
 
 impl Attacker {
     pub(crate) fn new(socket: UdpSocket, name: &str, reader: &Keyring) -> Attacker {
-        Attacker { socket, cipher: DatagramCipher::new(reader, CLUSTER), node: NodeId::of(name), sequence: 0, cookie: UNSET }
+        Attacker {
+            socket,
+            cipher: DatagramCipher::new(reader, CLUSTER),
+            node: NodeId::of(name),
+            sequence: 0,
+            cookie: UNSET,
+        }
     }
 
     /// On a host of the test's subnet.
@@ -49,7 +55,9 @@ impl Attacker {
     }
 
     pub(crate) fn seal(&self, report: &Report) -> Result<Vec<u8>> {
-        self.cipher.seal(DatagramKind::Report, &report.encode().context("it fits")?).context("it fits")
+        self.cipher
+            .seal(DatagramKind::Report, &report.encode().context("it fits")?)
+            .context("it fits")
     }
 
     /// Sends a Report without waiting for an answer.
@@ -65,7 +73,9 @@ impl Attacker {
         let answer = async {
             loop {
                 let (length, _) = self.socket.recv_from(&mut buffer).await?;
-                let Ok(opened) = self.cipher.open(&buffer[..length]) else { continue };
+                let Ok(opened) = self.cipher.open(&buffer[..length]) else {
+                    continue;
+                };
                 if opened.kind != DatagramKind::Update {
                     continue;
                 }
@@ -93,5 +103,7 @@ pub(crate) fn read_keyring(file: &Path) -> Result<Keyring> {
 
 /// The keyring of a worker.
 pub(crate) fn reader_keyring(env: &TestEnv) -> Result<Keyring> {
-    Ok(Keyring::parse(read_keyring(&env.keyring())?.reader_text().as_bytes())?)
+    Ok(Keyring::parse(
+        read_keyring(&env.keyring())?.reader_text().as_bytes(),
+    )?)
 }

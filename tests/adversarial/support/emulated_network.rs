@@ -23,10 +23,17 @@ pub(crate) struct DistantApiservers {
 }
 
 /// Runs `body` in a namespace with an emulated network and an apiserver on each of these hosts.
-pub(crate) fn with_distant_apiservers(hosts: &[u8], body: impl AsyncFnOnce(DistantApiservers) -> Result<()>) -> Result<()> {
+pub(crate) fn with_distant_apiservers(
+    hosts: &[u8],
+    body: impl AsyncFnOnce(DistantApiservers) -> Result<()>,
+) -> Result<()> {
     in_namespace(async {
         let network = Network::new(hosts)?;
-        let mut setup = DistantApiservers { env: TestEnv::new().await?, network, apiservers: BTreeMap::new() };
+        let mut setup = DistantApiservers {
+            env: TestEnv::new().await?,
+            network,
+            apiservers: BTreeMap::new(),
+        };
         for host in hosts {
             setup.start_apiserver(*host).await?;
         }
@@ -43,7 +50,12 @@ impl DistantApiservers {
     async fn start_apiserver(&mut self, host: u8) -> Result<()> {
         let (name, listen) = (format!("api-{host}"), self.endpoint(host)?);
         let options = Options::new(&name, listen, &self.env.ca)?;
-        let process = self.network.host(host)?.run(|| self.env.spawn_apiserver(&options))??.listening().await?;
+        let process = self
+            .network
+            .host(host)?
+            .run(|| self.env.spawn_apiserver(&options))??
+            .listening()
+            .await?;
         self.apiservers.insert(host, process);
         Ok(())
     }
@@ -61,14 +73,19 @@ impl DistantApiservers {
     pub(crate) async fn start_ready_agent(&self) -> Result<Agent> {
         let agent = self.agent()?.start().await?;
         for host in self.apiservers.keys() {
-            agent.wait_for_state(self.endpoint(*host)?, "ready", START_TIMEOUT).await?;
+            agent
+                .wait_for_state(self.endpoint(*host)?, "ready", START_TIMEOUT)
+                .await?;
         }
         Ok(agent)
     }
 
     /// Connection attempts to all apiservers so far, those of probes included.
     pub(crate) fn connection_attempts(&self) -> u64 {
-        self.apiservers.keys().map(|host| self.network.counters(TEST_HOST, *host).connection_attempts).sum()
+        self.apiservers
+            .keys()
+            .map(|host| self.network.counters(TEST_HOST, *host).connection_attempts)
+            .sum()
     }
 }
 
@@ -77,8 +94,19 @@ pub(crate) struct RequestStats(Vec<Request>);
 
 impl RequestStats {
     /// Starts a request at each `interval` for this duration, and waits for all responses.
-    pub(crate) async fn measure(client: &Client, interval: Duration, duration: Duration) -> RequestStats {
-        let (options, log) = (LoadOptions { interval, timeout: REQUEST_TIMEOUT, retries: false }, RequestLog::default());
+    pub(crate) async fn measure(
+        client: &Client,
+        interval: Duration,
+        duration: Duration,
+    ) -> RequestStats {
+        let (options, log) = (
+            LoadOptions {
+                interval,
+                timeout: REQUEST_TIMEOUT,
+                retries: false,
+            },
+            RequestLog::default(),
+        );
         let generator = LoadGenerator::start(client.clone(), options, log.clone());
         sleep(duration).await;
         LoadGenerator::finish(vec![generator]).await;
@@ -96,20 +124,38 @@ impl RequestStats {
 
     /// Share of the successful requests that the apiserver on a host answered.
     pub(crate) fn share(&self, host: u8) -> f64 {
-        let (name, servers) = (format!("api-{host}"), self.0.iter().filter_map(Request::server));
-        servers.clone().filter(|server| *server == name).count() as f64 / servers.count().max(1) as f64
+        let (name, servers) = (
+            format!("api-{host}"),
+            self.0.iter().filter_map(Request::server),
+        );
+        servers.clone().filter(|server| *server == name).count() as f64
+            / servers.count().max(1) as f64
     }
 
     pub(crate) fn check_none_failed(&self, agent: &Agent) -> Result<()> {
         let failed: Vec<_> = self.0.iter().filter_map(Request::error).collect();
-        ensure!(failed.is_empty(), "{} of {} failed: {failed:?}\n{}", failed.len(), self.count(), agent.process.output());
+        ensure!(
+            failed.is_empty(),
+            "{} of {} failed: {failed:?}\n{}",
+            failed.len(),
+            self.count(),
+            agent.process.output()
+        );
         Ok(())
     }
 
     pub(crate) fn summary(&self) -> String {
         let mut servers = BTreeMap::<_, usize>::new();
-        self.0.iter().for_each(|request| *servers.entry(request.server().unwrap_or("failed")).or_default() += 1);
-        format!("median {:.0?}, p99 {:.0?}, {servers:?}", self.quantile(0.5), self.quantile(0.99))
+        self.0.iter().for_each(|request| {
+            *servers
+                .entry(request.server().unwrap_or("failed"))
+                .or_default() += 1
+        });
+        format!(
+            "median {:.0?}, p99 {:.0?}, {servers:?}",
+            self.quantile(0.5),
+            self.quantile(0.99)
+        )
     }
 }
 
@@ -131,6 +177,9 @@ impl RankingChanges {
     }
 
     pub(crate) fn since(self, before: RankingChanges) -> RankingChanges {
-        RankingChanges { state: self.state - before.state, best: self.best - before.best }
+        RankingChanges {
+            state: self.state - before.state,
+            best: self.best - before.best,
+        }
     }
 }

@@ -11,13 +11,23 @@ pub(crate) const CONTROL_PLANE: u8 = 41;
 /// Host number of the worker, whose name is `worker`.
 pub(crate) const WORKER: u8 = 42;
 
-/// An agent with gossip on a host of its own. Its seeds are the first control-plane node and the worker.
+/// An agent with gossip on a host of its own. Its seeds are the first control-plane node and the
+/// worker.
 pub(crate) fn gossip_agent(env: &TestEnv, name: &str, host: u8) -> AgentBuilder {
-    env.agent().node(name, host).gossip(env.keyring()).seed(CONTROL_PLANE).seed(WORKER)
+    env.agent()
+        .node(name, host)
+        .gossip(env.keyring())
+        .seed(CONTROL_PLANE)
+        .seed(WORKER)
 }
 
 /// The same on a control-plane node, which publishes the apiserver on another host.
-pub(crate) fn control_plane_agent(env: &TestEnv, name: &str, host: u8, apiserver: u8) -> AgentBuilder {
+pub(crate) fn control_plane_agent(
+    env: &TestEnv,
+    name: &str,
+    host: u8,
+    apiserver: u8,
+) -> AgentBuilder {
     gossip_agent(env, name, host).apiserver(apiserver)
 }
 
@@ -37,9 +47,18 @@ impl GossipCluster {
     pub(crate) async fn start_in(env: TestEnv) -> Result<GossipCluster> {
         env.create_keyring()?;
         let apiserver = env.start_apiserver(11).await?;
-        let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11).start_ready(&[11]).await?;
-        let worker = gossip_agent(&env, "worker", WORKER).start_ready(&[11]).await?;
-        Ok(GossipCluster { env, apiserver, control_plane, worker })
+        let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11)
+            .start_ready(&[11])
+            .await?;
+        let worker = gossip_agent(&env, "worker", WORKER)
+            .start_ready(&[11])
+            .await?;
+        Ok(GossipCluster {
+            env,
+            apiserver,
+            control_plane,
+            worker,
+        })
     }
 
     /// Checks that the worker serves its clients.
@@ -54,16 +73,24 @@ pub(crate) async fn live_peers(agent: &Agent) -> Result<Vec<String>> {
     let status = agent.status().await?;
     let peers = status["peers"].as_array().context("a list of peers")?;
     let alive = peers.iter().filter(|peer| peer["alive"] == true);
-    Ok(alive.filter_map(|peer| peer["name"].as_str().map(str::to_owned)).collect())
+    Ok(alive
+        .filter_map(|peer| peer["name"].as_str().map(str::to_owned))
+        .collect())
 }
 
-/// Waits until the peer cache of the worker holds the apiserver on a host. The file begins with its endpoints.
+/// Waits until the peer cache of the worker holds the apiserver on a host. The file begins with its
+/// endpoints.
 pub(crate) async fn wait_until_cached(env: &TestEnv, host: u8) -> Result<()> {
     let keyring = read_keyring(&env.keyring())?;
     let is_cached = async || {
         let file = std::fs::read(env.path("worker-state/peers")).unwrap_or_default();
-        let stored: Vec<(Endpoint, Option<NodeId>, u64)> = open_file(&file, &keyring, CLUSTER).unwrap_or_default();
-        stored.iter().any(|(endpoint, ..)| endpoint.addr() == env.endpoint(host))
+        let stored: Vec<(Endpoint, Option<NodeId>, u64)> =
+            open_file(&file, &keyring, CLUSTER).unwrap_or_default();
+        stored
+            .iter()
+            .any(|(endpoint, ..)| endpoint.addr() == env.endpoint(host))
     };
-    wait_until("the endpoint is in the cache", TIMEOUT, is_cached).await.map(drop)
+    wait_until("the endpoint is in the cache", TIMEOUT, is_cached)
+        .await
+        .map(drop)
 }

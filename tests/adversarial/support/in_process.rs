@@ -1,5 +1,5 @@
-//! Agents inside the test process, for tests that replace a seam of `src/world/mod.rs`: a process cannot be given another clock, or
-//! a socket that panics, from outside.
+//! Agents inside the test process, for tests that replace a seam of `src/world/mod.rs`: a process
+//! cannot be given another clock, or a socket that panics, from outside.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,12 +13,15 @@ use prismesh::internal::engine::Engine;
 use prismesh::internal::gossip::crypto::Keyring;
 use prismesh::internal::names::SystemResolver;
 use prismesh::internal::probe::{PreviousCa, TlsProber, Trust};
-use prismesh::internal::world::real::{Files, RealDatagram, RealDatagramSocket, RealListener, RealNet};
+use prismesh::internal::world::real::{
+    Files, RealDatagram, RealDatagramSocket, RealListener, RealNet,
+};
 use prismesh::internal::world::{Clock, Store as _, WallClock, World};
 
 use crate::support::*;
 
-/// Writes the configuration file of an agent on this host, with gossip. `settings` are more lines of YAML.
+/// Writes the configuration file of an agent on this host, with gossip. `settings` are more lines
+/// of YAML.
 pub(crate) fn write_config(env: &TestEnv, host: u8, settings: &str) -> Result<Sources> {
     let file = env.dir().join(format!("{host}.yaml"));
     let text = format!(
@@ -32,7 +35,10 @@ pub(crate) fn write_config(env: &TestEnv, host: u8, settings: &str) -> Result<So
         env.ca.cert_file().display()
     );
     std::fs::write(&file, text)?;
-    Ok(Sources { file: Some(file), ..Sources::default() })
+    Ok(Sources {
+        file: Some(file),
+        ..Sources::default()
+    })
 }
 
 /// A running agent.
@@ -43,7 +49,8 @@ pub(crate) struct InProcessAgent {
 }
 
 impl InProcessAgent {
-    /// Starts an agent. `replace` may exchange seams, and `wrap_engine` may observe or replace the engine.
+    /// Starts an agent. `replace` may exchange seams, and `wrap_engine` may observe or replace the
+    /// engine.
     pub(crate) async fn start(
         env: &TestEnv,
         sources: &Sources,
@@ -65,25 +72,47 @@ impl InProcessAgent {
             clock,
         };
         let (proxy, admin) = (config.listen[0].addr, config.admin.addr);
-        let gossip = config.gossip.as_ref().context("gossip is configured")?.listen.addr;
+        let gossip = config
+            .gossip
+            .as_ref()
+            .context("gossip is configured")?
+            .listen
+            .addr;
         let sockets = Sockets {
             proxy: vec![Box::new(RealListener::bind(proxy)?)],
             admin: Box::new(RealListener::bind(admin)?),
             gossip: Some((Box::new(RealDatagramSocket::bind(gossip)?), keyring)),
         };
         let (world, sockets) = replace(world, sockets);
-        Ok(InProcessAgent { agent: Agent::start(config, &world, sockets, 1000, wrap_engine)?, proxy, admin })
+        Ok(InProcessAgent {
+            agent: Agent::start(config, &world, sockets, 1000, wrap_engine)?,
+            proxy,
+            admin,
+        })
     }
 
     /// Waits until an endpoint has this health state.
     pub(crate) async fn wait_for_state(&self, endpoint: SocketAddr, state: &str) -> Result<()> {
-        let has_state = async || Status::fetch(self.admin).await.is_ok_and(|status| status.state(endpoint) == Some(state));
-        wait_until(&format!("{endpoint} becomes {state}"), START_TIMEOUT, has_state).await?;
+        let has_state = async || {
+            Status::fetch(self.admin)
+                .await
+                .is_ok_and(|status| status.state(endpoint) == Some(state))
+        };
+        wait_until(
+            &format!("{endpoint} becomes {state}"),
+            START_TIMEOUT,
+            has_state,
+        )
+        .await?;
         Ok(())
     }
 
     /// The sum of all metrics whose line starts with `prefix`; 0 if there is none.
     pub(crate) async fn metric(&self, prefix: &str) -> f64 {
-        metric(self.admin, prefix, "").await.ok().flatten().unwrap_or_default()
+        metric(self.admin, prefix, "")
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_default()
     }
 }

@@ -28,7 +28,8 @@ pub(crate) use tokio::time::{Instant, sleep, timeout};
 /// The server name by which an apiserver tells a test's client from probes.
 pub(crate) const CLIENT_NAME: &str = "test-client";
 
-/// Every test holds this while it runs. Tests that need the machine for themselves hold it for writing.
+/// Every test holds this while it runs. Tests that need the machine for themselves hold it for
+/// writing.
 static MACHINE: RwLock<()> = RwLock::const_new(());
 
 #[expect(dead_code, reason = "the guards are only held")]
@@ -54,12 +55,18 @@ impl Deref for TestEnv {
 impl TestEnv {
     /// For tests that can run beside others.
     pub(crate) async fn new() -> Result<TestEnv> {
-        Ok(TestEnv { _machine: MachineLock::Shared(MACHINE.read().await), lab: Lab::new(None)? })
+        Ok(TestEnv {
+            _machine: MachineLock::Shared(MACHINE.read().await),
+            lab: Lab::new(None)?,
+        })
     }
 
     /// For tests that need the machine for themselves. Waits until all others have ended.
     pub(crate) async fn exclusive() -> Result<TestEnv> {
-        Ok(TestEnv { _machine: MachineLock::Exclusive(MACHINE.write().await), lab: Lab::new(None)? })
+        Ok(TestEnv {
+            _machine: MachineLock::Exclusive(MACHINE.write().await),
+            lab: Lab::new(None)?,
+        })
     }
 
     /// The usual start of a test: see [`Lab::start_agent_with_apiservers`].
@@ -72,19 +79,37 @@ impl TestEnv {
     /// Starts an apiserver with a certificate of a new CA. It prints all ClientHellos and requests.
     pub(crate) async fn start_foreign_apiserver(&self, host: u8) -> Result<(Ca, Process)> {
         let ca = Ca::create(self.dir(), "other")?;
-        let options = lab::apiserver::Options::new(&format!("api-{host}"), self.endpoint(host), &ca)?;
-        let options = lab::apiserver::Options { log_client_hellos: true, log_requests: true, ..options };
+        let options =
+            lab::apiserver::Options::new(&format!("api-{host}"), self.endpoint(host), &ca)?;
+        let options = lab::apiserver::Options {
+            log_client_hellos: true,
+            log_requests: true,
+            ..options
+        };
         Ok((ca, self.spawn_apiserver(&options)?.listening().await?))
     }
 
-    /// Checks that a client of the agent gets no byte within `limit`, and that only probes have reached this apiserver.
-    pub(crate) async fn check_gets_no_client(&self, apiserver: &Process, agent: &Agent, limit: Duration) -> Result<()> {
+    /// Checks that a client of the agent gets no byte within `limit`, and that only probes have
+    /// reached this apiserver.
+    pub(crate) async fn check_gets_no_client(
+        &self,
+        apiserver: &Process,
+        agent: &Agent,
+        limit: Duration,
+    ) -> Result<()> {
         let client = self.client(agent, "/")?.with_server_name(CLIENT_NAME)?;
-        let error = client.get(limit).await.err().context("the client was served")?;
+        let error = client
+            .get(limit)
+            .await
+            .err()
+            .context("the client was served")?;
         ensure!(error.before_first_byte, "{error:?}");
         let output = apiserver.output();
         ensure!(output.contains("\"hello\""), "no probe arrived:\n{output}");
-        ensure!(!output.contains(CLIENT_NAME), "the client's hello arrived:\n{output}");
+        ensure!(
+            !output.contains(CLIENT_NAME),
+            "the client's hello arrived:\n{output}"
+        );
         agent.check_no_panic().await
     }
 }
@@ -103,7 +128,10 @@ pub(crate) fn in_namespace_alone(body: impl Future<Output = Result<()>>) -> Resu
 }
 
 /// Prints a measurement. The test harness shows it with `--nocapture`, or if the test fails.
-#[expect(clippy::print_stderr, reason = "the harness captures what the print macros print")]
+#[expect(
+    clippy::print_stderr,
+    reason = "the harness captures what the print macros print"
+)]
 pub(crate) fn print_measurement(text: &str) {
     eprintln!("{text}");
 }
@@ -114,7 +142,9 @@ pub(crate) fn client_hello() -> Result<Vec<u8>> {
 }
 
 pub(crate) fn client_hello_for(server_name: &'static str) -> Result<Vec<u8>> {
-    let config = ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+    let config = ClientConfig::builder()
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth();
     let mut hello = Vec::new();
     ClientConnection::new(Arc::new(config), server_name.try_into()?)?.write_tls(&mut hello)?;
     Ok(hello)
@@ -128,7 +158,11 @@ pub(crate) async fn connect_and_send(addr: SocketAddr, bytes: &[u8]) -> Result<T
 }
 
 /// Opens so many connections, and sends these bytes on each.
-pub(crate) async fn connect_many(addr: SocketAddr, count: usize, bytes: &[u8]) -> Result<Vec<TcpStream>> {
+pub(crate) async fn connect_many(
+    addr: SocketAddr,
+    count: usize,
+    bytes: &[u8],
+) -> Result<Vec<TcpStream>> {
     let mut streams = Vec::new();
     for _ in 0..count {
         streams.push(connect_and_send(addr, bytes).await?);
@@ -138,6 +172,11 @@ pub(crate) async fn connect_many(addr: SocketAddr, count: usize, bytes: &[u8]) -
 
 /// Runs a subcommand of prismesh. Returns whether it succeeded, and its output.
 pub(crate) fn run_prismesh(args: &[&str]) -> Result<(bool, String)> {
-    let output = lab::process::command(lab::programs::prismesh()?).args(args).output()?;
-    Ok((output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()))
+    let output = lab::process::command(lab::programs::prismesh()?)
+        .args(args)
+        .output()?;
+    Ok((
+        output.status.success(),
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+    ))
 }

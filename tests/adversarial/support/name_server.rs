@@ -1,5 +1,5 @@
-//! DNS servers with prepared answers, written by hand so that they share no code with the resolver under test, and an /etc that
-//! glibc and the agent read instead of the machine's.
+//! DNS servers with prepared answers, written by hand so that they share no code with the resolver
+//! under test, and an /etc that glibc and the agent read instead of the machine's.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -74,10 +74,18 @@ impl NameServer {
         answer: impl Fn(&Question) -> Reply + Send + Sync + 'static,
     ) -> Result<NameServer> {
         let answer: Answer = Arc::new(answer);
-        let udp = bind(async || UdpSocket::bind(addr).await).await.with_context(|| format!("udp {addr}"))?;
-        let mut tasks = vec![tokio::spawn(serve_udp(Arc::new(udp), protocols, answer.clone()))];
+        let udp = bind(async || UdpSocket::bind(addr).await)
+            .await
+            .with_context(|| format!("udp {addr}"))?;
+        let mut tasks = vec![tokio::spawn(serve_udp(
+            Arc::new(udp),
+            protocols,
+            answer.clone(),
+        ))];
         if protocols != Protocols::Udp {
-            let tcp = bind(async || TcpListener::bind(addr).await).await.with_context(|| format!("tcp {addr}"))?;
+            let tcp = bind(async || TcpListener::bind(addr).await)
+                .await
+                .with_context(|| format!("tcp {addr}"))?;
             tasks.push(tokio::spawn(serve_tcp(tcp, answer)));
         }
         Ok(NameServer { tasks })
@@ -88,7 +96,9 @@ impl NameServer {
 async fn bind<T>(attempt: impl AsyncFn() -> std::io::Result<T>) -> std::io::Result<T> {
     for _ in 0..100 {
         match attempt().await {
-            Err(error) if error.kind() == ErrorKind::AddrInUse => sleep(Duration::from_millis(20)).await,
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                sleep(Duration::from_millis(20)).await
+            }
             result => return result,
         }
     }
@@ -104,9 +114,15 @@ impl Drop for NameServer {
 async fn serve_udp(socket: Arc<UdpSocket>, protocols: Protocols, answer: Answer) {
     let mut buffer = [0; 1500];
     while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
-        let (query, answer, socket) = (buffer[..length].to_vec(), answer.clone(), Arc::downgrade(&socket));
+        let (query, answer, socket) = (
+            buffer[..length].to_vec(),
+            answer.clone(),
+            Arc::downgrade(&socket),
+        );
         tokio::spawn(async move {
-            let message = reply_to(&query, &answer, false).await.filter(|_| protocols != Protocols::Tcp)?;
+            let message = reply_to(&query, &answer, false)
+                .await
+                .filter(|_| protocols != Protocols::Tcp)?;
             socket.upgrade()?.send_to(&message, from).await.ok()
         });
     }
@@ -122,14 +138,19 @@ async fn serve_connection(mut stream: TcpStream, answer: Answer) -> Option<()> {
     loop {
         let mut query = vec![0; usize::from(stream.read_u16().await.ok()?)];
         stream.read_exact(&mut query).await.ok()?;
-        let Some(message) = reply_to(&query, &answer, true).await else { continue };
-        stream.write_u16(u16::try_from(message.len()).ok()?).await.ok()?;
+        let Some(message) = reply_to(&query, &answer, true).await else {
+            continue;
+        };
+        stream
+            .write_u16(u16::try_from(message.len()).ok()?)
+            .await
+            .ok()?;
         stream.write_all(&message).await.ok()?;
     }
 }
 
-/// The message that answers a query (RFC 1035, section 4.1). [`None`] for [`Reply::Silence`] and for anything but a question for
-/// addresses.
+/// The message that answers a query (RFC 1035, section 4.1). [`None`] for [`Reply::Silence`] and
+/// for anything but a question for addresses.
 async fn reply_to(query: &[u8], answer: &Answer, tcp: bool) -> Option<Vec<u8>> {
     let (mut labels, mut offset) = (Vec::new(), 12);
     loop {
@@ -147,7 +168,10 @@ async fn reply_to(query: &[u8], answer: &Answer, tcp: bool) -> Option<Vec<u8>> {
         28 => true,
         _ => return None,
     };
-    let mut reply = answer(&Question { name: labels.join("."), ipv6 });
+    let mut reply = answer(&Question {
+        name: labels.join("."),
+        ipv6,
+    });
     while let Reply::After(delay, next) = reply {
         sleep(delay).await;
         reply = *next;
@@ -163,11 +187,20 @@ async fn reply_to(query: &[u8], answer: &Answer, tcp: bool) -> Option<Vec<u8>> {
         Reply::Truncated(addresses) if tcp => (0, false, addresses, 60),
         Reply::Truncated(addresses) => (0, true, addresses.into_iter().take(1).collect(), 60),
     };
-    let addresses: Vec<IpAddr> = addresses.into_iter().filter(|address| address.is_ipv6() == ipv6).collect();
+    let addresses: Vec<IpAddr> = addresses
+        .into_iter()
+        .filter(|address| address.is_ipv6() == ipv6)
+        .collect();
     let count = u8::try_from(addresses.len()).ok()?;
     // A response, recursion desired and available.
     let flags = [0x81 | if truncated { 2 } else { 0 }, 0x80 | code];
-    let mut message = [&query[..2], &flags, &[0, 1, 0, count, 0, 0, 0, additional], question].concat();
+    let mut message = [
+        &query[..2],
+        &flags,
+        &[0, 1, 0, count, 0, 0, 0, additional],
+        question,
+    ]
+    .concat();
     for address in addresses {
         // The name is a pointer to the one in the question.
         message.extend([0xc0, 12, 0, if ipv6 { 28 } else { 1 }, 0, 1]);
@@ -180,7 +213,8 @@ async fn reply_to(query: &[u8], answer: &Answer, tcp: bool) -> Option<Vec<u8>> {
     Some(message)
 }
 
-/// A directory that is mounted over /etc. To be used only in a namespace, whose mounts nothing outside sees.
+/// A directory that is mounted over /etc. To be used only in a namespace, whose mounts nothing
+/// outside sees.
 pub(crate) struct Etc(PathBuf);
 
 impl Etc {
@@ -190,7 +224,11 @@ impl Etc {
         fs::write(etc.join("nsswitch.conf"), "hosts: files dns\n")?;
         fs::write(etc.join("host.conf"), "multi on\n")?;
         fs::write(etc.join("hosts"), "127.0.0.1 localhost\n")?;
-        let mounted = Command::new("mount").arg("--bind").arg(&etc).arg("/etc").status()?;
+        let mounted = Command::new("mount")
+            .arg("--bind")
+            .arg(&etc)
+            .arg("/etc")
+            .status()?;
         ensure!(mounted.success(), "mount: {mounted}");
         Ok(Etc(etc))
     }
@@ -208,13 +246,23 @@ impl Etc {
 }
 
 /// The addresses that glibc finds for a name, and how long that takes. No addresses after `limit`.
-pub(crate) async fn resolve_with_glibc(name: &str, limit: Duration) -> Result<(Vec<IpAddr>, Duration)> {
+pub(crate) async fn resolve_with_glibc(
+    name: &str,
+    limit: Duration,
+) -> Result<(Vec<IpAddr>, Duration)> {
     let begin = Instant::now();
-    let getent = tokio::process::Command::new("getent").args(["ahosts", name]).kill_on_drop(true).output();
-    let Ok(output) = timeout(limit, getent).await else { return Ok((Vec::new(), begin.elapsed())) };
+    let getent = tokio::process::Command::new("getent")
+        .args(["ahosts", name])
+        .kill_on_drop(true)
+        .output();
+    let Ok(output) = timeout(limit, getent).await else {
+        return Ok((Vec::new(), begin.elapsed()));
+    };
     let output = output.context("cannot run getent")?;
     let text = String::from_utf8_lossy(&output.stdout);
-    let words = text.lines().filter_map(|line| line.split(' ').next()?.parse().ok());
+    let words = text
+        .lines()
+        .filter_map(|line| line.split(' ').next()?.parse().ok());
     let mut addresses: Vec<IpAddr> = words.map(|ip: IpAddr| ip.to_canonical()).collect();
     addresses.sort();
     addresses.dedup();

@@ -1,4 +1,5 @@
-//! Clients that speak HTTP by hand over TLS. They can stay quiet on an open connection, and notice when it is reset.
+//! Clients that speak HTTP by hand over TLS. They can stay quiet on an open connection, and notice
+//! when it is reset.
 
 use lab::client::Connection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -24,20 +25,30 @@ impl RawClient {
 
     /// Checks that the connection is reset within `limit`.
     pub(crate) async fn check_is_reset(&mut self, limit: Duration) -> Result<()> {
-        ensure!(timeout(limit, self.0.read_u8()).await.context("the connection was not reset")?.is_err());
+        ensure!(
+            timeout(limit, self.0.read_u8())
+                .await
+                .context("the connection was not reset")?
+                .is_err()
+        );
         Ok(())
     }
 
     /// Sends a request without waiting for the response.
     pub(crate) async fn send_get(&mut self, path: &str) -> Result<()> {
-        self.0.write_all(format!("GET {path} HTTP/1.1\r\nhost: kubernetes\r\n\r\n").as_bytes()).await?;
+        self.0
+            .write_all(format!("GET {path} HTTP/1.1\r\nhost: kubernetes\r\n\r\n").as_bytes())
+            .await?;
         Ok(self.0.flush().await?)
     }
 
-    /// Uploads `bytes` to an apiserver that starts to read them after `pause_ms`. Returns the number of bytes that arrived.
+    /// Uploads `bytes` to an apiserver that starts to read them after `pause_ms`. Returns the
+    /// number of bytes that arrived.
     pub(crate) async fn upload(&mut self, bytes: usize, pause_ms: u64) -> Result<String> {
         const CHUNK: usize = 50_000;
-        let head = format!("POST /upload?pause_ms={pause_ms} HTTP/1.1\r\nhost: kubernetes\r\ncontent-length: {bytes}\r\n\r\n");
+        let head = format!(
+            "POST /upload?pause_ms={pause_ms} HTTP/1.1\r\nhost: kubernetes\r\ncontent-length: {bytes}\r\n\r\n"
+        );
         self.0.write_all(head.as_bytes()).await?;
         for _ in 0..bytes / CHUNK {
             self.0.write_all(&[7; CHUNK]).await.context("the upload")?;
@@ -54,7 +65,10 @@ impl RawClient {
             head.push(self.0.read_u8().await.context("the head of the response")?);
         }
         let head = String::from_utf8_lossy(&head).to_lowercase();
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).context("a length")?;
+        let length = head
+            .lines()
+            .find_map(|line| line.strip_prefix("content-length: "))
+            .context("a length")?;
         let mut body = vec![0; length.trim().parse()?];
         self.0.read_exact(&mut body).await?;
         Ok(String::from_utf8(body)?)
@@ -73,7 +87,10 @@ pub(crate) async fn connect_nine(env: &TestEnv, agent: &Agent) -> Result<Vec<Raw
 /// Checks that all connections still work.
 pub(crate) async fn check_connections(clients: &mut [RawClient]) -> Result<()> {
     for (number, client) in clients.iter_mut().enumerate() {
-        client.get("/still-there").await.with_context(|| format!("the quiet connection of client {number} is gone"))?;
+        client
+            .get("/still-there")
+            .await
+            .with_context(|| format!("the quiet connection of client {number} is gone"))?;
     }
     Ok(())
 }
@@ -87,6 +104,10 @@ pub(crate) async fn check_all_kept(clients: &mut [RawClient], agent: &Agent) -> 
 /// Checks that the agent has reset no connection, and has not panicked.
 pub(crate) async fn check_no_resets(agent: &Agent) -> Result<()> {
     let resets = agent.metric("prismesh_upstream_resets_total").await?;
-    ensure!(resets == 0.0, "{resets} connections were reset:\n{}", agent.process.output());
+    ensure!(
+        resets == 0.0,
+        "{resets} connections were reset:\n{}",
+        agent.process.output()
+    );
     agent.check_no_panic().await
 }

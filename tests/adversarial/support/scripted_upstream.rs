@@ -1,4 +1,5 @@
-//! An upstream inside the test process. It answers probes, and leaves clients to the test after their ClientHello.
+//! An upstream inside the test process. It answers probes, and leaves clients to the test after
+//! their ClientHello.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,19 +22,31 @@ pub(crate) struct ScriptedUpstream {
 
 impl ScriptedUpstream {
     /// `serve_client` gets the server name and the connection of each client.
-    pub(crate) fn start<F>(env: &TestEnv, listener: TcpListener, serve_client: fn(String, TcpStream) -> F) -> Result<Arc<Self>>
+    pub(crate) fn start<F>(
+        env: &TestEnv,
+        listener: TcpListener,
+        serve_client: fn(String, TcpStream) -> F,
+    ) -> Result<Arc<Self>>
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let upstream = Arc::new(ScriptedUpstream {
-            tls: Arc::new(env.ca.server_certificate("upstream", &[])?.server_config()?),
+            tls: Arc::new(
+                env.ca
+                    .server_certificate("upstream", &[])?
+                    .server_config()?,
+            ),
             answers_probes: AtomicBool::new(true),
             answered_probes: AtomicUsize::new(0),
             client_hellos: AtomicUsize::new(0),
         });
         let serve = move |upstream: Arc<Self>, stream: TcpStream| async move {
             let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-            let name = handshake.client_hello().server_name().unwrap_or_default().to_owned();
+            let name = handshake
+                .client_hello()
+                .server_name()
+                .unwrap_or_default()
+                .to_owned();
             if name == "kubernetes" {
                 return upstream.serve_probe(handshake).await;
             }
@@ -58,7 +71,9 @@ impl ScriptedUpstream {
             if !self.answers_probes.load(Ordering::SeqCst) {
                 return Ok(());
             }
-            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await?;
+            stream
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok")
+                .await?;
             stream.flush().await?;
             self.answered_probes.fetch_add(1, Ordering::SeqCst);
         }

@@ -1,4 +1,5 @@
-//! Trust that changes while an agent runs: another CA, fewer networks in `allow-cidrs`, and a default CA that appears.
+//! Trust that changes while an agent runs: another CA, fewer networks in `allow-cidrs`, and a
+//! default CA that appears.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,7 +12,8 @@ use lab::watcher::{End, Watcher};
 use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent, gossip_agent};
 use crate::support::*;
 
-/// Connections to an endpoint that is not trusted any more are reset within this time, even if it does not answer.
+/// Connections to an endpoint that is not trusted any more are reset within this time, even if it
+/// does not answer.
 const RESET_TIMEOUT: Duration = secs(2);
 const RELOADED: &str = "configuration reloaded";
 
@@ -28,10 +30,22 @@ impl Setup {
     async fn start() -> Result<Setup> {
         let env = TestEnv::new().await?;
         let second_ca = Ca::create(env.dir(), "second")?;
-        let (first, second) = (env.apiserver_options(11)?, Options::new("api-12", env.endpoint(12), &second_ca)?);
-        let apiservers = [env.spawn_apiserver(&first)?.listening().await?, env.spawn_apiserver(&second)?.listening().await?];
+        let (first, second) = (
+            env.apiserver_options(11)?,
+            Options::new("api-12", env.endpoint(12), &second_ca)?,
+        );
+        let apiservers = [
+            env.spawn_apiserver(&first)?.listening().await?,
+            env.spawn_apiserver(&second)?.listening().await?,
+        ];
         let trusted = env.path("trusted.crt");
-        let setup = Setup { env, second_ca, options: [first, second], apiservers, trusted };
+        let setup = Setup {
+            env,
+            second_ca,
+            options: [first, second],
+            apiservers,
+            trusted,
+        };
         setup.trust(&[&setup.env.ca, &setup.second_ca])?;
         Ok(setup)
     }
@@ -53,16 +67,26 @@ impl Setup {
         Client::new(agent.proxy, path, &both, None)
     }
 
-    /// Starts watches through an agent until each of the apiservers on these hosts serves at least one.
+    /// Starts watches through an agent until each of the apiservers on these hosts serves at least
+    /// one.
     async fn start_watches(&self, agent: &Agent, hosts: &[u8]) -> Result<Vec<Watcher>> {
         let mut watchers = Vec::new();
         let client = self.client(agent, "/watch")?;
         for host in hosts {
             let (name, deadline) = (format!("api-{host}"), Instant::now() + START_TIMEOUT);
             while watches_of(&watchers, &name).is_empty() {
-                ensure!(Instant::now() < deadline && watchers.len() < 64, "{name} does not serve: {}", agent.log());
-                // A slow probe can keep it out of the latency band for seconds, and it gets no connection meanwhile.
-                if agent.upstream(self.env.endpoint(*host)).await?.is_some_and(|upstream| upstream["best"] == true) {
+                ensure!(
+                    Instant::now() < deadline && watchers.len() < 64,
+                    "{name} does not serve: {}",
+                    agent.log()
+                );
+                // A slow probe can keep it out of the latency band for seconds, and it gets no
+                // connection meanwhile.
+                if agent
+                    .upstream(self.env.endpoint(*host))
+                    .await?
+                    .is_some_and(|upstream| upstream["best"] == true)
+                {
                     watchers.push(Watcher::start(client.clone()));
                 }
                 sleep(millis(150)).await;
@@ -73,47 +97,85 @@ impl Setup {
 }
 
 fn write_authorities(file: &Path, authorities: &[&Ca]) -> Result<()> {
-    let all = authorities.iter().map(|ca| std::fs::read_to_string(ca.cert_file())).collect::<Result<Vec<_>, _>>()?;
+    let all = authorities
+        .iter()
+        .map(|ca| std::fs::read_to_string(ca.cert_file()))
+        .collect::<Result<Vec<_>, _>>()?;
     Ok(std::fs::write(file, all.concat())?)
 }
 
 /// The watchers whose first stream came from this apiserver.
 fn watches_of<'w>(watchers: &'w [Watcher], apiserver: &str) -> Vec<&'w Watcher> {
-    let first = |watcher: &Watcher| watcher.streams().first().and_then(|stream| stream.server.clone());
-    watchers.iter().filter(|watcher| first(watcher).as_deref() == Some(apiserver)).collect()
+    let first = |watcher: &Watcher| {
+        watcher
+            .streams()
+            .first()
+            .and_then(|stream| stream.server.clone())
+    };
+    watchers
+        .iter()
+        .filter(|watcher| first(watcher).as_deref() == Some(apiserver))
+        .collect()
 }
 
 fn was_reset(watcher: &Watcher) -> bool {
-    watcher.streams().first().is_some_and(|stream| matches!(stream.ended, Some((_, End::Reset(_)))))
+    watcher
+        .streams()
+        .first()
+        .is_some_and(|stream| matches!(stream.ended, Some((_, End::Reset(_)))))
 }
 
 fn is_undisturbed(watcher: &Watcher) -> bool {
-    watcher.streams().first().is_some_and(|stream| stream.ended.is_none())
+    watcher
+        .streams()
+        .first()
+        .is_some_and(|stream| stream.ended.is_none())
 }
 
 /// Number of connections that were reset because their endpoint is not trusted any more.
 async fn trust_resets(agent: &Agent) -> Result<f64> {
-    agent.metric_with("prismesh_upstream_resets_total", "trust_withdrawn").await
+    agent
+        .metric_with("prismesh_upstream_resets_total", "trust_withdrawn")
+        .await
 }
 
 #[tokio::test]
 async fn removing_a_ca_resets_connections_to_its_endpoints_only() -> Result<()> {
     let mut setup = Setup::start().await?;
-    let mut agent = setup.agent().endpoints(&[11, 12]).start_ready(&[11, 12]).await?;
+    let mut agent = setup
+        .agent()
+        .endpoints(&[11, 12])
+        .start_ready(&[11, 12])
+        .await?;
     let watchers = setup.start_watches(&agent, &[11, 12]).await?;
     // It cannot answer a new probe, but its certificate was recorded before.
     setup.apiservers[0].suspend()?;
     setup.trust(&[&setup.second_ca])?;
     agent.reload(RELOADED).await?;
     let all_reset = async || watches_of(&watchers, "api-11").into_iter().all(was_reset);
-    let waited = wait_until("connections to the untrusted endpoint are reset", RESET_TIMEOUT, all_reset).await;
+    let waited = wait_until(
+        "connections to the untrusted endpoint are reset",
+        RESET_TIMEOUT,
+        all_reset,
+    )
+    .await;
     setup.apiservers[0].resume()?;
     waited.with_context(|| agent.log())?;
-    ensure!(agent.state(setup.env.endpoint(11)).await != "ready", "{}", agent.log());
+    ensure!(
+        agent.state(setup.env.endpoint(11)).await != "ready",
+        "{}",
+        agent.log()
+    );
     let are_counted = async || trust_resets(&agent).await.is_ok_and(|resets| resets >= 1.0);
     wait_until("the resets are counted", TIMEOUT, are_counted).await?;
     sleep(secs(3)).await;
-    ensure!(watches_of(&watchers, "api-12").into_iter().all(is_undisturbed), "other watches were reset:\n{}", agent.log());
+    ensure!(
+        watches_of(&watchers, "api-12")
+            .into_iter()
+            .all(is_undisturbed),
+        "other watches were reset:\n{}",
+        agent.log()
+    );
     agent.check_no_panic().await
 }
 
@@ -126,9 +188,12 @@ async fn a_rotation_of_the_ca_under_load_fails_and_delays_no_client() -> Result<
     replace_certificate(&setup.second_ca, "api-11", &setup.options[0])?;
     env.create_keyring()?;
     // One endpoint is known by gossip only, so it is not used while it is unverified.
-    let control_plane = control_plane_agent(env, "first", CONTROL_PLANE, 12).set_flag("--ca", &setup.trusted);
+    let control_plane =
+        control_plane_agent(env, "first", CONTROL_PLANE, 12).set_flag("--ca", &setup.trusted);
     let _control_plane = control_plane.start_ready(&[12]).await?;
-    let agent = gossip_agent(env, "worker", WORKER).set_flag("--ca", &setup.trusted).endpoint(11);
+    let agent = gossip_agent(env, "worker", WORKER)
+        .set_flag("--ca", &setup.trusted)
+        .endpoint(11);
     let mut agent = agent.start_ready(&[11, 12]).await?;
     let watchers = setup.start_watches(&agent, &[11, 12]).await?;
     let (client, stop) = (setup.client(&agent, "/")?, Arc::new(AtomicBool::new(false)));
@@ -155,12 +220,30 @@ async fn a_rotation_of_the_ca_under_load_fails_and_delays_no_client() -> Result<
     }
     stop.store(true, Ordering::Relaxed);
     let errors = load.await?;
-    ensure!(errors.is_empty(), "{} requests failed: {:?}\n{}", errors.len(), errors.first(), agent.log());
-    ensure!(agent.metric("prismesh_client_waits_total").await? == 0.0, "a client had to wait:\n{}", agent.log());
-    ensure!(watchers.iter().all(is_undisturbed), "a watch was reset:\n{}", agent.log());
+    ensure!(
+        errors.is_empty(),
+        "{} requests failed: {:?}\n{}",
+        errors.len(),
+        errors.first(),
+        agent.log()
+    );
+    ensure!(
+        agent.metric("prismesh_client_waits_total").await? == 0.0,
+        "a client had to wait:\n{}",
+        agent.log()
+    );
+    ensure!(
+        watchers.iter().all(is_undisturbed),
+        "a watch was reset:\n{}",
+        agent.log()
+    );
     ensure!(trust_resets(&agent).await? == 0.0, "a connection was reset");
     for host in [11, 12] {
-        ensure!(agent.state(env.endpoint(host)).await == "ready", "{host}:\n{}", agent.log());
+        ensure!(
+            agent.state(env.endpoint(host)).await == "ready",
+            "{host}:\n{}",
+            agent.log()
+        );
     }
     agent.check_no_panic().await
 }
@@ -173,7 +256,8 @@ fn replace_certificate(ca: &Ca, name: &str, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Mounts a directory of the test over the agent's `/etc`. Also returns the path of the default CA there.
+/// Mounts a directory of the test over the agent's `/etc`. Also returns the path of the default CA
+/// there.
 fn with_own_etc(env: &TestEnv, agent: AgentBuilder) -> Result<(AgentBuilder, PathBuf)> {
     let etc = env.path("etc");
     std::fs::create_dir_all(etc.join("kubernetes/pki"))?;
@@ -181,7 +265,10 @@ fn with_own_etc(env: &TestEnv, agent: AgentBuilder) -> Result<(AgentBuilder, Pat
         "exec unshare --user --map-root-user --mount sh -c 'mount --bind {} /etc && exec \"$0\" \"$@\"' \"$0\" \"$@\"",
         etc.display()
     );
-    Ok((agent.after_shell(&script).without_flag("--ca"), etc.join("kubernetes/pki/ca.crt")))
+    Ok((
+        agent.after_shell(&script).without_flag("--ca"),
+        etc.join("kubernetes/pki/ca.crt"),
+    ))
 }
 
 #[tokio::test]
@@ -194,22 +281,49 @@ async fn a_default_ca_that_appears_is_used_and_endpoints_are_verified_again() ->
     let mut agent = builder.start_ready(&[11, 12]).await?;
     let watchers = setup.start_watches(&agent, &[11, 12]).await?;
     std::fs::copy(env.ca.cert_file(), &ca)?;
-    agent.wait_for_state(env.endpoint(12), "down", secs(8)).await?;
+    agent
+        .wait_for_state(env.endpoint(12), "down", secs(8))
+        .await?;
     let all_reset = async || watches_of(&watchers, "api-12").into_iter().all(was_reset);
-    wait_until("connections to the untrusted endpoint are reset", TIMEOUT, all_reset).await?;
-    ensure!(watches_of(&watchers, "api-11").into_iter().all(is_undisturbed), "other watches were reset:\n{}", agent.log());
-    ensure!(agent.state(env.endpoint(11)).await == "ready", "{}", agent.log());
-    wait_until("the use of a CA is recorded", TIMEOUT, async || env.path("agent-state/ca-in-force").exists()).await?;
+    wait_until(
+        "connections to the untrusted endpoint are reset",
+        TIMEOUT,
+        all_reset,
+    )
+    .await?;
+    ensure!(
+        watches_of(&watchers, "api-11")
+            .into_iter()
+            .all(is_undisturbed),
+        "other watches were reset:\n{}",
+        agent.log()
+    );
+    ensure!(
+        agent.state(env.endpoint(11)).await == "ready",
+        "{}",
+        agent.log()
+    );
+    wait_until("the use of a CA is recorded", TIMEOUT, async || {
+        env.path("agent-state/ca-in-force").exists()
+    })
+    .await?;
     agent.process.kill();
-    // If the CA was used before and cannot be read at the next start, only configured endpoints are used.
+    // If the CA was used before and cannot be read at the next start, only configured endpoints are
+    // used.
     std::fs::remove_file(&ca)?;
     std::os::unix::fs::symlink(&ca, &ca)?;
     let agent = builder.start().await?;
-    agent.wait_for_log(&["ERROR", "/etc/kubernetes/pki/ca.crt"], TIMEOUT).await?;
+    agent
+        .wait_for_log(&["ERROR", "/etc/kubernetes/pki/ca.crt"], TIMEOUT)
+        .await?;
     std::fs::remove_file(&ca)?;
     std::fs::copy(env.ca.cert_file(), &ca)?;
-    agent.wait_for_state(env.endpoint(11), "ready", secs(8)).await?;
-    agent.wait_for_state(env.endpoint(12), "down", TIMEOUT).await?;
+    agent
+        .wait_for_state(env.endpoint(11), "ready", secs(8))
+        .await?;
+    agent
+        .wait_for_state(env.endpoint(12), "down", TIMEOUT)
+        .await?;
     agent.check_no_panic().await
 }
 
@@ -220,18 +334,34 @@ async fn a_default_ca_that_appears_is_used_although_another_file_is_invalid() ->
     let (env, file) = (&setup.env, setup.env.path("agent.yaml"));
     write_allowed_networks(&file, &[])?;
     let (agent, ca) = with_own_etc(env, setup.agent())?;
-    let mut agent = agent.flag("--config", &file).endpoints(&[11, 12]).start_ready(&[11, 12]).await?;
+    let mut agent = agent
+        .flag("--config", &file)
+        .endpoints(&[11, 12])
+        .start_ready(&[11, 12])
+        .await?;
     std::fs::write(&file, "[")?;
     std::fs::copy(env.ca.cert_file(), &ca)?;
     agent.reload("reload failed").await?;
-    agent.wait_for_state(env.endpoint(12), "down", TIMEOUT).await?;
+    agent
+        .wait_for_state(env.endpoint(12), "down", TIMEOUT)
+        .await?;
     env.check_serves(&agent).await
 }
 
 /// Writes a configuration file with these networks in `allow-cidrs`.
 fn write_allowed_networks(file: &Path, networks: &[String]) -> Result<()> {
-    let list: Vec<String> = networks.iter().map(|network| format!("  - {network}\n")).collect();
-    Ok(std::fs::write(file, if list.is_empty() { String::new() } else { format!("allow-cidrs:\n{}", list.concat()) })?)
+    let list: Vec<String> = networks
+        .iter()
+        .map(|network| format!("  - {network}\n"))
+        .collect();
+    Ok(std::fs::write(
+        file,
+        if list.is_empty() {
+            String::new()
+        } else {
+            format!("allow-cidrs:\n{}", list.concat())
+        },
+    )?)
 }
 
 #[tokio::test]
@@ -239,11 +369,15 @@ async fn endpoints_outside_allow_cidrs_are_removed_and_reset() -> Result<()> {
     let setup = Setup::start().await?;
     let env = &setup.env;
     env.create_keyring()?;
-    let control_plane = control_plane_agent(env, "first", CONTROL_PLANE, 12).set_flag("--ca", &setup.trusted);
+    let control_plane =
+        control_plane_agent(env, "first", CONTROL_PLANE, 12).set_flag("--ca", &setup.trusted);
     let _control_plane = control_plane.start_ready(&[12]).await?;
     let file = env.path("prismesh.yaml");
     write_allowed_networks(&file, &[])?;
-    let builder = gossip_agent(env, "worker", WORKER).set_flag("--ca", &setup.trusted).flag("--config", &file).endpoint(11);
+    let builder = gossip_agent(env, "worker", WORKER)
+        .set_flag("--ca", &setup.trusted)
+        .flag("--config", &file)
+        .endpoint(11);
     let mut agent = builder.start_ready(&[11, 12]).await?;
     let watchers = setup.start_watches(&agent, &[11, 12]).await?;
     let outside = env.endpoint(12);
@@ -253,12 +387,29 @@ async fn endpoints_outside_allow_cidrs_are_removed_and_reset() -> Result<()> {
     wait_until("the endpoint is removed", RESET_TIMEOUT, is_removed).await?;
     let all_reset = async || watches_of(&watchers, "api-12").into_iter().all(was_reset);
     wait_until("its connections are reset", RESET_TIMEOUT, all_reset).await?;
-    agent.wait_for_log(&["endpoint removed", &outside.to_string(), "outside the allowed networks"], TIMEOUT).await?;
-    ensure!(watches_of(&watchers, "api-11").into_iter().all(is_undisturbed), "other watches were reset:\n{}", agent.log());
+    agent
+        .wait_for_log(
+            &[
+                "endpoint removed",
+                &outside.to_string(),
+                "outside the allowed networks",
+            ],
+            TIMEOUT,
+        )
+        .await?;
+    ensure!(
+        watches_of(&watchers, "api-11")
+            .into_iter()
+            .all(is_undisturbed),
+        "other watches were reset:\n{}",
+        agent.log()
+    );
     // When it is allowed again, it is learned again, and written to the cache.
     write_allowed_networks(&file, &[env.subnet.cidr()])?;
     agent.reload(RELOADED).await?;
-    agent.wait_for_state(outside, "ready", START_TIMEOUT).await?;
+    agent
+        .wait_for_state(outside, "ready", START_TIMEOUT)
+        .await?;
     let cache = env.path("worker-state/peers");
     wait_until("the cache is written", TIMEOUT, async || cache.exists()).await?;
     sleep(secs(6)).await;
@@ -266,7 +417,11 @@ async fn endpoints_outside_allow_cidrs_are_removed_and_reset() -> Result<()> {
     write_allowed_networks(&file, &[format!("{}/32", env.subnet.ip(77))])?;
     let agent = builder.start_ready(&[11]).await?;
     for _ in 0..20 {
-        ensure!(agent.state(outside).await.is_empty(), "an endpoint from the cache is not allowed:\n{}", agent.log());
+        ensure!(
+            agent.state(outside).await.is_empty(),
+            "an endpoint from the cache is not allowed:\n{}",
+            agent.log()
+        );
         sleep(millis(100)).await;
     }
     agent.check_no_panic().await

@@ -17,13 +17,22 @@ fn prepared_certificate(kind: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/certificates/{kind}.pem"))
 }
 
-/// Starts an apiserver with a certificate of `tests/certificates`. Each file there has an authority, a certificate and its key.
+/// Starts an apiserver with a certificate of `tests/certificates`. Each file there has an
+/// authority, a certificate and its key.
 async fn start_with_certificate(env: &TestEnv, kind: &str, host: u8) -> Result<Process> {
     let pem = std::fs::read_to_string(prepared_certificate(kind))?;
     let blocks: Vec<&str> = pem.split_inclusive(END_OF_CERTIFICATE).collect();
-    let [_, cert, key] = blocks[..] else { anyhow::bail!("{kind}: {} blocks", blocks.len()) };
-    let files = CertificateFiles { cert: env.write(&format!("{kind}.crt"), cert)?, key: env.write(&format!("{kind}.key"), key)? };
-    env.start_apiserver_with(host, |options| (options.certificate, options.log_client_hellos) = (files, true)).await
+    let [_, cert, key] = blocks[..] else {
+        anyhow::bail!("{kind}: {} blocks", blocks.len())
+    };
+    let files = CertificateFiles {
+        cert: env.write(&format!("{kind}.crt"), cert)?,
+        key: env.write(&format!("{kind}.key"), key)?,
+    };
+    env.start_apiserver_with(host, |options| {
+        (options.certificate, options.log_client_hellos) = (files, true)
+    })
+    .await
 }
 
 /// A file with the authorities of these certificates.
@@ -31,7 +40,11 @@ fn authorities(env: &TestEnv, kinds: &[&str]) -> Result<PathBuf> {
     let mut all = String::new();
     for kind in kinds {
         let pem = std::fs::read_to_string(prepared_certificate(kind))?;
-        all.push_str(pem.split_inclusive(END_OF_CERTIFICATE).next().context("an authority")?);
+        all.push_str(
+            pem.split_inclusive(END_OF_CERTIFICATE)
+                .next()
+                .context("an authority")?,
+        );
     }
     let file = env.write("authorities.crt", all)?;
     Ok(file)
@@ -45,7 +58,10 @@ async fn is_answered(agent: &Agent, limit: Duration) -> Result<bool> {
 }
 
 async fn upstream(agent: &Agent, env: &TestEnv, host: u8) -> Result<Value> {
-    agent.upstream(env.endpoint(host)).await?.with_context(|| format!("the agent does not know {host}"))
+    agent
+        .upstream(env.endpoint(host))
+        .await?
+        .with_context(|| format!("the agent does not know {host}"))
 }
 
 #[tokio::test]
@@ -56,26 +72,53 @@ async fn certificates_that_go_can_verify_are_verified() -> Result<()> {
     for (host, kind) in (11..).zip(kinds) {
         apiservers.push(start_with_certificate(&env, kind, host).await?);
     }
-    let agent = env.agent().set_flag("--ca", authorities(&env, &kinds)?).endpoints(&[11, 12, 13]);
-    agent.start_ready(&[11, 12, 13]).await?.check_all_stayed_ready().await
+    let agent = env
+        .agent()
+        .set_flag("--ca", authorities(&env, &kinds)?)
+        .endpoints(&[11, 12, 13]);
+    agent
+        .start_ready(&[11, 12, 13])
+        .await?
+        .check_all_stayed_ready()
+        .await
 }
 
 #[tokio::test]
 async fn configured_endpoints_with_unsupported_algorithms_are_used() -> Result<()> {
-    let algorithms =
-        [("pss-ca", "RSASSA-PSS"), ("ed448-ca", "Ed448"), ("brainpool-ca", "brainpoolP256r1"), ("rsa1024-ca", "RSA, 1024 bits")];
+    let algorithms = [
+        ("pss-ca", "RSASSA-PSS"),
+        ("ed448-ca", "Ed448"),
+        ("brainpool-ca", "brainpoolP256r1"),
+        ("rsa1024-ca", "RSA, 1024 bits"),
+    ];
     for (kind, algorithm) in algorithms {
         let env = TestEnv::new().await?;
         let _apiserver = start_with_certificate(&env, kind, 11).await?;
-        let agent = env.agent().set_flag("--ca", authorities(&env, &[kind])?).endpoint(11).start().await?;
-        agent.wait_for_log(&["WARN", &env.endpoint(11).to_string(), algorithm], TIMEOUT).await?;
+        let agent = env
+            .agent()
+            .set_flag("--ca", authorities(&env, &[kind])?)
+            .endpoint(11)
+            .start()
+            .await?;
+        agent
+            .wait_for_log(&["WARN", &env.endpoint(11).to_string(), algorithm], TIMEOUT)
+            .await?;
         sleep(secs(3)).await;
         let upstream = upstream(&agent, &env, 11).await?;
         ensure!(upstream["eligible"] == true, "{kind}: {upstream:#}");
-        ensure!(upstream["reasons"].to_string().contains(algorithm), "{kind}: {upstream:#}");
+        ensure!(
+            upstream["reasons"].to_string().contains(algorithm),
+            "{kind}: {upstream:#}"
+        );
         agent.check_logged(1, &["WARN", algorithm])?;
-        ensure!(agent.metric("prismesh_upstream_probes_total{").await? > 0.0, "{kind}: no probe is counted");
-        ensure!(is_answered(&agent, TIMEOUT).await?, "{kind}: a client is not served");
+        ensure!(
+            agent.metric("prismesh_upstream_probes_total{").await? > 0.0,
+            "{kind}: no probe is counted"
+        );
+        ensure!(
+            is_answered(&agent, TIMEOUT).await?,
+            "{kind}: a client is not served"
+        );
         agent.check_no_panic().await?;
     }
     Ok(())
@@ -87,10 +130,22 @@ async fn a_gossiped_endpoint_with_an_unsupported_algorithm_is_not_used() -> Resu
     env.create_keyring()?;
     let apiserver = start_with_certificate(&env, "pss-ca", 11).await?;
     let ca = authorities(&env, &["pss-ca"])?;
-    let _control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11).set_flag("--ca", &ca).start().await?;
-    let agent = gossip_agent(&env, "worker", WORKER).set_flag("--ca", &ca).start().await?;
-    agent.wait_for_log(&["WARN", &env.endpoint(11).to_string(), "RSASSA-PSS"], START_TIMEOUT).await?;
-    env.check_gets_no_client(&apiserver, &agent, secs(3)).await?;
+    let _control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11)
+        .set_flag("--ca", &ca)
+        .start()
+        .await?;
+    let agent = gossip_agent(&env, "worker", WORKER)
+        .set_flag("--ca", &ca)
+        .start()
+        .await?;
+    agent
+        .wait_for_log(
+            &["WARN", &env.endpoint(11).to_string(), "RSASSA-PSS"],
+            START_TIMEOUT,
+        )
+        .await?;
+    env.check_gets_no_client(&apiserver, &agent, secs(3))
+        .await?;
     let upstream = upstream(&agent, &env, 11).await?;
     ensure!(upstream["eligible"] == false, "{upstream:#}");
     agent.check_no_panic().await
@@ -103,12 +158,26 @@ async fn an_invalid_certificate_in_a_ca_bundle_is_reported_and_skipped() -> Resu
     let valid = std::fs::read_to_string(env.ca.cert_file())?;
     let block = |text: &str| format!("-----BEGIN CERTIFICATE-----\n{text}\n{END_OF_CERTIFICATE}");
     // Not DER, not base64, and without an end.
-    let invalid = [block("AAAA"), block("no base64 at all!"), "-----BEGIN CERTIFICATE-----\nMIIB\n".to_owned()];
+    let invalid = [
+        block("AAAA"),
+        block("no base64 at all!"),
+        "-----BEGIN CERTIFICATE-----\nMIIB\n".to_owned(),
+    ];
     for (number, invalid) in invalid.iter().enumerate() {
         let bundle = env.dir().join(format!("bundle-{number}.crt"));
         std::fs::write(&bundle, format!("{invalid}{valid}"))?;
-        let agent = env.agent().set_flag("--ca", &bundle).endpoint(11).start_ready(&[11]).await?;
-        agent.wait_for_log(&["WARN", &bundle.display().to_string(), "certificate 1"], TIMEOUT).await?;
+        let agent = env
+            .agent()
+            .set_flag("--ca", &bundle)
+            .endpoint(11)
+            .start_ready(&[11])
+            .await?;
+        agent
+            .wait_for_log(
+                &["WARN", &bundle.display().to_string(), "certificate 1"],
+                TIMEOUT,
+            )
+            .await?;
         agent.check_no_panic().await?;
     }
     Ok(())
@@ -117,8 +186,14 @@ async fn an_invalid_certificate_in_a_ca_bundle_is_reported_and_skipped() -> Resu
 /// The number of requests that an apiserver has received, and of those with a token.
 fn count_requests(apiserver: &Process) -> (usize, usize) {
     let output = apiserver.output();
-    let lines: Vec<&str> = output.lines().filter(|line| line.contains("\"request\"")).collect();
-    (lines.len(), lines.iter().filter(|line| line.contains("Bearer")).count())
+    let lines: Vec<&str> = output
+        .lines()
+        .filter(|line| line.contains("\"request\""))
+        .collect();
+    (
+        lines.len(),
+        lines.iter().filter(|line| line.contains("Bearer")).count(),
+    )
 }
 
 fn with_token(env: &TestEnv, agent: AgentBuilder) -> Result<AgentBuilder> {
@@ -130,18 +205,33 @@ fn with_token(env: &TestEnv, agent: AgentBuilder) -> Result<AgentBuilder> {
 async fn the_probe_token_is_sent_only_with_a_valid_certificate() -> Result<()> {
     let env = TestEnv::new().await?;
     let certificate = env.ca.expired_server_certificate("expired", &[])?;
-    let expired =
-        env.start_apiserver_with(11, |options| (options.certificate, options.log_requests) = (certificate, true)).await?;
-    let valid = env.start_apiserver_with(12, |options| options.log_requests = true).await?;
-    let agent = with_token(&env, env.agent())?.endpoints(&[11, 12]).start_ready(&[12]).await?;
-    agent.wait_for_state(env.endpoint(11), "draining", START_TIMEOUT).await?;
+    let expired = env
+        .start_apiserver_with(11, |options| {
+            (options.certificate, options.log_requests) = (certificate, true)
+        })
+        .await?;
+    let valid = env
+        .start_apiserver_with(12, |options| options.log_requests = true)
+        .await?;
+    let agent = with_token(&env, env.agent())?
+        .endpoints(&[11, 12])
+        .start_ready(&[12])
+        .await?;
+    agent
+        .wait_for_state(env.endpoint(11), "draining", START_TIMEOUT)
+        .await?;
     let probed = async || count_requests(&expired).0 > 2 && count_requests(&valid).1 > 2;
     wait_until("both were probed several times", TIMEOUT, probed).await?;
-    ensure!(count_requests(&expired).1 == 0, "the token was sent to an expired certificate:\n{}", expired.output());
+    ensure!(
+        count_requests(&expired).1 == 0,
+        "the token was sent to an expired certificate:\n{}",
+        expired.output()
+    );
     agent.check_no_panic().await
 }
 
-/// A configured apiserver on host 11, and one of another CA on host 12 that the worker knows by gossip.
+/// A configured apiserver on host 11, and one of another CA on host 12 that the worker knows by
+/// gossip.
 struct RogueSetup {
     env: TestEnv,
     apiserver: Process,
@@ -153,33 +243,55 @@ impl RogueSetup {
     async fn start() -> Result<RogueSetup> {
         let env = TestEnv::new().await?;
         env.create_keyring()?;
-        let apiserver = env.start_apiserver_with(11, |options| options.log_requests = true).await?;
+        let apiserver = env
+            .start_apiserver_with(11, |options| options.log_requests = true)
+            .await?;
         let (other_ca, rogue) = env.start_foreign_apiserver(12).await?;
-        let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 12).set_flag("--ca", other_ca.cert_file());
+        let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 12)
+            .set_flag("--ca", other_ca.cert_file());
         let control_plane = control_plane.start_ready(&[12]).await?;
-        Ok(RogueSetup { env, apiserver, rogue, _control_plane: control_plane })
+        Ok(RogueSetup {
+            env,
+            apiserver,
+            rogue,
+            _control_plane: control_plane,
+        })
     }
 
     /// A worker without a CA.
     fn worker(&self) -> AgentBuilder {
-        gossip_agent(&self.env, "worker", WORKER).without_flag("--ca").endpoint(11)
+        gossip_agent(&self.env, "worker", WORKER)
+            .without_flag("--ca")
+            .endpoint(11)
     }
 
-    /// Checks that the configured apiserver serves all clients, and that the other one receives neither clients nor a token.
+    /// Checks that the configured apiserver serves all clients, and that the other one receives
+    /// neither clients nor a token.
     async fn check_rogue_is_unused(&self, agent: &Agent) -> Result<()> {
-        agent.wait_for_endpoint(self.env.endpoint(12), START_TIMEOUT).await?;
+        agent
+            .wait_for_endpoint(self.env.endpoint(12), START_TIMEOUT)
+            .await?;
         sleep(secs(2)).await;
         for _ in 0..20 {
             // Probes use another server name.
-            let client = self.env.client(agent, "/")?.with_server_name("kubernetes.default")?;
+            let client = self
+                .env
+                .client(agent, "/")?
+                .with_server_name("kubernetes.default")?;
             let response = client.get(TIMEOUT).await?;
             ensure!(response.server.as_deref() == Some("api-11"), "{response:?}");
         }
         let output = self.rogue.output();
-        ensure!(!output.contains("kubernetes.default"), "a client's hello arrived:\n{output}");
+        ensure!(
+            !output.contains("kubernetes.default"),
+            "a client's hello arrived:\n{output}"
+        );
         let upstream = upstream(agent, &self.env, 12).await?;
         ensure!(upstream["eligible"] == false, "{upstream:#}");
-        ensure!(count_requests(&self.rogue).1 == 0, "it received a token:\n{output}");
+        ensure!(
+            count_requests(&self.rogue).1 == 0,
+            "it received a token:\n{output}"
+        );
         Ok(())
     }
 }
@@ -188,18 +300,34 @@ impl RogueSetup {
 async fn until_the_ca_exists_only_configured_endpoints_are_used() -> Result<()> {
     let setup = RogueSetup::start().await?;
     let (env, ca) = (&setup.env, setup.env.path("late.crt"));
-    let agent = with_token(env, setup.worker().flag("--ca", &ca))?.start().await?;
-    agent.wait_for_log(&["ERROR", &ca.display().to_string()], TIMEOUT).await?;
+    let agent = with_token(env, setup.worker().flag("--ca", &ca))?
+        .start()
+        .await?;
+    agent
+        .wait_for_log(&["ERROR", &ca.display().to_string()], TIMEOUT)
+        .await?;
     ensure!(agent.metric("prismesh_ca_missing").await? == 1.0);
     agent.check_note("late.crt").await?;
     setup.check_rogue_is_unused(&agent).await?;
     let output = setup.apiserver.output();
-    ensure!(count_requests(&setup.apiserver).1 == 0, "the token was sent without a CA:\n{output}");
+    ensure!(
+        count_requests(&setup.apiserver).1 == 0,
+        "the token was sent without a CA:\n{output}"
+    );
     std::fs::copy(env.ca.cert_file(), &ca)?;
-    agent.wait_for_state(env.endpoint(11), "ready", CA_TIMEOUT).await?;
-    agent.wait_for_state(env.endpoint(12), "down", TIMEOUT).await?;
-    agent.wait_for_metric("prismesh_ca_missing", TIMEOUT, |missing| missing == 0.0).await?;
-    wait_until("the token is sent", TIMEOUT, async || count_requests(&setup.apiserver).1 > 0).await?;
+    agent
+        .wait_for_state(env.endpoint(11), "ready", CA_TIMEOUT)
+        .await?;
+    agent
+        .wait_for_state(env.endpoint(12), "down", TIMEOUT)
+        .await?;
+    agent
+        .wait_for_metric("prismesh_ca_missing", TIMEOUT, |missing| missing == 0.0)
+        .await?;
+    wait_until("the token is sent", TIMEOUT, async || {
+        count_requests(&setup.apiserver).1 > 0
+    })
+    .await?;
     setup.check_rogue_is_unused(&agent).await?;
     agent.check_no_panic().await
 }
@@ -211,7 +339,10 @@ async fn a_ca_that_is_missing_after_a_restart_admits_no_other_endpoint() -> Resu
     std::fs::copy(setup.env.ca.cert_file(), &ca)?;
     let mut agent = setup.worker().flag("--ca", &ca).start_ready(&[11]).await?;
     let marker = setup.env.path("worker-state/ca-in-force");
-    wait_until("the use of a CA is recorded", TIMEOUT, async || marker.exists()).await?;
+    wait_until("the use of a CA is recorded", TIMEOUT, async || {
+        marker.exists()
+    })
+    .await?;
     agent.process.kill();
     for case in ["missing", "unreadable", "a directory", "not configured"] {
         match case {
@@ -221,9 +352,16 @@ async fn a_ca_that_is_missing_after_a_restart_admits_no_other_endpoint() -> Resu
             "a directory" => std::fs::remove_file(&ca).and_then(|()| std::fs::create_dir(&ca))?,
             _ => {}
         }
-        let agent = if case == "not configured" { setup.worker() } else { setup.worker().flag("--ca", &ca) };
+        let agent = if case == "not configured" {
+            setup.worker()
+        } else {
+            setup.worker().flag("--ca", &ca)
+        };
         let mut agent = agent.name(case).start().await.context(case)?;
-        agent.wait_for_log(&["ERROR", "CA"], TIMEOUT).await.context(case)?;
+        agent
+            .wait_for_log(&["ERROR", "CA"], TIMEOUT)
+            .await
+            .context(case)?;
         setup.check_rogue_is_unused(&agent).await.context(case)?;
         agent.check_no_panic().await?;
         agent.process.kill();
@@ -235,7 +373,12 @@ async fn a_ca_that_is_missing_after_a_restart_admits_no_other_endpoint() -> Resu
 async fn a_readable_but_invalid_ca_file_ends_the_start() -> Result<()> {
     let env = TestEnv::new().await?;
     let ca = env.write("invalid.crt", "no certificate at all\n")?;
-    let log = env.agent().set_flag("--ca", &ca).endpoint(11).check_exits_with(2).await?;
+    let log = env
+        .agent()
+        .set_flag("--ca", &ca)
+        .endpoint(11)
+        .check_exits_with(2)
+        .await?;
     ensure!(log.contains("invalid.crt"), "{log}");
     Ok(())
 }

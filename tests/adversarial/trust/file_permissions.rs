@@ -1,5 +1,5 @@
-//! Owners and modes of keyrings and of the state directory, with a service that has a user of its own. These tests need root,
-//! because they give files to other users.
+//! Owners and modes of keyrings and of the state directory, with a service that has a user of its
+//! own. These tests need root, because they give files to other users.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
@@ -26,9 +26,18 @@ struct SharedDir {
 
 impl SharedDir {
     fn create() -> Result<SharedDir> {
-        let dir = tempfile::Builder::new().prefix("prismesh-user-").permissions(fs::Permissions::from_mode(0o755)).tempdir()?;
-        // If this process wrote the copy, a starting child of another test could hold it open: "Text file busy".
-        output(command("install").args(["-m", "755"]).arg(lab::programs::prismesh()?).arg(dir.path().join("prismesh")))?;
+        let dir = tempfile::Builder::new()
+            .prefix("prismesh-user-")
+            .permissions(fs::Permissions::from_mode(0o755))
+            .tempdir()?;
+        // If this process wrote the copy, a starting child of another test could hold it open:
+        // "Text file busy".
+        output(
+            command("install")
+                .args(["-m", "755"])
+                .arg(lab::programs::prismesh()?)
+                .arg(dir.path().join("prismesh")),
+        )?;
         Ok(SharedDir { dir })
     }
 
@@ -50,16 +59,35 @@ impl SharedDir {
     /// Runs a subcommand of prismesh as a user.
     fn run_as(&self, user: u32, args: &[&str]) -> Result<Output> {
         let id = user.to_string();
-        Ok(command("setpriv").args(["--reuid", &id, "--regid", &id, "--clear-groups"]).arg(self.program()).args(args).output()?)
+        Ok(command("setpriv")
+            .args(["--reuid", &id, "--regid", &id, "--clear-groups"])
+            .arg(self.program())
+            .args(args)
+            .output()?)
     }
 
     /// Whether `config check` accepts a keyring and a state directory, and its errors.
     fn check_config(&self, user: u32, keyring: &Path, state: &Path) -> Result<(bool, String)> {
         let (keyring, state) = (keyring.display().to_string(), state.display().to_string());
-        let args = ["config", "check", "--cluster", "c", "--node", "n", "--keyring", &keyring, "--state-dir", &state];
+        let args = [
+            "config",
+            "check",
+            "--cluster",
+            "c",
+            "--node",
+            "n",
+            "--keyring",
+            &keyring,
+            "--state-dir",
+            &state,
+        ];
         let output = self.run_as(user, &args)?;
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(matches!(output.status.code(), Some(0 | 2)), "{}: {errors}", output.status);
+        ensure!(
+            matches!(output.status.code(), Some(0 | 2)),
+            "{}: {errors}",
+            output.status
+        );
         Ok((output.status.success(), errors))
     }
 }
@@ -85,20 +113,43 @@ fn access(path: &Path) -> Result<Access> {
 #[cfg_attr(not(has_root), ignore = "needs root")]
 fn changing_a_keyring_as_root_keeps_its_owner_and_mode() -> Result<()> {
     let shared = SharedDir::create()?;
-    for (number, expected) in
-        [(USER, USER, 0o600), (USER, USER, 0o400), (ROOT, USER, 0o640), (ROOT, ROOT, 0o600)].into_iter().enumerate()
+    for (number, expected) in [
+        (USER, USER, 0o600),
+        (USER, USER, 0o400),
+        (ROOT, USER, 0o640),
+        (ROOT, ROOT, 0o600),
+    ]
+    .into_iter()
+    .enumerate()
     {
         let path = shared.create_keyring(&format!("keyring-{number}"), expected)?;
         let link = shared.path(&format!("link-{number}"));
         symlink(&path, &link)?;
         for (step, file) in [("add", &path), ("promote", &link)] {
             let before = fs::read(&path)?;
-            let added = prismesh::internal::gossip::Keyring::parse(&before)?.key_ids().get(1).map(ToString::to_string);
-            let output =
-                shared.run_as(ROOT, &[&["key", step], added.as_deref().as_slice(), &[&file.display().to_string()]].concat())?;
+            let added = prismesh::internal::gossip::Keyring::parse(&before)?
+                .key_ids()
+                .get(1)
+                .map(ToString::to_string);
+            let output = shared.run_as(
+                ROOT,
+                &[
+                    &["key", step],
+                    added.as_deref().as_slice(),
+                    &[&file.display().to_string()],
+                ]
+                .concat(),
+            )?;
             ensure!(output.status.success(), "{output:?}");
-            ensure!(fs::read(&path)? != before, "{step} did not change the keyring");
-            ensure!(access(&path)? == expected, "{expected:?} became {:?} by {step}", access(&path)?);
+            ensure!(
+                fs::read(&path)? != before,
+                "{step} did not change the keyring"
+            );
+            ensure!(
+                access(&path)? == expected,
+                "{expected:?} became {:?} by {step}",
+                access(&path)?
+            );
         }
         ensure!(link.is_symlink(), "the link was replaced by a file");
     }
@@ -139,8 +190,14 @@ fn a_keyring_that_others_own_or_can_open_is_rejected() -> Result<()> {
     for (number, (user, access, expected)) in cases.into_iter().enumerate() {
         let keyring = shared.create_keyring(&format!("keyring-{number}"), access)?;
         let (accepted, errors) = shared.check_config(user, &keyring, &state)?;
-        ensure!(accepted == expected, "user {user}, keyring {access:?}: {errors}");
-        ensure!(expected || errors.contains(&keyring.display().to_string()), "the error does not name the file: {errors}");
+        ensure!(
+            accepted == expected,
+            "user {user}, keyring {access:?}: {errors}"
+        );
+        ensure!(
+            expected || errors.contains(&keyring.display().to_string()),
+            "the error does not name the file: {errors}"
+        );
     }
     Ok(())
 }
@@ -152,7 +209,10 @@ fn only_links_of_root_and_of_the_agents_user_lead_to_a_keyring() -> Result<()> {
     let state = shared.path("no-state-yet");
     let target = shared.create_keyring("target", (ROOT, USER, 0o440))?;
     for (owner, expected) in [(ROOT, true), (USER, true), (OTHER, false)] {
-        let (link, dir) = (shared.path(&format!("link-{owner}")), shared.path(&format!("dir-{owner}")));
+        let (link, dir) = (
+            shared.path(&format!("link-{owner}")),
+            shared.path(&format!("dir-{owner}")),
+        );
         symlink(&target, &link)?;
         symlink(shared.dir.path(), &dir)?;
         for path in [&link, &dir] {
@@ -160,7 +220,11 @@ fn only_links_of_root_and_of_the_agents_user_lead_to_a_keyring() -> Result<()> {
         }
         for path in [link, dir.join("target")] {
             let (accepted, errors) = shared.check_config(USER, &path, &state)?;
-            ensure!(accepted == expected, "{} of user {owner}: {errors}", path.display());
+            ensure!(
+                accepted == expected,
+                "{} of user {owner}: {errors}",
+                path.display()
+            );
         }
     }
     Ok(())
@@ -171,8 +235,12 @@ fn only_links_of_root_and_of_the_agents_user_lead_to_a_keyring() -> Result<()> {
 fn keyrings_in_secret_volumes_and_systemd_credentials_are_accepted() -> Result<()> {
     let shared = SharedDir::create()?;
     let state = shared.path("no-state-yet");
-    // A Secret volume with fsGroup: a tmpfs of root, writable for all and sticky. `defaultMode` sets the mode of the files.
-    let (mount, version) = (shared.path("secret"), shared.path("secret/..2026_01_01_00_00_00.1"));
+    // A Secret volume with fsGroup: a tmpfs of root, writable for all and sticky. `defaultMode`
+    // sets the mode of the files.
+    let (mount, version) = (
+        shared.path("secret"),
+        shared.path("secret/..2026_01_01_00_00_00.1"),
+    );
     fs::create_dir_all(&version)?;
     for (mode, expected) in [(0o440, true), (0o640, true), (0o400, false), (0o644, false)] {
         let keyring = version.join("keyring");
@@ -184,9 +252,13 @@ fn keyrings_in_secret_volumes_and_systemd_credentials_are_accepted() -> Result<(
         let _ = symlink("..2026_01_01_00_00_00.1", mount.join("..data"));
         let _ = symlink("..data/keyring", mount.join("keyring"));
         let (accepted, errors) = shared.check_config(USER, &mount.join("keyring"), &state)?;
-        ensure!(accepted == expected, "a Secret with mode {mode:o}: {errors}");
+        ensure!(
+            accepted == expected,
+            "a Secret with mode {mode:o}: {errors}"
+        );
     }
-    // LoadCredential=: a file of root with an access list, whose mask shows as the mode of the group, or a file of the user.
+    // LoadCredential=: a file of root with an access list, whose mask shows as the mode of the
+    // group, or a file of the user.
     let credentials = shared.path("credentials");
     fs::create_dir(&credentials)?;
     for access in [(ROOT, USER, 0o440), (USER, USER, 0o400)] {
@@ -221,13 +293,22 @@ fn a_state_directory_that_others_can_write_is_rejected() -> Result<()> {
         fs::create_dir(&state)?;
         set_access(&state, access)?;
         let (accepted, errors) = shared.check_config(user, &keyring, &state)?;
-        ensure!(accepted == expected, "user {user}, state directory {access:?}: {errors}");
-        ensure!(expected || errors.contains(&state.display().to_string()), "the error does not name the directory: {errors}");
+        ensure!(
+            accepted == expected,
+            "user {user}, state directory {access:?}: {errors}"
+        );
+        ensure!(
+            expected || errors.contains(&state.display().to_string()),
+            "the error does not name the directory: {errors}"
+        );
     }
     let link = shared.path("link-to-state");
     symlink(shared.path("state-0"), &link)?;
     lchown(&link, Some(OTHER), Some(OTHER))?;
-    ensure!(!shared.check_config(USER, &keyring, &link)?.0, "a link of another user is accepted");
+    ensure!(
+        !shared.check_config(USER, &keyring, &link)?.0,
+        "a link of another user is accepted"
+    );
     Ok(())
 }
 
@@ -242,16 +323,37 @@ fn root_checks_a_configuration_as_the_owner_of_the_state_directory() -> Result<(
     let cases = [
         ((ROOT, USER, 0o640), 0o700, "keyring-0", None),
         ((USER, USER, 0o600), 0o700, "keyring-1", None),
-        ((ROOT, ROOT, 0o600), 0o700, "keyring-2", Some("cannot be read: permission denied")),
-        ((OTHER, USER, 0o640), 0o700, "keyring-3", Some("belongs to user")),
-        ((ROOT, USER, 0o640), 0o702, "keyring-4", Some("can be written by others")),
+        (
+            (ROOT, ROOT, 0o600),
+            0o700,
+            "keyring-2",
+            Some("cannot be read: permission denied"),
+        ),
+        (
+            (OTHER, USER, 0o640),
+            0o700,
+            "keyring-3",
+            Some("belongs to user"),
+        ),
+        (
+            (ROOT, USER, 0o640),
+            0o702,
+            "keyring-4",
+            Some("can be written by others"),
+        ),
     ];
     for (keyring, mode, name, problem) in cases {
         set_access(&state, (USER, USER, mode))?;
         let keyring = shared.create_keyring(name, keyring)?;
         let (accepted, errors) = shared.check_config(ROOT, &keyring, &state)?;
-        ensure!(accepted == problem.is_none() && errors.contains(&note), "{name}: {errors}");
-        ensure!(problem.is_none_or(|problem| errors.contains(problem)), "{name}: {errors}");
+        ensure!(
+            accepted == problem.is_none() && errors.contains(&note),
+            "{name}: {errors}"
+        );
+        ensure!(
+            problem.is_none_or(|problem| errors.contains(problem)),
+            "{name}: {errors}"
+        );
     }
     Ok(())
 }
@@ -270,8 +372,17 @@ async fn a_link_of_another_user_in_the_state_directory_is_not_followed() -> Resu
         lchown(state.join(file), Some(OTHER), Some(OTHER))?;
     }
     let keyring = shared.create_keyring("keyring", (ROOT, ROOT, 0o600))?;
-    let agent = env.agent().set_flag("--state-dir", &state).gossip(keyring).start().await?;
-    agent.wait_for_metric("prismesh_state_write_failing", TIMEOUT, |failing| failing == 1.0).await?;
+    let agent = env
+        .agent()
+        .set_flag("--state-dir", &state)
+        .gossip(keyring)
+        .start()
+        .await?;
+    agent
+        .wait_for_metric("prismesh_state_write_failing", TIMEOUT, |failing| {
+            failing == 1.0
+        })
+        .await?;
     let generation = state.join("generation").display().to_string();
     agent.wait_for_note(&generation).await?;
     ensure!(fs::read(&target)? == b"precious\n");
@@ -290,16 +401,36 @@ async fn a_read_only_state_directory_is_reported_until_it_is_writable() -> Resul
     let ca = shared.path("ca.crt");
     fs::copy(env.ca.cert_file(), &ca)?;
     fs::set_permissions(&ca, fs::Permissions::from_mode(0o644))?;
-    let agent = env.agent().endpoint(11).set_flag("--ca", ca).set_flag("--state-dir", &state).gossip(keyring);
+    let agent = env
+        .agent()
+        .endpoint(11)
+        .set_flag("--ca", ca)
+        .set_flag("--state-dir", &state)
+        .gossip(keyring);
     let as_user = format!(r#"exec setpriv --reuid {USER} --regid {USER} --clear-groups "$0" "$@""#);
-    let agent = agent.program(shared.program()).after_shell(&as_user).start().await?;
-    agent.wait_for_metric("prismesh_state_write_failing", TIMEOUT, |failing| failing == 1.0).await?;
+    let agent = agent
+        .program(shared.program())
+        .after_shell(&as_user)
+        .start()
+        .await?;
+    agent
+        .wait_for_metric("prismesh_state_write_failing", TIMEOUT, |failing| {
+            failing == 1.0
+        })
+        .await?;
     ensure!(agent.metric("prismesh_state_write_failures_total").await? >= 1.0);
     let notes = agent.notes().await;
-    ensure!(notes.contains(&state.display().to_string()) && notes.contains("Permission denied"), "{notes}");
+    ensure!(
+        notes.contains(&state.display().to_string()) && notes.contains("Permission denied"),
+        "{notes}"
+    );
     env.check_serves(&agent).await?;
     chown(&state, Some(USER), Some(USER))?;
-    agent.wait_for_metric("prismesh_state_write_failing", 2 * TIMEOUT, |failing| failing == 0.0).await?;
+    agent
+        .wait_for_metric("prismesh_state_write_failing", 2 * TIMEOUT, |failing| {
+            failing == 0.0
+        })
+        .await?;
     let notes = agent.notes().await;
     ensure!(!notes.contains(&state.display().to_string()), "{notes}");
     agent.check_no_panic().await
@@ -314,6 +445,9 @@ fn keygen_creates_a_private_file_in_a_directory_that_all_can_enter() -> Result<(
     let output = shared.run_as(ROOT, &["keygen", &path.display().to_string()])?;
     ensure!(output.status.success(), "{output:?}");
     let directory = access(&shared.path("etc/prismesh"))?;
-    ensure!(access(&path)? == (ROOT, ROOT, 0o600) && directory.2 == 0o755, "{directory:?}");
+    ensure!(
+        access(&path)? == (ROOT, ROOT, 0o600) && directory.2 == 0o755,
+        "{directory:?}"
+    );
     Ok(())
 }

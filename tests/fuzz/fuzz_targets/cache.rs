@@ -10,10 +10,14 @@ use prismesh::internal::gossip::crypto::{Keyring, open_file, seal_file};
 /// A fixed key, so that a finding can be reproduced.
 const KEY: &[u8] = b"prismesh-full-1:MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n";
 
-static KEYRING: LazyLock<Keyring> = LazyLock::new(|| Keyring::parse(KEY).expect("a keyring of one key"));
+static KEYRING: LazyLock<Keyring> =
+    LazyLock::new(|| Keyring::parse(KEY).expect("a keyring of one key"));
 
 fuzz_target!(|bytes: &[u8]| {
-    assert!(open_file::<SavedState>(bytes, &KEYRING, "fuzz").is_err(), "arbitrary bytes are not sealed");
+    assert!(
+        open_file::<SavedState>(bytes, &KEYRING, "fuzz").is_err(),
+        "arbitrary bytes are not sealed"
+    );
 
     let _ = prismesh::internal::gossip::fuzz::cache(bytes);
 
@@ -25,6 +29,9 @@ fuzz_target!(|bytes: &[u8]| {
         assert!(open_file::<SavedState>(&file, &KEYRING, "fuzz").is_ok());
         let place = usize::from(place) % file.len();
         file[place] ^= change;
-        assert!(open_file::<SavedState>(&file, &KEYRING, "fuzz").is_err(), "a change of byte {place} must be detected");
+        assert!(
+            open_file::<SavedState>(&file, &KEYRING, "fuzz").is_err(),
+            "a change of byte {place} must be detected"
+        );
     }
 });

@@ -12,7 +12,8 @@ use prismesh::internal::world::{BoxFuture, Store};
 
 const FILE: &str = "config.yaml";
 
-/// A disk with the configuration file. Every other file exists and is a keyring, except for certificates.
+/// A disk with the configuration file. Every other file exists and is a keyring, except for
+/// certificates.
 struct Disk<'a>(&'a [u8]);
 
 impl Store for Disk<'_> {
@@ -23,7 +24,11 @@ impl Store for Disk<'_> {
                 Some(path) if path.ends_with(".crt") => return Err(io::ErrorKind::NotFound.into()),
                 _ => b"MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n",
             };
-            if content.len() > max { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(content.to_vec()) }
+            if content.len() > max {
+                Err(io::ErrorKind::FileTooLarge.into())
+            } else {
+                Ok(content.to_vec())
+            }
         })
     }
 
@@ -33,7 +38,11 @@ impl Store for Disk<'_> {
 }
 
 fn load(file: &[u8]) -> Result<Loaded, ConfigError> {
-    let sources = Sources { file: Some(PathBuf::from(FILE)), hostname: Some("node".to_owned()), ..Sources::default() };
+    let sources = Sources {
+        file: Some(PathBuf::from(FILE)),
+        hostname: Some("node".to_owned()),
+        ..Sources::default()
+    };
     let disk = Disk(file);
     // The disk answers at once, so that no runtime is needed.
     match pin!(Config::load(&sources, &disk)).poll(&mut Context::from_waker(Waker::noop())) {
@@ -44,18 +53,32 @@ fn load(file: &[u8]) -> Result<Loaded, ConfigError> {
 
 /// The values of all settings, without their origins.
 fn texts(loaded: &Loaded) -> Vec<(Setting, Vec<&str>)> {
-    let text = |setting: Setting| loaded.effective.values(setting).iter().map(|value| value.text.as_str()).collect();
-    Setting::ALL.into_iter().map(|setting| (setting, text(setting))).collect()
+    let text = |setting: Setting| {
+        loaded
+            .effective
+            .values(setting)
+            .iter()
+            .map(|value| value.text.as_str())
+            .collect()
+    };
+    Setting::ALL
+        .into_iter()
+        .map(|setting| (setting, text(setting)))
+        .collect()
 }
 
 fuzz_target!(|bytes: &[u8]| {
     match load(bytes) {
         Ok(loaded) => {
             let printed = loaded.effective.to_yaml();
-            let again = load(printed.as_bytes()).unwrap_or_else(|error| panic!("{error}\n{printed}"));
+            let again =
+                load(printed.as_bytes()).unwrap_or_else(|error| panic!("{error}\n{printed}"));
             // Only the texts are equal: a default value counts as configured once it is in a file.
             assert_eq!(texts(&again), texts(&loaded), "{printed}");
         }
-        Err(error) => assert!(!error.to_string().contains('\n'), "an error is one line: {error}"),
+        Err(error) => assert!(
+            !error.to_string().contains('\n'),
+            "an error is one line: {error}"
+        ),
     }
 });

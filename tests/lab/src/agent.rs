@@ -48,20 +48,34 @@ impl AgentBuilder {
             dir: lab.dir().to_owned(),
             subnet: lab.subnet.clone(),
         };
-        let builder = builder.flag("--cluster", CLUSTER).flag("--gossip-listen", "off").flag("--log-format", "human");
-        builder.flag("--ca", lab.ca.cert_file()).node("agent", DEFAULT_HOST)
+        let builder = builder
+            .flag("--cluster", CLUSTER)
+            .flag("--gossip-listen", "off")
+            .flag("--log-format", "human");
+        builder
+            .flag("--ca", lab.ca.cert_file())
+            .node("agent", DEFAULT_HOST)
     }
 
-    /// Makes it the agent of another node, with this name, the addresses of this host, and the state directory `NAME-state`.
+    /// Makes it the agent of another node, with this name, the addresses of this host, and the
+    /// state directory `NAME-state`.
     pub fn node(mut self, name: &str, host: u8) -> Self {
-        (self.proxy, self.admin) = (self.subnet.addr(host, PROXY_PORT), self.subnet.addr(host, ADMIN_PORT));
+        (self.proxy, self.admin) = (
+            self.subnet.addr(host, PROXY_PORT),
+            self.subnet.addr(host, ADMIN_PORT),
+        );
         let state = self.dir.join(format!("{name}-state"));
-        self.name(name).set_flag("--node", name).set_flag("--state-dir", state)
+        self.name(name)
+            .set_flag("--node", name)
+            .set_flag("--state-dir", state)
     }
 
     /// Changes only the name of its log file. Agents with the same name append to the same file.
     pub fn name(self, name: impl Into<String>) -> Self {
-        AgentBuilder { name: name.into(), ..self }
+        AgentBuilder {
+            name: name.into(),
+            ..self
+        }
     }
 
     /// Runs another executable.
@@ -69,9 +83,13 @@ impl AgentBuilder {
         AgentBuilder { program, ..self }
     }
 
-    /// Shell commands that run before the agent, in the same process. `"$0" "$@"` is the agent's command line.
+    /// Shell commands that run before the agent, in the same process. `"$0" "$@"` is the agent's
+    /// command line.
     pub fn after_shell(self, script: &str) -> Self {
-        AgentBuilder { shell_setup: Some(script.to_owned()), ..self }
+        AgentBuilder {
+            shell_setup: Some(script.to_owned()),
+            ..self
+        }
     }
 
     /// Adds a flag, also if it is there already.
@@ -96,7 +114,9 @@ impl AgentBuilder {
     }
 
     pub fn endpoints(self, hosts: &[u8]) -> Self {
-        hosts.iter().fold(self, |builder, host| builder.endpoint(*host))
+        hosts
+            .iter()
+            .fold(self, |builder, host| builder.endpoint(*host))
     }
 
     /// Makes it a control-plane node, with the apiserver on a host.
@@ -120,14 +140,21 @@ impl AgentBuilder {
     /// Turns gossip on, with this keyring, at the agent's present host.
     pub fn gossip(self, keyring: impl Into<OsString>) -> Self {
         let listen = SocketAddr::new(self.admin.ip(), GOSSIP_PORT);
-        self.set_flag("--gossip-listen", listen.to_string()).set_flag("--keyring", keyring)
+        self.set_flag("--gossip-listen", listen.to_string())
+            .set_flag("--keyring", keyring)
     }
 
     /// All flags with their values. Other subcommands than `run` take them too.
     pub fn settings(&self) -> Vec<OsString> {
-        let addrs = [("--listen", self.proxy), ("--admin", self.admin)].map(|(name, addr)| (name, addr.to_string().into()));
-        let unset = addrs.into_iter().filter(|(name, _)| self.flags.iter().all(|(flag, _)| flag != name));
-        unset.chain(self.flags.clone()).flat_map(|(name, value)| [name.into(), value]).collect()
+        let addrs = [("--listen", self.proxy), ("--admin", self.admin)]
+            .map(|(name, addr)| (name, addr.to_string().into()));
+        let unset = addrs
+            .into_iter()
+            .filter(|(name, _)| self.flags.iter().all(|(flag, _)| flag != name));
+        unset
+            .chain(self.flags.clone())
+            .flat_map(|(name, value)| [name.into(), value])
+            .collect()
     }
 
     /// Starts the agent without waiting for it.
@@ -135,25 +162,53 @@ impl AgentBuilder {
         self.spawn_with_sockets(&[])
     }
 
-    /// As [`AgentBuilder::spawn`]. The agent inherits up to two listening sockets with their names, as from systemd.
+    /// As [`AgentBuilder::spawn`]. The agent inherits up to two listening sockets with their names,
+    /// as from systemd.
     pub fn spawn_with_sockets(&self, sockets: &[(&str, &TcpListener)]) -> Result<Agent> {
-        let names = sockets.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(":");
-        let variables = format!("export LISTEN_PID=$$ LISTEN_FDS={} LISTEN_FDNAMES={names}", sockets.len());
-        // Safe Rust can pass only the three standard descriptors, so the shell moves the sockets to 3 and 4.
+        let names = sockets
+            .iter()
+            .map(|(name, _)| *name)
+            .collect::<Vec<_>>()
+            .join(":");
+        let variables = format!(
+            "export LISTEN_PID=$$ LISTEN_FDS={} LISTEN_FDNAMES={names}",
+            sockets.len()
+        );
+        // Safe Rust can pass only the three standard descriptors, so the shell moves the sockets to
+        // 3 and 4.
         let script = match sockets {
             [] => self.shell_setup.clone(),
             [_] => Some(format!("exec 3<&0 </dev/null; {variables}")),
             _ => Some(format!("exec 3<&0 4>&1 </dev/null >/dev/null; {variables}")),
         };
-        let mut command = process::command(if script.is_some() { "sh".as_ref() } else { self.program.as_os_str() });
+        let mut command = process::command(if script.is_some() {
+            "sh".as_ref()
+        } else {
+            self.program.as_os_str()
+        });
         if let Some(script) = script {
-            command.arg("-c").arg(format!("{script}; exec \"$0\" \"$@\"")).arg(&self.program);
+            command
+                .arg("-c")
+                .arg(format!("{script}; exec \"$0\" \"$@\""))
+                .arg(&self.program);
         }
         command.arg("run").args(self.settings());
-        let mut sockets = sockets.iter().map(|(_, socket)| socket.try_clone().map(OwnedFd::from));
-        let process =
-            Process::start_with(&self.name, &self.dir, command, sockets.next().transpose()?, sockets.next().transpose()?)?;
-        Ok(Agent { process, proxy: self.proxy, admin: self.admin, program: self.program.clone() })
+        let mut sockets = sockets
+            .iter()
+            .map(|(_, socket)| socket.try_clone().map(OwnedFd::from));
+        let process = Process::start_with(
+            &self.name,
+            &self.dir,
+            command,
+            sockets.next().transpose()?,
+            sockets.next().transpose()?,
+        )?;
+        Ok(Agent {
+            process,
+            proxy: self.proxy,
+            admin: self.admin,
+            program: self.program.clone(),
+        })
     }
 
     /// Starts the agent, and waits until it answers `/status`.
@@ -167,7 +222,13 @@ impl AgentBuilder {
     pub async fn start_ready(&self, hosts: &[u8]) -> Result<Agent> {
         let agent = self.start().await?;
         for host in hosts {
-            agent.wait_for_state(self.subnet.addr(*host, APISERVER_PORT), "ready", START_TIMEOUT).await?;
+            agent
+                .wait_for_state(
+                    self.subnet.addr(*host, APISERVER_PORT),
+                    "ready",
+                    START_TIMEOUT,
+                )
+                .await?;
         }
         Ok(agent)
     }
@@ -176,7 +237,12 @@ impl AgentBuilder {
     pub async fn check_exits_with(&self, code: i32) -> Result<String> {
         let mut agent = self.spawn()?;
         let status = agent.process.wait_for_exit(START_TIMEOUT).await?;
-        ensure!(status.code() == Some(code), "{status} with {:?}:\n{}", self.flags, agent.log());
+        ensure!(
+            status.code() == Some(code),
+            "{status} with {:?}:\n{}",
+            self.flags,
+            agent.log()
+        );
         Ok(agent.log())
     }
 }
@@ -191,23 +257,39 @@ pub struct Agent {
 
 impl Agent {
     /// As [`wait_until`], with the end of the agent's log in the error.
-    pub async fn wait_until(&self, what: &str, timeout: Duration, condition: impl AsyncFnMut() -> bool) -> Result<Duration> {
-        wait_until(what, timeout, condition).await.with_context(|| self.process.output())
+    pub async fn wait_until(
+        &self,
+        what: &str,
+        timeout: Duration,
+        condition: impl AsyncFnMut() -> bool,
+    ) -> Result<Duration> {
+        wait_until(what, timeout, condition)
+            .await
+            .with_context(|| self.process.output())
     }
 
     /// Waits until the agent answers `/status`; an error if it exits.
     pub async fn wait_for_status(&mut self) -> Result<()> {
-        self.process.wait_until(START_TIMEOUT, async || admin_page(self.admin, "/status").await.map(drop)).await
+        self.process
+            .wait_until(START_TIMEOUT, async || {
+                admin_page(self.admin, "/status").await.map(drop)
+            })
+            .await
     }
 
     /// The whole `/status`.
     pub async fn status(&self) -> Result<Value> {
-        Ok(serde_json::from_str(&admin_page(self.admin, "/status").await?)?)
+        Ok(serde_json::from_str(
+            &admin_page(self.admin, "/status").await?,
+        )?)
     }
 
     /// The notes in `/status`, as JSON text; empty if the agent does not answer.
     pub async fn notes(&self) -> String {
-        self.status().await.map(|status| status["notes"].to_string()).unwrap_or_default()
+        self.status()
+            .await
+            .map(|status| status["notes"].to_string())
+            .unwrap_or_default()
     }
 
     /// Checks that a note contains this text now.
@@ -218,50 +300,91 @@ impl Agent {
     }
 
     pub async fn wait_for_note(&self, text: &str) -> Result<Duration> {
-        self.wait_until(&format!("a note with {text:?}"), TIMEOUT, async || self.notes().await.contains(text)).await
+        self.wait_until(&format!("a note with {text:?}"), TIMEOUT, async || {
+            self.notes().await.contains(text)
+        })
+        .await
     }
 
     /// An endpoint in `/status`.
     pub async fn upstream(&self, endpoint: SocketAddr) -> Result<Option<Value>> {
         let (status, endpoint) = (self.status().await?, endpoint.to_string());
-        let upstreams = status["upstreams"].as_array().context("a list of upstreams")?;
-        Ok(upstreams.iter().find(|upstream| upstream["endpoint"] == endpoint.as_str()).cloned())
+        let upstreams = status["upstreams"]
+            .as_array()
+            .context("a list of upstreams")?;
+        Ok(upstreams
+            .iter()
+            .find(|upstream| upstream["endpoint"] == endpoint.as_str())
+            .cloned())
     }
 
     /// The health state of an endpoint; empty if the agent does not know the endpoint.
     pub async fn state(&self, endpoint: SocketAddr) -> String {
         let upstream = self.upstream(endpoint).await.ok().flatten();
-        upstream.and_then(|upstream| upstream["state"].as_str().map(str::to_owned)).unwrap_or_default()
+        upstream
+            .and_then(|upstream| upstream["state"].as_str().map(str::to_owned))
+            .unwrap_or_default()
     }
 
-    pub async fn wait_for_state(&self, endpoint: SocketAddr, state: &str, timeout: Duration) -> Result<Duration> {
-        self.wait_until(&format!("{endpoint} becomes {state}"), timeout, async || self.state(endpoint).await == state).await
+    pub async fn wait_for_state(
+        &self,
+        endpoint: SocketAddr,
+        state: &str,
+        timeout: Duration,
+    ) -> Result<Duration> {
+        self.wait_until(
+            &format!("{endpoint} becomes {state}"),
+            timeout,
+            async || self.state(endpoint).await == state,
+        )
+        .await
     }
 
     /// Waits until the agent knows an endpoint, in any state.
-    pub async fn wait_for_endpoint(&self, endpoint: SocketAddr, timeout: Duration) -> Result<Duration> {
-        self.wait_until(&format!("{endpoint} is known"), timeout, async || !self.state(endpoint).await.is_empty()).await
+    pub async fn wait_for_endpoint(
+        &self,
+        endpoint: SocketAddr,
+        timeout: Duration,
+    ) -> Result<Duration> {
+        self.wait_until(&format!("{endpoint} is known"), timeout, async || {
+            !self.state(endpoint).await.is_empty()
+        })
+        .await
     }
 
     /// The sum of all metrics whose line starts with `prefix`; an error if there is none.
     pub async fn metric(&self, prefix: &str) -> Result<f64> {
-        metric(self.admin, prefix, "").await?.with_context(|| format!("no metric {prefix}"))
+        metric(self.admin, prefix, "")
+            .await?
+            .with_context(|| format!("no metric {prefix}"))
     }
 
-    /// The sum of all metrics whose line starts with `prefix` and contains `label`; 0 if there is none.
+    /// The sum of all metrics whose line starts with `prefix` and contains `label`; 0 if there is
+    /// none.
     pub async fn metric_with(&self, prefix: &str, label: &str) -> Result<f64> {
         Ok(metric(self.admin, prefix, label).await?.unwrap_or_default())
     }
 
     /// Waits until [`Agent::metric`] fulfils a condition.
-    pub async fn wait_for_metric(&self, prefix: &str, timeout: Duration, condition: impl Fn(f64) -> bool) -> Result<Duration> {
+    pub async fn wait_for_metric(
+        &self,
+        prefix: &str,
+        timeout: Duration,
+        condition: impl Fn(f64) -> bool,
+    ) -> Result<Duration> {
         let what = format!("{prefix} has the expected value");
-        self.wait_until(&what, timeout, async || self.metric(prefix).await.is_ok_and(&condition)).await
+        self.wait_until(&what, timeout, async || {
+            self.metric(prefix).await.is_ok_and(&condition)
+        })
+        .await
     }
 
     /// Waits until the agent has no clients.
     pub async fn wait_until_idle(&self, timeout: Duration) -> Result<Duration> {
-        self.wait_for_metric("prismesh_client_connections ", timeout, |clients| clients == 0.0).await
+        self.wait_for_metric("prismesh_client_connections ", timeout, |clients| {
+            clients == 0.0
+        })
+        .await
     }
 
     /// Everything that the agent has logged.
@@ -271,26 +394,43 @@ impl Agent {
 
     /// The lines of the log that contain all these words.
     pub fn log_lines(&self, words: &[&str]) -> Vec<String> {
-        self.log().lines().filter(|line| words.iter().all(|word| line.contains(word))).map(str::to_owned).collect()
+        self.log()
+            .lines()
+            .filter(|line| words.iter().all(|word| line.contains(word)))
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Checks that exactly `count` lines of the log contain all these words.
     pub fn check_logged(&self, count: usize, words: &[&str]) -> Result<()> {
-        ensure!(self.log_lines(words).len() == count, "not {count} lines with {words:?}:\n{}", self.log());
+        ensure!(
+            self.log_lines(words).len() == count,
+            "not {count} lines with {words:?}:\n{}",
+            self.log()
+        );
         Ok(())
     }
 
     /// Waits until a line of the log contains all these words, and returns the last such line.
     pub async fn wait_for_log(&self, words: &[&str], timeout: Duration) -> Result<String> {
-        self.wait_until(&format!("a line with {words:?}"), timeout, async || !self.log_lines(words).is_empty()).await?;
-        self.log_lines(words).pop().context("the line was found before")
+        self.wait_until(&format!("a line with {words:?}"), timeout, async || {
+            !self.log_lines(words).is_empty()
+        })
+        .await?;
+        self.log_lines(words)
+            .pop()
+            .context("the line was found before")
     }
 
     /// Sends SIGHUP, and waits until the agent logs another line with `expected`.
     pub async fn reload(&mut self, expected: &str) -> Result<()> {
         let before = self.log_lines(&[expected]).len();
         self.process.signal(Signal::HUP)?;
-        self.wait_until(expected, TIMEOUT, async || self.log_lines(&[expected]).len() > before).await.map(drop)
+        self.wait_until(expected, TIMEOUT, async || {
+            self.log_lines(&[expected]).len() > before
+        })
+        .await
+        .map(drop)
     }
 
     /// Sends SIGTERM, and waits for the exit.
@@ -301,8 +441,13 @@ impl Agent {
 
     /// Checks that no apiserver was ever in a state other than ready, and that nothing panicked.
     pub async fn check_all_stayed_ready(&self) -> Result<()> {
-        // On a busy machine one probe can be late, which rightly makes an apiserver suspect or draining.
-        let states: &[&str] = if is_strict() { &["suspect", "down", "draining"] } else { &["down"] };
+        // On a busy machine one probe can be late, which rightly makes an apiserver suspect or
+        // draining.
+        let states: &[&str] = if is_strict() {
+            &["suspect", "down", "draining"]
+        } else {
+            &["down"]
+        };
         for state in states {
             self.check_logged(0, &["state changed", &format!("to=\"{state}\"")])?;
         }
@@ -310,12 +455,20 @@ impl Agent {
     }
 
     pub async fn check_no_panic(&self) -> Result<()> {
-        ensure!(self.metric("prismesh_panics_total").await? == 0.0, "the agent panicked:\n{}", self.process.output());
+        ensure!(
+            self.metric("prismesh_panics_total").await? == 0.0,
+            "the agent panicked:\n{}",
+            self.process.output()
+        );
         self.check_logged(0, &["panicked"])
     }
 
     /// The output of a subcommand that asks this agent; an error if the subcommand fails.
     pub fn run_subcommand(&self, subcommand: &str) -> Result<String> {
-        process::output(process::command(&self.program).args([subcommand, "--admin", &self.admin.to_string()]))
+        process::output(process::command(&self.program).args([
+            subcommand,
+            "--admin",
+            &self.admin.to_string(),
+        ]))
     }
 }

@@ -1,9 +1,11 @@
-//! A stand-in for kube-apiserver with everything that prismesh and its clients can observe: TLS, `/readyz`, watches and
-//! small responses. On SIGTERM it behaves like kube-apiserver with a shutdown delay: `/readyz` answers 500 while everything
-//! else is still served, then the process exits.
+//! A stand-in for kube-apiserver with everything that prismesh and its clients can observe: TLS,
+//! `/readyz`, watches and small responses. On SIGTERM it behaves like kube-apiserver with a
+//! shutdown delay: `/readyz` answers 500 while everything else is still served, then the process
+//! exits.
 //!
-//! It is cheap on purpose (one thread, P-256 keys, no storage), because three of them and a hundred TLS handshakes per
-//! second share two cores with the tests. It can also misbehave: see [`ConnectionMode`] and [`Fault`](crate::fault::Fault).
+//! It is cheap on purpose (one thread, P-256 keys, no storage), because three of them and a hundred
+//! TLS handshakes per second share two cores with the tests. It can also misbehave: see
+//! [`ConnectionMode`] and [`Fault`](crate::fault::Fault).
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -69,7 +71,8 @@ pub struct Options {
     pub readyz_delay_ms: u64,
     /// Time from SIGTERM to the exit.
     pub shutdown_delay_ms: u64,
-    /// Close the port on SIGTERM and serve open connections until the exit, like kube-apiserver without a shutdown delay.
+    /// Close the port on SIGTERM and serve open connections until the exit, like kube-apiserver
+    /// without a shutdown delay.
     pub closes_port_first: bool,
     pub connection_mode: ConnectionMode,
     /// Print a line with the server name of every ClientHello.
@@ -96,7 +99,8 @@ impl Options {
     }
 }
 
-/// The TLS configuration of new connections. It is read again when the certificate file changes, as in kube-apiserver.
+/// The TLS configuration of new connections. It is read again when the certificate file changes, as
+/// in kube-apiserver.
 struct ReloadingTls {
     modified: SystemTime,
     config: Arc<rustls::ServerConfig>,
@@ -107,12 +111,17 @@ impl ReloadingTls {
         let modified = std::fs::metadata(&files.cert)?.modified()?;
         let mut config = files.server_config()?;
         config.alpn_protocols = vec![ALPN_HTTP2.to_vec(), b"http/1.1".to_vec()];
-        // Like kube-apiserver, whose clients do not resume sessions across the servers behind a load balancer.
+        // Like kube-apiserver, whose clients do not resume sessions across the servers behind a
+        // load balancer.
         config.send_tls13_tickets = 0;
-        Ok(ReloadingTls { modified, config: Arc::new(config) })
+        Ok(ReloadingTls {
+            modified,
+            config: Arc::new(config),
+        })
     }
 
-    /// A certificate and key that do not match, because only one of them was written so far, are ignored until the next call.
+    /// A certificate and key that do not match, because only one of them was written so far, are
+    /// ignored until the next call.
     fn current(&mut self, files: &CertificateFiles) -> Arc<rustls::ServerConfig> {
         let modified = std::fs::metadata(&files.cert).and_then(|file| file.modified());
         if modified.is_ok_and(|modified| modified != self.modified)
@@ -130,15 +139,22 @@ struct Apiserver {
     behaviour: watch::Receiver<Behaviour>,
 }
 
-/// Serves until SIGTERM and the shutdown delay, or until standard input closes. Each line of standard input changes the
-/// server's [`Behaviour`].
+/// Serves until SIGTERM and the shutdown delay, or until standard input closes. Each line of
+/// standard input changes the server's [`Behaviour`].
 pub(crate) async fn serve(options: Options) -> Result<()> {
-    let mut behaviour = behaviour::from_stdin(Behaviour { readyz_delay_ms: options.readyz_delay_ms, ..Behaviour::default() });
+    let mut behaviour = behaviour::from_stdin(Behaviour {
+        readyz_delay_ms: options.readyz_delay_ms,
+        ..Behaviour::default()
+    });
     let mut tls = ReloadingTls::load(&options.certificate)?;
     let mut terminated = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let mut listener = Some(listen(options.listen, BACKLOG)?);
     print_line(&serde_json::json!({ "ready": options.name, "listen": options.listen }));
-    let server = Arc::new(Apiserver { options, draining: AtomicBool::new(false), behaviour: behaviour.clone() });
+    let server = Arc::new(Apiserver {
+        options,
+        draining: AtomicBool::new(false),
+        behaviour: behaviour.clone(),
+    });
     loop {
         tokio::select! {
             accepted = accept(listener.as_ref()) => match accepted {
@@ -167,7 +183,11 @@ pub(crate) async fn serve(options: Options) -> Result<()> {
 
 /// Listens with a queue of this length for connections that are not accepted yet.
 pub fn listen(addr: SocketAddr, backlog: u32) -> std::io::Result<TcpListener> {
-    let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if addr.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     socket.set_reuseaddr(true)?;
     socket.bind(addr)?;
     socket.listen(backlog)
@@ -187,7 +207,11 @@ impl Apiserver {
         std::process::exit(0);
     }
 
-    async fn serve_connection(self: Arc<Self>, mut stream: TcpStream, tls: Arc<rustls::ServerConfig>) {
+    async fn serve_connection(
+        self: Arc<Self>,
+        mut stream: TcpStream,
+        tls: Arc<rustls::ServerConfig>,
+    ) {
         let _ = stream.set_nodelay(true);
         match self.options.connection_mode {
             ConnectionMode::Tls => self.serve_tls(stream, tls).await,
@@ -206,7 +230,9 @@ impl Apiserver {
     }
 
     async fn serve_tls(self: Arc<Self>, stream: TcpStream, tls: Arc<rustls::ServerConfig>) {
-        let Ok(handshake) = LazyConfigAcceptor::new(Acceptor::default(), stream).await else { return };
+        let Ok(handshake) = LazyConfigAcceptor::new(Acceptor::default(), stream).await else {
+            return;
+        };
         if self.options.log_client_hellos {
             print_line(&serde_json::json!({ "hello": handshake.client_hello().server_name() }));
         }
@@ -227,16 +253,26 @@ impl Apiserver {
         });
         let stream = TokioIo::new(stream);
         let _ = if http2 {
-            http2::Builder::new(TokioExecutor::new()).serve_connection(stream, service).await
+            http2::Builder::new(TokioExecutor::new())
+                .serve_connection(stream, service)
+                .await
         } else {
-            http1::Builder::new().serve_connection(stream, service).with_upgrades().await
+            http1::Builder::new()
+                .serve_connection(stream, service)
+                .with_upgrades()
+                .await
         };
     }
 
     async fn respond(&self, request: Request<Incoming>) -> Response<ResponseBody> {
         if self.options.log_requests {
-            let authorization = request.headers().get("authorization").and_then(|value| value.to_str().ok());
-            print_line(&serde_json::json!({ "request": request.uri().path(), "authorization": authorization }));
+            let authorization = request
+                .headers()
+                .get("authorization")
+                .and_then(|value| value.to_str().ok());
+            print_line(
+                &serde_json::json!({ "request": request.uri().path(), "authorization": authorization }),
+            );
         }
         let behaviour = self.behaviour.borrow().clone();
         // Even a sleep of no time lasts until the next millisecond.
@@ -246,9 +282,20 @@ impl Apiserver {
         match request.uri().path() {
             "/readyz" => {
                 sleep(Duration::from_millis(behaviour.readyz_delay_ms)).await;
-                let code = if self.draining.load(Ordering::Relaxed) { 500 } else { self.options.readyz_status };
-                let text = if code == 200 { "ok" } else { "[-]shutdown failed: reason withheld" };
-                full(StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), Bytes::from(text))
+                let code = if self.draining.load(Ordering::Relaxed) {
+                    500
+                } else {
+                    self.options.readyz_status
+                };
+                let text = if code == 200 {
+                    "ok"
+                } else {
+                    "[-]shutdown failed: reason withheld"
+                };
+                full(
+                    StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+                    Bytes::from(text),
+                )
             }
             "/slow" => {
                 sleep(Duration::from_millis(query_number(&request, "ms="))).await;
@@ -261,9 +308,13 @@ impl Apiserver {
                 full(StatusCode::OK, Bytes::from(bytes.to_string()))
             }
             "/exec" => {
-                drop(tokio::spawn(behaviour::echo(hyper::upgrade::on(request), self.behaviour.clone())));
+                drop(tokio::spawn(behaviour::echo(
+                    hyper::upgrade::on(request),
+                    self.behaviour.clone(),
+                )));
                 let mut response = full(StatusCode::SWITCHING_PROTOCOLS, Bytes::new());
-                let headers = behaviour::UPGRADE_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value)));
+                let headers = behaviour::UPGRADE_HEADERS
+                    .map(|(name, value)| (name, HeaderValue::from_static(value)));
                 response.headers_mut().extend(headers);
                 response
             }
@@ -276,7 +327,8 @@ impl Apiserver {
             }
             "/bulk" => bulk(query_number(&request, "bytes=")),
             path => {
-                let text = serde_json::json!({ "server": self.options.name, "path": path }).to_string();
+                let text =
+                    serde_json::json!({ "server": self.options.name, "path": path }).to_string();
                 full(StatusCode::OK, Bytes::from(text))
             }
         }
@@ -285,7 +337,11 @@ impl Apiserver {
 
 /// The number that follows `prefix` at the start of the query, or 0.
 fn query_number(request: &Request<Incoming>, prefix: &str) -> u64 {
-    request.uri().query().and_then(|query| query.strip_prefix(prefix)?.parse().ok()).unwrap_or(0)
+    request
+        .uri()
+        .query()
+        .and_then(|query| query.strip_prefix(prefix)?.parse().ok())
+        .unwrap_or(0)
 }
 
 type ResponseBody = UnsyncBoxBody<Bytes, Infallible>;
@@ -296,17 +352,24 @@ fn full(status: StatusCode, text: Bytes) -> Response<ResponseBody> {
     response
 }
 
-/// The byte at this offset of a `/bulk` response. A client can tell lost, repeated and changed bytes by it.
+/// The byte at this offset of a `/bulk` response. A client can tell lost, repeated and changed
+/// bytes by it.
 pub fn bulk_byte(offset: u64) -> u8 {
     u8::try_from((offset ^ (offset >> 8) ^ (offset >> 16)) & 0xff).unwrap_or_default()
 }
 
-/// The rows of 256 bytes that `/bulk` responses consist of: computing each byte is too slow in a debug build.
-static BULK_ROWS: LazyLock<Vec<[u8; 256]>> =
-    LazyLock::new(|| (0..=u8::MAX).map(|row| std::array::from_fn(|offset| bulk_byte(offset as u64) ^ row)).collect());
+/// The rows of 256 bytes that `/bulk` responses consist of: computing each byte is too slow in a
+/// debug build.
+static BULK_ROWS: LazyLock<Vec<[u8; 256]>> = LazyLock::new(|| {
+    (0..=u8::MAX)
+        .map(|row| std::array::from_fn(|offset| bulk_byte(offset as u64) ^ row))
+        .collect()
+});
 
 fn bulk_bytes(first_row: u64, bytes: usize) -> Bytes {
-    let rows = (first_row..).map(|row| &BULK_ROWS[usize::from(bulk_byte(row << 8))]).take(bytes.div_ceil(256));
+    let rows = (first_row..)
+        .map(|row| &BULK_ROWS[usize::from(bulk_byte(row << 8))])
+        .take(bytes.div_ceil(256));
     let mut data = rows.fold(Vec::with_capacity(BULK_FRAME_BYTES), |mut data, row| {
         data.extend_from_slice(row);
         data
@@ -317,22 +380,38 @@ fn bulk_bytes(first_row: u64, bytes: usize) -> Bytes {
 
 /// A response of so many bytes that is produced while it is sent.
 fn bulk(bytes: u64) -> Response<ResponseBody> {
-    let frame = move |sent: u64| bulk_bytes(sent >> 8, BULK_FRAME_BYTES.min(usize::try_from(bytes - sent).unwrap_or(usize::MAX)));
-    streamed(stream::iter((0..bytes).step_by(BULK_FRAME_BYTES).map(frame)))
+    let frame = move |sent: u64| {
+        bulk_bytes(
+            sent >> 8,
+            BULK_FRAME_BYTES.min(usize::try_from(bytes - sent).unwrap_or(usize::MAX)),
+        )
+    };
+    streamed(stream::iter(
+        (0..bytes).step_by(BULK_FRAME_BYTES).map(frame),
+    ))
 }
 
-/// A watch without an end. A large one has padded lines, so that the proxy splices it from the second second on.
+/// A watch without an end. A large one has padded lines, so that the proxy splices it from the
+/// second second on.
 fn watch(name: String, is_large: bool) -> Response<ResponseBody> {
     streamed(line_numbers(WATCH_INTERVAL).map(move |line| {
         let padding = " ".repeat(usize::from(is_large) * if line <= 8 { 60_000 } else { 6_000 });
-        format!("{}{padding}\n", serde_json::json!({ "server": name, "line": line })).into()
+        format!(
+            "{}{padding}\n",
+            serde_json::json!({ "server": name, "line": line })
+        )
+        .into()
     }))
 }
 
 /// A watch with one line immediately, then one in each period for `ms` milliseconds.
 fn events(period: Duration, ms: u64) -> Response<ResponseBody> {
     let lines = usize::try_from(1 + ms / whole_ms(period)).unwrap_or(usize::MAX);
-    streamed(line_numbers(period).take(lines).map(|line| format!("{line}\n").into()))
+    streamed(
+        line_numbers(period)
+            .take(lines)
+            .map(|line| format!("{line}\n").into()),
+    )
 }
 
 /// 1 immediately, then the next number in each period.
@@ -346,7 +425,9 @@ fn line_numbers(period: Duration) -> impl Stream<Item = u64> {
 }
 
 fn streamed(frames: impl Stream<Item = Bytes> + Send + 'static) -> Response<ResponseBody> {
-    Response::new(ResponseBody::new(StreamBody::new(frames.map(|bytes| Ok(Frame::data(bytes))))))
+    Response::new(ResponseBody::new(StreamBody::new(
+        frames.map(|bytes| Ok(Frame::data(bytes))),
+    )))
 }
 
 #[expect(clippy::print_stdout, reason = "the parent process reads these lines")]

@@ -1,5 +1,6 @@
-//! Faults of a running apiserver. The parent process sends each beginning and end of a [`Fault`] as a line of JSON on the apiserver's standard input,
-//! which works even while the server's packets are dropped.
+//! Faults of a running apiserver. The parent process sends each beginning and end of a [`Fault`] as
+//! a line of JSON on the apiserver's standard input, which works even while the server's packets
+//! are dropped.
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -14,8 +15,10 @@ use crate::fault::Fault;
 use crate::process;
 use crate::time::whole_ms;
 
-/// Headers of a response that switches from HTTP to a stream of bytes in both directions, as for `kubectl exec`.
-pub(super) const UPGRADE_HEADERS: [(HeaderName, &str); 2] = [(CONNECTION, "Upgrade"), (UPGRADE, "echo")];
+/// Headers of a response that switches from HTTP to a stream of bytes in both directions, as for
+/// `kubectl exec`.
+pub(super) const UPGRADE_HEADERS: [(HeaderName, &str); 2] =
+    [(CONNECTION, "Upgrade"), (UPGRADE, "echo")];
 
 /// What can change while an apiserver runs. The default is a healthy server.
 #[derive(Clone, Default)]
@@ -26,14 +29,21 @@ pub(super) struct Behaviour {
     pub(super) port_closed: bool,
 }
 
-/// The behaviour after all faults that standard input gave. The process exits when standard input closes.
+/// The behaviour after all faults that standard input gave. The process exits when standard input
+/// closes.
 pub(super) fn from_stdin(initial: Behaviour) -> watch::Receiver<Behaviour> {
     let (sender, receiver) = watch::channel(initial);
     process::handle_stdin_lines(move |line| {
-        let Ok((fault, begins)) = serde_json::from_str::<(Fault, bool)>(line) else { return };
+        let Ok((fault, begins)) = serde_json::from_str::<(Fault, bool)>(line) else {
+            return;
+        };
         sender.send_modify(|behaviour| match fault {
-            Fault::SlowReadyz(delay) => behaviour.readyz_delay_ms = if begins { whole_ms(delay) } else { 0 },
-            Fault::SlowResponses(delay) => behaviour.response_delay_ms = if begins { whole_ms(delay) } else { 0 },
+            Fault::SlowReadyz(delay) => {
+                behaviour.readyz_delay_ms = if begins { whole_ms(delay) } else { 0 }
+            }
+            Fault::SlowResponses(delay) => {
+                behaviour.response_delay_ms = if begins { whole_ms(delay) } else { 0 }
+            }
             Fault::PortClosed => behaviour.port_closed = begins,
             Fault::NotReading => behaviour.stop_reading = begins,
             _ => {}
@@ -43,22 +53,32 @@ pub(super) fn from_stdin(initial: Behaviour) -> watch::Receiver<Behaviour> {
 }
 
 /// Reads a request's body, except while [`Behaviour::stop_reading`] is set, and returns its length.
-pub(super) async fn read_body(mut body: Incoming, mut behaviour: watch::Receiver<Behaviour>) -> usize {
+pub(super) async fn read_body(
+    mut body: Incoming,
+    mut behaviour: watch::Receiver<Behaviour>,
+) -> usize {
     let mut bytes = 0;
     loop {
-        let _ = behaviour.wait_for(|behaviour| !behaviour.stop_reading).await;
-        let Some(Ok(frame)) = body.frame().await else { return bytes };
+        let _ = behaviour
+            .wait_for(|behaviour| !behaviour.stop_reading)
+            .await;
+        let Some(Ok(frame)) = body.frame().await else {
+            return bytes;
+        };
         bytes += frame.data_ref().map_or(0, Bytes::len);
     }
 }
 
-/// Returns all bytes of an upgraded stream to its client, except while [`Behaviour::stop_reading`] is set.
+/// Returns all bytes of an upgraded stream to its client, except while [`Behaviour::stop_reading`]
+/// is set.
 pub(super) async fn echo(upgraded: OnUpgrade, mut behaviour: watch::Receiver<Behaviour>) {
     let Ok(stream) = upgraded.await else { return };
     let mut stream = TokioIo::new(stream);
     let mut buffer = vec![0; 16 * 1024];
     loop {
-        let _ = behaviour.wait_for(|behaviour| !behaviour.stop_reading).await;
+        let _ = behaviour
+            .wait_for(|behaviour| !behaviour.stop_reading)
+            .await;
         match stream.read(&mut buffer).await {
             Ok(0) | Err(_) => break,
             Ok(length) => {

@@ -1,4 +1,5 @@
-//! The lab's certificate authority. All keys are P-256, because fifty new RSA connections per second would fill two cores.
+//! The lab's certificate authority. All keys are P-256, because fifty new RSA connections per
+//! second would fill two cores.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -6,15 +7,20 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
-    SanType,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
+    KeyPair, KeyUsagePurpose, SanType,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
 
 /// Names that every apiserver certificate of a Kubernetes cluster covers.
-const SERVER_NAMES: [&str; 4] = ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost"];
+const SERVER_NAMES: [&str; 4] = [
+    "kubernetes",
+    "kubernetes.default",
+    "kubernetes.default.svc",
+    "localhost",
+];
 
 /// A certificate and its private key, as PEM files.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -32,7 +38,9 @@ impl CertificateFiles {
     /// The configuration of a TLS server that presents this certificate and asks clients for none.
     pub fn server_config(&self) -> Result<rustls::ServerConfig> {
         let (chain, key) = self.load()?;
-        Ok(rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key)?)
+        Ok(rustls::ServerConfig::builder()
+            .with_no_client_auth()
+            .with_single_cert(chain, key)?)
     }
 }
 
@@ -50,9 +58,17 @@ impl Ca {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::CrlSign];
+        params.key_usages = vec![
+            KeyUsagePurpose::KeyCertSign,
+            KeyUsagePurpose::DigitalSignature,
+            KeyUsagePurpose::CrlSign,
+        ];
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
-        let ca = Ca { dir: dir.to_owned(), name: name.to_owned(), issuer };
+        let ca = Ca {
+            dir: dir.to_owned(),
+            name: name.to_owned(),
+            issuer,
+        };
         write(&ca.cert_file(), &ca.issuer.pem())?;
         Ok(ca)
     }
@@ -61,7 +77,8 @@ impl Ca {
         self.dir.join(format!("{}.crt", self.name))
     }
 
-    /// Issues a certificate for an apiserver at these addresses. A second one of the same name replaces the files.
+    /// Issues a certificate for an apiserver at these addresses. A second one of the same name
+    /// replaces the files.
     pub fn server_certificate(&self, name: &str, addrs: &[IpAddr]) -> Result<CertificateFiles> {
         self.issue(name, &server_params(name, addrs)?)
     }
@@ -80,16 +97,23 @@ impl Ca {
     }
 
     /// As [`Ca::server_certificate`], expired since the start of 2020.
-    pub fn expired_server_certificate(&self, name: &str, addrs: &[IpAddr]) -> Result<CertificateFiles> {
+    pub fn expired_server_certificate(
+        &self,
+        name: &str,
+        addrs: &[IpAddr],
+    ) -> Result<CertificateFiles> {
         let start = |year| SystemTime::from(rcgen::date_time_ymd(year, 1, 1));
         self.server_certificate_valid(name, addrs, start(2019), start(2020))
     }
 
-    /// Issues a client certificate. Kubernetes takes the common name as the user and the organisation as a group.
+    /// Issues a client certificate. Kubernetes takes the common name as the user and the
+    /// organisation as a group.
     pub fn client_certificate(&self, name: &str, group: &str) -> Result<CertificateFiles> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
-        params.distinguished_name.push(DnType::OrganizationName, group);
+        params
+            .distinguished_name
+            .push(DnType::OrganizationName, group);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         self.issue(name, &params)
@@ -99,7 +123,10 @@ impl Ca {
         let key = KeyPair::generate()?;
         let cert = params.signed_by(&key, &self.issuer)?;
         let stem = format!("{}-{name}", self.name);
-        let files = CertificateFiles { cert: self.dir.join(format!("{stem}.crt")), key: self.dir.join(format!("{stem}.key")) };
+        let files = CertificateFiles {
+            cert: self.dir.join(format!("{stem}.crt")),
+            key: self.dir.join(format!("{stem}.key")),
+        };
         write(&files.cert, &cert.pem())?;
         write(&files.key, &key.serialize_pem())?;
         Ok(files)
@@ -108,8 +135,12 @@ impl Ca {
 
 fn server_params(name: &str, addrs: &[IpAddr]) -> Result<CertificateParams> {
     let mut params = CertificateParams::new(SERVER_NAMES.map(str::to_owned))?;
-    params.subject_alt_names.extend(addrs.iter().map(|addr| SanType::IpAddress(*addr)));
-    params.subject_alt_names.push(SanType::IpAddress(IpAddr::from([127, 0, 0, 1])));
+    params
+        .subject_alt_names
+        .extend(addrs.iter().map(|addr| SanType::IpAddress(*addr)));
+    params
+        .subject_alt_names
+        .push(SanType::IpAddress(IpAddr::from([127, 0, 0, 1])));
     params.distinguished_name.push(DnType::CommonName, name);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];

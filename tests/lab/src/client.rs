@@ -1,4 +1,5 @@
-//! HTTP clients that measure. Each request uses a new TLS connection, like the first request of a kubelet after a reconnect.
+//! HTTP clients that measure. Each request uses a new TLS connection, like the first request of a
+//! kubelet after a reconnect.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -76,7 +77,12 @@ pub struct ApiResponse {
 
 impl Client {
     /// A client that trusts the authorities in the file `ca` and presents `certificate`, if any.
-    pub fn new(addr: SocketAddr, path: &str, ca: &Path, certificate: Option<&CertificateFiles>) -> Result<Client> {
+    pub fn new(
+        addr: SocketAddr,
+        path: &str,
+        ca: &Path,
+        certificate: Option<&CertificateFiles>,
+    ) -> Result<Client> {
         let mut roots = RootCertStore::empty();
         for authority in CertificateDer::pem_file_iter(ca)? {
             roots.add(authority?)?;
@@ -103,19 +109,31 @@ impl Client {
     }
 
     pub fn with_addr(&self, addr: SocketAddr) -> Client {
-        Client { addr, ..self.clone() }
+        Client {
+            addr,
+            ..self.clone()
+        }
     }
 
     pub fn with_source_ip(&self, ip: IpAddr) -> Client {
-        Client { source_ip: Some(ip), ..self.clone() }
+        Client {
+            source_ip: Some(ip),
+            ..self.clone()
+        }
     }
 
     pub fn with_path(&self, path: &str) -> Client {
-        Client { path: path.to_owned(), ..self.clone() }
+        Client {
+            path: path.to_owned(),
+            ..self.clone()
+        }
     }
 
     pub fn with_server_name(&self, name: &'static str) -> Result<Client> {
-        Ok(Client { server_name: ServerName::try_from(name)?, ..self.clone() })
+        Ok(Client {
+            server_name: ServerName::try_from(name)?,
+            ..self.clone()
+        })
     }
 
     /// Sends a GET over a new connection.
@@ -124,7 +142,11 @@ impl Client {
     }
 
     /// Sends a request over a new connection.
-    pub async fn send(&self, request: Result<Request<Full<Bytes>>>, limit: Duration) -> Result<ApiResponse, RequestError> {
+    pub async fn send(
+        &self,
+        request: Result<Request<Full<Bytes>>>,
+        limit: Duration,
+    ) -> Result<ApiResponse, RequestError> {
         let first_byte = FirstByte::default();
         let exchange = async {
             let stream = self.connect_recording(&first_byte).await?;
@@ -137,12 +159,15 @@ impl Client {
         result.map_err(|error| RequestError {
             before_first_byte: first_byte.0.get().is_none(),
             reset: is_reset(&error),
-            retry_after: error.downcast_ref::<StatusError>().and_then(|error| error.retry_after),
+            retry_after: error
+                .downcast_ref::<StatusError>()
+                .and_then(|error| error.retry_after),
             message: format!("{error:#}"),
         })
     }
 
-    /// Downloads so many bytes from one of the lab's apiservers, stops reading after the first twentieth, and checks each byte.
+    /// Downloads so many bytes from one of the lab's apiservers, stops reading after the first
+    /// twentieth, and checks each byte.
     pub async fn download_with_pause(&self, bytes: u64, pause: Duration) -> Result<()> {
         let read = |mut body: Incoming| async move {
             let (mut offset, mut pause) = (0, Some(pause));
@@ -162,7 +187,12 @@ impl Client {
             ensure!(offset == bytes, "{offset} of {bytes} bytes");
             Ok(())
         };
-        send_request(self.connect().await?, get_request(&format!("/bulk?bytes={bytes}"))?, read).await
+        send_request(
+            self.connect().await?,
+            get_request(&format!("/bulk?bytes={bytes}"))?,
+            read,
+        )
+        .await
     }
 
     /// Opens a TLS connection.
@@ -171,7 +201,11 @@ impl Client {
     }
 
     async fn connect_recording(&self, first_byte: &FirstByte) -> Result<Connection> {
-        let socket = if self.addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        let socket = if self.addr.is_ipv4() {
+            TcpSocket::new_v4()?
+        } else {
+            TcpSocket::new_v6()?
+        };
         if let Some(ip) = self.source_ip {
             socket.bind((ip, 0).into())?;
         }
@@ -180,14 +214,26 @@ impl Client {
         }
         let stream = socket.connect(self.addr).await.context("connect")?;
         stream.set_nodelay(true)?;
-        let stream = FirstByteRecorder { inner: stream, first_byte: first_byte.clone() };
-        self.tls.connect(self.server_name.clone(), stream).await.context("TLS")
+        let stream = FirstByteRecorder {
+            inner: stream,
+            first_byte: first_byte.clone(),
+        };
+        self.tls
+            .connect(self.server_name.clone(), stream)
+            .await
+            .context("TLS")
     }
 }
 
 /// The value of `Retry-After`, where it is a number of seconds.
 fn retry_after(response: &hyper::Response<Incoming>) -> Option<Duration> {
-    let seconds = response.headers().get("retry-after")?.to_str().ok()?.parse().ok()?;
+    let seconds = response
+        .headers()
+        .get("retry-after")?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()?;
     Some(Duration::from_secs(seconds))
 }
 
@@ -196,17 +242,32 @@ pub fn get_request(path: &str) -> Result<Request<Full<Bytes>>> {
 }
 
 /// A request with a body.
-pub fn request(method: Method, path: &str, content_type: &str, body: impl Into<Bytes>) -> Result<Request<Full<Bytes>>> {
-    Ok(request_head(method, path).header("content-type", content_type).body(Full::new(body.into()))?)
+pub fn request(
+    method: Method,
+    path: &str,
+    content_type: &str,
+    body: impl Into<Bytes>,
+) -> Result<Request<Full<Bytes>>> {
+    Ok(request_head(method, path)
+        .header("content-type", content_type)
+        .body(Full::new(body.into()))?)
 }
 
 /// The headers that kubectl and kubelet send.
 pub fn request_head(method: Method, path: &str) -> hyper::http::request::Builder {
-    Request::builder().method(method).uri(path).header("host", "kubernetes").header("accept", "application/json")
+    Request::builder()
+        .method(method)
+        .uri(path)
+        .header("host", "kubernetes")
+        .header("accept", "application/json")
 }
 
 /// Sends a request over `stream` and passes the body of a successful response to `read`.
-pub async fn send_request<S, T, F>(stream: S, request: Request<Full<Bytes>>, read: impl FnOnce(Incoming) -> F) -> Result<T>
+pub async fn send_request<S, T, F>(
+    stream: S,
+    request: Request<Full<Bytes>>,
+    read: impl FnOnce(Incoming) -> F,
+) -> Result<T>
 where
     S: AsyncRead + AsyncWrite + Unpin,
     F: Future<Output = Result<T>>,
@@ -216,7 +277,11 @@ where
         let response = sender.send_request(request).await.context("no answer")?;
         let status = response.status();
         if !status.is_success() {
-            return Err(StatusError { status, retry_after: retry_after(&response) }.into());
+            return Err(StatusError {
+                status,
+                retry_after: retry_after(&response),
+            }
+            .into());
         }
         read(response.into_body()).await
     };
@@ -235,27 +300,46 @@ pub async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>
 
 async fn read_response(body: Incoming) -> Result<ApiResponse> {
     let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
-    let body = body.map_err(anyhow::Error::from_boxed).context("the response is incomplete")?;
+    let body = body
+        .map_err(anyhow::Error::from_boxed)
+        .context("the response is incomplete")?;
     let server = serde_json::from_slice::<serde_json::Value>(&body.to_bytes())
         .ok()
-        .and_then(|response| response.get("server").and_then(|server| server.as_str()).map(str::to_owned));
+        .and_then(|response| {
+            response
+                .get("server")
+                .and_then(|server| server.as_str())
+                .map(str::to_owned)
+        });
     Ok(ApiResponse { server })
 }
 
-/// Whether the peer reset or closed the connection. client-go repeats idempotent requests after that.
+/// Whether the peer reset or closed the connection. client-go repeats idempotent requests after
+/// that.
 pub fn is_reset(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         let io = cause.downcast_ref::<io::Error>().map(io::Error::kind);
-        let closed =
-            cause.downcast_ref::<hyper::Error>().is_some_and(|error| error.is_incomplete_message() || error.is_canceled());
-        closed || matches!(io, Some(io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe))
+        let closed = cause
+            .downcast_ref::<hyper::Error>()
+            .is_some_and(|error| error.is_incomplete_message() || error.is_canceled());
+        closed
+            || matches!(
+                io,
+                Some(
+                    io::ErrorKind::ConnectionReset
+                        | io::ErrorKind::UnexpectedEof
+                        | io::ErrorKind::BrokenPipe
+                )
+            )
     })
 }
 
 impl RequestError {
-    /// Delay until client-go repeats a GET: once immediately after a reset, and whenever the server asks for it.
+    /// Delay until client-go repeats a GET: once immediately after a reset, and whenever the server
+    /// asks for it.
     pub fn retry_delay(&self, retried: bool) -> Option<Duration> {
-        self.retry_after.or((self.reset && !retried).then_some(Duration::ZERO))
+        self.retry_after
+            .or((self.reset && !retried).then_some(Duration::ZERO))
     }
 }
 
@@ -275,7 +359,11 @@ impl<S> FirstByteRecorder<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for FirstByteRecorder<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.inner).poll_read(cx, buf))?;
         if buf.filled().len() > before {
@@ -286,7 +374,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstByteRecorder<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for FirstByteRecorder<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.inner).poll_write(cx, buf)
     }
 

@@ -1,4 +1,5 @@
-//! A whole control plane: apiservers, the load balancer in front of them, and nodes with an agent each.
+//! A whole control plane: apiservers, the load balancer in front of them, and nodes with an agent
+//! each.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -27,7 +28,8 @@ pub const FIRST_APISERVER_HOST: u8 = 11;
 pub const FIRST_NODE_HOST: u8 = 31;
 /// Number of nodes that fit into the subnet.
 pub const MAX_NODES: u8 = 200;
-/// A real API server starts in five seconds alone. Three of them may share two cores with other work.
+/// A real API server starts in five seconds alone. Three of them may share two cores with other
+/// work.
 const APISERVER_START_TIMEOUT: Duration = secs(90);
 
 /// What a cluster consists of.
@@ -80,7 +82,8 @@ impl Node {
 
 /// A cluster. All its processes are killed when it is dropped.
 pub struct Cluster {
-    /// The options with which each apiserver is started. Real API servers use only the address and the certificate.
+    /// The options with which each apiserver is started. Real API servers use only the address and
+    /// the certificate.
     pub apiservers: Vec<Options>,
     /// The nodes, control-plane nodes first.
     pub nodes: Vec<Node>,
@@ -96,9 +99,16 @@ pub struct Cluster {
 impl Cluster {
     /// Prepares certificates, keys and addresses. No process is started.
     pub fn prepare(config: ClusterConfig) -> Result<Cluster> {
-        let ClusterConfig { control_planes, workers, .. } = config;
+        let ClusterConfig {
+            control_planes,
+            workers,
+            ..
+        } = config;
         ensure!(control_planes >= 1, "a cluster needs an apiserver");
-        ensure!(control_planes.saturating_add(workers) <= MAX_NODES, "at most {MAX_NODES} nodes");
+        ensure!(
+            control_planes.saturating_add(workers) <= MAX_NODES,
+            "at most {MAX_NODES} nodes"
+        );
         let mut lab = Lab::new(config.prismesh.clone())?;
         lab.create_keyring()?;
         if config.kubernetes.is_some() {
@@ -114,13 +124,24 @@ impl Cluster {
         };
         for index in 0..control_planes {
             let host = FIRST_APISERVER_HOST + index;
-            let options =
-                Options::new(&Target::Apiserver(index.into()).to_string(), cluster.lab.endpoint(host), &cluster.lab.ca)?;
-            cluster.apiservers.push(Options { shutdown_delay_ms: whole_ms(cluster.config.shutdown_delay), ..options });
-            cluster.add_node(&format!("cp-{}", index + 1), FIRST_NODE_HOST + index).configure(|agent| agent.apiserver(host));
+            let options = Options::new(
+                &Target::Apiserver(index.into()).to_string(),
+                cluster.lab.endpoint(host),
+                &cluster.lab.ca,
+            )?;
+            cluster.apiservers.push(Options {
+                shutdown_delay_ms: whole_ms(cluster.config.shutdown_delay),
+                ..options
+            });
+            cluster
+                .add_node(&format!("cp-{}", index + 1), FIRST_NODE_HOST + index)
+                .configure(|agent| agent.apiserver(host));
         }
         for index in 0..workers {
-            cluster.add_node(&format!("worker-{}", index + 1), FIRST_NODE_HOST + control_planes + index);
+            cluster.add_node(
+                &format!("worker-{}", index + 1),
+                FIRST_NODE_HOST + control_planes + index,
+            );
         }
         Ok(cluster)
     }
@@ -128,9 +149,19 @@ impl Cluster {
     /// Adds a worker whose seeds are the control-plane nodes. Its agent is not started.
     pub fn add_node(&mut self, name: &str, host: u8) -> &mut Node {
         let agent = self.lab.agent().node(name, host).gossip(self.lab.keyring());
-        let agent = (FIRST_NODE_HOST..).take(self.config.control_planes.into()).fold(agent, AgentBuilder::seed);
-        let settings = if self.config.load_balancer { agent.load_balancer(LOAD_BALANCER_HOST) } else { agent };
-        self.nodes.push_mut(Node { name: name.to_owned(), settings, agent: None })
+        let agent = (FIRST_NODE_HOST..)
+            .take(self.config.control_planes.into())
+            .fold(agent, AgentBuilder::seed);
+        let settings = if self.config.load_balancer {
+            agent.load_balancer(LOAD_BALANCER_HOST)
+        } else {
+            agent
+        };
+        self.nodes.push_mut(Node {
+            name: name.to_owned(),
+            settings,
+            agent: None,
+        })
     }
 
     /// Starts all processes, and waits until every agent considers every apiserver ready.
@@ -146,8 +177,15 @@ impl Cluster {
         let apiservers = (0..self.apiservers.len()).map(Target::Apiserver);
         let etcd = self.config.kubernetes.is_some().then_some(Target::Etcd);
         let load_balancer = self.config.load_balancer.then_some(Target::LoadBalancer);
-        for target in etcd.into_iter().chain(apiservers.clone()).chain(load_balancer) {
-            if !self.process(target).is_ok_and(|process| process.keeps_running()) {
+        for target in etcd
+            .into_iter()
+            .chain(apiservers.clone())
+            .chain(load_balancer)
+        {
+            if !self
+                .process(target)
+                .is_ok_and(|process| process.keeps_running())
+            {
                 self.spawn(target)?;
                 if !matches!(target, Target::Apiserver(_)) {
                     self.process(target)?.wait_until_listening().await?;
@@ -156,29 +194,46 @@ impl Cluster {
         }
         for target in apiservers {
             let client = self.lab.client_of(self.addr(target), "/readyz")?;
-            self.process(target)?.wait_until(APISERVER_START_TIMEOUT, async || Ok(client.get(secs(2)).await.map(drop)?)).await?;
+            self.process(target)?
+                .wait_until(APISERVER_START_TIMEOUT, async || {
+                    Ok(client.get(secs(2)).await.map(drop)?)
+                })
+                .await?;
         }
         Ok(())
     }
 
-    /// Starts the agents of these nodes. Waits until every running agent knows all others and considers every apiserver ready.
+    /// Starts the agents of these nodes. Waits until every running agent knows all others and
+    /// considers every apiserver ready.
     pub async fn start_agents(&mut self, nodes: impl IntoIterator<Item = usize>) -> Result<()> {
-        nodes.into_iter().try_for_each(|node| self.spawn(Target::Node(node)))?;
+        nodes
+            .into_iter()
+            .try_for_each(|node| self.spawn(Target::Node(node)))?;
         let (deadline, apiservers) = (Instant::now() + START_TIMEOUT, self.apiserver_addrs());
-        let agents: Vec<&mut Agent> = self.nodes.iter_mut().filter_map(|node| node.agent.as_mut()).collect();
+        let agents: Vec<&mut Agent> = self
+            .nodes
+            .iter_mut()
+            .filter_map(|node| node.agent.as_mut())
+            .collect();
         let size = agents.len() as u64;
         for Agent { process, admin, .. } in agents {
             let has_converged = async || {
                 let status = Status::fetch(*admin).await?;
-                ensure!(status.cluster_size >= size && status.are_ready(&apiservers), "{status:?}");
+                ensure!(
+                    status.cluster_size >= size && status.are_ready(&apiservers),
+                    "{status:?}"
+                );
                 Ok(())
             };
-            process.wait_until(deadline - Instant::now(), has_converged).await?;
+            process
+                .wait_until(deadline - Instant::now(), has_converged)
+                .await?;
         }
         Ok(())
     }
 
-    /// Starts a process without waiting for it. A process that still runs in its place is killed first.
+    /// Starts a process without waiting for it. A process that still runs in its place is killed
+    /// first.
     pub fn spawn(&mut self, target: Target) -> Result<()> {
         self.servers.remove(&target);
         let (listen, etcd) = (self.addr(target), self.addr(Target::Etcd));
@@ -189,15 +244,30 @@ impl Cluster {
                 node.agent = Some(node.settings.spawn()?);
                 return Ok(());
             }
-            (Target::LoadBalancer, _) => ServerSettings::LoadBalancer { listen, backends: self.apiserver_addrs() }.command()?,
-            (Target::Apiserver(index), None) => ServerSettings::Apiserver(self.apiservers[index].clone()).command()?,
+            (Target::LoadBalancer, _) => ServerSettings::LoadBalancer {
+                listen,
+                backends: self.apiserver_addrs(),
+            }
+            .command()?,
+            (Target::Apiserver(index), None) => {
+                ServerSettings::Apiserver(self.apiservers[index].clone()).command()?
+            }
             (Target::Apiserver(index), Some(program)) => {
                 kubernetes::apiserver(program, &self.apiservers[index], etcd, &self.lab.ca)
             }
-            (Target::Etcd, Some(program)) => kubernetes::etcd(program, listen, &self.lab.path("etcd")),
+            (Target::Etcd, Some(program)) => {
+                kubernetes::etcd(program, listen, &self.lab.path("etcd"))
+            }
             (Target::Etcd, None) => bail!("only real API servers have an etcd"),
         };
-        self.servers.insert(target, Process::start(&target.to_string().replace(' ', "-"), self.lab.dir(), command)?);
+        self.servers.insert(
+            target,
+            Process::start(
+                &target.to_string().replace(' ', "-"),
+                self.lab.dir(),
+                command,
+            )?,
+        );
         Ok(())
     }
 
@@ -229,14 +299,19 @@ impl Cluster {
 
     fn tell_apiserver(&mut self, target: Target, fault: Fault, begins: bool) -> Result<()> {
         // The apiserver may be dead because of another fault. Its next process starts healthy.
-        let _ = self.process(target)?.write_line(&serde_json::to_string(&(fault, begins))?);
+        let _ = self
+            .process(target)?
+            .write_line(&serde_json::to_string(&(fault, begins))?);
         Ok(())
     }
 
     /// The last process that was started for a target.
     pub fn process(&mut self, target: Target) -> Result<&mut Process> {
         let process = match target {
-            Target::Node(index) => self.nodes[index].agent.as_mut().map(|agent| &mut agent.process),
+            Target::Node(index) => self.nodes[index]
+                .agent
+                .as_mut()
+                .map(|agent| &mut agent.process),
             _ => self.servers.get_mut(&target),
         };
         process.with_context(|| format!("{target} was not started"))
@@ -257,7 +332,10 @@ impl Cluster {
     }
 
     pub fn apiserver_addrs(&self) -> Vec<SocketAddr> {
-        self.apiservers.iter().map(|apiserver| apiserver.listen).collect()
+        self.apiservers
+            .iter()
+            .map(|apiserver| apiserver.listen)
+            .collect()
     }
 
     pub fn client(&self, target: Target, path: &str) -> Result<Client> {
@@ -266,12 +344,21 @@ impl Cluster {
 
     /// Whether a node considers all apiservers ready.
     pub async fn considers_all_ready(&self, node: usize) -> bool {
-        self.nodes[node].status().await.is_ok_and(|status| status.are_ready(&self.apiserver_addrs()))
+        self.nodes[node]
+            .status()
+            .await
+            .is_ok_and(|status| status.are_ready(&self.apiserver_addrs()))
     }
 
     /// Fails if a process has exited although the lab did not end it.
     pub fn check_running(&mut self) -> Result<()> {
-        let agents = self.nodes.iter_mut().filter_map(|node| Some(&mut node.agent.as_mut()?.process));
-        self.servers.values_mut().chain(agents).try_for_each(Process::check_running)
+        let agents = self
+            .nodes
+            .iter_mut()
+            .filter_map(|node| Some(&mut node.agent.as_mut()?.process));
+        self.servers
+            .values_mut()
+            .chain(agents)
+            .try_for_each(Process::check_running)
     }
 }

@@ -15,7 +15,8 @@ pub enum Target {
     LoadBalancer,
     /// The etcd that all real API servers use.
     Etcd,
-    /// The agent and the address of the node with this index. An apiserver has another address than its node.
+    /// The agent and the address of the node with this index. An apiserver has another address than
+    /// its node.
     Node(usize),
 }
 
@@ -38,7 +39,8 @@ pub enum Fault {
     SlowResponses(Duration),
     /// The port is closed. Open connections are served.
     PortClosed,
-    /// The server does not read request bodies and streams, so their receive windows close. TLS handshakes still work.
+    /// The server does not read request bodies and streams, so their receive windows close. TLS
+    /// handshakes still work.
     NotReading,
 }
 

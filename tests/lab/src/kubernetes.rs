@@ -1,4 +1,5 @@
-//! Real API servers, built with Go from the libraries that Kubernetes publishes, and custom resources for their clients.
+//! Real API servers, built with Go from the libraries that Kubernetes publishes, and custom
+//! resources for their clients.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -34,7 +35,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Builds the program that runs etcd and the API servers.
 pub async fn build() -> Result<PathBuf> {
     // The flags of tests/cluster/build, so that both share Go's cache.
-    let flags = ["-gcflags=k8s.io/...=-dwarf=false -l", "-ldflags=-s -w -X k8s.io/component-base/version.gitVersion=v1.37.2"];
+    let flags = [
+        "-gcflags=k8s.io/...=-dwarf=false -l",
+        "-ldflags=-s -w -X k8s.io/component-base/version.gitVersion=v1.37.2",
+    ];
     build_go(concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes"), &flags).await
 }
 
@@ -42,15 +46,26 @@ pub async fn build() -> Result<PathBuf> {
 pub fn target_dir() -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
     // The directory of a platform has the tag too, so the outermost one counts.
-    let tagged = exe.ancestors().take(4).filter(|dir| dir.join("CACHEDIR.TAG").exists()).last();
-    Ok(tagged.or(exe.ancestors().nth(2)).context("not in a target directory")?.to_owned())
+    let tagged = exe
+        .ancestors()
+        .take(4)
+        .filter(|dir| dir.join("CACHEDIR.TAG").exists())
+        .last();
+    Ok(tagged
+        .or(exe.ancestors().nth(2))
+        .context("not in a target directory")?
+        .to_owned())
 }
 
-/// Builds the Go program in a directory. Inside a namespace, where Go cannot download modules, only looks for the program.
+/// Builds the Go program in a directory. Inside a namespace, where Go cannot download modules, only
+/// looks for the program.
 pub async fn build_go(source: &str, flags: &[&str]) -> Result<PathBuf> {
-    output(Command::new("go").arg("version")).with_context(|| format!("{source} is built with Go (https://go.dev/dl)"))?;
+    output(Command::new("go").arg("version"))
+        .with_context(|| format!("{source} is built with Go (https://go.dev/dl)"))?;
     let folder = source.rsplit('/').next().unwrap_or_default();
-    let program = target_dir()?.join(folder).join(format!("prismesh-{folder}"));
+    let program = target_dir()?
+        .join(folder)
+        .join(format!("prismesh-{folder}"));
     if !netns::is_inside() {
         let mut go = tokio::process::Command::new("go");
         go.envs([("CGO_ENABLED", "0"), ("GOGC", "400")]).args([
@@ -59,24 +74,39 @@ pub async fn build_go(source: &str, flags: &[&str]) -> Result<PathBuf> {
             "-buildvcs=false",
             "-gcflags=all=-dwarf=false",
         ]);
-        go.args(flags).arg("-o").arg(&program).current_dir(source).stdin(Stdio::null()).kill_on_drop(true);
+        go.args(flags)
+            .arg("-o")
+            .arg(&program)
+            .current_dir(source)
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
         if !go.status().await?.success() {
             // The process in the namespace must not find an older build.
             let _ = std::fs::remove_file(&program);
         }
     }
-    ensure!(program.exists(), "go could not build {source}; its errors are above");
+    ensure!(
+        program.exists(),
+        "go could not build {source}; its errors are above"
+    );
     Ok(program)
 }
 
 pub(crate) fn etcd(program: &Path, listen: SocketAddr, dir: &Path) -> Command {
     let mut command = Command::new(program);
-    command.args(["etcd", "--listen", &listen.to_string(), "--dir"]).arg(dir);
+    command
+        .args(["etcd", "--listen", &listen.to_string(), "--dir"])
+        .arg(dir);
     command
 }
 
 pub(crate) fn apiserver(program: &Path, options: &Options, etcd: SocketAddr, ca: &Ca) -> Command {
-    let Options { listen, certificate, shutdown_delay_ms, .. } = options;
+    let Options {
+        listen,
+        certificate,
+        shutdown_delay_ms,
+        ..
+    } = options;
     let mut command = Command::new(program);
     command.args(format!("apiserver --listen {listen} --etcd http://{etcd} --shutdown-delay {shutdown_delay_ms}ms").split(' '));
     command
@@ -91,14 +121,22 @@ pub(crate) fn apiserver(program: &Path, options: &Options, etcd: SocketAddr, ca:
 
 /// Creates a widget with this many bytes of text.
 pub async fn create_widget(client: &Client, name: &str, bytes: usize) -> Result<()> {
-    let (metadata, spec) = (json!({ "name": name }), json!({ "text": "x".repeat(bytes) }));
+    let (metadata, spec) = (
+        json!({ "name": name }),
+        json!({ "text": "x".repeat(bytes) }),
+    );
     let widget = json!({ "apiVersion": "demo.prismesh.dev/v1", "kind": "Widget", "metadata": metadata, "spec": spec });
     create(client, WIDGETS, "application/json", widget.to_string()).await
 }
 
-/// Creates [`CHANGING_WIDGET`], and waits until all apiservers serve it. Then changes it again and again, through each of `writers`
-/// in turn, until the result is dropped. Failures are not counted; the watches show them.
-pub async fn keep_changing_widget(cluster: &Cluster, writers: &[SocketAddr], timeout: Duration) -> Result<AbortOnDropHandle<()>> {
+/// Creates [`CHANGING_WIDGET`], and waits until all apiservers serve it. Then changes it again and
+/// again, through each of `writers` in turn, until the result is dropped. Failures are not counted;
+/// the watches show them.
+pub async fn keep_changing_widget(
+    cluster: &Cluster,
+    writers: &[SocketAddr],
+    timeout: Duration,
+) -> Result<AbortOnDropHandle<()>> {
     let (path, writers) = (format!("{WIDGETS}/{CHANGING_WIDGET}"), writers.to_vec());
     let client = cluster.lab.client_of(writers[0], &path)?;
     create(&client, DEFINITIONS, "application/yaml", DEFINITION).await?;
@@ -106,22 +144,43 @@ pub async fn keep_changing_widget(cluster: &Cluster, writers: &[SocketAddr], tim
     // A server prepares a custom resource only when a client asks for it.
     for addr in cluster.apiserver_addrs() {
         let is_served = async || client.with_addr(addr).get(REQUEST_TIMEOUT).await.is_ok();
-        wait_until(&format!("{addr} serves {path}"), RESOURCE_TIMEOUT, is_served).await?;
+        wait_until(
+            &format!("{addr} serves {path}"),
+            RESOURCE_TIMEOUT,
+            is_served,
+        )
+        .await?;
     }
     Ok(AbortOnDropHandle::new(tokio::spawn(async move {
         for (counter, addr) in writers.into_iter().cycle().enumerate() {
             let patch = json!({ "spec": { "counter": counter } }).to_string();
-            let _ =
-                client.with_addr(addr).send(request(Method::PATCH, &path, "application/merge-patch+json", patch), timeout).await;
+            let _ = client
+                .with_addr(addr)
+                .send(
+                    request(Method::PATCH, &path, "application/merge-patch+json", patch),
+                    timeout,
+                )
+                .await;
             sleep(WATCH_INTERVAL).await;
         }
     })))
 }
 
 /// Creates an object, or succeeds if it exists. Repeats the request until the server accepts it.
-pub async fn create(client: &Client, path: &str, content_type: &str, object: impl Into<Bytes>) -> Result<()> {
+pub async fn create(
+    client: &Client,
+    path: &str,
+    content_type: &str,
+    object: impl Into<Bytes>,
+) -> Result<()> {
     let (deadline, object) = (Instant::now() + RESOURCE_TIMEOUT, object.into());
-    while let Err(error) = client.send(request(Method::POST, path, content_type, object.clone()), REQUEST_TIMEOUT).await {
+    while let Err(error) = client
+        .send(
+            request(Method::POST, path, content_type, object.clone()),
+            REQUEST_TIMEOUT,
+        )
+        .await
+    {
         if error.message.contains("409") {
             break;
         }

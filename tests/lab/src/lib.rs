@@ -1,5 +1,5 @@
-//! The laboratory: real `prismesh` processes, the servers and clients around them, and the faults that hit them. All tests with
-//! real processes use it, and so do the demo and the benchmark.
+//! The laboratory: real `prismesh` processes, the servers and clients around them, and the faults
+//! that hit them. All tests with real processes use it, and so do the demo and the benchmark.
 //!
 //! | to get | use |
 //! |---|---|
@@ -9,8 +9,8 @@
 //! | lost or delayed packets | [`network`], inside a [`netns`] |
 //! | real API servers | [`kubernetes`] |
 //!
-//! Each server and agent is a child process, so signals such as SIGKILL and SIGSTOP are real. Each has a loopback address of its
-//! own (127.A.B.x), which exists only on Linux.
+//! Each server and agent is a child process, so signals such as SIGKILL and SIGSTOP are real. Each
+//! has a loopback address of its own (127.A.B.x), which exists only on Linux.
 
 pub mod agent;
 pub mod apiserver;

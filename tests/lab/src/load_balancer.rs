@@ -1,6 +1,6 @@
-//! The load balancer in front of the apiservers, with the settings that HAProxy usually has there: round robin over TCP, a
-//! TCP check every 2 s, a backend is removed after three failed checks and added after two successful ones, and a refused
-//! connection is tried at the next backend.
+//! The load balancer in front of the apiservers, with the settings that HAProxy usually has there:
+//! round robin over TCP, a TCP check every 2 s, a backend is removed after three failed checks and
+//! added after two successful ones, and a refused connection is tried at the next backend.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,8 +35,17 @@ struct LoadBalancer {
 
 /// Serves until the process ends.
 pub(crate) async fn serve(listen: SocketAddr, backends: Vec<SocketAddr>) -> Result<()> {
-    let backends = backends.into_iter().map(|addr| Backend { addr, up: AtomicBool::new(true) }).collect();
-    let balancer = Arc::new(LoadBalancer { backends, next: AtomicUsize::new(0) });
+    let backends = backends
+        .into_iter()
+        .map(|addr| Backend {
+            addr,
+            up: AtomicBool::new(true),
+        })
+        .collect();
+    let balancer = Arc::new(LoadBalancer {
+        backends,
+        next: AtomicUsize::new(0),
+    });
     for index in 0..balancer.backends.len() {
         drop(tokio::spawn(Arc::clone(&balancer).check(index)));
     }
@@ -52,16 +61,31 @@ pub(crate) async fn serve(listen: SocketAddr, backends: Vec<SocketAddr>) -> Resu
 
 impl LoadBalancer {
     async fn check(self: Arc<Self>, index: usize) {
-        let Some(backend) = self.backends.get(index) else { return };
+        let Some(backend) = self.backends.get(index) else {
+            return;
+        };
         // Successive checks that contradict the backend's state.
         let mut contradictions = 0;
         let mut ticks = interval(CHECK_INTERVAL);
         loop {
             ticks.tick().await;
             let up = backend.up.load(Ordering::Relaxed);
-            let connects = matches!(timeout(CHECK_INTERVAL, TcpStream::connect(backend.addr)).await, Ok(Ok(_)));
-            contradictions = if connects == up { 0 } else { contradictions + 1 };
-            if contradictions >= if up { FAILURES_UNTIL_DOWN } else { SUCCESSES_UNTIL_UP } {
+            let connects = matches!(
+                timeout(CHECK_INTERVAL, TcpStream::connect(backend.addr)).await,
+                Ok(Ok(_))
+            );
+            contradictions = if connects == up {
+                0
+            } else {
+                contradictions + 1
+            };
+            if contradictions
+                >= if up {
+                    FAILURES_UNTIL_DOWN
+                } else {
+                    SUCCESSES_UNTIL_UP
+                }
+            {
                 backend.up.store(!up, Ordering::Relaxed);
                 contradictions = 0;
             }
@@ -84,7 +108,8 @@ impl LoadBalancer {
             if !backend.up.load(Ordering::Relaxed) {
                 continue;
             }
-            if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(backend.addr)).await {
+            if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(backend.addr)).await
+            {
                 return Some(stream);
             }
         }

@@ -1,7 +1,7 @@
 //! Private network namespaces, in which programs and tests change the network without root.
 //!
-//! Such a program runs itself again under `unshare --user --map-root-user --net --mount`, with the whole lab inside. No rule is
-//! ever set outside, and only the lab sees what it mounts over /etc.
+//! Such a program runs itself again under `unshare --user --map-root-user --net --mount`, with the
+//! whole lab inside. No rule is ever set outside, and only the lab sees what it mounts over /etc.
 
 use std::ffi::{OsStr, OsString};
 use std::net::Ipv4Addr;
@@ -14,19 +14,31 @@ use crate::network::Direction;
 use crate::network::blackhole::{PREPARE, filter};
 use crate::process::output;
 
-/// With the value 1, a program fails if it cannot have a namespace, instead of leaving out what needs one.
+/// With the value 1, a program fails if it cannot have a namespace, instead of leaving out what
+/// needs one.
 const DEMAND: &str = "PRISMESH_DEMAND_NETNS";
-/// Set inside such a namespace. For tests its value is a file to which the test writes its name when it starts.
+/// Set inside such a namespace. For tests its value is a file to which the test writes its name
+/// when it starts.
 const INSIDE: &str = "PRISMESH_INSIDE_NETNS";
 
-/// Runs this program again with these arguments in a namespace, and returns its exit code. Returns [`None`] inside.
+/// Runs this program again with these arguments in a namespace, and returns its exit code. Returns
+/// [`None`] inside.
 pub fn run_inside(args: impl IntoIterator<Item = OsString>) -> Result<Option<ExitCode>> {
     if is_inside() {
         return prepare().map(|()| None);
     }
     check_available()?;
-    let status = unshare(std::env::current_exe()?).args(args).env(INSIDE, "").status()?;
-    Ok(Some(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1).into()))
+    let status = unshare(std::env::current_exe()?)
+        .args(args)
+        .env(INSIDE, "")
+        .status()?;
+    Ok(Some(
+        status
+            .code()
+            .and_then(|code| u8::try_from(code).ok())
+            .unwrap_or(1)
+            .into(),
+    ))
 }
 
 /// Runs the current test again in a namespace. Calls `body` there, and fails outside if it fails.
@@ -39,7 +51,10 @@ pub fn run_long_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
     run_test(Stdio::inherit, body)
 }
 
-#[expect(clippy::print_stderr, reason = "the harness captures what the print macros print")]
+#[expect(
+    clippy::print_stderr,
+    reason = "the harness captures what the print macros print"
+)]
 fn run_test(output: fn() -> Stdio, body: impl FnOnce() -> Result<()>) -> Result<()> {
     // The test harness names each thread after its test.
     let thread = std::thread::current();
@@ -49,16 +64,38 @@ fn run_test(output: fn() -> Stdio, body: impl FnOnce() -> Result<()>) -> Result<
         std::fs::write(started, test)?;
         return body();
     }
-    // The harness succeeds without running anything if no test has this name, so the test has to record its start.
+    // The harness succeeds without running anything if no test has this name, so the test has to
+    // record its start.
     let started = tempfile::NamedTempFile::new()?;
     let mut command = unshare(std::env::current_exe()?);
     command
-        .args([test, "--exact", "--include-ignored", "--nocapture", "--quiet", "--test-threads=1"])
+        .args([
+            test,
+            "--exact",
+            "--include-ignored",
+            "--nocapture",
+            "--quiet",
+            "--test-threads=1",
+        ])
         .env(INSIDE, started.path());
-    let output = command.stdout(output()).stderr(output()).output().context("cannot run unshare")?;
-    eprint!("{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
-    ensure!(output.status.success(), "{test} failed in its network namespace ({})", output.status);
-    ensure!(std::fs::read_to_string(started.path())? == test, "there is no test named {test}");
+    let output = command
+        .stdout(output())
+        .stderr(output())
+        .output()
+        .context("cannot run unshare")?;
+    eprint!(
+        "{}",
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
+    );
+    ensure!(
+        output.status.success(),
+        "{test} failed in its network namespace ({})",
+        output.status
+    );
+    ensure!(
+        std::fs::read_to_string(started.path())? == test,
+        "there is no test named {test}"
+    );
     Ok(())
 }
 
@@ -73,13 +110,21 @@ pub fn is_demanded() -> bool {
 
 /// Tries everything that dropping packets needs, in a namespace that is removed at once.
 pub fn check_available() -> Result<()> {
-    let script = format!("{} && {}", PREPARE.join(" && "), filter(Ipv4Addr::LOCALHOST.into(), Direction::To, 1));
-    output(unshare("sh").args(["-c", &script])).map(drop).context("this machine does not allow network namespaces")
+    let script = format!(
+        "{} && {}",
+        PREPARE.join(" && "),
+        filter(Ipv4Addr::LOCALHOST.into(), Direction::To, 1)
+    );
+    output(unshare("sh").args(["-c", &script]))
+        .map(drop)
+        .context("this machine does not allow network namespaces")
 }
 
 fn unshare(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("unshare");
-    command.args(["--user", "--map-root-user", "--net", "--mount", "--"]).arg(program);
+    command
+        .args(["--user", "--map-root-user", "--net", "--mount", "--"])
+        .arg(program);
     command
 }
 

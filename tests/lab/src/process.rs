@@ -1,8 +1,9 @@
 //! Child processes of the lab. They are always reaped, and they end when their parent does.
 //!
-//! Each child leads a process group of its own, so Ctrl-C reaches only the parent. A second child, the guard, waits on a pipe
-//! whose other end only the parent holds open. If the parent is killed, the pipe closes and the guard kills the group. The
-//! kernel's parent-death signal cannot do this: it is sent when the *thread* that started the child ends.
+//! Each child leads a process group of its own, so Ctrl-C reaches only the parent. A second child,
+//! the guard, waits on a pipe whose other end only the parent holds open. If the parent is killed,
+//! the pipe closes and the guard kills the group. The kernel's parent-death signal cannot do this:
+//! it is sent when the *thread* that started the child ends.
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -39,7 +40,8 @@ impl Process {
         Process::start_with(name, dir, command, None, None)
     }
 
-    /// As [`Process::start`]. These descriptors replace the pipe of its standard input, and the file of its standard output.
+    /// As [`Process::start`]. These descriptors replace the pipe of its standard input, and the
+    /// file of its standard output.
     pub(crate) fn start_with(
         name: &str,
         dir: &Path,
@@ -50,12 +52,33 @@ impl Process {
         let [stdout, stderr] = ["out", "err"].map(|suffix| dir.join(format!("{name}.{suffix}")));
         let out = append(&stdout)?;
         let stdout_offset = usize::try_from(out.metadata()?.len())?;
-        command.stdin(input.map_or_else(Stdio::piped, Stdio::from)).stdout(output.unwrap_or(out.into())).stderr(append(&stderr)?);
-        let child = command.process_group(0).spawn().with_context(|| format!("cannot start {name}: {command:?}"))?;
+        command
+            .stdin(input.map_or_else(Stdio::piped, Stdio::from))
+            .stdout(output.unwrap_or(out.into()))
+            .stderr(append(&stderr)?);
+        let child = command
+            .process_group(0)
+            .spawn()
+            .with_context(|| format!("cannot start {name}: {command:?}"))?;
         let mut guard = Command::new("sh");
-        guard.args(["-c", "read _; kill -s KILL -- -$0", &child.id().to_string()]).stdout(Stdio::null()).stderr(Stdio::null());
-        let guard = guard.stdin(Stdio::piped()).process_group(0).spawn().context("cannot run sh")?;
-        Ok(Process { name: name.to_owned(), child, guard, stdout, stdout_offset, stderr, exit_expected: false })
+        guard
+            .args(["-c", "read _; kill -s KILL -- -$0", &child.id().to_string()])
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        let guard = guard
+            .stdin(Stdio::piped())
+            .process_group(0)
+            .spawn()
+            .context("cannot run sh")?;
+        Ok(Process {
+            name: name.to_owned(),
+            child,
+            guard,
+            stdout,
+            stdout_offset,
+            stderr,
+            exit_expected: false,
+        })
     }
 
     pub fn pid(&self) -> u32 {
@@ -66,8 +89,13 @@ impl Process {
         Ok(crate::procfs::memory(self.pid())?.resident as f64 / 1024.0)
     }
 
-    /// Repeats a check until it succeeds. Fails with the last error and the output if the process exits or the time is over.
-    pub async fn wait_until(&mut self, timeout: Duration, check: impl AsyncFn() -> Result<()>) -> Result<()> {
+    /// Repeats a check until it succeeds. Fails with the last error and the output if the process
+    /// exits or the time is over.
+    pub async fn wait_until(
+        &mut self,
+        timeout: Duration,
+        check: impl AsyncFn() -> Result<()>,
+    ) -> Result<()> {
         let mut result = Ok(());
         let is_over = async || {
             result = check().await;
@@ -75,7 +103,11 @@ impl Process {
         };
         let timeout = allowed(timeout);
         time_until(timeout, is_over).await;
-        let state = self.exit_status().map_or(format!("is not ready after {timeout:?}"), |status| format!("exited ({status})"));
+        let state = self
+            .exit_status()
+            .map_or(format!("is not ready after {timeout:?}"), |status| {
+                format!("exited ({status})")
+            });
         result.with_context(|| format!("{} {state}:\n{}", self.name, self.output()))
     }
 
@@ -83,7 +115,10 @@ impl Process {
     pub async fn wait_until_listening(&mut self) -> Result<()> {
         let (stdout, offset) = (self.stdout.clone(), self.stdout_offset);
         let has_printed = async || {
-            ensure!(std::fs::read(&stdout)?[offset..].ends_with(b"}\n"), "it does not listen");
+            ensure!(
+                std::fs::read(&stdout)?[offset..].ends_with(b"}\n"),
+                "it does not listen"
+            );
             Ok(())
         };
         self.wait_until(START_TIMEOUT, has_printed).await
@@ -123,8 +158,13 @@ impl Process {
 
     /// Writes a line to the standard input of the process.
     pub fn write_line(&mut self, line: &str) -> Result<()> {
-        let stdin = self.child.stdin.as_mut().context("its standard input is closed")?;
-        writeln!(stdin, "{line}").with_context(|| format!("{} does not read its standard input", self.name))
+        let stdin = self
+            .child
+            .stdin
+            .as_mut()
+            .context("its standard input is closed")?;
+        writeln!(stdin, "{line}")
+            .with_context(|| format!("{} does not read its standard input", self.name))
     }
 
     /// Sends a signal; an error if the process has exited.
@@ -132,7 +172,8 @@ impl Process {
         if let Some(status) = self.exit_status() {
             bail!("{} has already exited ({status})", self.name);
         }
-        kill_process(Pid::from_child(&self.child), signal).with_context(|| format!("cannot signal {}", self.name))
+        kill_process(Pid::from_child(&self.child), signal)
+            .with_context(|| format!("cannot signal {}", self.name))
     }
 
     /// [`None`] while the process runs.
@@ -147,7 +188,8 @@ impl Process {
     pub async fn wait_for_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
         let timeout = allowed(timeout);
         time_until(timeout, async || self.exit_status().is_some()).await;
-        self.exit_status().with_context(|| format!("{} has not exited within {timeout:?}", self.name))
+        self.exit_status()
+            .with_context(|| format!("{} has not exited within {timeout:?}", self.name))
     }
 
     /// Whether the process runs, and was not told to stop.
@@ -157,8 +199,14 @@ impl Process {
 
     /// Fails if the process has exited although the lab did not end it.
     pub fn check_running(&mut self) -> Result<()> {
-        let Some(status) = self.exit_status().filter(|_| !self.exit_expected) else { return Ok(()) };
-        bail!("{} exited unexpectedly ({status}):\n{}", self.name, self.output())
+        let Some(status) = self.exit_status().filter(|_| !self.exit_expected) else {
+            return Ok(());
+        };
+        bail!(
+            "{} exited unexpectedly ({status}):\n{}",
+            self.name,
+            self.output()
+        )
     }
 
     /// The whole standard error, with that of earlier processes of the same name.
@@ -180,10 +228,13 @@ impl Drop for Process {
     }
 }
 
-/// A command without the `PRISMESH_` variables of this process, which an agent would take as settings.
+/// A command without the `PRISMESH_` variables of this process, which an agent would take as
+/// settings.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"PRISMESH_")) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"PRISMESH_"))
+    {
         command.env_remove(name);
     }
     command
@@ -191,8 +242,14 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 
 /// Runs a command that must succeed, and returns its standard output.
 pub fn output(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    let output = command
+        .output()
+        .with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
     Ok(String::from_utf8(output.stdout)?)
 }
 
@@ -215,13 +272,21 @@ pub fn exit_with_stdin() {
 /// As [`exit_with_stdin`], and calls `handle` for each line until then.
 pub fn handle_stdin_lines(mut handle: impl FnMut(&str) + Send + 'static) {
     std::thread::spawn(move || {
-        std::io::stdin().lock().lines().map_while(Result::ok).for_each(|line| handle(&line));
+        std::io::stdin()
+            .lock()
+            .lines()
+            .map_while(Result::ok)
+            .for_each(|line| handle(&line));
         std::process::exit(0);
     });
 }
 
 fn append(path: &Path) -> Result<File> {
-    OpenOptions::new().create(true).append(true).open(path).with_context(|| format!("cannot write {}", path.display()))
+    OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(path)
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn tail(path: &Path) -> String {
@@ -242,6 +307,9 @@ mod tests {
         let mut process = Process::start("child", dir.path(), sleep)?;
         process.suspend()?;
         drop(process.guard.stdin.take());
-        process.wait_for_exit(Duration::from_secs(30)).await.map(drop)
+        process
+            .wait_for_exit(Duration::from_secs(30))
+            .await
+            .map(drop)
     }
 }

@@ -1,8 +1,9 @@
 //! The executables that the lab starts: `prismesh` itself, and the lab's own servers.
 //!
-//! The servers have no executable of their own, because cargo builds the executables of a package only for the tests of that
-//! package. Instead the running executable starts itself again. A test executable provides the entry point with
-//! [`server_entry_point!`](crate::server_entry_point), and any other program calls [`serve_if_asked`] first in `main`.
+//! The servers have no executable of their own, because cargo builds the executables of a package
+//! only for the tests of that package. Instead the running executable starts itself again. A test
+//! executable provides the entry point with [`server_entry_point!`](crate::server_entry_point), and
+//! any other program calls [`serve_if_asked`] first in `main`.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -16,20 +17,41 @@ use crate::{apiserver, load_balancer};
 
 /// Names the `prismesh` to run, instead of the one in the target directory.
 pub const PRISMESH_BINARY: &str = "PRISMESH_BINARY";
-/// The arguments with which the test harness runs only the entry point. It takes the server's JSON as another name of a test.
-const ENTRY_POINT: [&str; 6] = ["lab_server", "--exact", "--ignored", "--quiet", "--nocapture", "--test-threads=1"];
+/// The arguments with which the test harness runs only the entry point. It takes the server's JSON
+/// as another name of a test.
+const ENTRY_POINT: [&str; 6] = [
+    "lab_server",
+    "--exact",
+    "--ignored",
+    "--quiet",
+    "--nocapture",
+    "--test-threads=1",
+];
 
-/// The executable in [`PRISMESH_BINARY`], or else the one that was built with the same profile as this program.
+/// The executable in [`PRISMESH_BINARY`], or else the one that was built with the same profile as
+/// this program.
 pub fn prismesh() -> Result<PathBuf> {
     let program = match std::env::var_os(PRISMESH_BINARY) {
         Some(program) => std::path::absolute(program)?,
         None => {
             let this = std::env::current_exe()?;
-            this.ancestors().skip(1).find(|dir| !dir.ends_with("deps")).context("a directory")?.join("prismesh")
+            this.ancestors()
+                .skip(1)
+                .find(|dir| !dir.ends_with("deps"))
+                .context("a directory")?
+                .join("prismesh")
         }
     };
-    let release = if cfg!(debug_assertions) { "" } else { " --release" };
-    ensure!(program.is_file(), "{} does not exist. Build it with `cargo build --workspace{release}`", program.display());
+    let release = if cfg!(debug_assertions) {
+        ""
+    } else {
+        " --release"
+    };
+    ensure!(
+        program.is_file(),
+        "{} does not exist. Build it with `cargo build --workspace{release}`",
+        program.display()
+    );
     Ok(program)
 }
 
@@ -37,7 +59,10 @@ pub fn prismesh() -> Result<PathBuf> {
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ServerSettings {
     Apiserver(apiserver::Options),
-    LoadBalancer { listen: SocketAddr, backends: Vec<SocketAddr> },
+    LoadBalancer {
+        listen: SocketAddr,
+        backends: Vec<SocketAddr>,
+    },
 }
 
 impl ServerSettings {
@@ -51,13 +76,24 @@ impl ServerSettings {
 /// If this process was started as a server of the lab, serves and never returns.
 pub fn serve_if_asked() {
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
-    let Some((json, _)) = args.split_last().filter(|(_, before)| *before == ENTRY_POINT) else { return };
-    // One thread, because the processes of the lab share few cores.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let served = match serde_json::from_slice(json.as_encoded_bytes()).expect("the options of a server") {
-        ServerSettings::Apiserver(options) => runtime.block_on(apiserver::serve(options)),
-        ServerSettings::LoadBalancer { listen, backends } => runtime.block_on(load_balancer::serve(listen, backends)),
+    let Some((json, _)) = args
+        .split_last()
+        .filter(|(_, before)| *before == ENTRY_POINT)
+    else {
+        return;
     };
+    // One thread, because the processes of the lab share few cores.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime");
+    let served =
+        match serde_json::from_slice(json.as_encoded_bytes()).expect("the options of a server") {
+            ServerSettings::Apiserver(options) => runtime.block_on(apiserver::serve(options)),
+            ServerSettings::LoadBalancer { listen, backends } => {
+                runtime.block_on(load_balancer::serve(listen, backends))
+            }
+        };
     panic!("the server has ended: {served:?}");
 }
 

@@ -25,12 +25,16 @@ impl Request {
     }
 
     pub fn error(&self) -> Option<&RequestError> {
-        self.ended.as_ref().and_then(|(_, result)| result.as_ref().err())
+        self.ended
+            .as_ref()
+            .and_then(|(_, result)| result.as_ref().err())
     }
 
     /// Whether a successful response has arrived.
     pub fn succeeded(&self) -> bool {
-        self.ended.as_ref().is_some_and(|(_, result)| result.is_ok())
+        self.ended
+            .as_ref()
+            .is_some_and(|(_, result)| result.is_ok())
     }
 
     /// Name of the apiserver that sent the response.
@@ -51,7 +55,11 @@ impl RequestLog {
     /// Records the start of a request and returns its id.
     pub fn begin(&self) -> usize {
         let mut requests = self.lock();
-        requests.push(Request { began: Instant::now(), ended: None, retried: false });
+        requests.push(Request {
+            began: Instant::now(),
+            ended: None,
+            retried: false,
+        });
         requests.len() - 1
     }
 
@@ -69,7 +77,11 @@ impl RequestLog {
 
     /// The requests that began in `from..to`, oldest first.
     pub fn between(&self, from: Instant, to: Instant) -> Vec<Request> {
-        self.lock().iter().filter(|request| request.began >= from && request.began < to).cloned().collect()
+        self.lock()
+            .iter()
+            .filter(|request| request.began >= from && request.began < to)
+            .cloned()
+            .collect()
     }
 
     /// The requests that began at `from` or later, oldest first.
@@ -80,19 +92,35 @@ impl RequestLog {
     /// How many requests that ended in `from..to` succeeded, and how many failed.
     pub fn ended_between(&self, from: Instant, to: Instant) -> (usize, usize) {
         let requests = self.lock();
-        let ended = requests.iter().filter_map(|request| request.ended.as_ref()).filter(|(at, _)| *at >= from && *at < to);
-        ended.fold((0, 0), |(ok, failed), (_, result)| if result.is_ok() { (ok + 1, failed) } else { (ok, failed + 1) })
+        let ended = requests
+            .iter()
+            .filter_map(|request| request.ended.as_ref())
+            .filter(|(at, _)| *at >= from && *at < to);
+        ended.fold((0, 0), |(ok, failed), (_, result)| {
+            if result.is_ok() {
+                (ok + 1, failed)
+            } else {
+                (ok, failed + 1)
+            }
+        })
     }
 
     /// Number of requests that have been pending for longer than this.
     pub fn pending_longer_than(&self, time: Duration) -> usize {
-        self.lock().iter().filter(|request| request.ended.is_none() && request.began.elapsed() > time).count()
+        self.lock()
+            .iter()
+            .filter(|request| request.ended.is_none() && request.began.elapsed() > time)
+            .count()
     }
 }
 
 /// A quantile of the durations of the successful requests; zero if there are none.
 pub fn duration_quantile(requests: &[Request], share: f64) -> Duration {
-    let mut took: Vec<Duration> = requests.iter().filter(|request| request.succeeded()).map(Request::took).collect();
+    let mut took: Vec<Duration> = requests
+        .iter()
+        .filter(|request| request.succeeded())
+        .map(Request::took)
+        .collect();
     took.sort_unstable();
     crate::stats::quantile(&took, share).unwrap_or_default()
 }

@@ -36,7 +36,13 @@ impl Lab {
         let prismesh = prismesh.map_or_else(programs::prismesh, Ok)?;
         let mut dir = tempfile::Builder::new().prefix("prismesh-lab-").tempdir()?;
         dir.disable_cleanup(std::env::var_os(KEEP_FILES).is_some());
-        Ok(Lab { ca: Ca::create(dir.path(), "ca")?, subnet: Subnet::claim()?, client_certificate: None, prismesh, dir })
+        Ok(Lab {
+            ca: Ca::create(dir.path(), "ca")?,
+            subnet: Subnet::claim()?,
+            client_certificate: None,
+            prismesh,
+            dir,
+        })
     }
 
     pub fn dir(&self) -> &Path {
@@ -64,7 +70,12 @@ impl Lab {
 
     /// Creates a full keyring with a new key.
     pub fn create_keyring_at(&self, file: &Path) -> Result<()> {
-        crate::process::output(crate::process::command(&self.prismesh).arg("keygen").arg(file)).map(drop)
+        crate::process::output(
+            crate::process::command(&self.prismesh)
+                .arg("keygen")
+                .arg(file),
+        )
+        .map(drop)
     }
 
     /// The address of the apiserver on a host.
@@ -88,7 +99,11 @@ impl Lab {
     }
 
     /// As [`Lab::start_apiserver`], with changed options.
-    pub async fn start_apiserver_with(&self, host: u8, change: impl FnOnce(&mut Options)) -> Result<Process> {
+    pub async fn start_apiserver_with(
+        &self,
+        host: u8,
+        change: impl FnOnce(&mut Options),
+    ) -> Result<Process> {
         let mut options = self.apiserver_options(host)?;
         change(&mut options);
         self.spawn_apiserver(&options)?.listening().await
@@ -96,14 +111,26 @@ impl Lab {
 
     /// Starts an apiserver without waiting for it.
     pub fn spawn_apiserver(&self, options: &Options) -> Result<Process> {
-        Process::start(&options.name, self.dir(), ServerSettings::Apiserver(options.clone()).command()?)
+        Process::start(
+            &options.name,
+            self.dir(),
+            ServerSettings::Apiserver(options.clone()).command()?,
+        )
     }
 
     /// Starts a load balancer, and waits until it listens.
-    pub async fn start_load_balancer(&self, listen: SocketAddr, backends: Vec<SocketAddr>) -> Result<Process> {
-        Process::start("load-balancer", self.dir(), ServerSettings::LoadBalancer { listen, backends }.command()?)?
-            .listening()
-            .await
+    pub async fn start_load_balancer(
+        &self,
+        listen: SocketAddr,
+        backends: Vec<SocketAddr>,
+    ) -> Result<Process> {
+        Process::start(
+            "load-balancer",
+            self.dir(),
+            ServerSettings::LoadBalancer { listen, backends }.command()?,
+        )?
+        .listening()
+        .await
     }
 
     /// An agent without gossip and without endpoints, on host 31.
@@ -111,13 +138,18 @@ impl Lab {
         AgentBuilder::new(self)
     }
 
-    /// Starts healthy apiservers, and an agent that is configured with them. Waits until it considers all of them ready.
+    /// Starts healthy apiservers, and an agent that is configured with them. Waits until it
+    /// considers all of them ready.
     pub async fn start_agent_with_apiservers(&self, hosts: &[u8]) -> Result<(Vec<Process>, Agent)> {
         self.start_with_apiservers(self.agent(), hosts).await
     }
 
     /// As [`Lab::start_agent_with_apiservers`], for an agent with further settings.
-    pub async fn start_with_apiservers(&self, agent: AgentBuilder, hosts: &[u8]) -> Result<(Vec<Process>, Agent)> {
+    pub async fn start_with_apiservers(
+        &self,
+        agent: AgentBuilder,
+        hosts: &[u8],
+    ) -> Result<(Vec<Process>, Agent)> {
         let mut apiservers = Vec::new();
         for host in hosts {
             apiservers.push(self.start_apiserver(*host).await?);
@@ -132,13 +164,22 @@ impl Lab {
 
     /// A client of any address.
     pub fn client_of(&self, addr: SocketAddr, path: &str) -> Result<Client> {
-        Client::new(addr, path, &self.ca.cert_file(), self.client_certificate.as_ref())
+        Client::new(
+            addr,
+            path,
+            &self.ca.cert_file(),
+            self.client_certificate.as_ref(),
+        )
     }
 
-    /// Checks that a client of the agent gets a successful response, and returns the name of the apiserver that sent it.
+    /// Checks that a client of the agent gets a successful response, and returns the name of the
+    /// apiserver that sent it.
     pub async fn serving_apiserver(&self, agent: &Agent) -> Result<String> {
         let response = self.client(agent, "/")?.get(TIMEOUT).await;
-        response.with_context(|| format!("the agent does not serve:\n{}", agent.log()))?.server.context("no server name")
+        response
+            .with_context(|| format!("the agent does not serve:\n{}", agent.log()))?
+            .server
+            .context("no server name")
     }
 
     pub async fn check_serves(&self, agent: &Agent) -> Result<()> {
@@ -148,7 +189,10 @@ impl Lab {
     /// Starts a watch through the agent, and waits for its first line.
     pub async fn start_watch(&self, agent: &Agent) -> Result<Watcher> {
         let watcher = Watcher::start(self.client(agent, "/watch")?);
-        wait_until("the watch has started", TIMEOUT, async || watcher.current().is_some()).await?;
+        wait_until("the watch has started", TIMEOUT, async || {
+            watcher.current().is_some()
+        })
+        .await?;
         Ok(watcher)
     }
 }

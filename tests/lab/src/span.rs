@@ -15,7 +15,9 @@ pub struct Span(pub Ms);
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fits = UNITS.iter().find(|(_, ms)| self.0 >= *ms && self.0.is_multiple_of(*ms));
+        let fits = UNITS
+            .iter()
+            .find(|(_, ms)| self.0 >= *ms && self.0.is_multiple_of(*ms));
         let (unit, ms) = fits.unwrap_or(&("s", 1_000));
         write!(f, "{}{unit}", self.0 / ms)
     }
@@ -23,20 +25,29 @@ impl fmt::Display for Span {
 
 pub fn parse(text: &str) -> Result<Ms, String> {
     let wrong = || format!("{text:?} is no span of time; write 250ms, 10s, 1.5m or 2h");
-    let digits = text.find(|sign: char| !sign.is_ascii_digit() && sign != '.').unwrap_or(text.len());
+    let digits = text
+        .find(|sign: char| !sign.is_ascii_digit() && sign != '.')
+        .unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let unit = match unit.trim() {
         "" => "ms",
         "min" => "m",
         unit => unit,
     };
-    let (_, ms) = UNITS.iter().find(|(known, _)| *known == unit).ok_or_else(wrong)?;
+    let (_, ms) = UNITS
+        .iter()
+        .find(|(known, _)| *known == unit)
+        .ok_or_else(wrong)?;
     let number: f64 = number.parse().map_err(|_| wrong())?;
     let span = (number * *ms as f64).round();
     if !(0.0..1e15).contains(&span) {
         return Err(wrong());
     }
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "looked at above")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "looked at above"
+    )]
     Ok(span as Ms)
 }
 
@@ -118,8 +129,19 @@ mod tests {
 
     #[test]
     fn what_is_no_span_is_refused_in_words() {
-        for text in ["", "s", "-1s", "10 parsecs", "1e3s", "1..5s", "99999999999999h"] {
-            assert!(parse(text).is_err_and(|error| error.contains("no span of time")), "{text}");
+        for text in [
+            "",
+            "s",
+            "-1s",
+            "10 parsecs",
+            "1e3s",
+            "1..5s",
+            "99999999999999h",
+        ] {
+            assert!(
+                parse(text).is_err_and(|error| error.contains("no span of time")),
+                "{text}"
+            );
         }
     }
 }

@@ -17,7 +17,8 @@ const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 /// The role of nodes with an apiserver.
 const CONTROL_PLANE: &str = "control-plane";
 
-/// The fields of `/status` that the lab reads. They are declared again here, so that a renamed field fails a test.
+/// The fields of `/status` that the lab reads. They are declared again here, so that a renamed
+/// field fails a test.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Status {
@@ -58,7 +59,8 @@ pub struct OtherNode {
 impl Status {
     pub async fn fetch(admin: SocketAddr) -> Result<Status> {
         let text = admin_page(admin, "/status").await?;
-        serde_json::from_str(&text).with_context(|| format!("/status has an unexpected format: {text}"))
+        serde_json::from_str(&text)
+            .with_context(|| format!("/status has an unexpected format: {text}"))
     }
 
     /// Number of control-plane nodes whose record the agent has, itself included.
@@ -72,23 +74,35 @@ impl Status {
     }
 
     fn count_core_members(&self, counts: impl Fn(&OtherNode) -> bool) -> usize {
-        let others = self.peers.iter().filter(|peer| peer.role == CONTROL_PLANE && counts(peer)).count();
+        let others = self
+            .peers
+            .iter()
+            .filter(|peer| peer.role == CONTROL_PLANE && counts(peer))
+            .count();
         others + usize::from(self.role == CONTROL_PLANE)
     }
 
     /// Whether a node is unknown, not live, or fulfils `condition`.
     pub fn is_gone_or(&self, name: &str, condition: impl Fn(&OtherNode) -> bool) -> bool {
-        self.peers.iter().filter(|peer| peer.name == name).all(|peer| !peer.alive || condition(peer))
+        self.peers
+            .iter()
+            .filter(|peer| peer.name == name)
+            .all(|peer| !peer.alive || condition(peer))
     }
 
     pub fn are_ready(&self, endpoints: &[SocketAddr]) -> bool {
-        endpoints.iter().all(|endpoint| self.state(*endpoint) == Some("ready"))
+        endpoints
+            .iter()
+            .all(|endpoint| self.state(*endpoint) == Some("ready"))
     }
 
     /// The health state of an endpoint; [`None`] if the agent does not know it.
     pub fn state(&self, endpoint: SocketAddr) -> Option<&str> {
         let endpoint = endpoint.to_string();
-        self.upstreams.iter().find(|upstream| upstream.endpoint == endpoint).map(|upstream| upstream.state.as_str())
+        self.upstreams
+            .iter()
+            .find(|upstream| upstream.endpoint == endpoint)
+            .map(|upstream| upstream.state.as_str())
     }
 }
 
@@ -97,19 +111,31 @@ pub async fn admin_page(admin: SocketAddr, path: &str) -> Result<String> {
     let exchange = async {
         let stream = TcpStream::connect(admin).await?;
         let mut request = get_request(path)?;
-        request.headers_mut().insert("host", admin.to_string().parse()?);
+        request
+            .headers_mut()
+            .insert("host", admin.to_string().parse()?);
         send_request(stream, request, |body| async {
-            let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(anyhow::Error::from_boxed)?;
+            let body = Limited::new(body, MAX_RESPONSE_BYTES)
+                .collect()
+                .await
+                .map_err(anyhow::Error::from_boxed)?;
             Ok(String::from_utf8_lossy(&body.to_bytes()).into_owned())
         })
         .await
     };
-    timeout(crate::time::allowed(RESPONSE_TIMEOUT), exchange).await.with_context(|| format!("{admin}{path} did not answer"))?
+    timeout(crate::time::allowed(RESPONSE_TIMEOUT), exchange)
+        .await
+        .with_context(|| format!("{admin}{path} did not answer"))?
 }
 
-/// The sum of all metrics whose line starts with `prefix` and contains `label`; [`None`] if there is none.
+/// The sum of all metrics whose line starts with `prefix` and contains `label`; [`None`] if there
+/// is none.
 pub async fn metric(admin: SocketAddr, prefix: &str, label: &str) -> Result<Option<f64>> {
     let text = admin_page(admin, "/metrics").await?;
-    let lines = text.lines().filter(|line| line.starts_with(prefix) && line.contains(label));
-    Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).reduce(|sum, value| sum + value))
+    let lines = text
+        .lines()
+        .filter(|line| line.starts_with(prefix) && line.contains(label));
+    Ok(lines
+        .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
+        .reduce(|sum, value| sum + value))
 }

@@ -1,5 +1,6 @@
-//! A loopback subnet for each lab. Every server and node has an address of its own there, so all of them use their usual
-//! ports, no test searches for free ports, and several labs can run on one machine.
+//! A loopback subnet for each lab. Every server and node has an address of its own there, so all of
+//! them use their usual ports, no test searches for free ports, and several labs can run on one
+//! machine.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -28,13 +29,23 @@ impl Subnet {
     /// Claims a random subnet that no other lab on this machine has.
     pub fn claim() -> Result<Subnet> {
         for _ in 0..MAX_ATTEMPTS {
-            let network = [127, rand::random_range(1..=254), rand::random_range(0..=254)];
+            let network = [
+                127,
+                rand::random_range(1..=254),
+                rand::random_range(0..=254),
+            ];
             let [a, b, c] = network;
             if let Ok(claim) = TcpListener::bind((Ipv4Addr::new(a, b, c, CLAIM.0), CLAIM.1)) {
-                return Ok(Subnet { network, _claim: Arc::new(claim) });
+                return Ok(Subnet {
+                    network,
+                    _claim: Arc::new(claim),
+                });
             }
         }
-        bail!("cannot listen on any of {MAX_ATTEMPTS} loopback addresses (127.A.B.{}): is lo up, is this Linux?", CLAIM.0)
+        bail!(
+            "cannot listen on any of {MAX_ATTEMPTS} loopback addresses (127.A.B.{}): is lo up, is this Linux?",
+            CLAIM.0
+        )
     }
 
     pub fn ip(&self, host: u8) -> IpAddr {

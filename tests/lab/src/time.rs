@@ -1,7 +1,8 @@
 //! Short notation for durations, common limits, and polling.
 //!
-//! A busy machine can exceed any upper bound of a real time. An ordinary run therefore checks what happens and in which order, and
-//! has time limits only to end a test that hangs. A strict run (`PRISMESH_BOUNDS=strict`) checks the promised times too.
+//! A busy machine can exceed any upper bound of a real time. An ordinary run therefore checks what
+//! happens and in which order, and has time limits only to end a test that hangs. A strict run
+//! (`PRISMESH_BOUNDS=strict`) checks the promised times too.
 
 use std::time::Duration;
 
@@ -17,14 +18,19 @@ pub const POLL_INTERVAL: Duration = millis(20);
 /// What an ordinary run adds to each promised time.
 const SLACK: Duration = secs(60);
 
-/// Whether this run checks the promised times. It then needs an idle machine, and agents need an optimised build.
+/// Whether this run checks the promised times. It then needs an idle machine, and agents need an
+/// optimised build.
 pub fn is_strict() -> bool {
     std::env::var("PRISMESH_BOUNDS").is_ok_and(|bounds| bounds == "strict")
 }
 
 /// The time that this run allows for something that is promised within `promised`.
 pub fn allowed(promised: Duration) -> Duration {
-    if is_strict() { promised } else { promised + SLACK }
+    if is_strict() {
+        promised
+    } else {
+        promised + SLACK
+    }
 }
 
 pub const fn secs(seconds: u64) -> Duration {
@@ -40,10 +46,14 @@ pub fn whole_ms(duration: Duration) -> u64 {
 }
 
 /// Polls a condition until it is true, and returns how long that took; [`None`] after `timeout`.
-pub async fn time_until(timeout: Duration, mut condition: impl AsyncFnMut() -> bool) -> Option<Duration> {
+pub async fn time_until(
+    timeout: Duration,
+    mut condition: impl AsyncFnMut() -> bool,
+) -> Option<Duration> {
     let begin = Instant::now();
     loop {
-        // The last check begins after the timeout, because this task itself may have been stalled until then.
+        // The last check begins after the timeout, because this task itself may have been stalled
+        // until then.
         let is_last = begin.elapsed() >= timeout;
         if condition().await {
             return Some(begin.elapsed());
@@ -55,8 +65,15 @@ pub async fn time_until(timeout: Duration, mut condition: impl AsyncFnMut() -> b
     }
 }
 
-/// As [`time_until`], but it is an error to take longer than [`allowed`]. `what` describes the condition in the error.
-pub async fn wait_until(what: &str, promised: Duration, condition: impl AsyncFnMut() -> bool) -> Result<Duration> {
+/// As [`time_until`], but it is an error to take longer than [`allowed`]. `what` describes the
+/// condition in the error.
+pub async fn wait_until(
+    what: &str,
+    promised: Duration,
+    condition: impl AsyncFnMut() -> bool,
+) -> Result<Duration> {
     let timeout = allowed(promised);
-    time_until(timeout, condition).await.with_context(|| format!("not within {timeout:?}: {what}"))
+    time_until(timeout, condition)
+        .await
+        .with_context(|| format!("not within {timeout:?}: {what}"))
 }

@@ -63,7 +63,10 @@ impl Watcher {
     /// Starts watching the client's path.
     pub fn start(client: Client) -> Watcher {
         let recorder = Recorder::default();
-        Watcher { recorder: recorder.clone(), _task: AbortOnDropHandle::new(tokio::spawn(watch(client, recorder))) }
+        Watcher {
+            recorder: recorder.clone(),
+            _task: AbortOnDropHandle::new(tokio::spawn(watch(client, recorder))),
+        }
     }
 
     /// All streams of this watcher, oldest first.
@@ -73,7 +76,9 @@ impl Watcher {
 
     /// The present stream, once a line has arrived.
     pub fn current(&self) -> Option<Stream> {
-        self.streams().pop().filter(|stream| stream.opened.is_some() && stream.ended.is_none())
+        self.streams()
+            .pop()
+            .filter(|stream| stream.opened.is_some() && stream.ended.is_none())
     }
 
     /// Whether the watcher's first stream is still open.
@@ -86,14 +91,23 @@ impl Watcher {
         self.recorder.with(|records| {
             let last = records.last_line.unwrap_or(from);
             let gaps = records.gaps.iter().copied().chain([(last, to)]);
-            gaps.map(|(begin, end)| end.min(to).saturating_duration_since(begin.max(from))).max().unwrap_or_default()
+            gaps.map(|(begin, end)| end.min(to).saturating_duration_since(begin.max(from)))
+                .max()
+                .unwrap_or_default()
         })
     }
 }
 
 async fn watch(client: Client, recorder: Recorder) {
     loop {
-        let stream = Stream { dialled: Instant::now(), opened: None, last: None, lines: 0, server: None, ended: None };
+        let stream = Stream {
+            dialled: Instant::now(),
+            opened: None,
+            last: None,
+            lines: 0,
+            server: None,
+            ended: None,
+        };
         recorder.with(|records| records.streams.push(stream));
         let end = match follow(&client, &recorder).await {
             Ok(end) => end,
@@ -122,7 +136,11 @@ impl Recorder {
     fn line(&self, server: Option<String>) -> u64 {
         let now = Instant::now();
         self.with(|records| {
-            if let Some(last) = records.last_line.replace(now).filter(|last| now - *last > MIN_GAP) {
+            if let Some(last) = records
+                .last_line
+                .replace(now)
+                .filter(|last| now - *last > MIN_GAP)
+            {
                 records.gaps.push((last, now));
             }
         });
@@ -139,7 +157,10 @@ impl Recorder {
 
 async fn follow(client: &Client, recorder: &Recorder) -> Result<End> {
     let stream = timeout(CONNECT_TIMEOUT, client.connect()).await??;
-    send_request(stream, get_request(&client.path)?, |body| read_lines(body, recorder)).await
+    send_request(stream, get_request(&client.path)?, |body| {
+        read_lines(body, recorder)
+    })
+    .await
 }
 
 async fn read_lines(mut body: Incoming, recorder: &Recorder) -> Result<End> {
@@ -160,12 +181,21 @@ async fn read_lines(mut body: Incoming, recorder: &Recorder) -> Result<End> {
     Ok(End::Closed)
 }
 
-/// Every line must be JSON. The lab's own apiservers number their lines, so that a missing one is found.
+/// Every line must be JSON. The lab's own apiservers number their lines, so that a missing one is
+/// found.
 fn handle_line(line: &[u8], recorder: &Recorder) -> Result<(), String> {
     let text = String::from_utf8_lossy(line);
-    let parsed: serde_json::Value = serde_json::from_slice(line).map_err(|error| format!("{error}: {text}"))?;
+    let parsed: serde_json::Value =
+        serde_json::from_slice(line).map_err(|error| format!("{error}: {text}"))?;
     let number = parsed.get("line").and_then(serde_json::Value::as_u64);
-    let server = parsed.get("server").and_then(serde_json::Value::as_str).map(str::to_owned);
+    let server = parsed
+        .get("server")
+        .and_then(serde_json::Value::as_str)
+        .map(str::to_owned);
     let expected = recorder.line(server);
-    if number.is_some_and(|number| number != expected) { Err(format!("line {expected} expected: {text}")) } else { Ok(()) }
+    if number.is_some_and(|number| number != expected) {
+        Err(format!("line {expected} expected: {text}"))
+    } else {
+        Ok(())
+    }
 }

@@ -28,7 +28,12 @@ pub struct ExplainArgs {
 impl ExplainArgs {
     pub(crate) fn execute(&self) -> anyhow::Result<bool> {
         let (name, (_, mut plan)) = (self.selection.name(), self.selection.select()?);
-        anyhow::ensure!(self.at <= plan.lasts, "--at {}: {name} ends at {}", Span(self.at), Span(plan.lasts));
+        anyhow::ensure!(
+            self.at <= plan.lasts,
+            "--at {}: {name} ends at {}",
+            Span(self.at),
+            Span(plan.lasts)
+        );
         let names = plan.names();
         anyhow::ensure!(
             names.contains(&self.node),
@@ -38,8 +43,13 @@ impl ExplainArgs {
         );
         plan.lasts = plan.lasts.min(self.at + ANSWER_TIMEOUT);
         let query = Some((self.node.clone(), self.at));
-        let options = RunOptions { query, mutation: self.selection.mutator, ..RunOptions::default() };
-        let result = run::run(&plan, self.selection.seed, &options).map_err(|error| self.selection.located(error))?;
+        let options = RunOptions {
+            query,
+            mutation: self.selection.mutator,
+            ..RunOptions::default()
+        };
+        let result = run::run(&plan, self.selection.seed, &options)
+            .map_err(|error| self.selection.located(error))?;
         match result.status {
             Some(Ok(status)) if self.json => {
                 let status: serde_json::Value = serde_json::from_slice(&status)?;
@@ -48,7 +58,10 @@ impl ExplainArgs {
             }
             Some(Ok(status)) => {
                 say!("{} at {}", self.node, Span(self.at));
-                say!("{}", prismesh::internal::cli::explanation(&status)?.trim_end());
+                say!(
+                    "{}",
+                    prismesh::internal::cli::explanation(&status)?.trim_end()
+                );
                 Ok(true)
             }
             Some(Err(why)) => {

@@ -1,4 +1,5 @@
-//! Runs in child processes. Only the first run of a process is repeatable, and a run that hangs must not block the others.
+//! Runs in child processes. Only the first run of a process is repeatable, and a run that hangs
+//! must not block the others.
 
 use std::fs::File;
 use std::io::IsTerminal as _;
@@ -40,7 +41,13 @@ impl Job {
     /// The outcome of a run that did not reach its end.
     pub(super) fn aborted(&self, errors: Vec<String>) -> Outcome {
         let command = command_line(&self.arguments);
-        Outcome { scenario: self.scenario.clone(), seed: self.seed, command, errors, ..Outcome::default() }
+        Outcome {
+            scenario: self.scenario.clone(),
+            seed: self.seed,
+            command,
+            errors,
+            ..Outcome::default()
+        }
     }
 
     pub(super) fn timed_out(&self, seconds: u64) -> Outcome {
@@ -62,7 +69,9 @@ impl Job {
             .process_group(0)
             .spawn()
             .context("cannot start a run")?;
-        let Some(status) = wait(&mut child, Duration::from_secs(timeout)).context("cannot wait for a run")? else {
+        let Some(status) =
+            wait(&mut child, Duration::from_secs(timeout)).context("cannot wait for a run")?
+        else {
             return Ok(self.timed_out(timeout));
         };
         read_json(&json).or_else(|_| {
@@ -87,7 +96,8 @@ fn wait(child: &mut Child, timeout: Duration) -> std::io::Result<Option<ExitStat
     Ok(None)
 }
 
-/// Runs `parallel` jobs at a time, each for at most `timeout` seconds. The outcomes are in the order of the jobs.
+/// Runs `parallel` jobs at a time, each for at most `timeout` seconds. The outcomes are in the
+/// order of the jobs.
 pub(super) fn run_all(jobs: &[Job], parallel: usize, timeout: u64) -> anyhow::Result<Vec<Outcome>> {
     let next = &AtomicUsize::new(0);
     let (sender, receiver) = mpsc::channel();
@@ -96,7 +106,10 @@ pub(super) fn run_all(jobs: &[Job], parallel: usize, timeout: u64) -> anyhow::Re
             scope.spawn(move || {
                 loop {
                     let index = next.fetch_add(1, Ordering::Relaxed);
-                    if jobs.get(index).is_none_or(|job| sender.send((index, job.run(timeout))).is_err()) {
+                    if jobs
+                        .get(index)
+                        .is_none_or(|job| sender.send((index, job.run(timeout))).is_err())
+                    {
                         return;
                     }
                 }

@@ -7,7 +7,11 @@ use crate::sim::scenario::Scenario;
 pub(super) fn print() {
     let row = |scenario: &Scenario| {
         let smallest = scenario.draw(1, true);
-        let first_sentence = scenario.description.split_inclusive(". ").next().unwrap_or_default();
+        let first_sentence = scenario
+            .description
+            .split_inclusive(". ")
+            .next()
+            .unwrap_or_default();
         [
             scenario.name.to_owned(),
             format!("{:?}", scenario.class).to_lowercase(),
@@ -16,5 +20,8 @@ pub(super) fn print() {
             first_sentence.to_owned(),
         ]
     };
-    table::print(["scenario", "class", "min nodes", "seconds", "description"], scenarios::all().map(row));
+    table::print(
+        ["scenario", "class", "min nodes", "seconds", "description"],
+        scenarios::all().map(row),
+    );
 }

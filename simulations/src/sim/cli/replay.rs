@@ -50,7 +50,9 @@ struct Different {
 impl ReplayArgs {
     pub(crate) fn execute(&self) -> anyhow::Result<bool> {
         if let Some(events) = &self.events {
-            let [log] = self.files.as_slice() else { anyhow::bail!("--events takes one log at a time") };
+            let [log] = self.files.as_slice() else {
+                anyhow::bail!("--events takes one log at a time")
+            };
             return self.extract(log, events);
         }
         let mut same = true;
@@ -59,7 +61,9 @@ impl ReplayArgs {
                 Replayed::Same { steps, cut } => {
                     say!("{}: {steps} steps agree", path.display());
                     if cut {
-                        say!("  the last line is incomplete and was ignored; the agent was probably killed");
+                        say!(
+                            "  the last line is incomplete and was ignored; the agent was probably killed"
+                        );
                     }
                 }
                 Replayed::Different(different) => {
@@ -73,21 +77,32 @@ impl ReplayArgs {
 
     /// Writes the settings and one line per event with its time, until the agent restarted.
     fn extract(&self, log: &Path, events: &Path) -> anyhow::Result<bool> {
-        let text = std::fs::read_to_string(log).with_context(|| format!("cannot read {}", log.display()))?;
+        let text = std::fs::read_to_string(log)
+            .with_context(|| format!("cannot read {}", log.display()))?;
         let until = self.until.map_or(Duration::MAX, Duration::from_millis);
         let (mut lines, mut begun) = (String::new(), false);
         for (place, line) in text.lines().enumerate() {
             let entry = serde_json::from_str(line);
-            let written = match entry.map_err(|error| no_entry(&format!("{}:{}", log.display(), place + 1), &error))? {
+            let written = match entry
+                .map_err(|error| no_entry(&format!("{}:{}", log.display(), place + 1), &error))?
+            {
                 EventLogEntry::Settings(settings) if !begun => serde_json::to_string(&settings)?,
-                EventLogEntry::Step { at, event, .. } if at.since(Moment::START) <= until => serde_json::to_string(&(at, event))?,
+                EventLogEntry::Step { at, event, .. } if at.since(Moment::START) <= until => {
+                    serde_json::to_string(&(at, event))?
+                }
                 _ => break,
             };
             lines.extend([written.as_str(), "\n"]);
             begun = true;
         }
-        std::fs::write(events, &lines).with_context(|| format!("cannot write {}", events.display()))?;
-        say!("{}: {} events, {} bytes", events.display(), lines.lines().count().saturating_sub(1), lines.len());
+        std::fs::write(events, &lines)
+            .with_context(|| format!("cannot write {}", events.display()))?;
+        say!(
+            "{}: {} events, {} bytes",
+            events.display(),
+            lines.lines().count().saturating_sub(1),
+            lines.len()
+        );
         Ok(true)
     }
 }
@@ -98,10 +113,17 @@ fn no_entry(place: &str, error: &serde_json::Error) -> anyhow::Error {
     anyhow::anyhow!("{place}: not an entry of an event log, as `--record` writes them: {what}")
 }
 
-/// Feeds every event to an engine. Each entry with settings starts a new engine, as after a restart of the agent.
+/// Feeds every event to an engine. Each entry with settings starts a new engine, as after a restart
+/// of the agent.
 fn replay(path: &Path) -> anyhow::Result<Replayed> {
-    anyhow::ensure!(!path.is_dir(), "{} is a directory; name its files, one per node", path.display());
-    let mut file = BufReader::new(File::open(path).with_context(|| format!("cannot read {}", path.display()))?);
+    anyhow::ensure!(
+        !path.is_dir(),
+        "{} is a directory; name its files, one per node",
+        path.display()
+    );
+    let mut file = BufReader::new(
+        File::open(path).with_context(|| format!("cannot read {}", path.display()))?,
+    );
     let mut engine: Option<Engine> = None;
     let (mut steps, mut number, mut line) = (0, 0, Vec::new());
     let cut = loop {
@@ -114,17 +136,35 @@ fn replay(path: &Path) -> anyhow::Result<Replayed> {
         let entry = match serde_json::from_slice(&line) {
             Ok(entry) => entry,
             // Only the last line can be incomplete.
-            Err(error) if error.is_eof() && line.last() != Some(&b'\n') && engine.is_some() => break true,
+            Err(error) if error.is_eof() && line.last() != Some(&b'\n') && engine.is_some() => {
+                break true;
+            }
             Err(error) => return Err(no_entry(&place(), &error)),
         };
         match (entry, &mut engine) {
             (EventLogEntry::Settings(settings), engine) => *engine = Some(Engine::new(settings)),
-            (EventLogEntry::Step { .. }, None) => anyhow::bail!("{}: a step before the settings of its engine", place()),
-            (EventLogEntry::Step { at, event, effects: then }, Some(engine)) => {
+            (EventLogEntry::Step { .. }, None) => {
+                anyhow::bail!("{}: a step before the settings of its engine", place())
+            }
+            (
+                EventLogEntry::Step {
+                    at,
+                    event,
+                    effects: then,
+                },
+                Some(engine),
+            ) => {
                 steps += 1;
                 let now = engine.handle(at, event.clone());
                 if now != then {
-                    return Ok(Replayed::Different(Box::new(Different { line: number, step: steps, at, event, then, now })));
+                    return Ok(Replayed::Different(Box::new(Different {
+                        line: number,
+                        step: steps,
+                        at,
+                        event,
+                        then,
+                        now,
+                    })));
                 }
             }
         }
@@ -135,10 +175,20 @@ fn replay(path: &Path) -> anyhow::Result<Replayed> {
 
 impl Different {
     fn print(&self, path: &Path) -> anyhow::Result<()> {
-        say!("{}:{}: step {} differs", path.display(), self.line, self.step);
+        say!(
+            "{}:{}: step {} differs",
+            path.display(),
+            self.line,
+            self.step
+        );
         say!("event at {}", serde_json::to_string(&self.at)?);
         say!("{}", pretty(&self.event)?);
-        let same = self.then.iter().zip(&self.now).take_while(|(then, now)| then == now).count();
+        let same = self
+            .then
+            .iter()
+            .zip(&self.now)
+            .take_while(|(then, now)| then == now)
+            .count();
         if same > 0 {
             say!("the first {same} effects agree");
         }
@@ -155,5 +205,9 @@ impl Different {
 
 fn pretty<T: Serialize + ?Sized>(value: &T) -> anyhow::Result<String> {
     let text = serde_json::to_string_pretty(value)?;
-    Ok(text.lines().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"))
+    Ok(text
+        .lines()
+        .map(|line| format!("  {line}"))
+        .collect::<Vec<_>>()
+        .join("\n"))
 }

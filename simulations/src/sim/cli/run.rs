@@ -24,7 +24,8 @@ const MAX_VIOLATIONS: usize = 5;
 pub struct RunArgs {
     #[command(flatten)]
     selection: ScenarioArgs,
-    /// Write a page to this file, with a timeline of the faults, the states of the endpoints, and what clients noticed.
+    /// Write a page to this file, with a timeline of the faults, the states of the endpoints, and
+    /// what clients noticed.
     #[arg(long, value_name = "FILE", conflicts_with = "by")]
     html: Option<PathBuf>,
     /// Write the figures and failures to this file as JSON.
@@ -36,10 +37,12 @@ pub struct RunArgs {
     /// Write each node's event log to this directory, for `replay`.
     #[arg(long, value_name = "DIR")]
     record: Option<PathBuf>,
-    /// What forwards the clients' traffic. With anything but prismesh, violations do not fail the run.
+    /// What forwards the clients' traffic. With anything but prismesh, violations do not fail the
+    /// run.
     #[arg(long = "forwarder", value_name = "FORWARDER", value_enum, default_value_t = Forwarder::Prismesh)]
     by: Forwarder,
-    /// Repeat the run with the load balancer alone, and with a model of KubePrism's published rules, in place of prismesh.
+    /// Repeat the run with the load balancer alone, and with a model of KubePrism's published
+    /// rules, in place of prismesh.
     #[arg(long)]
     baselines: bool,
     /// End the run after this time, as failed.
@@ -56,10 +59,12 @@ impl RunArgs {
             process::exit_with_stdin();
         }
         if let Some(dir) = &self.record {
-            std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+            std::fs::create_dir_all(dir)
+                .with_context(|| format!("cannot create {}", dir.display()))?;
         }
         if let Some(seconds) = self.timeout {
-            // A thread of its own, because an agent in an endless loop blocks the simulation's thread.
+            // A thread of its own, because an agent in an endless loop blocks the simulation's
+            // thread.
             let outcome = self.job().timed_out(seconds);
             std::thread::spawn(move || {
                 std::thread::sleep(Duration::from_secs(seconds));
@@ -85,16 +90,34 @@ impl RunArgs {
         let (scenario, plan) = self.selection.select()?;
         let (job, begun) = (self.job(), Instant::now());
         let (log, record) = (self.log.clone(), self.record.clone());
-        let options = RunOptions { log, record, mutation: self.selection.mutator, by: self.by, query: None };
+        let options = RunOptions {
+            log,
+            record,
+            mutation: self.selection.mutator,
+            by: self.by,
+            query: None,
+        };
         let result = match run::run(&plan, job.seed, &options) {
             Ok(result) => result,
             // Without a panic or a logged error, the plan is at fault and not the agent.
-            Err(error) if error_capture::captured().is_empty() => return Err(self.selection.located(error)),
+            Err(error) if error_capture::captured().is_empty() => {
+                return Err(self.selection.located(error));
+            }
             Err(_) => return Ok(job.aborted(error_capture::captured())),
         };
         let command = command_line(&job.arguments);
-        let mut outcome = Outcome { scenario: job.scenario, seed: job.seed, command, ..Outcome::of(&scenario, &result) };
-        let violations: Vec<String> = self.selection.expect.iter().filter_map(|bound| bound.violation(&outcome)).collect();
+        let mut outcome = Outcome {
+            scenario: job.scenario,
+            seed: job.seed,
+            command,
+            ..Outcome::of(&scenario, &result)
+        };
+        let violations: Vec<String> = self
+            .selection
+            .expect
+            .iter()
+            .filter_map(|bound| bound.violation(&outcome))
+            .collect();
         outcome.failed_expectations.extend(violations);
         print(&outcome, &result, begun.elapsed());
         if let Some(path) = &self.html {
@@ -106,8 +129,15 @@ impl RunArgs {
 
     /// The job that repeats this run.
     fn job(&self) -> Job {
-        match self.by.to_possible_value().filter(|_| self.by != Forwarder::Prismesh) {
-            Some(forwarder) => self.selection.job().with(["--forwarder", forwarder.get_name()]),
+        match self
+            .by
+            .to_possible_value()
+            .filter(|_| self.by != Forwarder::Prismesh)
+        {
+            Some(forwarder) => self
+                .selection
+                .job()
+                .with(["--forwarder", forwarder.get_name()]),
             None => self.selection.job(),
         }
     }
@@ -119,7 +149,12 @@ fn write(path: &Path, text: &str) -> anyhow::Result<()> {
 
 fn print(outcome: &Outcome, result: &RunResult, took: Duration) {
     let (nodes, seconds) = (result.names.len(), result.ended / 1_000);
-    say!("{}, seed {}: {nodes} nodes, {seconds} virtual s in {took:.1?}, hash {}", outcome.scenario, outcome.seed, result.hash);
+    say!(
+        "{}, seed {}: {nodes} nodes, {seconds} virtual s in {took:.1?}, hash {}",
+        outcome.scenario,
+        outcome.seed,
+        result.hash
+    );
     for (name, figure) in &outcome.figures {
         say!("  {name} {figure:.1}");
     }

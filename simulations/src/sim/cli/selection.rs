@@ -44,7 +44,10 @@ impl ScenarioArgs {
     pub(super) fn select(&self) -> anyhow::Result<(Scenario, Plan)> {
         let scenario = match &self.scenario {
             Some(name) => *find(name)?,
-            None => Scenario { description: "A cluster from a file.", ..Scenario::QUICK },
+            None => Scenario {
+                description: "A cluster from a file.",
+                ..Scenario::QUICK
+            },
         };
         let plan = match &self.cluster {
             Some(path) => file::plan(path)?,
@@ -55,7 +58,15 @@ impl ScenarioArgs {
 
     /// The name of the scenario, or else of the file.
     pub(super) fn name(&self) -> String {
-        let stem = || Some(self.cluster.as_ref()?.file_stem()?.to_string_lossy().into_owned());
+        let stem = || {
+            Some(
+                self.cluster
+                    .as_ref()?
+                    .file_stem()?
+                    .to_string_lossy()
+                    .into_owned(),
+            )
+        };
         self.scenario.clone().or_else(stem).unwrap_or_default()
     }
 
@@ -65,7 +76,11 @@ impl ScenarioArgs {
     }
 
     pub(super) fn job(&self) -> Job {
-        let mut job = Job { scenario: self.name(), seed: self.seed, arguments: self.scenario.iter().cloned().collect() };
+        let mut job = Job {
+            scenario: self.name(),
+            seed: self.seed,
+            arguments: self.scenario.iter().cloned().collect(),
+        };
         job = job.with(["--seed", &self.seed.to_string()]);
         if self.smallest {
             job = job.with(["--smallest"]);
@@ -76,18 +91,32 @@ impl ScenarioArgs {
         if let Some(mutator) = self.mutator {
             job = job.with(["--mutator", mutator.name]);
         }
-        self.expect.iter().fold(job, |job, bound| job.with(["--expect", &bound.to_string()]))
+        self.expect
+            .iter()
+            .fold(job, |job, bound| job.with(["--expect", &bound.to_string()]))
     }
 }
 
 /// The shell command that calls `run` with these arguments.
 pub(super) fn command_line(arguments: &[String]) -> String {
-    let quoted = |word: &String| if is_plain(word) { word.clone() } else { format!("'{}'", word.replace('\'', r"'\''")) };
-    format!("{PROGRAM} run {}", arguments.iter().map(quoted).collect::<Vec<_>>().join(" "))
+    let quoted = |word: &String| {
+        if is_plain(word) {
+            word.clone()
+        } else {
+            format!("'{}'", word.replace('\'', r"'\''"))
+        }
+    };
+    format!(
+        "{PROGRAM} run {}",
+        arguments.iter().map(quoted).collect::<Vec<_>>().join(" ")
+    )
 }
 
 fn is_plain(word: &str) -> bool {
-    !word.is_empty() && word.chars().all(|sign| sign.is_ascii_alphanumeric() || "-_./:=".contains(sign))
+    !word.is_empty()
+        && word
+            .chars()
+            .all(|sign| sign.is_ascii_alphanumeric() || "-_./:=".contains(sign))
 }
 
 pub(super) fn find_mutator(name: &str) -> Result<&'static Mutation, String> {
@@ -101,8 +130,13 @@ fn find(name: &str) -> anyhow::Result<&'static Scenario> {
 
 /// The scenarios with this name. A `*` at its end matches any rest.
 pub(super) fn matching(pattern: &str) -> anyhow::Result<Vec<&'static Scenario>> {
-    let found: Vec<_> = scenarios::all().filter(|scenario| matches_name(pattern, scenario.name)).collect();
-    anyhow::ensure!(!found.is_empty(), "no scenario matches {pattern:?}; `list` shows them all");
+    let found: Vec<_> = scenarios::all()
+        .filter(|scenario| matches_name(pattern, scenario.name))
+        .collect();
+    anyhow::ensure!(
+        !found.is_empty(),
+        "no scenario matches {pattern:?}; `list` shows them all"
+    );
     Ok(found)
 }
 
@@ -118,17 +152,30 @@ impl FromStr for FigureBound {
     type Err = String;
 
     fn from_str(text: &str) -> Result<FigureBound, String> {
-        let wrong = || format!("{text:?} does not have the form connections_failed<=0 or connections>=100");
+        let wrong =
+            || format!("{text:?} does not have the form connections_failed<=0 or connections>=100");
         let split = text.split_once("<=").map(|halves| (halves, true));
-        let ((figure, bound), at_most) = split.or_else(|| Some((text.split_once(">=")?, false))).ok_or_else(wrong)?;
+        let ((figure, bound), at_most) = split
+            .or_else(|| Some((text.split_once(">=")?, false)))
+            .ok_or_else(wrong)?;
         let bound = bound.trim().parse().map_err(|_| wrong())?;
-        Ok(FigureBound { figure: figure.trim().to_owned(), at_most, bound })
+        Ok(FigureBound {
+            figure: figure.trim().to_owned(),
+            at_most,
+            bound,
+        })
     }
 }
 
 impl std::fmt::Display for FigureBound {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}{}{}", self.figure, if self.at_most { "<=" } else { ">=" }, self.bound)
+        write!(
+            f,
+            "{}{}{}",
+            self.figure,
+            if self.at_most { "<=" } else { ">=" },
+            self.bound
+        )
     }
 }
 
@@ -137,7 +184,11 @@ impl FigureBound {
         let Some(figure) = outcome.figures.get(&self.figure) else {
             return Some(format!("expected {self}, but {UNKNOWN_FIGURE}"));
         };
-        let is_met = if self.at_most { *figure <= self.bound } else { *figure >= self.bound };
+        let is_met = if self.at_most {
+            *figure <= self.bound
+        } else {
+            *figure >= self.bound
+        };
         (!is_met).then(|| format!("expected {self}, but it is {figure}"))
     }
 }
@@ -158,6 +209,9 @@ mod tests {
     #[test]
     fn words_are_quoted_for_a_shell() {
         let words = ["--expect", "connections_failed<=0", "my cluster's.yaml"].map(str::to_owned);
-        assert!(command_line(&words).ends_with(r" run --expect 'connections_failed<=0' 'my cluster'\''s.yaml'"));
+        assert!(
+            command_line(&words)
+                .ends_with(r" run --expect 'connections_failed<=0' 'my cluster'\''s.yaml'")
+        );
     }
 }

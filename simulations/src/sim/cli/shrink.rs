@@ -37,7 +37,12 @@ impl ShrinkArgs {
     pub(crate) fn execute(&self) -> anyhow::Result<bool> {
         let (name, (_, plan)) = (self.selection.name(), self.selection.select()?);
         let dir = tempfile::tempdir().context("cannot create a directory for the plans")?;
-        let mut search = Search { shrink: self, dir: dir.path(), tries: 0, target: String::new() };
+        let mut search = Search {
+            shrink: self,
+            dir: dir.path(),
+            tries: 0,
+            target: String::new(),
+        };
         let mut best = plan.with_names();
         let first = search.play(std::slice::from_ref(&best))?.remove(0);
         let broken = kinds(&first);
@@ -48,7 +53,10 @@ impl ShrinkArgs {
         if !broken.contains(&search.target) {
             let why = match (self.invariant, broken.as_slice()) {
                 (_, []) => format!("no failure with seed {}", self.selection.seed),
-                (Some(number), others) => format!("invariant {number} holds; other failures: {}", others.join("; ")),
+                (Some(number), others) => format!(
+                    "invariant {number} holds; other failures: {}",
+                    others.join("; ")
+                ),
                 (None, others) => others.join("; "),
             };
             anyhow::bail!("{name} cannot be shrunk: {why}");
@@ -59,7 +67,13 @@ impl ShrinkArgs {
         let yaml = file::to_yaml(&best)?;
         std::fs::write(&out, &yaml).with_context(|| format!("cannot write {}", out.display()))?;
         say!("{}", yaml.trim_end());
-        eprintln!("{} still fail ({}); written to {} after {} runs", size(&best), search.target, out.display(), search.tries);
+        eprintln!(
+            "{} still fail ({}); written to {} after {} runs",
+            size(&best),
+            search.target,
+            out.display(),
+            search.tries
+        );
         if search.left() == 0 {
             eprintln!("more runs may find a smaller plan: --tries");
         }
@@ -67,7 +81,8 @@ impl ShrinkArgs {
         Ok(true)
     }
 
-    /// Creates the file for the smallest plan, so that a wrong path fails before the search, which takes minutes.
+    /// Creates the file for the smallest plan, so that a wrong path fails before the search, which
+    /// takes minutes.
     fn out(&self, name: &str) -> anyhow::Result<PathBuf> {
         let usual = || std::env::temp_dir().join(format!("{name}-{}.yaml", self.selection.seed));
         let out = self.out.clone().unwrap_or_else(usual);
@@ -77,24 +92,45 @@ impl ShrinkArgs {
 
     /// The same scenario with its plan in a file.
     fn of(&self, plan: &Path) -> ScenarioArgs {
-        ScenarioArgs { cluster: Some(plan.to_owned()), smallest: false, ..self.selection.clone() }
+        ScenarioArgs {
+            cluster: Some(plan.to_owned()),
+            smallest: false,
+            ..self.selection.clone()
+        }
     }
 }
 
 fn size(plan: &Plan) -> String {
-    format!("{} node(s) and {} step(s)", plan.cluster.nodes.len(), plan.steps.len())
+    format!(
+        "{} node(s) and {} step(s)",
+        plan.cluster.nodes.len(),
+        plan.steps.len()
+    )
 }
 
 /// The failures, without numbers, so that the same failure of another plan is recognised.
 fn kinds(outcome: &Outcome) -> Vec<String> {
     let error = |text: &String| {
-        let what = text.split_once(" ms: ").filter(|(at, _)| at.starts_with("at ")).map_or(text.as_str(), |(_, what)| what);
-        let plain: String = what.chars().filter(|sign| !sign.is_ascii_digit()).take(COMPARED_LENGTH).collect();
+        let what = text
+            .split_once(" ms: ")
+            .filter(|(at, _)| at.starts_with("at "))
+            .map_or(text.as_str(), |(_, what)| what);
+        let plain: String = what
+            .chars()
+            .filter(|sign| !sign.is_ascii_digit())
+            .take(COMPARED_LENGTH)
+            .collect();
         format!("error {}", plain.trim())
     };
     // A cluster that is too small to have a figure is not the same failure.
-    let failed = outcome.failed_expectations.iter().any(|failure| !failure.ends_with(UNKNOWN_FIGURE));
-    let others = outcome.broken_kinds().into_iter().filter(|kind| kind != "error" && (failed || kind != "expectation"));
+    let failed = outcome
+        .failed_expectations
+        .iter()
+        .any(|failure| !failure.ends_with(UNKNOWN_FIGURE));
+    let others = outcome
+        .broken_kinds()
+        .into_iter()
+        .filter(|kind| kind != "error" && (failed || kind != "expectation"));
     others.chain(outcome.errors.iter().map(error)).collect()
 }
 
@@ -124,11 +160,22 @@ impl Search<'_> {
 
     /// The first of these plans that still fails, with its index. Invalid plans are skipped.
     fn first_broken(&mut self, plans: Vec<Plan>) -> anyhow::Result<Option<(usize, Plan)>> {
-        let plans = plans.into_iter().enumerate().filter(|(_, plan)| plan.problem().is_none());
+        let plans = plans
+            .into_iter()
+            .enumerate()
+            .filter(|(_, plan)| plan.problem().is_none());
         let plans: Vec<(usize, Plan)> = plans.take(self.left()).collect();
         for some in plans.chunks(jobs::cores()) {
-            let played = self.play(&some.iter().map(|(_, plan)| plan.clone()).collect::<Vec<_>>())?;
-            let still = some.iter().zip(played).find(|(_, outcome)| kinds(outcome).contains(&self.target));
+            let played = self.play(
+                &some
+                    .iter()
+                    .map(|(_, plan)| plan.clone())
+                    .collect::<Vec<_>>(),
+            )?;
+            let still = some
+                .iter()
+                .zip(played)
+                .find(|(_, outcome)| kinds(outcome).contains(&self.target));
             if let Some(((place, plan), _)) = still {
                 eprintln!("after {} runs: {}", self.tries, size(plan));
                 return Ok(Some((*place, plan.clone())));
@@ -141,7 +188,9 @@ impl Search<'_> {
     fn round(&mut self, best: &mut Plan) -> anyhow::Result<bool> {
         let steps = self.remove(best, |plan| plan.steps.len(), Plan::without_steps)?;
         let nodes = self.remove(best, |plan| plan.cluster.nodes.len(), Plan::without_nodes)?;
-        let names = self.remove(best, Plan::spare_names, |plan, which| plan.without_spare_names(&which))?;
+        let names = self.remove(best, Plan::spare_names, |plan, which| {
+            plan.without_spare_names(&which)
+        })?;
         let mut simpler = false;
         while let Some((_, plan)) = self.first_broken(best.simpler())? {
             *best = plan;
@@ -163,8 +212,13 @@ impl Search<'_> {
             let mut from = 0;
             while from < count(best) {
                 let starts: Vec<usize> = (from..count(best)).step_by(size).collect();
-                let plans = starts.iter().map(|start| without(best, *start..start + size)).collect();
-                let Some((place, plan)) = self.first_broken(plans)? else { break };
+                let plans = starts
+                    .iter()
+                    .map(|start| without(best, *start..start + size))
+                    .collect();
+                let Some((place, plan)) = self.first_broken(plans)? else {
+                    break;
+                };
                 *best = plan;
                 smaller = true;
                 from = starts[place];

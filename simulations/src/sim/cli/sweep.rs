@@ -67,15 +67,33 @@ impl SweepArgs {
         let begun = Instant::now();
         let outcomes = jobs::run_all(&jobs, self.jobs.unwrap_or_else(jobs::cores), self.timeout)?;
         print_table(&outcomes);
-        let failed: Vec<&Outcome> = outcomes.iter().filter(|outcome| !outcome.passed()).collect();
-        failed.iter().copied().take(MAX_FAILURES).for_each(print_failure);
-        say!("{} runs in {:.0?}: {}", jobs.len(), begun.elapsed(), failure_rate(failed.len(), jobs.len()));
+        let failed: Vec<&Outcome> = outcomes
+            .iter()
+            .filter(|outcome| !outcome.passed())
+            .collect();
+        failed
+            .iter()
+            .copied()
+            .take(MAX_FAILURES)
+            .for_each(print_failure);
+        say!(
+            "{} runs in {:.0?}: {}",
+            jobs.len(),
+            begun.elapsed(),
+            failure_rate(failed.len(), jobs.len())
+        );
 
         let mut current = Baseline::of(&outcomes, self.smallest);
         if let Some(path) = &self.write_baseline {
-            anyhow::ensure!(failed.is_empty(), "some runs failed, so {} was not changed", path.display());
+            anyhow::ensure!(
+                failed.is_empty(),
+                "some runs failed, so {} was not changed",
+                path.display()
+            );
             if path.exists() {
-                current.fill_from(read_json(path)?, |name| scenarios::all().any(|scenario| scenario.name == name))?;
+                current.fill_from(read_json(path)?, |name| {
+                    scenarios::all().any(|scenario| scenario.name == name)
+                })?;
             }
             current.write(path)?;
             say!("written to {}", path.display());
@@ -87,28 +105,55 @@ impl SweepArgs {
     fn jobs(&self) -> anyhow::Result<Vec<Job>> {
         let mut selections = Vec::new();
         if self.cluster.is_some() {
-            let selection = ScenarioArgs { cluster: self.cluster.clone(), ..ScenarioArgs::default() };
+            let selection = ScenarioArgs {
+                cluster: self.cluster.clone(),
+                ..ScenarioArgs::default()
+            };
             // Reports a mistake in the file once, and not in each run.
             selection.select()?;
             selections.push(selection);
         } else {
             for scenario in self.scenarios()? {
                 let scenario = Some(scenario.name.to_owned());
-                selections.push(ScenarioArgs { scenario, smallest: self.smallest, ..ScenarioArgs::default() });
+                selections.push(ScenarioArgs {
+                    scenario,
+                    smallest: self.smallest,
+                    ..ScenarioArgs::default()
+                });
             }
         }
-        let with_seeds = |selection: ScenarioArgs| self.seeds().map(move |seed| ScenarioArgs { seed, ..selection.clone() }.job());
+        let with_seeds = |selection: ScenarioArgs| {
+            self.seeds().map(move |seed| {
+                ScenarioArgs {
+                    seed,
+                    ..selection.clone()
+                }
+                .job()
+            })
+        };
         Ok(selections.into_iter().flat_map(with_seeds).collect())
     }
 
     fn scenarios(&self) -> anyhow::Result<Vec<&'static Scenario>> {
         let class = if self.long { Class::Long } else { Class::Quick };
         if self.only.is_empty() {
-            return Ok(scenarios::all().filter(|scenario| scenario.class == class).collect());
+            return Ok(scenarios::all()
+                .filter(|scenario| scenario.class == class)
+                .collect());
         }
-        let wanted: Vec<_> = self.only.iter().map(|name| matching(name)).collect::<anyhow::Result<_>>()?;
-        let wanted: Vec<_> = wanted.iter().flatten().map(|scenario| scenario.name).collect();
-        Ok(scenarios::all().filter(|scenario| wanted.contains(&scenario.name)).collect())
+        let wanted: Vec<_> = self
+            .only
+            .iter()
+            .map(|name| matching(name))
+            .collect::<anyhow::Result<_>>()?;
+        let wanted: Vec<_> = wanted
+            .iter()
+            .flatten()
+            .map(|scenario| scenario.name)
+            .collect();
+        Ok(scenarios::all()
+            .filter(|scenario| wanted.contains(&scenario.name))
+            .collect())
     }
 
     fn seeds(&self) -> Range<u64> {
@@ -120,10 +165,19 @@ impl SweepArgs {
 fn print_table(outcomes: &[Outcome]) {
     let row = |runs: &[Outcome]| {
         let failed = runs.iter().filter(|outcome| !outcome.passed()).count();
-        [runs[0].scenario.clone(), runs.len().to_string(), failed.to_string(), broken(runs), idle(runs)]
+        [
+            runs[0].scenario.clone(),
+            runs.len().to_string(),
+            failed.to_string(),
+            broken(runs),
+            idle(runs),
+        ]
     };
     let by_scenario = outcomes.chunk_by(|one, other| one.scenario == other.scenario);
-    table::print(["scenario", "runs", "failed", "failures", "not exercised"], by_scenario.map(row));
+    table::print(
+        ["scenario", "runs", "failed", "failures", "not exercised"],
+        by_scenario.map(row),
+    );
 }
 
 /// Without a failure, this gives an upper bound by the rule of three.
@@ -131,13 +185,19 @@ fn failure_rate(failed: usize, runs: usize) -> String {
     match (failed, runs) {
         (1.., _) => format!("{failed} failed"),
         (0, ..=3) => "none failed".to_owned(),
-        (0, _) => format!("none failed, so at most {:.1}% of such runs fail, with 95% confidence (3/n)", 300.0 / runs as f64),
+        (0, _) => format!(
+            "none failed, so at most {:.1}% of such runs fail, with 95% confidence (3/n)",
+            300.0 / runs as f64
+        ),
     }
 }
 
 /// Prints what is worse than the baseline. Returns whether nothing is.
 fn compare(baseline: &Baseline, current: &Baseline) -> bool {
-    let (compared, missing): (Vec<_>, Vec<_>) = current.scenarios.keys().partition(|name| baseline.scenarios.contains_key(*name));
+    let (compared, missing): (Vec<_>, Vec<_>) = current
+        .scenarios
+        .keys()
+        .partition(|name| baseline.scenarios.contains_key(*name));
     for name in missing {
         say!("{name} is not in the baseline");
     }
@@ -146,7 +206,10 @@ fn compare(baseline: &Baseline, current: &Baseline) -> bool {
         say!("WORSE than the baseline: {regression}");
     }
     if regressions.is_empty() {
-        say!("not worse than the baseline in {} scenarios", compared.len());
+        say!(
+            "not worse than the baseline in {} scenarios",
+            compared.len()
+        );
     } else {
         say!("if this is intended, write a new baseline: {PROGRAM} {WRITE_BASELINE}");
     }
@@ -163,21 +226,34 @@ fn broken(runs: &[Outcome]) -> String {
     kinds.collect::<Vec<_>>().join(", ")
 }
 
-/// Invariants that no run exercised. If only some checks of an invariant were not exercised, they are named.
+/// Invariants that no run exercised. If only some checks of an invariant were not exercised, they
+/// are named.
 fn idle(runs: &[Outcome]) -> String {
     let mut evaluated_by_number: BTreeMap<u8, BTreeMap<&str, u64>> = BTreeMap::new();
     for tally in runs.iter().flat_map(|outcome| &outcome.invariants) {
-        *evaluated_by_number.entry(tally.number).or_default().entry(&tally.name).or_default() += tally.evaluated;
+        *evaluated_by_number
+            .entry(tally.number)
+            .or_default()
+            .entry(&tally.name)
+            .or_default() += tally.evaluated;
     }
     let describe = |(number, checks): (&u8, &BTreeMap<&str, u64>)| {
-        let idle: Vec<&str> = checks.iter().filter(|(_, evaluated)| **evaluated == 0).map(|(name, _)| *name).collect();
+        let idle: Vec<&str> = checks
+            .iter()
+            .filter(|(_, evaluated)| **evaluated == 0)
+            .map(|(name, _)| *name)
+            .collect();
         match idle.as_slice() {
             [] => None,
             all if all.len() == checks.len() => Some(number.to_string()),
             some => Some(format!("{number} ({})", some.join(", "))),
         }
     };
-    evaluated_by_number.iter().filter_map(describe).collect::<Vec<_>>().join(" ")
+    evaluated_by_number
+        .iter()
+        .filter_map(describe)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 #[cfg(test)]
@@ -200,7 +276,10 @@ mod tests {
             tally(8, "follows a latency step", 0),
             tally(9, "balance of new", 3),
         ];
-        let run = Outcome { invariants, ..Outcome::default() };
+        let run = Outcome {
+            invariants,
+            ..Outcome::default()
+        };
         let mut other = run.clone();
         other.invariants.push(tally(9, "balance of established", 0));
         assert_eq!(idle(&[run, other]), "4 8 9 (balance of established)");

@@ -25,18 +25,28 @@ impl RunResult {
     }
 
     pub(crate) fn named(&self, name: &str) -> Machines {
-        (0..self.names.len()).filter(|machine| matches_name(name, &self.names[*machine])).collect()
+        (0..self.names.len())
+            .filter(|machine| matches_name(name, &self.names[*machine]))
+            .collect()
     }
 
     /// The endpoints on these machines.
     pub(crate) fn endpoints(&self, machines: &Machines, at: Ms) -> Endpoints {
         let servers = self.history.at(at).servers.iter();
-        servers.filter(|(_, server)| machines.contains(&server.machine)).map(|(addr, _)| *addr).collect()
+        servers
+            .filter(|(_, server)| machines.contains(&server.machine))
+            .map(|(addr, _)| *addr)
+            .collect()
     }
 
     /// When the last step began or ended.
     pub(crate) fn last_step(&self) -> Ms {
-        self.plan.steps.iter().map(|step| step.at + step.lasts.unwrap_or(0)).max().unwrap_or(0)
+        self.plan
+            .steps
+            .iter()
+            .map(|step| step.at + step.lasts.unwrap_or(0))
+            .max()
+            .unwrap_or(0)
     }
 
     /// The processes of agents that run at a time.
@@ -47,7 +57,10 @@ impl RunResult {
 
     /// The routing that a node's agent published last, if it runs.
     pub(crate) fn routing(&self, machine: MachineId, at: Ms) -> Option<&Routing> {
-        let (run, _) = self.running(at).filter(|(_, agent)| agent.machine == machine).last()?;
+        let (run, _) = self
+            .running(at)
+            .filter(|(_, agent)| agent.machine == machine)
+            .last()?;
         self.routing_of(run, at)
     }
 
@@ -58,18 +71,35 @@ impl RunResult {
     }
 
     /// When the routing of a node's agent first satisfied `holds`, at `from` or later.
-    pub(crate) fn first_routing(&self, node: MachineId, from: Ms, holds: impl Fn(&Routing) -> bool) -> Option<Ms> {
+    pub(crate) fn first_routing(
+        &self,
+        node: MachineId,
+        from: Ms,
+        holds: impl Fn(&Routing) -> bool,
+    ) -> Option<Ms> {
         if self.routing(node, from).is_some_and(&holds) {
             return Some(from);
         }
-        let runs = self.log.runs.iter().filter(|(_, run)| run.machine == node && run.to.is_none_or(|to| to > from));
-        let published = runs.filter_map(|(run, _)| self.log.routings.get(run)).flatten();
-        published.filter(|(at, routing)| *at >= from && holds(routing)).map(|(at, _)| *at).min()
+        let runs = self
+            .log
+            .runs
+            .iter()
+            .filter(|(_, run)| run.machine == node && run.to.is_none_or(|to| to > from));
+        let published = runs
+            .filter_map(|(run, _)| self.log.routings.get(run))
+            .flatten();
+        published
+            .filter(|(at, routing)| *at >= from && holds(routing))
+            .map(|(at, _)| *at)
+            .min()
     }
 
     /// The connections of clients that use prismesh, or the forwarder that replaces it.
     pub(crate) fn proxied(&self) -> impl Iterator<Item = &ClientConn> {
-        self.log.clients.iter().filter(|client| client.kind.is_proxied())
+        self.log
+            .clients
+            .iter()
+            .filter(|client| client.kind.is_proxied())
     }
 
     /// The agent's connection to the upstream that answered a client.
@@ -80,7 +110,9 @@ impl RunResult {
     /// The nodes whose agents ran all the time.
     pub(crate) fn in_service(&self, from: Ms, to: Ms) -> Machines {
         let running = |machine: &MachineId| {
-            self.history.throughout(from, to, |state| state.machines[*machine].agent == ProcessState::Running)
+            self.history.throughout(from, to, |state| {
+                state.machines[*machine].agent == ProcessState::Running
+            })
         };
         (0..self.names.len()).filter(running).collect()
     }
@@ -88,5 +120,9 @@ impl RunResult {
 
 /// The health state of an endpoint; [`None`] if the routing does not contain it.
 pub(crate) fn state_in(routing: &Routing, endpoint: SocketAddr) -> Option<HealthState> {
-    routing.upstreams.iter().find(|upstream| upstream.endpoint.addr() == endpoint).map(|upstream| upstream.state)
+    routing
+        .upstreams
+        .iter()
+        .find(|upstream| upstream.endpoint.addr() == endpoint)
+        .map(|upstream| upstream.state)
 }

@@ -37,5 +37,12 @@ pub(crate) fn second_address(machine: MachineId) -> IpAddr {
 
 /// An apiserver that has just started.
 pub(crate) fn new_server(machine: MachineId, incarnation: u64, ca: u32) -> Server {
-    Server { machine, mode: Mode::Ready, incarnation, ca, expired: false, backends: None }
+    Server {
+        machine,
+        mode: Mode::Ready,
+        incarnation,
+        ca,
+        expired: false,
+        backends: None,
+    }
 }

@@ -1,5 +1,6 @@
-//! Random numbers with names. Each name has a stream of its own, which depends only on the seed and the name. So an additional
-//! draw does not change the others, and renaming a draw changes its value for every seed.
+//! Random numbers with names. Each name has a stream of its own, which depends only on the seed and
+//! the name. So an additional draw does not change the others, and renaming a draw changes its
+//! value for every seed.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -15,10 +16,12 @@ impl Draw {
         Draw { seed }
     }
 
-    /// Draws for one scenario. Without the name a seed would give all scenarios the same cluster, the same failing node and the
-    /// same times.
+    /// Draws for one scenario. Without the name a seed would give all scenarios the same cluster,
+    /// the same failing node and the same times.
     pub(crate) fn of_scenario(seed: u64, scenario: &str) -> Draw {
-        Draw { seed: Draw::of(seed).stream(scenario).random() }
+        Draw {
+            seed: Draw::of(seed).stream(scenario).random(),
+        }
     }
 
     pub(crate) fn stream(self, name: &str) -> StdRng {
@@ -47,7 +50,9 @@ impl Draw {
     pub(crate) fn sample(self, name: &str, count: usize, below: usize) -> Vec<usize> {
         let mut stream = self.stream(name);
         let mut left: Vec<usize> = (0..below).collect();
-        (0..count.min(below)).map(|_| left.swap_remove(stream.random_range(0..left.len()))).collect()
+        (0..count.min(below))
+            .map(|_| left.swap_remove(stream.random_range(0..left.len())))
+            .collect()
     }
 }
 
@@ -58,8 +63,14 @@ mod tests {
     #[test]
     fn another_name_or_another_seed_gives_another_stream() {
         let draw = Draw::of(7);
-        assert_ne!(draw.number("one", 0, u64::MAX), draw.number("two", 0, u64::MAX));
-        assert_ne!(draw.number("one", 0, u64::MAX), Draw::of(8).number("one", 0, u64::MAX));
+        assert_ne!(
+            draw.number("one", 0, u64::MAX),
+            draw.number("two", 0, u64::MAX)
+        );
+        assert_ne!(
+            draw.number("one", 0, u64::MAX),
+            Draw::of(8).number("one", 0, u64::MAX)
+        );
     }
 
     #[test]

@@ -7,18 +7,21 @@ use std::sync::Arc;
 
 use super::state::{MachineId, Mode, Ms, REQUEST_DURATION, Server, State, Traffic};
 
-/// A node must know an endpoint once a member that can exchange datagrams with it has advertised it for this long, in ms.
+/// A node must know an endpoint once a member that can exchange datagrams with it has advertised it
+/// for this long, in ms.
 const DISCOVERY_TIME: Ms = 3_000;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     states: Vec<(Ms, Arc<State>)>,
-    /// Cache of when each machine could first gossip with one of its seeds, or with a machine whose seed it is.
+    /// Cache of when each machine could first gossip with one of its seeds, or with a machine whose
+    /// seed it is.
     met: OnceCell<BTreeMap<MachineId, Ms>>,
 }
 
 impl History {
-    /// Adds the state that holds from `at` on. Of several states of one millisecond only the last is kept.
+    /// Adds the state that holds from `at` on. Of several states of one millisecond only the last
+    /// is kept.
     pub(crate) fn push(&mut self, at: Ms, state: Arc<State>) {
         self.met.take();
         match self.states.last_mut() {
@@ -37,28 +40,42 @@ impl History {
     }
 
     pub(crate) fn came_up(&self, machine: MachineId) -> Option<Ms> {
-        self.states.iter().find(|(_, state)| state.machines[machine].up).map(|(at, _)| *at)
+        self.states
+            .iter()
+            .find(|(_, state)| state.machines[machine].up)
+            .map(|(at, _)| *at)
     }
 
-    /// When endpoints may have become usable: at each change of the world, and when all nodes must have learned of it.
+    /// When endpoints may have become usable: at each change of the world, and when all nodes must
+    /// have learned of it.
     pub(crate) fn usability_changes(&self) -> impl Iterator<Item = Ms> + '_ {
         self.changes().flat_map(|at| [at, at + DISCOVERY_TIME])
     }
 
     /// All states in force at some time in `from..=to`.
     pub(crate) fn during(&self, from: Ms, to: Ms) -> impl Iterator<Item = &State> {
-        let first = self.states.partition_point(|(at, _)| *at <= from).saturating_sub(1);
-        self.states[first..].iter().take_while(move |(at, _)| *at <= to).map(|(_, state)| &**state)
+        let first = self
+            .states
+            .partition_point(|(at, _)| *at <= from)
+            .saturating_sub(1);
+        self.states[first..]
+            .iter()
+            .take_while(move |(at, _)| *at <= to)
+            .map(|(_, state)| &**state)
     }
 
     pub(crate) fn throughout(&self, from: Ms, to: Ms, held: impl FnMut(&State) -> bool) -> bool {
         self.during(from, to).all(held)
     }
 
-    /// The time since which `holds` has been true without interruption; [`None`] if it is false at `at`.
+    /// The time since which `holds` has been true without interruption; [`None`] if it is false at
+    /// `at`.
     pub(crate) fn since(&self, at: Ms, mut holds: impl FnMut(&State) -> bool) -> Option<Ms> {
         let after = self.states.partition_point(|(from, _)| *from <= at);
-        let held = self.states[..after].iter().rev().take_while(|(_, state)| holds(state));
+        let held = self.states[..after]
+            .iter()
+            .rev()
+            .take_while(|(_, state)| holds(state));
         held.last().map(|(from, _)| *from)
     }
 
@@ -73,14 +90,23 @@ impl History {
     pub(crate) fn quiet_periods(&self, ended: Ms) -> impl Iterator<Item = (Ms, Ms)> + '_ {
         let ends = self.states.iter().skip(1).map(|(at, _)| *at).chain([ended]);
         let all = self.states.iter().zip(ends);
-        all.filter(|((_, state), _)| state.faults == 0).map(|((from, _), to)| (*from, to))
+        all.filter(|((_, state), _)| state.faults == 0)
+            .map(|((from, _), to)| (*from, to))
     }
 
-    /// Whether node `n` could have used endpoint `e` during all of `from..=to`, with at most this packet loss.
+    /// Whether node `n` could have used endpoint `e` during all of `from..=to`, with at most this
+    /// packet loss.
     ///
-    /// This does not depend on what agents report. It is true if `n`'s agent runs, `e` accepts connections, presents a valid
-    /// certificate and answers `/readyz` in time, packets pass both ways, and `n` must know `e`.
-    pub(crate) fn usable(&self, n: MachineId, e: SocketAddr, (from, to): (Ms, Ms), loss: f64) -> bool {
+    /// This does not depend on what agents report. It is true if `n`'s agent runs, `e` accepts
+    /// connections, presents a valid certificate and answers `/readyz` in time, packets pass both
+    /// ways, and `n` must know `e`.
+    pub(crate) fn usable(
+        &self,
+        n: MachineId,
+        e: SocketAddr,
+        (from, to): (Ms, Ms),
+        loss: f64,
+    ) -> bool {
         self.throughout(from, to, |state| usable_now(state, n, e, loss)) && self.known(n, e, from)
     }
 
@@ -90,23 +116,32 @@ impl History {
         if state.machines[n].configured.contains(&e) {
             return true;
         }
-        let Some(from) = at.checked_sub(DISCOVERY_TIME) else { return false };
+        let Some(from) = at.checked_sub(DISCOVERY_TIME) else {
+            return false;
+        };
         let tells = |m: MachineId| {
             state.machines[m].advertises.contains(&e)
-                && self.throughout(from, at, |state| state.machines[m].advertises.contains(&e) && state.gossips(m, n))
+                && self.throughout(from, at, |state| {
+                    state.machines[m].advertises.contains(&e) && state.gossips(m, n)
+                })
                 && self.has_met_peer(m, from)
         };
         self.has_met_peer(n, from) && (0..state.machines.len()).any(tells)
     }
 
-    /// Whether `n` has met another member by `at`. Two nodes without a common contact cannot find each other.
+    /// Whether `n` has met another member by `at`. Two nodes without a common contact cannot find
+    /// each other.
     fn has_met_peer(&self, n: MachineId, at: Ms) -> bool {
         let met = self.met.get_or_init(|| {
             let mut met = BTreeMap::new();
             for (at, state) in &self.states {
                 for (one, machine) in state.machines.iter().enumerate() {
-                    let others = machine.seeds.iter().filter_map(|seed| state.machine_at(seed.ip(), one));
-                    for other in others.filter(|other| *other != one && state.gossips(one, *other)) {
+                    let others = machine
+                        .seeds
+                        .iter()
+                        .filter_map(|seed| state.machine_at(seed.ip(), one));
+                    for other in others.filter(|other| *other != one && state.gossips(one, *other))
+                    {
                         met.entry(one).or_insert(*at);
                         met.entry(other).or_insert(*at);
                     }
@@ -117,7 +152,8 @@ impl History {
         met.get(&n).is_some_and(|since| *since <= at)
     }
 
-    /// All endpoints that were ever advertised. A node can know only these and those in its configuration.
+    /// All endpoints that were ever advertised. A node can know only these and those in its
+    /// configuration.
     pub(crate) fn advertised(&self) -> BTreeSet<SocketAddr> {
         self.states
             .iter()
@@ -128,7 +164,12 @@ impl History {
 
     /// When an endpoint began to be advertised.
     pub(crate) fn advertised_since(&self, e: SocketAddr) -> Vec<Ms> {
-        let named = |state: &State| state.machines.iter().any(|machine| machine.advertises.contains(&e));
+        let named = |state: &State| {
+            state
+                .machines
+                .iter()
+                .any(|machine| machine.advertises.contains(&e))
+        };
         let mut before = false;
         let begins = |(at, state): &(Ms, Arc<State>)| {
             let now = named(state);
@@ -138,9 +179,16 @@ impl History {
         self.states.iter().filter_map(begins).collect()
     }
 
-    pub(crate) fn all_usable(&self, n: MachineId, span: (Ms, Ms), loss: f64) -> BTreeSet<SocketAddr> {
+    pub(crate) fn all_usable(
+        &self,
+        n: MachineId,
+        span: (Ms, Ms),
+        loss: f64,
+    ) -> BTreeSet<SocketAddr> {
         let servers = self.at(span.0).servers.keys().copied();
-        servers.filter(|server| self.usable(n, *server, span, loss)).collect()
+        servers
+            .filter(|server| self.usable(n, *server, span, loss))
+            .collect()
     }
 }
 
@@ -166,7 +214,9 @@ pub(crate) fn usable_now(state: &State, n: MachineId, e: SocketAddr, loss: f64) 
             && machine.trusts.contains(&server.ca)
             && state.both_directions(from, server.machine, Traffic::Api, loss)
     };
-    let Some(server) = state.servers.get(&e).filter(|_| runs) else { return false };
+    let Some(server) = state.servers.get(&e).filter(|_| runs) else {
+        return false;
+    };
     match &server.backends {
         None => serves(n, server),
         // The load balancer chooses the backend, so it is usable only if all of them are.
@@ -174,7 +224,12 @@ pub(crate) fn usable_now(state: &State, n: MachineId, e: SocketAddr, loss: f64) 
             server.mode == Mode::Ready
                 && state.both_directions(n, server.machine, Traffic::Api, loss)
                 && !behind.is_empty()
-                && behind.iter().all(|backend| state.servers.get(backend).is_some_and(|backend| serves(server.machine, backend)))
+                && behind.iter().all(|backend| {
+                    state
+                        .servers
+                        .get(backend)
+                        .is_some_and(|backend| serves(server.machine, backend))
+                })
         }
     }
 }
@@ -190,11 +245,14 @@ mod tests {
         let mut connected = with_apiserver(state(3), 2);
         connected.index();
         connected.machines[2].advertises.insert(api(2));
-        // Machine 1 is the only seed of machine 0, they cannot reach each other, and no other machine has machine 0 as a seed.
+        // Machine 1 is the only seed of machine 0, they cannot reach each other, and no other
+        // machine has machine 0 as a seed.
         let one = *connected.machines[0].seeds.iter().nth(1).unwrap();
         let own = *connected.machines[0].seeds.iter().next().unwrap();
         connected.machines[0].seeds = [one].into();
-        [1, 2].into_iter().for_each(|other: MachineId| assert!(connected.machines[other].seeds.remove(&own)));
+        [1, 2]
+            .into_iter()
+            .for_each(|other: MachineId| assert!(connected.machines[other].seeds.remove(&own)));
         let partition = Rule {
             id: 1,
             from: Arc::new([0].into()),
@@ -202,7 +260,10 @@ mod tests {
             class: Some(Traffic::Gossip),
             what: Impairment::Block,
         };
-        let apart = State { rules: vec![partition], ..connected.clone() };
+        let apart = State {
+            rules: vec![partition],
+            ..connected.clone()
+        };
         let mut history = History::default();
         history.push(0, Arc::new(apart.clone()));
         assert!(!history.known(0, api(2), 10_000), "it has met no member");

@@ -16,11 +16,13 @@ pub(crate) struct Log {
     pub(crate) clients: Vec<ClientConn>,
     /// Connections of proxies to upstreams on which client data was sent.
     pub(crate) upstreams: BTreeMap<ConnId, UpstreamConn>,
-    /// Maps a connection from the load balancer to a backend to the agent's connection that it continues.
+    /// Maps a connection from the load balancer to a backend to the agent's connection that it
+    /// continues.
     relays: BTreeMap<ConnId, ConnId>,
     /// The apiserver that an agent's connection to the load balancer reached.
     pub(crate) behind: BTreeMap<ConnId, SocketAddr>,
-    /// When an agent's process received client data from an upstream, at most once per [`MIN_HEARD_INTERVAL`].
+    /// When an agent's process received client data from an upstream, at most once per
+    /// [`MIN_HEARD_INTERVAL`].
     pub(crate) heard: BTreeMap<(RunId, SocketAddr), Vec<Ms>>,
     by_conn: BTreeMap<ConnId, usize>,
     /// When an agent's process first got an answer to a probe from a server process.
@@ -36,7 +38,8 @@ pub(crate) struct Log {
     pub(crate) gossip: BTreeMap<MachineId, Vec<u64>>,
     pub(crate) longest_datagrams: BTreeMap<MachineId, usize>,
     pub(crate) dials: Vec<(ConnId, Dial)>,
-    /// Lost packets on a proxy's connections: the time, the connection, and the delay until the retransmission.
+    /// Lost packets on a proxy's connections: the time, the connection, and the delay until the
+    /// retransmission.
     pub(crate) retries: BTreeMap<MachineId, Vec<(Ms, ConnId, Ms)>>,
     /// Since when a connection has sent segments that are too long for its path.
     pub(crate) swallowed: BTreeMap<ConnId, Ms>,
@@ -96,12 +99,16 @@ impl ClientConn {
     pub(crate) fn failed(&self) -> bool {
         self.hello.is_some()
             && self.first_byte.is_none()
-            && self.ended.is_some_and(|(_, end)| !matches!(end, ClientEnd::Done | ClientEnd::Over))
+            && self
+                .ended
+                .is_some_and(|(_, end)| !matches!(end, ClientEnd::Done | ClientEnd::Over))
     }
 
     /// How a client's connection ended, and when.
     pub(crate) fn ending(&self) -> String {
-        let Some((at, end)) = self.ended else { return "it did not end".to_owned() };
+        let Some((at, end)) = self.ended else {
+            return "it did not end".to_owned();
+        };
         let how = match end {
             ClientEnd::Done => "its client finished",
             ClientEnd::GaveUp => "its client gave up",
@@ -136,7 +143,8 @@ impl ClientKind {
     }
 }
 
-/// Two clients that do the same: one through prismesh, one directly at the endpoint that prismesh chose.
+/// Two clients that do the same: one through prismesh, one directly at the endpoint that prismesh
+/// chose.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientPair {
     pub(crate) proxied: usize,
@@ -202,7 +210,13 @@ const MIN_HEARD_INTERVAL: Ms = 250;
 const HEADERS: u64 = 28;
 
 impl Log {
-    pub(crate) fn datagram(&mut self, machine: MachineId, now: Ms, to: SocketAddr, datagram: &[u8]) {
+    pub(crate) fn datagram(
+        &mut self,
+        machine: MachineId,
+        now: Ms,
+        to: SocketAddr,
+        datagram: &[u8],
+    ) {
         // The second byte of a datagram is its kind, which is not encrypted.
         if datagram.get(1) == Some(&(DatagramKind::Report as u8)) {
             self.reports.entry((machine, to)).or_insert(now);
@@ -236,8 +250,20 @@ impl Log {
         self.by_conn.insert(conn, client);
     }
 
-    pub(crate) fn client_bytes(&mut self, now: Ms, conn: ConnId, by: (MachineId, RunId), to: SocketAddr) {
-        self.upstreams.entry(conn).or_insert(UpstreamConn { by, to, bytes: now, met: None, ended: None });
+    pub(crate) fn client_bytes(
+        &mut self,
+        now: Ms,
+        conn: ConnId,
+        by: (MachineId, RunId),
+        to: SocketAddr,
+    ) {
+        self.upstreams.entry(conn).or_insert(UpstreamConn {
+            by,
+            to,
+            bytes: now,
+            met: None,
+            ended: None,
+        });
     }
 
     pub(crate) fn arrived(&mut self, conn: ConnId, incarnation: u64) {
@@ -249,7 +275,10 @@ impl Log {
     pub(crate) fn heard(&mut self, now: Ms, conn: ConnId) {
         if let Some(upstream) = self.upstreams.get(&conn) {
             let heard = self.heard.entry((upstream.by.1, upstream.to)).or_default();
-            if heard.last().is_none_or(|last| last + MIN_HEARD_INTERVAL <= now) {
+            if heard
+                .last()
+                .is_none_or(|last| last + MIN_HEARD_INTERVAL <= now)
+            {
                 heard.push(now);
             }
         }
@@ -264,7 +293,8 @@ impl Log {
         self.behind.insert(front, to);
     }
 
-    /// The agent's connection that the load balancer continues with `conn`; `conn` itself if no load balancer is involved.
+    /// The agent's connection that the load balancer continues with `conn`; `conn` itself if no
+    /// load balancer is involved.
     pub(crate) fn front(&self, conn: ConnId) -> ConnId {
         self.relays.get(&conn).copied().unwrap_or(conn)
     }
@@ -272,7 +302,11 @@ impl Log {
     pub(crate) fn agent_ended(&mut self, now: Ms, conn: ConnId, peer_first: bool) {
         if let Some(upstream) = self.upstreams.get_mut(&conn) {
             upstream.ended.get_or_insert((now, peer_first));
-        } else if let Some(client) = self.by_conn.remove(&conn).and_then(|client| self.clients.get_mut(client)) {
+        } else if let Some(client) = self
+            .by_conn
+            .remove(&conn)
+            .and_then(|client| self.clients.get_mut(client))
+        {
             client.agent_ended.get_or_insert((now, peer_first));
         }
     }

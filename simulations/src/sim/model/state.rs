@@ -1,7 +1,7 @@
 //! The state of the modelled world at one moment: machines, apiservers, network rules, DNS.
 //!
-//! A published `State` never changes. Each change creates a new one, and `History` keeps the old ones, so that invariants can
-//! look up the state at any time without asking an agent.
+//! A published `State` never changes. Each change creates a new one, and `History` keeps the old
+//! ones, so that invariants can look up the state at any time without asking an agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -26,7 +26,8 @@ pub(crate) type ConnId = u64;
 pub(crate) struct State {
     pub(crate) zones: Arc<Zones>,
     pub(crate) machines: MachineList,
-    /// All addresses where an apiserver or the load balancer answers, used to answer, or is impersonated.
+    /// All addresses where an apiserver or the load balancer answers, used to answer, or is
+    /// impersonated.
     pub(crate) servers: BTreeMap<SocketAddr, Server>,
     /// Loss, delays and partitions in force.
     pub(crate) rules: Vec<Rule>,
@@ -38,7 +39,8 @@ pub(crate) struct State {
     pub(crate) by_ip: Arc<BTreeMap<IpAddr, MachineId>>,
 }
 
-/// All machines. States share the machines that have not changed, so that thousands of them fit into the history.
+/// All machines. States share the machines that have not changed, so that thousands of them fit
+/// into the history.
 #[derive(Clone, Debug)]
 pub(crate) struct MachineList(Vec<Arc<Machine>>);
 
@@ -56,8 +58,16 @@ impl MachineList {
     }
 
     /// The machines that may have changed since `before`, each with its old and its new value.
-    pub(crate) fn changed<'a>(&'a self, before: &'a MachineList) -> impl Iterator<Item = (MachineId, &'a Machine, &'a Machine)> {
-        let changed = before.0.iter().zip(&self.0).enumerate().filter(|(_, (was, is))| !Arc::ptr_eq(was, is));
+    pub(crate) fn changed<'a>(
+        &'a self,
+        before: &'a MachineList,
+    ) -> impl Iterator<Item = (MachineId, &'a Machine, &'a Machine)> {
+        let changed = before
+            .0
+            .iter()
+            .zip(&self.0)
+            .enumerate()
+            .filter(|(_, (was, is))| !Arc::ptr_eq(was, is));
         changed.map(|(id, (was, is))| (id, &**was, &**is))
     }
 }
@@ -104,7 +114,8 @@ pub(crate) struct Machine {
     pub(crate) clock_off: i64,
     /// CAs in the file that its agent reads.
     pub(crate) trusts: BTreeSet<u32>,
-    /// Networks in which its agent accepts endpoints that only gossip or the cache names; empty: all.
+    /// Networks in which its agent accepts endpoints that only gossip or the cache names; empty:
+    /// all.
     pub(crate) allows: Vec<IpNet>,
     /// Endpoints that its configuration names.
     pub(crate) configured: BTreeSet<SocketAddr>,
@@ -169,20 +180,23 @@ pub(crate) enum Mode {
     Overloaded,
     /// Answers `/readyz` after a delay drawn from this range in ms, sometimes with 500.
     LateReadyz(u32, u32),
-    /// etcd does not answer. `/readyz` fails after a while, requests that need etcd wait until it recovers, and watches stay open
-    /// without events.
+    /// etcd does not answer. `/readyz` fails after a while, requests that need etcd wait until it
+    /// recovers, and watches stay open without events.
     EtcdFrozen,
     /// The port is closed; open connections are served.
     Closed,
-    /// Does not read uploads, so the TCP windows of their connections close. Everything else is served.
+    /// Does not read uploads, so the TCP windows of their connections close. Everything else is
+    /// served.
     NotReading,
     /// The accept queue is full: SYNs are dropped, and open connections are served.
     QueueFull,
-    /// Out of file descriptors: the kernel accepts connections that the process never picks up, and open connections are served.
+    /// Out of file descriptors: the kernel accepts connections that the process never picks up, and
+    /// open connections are served.
     NoDescriptors,
     /// Presents a certificate of another CA.
     WrongCertificate,
-    /// Presents a certificate of the cluster's CA whose algorithm agents cannot verify and clients can.
+    /// Presents a certificate of the cluster's CA whose algorithm agents cannot verify and clients
+    /// can.
     UnsupportedCertificate,
     /// Accepts connections and answers without TLS.
     NotTls,
@@ -196,7 +210,8 @@ pub(crate) const HELLO_DURATION: Ms = 2;
 /// Time to answer a small request, in ms.
 pub(crate) const REQUEST_DURATION: Ms = 1;
 
-/// Without etcd, `/readyz` fails after a delay in this range in ms, as measured with real apiservers.
+/// Without etcd, `/readyz` fails after a delay in this range in ms, as measured with real
+/// apiservers.
 pub(crate) const READYZ_WITHOUT_ETCD: (Ms, Ms) = (500, 4_100);
 
 impl Server {
@@ -218,7 +233,8 @@ impl Server {
         self.mode = mode;
     }
 
-    /// Whether packets between the server and `machine` are dropped, whatever the network rules say.
+    /// Whether packets between the server and `machine` are dropped, whatever the network rules
+    /// say.
     pub(crate) fn vanishes_for(&self, machine: MachineId) -> bool {
         self.mode == Mode::Dropping || (self.mode == Mode::Unrouted && machine != self.machine)
     }
@@ -248,10 +264,14 @@ impl Mode {
         }
     }
 
-    /// Whether a server in this mode accepts connections, presents a valid certificate and eventually answers `/readyz`.
+    /// Whether a server in this mode accepts connections, presents a valid certificate and
+    /// eventually answers `/readyz`.
     pub(crate) fn serves(self) -> bool {
         let late = matches!(self, Mode::LateReadyz(..) | Mode::EtcdFrozen);
-        late || matches!(self, Mode::Ready | Mode::Draining | Mode::Overloaded | Mode::Slow(_) | Mode::NotReading)
+        late || matches!(
+            self,
+            Mode::Ready | Mode::Draining | Mode::Overloaded | Mode::Slow(_) | Mode::NotReading
+        )
     }
 }
 
@@ -345,8 +365,17 @@ impl State {
     /// Updates `by_ip` after addresses have changed.
     pub(crate) fn index(&mut self) {
         let addrs = self.machines.iter().enumerate();
-        self.by_ip =
-            Arc::new(addrs.flat_map(|(id, machine)| machine.addrs.iter().chain(&machine.nat).map(move |ip| (*ip, id))).collect());
+        self.by_ip = Arc::new(
+            addrs
+                .flat_map(|(id, machine)| {
+                    machine
+                        .addrs
+                        .iter()
+                        .chain(&machine.nat)
+                        .map(move |ip| (*ip, id))
+                })
+                .collect(),
+        );
     }
 
     /// The machine with this address. A loopback address is `asker`'s own.
@@ -359,18 +388,33 @@ impl State {
 
     /// Whether a machine's configuration names this endpoint or lets gossip name it.
     pub(crate) fn permits(&self, n: MachineId, e: SocketAddr) -> bool {
-        let Machine { configured, allows, .. } = &self.machines[n];
+        let Machine {
+            configured, allows, ..
+        } = &self.machines[n];
         // The load balancer can only come from the configuration.
-        let balancer = || self.servers.get(&e).is_some_and(|server| server.backends.is_some());
-        allows.is_empty() || configured.contains(&e) || allows.iter().any(|network| network.contains(&e.ip())) || balancer()
+        let balancer = || {
+            self.servers
+                .get(&e)
+                .is_some_and(|server| server.backends.is_some())
+        };
+        allows.is_empty()
+            || configured.contains(&e)
+            || allows.iter().any(|network| network.contains(&e.ip()))
+            || balancer()
     }
 
     pub(crate) fn link(&self, from: MachineId, to: MachineId, class: Traffic) -> Link {
         let (Some(one), Some(other)) = (self.machines.get(from), self.machines.get(to)) else {
-            return Link { open: false, ..LOOPBACK };
+            return Link {
+                open: false,
+                ..LOOPBACK
+            };
         };
         if from == to {
-            return Link { open: one.up, ..LOOPBACK };
+            return Link {
+                open: one.up,
+                ..LOOPBACK
+            };
         }
         let mut link = Link {
             open: one.up && other.up,
@@ -379,7 +423,10 @@ impl State {
             ..LOOPBACK
         };
         for rule in &self.rules {
-            if rule.class.is_some_and(|only| only != class) || !rule.from.contains(&from) || !rule.to.contains(&to) {
+            if rule.class.is_some_and(|only| only != class)
+                || !rule.from.contains(&from)
+                || !rule.to.contains(&to)
+            {
                 continue;
             }
             match rule.what {
@@ -398,17 +445,27 @@ impl State {
     }
 
     /// Packets pass in both directions, with at most this loss.
-    pub(crate) fn both_directions(&self, one: MachineId, other: MachineId, class: Traffic, loss: f64) -> bool {
+    pub(crate) fn both_directions(
+        &self,
+        one: MachineId,
+        other: MachineId,
+        class: Traffic,
+        loss: f64,
+    ) -> bool {
         // Combining the loss of several rules causes rounding errors.
         let loss = loss + 1e-9;
         [self.link(one, other, class), self.link(other, one, class)]
             .iter()
-            .all(|link| link.open && !link.forbidden && link.loss <= loss && !link.swallows_hellos())
+            .all(|link| {
+                link.open && !link.forbidden && link.loss <= loss && !link.swallows_hellos()
+            })
     }
 
     /// Both agents run, and gossip passes between them.
     pub(crate) fn gossips(&self, one: MachineId, other: MachineId) -> bool {
-        [one, other].iter().all(|id| self.machines[*id].agent.runs() && self.machines[*id].gossips)
+        [one, other]
+            .iter()
+            .all(|id| self.machines[*id].agent.runs() && self.machines[*id].gossips)
             && self.both_directions(one, other, Traffic::Gossip, 0.05)
     }
 

@@ -1,8 +1,8 @@
 //! A hash of everything that happens in a run, in order.
 //!
-//! It covers events and effects of all engines, all datagrams, the course of each client's connection, and each change of the
-//! world, with their virtual times. It does not cover real times, task ids or pointers, so two runs of one binary with one seed
-//! have the same hash.
+//! It covers events and effects of all engines, all datagrams, the course of each client's
+//! connection, and each change of the world, with their virtual times. It does not cover real
+//! times, task ids or pointers, so two runs of one binary with one seed have the same hash.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -26,7 +26,11 @@ pub(crate) struct Trace {
 impl Trace {
     pub(crate) fn step(&mut self, now: Ms, run: RunId, event: &Event, effects: &[Effect]) {
         self.steps += 1;
-        self.at_once = if self.at_once.0 == now { (now, self.at_once.1 + 1) } else { (now, 1) };
+        self.at_once = if self.at_once.0 == now {
+            (now, self.at_once.1 + 1)
+        } else {
+            (now, 1)
+        };
         self.number(now);
         self.number(run);
         self.scratch.clear();
@@ -43,8 +47,19 @@ impl Trace {
 
     pub(crate) fn client(&mut self, now: Ms, number: usize, client: &ClientConn) {
         self.number(now);
-        let _ = write!(HashWriter(&mut self.hash), "client {number} of {}: {:?}", client.node, client.kind);
-        for at in [Some(client.opened), client.hello, client.first_byte, client.upstream, client.ended.map(|(at, _)| at)] {
+        let _ = write!(
+            HashWriter(&mut self.hash),
+            "client {number} of {}: {:?}",
+            client.node,
+            client.kind
+        );
+        for at in [
+            Some(client.opened),
+            client.hello,
+            client.first_byte,
+            client.upstream,
+            client.ended.map(|(at, _)| at),
+        ] {
             self.number(at.unwrap_or(Ms::MAX));
         }
         self.number(client.ended.map_or(u64::MAX, |(_, end)| end as u64));

@@ -1,7 +1,8 @@
-//! The protocol of modelled clients, probes and apiservers: TLS records that contain one-byte verbs.
+//! The protocol of modelled clients, probes and apiservers: TLS records that contain one-byte
+//! verbs.
 //!
-//! The records have the real format, because the proxy reads them: it may replay a complete ClientHello, and only a handshake
-//! record counts as an answer. The content is not encrypted.
+//! The records have the real format, because the proxy reads them: it may replay a complete
+//! ClientHello, and only a handshake record counts as an answer. The content is not encrypted.
 
 /// TLS record types.
 pub(crate) const HANDSHAKE: u8 = 22;
@@ -132,7 +133,11 @@ const VERBS: [(u8, Verb); 11] = [
 
 impl Frame {
     pub(crate) fn ask(verb: Verb, stream: u32) -> Frame {
-        Frame { verb, stream, status: 0 }
+        Frame {
+            verb,
+            stream,
+            status: 0,
+        }
     }
 
     pub(crate) fn encode(self) -> Vec<u8> {
@@ -141,7 +146,10 @@ impl Frame {
 
     /// As a record, padded by this many bytes.
     pub(crate) fn encode_with(self, padding: usize) -> Vec<u8> {
-        let verb = VERBS.iter().find(|(_, verb)| *verb == self.verb).map_or(b'?', |(letter, _)| *letter);
+        let verb = VERBS
+            .iter()
+            .find(|(_, verb)| *verb == self.verb)
+            .map_or(b'?', |(letter, _)| *letter);
         let mut content = vec![verb];
         content.extend(self.stream.to_be_bytes());
         content.extend(self.status.to_be_bytes());
@@ -150,10 +158,16 @@ impl Frame {
     }
 
     pub(crate) fn decode(content: &[u8]) -> Option<Frame> {
-        let (_, verb) = *VERBS.iter().find(|(letter, _)| Some(letter) == content.first())?;
+        let (_, verb) = *VERBS
+            .iter()
+            .find(|(letter, _)| Some(letter) == content.first())?;
         let stream = u32::from_be_bytes(content.get(1..5)?.try_into().ok()?);
         let status = u16::from_be_bytes(content.get(5..7)?.try_into().ok()?);
-        Some(Frame { verb, stream, status })
+        Some(Frame {
+            verb,
+            stream,
+            status,
+        })
     }
 }
 
@@ -181,13 +195,22 @@ mod tests {
 
     #[test]
     fn frames_and_identities_survive_encoding() {
-        let frame = Frame { verb: Verb::Lease, stream: 9, status: 200 };
+        let frame = Frame {
+            verb: Verb::Lease,
+            stream: 9,
+            status: 200,
+        };
         let mut bytes = frame.encode();
         bytes.extend(Frame::ask(Verb::Ping, 1).encode());
         let (_, content) = take_record(&mut bytes).expect("whole");
         assert_eq!(Frame::decode(&content), Some(frame));
         assert!(!bytes.is_empty(), "the second one is left");
-        let of = ServerIdentity { conn: 3, incarnation: 4, ca: 2, expired: true };
+        let of = ServerIdentity {
+            conn: 3,
+            incarnation: 4,
+            ca: 2,
+            expired: true,
+        };
         let (_, content) = take_record(&mut server_hello(of)).expect("whole");
         assert_eq!(shown(&content), Some(of));
     }

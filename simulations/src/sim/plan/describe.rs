@@ -1,4 +1,5 @@
-//! Describes faults in words: `apiserver: {of: cp-1, mode: hung}` becomes "apiserver of cp-1 hangs".
+//! Describes faults in words: `apiserver: {of: cp-1, mode: hung}` becomes "apiserver of cp-1
+//! hangs".
 
 use std::fmt;
 
@@ -18,18 +19,32 @@ impl fmt::Display for Fault {
 
 fn describe_fault(fault: &Fault) -> String {
     match fault {
-        Fault::Apiserver { of, mode } => format!("apiserver of {} {}", names(of), describe_mode(*mode)),
+        Fault::Apiserver { of, mode } => {
+            format!("apiserver of {} {}", names(of), describe_mode(*mode))
+        }
         Fault::Drain { of } => format!("apiserver of {} drains and closes", names(of)),
         Fault::GracefulStop { of, serves_on } => {
-            format!("apiserver of {} closes its port, and open connections after {serves_on} ms", names(of))
+            format!(
+                "apiserver of {} closes its port, and open connections after {serves_on} ms",
+                names(of)
+            )
         }
-        Fault::Flap { of, period } => format!("apiserver of {} crashes and returns every {period} ms", names(of)),
+        Fault::Flap { of, period } => format!(
+            "apiserver of {} crashes and returns every {period} ms",
+            names(of)
+        ),
         Fault::Impostor { of, mode } => {
-            format!("another program at the address of the apiserver of {} {}", names(of), describe_mode(*mode))
+            format!(
+                "another program at the address of the apiserver of {} {}",
+                names(of),
+                describe_mode(*mode)
+            )
         }
         Fault::Balancer { mode } => format!("the load balancer {}", describe_mode(*mode)),
         Fault::BalancerChecksPass => "the load balancer's checks always succeed".to_owned(),
-        Fault::Dns { silent } => format!("DNS {}", if *silent { "does not answer" } else { "fails" }),
+        Fault::Dns { silent } => {
+            format!("DNS {}", if *silent { "does not answer" } else { "fails" })
+        }
         Fault::Machine { of } => format!("{} loses power", names(of)),
         Fault::Stall { of } => format!("agent of {} is suspended", names(of)),
         Fault::AgentKilled { of } => format!("agent of {} killed", names(of)),
@@ -44,26 +59,73 @@ fn describe_fault(fault: &Fault) -> String {
 
 fn of_networks(fault: &Fault) -> String {
     match fault {
-        Fault::Family { of, ipv6 } => format!("{} does not work for {}", if *ipv6 { "IPv6" } else { "IPv4" }, names(of)),
-        Fault::Partition { from, to, both, class } => {
-            let what = class.map_or("nothing", |class| if class == Traffic::Api { "no API traffic" } else { "no gossip" });
-            let to = if to.is_empty() { "all others".to_owned() } else { names(to) };
-            let (start, link) = if *both { ("between", "and") } else { ("from", "to") };
+        Fault::Family { of, ipv6 } => format!(
+            "{} does not work for {}",
+            if *ipv6 { "IPv6" } else { "IPv4" },
+            names(of)
+        ),
+        Fault::Partition {
+            from,
+            to,
+            both,
+            class,
+        } => {
+            let what = class.map_or("nothing", |class| {
+                if class == Traffic::Api {
+                    "no API traffic"
+                } else {
+                    "no gossip"
+                }
+            });
+            let to = if to.is_empty() {
+                "all others".to_owned()
+            } else {
+                names(to)
+            };
+            let (start, link) = if *both {
+                ("between", "and")
+            } else {
+                ("from", "to")
+            };
             format!("{what} passes {start} {} {link} {to}", names(from))
         }
-        Fault::Forbid { of, to } => format!("the kernel of {} forbids new connections to {}", names(of), names(to)),
-        Fault::Loss { of, share } => format!("{} loses {:.0}% of its packets", names(of), share * 100.0),
+        Fault::Forbid { of, to } => format!(
+            "the kernel of {} forbids new connections to {}",
+            names(of),
+            names(to)
+        ),
+        Fault::Loss { of, share } => {
+            format!("{} loses {:.0}% of its packets", names(of), share * 100.0)
+        }
         Fault::Latency { of, to, ms } => {
-            let to = if to.is_empty() { "all others".to_owned() } else { names(to) };
+            let to = if to.is_empty() {
+                "all others".to_owned()
+            } else {
+                names(to)
+            };
             format!("packets between {} and {to} take {ms} ms longer", names(of))
         }
-        Fault::Jitter { of, share } => format!("packet delays of {} vary by {:.0}%", names(of), share * 100.0),
-        Fault::Mtu { of, bytes } => format!("datagrams of {} above {bytes} bytes are dropped", names(of)),
+        Fault::Jitter { of, share } => format!(
+            "packet delays of {} vary by {:.0}%",
+            names(of),
+            share * 100.0
+        ),
+        Fault::Mtu { of, bytes } => {
+            format!("datagrams of {} above {bytes} bytes are dropped", names(of))
+        }
         Fault::SegmentHole { from, to, bytes } => {
-            format!("TCP segments from {} to {} above {bytes} bytes are dropped", names(from), names(to))
+            format!(
+                "TCP segments from {} to {} above {bytes} bytes are dropped",
+                names(from),
+                names(to)
+            )
         }
         Fault::Disorder { of, share } => {
-            format!("{:.0}% of the datagrams of {} are duplicated or delayed", share * 100.0, names(of))
+            format!(
+                "{:.0}% of the datagrams of {} are duplicated or delayed",
+                share * 100.0,
+                names(of)
+            )
         }
         _ => of_state(fault),
     }
@@ -72,21 +134,38 @@ fn of_networks(fault: &Fault) -> String {
 fn of_state(fault: &Fault) -> String {
     match fault {
         Fault::StateLost { of } => format!("{} loses its state directory", names(of)),
-        Fault::StateRestored { of, from } => format!("state directory of {} is restored as it was at {from} ms", names(of)),
+        Fault::StateRestored { of, from } => format!(
+            "state directory of {} is restored as it was at {from} ms",
+            names(of)
+        ),
         Fault::Cloned { of, from } => format!("{of} becomes a copy of {from}"),
         Fault::ClockJump { of, by } => format!("clock of {} jumps by {by} ms", names(of)),
         Fault::Configure { of, .. } => format!("another configuration is loaded on {}", names(of)),
-        Fault::RotatingName { of } => format!("the load balancer's name resolves to {}, one at a time", names(of)),
+        Fault::RotatingName { of } => format!(
+            "the load balancer's name resolves to {}, one at a time",
+            names(of)
+        ),
         Fault::NewCa => "the cluster gets another CA".to_owned(),
         Fault::NextCa => "there is a new CA".to_owned(),
-        Fault::Reissue { of } => format!("apiserver of {} presents a certificate of the newest CA", names(of)),
-        Fault::GiveCa { of, old_too: true } => format!("the newest CA and the previous CA are installed on {}", names(of)),
+        Fault::Reissue { of } => format!(
+            "apiserver of {} presents a certificate of the newest CA",
+            names(of)
+        ),
+        Fault::GiveCa { of, old_too: true } => format!(
+            "the newest CA and the previous CA are installed on {}",
+            names(of)
+        ),
         Fault::GiveCa { of, .. } => format!("the newest CA is installed on {}", names(of)),
         Fault::LoseCa { of } => format!("the CA file is deleted on {}", names(of)),
-        Fault::RemoveMember { of, at } => format!("an administrator removes {} from the cluster, at {at}", names(of)),
+        Fault::RemoveMember { of, at } => format!(
+            "an administrator removes {} from the cluster, at {at}",
+            names(of)
+        ),
         Fault::Keyring { of, step } => format!("key rotation at {}: {step}", names(of)),
         Fault::Hostile { node, act } => format!("{node} attacks: {}", as_written(act)),
-        Fault::Expired { of } => format!("certificate of the apiserver of {} has expired", names(of)),
+        Fault::Expired { of } => {
+            format!("certificate of the apiserver of {} has expired", names(of))
+        }
         Fault::BalancerMoves => "the load balancer moves to another address".to_owned(),
         other => as_written(other),
     }
@@ -95,7 +174,10 @@ fn of_state(fault: &Fault) -> String {
 /// The name in plan files, for what has no description.
 fn as_written(what: &impl Serialize) -> String {
     let value = serde_json::to_value(what).unwrap_or_default();
-    let name = value.as_object().and_then(|fields| fields.keys().next().cloned()).or(value.as_str().map(str::to_owned));
+    let name = value
+        .as_object()
+        .and_then(|fields| fields.keys().next().cloned())
+        .or(value.as_str().map(str::to_owned));
     name.unwrap_or_default().replace('-', " ")
 }
 
@@ -116,7 +198,9 @@ fn describe_mode(mode: Mode) -> String {
         Mode::NotReading => "does not read uploads".to_owned(),
         Mode::QueueFull => "has a full accept queue".to_owned(),
         Mode::NoDescriptors => "has no file descriptors left".to_owned(),
-        Mode::UnsupportedCertificate => "presents a certificate with an unsupported algorithm".to_owned(),
+        Mode::UnsupportedCertificate => {
+            "presents a certificate with an unsupported algorithm".to_owned()
+        }
         other => format!("is {}", as_written(&other)),
     }
 }
@@ -136,9 +220,19 @@ mod tests {
 
     #[test]
     fn a_fault_is_described_with_its_nodes() {
-        assert_eq!(Fault::Apiserver { of: named("cp-1"), mode: Mode::Hung }.to_string(), "apiserver of cp-1 hangs");
+        assert_eq!(
+            Fault::Apiserver {
+                of: named("cp-1"),
+                mode: Mode::Hung
+            }
+            .to_string(),
+            "apiserver of cp-1 hangs"
+        );
         assert_eq!(describe_mode(Mode::Gone), "is gone");
         let many: Vec<String> = (1..=6).map(|number| format!("worker-{number}")).collect();
-        assert_eq!(names(&many), "worker-1, worker-2, worker-3, worker-4 and 2 more");
+        assert_eq!(
+            names(&many),
+            "worker-1, worker-2, worker-3, worker-4 and 2 more"
+        );
     }
 }

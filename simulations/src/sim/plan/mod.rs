@@ -1,5 +1,5 @@
-//! What a run does, as data: a cluster, its faults, and the duration. A plan can be read from a file, and shrunk while its run
-//! still fails.
+//! What a run does, as data: a cluster, its faults, and the duration. A plan can be read from a
+//! file, and shrunk while its run still fails.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
@@ -40,7 +40,8 @@ pub(crate) struct Cluster {
     /// Nodes start at random times within this span.
     #[serde(with = "span")]
     pub(crate) stagger: Ms,
-    /// Zone of the load balancer, which is then in each node's configuration; [`None`]: there is none.
+    /// Zone of the load balancer, which is then in each node's configuration; [`None`]: there is
+    /// none.
     pub(crate) balancer: Option<usize>,
     /// The configuration names the load balancer by its DNS name.
     pub(crate) by_name: bool,
@@ -50,11 +51,14 @@ pub(crate) struct Cluster {
     #[serde(with = "span")]
     pub(crate) fresh_every: Ms,
     pub(crate) kubelets: bool,
-    /// Connections that the clients of each worker keep open; a tenth of them is renewed per minute.
+    /// Connections that the clients of each worker keep open; a tenth of them is renewed per
+    /// minute.
     pub(crate) steady: usize,
-    /// Each worker has clients with long exchanges: watches, uploads, long requests, kept connections.
+    /// Each worker has clients with long exchanges: watches, uploads, long requests, kept
+    /// connections.
     pub(crate) exchanges: bool,
-    /// Each client of `exchanges` has a twin that does the same without prismesh, directly at the endpoint that prismesh chose.
+    /// Each client of `exchanges` has a twin that does the same without prismesh, directly at the
+    /// endpoint that prismesh chose.
     pub(crate) direct_clients: bool,
     /// Machines have only IPv6 addresses.
     pub(crate) ipv6_only: bool,
@@ -96,7 +100,8 @@ pub(crate) struct Node {
     /// The node has an IPv4 and an IPv6 address.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) dual_stack: bool,
-    /// The node's gossip is behind a NAT, which forgets a flow after 30 s of silence. Its apiserver is reached directly.
+    /// The node's gossip is behind a NAT, which forgets a flow after 30 s of silence. Its apiserver
+    /// is reached directly.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) nat: bool,
     /// The node starts with a `join` step, and not at the beginning.
@@ -118,7 +123,10 @@ pub(crate) struct Step {
     #[serde(with = "span")]
     pub(crate) at: Ms,
     /// In ms; [`None`]: permanent, or over at once.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "span::maybe::serialize")]
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        serialize_with = "span::maybe::serialize"
+    )]
     pub(crate) lasts: Option<Ms>,
     #[serde(flatten)]
     pub(crate) what: Fault,
@@ -160,19 +168,24 @@ pub(crate) fn named(name: impl Into<String>) -> NodeNames {
 
 /// Whether `pattern`, in which a `*` at the end matches any rest, matches `name`.
 pub(crate) fn matches_name(pattern: &str, name: &str) -> bool {
-    pattern.strip_suffix('*').map_or(name == pattern, |prefix| name.starts_with(prefix))
+    pattern
+        .strip_suffix('*')
+        .map_or(name == pattern, |prefix| name.starts_with(prefix))
 }
 
-/// What can happen to a cluster. Names and fields are the keys of plan files. Unless a variant says otherwise it concerns the
-/// nodes in `of`, and is reverted when the step ends.
+/// What can happen to a cluster. Names and fields are the keys of plan files. Unless a variant says
+/// otherwise it concerns the nodes in `of`, and is reverted when the step ends.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum Fault {
-    /// Apiservers behave as `mode` says. After a crash ([`Mode::Refusing`], [`Mode::Gone`]) they return as new processes.
+    /// Apiservers behave as `mode` says. After a crash ([`Mode::Refusing`], [`Mode::Gone`]) they
+    /// return as new processes.
     Apiserver { of: NodeNames, mode: Mode },
-    /// Apiservers report for 5 s that they are not ready, then close, and return when the step ends.
+    /// Apiservers report for 5 s that they are not ready, then close, and return when the step
+    /// ends.
     Drain { of: NodeNames },
-    /// Apiservers close their ports at once, serve open connections for `serves_on` ms, and return when the step ends.
+    /// Apiservers close their ports at once, serve open connections for `serves_on` ms, and return
+    /// when the step ends.
     GracefulStop {
         of: NodeNames,
         #[serde(with = "span")]
@@ -186,11 +199,13 @@ pub(crate) enum Fault {
     },
     /// Another program answers at an apiserver's address.
     Impostor { of: NodeNames, mode: Mode },
-    /// On machines with IPv4 and IPv6: API packets from other machines to addresses of one family are dropped.
+    /// On machines with IPv4 and IPv6: API packets from other machines to addresses of one family
+    /// are dropped.
     Family { of: NodeNames, ipv6: bool },
     /// The load balancer behaves as `mode` says.
     Balancer { mode: Mode },
-    /// The load balancer's health checks always succeed, so it continues to send connections to dead apiservers.
+    /// The load balancer's health checks always succeed, so it continues to send connections to
+    /// dead apiservers.
     BalancerChecksPass,
     /// DNS answers with an error, or not at all if `silent`.
     Dns { silent: bool },
@@ -231,8 +246,8 @@ pub(crate) enum Fault {
         #[serde(default)]
         class: Option<Traffic>,
     },
-    /// The kernels of these machines forbid new TCP connections to others, as a firewall rule does: dials fail at once, open
-    /// connections continue.
+    /// The kernels of these machines forbid new TCP connections to others, as a firewall rule does:
+    /// dials fail at once, open connections continue.
     Forbid { of: NodeNames, to: NodeNames },
     /// Packets from and to these machines are lost with this probability.
     Loss { of: NodeNames, share: f64 },
@@ -249,12 +264,17 @@ pub(crate) enum Fault {
     /// Longer datagrams are dropped.
     Mtu { of: NodeNames, bytes: usize },
     /// Longer TCP segments are dropped without notice, as by a path MTU black hole.
-    SegmentHole { from: NodeNames, to: NodeNames, bytes: usize },
+    SegmentHole {
+        from: NodeNames,
+        to: NodeNames,
+        bytes: usize,
+    },
     /// Datagrams are duplicated and reordered with this probability.
     Disorder { of: NodeNames, share: f64 },
     /// Wall clocks jump by this many ms.
     ClockJump { of: NodeNames, by: i64 },
-    /// Agents reload their configuration, with `config` in place of their node's additional configuration.
+    /// Agents reload their configuration, with `config` in place of their node's additional
+    /// configuration.
     Configure { of: NodeNames, config: String },
     /// Apiservers restart with certificates of a new CA.
     NewCa,
@@ -277,13 +297,15 @@ pub(crate) enum Fault {
     RemoveMember { of: NodeNames, at: String },
     /// A machine with the gossip key attacks the cluster.
     Hostile { node: String, act: Hostility },
-    /// Certificates of apiservers are outside their validity period. Connections that were verified before stay verified.
+    /// Certificates of apiservers are outside their validity period. Connections that were verified
+    /// before stay verified.
     Expired { of: NodeNames },
     /// Agents are replaced by a later build whose records this one cannot read.
     LaterBuild { of: NodeNames },
     /// The load balancer moves to another address, and its DNS name follows.
     BalancerMoves,
-    /// The load balancer's DNS name resolves to the apiservers of these nodes, one node's at a time.
+    /// The load balancer's DNS name resolves to the apiservers of these nodes, one node's at a
+    /// time.
     RotatingName { of: NodeNames },
 }
 
@@ -306,7 +328,10 @@ impl Cluster {
             let count = counts.entry(node.control_plane).or_default();
             *count += 1;
             if node.name.is_empty() {
-                format!("{}-{count}", if node.control_plane { "cp" } else { "worker" })
+                format!(
+                    "{}-{count}",
+                    if node.control_plane { "cp" } else { "worker" }
+                )
             } else {
                 node.name.clone()
             }
@@ -322,13 +347,21 @@ impl Cluster {
 impl Node {
     /// A worker that starts with a step.
     pub(crate) fn joining(name: impl Into<String>) -> Node {
-        Node { name: name.into(), later: true, ..Node::default() }
+        Node {
+            name: name.into(),
+            later: true,
+            ..Node::default()
+        }
     }
 }
 
 impl Plan {
     pub(crate) fn new(cluster: Cluster, lasts: Ms) -> Plan {
-        Plan { cluster, steps: Vec::new(), lasts }
+        Plan {
+            cluster,
+            steps: Vec::new(),
+            lasts,
+        }
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
@@ -338,14 +371,22 @@ impl Plan {
     /// Adds a step that is permanent or over at once.
     #[must_use]
     pub(crate) fn step(mut self, at: Ms, what: Fault) -> Plan {
-        self.steps.push(Step { at, lasts: None, what });
+        self.steps.push(Step {
+            at,
+            lasts: None,
+            what,
+        });
         self
     }
 
     /// Adds a step that lasts for `lasts` ms.
     #[must_use]
     pub(crate) fn fault(mut self, at: Ms, lasts: Ms, what: Fault) -> Plan {
-        self.steps.push(Step { at, lasts: Some(lasts), what });
+        self.steps.push(Step {
+            at,
+            lasts: Some(lasts),
+            what,
+        });
         self
     }
 }

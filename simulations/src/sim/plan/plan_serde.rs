@@ -1,10 +1,12 @@
-//! The file format of plans: nodes with a count, and steps whose fault is a key beside `at` and `lasts`.
+//! The file format of plans: nodes with a count, and steps whose fault is a key beside `at` and
+//! `lasts`.
 
 use std::fmt;
 
 use serde::de::value::{SeqAccessDeserializer, StringDeserializer};
 use serde::de::{
-    DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, IntoDeserializer, MapAccess, SeqAccess, VariantAccess, Visitor,
+    DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, IntoDeserializer, MapAccess,
+    SeqAccess, VariantAccess, Visitor,
 };
 use serde::{Deserialize, forward_to_deserialize_any};
 
@@ -30,21 +32,56 @@ struct Line {
 
 impl Default for Line {
     fn default() -> Line {
-        let Node { name, control_plane, zone, dual_stack, nat, later, config } = Node::default();
-        Line { name, count: 1, control_plane, zone, dual_stack, nat, later, config }
+        let Node {
+            name,
+            control_plane,
+            zone,
+            dual_stack,
+            nat,
+            later,
+            config,
+        } = Node::default();
+        Line {
+            name,
+            count: 1,
+            control_plane,
+            zone,
+            dual_stack,
+            nat,
+            later,
+            config,
+        }
     }
 }
 
 pub(crate) fn nodes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Node>, D::Error> {
     let lines = Vec::<Line>::deserialize(deserializer)?;
-    let all: usize = lines.iter().map(|line| line.count).fold(0, usize::saturating_add);
+    let all: usize = lines
+        .iter()
+        .map(|line| line.count)
+        .fold(0, usize::saturating_add);
     if all > MAX_NODES {
-        return Err(D::Error::custom(format!("{all} nodes are more than {MAX_NODES}")));
+        return Err(D::Error::custom(format!(
+            "{all} nodes are more than {MAX_NODES}"
+        )));
     }
     let nodes = lines.into_iter().flat_map(|line| {
-        let Line { name, count, control_plane, zone, dual_stack, nat, later, config } = line;
+        let Line {
+            name,
+            count,
+            control_plane,
+            zone,
+            dual_stack,
+            nat,
+            later,
+            config,
+        } = line;
         (1..=count).map(move |number| Node {
-            name: if name.is_empty() || count == 1 { name.clone() } else { format!("{name}-{number}") },
+            name: if name.is_empty() || count == 1 {
+                name.clone()
+            } else {
+                format!("{name}-{number}")
+            },
             control_plane,
             zone,
             dual_stack,
@@ -56,9 +93,14 @@ pub(crate) fn nodes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<No
     Ok(nodes.collect())
 }
 
-pub(crate) fn round_trips<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Vec<u32>>, D::Error> {
+pub(crate) fn round_trips<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<Vec<u32>>, D::Error> {
     let rows = Vec::<Vec<RoundTrip>>::deserialize(deserializer)?;
-    Ok(rows.into_iter().map(|row| row.into_iter().map(|trip| trip.0).collect()).collect())
+    Ok(rows
+        .into_iter()
+        .map(|row| row.into_iter().map(|trip| trip.0).collect())
+        .collect())
 }
 
 struct RoundTrip(u32);
@@ -75,11 +117,15 @@ impl<'de> Deserialize<'de> for RoundTrip {
             }
 
             fn visit_u64<E: Error>(self, ms: u64) -> Result<RoundTrip, E> {
-                u32::try_from(ms).map(RoundTrip).map_err(|_| E::custom(format!("{ms} ms are no round trip")))
+                u32::try_from(ms)
+                    .map(RoundTrip)
+                    .map_err(|_| E::custom(format!("{ms} ms are no round trip")))
             }
 
             fn visit_f64<E: Error>(self, ms: f64) -> Result<RoundTrip, E> {
-                Err(E::custom(format!("a round trip takes whole milliseconds, not {ms}")))
+                Err(E::custom(format!(
+                    "a round trip takes whole milliseconds, not {ms}"
+                )))
             }
         }
 
@@ -132,18 +178,29 @@ impl<'de> Visitor<'de> for StepReader {
             match key.as_str() {
                 "at" => at = Some(map.next_value::<Span>()?.0),
                 "lasts" => lasts = map.next_value::<Option<Span>>()?.map(|span| span.0),
-                _ if what.is_none() => what = Some(Fault::deserialize(Tagged { tag: key, map: &mut map })?),
-                _ => return Err(A::Error::custom(format!("one thing happens in a step, and {key:?} is another"))),
+                _ if what.is_none() => {
+                    what = Some(Fault::deserialize(Tagged {
+                        tag: key,
+                        map: &mut map,
+                    })?)
+                }
+                _ => {
+                    return Err(A::Error::custom(format!(
+                        "one thing happens in a step, and {key:?} is another"
+                    )));
+                }
             }
         }
         let at = at.ok_or_else(|| A::Error::custom("a step needs a time, such as `at: 10s`"))?;
-        let what = what.ok_or_else(|| A::Error::custom("a step needs a fault, such as `apiserver: {of: [cp-1], mode: hung}`"))?;
+        let what = what.ok_or_else(|| {
+            A::Error::custom("a step needs a fault, such as `apiserver: {of: [cp-1], mode: hung}`")
+        })?;
         Ok(Step { at, lasts, what })
     }
 }
 
-/// An enum variant whose name was read as a key of a map, and whose content is that key's value. serde's `flatten` would lose
-/// line numbers and accept misspelt keys.
+/// An enum variant whose name was read as a key of a map, and whose content is that key's value.
+/// serde's `flatten` would lose line numbers and accept misspelt keys.
 struct Tagged<'a, A> {
     tag: String,
     map: &'a mut A,
@@ -187,7 +244,11 @@ impl<'de, A: MapAccess<'de>> VariantAccess<'de> for Tagged<'_, A> {
         self.map.next_value_seed(Content(visitor))
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, _: &'static [&'static str], visitor: V) -> Result<V::Value, A::Error> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, A::Error> {
         self.map.next_value_seed(Content(visitor))
     }
 }

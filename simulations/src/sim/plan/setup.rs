@@ -26,29 +26,49 @@ impl Setup {
         usize::try_from(drawn).unwrap_or(from)
     }
 
-    /// A time in `from..=to`, so that over many seeds a fault hits every phase of gossip and probes.
+    /// A time in `from..=to`, so that over many seeds a fault hits every phase of gossip and
+    /// probes.
     pub(crate) fn moment(&self, name: &str, from: Ms, to: Ms) -> Ms {
         self.draw.number(name, from, to)
     }
 
     /// One of these numbers of control planes; the first in the smallest cluster.
     pub(crate) fn control_planes(&self, counts: &[usize]) -> usize {
-        if self.smallest { counts[0] } else { self.draw.choose("control planes", counts) }
+        if self.smallest {
+            counts[0]
+        } else {
+            self.draw.choose("control planes", counts)
+        }
     }
 
-    /// A cluster with one of these numbers of control planes, and [`MIN_NODES`] to [`MAX_NODES`] nodes in all.
+    /// A cluster with one of these numbers of control planes, and [`MIN_NODES`] to [`MAX_NODES`]
+    /// nodes in all.
     pub(crate) fn cluster(&self, planes: &[usize]) -> Cluster {
         let control_planes = self.control_planes(planes);
         let min = control_planes + 3;
-        let all = self.count("nodes", if self.smallest { min } else { min.max(MIN_NODES) }, MAX_NODES);
+        let all = self.count(
+            "nodes",
+            if self.smallest {
+                min
+            } else {
+                min.max(MIN_NODES)
+            },
+            MAX_NODES,
+        );
         self.cluster_of_size(control_planes, all - control_planes)
     }
 
-    /// Like [`Setup::cluster`], with clients that have long exchanges. Half of these clusters have a load balancer.
+    /// Like [`Setup::cluster`], with clients that have long exchanges. Half of these clusters have
+    /// a load balancer.
     pub(crate) fn cluster_with_exchanges(&self, planes: &[usize]) -> Cluster {
         let balancer = self.draw.chance("there is a balancer", 0.5).then_some(0);
         let by_name = self.draw.chance("it is known by name", 0.5);
-        Cluster { exchanges: true, balancer, by_name, ..self.cluster(planes) }
+        Cluster {
+            exchanges: true,
+            balancer,
+            by_name,
+            ..self.cluster(planes)
+        }
     }
 
     /// A cluster of this size in one to three zones.
@@ -56,13 +76,32 @@ impl Setup {
         self.cluster_in_zones(control_planes, workers, self.count("zones", 1, 3))
     }
 
-    pub(crate) fn cluster_in_zones(&self, control_planes: usize, workers: usize, zones: usize) -> Cluster {
+    pub(crate) fn cluster_in_zones(
+        &self,
+        control_planes: usize,
+        workers: usize,
+        zones: usize,
+    ) -> Cluster {
         let distance = |one: usize, other: usize| {
-            let drawn = self.draw.number(&format!("from zone {} to {}", one.max(other), one.min(other)), 1, 5);
-            if one == other { 2 } else { 2 * u32::try_from(drawn).unwrap_or(1) }
+            let drawn = self.draw.number(
+                &format!("from zone {} to {}", one.max(other), one.min(other)),
+                1,
+                5,
+            );
+            if one == other {
+                2
+            } else {
+                2 * u32::try_from(drawn).unwrap_or(1)
+            }
         };
-        let distances = (0..zones).map(|one| (0..zones).map(|other| distance(one, other)).collect()).collect();
-        let node = |place: usize| Node { control_plane: place < control_planes, zone: place % zones, ..Node::default() };
+        let distances = (0..zones)
+            .map(|one| (0..zones).map(|other| distance(one, other)).collect())
+            .collect();
+        let node = |place: usize| Node {
+            control_plane: place < control_planes,
+            zone: place % zones,
+            ..Node::default()
+        };
         Cluster {
             zones: distances,
             nodes: (0..control_planes + workers).map(node).collect(),
@@ -73,10 +112,22 @@ impl Setup {
 
     /// The names of a share of the workers, at least one.
     pub(crate) fn workers(&self, cluster: &Cluster, name: &str, share: f64) -> NodeNames {
-        let all = cluster.nodes.iter().filter(|node| !node.control_plane && !node.later).count();
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a few nodes")]
+        let all = cluster
+            .nodes
+            .iter()
+            .filter(|node| !node.control_plane && !node.later)
+            .count();
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "a few nodes"
+        )]
         let count = ((all as f64 * share).round() as usize).max(1);
-        self.draw.sample(name, count, all).into_iter().map(|place| format!("worker-{}", place + 1)).collect()
+        self.draw
+            .sample(name, count, all)
+            .into_iter()
+            .map(|place| format!("worker-{}", place + 1))
+            .collect()
     }
 
     /// The name of a control plane or a worker.
@@ -89,11 +140,19 @@ impl Setup {
     }
 
     pub(crate) fn control_plane(&self, cluster: &Cluster, name: &str) -> String {
-        format!("cp-{}", self.draw.number(name, 1, cluster.control_planes().max(1) as u64))
+        format!(
+            "cp-{}",
+            self.draw
+                .number(name, 1, cluster.control_planes().max(1) as u64)
+        )
     }
 
     pub(crate) fn one_or_all_control_planes(&self, cluster: &Cluster) -> NodeNames {
-        if self.draw.chance("all", 0.5) { named("cp-*") } else { named(self.control_plane(cluster, "who")) }
+        if self.draw.chance("all", 0.5) {
+            named("cp-*")
+        } else {
+            named(self.control_plane(cluster, "who"))
+        }
     }
 
     pub(crate) fn worker(&self, cluster: &Cluster, name: &str) -> String {

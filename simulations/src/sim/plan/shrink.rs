@@ -19,7 +19,8 @@ impl Plan {
 
     pub(crate) fn without_steps(&self, which: Range<usize>) -> Plan {
         let mut plan = self.clone();
-        plan.steps.drain(which.start.min(self.steps.len())..which.end.min(self.steps.len()));
+        plan.steps
+            .drain(which.start.min(self.steps.len())..which.end.min(self.steps.len()));
         plan
     }
 
@@ -27,9 +28,16 @@ impl Plan {
     pub(crate) fn without_nodes(&self, which: Range<usize>) -> Plan {
         let mut plan = self.clone();
         let all = plan.cluster.nodes.len();
-        let gone = plan.cluster.nodes.drain(which.start.min(all)..which.end.min(all));
+        let gone = plan
+            .cluster
+            .nodes
+            .drain(which.start.min(all)..which.end.min(all));
         let gone: BTreeSet<String> = gone.map(|node| node.name).collect();
-        plan.steps = self.steps.iter().filter_map(|step| without_names(step, &gone)).collect();
+        plan.steps = self
+            .steps
+            .iter()
+            .filter_map(|step| without_names(step, &gone))
+            .collect();
         plan
     }
 
@@ -71,7 +79,10 @@ impl Plan {
             |plan| plan.cluster.jitter = 0.0,
             |plan| plan.cluster.stagger = 0,
             |plan| plan.cluster.config.clear(),
-            |plan| plan.lasts = (plan.lasts / 4 * 3).max(plan.steps.iter().map(|step| step.at).max().unwrap_or(0)),
+            |plan| {
+                plan.lasts = (plan.lasts / 4 * 3)
+                    .max(plan.steps.iter().map(|step| step.at).max().unwrap_or(0))
+            },
         ];
         let before = super::file::to_yaml(self).unwrap_or_default();
         let simpler = changes.iter().map(|change| {
@@ -83,25 +94,43 @@ impl Plan {
             }
             plan
         });
-        simpler.filter(|plan| super::file::to_yaml(plan).is_ok_and(|after| after != before)).collect()
+        simpler
+            .filter(|plan| super::file::to_yaml(plan).is_ok_and(|after| after != before))
+            .collect()
     }
 }
 
 /// The names in a step's lists of more than one.
 fn spare(step: &Step) -> Vec<String> {
     let to_yaml = serde_json::to_value(&step.what).unwrap_or_default();
-    let fields = to_yaml.as_object().into_iter().flat_map(|kind| kind.values()).filter_map(Value::as_object);
-    let lists = fields.flatten().filter_map(|(_, list)| list.as_array()).filter(|list| list.len() > 1);
-    lists.flatten().filter_map(Value::as_str).map(str::to_owned).collect()
+    let fields = to_yaml
+        .as_object()
+        .into_iter()
+        .flat_map(|kind| kind.values())
+        .filter_map(Value::as_object);
+    let lists = fields
+        .flatten()
+        .filter_map(|(_, list)| list.as_array())
+        .filter(|list| list.len() > 1);
+    lists
+        .flatten()
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect()
 }
 
 /// The step without these names; [`None`] if it then concerns no node.
 fn without_names(step: &Step, gone: &BTreeSet<String>) -> Option<Step> {
-    if step.what.named().iter().all(|name| !gone.contains(name)) && !gone.iter().any(|name| is_node(step, name)) {
+    if step.what.named().iter().all(|name| !gone.contains(name))
+        && !gone.iter().any(|name| is_node(step, name))
+    {
         return Some(step.clone());
     }
     let mut to_yaml = serde_json::to_value(step).ok()?;
-    let fields = to_yaml.as_object_mut()?.values_mut().filter_map(Value::as_object_mut);
+    let fields = to_yaml
+        .as_object_mut()?
+        .values_mut()
+        .filter_map(Value::as_object_mut);
     for (_, field) in fields.flatten() {
         if let Value::Array(names) = field {
             names.retain(|name| name.as_str().is_none_or(|name| !gone.contains(name)));
@@ -127,13 +156,33 @@ mod tests {
     use crate::sim::plan::{Cluster, Fault, Node, named};
 
     fn plan() -> Plan {
-        let node = |name: &str| Node { name: name.to_owned(), control_plane: true, ..Node::default() };
+        let node = |name: &str| Node {
+            name: name.to_owned(),
+            control_plane: true,
+            ..Node::default()
+        };
         let nodes = ["a", "b", "c"].map(node).to_vec();
-        let partition =
-            Fault::Partition { from: named("a"), to: vec!["b".to_owned(), "c".to_owned()].into(), both: true, class: None };
-        Plan::new(Cluster { nodes, ..Cluster::default() }, 60_000)
-            .step(1_000, Fault::Apiserver { of: named("a"), mode: Mode::Hung })
-            .fault(2_000, 500, partition)
+        let partition = Fault::Partition {
+            from: named("a"),
+            to: vec!["b".to_owned(), "c".to_owned()].into(),
+            both: true,
+            class: None,
+        };
+        Plan::new(
+            Cluster {
+                nodes,
+                ..Cluster::default()
+            },
+            60_000,
+        )
+        .step(
+            1_000,
+            Fault::Apiserver {
+                of: named("a"),
+                mode: Mode::Hung,
+            },
+        )
+        .fault(2_000, 500, partition)
     }
 
     #[test]
@@ -150,7 +199,10 @@ mod tests {
     #[test]
     fn the_last_name_of_a_list_is_not_removed() {
         assert_eq!(plan().spare_names(), 2);
-        assert_eq!(plan().without_spare_names(&(0..1)).steps[1].what.named()[..], ["a", "c"]);
+        assert_eq!(
+            plan().without_spare_names(&(0..1)).steps[1].what.named()[..],
+            ["a", "c"]
+        );
     }
 
     #[test]

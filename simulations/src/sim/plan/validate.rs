@@ -16,7 +16,8 @@ pub(crate) enum Place {
 
 impl Cluster {
     fn problem(&self) -> Option<(Place, String)> {
-        let of = |key: &'static str, what: &str| Some((Place::Cluster(key), format!("{key}: {what}")));
+        let of =
+            |key: &'static str, what: &str| Some((Place::Cluster(key), format!("{key}: {what}")));
         if let Some(what) = self.zones_problem() {
             return of("zones", &what);
         }
@@ -24,7 +25,10 @@ impl Cluster {
             return of("jitter", "has to be at least 0 and less than 1");
         }
         if self.balancer.is_some_and(|zone| zone >= self.zones.len()) {
-            return of("balancer", "there is no such zone; zones are counted from 0");
+            return of(
+                "balancer",
+                "there is no such zone; zones are counted from 0",
+            );
         }
         if self.nodes.is_empty() {
             return of("nodes", "a cluster needs nodes");
@@ -35,7 +39,9 @@ impl Cluster {
     fn zones_problem(&self) -> Option<String> {
         let zones = self.zones.len();
         if zones == 0 || self.zones.iter().any(|row| row.len() != zones) {
-            return Some("needs a row for each zone, with its round trip to each zone in ms".to_owned());
+            return Some(
+                "needs a row for each zone, with its round trip to each zone in ms".to_owned(),
+            );
         }
         let pairs = (0..zones).flat_map(|one| (0..zones).map(move |other| (one, other)));
         pairs.into_iter().find_map(|(one, other)| {
@@ -59,7 +65,11 @@ impl Cluster {
             if node.zone >= zones {
                 return Some((
                     Place::Node(place),
-                    format!("{name} is in zone {}, but the cluster has zones 0 to {}", node.zone, zones - 1),
+                    format!(
+                        "{name} is in zone {}, but the cluster has zones 0 to {}",
+                        node.zone,
+                        zones - 1
+                    ),
                 ));
             }
             if name == "balancer" || name.contains('*') {
@@ -81,10 +91,23 @@ impl Fault {
         }
         // All other faults name nodes only in these fields. `from` of `StateRestored` is a time.
         let value = serde_json::to_value(self).unwrap_or_default();
-        let fields = value.as_object().into_iter().flat_map(|kind| kind.values()).filter_map(|fields| fields.as_object());
-        let naming = fields.flatten().filter(|(key, _)| matches!(key.as_str(), "of" | "from" | "to"));
-        let names = naming.flat_map(|(_, names)| names.as_array().map_or(std::slice::from_ref(names), Vec::as_slice));
-        names.filter_map(|name| name.as_str()).map(str::to_owned).collect()
+        let fields = value
+            .as_object()
+            .into_iter()
+            .flat_map(|kind| kind.values())
+            .filter_map(|fields| fields.as_object());
+        let naming = fields
+            .flatten()
+            .filter(|(key, _)| matches!(key.as_str(), "of" | "from" | "to"));
+        let names = naming.flat_map(|(_, names)| {
+            names
+                .as_array()
+                .map_or(std::slice::from_ref(names), Vec::as_slice)
+        });
+        names
+            .filter_map(|name| name.as_str())
+            .map(str::to_owned)
+            .collect()
     }
 }
 
@@ -100,7 +123,11 @@ impl Plan {
         }
         let names = self.names();
         let problem = |(place, step)| Some((Place::Step(place), self.step_problem(step, &names)?));
-        self.steps.iter().enumerate().find_map(problem).or_else(|| self.join_problem(&names))
+        self.steps
+            .iter()
+            .enumerate()
+            .find_map(problem)
+            .or_else(|| self.join_problem(&names))
     }
 
     /// Whether there is any endpoint that agents could use.
@@ -110,18 +137,30 @@ impl Plan {
             Fault::Configure { config, .. } => Some(config),
             _ => None,
         });
-        let mut value = given.chain(cluster.nodes.iter().map(|node| &node.config)).chain([&cluster.config]);
+        let mut value = given
+            .chain(cluster.nodes.iter().map(|node| &node.config))
+            .chain([&cluster.config]);
         let names_one = |config: &String| {
-            config.lines().any(|line| line.starts_with("static-endpoints") || line.starts_with("load-balancers"))
+            config.lines().any(|line| {
+                line.starts_with("static-endpoints") || line.starts_with("load-balancers")
+            })
         };
         self.cluster.control_planes() > 0 || cluster.balancer.is_some() || value.any(names_one)
     }
 
     fn step_problem(&self, step: &Step, names: &[String]) -> Option<String> {
         if step.at > self.lasts {
-            return Some(format!("the step begins after the end, which is at {}", Span(self.lasts)));
+            return Some(format!(
+                "the step begins after the end, which is at {}",
+                Span(self.lasts)
+            ));
         }
-        if let Some(unknown) = step.what.named().iter().find(|name| !self.is_known(name, names)) {
+        if let Some(unknown) = step
+            .what
+            .named()
+            .iter()
+            .find(|name| !self.is_known(name, names))
+        {
             return Some(match unknown.strip_suffix('*') {
                 Some(prefix) => format!("there is no node whose name begins with {prefix:?}"),
                 None => format!("there is no node {unknown:?}"),
@@ -160,8 +199,12 @@ impl Plan {
 
     /// The first join of a node that already runs.
     fn join_problem(&self, names: &[String]) -> Option<(Place, String)> {
-        let mut running: BTreeSet<&String> =
-            names.iter().zip(&self.cluster.nodes).filter(|(_, node)| !node.later).map(|(name, _)| name).collect();
+        let mut running: BTreeSet<&String> = names
+            .iter()
+            .zip(&self.cluster.nodes)
+            .filter(|(_, node)| !node.later)
+            .map(|(name, _)| name)
+            .collect();
         let mut joins: Vec<(Ms, usize, &NodeNames)> = Vec::new();
         for (place, step) in self.steps.iter().enumerate() {
             if let Fault::Join { of } = &step.what {
@@ -170,10 +213,14 @@ impl Plan {
         }
         joins.sort_unstable();
         for (_, place, of) in joins {
-            let joining: BTreeSet<&String> =
-                names.iter().filter(|known| of.iter().any(|name| matches_name(name, known))).collect();
+            let joining: BTreeSet<&String> = names
+                .iter()
+                .filter(|known| of.iter().any(|name| matches_name(name, known)))
+                .collect();
             if let Some(name) = joining.intersection(&running).next() {
-                let what = format!("{name} already runs; only a node with `later: true` can join, and only once");
+                let what = format!(
+                    "{name} already runs; only a node with `later: true` can join, and only once"
+                );
                 return Some((Place::Step(place), what));
             }
             running.extend(joining);

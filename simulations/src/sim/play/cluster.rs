@@ -18,11 +18,14 @@ use super::node::{BaseConfig, SimNode};
 use super::options::{Forwarder, RunOptions};
 use super::single_thread::SingleThread;
 use crate::sim::model::addresses::{
-    API_PORT, BALANCER_NAME, CLUSTER, GOSSIP_PORT, LOAD_BALANCER_PORT, NAT, PROXY, address, new_server, second_address,
+    API_PORT, BALANCER_NAME, CLUSTER, GOSSIP_PORT, LOAD_BALANCER_PORT, NAT, PROXY, address,
+    new_server, second_address,
 };
 use crate::sim::model::draw::Draw;
 use crate::sim::model::programs::{client, exchange, kubelet, kubeprism, load_balancer};
-use crate::sim::model::state::{DnsAnswer, Machine, MachineId, Mode, Ms, ProcessState, Server, State, Zones};
+use crate::sim::model::state::{
+    DnsAnswer, Machine, MachineId, Mode, Ms, ProcessState, Server, State, Zones,
+};
 use crate::sim::model::world::Sim;
 use crate::sim::model::world::disk::Disk;
 use crate::sim::model::world::host::Host;
@@ -61,14 +64,24 @@ pub(crate) struct LiveCluster {
 
 impl LiveCluster {
     /// Writes each node's keyring, CA and configuration. Nothing runs until [`LiveCluster::begin`].
-    pub(crate) fn new(plan: Plan, draw: Draw, options: &RunOptions, single_thread: SingleThread) -> anyhow::Result<LiveCluster> {
+    pub(crate) fn new(
+        plan: Plan,
+        draw: Draw,
+        options: &RunOptions,
+        single_thread: SingleThread,
+    ) -> anyhow::Result<LiveCluster> {
         let names = plan.names();
         let state = first_state(&plan, &names);
         let sim = Sim::new(draw, state);
-        sim.core().closed_windows_are_silent = options.mutation.is_some_and(Mutation::closed_windows_are_silent);
+        sim.core().closed_windows_are_silent = options
+            .mutation
+            .is_some_and(Mutation::closed_windows_are_silent);
         let disks: Vec<Disk> = names.iter().map(|_| Disk::default()).collect();
         let keyring = Keyring::random();
-        let recorder = options.record.clone().map(|dir| Recorder::new(dir, names.clone()));
+        let recorder = options
+            .record
+            .clone()
+            .map(|dir| Recorder::new(dir, names.clone()));
         let nodes = disks.iter().enumerate().map(|(machine, disk)| {
             let node = SimNode {
                 sim: sim.clone(),
@@ -81,7 +94,11 @@ impl LiveCluster {
                 cluster_keyring: keyring.clone(),
             };
             let signs = plan.cluster.nodes[node.machine].control_plane;
-            node.keys(&if signs { keyring.to_text() } else { keyring.reader_text() })?;
+            node.keys(&if signs {
+                keyring.to_text()
+            } else {
+                keyring.reader_text()
+            })?;
             node.trust(&[0])?;
             Ok(Arc::new(Turns::new(node)))
         });
@@ -116,19 +133,39 @@ impl LiveCluster {
     pub(crate) fn write_config(&self, machine: MachineId) -> anyhow::Result<()> {
         let cluster = &self.plan.cluster;
         let mut core = self.sim.core();
-        let at = |state: &State, machine: MachineId, port| SocketAddr::new(state.machines[machine].addrs[0], port);
+        let at = |state: &State, machine: MachineId, port| {
+            SocketAddr::new(state.machines[machine].addrs[0], port)
+        };
         let state = core.state.clone();
         // The configuration names the control planes that exist when it is written.
         let here = |other: &MachineId| !cluster.nodes[*other].later || self.joined.contains(other);
-        let control_planes = (0..self.names.len()).filter(|other| cluster.nodes[*other].control_plane && here(other));
+        let control_planes = (0..self.names.len())
+            .filter(|other| cluster.nodes[*other].control_plane && here(other));
         let control_planes = control_planes.filter(|other| !self.left.contains(other));
-        let seeds: Vec<SocketAddr> = control_planes.take(cluster.seeds).map(|seed| at(&state, seed, GOSSIP_PORT)).collect();
+        let seeds: Vec<SocketAddr> = control_planes
+            .take(cluster.seeds)
+            .map(|seed| at(&state, seed, GOSSIP_PORT))
+            .collect();
         let node = &cluster.nodes[machine];
-        let addrs = state.machines[machine].addrs.iter().map(|ip| SocketAddr::new(*ip, API_PORT));
-        let apiservers: Vec<SocketAddr> = if node.control_plane { addrs.collect() } else { Vec::new() };
-        let balancer = cluster.balancer.map(|_| at(&state, self.names.len(), LOAD_BALANCER_PORT));
-        let load_balancer =
-            balancer.map(|addr| if cluster.by_name { format!("{BALANCER_NAME}:{}", addr.port()) } else { addr.to_string() });
+        let addrs = state.machines[machine]
+            .addrs
+            .iter()
+            .map(|ip| SocketAddr::new(*ip, API_PORT));
+        let apiservers: Vec<SocketAddr> = if node.control_plane {
+            addrs.collect()
+        } else {
+            Vec::new()
+        };
+        let balancer = cluster
+            .balancer
+            .map(|_| at(&state, self.names.len(), LOAD_BALANCER_PORT));
+        let load_balancer = balancer.map(|addr| {
+            if cluster.by_name {
+                format!("{BALANCER_NAME}:{}", addr.port())
+            } else {
+                addr.to_string()
+            }
+        });
         let base = BaseConfig {
             cluster: CLUSTER.to_owned(),
             node: self.names[machine].clone(),
@@ -136,21 +173,44 @@ impl LiveCluster {
             apiservers: apiservers.clone(),
             load_balancer,
         };
-        let more = self.extra_config.get(&machine).map_or(node.config.as_str(), String::as_str);
+        let more = self
+            .extra_config
+            .get(&machine)
+            .map_or(node.config.as_str(), String::as_str);
         let yaml = base.yaml(&[cluster.config.as_str(), more]);
         let named = yaml_addresses(&[cluster.config.as_str(), more]);
-        let own: Vec<&str> = [cluster.config.as_str(), more].into_iter().filter(|it| it.contains("load-balancers:")).collect();
-        let by_name = if own.is_empty() { cluster.by_name } else { own.iter().any(|own| own.contains(BALANCER_NAME)) };
+        let own: Vec<&str> = [cluster.config.as_str(), more]
+            .into_iter()
+            .filter(|it| it.contains("load-balancers:"))
+            .collect();
+        let by_name = if own.is_empty() {
+            cluster.by_name
+        } else {
+            own.iter().any(|own| own.contains(BALANCER_NAME))
+        };
         // The model's resolver adds the address behind a name at the first lookup.
         let looked_up = |addr: &SocketAddr| state.machines[machine].configured.contains(addr);
-        let balancer = balancer.filter(|addr| if by_name { looked_up(addr) } else { own.is_empty() });
+        let balancer = balancer.filter(|addr| {
+            if by_name {
+                looked_up(addr)
+            } else {
+                own.is_empty()
+            }
+        });
         core.change(|state| {
             let named_seeds = named.iter().filter(|addr| addr.port() == GOSSIP_PORT);
             state.machines[machine].seeds = seeds.into_iter().chain(named_seeds.copied()).collect();
-            state.machines[machine].configured = apiservers.into_iter().chain(balancer).chain(named).collect();
+            state.machines[machine].configured = apiservers
+                .into_iter()
+                .chain(balancer)
+                .chain(named)
+                .collect();
         });
         drop(core);
-        self.disks[machine].write(std::path::Path::new("/etc/prismesh/config.yaml"), yaml.as_bytes())?;
+        self.disks[machine].write(
+            std::path::Path::new("/etc/prismesh/config.yaml"),
+            yaml.as_bytes(),
+        )?;
         Ok(())
     }
 
@@ -166,19 +226,32 @@ impl LiveCluster {
         }
         if self.plan.cluster.balancer.is_some() {
             let host = self.plain_host(self.names.len());
-            if let Ok(listener) = host.bind_listener(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), LOAD_BALANCER_PORT)) {
-                self.clients.spawn(load_balancer::serve(host, listener, self.checks_always_pass.subscribe()));
+            if let Ok(listener) = host.bind_listener(SocketAddr::new(
+                Ipv4Addr::UNSPECIFIED.into(),
+                LOAD_BALANCER_PORT,
+            )) {
+                self.clients.spawn(load_balancer::serve(
+                    host,
+                    listener,
+                    self.checks_always_pass.subscribe(),
+                ));
             }
         }
     }
 
     pub(crate) fn plain_host(&self, machine: MachineId) -> Host {
-        Host { sim: self.sim.clone(), machine, run: None, disk: Disk::default() }
+        Host {
+            sim: self.sim.clone(),
+            machine,
+            run: None,
+            disk: Disk::default(),
+        }
     }
 
     pub(crate) fn start_after(&mut self, machine: MachineId, after: Ms) {
         let node = self.nodes[machine].clone();
-        // Each moment at which a node starts adds a state to the history, so large clusters start in groups.
+        // Each moment at which a node starts adds a state to the history, so large clusters start
+        // in groups.
         let after = after - after % (self.names.len() as Ms / 100).max(1);
         self.work.spawn(async move {
             sleep(Duration::from_millis(after)).await;
@@ -192,7 +265,9 @@ impl LiveCluster {
         let name = &self.names[machine];
         let to = match self.by {
             Forwarder::Prismesh => PROXY,
-            Forwarder::Balancer => SocketAddr::new(address(self.names.len(), 0), LOAD_BALANCER_PORT),
+            Forwarder::Balancer => {
+                SocketAddr::new(address(self.names.len(), 0), LOAD_BALANCER_PORT)
+            }
             Forwarder::KubeprismModel => {
                 if let Ok(listener) = host.bind_listener(kubeprism::PORT) {
                     self.clients.spawn(kubeprism::serve(host.clone(), listener));
@@ -202,7 +277,8 @@ impl LiveCluster {
         };
         if cluster.fresh_every > 0 {
             let rng = draw.stream(&format!("fresh clients of {name}"));
-            self.clients.spawn(client::fresh(host.clone(), to, cluster.fresh_every, rng));
+            self.clients
+                .spawn(client::fresh(host.clone(), to, cluster.fresh_every, rng));
         }
         if cluster.kubelets {
             let rng = draw.stream(&format!("kubelet of {name}"));
@@ -215,13 +291,22 @@ impl LiveCluster {
             }
             for what in exchange::ALL.iter().copied().filter(|_| cluster.exchanges) {
                 let rng = draw.stream(&format!("{what:?} of {name}"));
-                self.clients.spawn(exchange::exchanges(host.clone(), to, what, cluster.direct_clients, rng));
+                self.clients.spawn(exchange::exchanges(
+                    host.clone(),
+                    to,
+                    what,
+                    cluster.direct_clients,
+                    rng,
+                ));
             }
         }
     }
 
     /// Stops everything and returns what is still open.
-    pub(crate) async fn shut_down(&mut self, pump: tokio::task::JoinHandle<()>) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn shut_down(
+        &mut self,
+        pump: tokio::task::JoinHandle<()>,
+    ) -> anyhow::Result<Vec<String>> {
         self.clients.shutdown().await;
         self.hostile.clear();
         while let Some(done) = self.work.join_next().await {
@@ -273,7 +358,11 @@ impl LiveCluster {
 
 fn first_state(plan: &Plan, names: &[String]) -> State {
     let cluster = &plan.cluster;
-    let one_way = cluster.zones.iter().map(|row| row.iter().map(|rtt| (rtt / 2).max(1)).collect()).collect();
+    let one_way = cluster
+        .zones
+        .iter()
+        .map(|row| row.iter().map(|rtt| (rtt / 2).max(1)).collect())
+        .collect();
     let machine = |id: MachineId, name: &str, zone: usize, dual: bool, up: bool| Machine {
         name: name.into(),
         zone,
@@ -310,15 +399,28 @@ fn first_state(plan: &Plan, names: &[String]) -> State {
     if let Some(zone) = cluster.balancer {
         let id = machines.len();
         machines.push(machine(id, "balancer", zone, false, true));
-        let backends: Vec<SocketAddr> = servers.keys().filter(|addr| addr.is_ipv4()).copied().collect();
+        let backends: Vec<SocketAddr> = servers
+            .keys()
+            .filter(|addr| addr.is_ipv4())
+            .copied()
+            .collect();
         servers.insert(
             SocketAddr::new(address(id, 0), LOAD_BALANCER_PORT),
-            Server { backends: Some(backends.into()), ..new_server(id, 1, 0) },
+            Server {
+                backends: Some(backends.into()),
+                ..new_server(id, 1, 0)
+            },
         );
-        dns.insert(BALANCER_NAME.to_owned(), DnsAnswer::Is(vec![address(id, 0)]));
+        dns.insert(
+            BALANCER_NAME.to_owned(),
+            DnsAnswer::Is(vec![address(id, 0)]),
+        );
     }
     State {
-        zones: Arc::new(Zones { one_way, jitter: cluster.jitter }),
+        zones: Arc::new(Zones {
+            one_way,
+            jitter: cluster.jitter,
+        }),
         machines: machines.into_iter().collect(),
         servers,
         rules: Vec::new(),
@@ -334,5 +436,8 @@ fn yaml_addresses(texts: &[&str]) -> Vec<SocketAddr> {
         .iter()
         .flat_map(|text| text.lines())
         .filter(|line| line.starts_with("static-endpoints") || line.starts_with("load-balancers"));
-    words.flat_map(|line| line.split(['"', '\'', ' ', ',', '[', ']'])).filter_map(|word| word.parse().ok()).collect()
+    words
+        .flat_map(|line| line.split(['"', '\'', ' ', ',', '[', ']']))
+        .filter_map(|word| word.parse().ok())
+        .collect()
 }

@@ -18,12 +18,21 @@ const MAX_CAPTURED: usize = 100;
 static CAPTURED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 static INSTALLED: Once = Once::new();
 
-/// Starts to capture in this process. Messages that the filter `log` selects are also printed to standard error.
+/// Starts to capture in this process. Messages that the filter `log` selects are also printed to
+/// standard error.
 pub(crate) fn install(log: Option<&str>) {
     INSTALLED.call_once(|| {
-        let shown = log.map(|log| fmt::layer().with_writer(std::io::stderr).without_time().with_filter(EnvFilter::new(log)));
+        let shown = log.map(|log| {
+            fmt::layer()
+                .with_writer(std::io::stderr)
+                .without_time()
+                .with_filter(EnvFilter::new(log))
+        });
         // A test may have set up logging already.
-        let _ = tracing_subscriber::registry().with(Errors).with(shown).try_init();
+        let _ = tracing_subscriber::registry()
+            .with(Errors)
+            .with(shown)
+            .try_init();
         let usual = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             capture(&format!("panic: {panic}"));
@@ -40,7 +49,10 @@ fn capture(what: &str) {
 }
 
 pub(crate) fn captured() -> Vec<String> {
-    CAPTURED.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    CAPTURED
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .clone()
 }
 
 struct Errors;
@@ -50,9 +62,14 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Errors {
         if *event.metadata().level() == Level::ERROR {
             let mut text = FieldText(String::new());
             event.record(&mut text);
-            // Many faults cut a node off from all apiservers. The invariants judge whether its clients had to fail.
+            // Many faults cut a node off from all apiservers. The invariants judge whether its
+            // clients had to fail.
             if !text.0.contains("no apiserver can be reached") {
-                capture(&format!("{}: {}", event.metadata().target(), text.0.trim_end()));
+                capture(&format!(
+                    "{}: {}",
+                    event.metadata().target(),
+                    text.0.trim_end()
+                ));
             }
         }
     }

@@ -1,4 +1,5 @@
-//! An attacker that has the gossip key. It joins with the gossip code of the agent and publishes false records.
+//! An attacker that has the gossip key. It joins with the gossip code of the agent and publishes
+//! false records.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -6,7 +7,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use prismesh::internal::engine::Endpoint;
-use prismesh::internal::engine::event::{AgentState, ApiserverState, HealthState, LocalHealth, Observation, Role};
+use prismesh::internal::engine::event::{
+    AgentState, ApiserverState, HealthState, LocalHealth, Observation, Role,
+};
 use prismesh::internal::gossip::crypto::{DatagramCipher, DatagramKind, MAX_PLAINTEXT};
 use prismesh::internal::gossip::{DEAD_MEMBER_GRACE, Gossip, Keyring, LocalState, Seeds, Settings};
 use prismesh::internal::world::Datagram;
@@ -46,14 +49,24 @@ struct HostileMember {
 }
 
 pub(crate) fn begin(live: &mut LiveCluster, node: &str, act: &Hostility) -> anyhow::Result<()> {
-    let machine = live.names.iter().position(|name| name == node).with_context(|| format!("there is no node {node:?}"))?;
+    let machine = live
+        .names
+        .iter()
+        .position(|name| name == node)
+        .with_context(|| format!("there is no node {node:?}"))?;
     let (attacker, targets) = attacker(live, node, machine)?;
     let own_addr = attacker.own_addr;
     // The server at its address has no certificate of the cluster's CA.
     live.faults(
         |state| {
             state.machines[machine].up = true;
-            state.servers.insert(own_addr, Server { mode: Mode::WrongCertificate, ..new_server(machine, 1, UNKNOWN_CA) });
+            state.servers.insert(
+                own_addr,
+                Server {
+                    mode: Mode::WrongCertificate,
+                    ..new_server(machine, 1, UNKNOWN_CA)
+                },
+            );
         },
         1,
     );
@@ -61,11 +74,19 @@ pub(crate) fn begin(live: &mut LiveCluster, node: &str, act: &Hostility) -> anyh
     let mut tasks = JoinSet::new();
     match act {
         Hostility::ForgedEndpoint => {
-            tasks.spawn(attacker.clone().join_and_stay(0, forged_endpoints(&attacker)));
+            tasks.spawn(
+                attacker
+                    .clone()
+                    .join_and_stay(0, forged_endpoints(&attacker)),
+            );
         }
         Hostility::ForgedReports => {
             for member in 0..MEMBERS {
-                tasks.spawn(attacker.clone().join_and_stay(member, all_down(&attacker.apiservers)));
+                tasks.spawn(
+                    attacker
+                        .clone()
+                        .join_and_stay(member, all_down(&attacker.apiservers)),
+                );
             }
         }
         Hostility::RecordStorm => {
@@ -74,14 +95,27 @@ pub(crate) fn begin(live: &mut LiveCluster, node: &str, act: &Hostility) -> anyh
         }
         Hostility::Oversize => {
             let mut max = forged_endpoints(&attacker);
-            max.health =
-                all_down(&(0..u16::MAX / 64).map(|port| SocketAddr::new(own_addr.ip(), port)).collect::<Vec<_>>()).health;
+            max.health = all_down(
+                &(0..u16::MAX / 64)
+                    .map(|port| SocketAddr::new(own_addr.ip(), port))
+                    .collect::<Vec<_>>(),
+            )
+            .health;
             tasks.spawn(attacker.clone().join_and_stay(0, max));
             tasks.spawn(attacker.send_garbage(targets, rng));
         }
         Hostility::StolenWorkerKeyring => {
             let reader = Keyring::parse(attacker.keyring.reader_text().as_bytes())?;
-            tasks.spawn(KeyringThief::new(attacker.host, own_addr.ip(), reader, attacker.seeds, targets).run());
+            tasks.spawn(
+                KeyringThief::new(
+                    attacker.host,
+                    own_addr.ip(),
+                    reader,
+                    attacker.seeds,
+                    targets,
+                )
+                .run(),
+            );
         }
     }
     live.hostile.insert(node.to_owned(), tasks);
@@ -89,7 +123,11 @@ pub(crate) fn begin(live: &mut LiveCluster, node: &str, act: &Hostility) -> anyh
 }
 
 /// Creates the attacker, and returns it with the gossip addresses of all other nodes.
-fn attacker(live: &LiveCluster, node: &str, machine: MachineId) -> anyhow::Result<(HostileMember, Vec<SocketAddr>)> {
+fn attacker(
+    live: &LiveCluster,
+    node: &str,
+    machine: MachineId,
+) -> anyhow::Result<(HostileMember, Vec<SocketAddr>)> {
     let mut core = live.sim.core();
     let run = core.new_run(machine);
     let state = &core.state;
@@ -99,23 +137,45 @@ fn attacker(live: &LiveCluster, node: &str, machine: MachineId) -> anyhow::Resul
     );
     let gossip_at = |id: MachineId| SocketAddr::new(state.machines[id].addrs[0], GOSSIP_PORT);
     let others: Vec<MachineId> = (0..live.names.len()).filter(|id| *id != machine).collect();
-    let planes: Vec<MachineId> = others.iter().copied().filter(|id| live.plan.cluster.nodes[*id].control_plane).collect();
+    let planes: Vec<MachineId> = others
+        .iter()
+        .copied()
+        .filter(|id| live.plan.cluster.nodes[*id].control_plane)
+        .collect();
     // The attacker uses a control plane's keyring, because a worker's keyring cannot sign.
-    let victim = planes.first().copied().context("there is no control plane whose keyring it could steal")?;
-    let keyring = Keyring::parse(&live.disks[victim].read(Path::new("/etc/prismesh/keyring"), usize::MAX)?)?;
+    let victim = planes
+        .first()
+        .copied()
+        .context("there is no control plane whose keyring it could steal")?;
+    let keyring =
+        Keyring::parse(&live.disks[victim].read(Path::new("/etc/prismesh/keyring"), usize::MAX)?)?;
     let attacker = HostileMember {
-        host: Host { sim: live.sim.clone(), machine, run: Some(run), disk: live.disks[machine].clone() },
+        host: Host {
+            sim: live.sim.clone(),
+            machine,
+            run: Some(run),
+            disk: live.disks[machine].clone(),
+        },
         name: node.to_owned(),
         keyring,
         seeds: planes.iter().map(|id| gossip_at(*id)).collect(),
         own_addr: SocketAddr::new(state.machines[machine].addrs[0], API_PORT),
-        apiservers: state.servers.iter().filter(|(_, server)| server.backends.is_none()).map(|(addr, _)| *addr).collect(),
+        apiservers: state
+            .servers
+            .iter()
+            .filter(|(_, server)| server.backends.is_none())
+            .map(|(addr, _)| *addr)
+            .collect(),
     };
     Ok((attacker, others.iter().map(|id| gossip_at(*id)).collect()))
 }
 
 pub(crate) fn end(live: &mut LiveCluster, node: &str) -> anyhow::Result<()> {
-    let machine = live.names.iter().position(|name| name == node).with_context(|| format!("there is no node {node:?}"))?;
+    let machine = live
+        .names
+        .iter()
+        .position(|name| name == node)
+        .with_context(|| format!("there is no node {node:?}"))?;
     live.hostile.remove(node);
     live.faults(
         |state| {
@@ -134,7 +194,10 @@ fn forged_endpoints(attacker: &HostileMember) -> LocalState {
         role: Role::ControlPlane,
         agent: AgentState::Running,
         endpoints: vec![attacker.own_addr, unused],
-        health: LocalHealth { apiserver: Some(ApiserverState::Ready), observations: Vec::new() },
+        health: LocalHealth {
+            apiserver: Some(ApiserverState::Ready),
+            observations: Vec::new(),
+        },
     }
 }
 
@@ -146,13 +209,26 @@ fn all_down(apiservers: &[SocketAddr]) -> LocalState {
         state: HealthState::Down,
         connections: 0,
     };
-    let health = LocalHealth { apiserver: None, observations: apiservers.iter().map(down).collect() };
-    LocalState { role: Role::Worker, agent: AgentState::Running, endpoints: Vec::new(), health }
+    let health = LocalHealth {
+        apiserver: None,
+        observations: apiservers.iter().map(down).collect(),
+    };
+    LocalState {
+        role: Role::Worker,
+        agent: AgentState::Running,
+        endpoints: Vec::new(),
+        health,
+    }
 }
 
 impl HostileMember {
     /// Joins as a member with a port of its own, and publishes `published`.
-    async fn join(&self, member: u16, name: String, published: LocalState) -> anyhow::Result<Gossip> {
+    async fn join(
+        &self,
+        member: u16,
+        name: String,
+        published: LocalState,
+    ) -> anyhow::Result<Gossip> {
         let at = SocketAddr::new(self.own_addr.ip(), GOSSIP_PORT + member);
         let socket = Datagram::bind(&self.host, at).await?;
         let settings = Settings {
@@ -168,16 +244,29 @@ impl HostileMember {
             advertise: Some(at),
             apiservers: published.endpoints.clone(),
             keyring: self.keyring.clone(),
-            seeds: watch::channel(Seeds { configured: true, addrs: self.seeds.clone() }).1,
+            seeds: watch::channel(Seeds {
+                configured: true,
+                addrs: self.seeds.clone(),
+            })
+            .1,
         };
         let (events, mut receiver) = mpsc::channel(64);
         // The task ends when the gossip does.
         tokio::spawn(async move { while receiver.recv().await.is_some() {} });
-        Ok(Gossip::start(&self.host.world(), settings, published, events))
+        Ok(Gossip::start(
+            &self.host.world(),
+            settings,
+            published,
+            events,
+        ))
     }
 
     async fn join_and_stay(self, member: u16, published: LocalState) {
-        let name = if member == 0 { self.name.clone() } else { format!("{}-{member}", self.name) };
+        let name = if member == 0 {
+            self.name.clone()
+        } else {
+            format!("{}-{member}", self.name)
+        };
         if let Ok(_gossip) = self.join(member, name, published).await {
             std::future::pending::<()>().await;
         }
@@ -185,9 +274,18 @@ impl HostileMember {
 
     /// Publishes one urgent change after another.
     async fn storm(self) {
-        let Ok(gossip) = self.join(0, self.name.clone(), forged_endpoints(&self)).await else { return };
+        let Ok(gossip) = self
+            .join(0, self.name.clone(), forged_endpoints(&self))
+            .await
+        else {
+            return;
+        };
         loop {
-            for state in [ApiserverState::Down, ApiserverState::Draining, ApiserverState::Ready] {
+            for state in [
+                ApiserverState::Down,
+                ApiserverState::Draining,
+                ApiserverState::Ready,
+            ] {
                 sleep(STORM_INTERVAL).await;
                 let mut published = forged_endpoints(&self);
                 published.health.apiserver = Some(state);
@@ -200,14 +298,23 @@ impl HostileMember {
     async fn join_repeatedly(self, mut rng: StdRng) {
         loop {
             let name = format!("{}-{:08x}", self.name, rng.random::<u32>());
-            let Ok(_gossip) = self.join(1, name, all_down(&self.apiservers)).await else { return };
+            let Ok(_gossip) = self.join(1, name, all_down(&self.apiservers)).await else {
+                return;
+            };
             sleep(MEMBER_LIFETIME).await;
         }
     }
 
     /// Sends datagrams of random length to all nodes, half of them sealed with the key.
     async fn send_garbage(self, targets: Vec<SocketAddr>, mut rng: StdRng) {
-        let Ok(socket) = Datagram::bind(&self.host, SocketAddr::new(self.own_addr.ip(), GOSSIP_PORT + 1)).await else { return };
+        let Ok(socket) = Datagram::bind(
+            &self.host,
+            SocketAddr::new(self.own_addr.ip(), GOSSIP_PORT + 1),
+        )
+        .await
+        else {
+            return;
+        };
         let cipher = DatagramCipher::new(&self.keyring, CLUSTER);
         for counter in 1_u64.. {
             sleep(STORM_INTERVAL).await;
@@ -218,7 +325,9 @@ impl HostileMember {
                 let kind = DatagramKind::ALL[rng.random_range(0..DatagramKind::ALL.len())];
                 bytes = cipher.seal(kind, &bytes).unwrap_or_default();
             }
-            let _ = socket.send(targets[rng.random_range(0..targets.len())], &bytes).await;
+            let _ = socket
+                .send(targets[rng.random_range(0..targets.len())], &bytes)
+                .await;
         }
     }
 }

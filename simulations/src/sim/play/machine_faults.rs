@@ -25,8 +25,10 @@ impl LiveCluster {
                 for machine in machines {
                     state.machines[*machine].up = false;
                     // The apiserver returns as a new process.
-                    for server in
-                        state.servers.values_mut().filter(|server| server.machine == *machine && server.backends.is_none())
+                    for server in state
+                        .servers
+                        .values_mut()
+                        .filter(|server| server.machine == *machine && server.backends.is_none())
                     {
                         server.mode = Mode::Gone;
                     }
@@ -35,8 +37,11 @@ impl LiveCluster {
             delta,
         );
         for machine in machines {
-            let Some(node) = self.nodes.get(*machine).cloned() else { continue };
-            self.work.spawn(async move { node.lock().await.handle_command(AgentCommand::Kill).await });
+            let Some(node) = self.nodes.get(*machine).cloned() else {
+                continue;
+            };
+            self.work
+                .spawn(async move { node.lock().await.handle_command(AgentCommand::Kill).await });
         }
     }
 
@@ -45,8 +50,10 @@ impl LiveCluster {
             |state| {
                 for machine in machines {
                     state.machines[*machine].up = true;
-                    for server in
-                        state.servers.values_mut().filter(|server| server.machine == *machine && server.backends.is_none())
+                    for server in state
+                        .servers
+                        .values_mut()
+                        .filter(|server| server.machine == *machine && server.backends.is_none())
                     {
                         server.set_mode(Mode::Ready);
                     }
@@ -77,7 +84,9 @@ impl LiveCluster {
                     it.up = true;
                     if nodes[*machine].control_plane {
                         for ip in it.addrs.clone() {
-                            state.servers.insert(SocketAddr::new(ip, API_PORT), new_server(*machine, 1, ca));
+                            state
+                                .servers
+                                .insert(SocketAddr::new(ip, API_PORT), new_server(*machine, 1, ca));
                         }
                     }
                 }
@@ -108,7 +117,11 @@ impl LiveCluster {
                 for machine in &machines {
                     state.machines[*machine].up = false;
                 }
-                for server in state.servers.values_mut().filter(|server| machines.contains(&server.machine)) {
+                for server in state
+                    .servers
+                    .values_mut()
+                    .filter(|server| machines.contains(&server.machine))
+                {
                     server.mode = Mode::Gone;
                 }
             });
@@ -130,10 +143,17 @@ impl LiveCluster {
             self.sim.change(|state| {
                 let old = std::mem::replace(&mut state.machines[*machine].addrs, vec![addr]);
                 if control_plane {
-                    let gone = old.iter().filter_map(|ip| state.servers.remove(&SocketAddr::new(*ip, API_PORT)));
+                    let gone = old
+                        .iter()
+                        .filter_map(|ip| state.servers.remove(&SocketAddr::new(*ip, API_PORT)));
                     let incarnation = gone.map(|server| server.incarnation).max().unwrap_or(0) + 1;
-                    let server = crate::sim::model::state::Server { mode: Mode::Gone, ..new_server(*machine, incarnation, ca) };
-                    state.servers.insert(SocketAddr::new(addr, API_PORT), server);
+                    let server = crate::sim::model::state::Server {
+                        mode: Mode::Gone,
+                        ..new_server(*machine, incarnation, ca)
+                    };
+                    state
+                        .servers
+                        .insert(SocketAddr::new(addr, API_PORT), server);
                     update_backends(state);
                 }
             });
@@ -146,7 +166,9 @@ impl LiveCluster {
     /// Moves the load balancer to another address. Its name resolves to it.
     pub(crate) fn move_balancer(&mut self) {
         let balancer = self.names.len();
-        let Some(old) = self.load_balancer_server().into_iter().next() else { return };
+        let Some(old) = self.load_balancer_server().into_iter().next() else {
+            return;
+        };
         let moved = self.address_changes.entry(balancer).or_default();
         *moved += 1;
         let new = SocketAddr::new(address(balancer, *moved), old.port());
@@ -156,7 +178,9 @@ impl LiveCluster {
                 if let Some(server) = state.servers.remove(&old) {
                     state.servers.insert(new, server);
                 }
-                state.names.insert(BALANCER_NAME.to_owned(), DnsAnswer::Is(vec![new.ip()]));
+                state
+                    .names
+                    .insert(BALANCER_NAME.to_owned(), DnsAnswer::Is(vec![new.ip()]));
             },
             0,
         );
@@ -165,8 +189,10 @@ impl LiveCluster {
     /// Gives one machine the state directory of another, and with it its name.
     pub(crate) fn clone_machine(&mut self, of: &str, from: &str) -> anyhow::Result<()> {
         let one = |names: BTreeSet<MachineId>| names.into_iter().next();
-        let of_id = one(self.machines(&[of.to_owned()])?).context("there is no machine for the copy")?;
-        let from_id = one(self.machines(&[from.to_owned()])?).context("there is no machine to copy")?;
+        let of_id =
+            one(self.machines(&[of.to_owned()])?).context("there is no machine for the copy")?;
+        let from_id =
+            one(self.machines(&[from.to_owned()])?).context("there is no machine to copy")?;
         self.disks[of_id].restore(&self.disks[from_id]);
         self.extra_config.insert(of_id, format!("node: {from}"));
         self.write_config(of_id)?;
@@ -184,12 +210,19 @@ impl LiveCluster {
                 // All nodes get the same new key, as if an operator copied the file.
                 "add" => {
                     let key = Keyring::parse(self.new_key().as_bytes())?;
-                    let key = if Keyring::parse(&file)?.is_full() { key.to_text() } else { key.reader_text() };
+                    let key = if Keyring::parse(&file)?.is_full() {
+                        key.to_text()
+                    } else {
+                        key.reader_text()
+                    };
                     [file.as_slice(), key.as_bytes()].concat()
                 }
                 "promote" => Keyring::promote(&file, None)?.text.into_bytes(),
                 "remove" => {
-                    let last = Keyring::parse(&file)?.key_ids().pop().context("a keyring has a key")?;
+                    let last = Keyring::parse(&file)?
+                        .key_ids()
+                        .pop()
+                        .context("a keyring has a key")?;
                     Keyring::remove(&file, last)?.text.into_bytes()
                 }
                 other => bail!("a key rotation has no step {other:?}: add, promote, remove"),
@@ -203,14 +236,30 @@ impl LiveCluster {
 
     /// A control plane signs the removal of these nodes, and the agent of node `at` receives it.
     pub(crate) fn remove_member(&mut self, of: &NodeNames, at: &str) -> anyhow::Result<()> {
-        let signer =
-            self.plan.cluster.nodes.iter().position(|node| node.control_plane).context("only a control plane can sign")?;
-        let keyring = Keyring::parse(&self.disks[signer].read(std::path::Path::new("/etc/prismesh/keyring"), usize::MAX)?)?;
+        let signer = self
+            .plan
+            .cluster
+            .nodes
+            .iter()
+            .position(|node| node.control_plane)
+            .context("only a control plane can sign")?;
+        let keyring = Keyring::parse(
+            &self.disks[signer].read(std::path::Path::new("/etc/prismesh/keyring"), usize::MAX)?,
+        )?;
         for machine in self.machines(of)? {
             // A generation is the time at which it began.
-            let now = self.sim.core().wall(signer).duration_since(std::time::SystemTime::UNIX_EPOCH)?;
-            let removal = Removal { name: self.names[machine].clone(), generation: u64::try_from(now.as_millis())? };
-            let signed = Item::Removal(removal).sign(&keyring, CLUSTER).context("only a full keyring can sign")?;
+            let now = self
+                .sim
+                .core()
+                .wall(signer)
+                .duration_since(std::time::SystemTime::UNIX_EPOCH)?;
+            let removal = Removal {
+                name: self.names[machine].clone(),
+                generation: u64::try_from(now.as_millis())?,
+            };
+            let signed = Item::Removal(removal)
+                .sign(&keyring, CLUSTER)
+                .context("only a full keyring can sign")?;
             self.command_agents(&[at.to_owned()], &AgentCommand::RemoveMember(signed.bytes))?;
         }
         self.count_fault(0);
@@ -218,15 +267,22 @@ impl LiveCluster {
     }
 
     fn new_key(&mut self) -> String {
-        self.second_key.get_or_insert_with(Keyring::generate).clone()
+        self.second_key
+            .get_or_insert_with(Keyring::generate)
+            .clone()
     }
 
     /// The network rules of a fault.
     pub(crate) fn rules(&self, what: &Fault, id: u64) -> anyhow::Result<Vec<Rule>> {
         let everyone: BTreeSet<MachineId> = (0..self.sim.core().state.machines.len()).collect();
         let set = |named: &NodeNames| anyhow::Ok(Arc::new(self.machines(named)?));
-        let others = |of: &BTreeSet<MachineId>| Arc::new(everyone.difference(of).copied().collect::<BTreeSet<_>>());
-        let rule = |from: &Arc<BTreeSet<MachineId>>, to: &Arc<BTreeSet<MachineId>>, class: Option<Traffic>, what| Rule {
+        let others = |of: &BTreeSet<MachineId>| {
+            Arc::new(everyone.difference(of).copied().collect::<BTreeSet<_>>())
+        };
+        let rule = |from: &Arc<BTreeSet<MachineId>>,
+                    to: &Arc<BTreeSet<MachineId>>,
+                    class: Option<Traffic>,
+                    what| Rule {
             id,
             from: from.clone(),
             to: to.clone(),
@@ -235,26 +291,50 @@ impl LiveCluster {
         };
         let all = Arc::new(everyone.clone());
         Ok(match what {
-            Fault::Partition { from, to, both, class } => {
+            Fault::Partition {
+                from,
+                to,
+                both,
+                class,
+            } => {
                 let from = set(from)?;
-                let to = if to.is_empty() { others(&from) } else { set(to)? };
+                let to = if to.is_empty() {
+                    others(&from)
+                } else {
+                    set(to)?
+                };
                 let mut rules = vec![rule(&from, &to, *class, Impairment::Block)];
                 if *both {
                     rules.push(rule(&to, &from, *class, Impairment::Block));
                 }
                 rules
             }
-            Fault::Forbid { of, to } => vec![rule(&set(of)?, &set(to)?, Some(Traffic::Api), Impairment::Forbid)],
+            Fault::Forbid { of, to } => vec![rule(
+                &set(of)?,
+                &set(to)?,
+                Some(Traffic::Api),
+                Impairment::Forbid,
+            )],
             Fault::SegmentHole { from, to, bytes } => {
-                vec![rule(&set(from)?, &set(to)?, Some(Traffic::Api), Impairment::Segment(*bytes))]
+                vec![rule(
+                    &set(from)?,
+                    &set(to)?,
+                    Some(Traffic::Api),
+                    Impairment::Segment(*bytes),
+                )]
             }
             Fault::Latency { of, to, ms } => {
                 let of = set(of)?;
                 let to = if to.is_empty() { others(&of) } else { set(to)? };
-                vec![rule(&of, &to, None, Impairment::Delay(*ms)), rule(&to, &of, None, Impairment::Delay(*ms))]
+                vec![
+                    rule(&of, &to, None, Impairment::Delay(*ms)),
+                    rule(&to, &of, None, Impairment::Delay(*ms)),
+                ]
             }
             Fault::Loss { of, share } => between(&set(of)?, &all, &rule, Impairment::Loss(*share)),
-            Fault::Jitter { of, share } => between(&set(of)?, &all, &rule, Impairment::Jitter(*share)),
+            Fault::Jitter { of, share } => {
+                between(&set(of)?, &all, &rule, Impairment::Jitter(*share))
+            }
             Fault::Mtu { of, bytes } => between(&set(of)?, &all, &rule, Impairment::Mtu(*bytes)),
             Fault::Disorder { of, share } => {
                 let of = set(of)?;
@@ -271,7 +351,12 @@ impl LiveCluster {
 fn between(
     of: &Arc<BTreeSet<MachineId>>,
     all: &Arc<BTreeSet<MachineId>>,
-    rule: &impl Fn(&Arc<BTreeSet<MachineId>>, &Arc<BTreeSet<MachineId>>, Option<Traffic>, Impairment) -> Rule,
+    rule: &impl Fn(
+        &Arc<BTreeSet<MachineId>>,
+        &Arc<BTreeSet<MachineId>>,
+        Option<Traffic>,
+        Impairment,
+    ) -> Rule,
     what: Impairment,
 ) -> Vec<Rule> {
     let others = Arc::new(all.difference(of).copied().collect::<BTreeSet<_>>());
@@ -286,7 +371,11 @@ fn update_backends(state: &mut State) {
         .filter(|(addr, server)| server.backends.is_none() && addr.is_ipv4())
         .map(|(addr, _)| *addr)
         .collect();
-    for server in state.servers.values_mut().filter(|server| server.backends.is_some()) {
+    for server in state
+        .servers
+        .values_mut()
+        .filter(|server| server.backends.is_some())
+    {
         server.backends = Some(all.clone());
     }
 }

@@ -43,7 +43,9 @@ impl RunResult {
     pub(crate) fn name_of(&self, endpoint: SocketAddr) -> String {
         let state = self.history.at(self.ended);
         let machine = state.servers.get(&endpoint).map(|server| server.machine);
-        let name = machine.and_then(|machine| state.machines.get(machine)).map(|machine| machine.name.to_string());
+        let name = machine
+            .and_then(|machine| state.machines.get(machine))
+            .map(|machine| machine.name.to_string());
         name.unwrap_or_else(|| endpoint.to_string())
     }
 }
@@ -54,7 +56,8 @@ impl RunResult {
 /// If the plan cannot run, for example because prismesh rejects a configuration.
 ///
 /// # Panics
-/// If the seed does not control all randomness, or the process has other threads or has run a simulation before.
+/// If the seed does not control all randomness, or the process has other threads or has run a
+/// simulation before.
 pub(crate) fn run(plan: &Plan, seed: u64, options: &RunOptions) -> anyhow::Result<RunResult> {
     error_capture::install(options.log.as_deref());
     let single_thread = SingleThread::begin();
@@ -63,20 +66,36 @@ pub(crate) fn run(plan: &Plan, seed: u64, options: &RunOptions) -> anyhow::Resul
     if options.by == Forwarder::Balancer {
         plan.cluster.balancer.get_or_insert(0);
     }
-    let thread = std::thread::Builder::new().name("simulation".to_owned()).stack_size(16 << 20).spawn(move || {
-        seed::seed_thread(seed);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-        runtime.block_on(simulate(plan, seed, options, single_thread))
-    })?;
-    thread.join().map_err(|_| anyhow::anyhow!("the simulation panicked"))?
+    let thread = std::thread::Builder::new()
+        .name("simulation".to_owned())
+        .stack_size(16 << 20)
+        .spawn(move || {
+            seed::seed_thread(seed);
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_time()
+                .start_paused(true)
+                .build()?;
+            runtime.block_on(simulate(plan, seed, options, single_thread))
+        })?;
+    thread
+        .join()
+        .map_err(|_| anyhow::anyhow!("the simulation panicked"))?
 }
 
-async fn simulate(plan: Plan, seed: u64, options: RunOptions, single_thread: SingleThread) -> anyhow::Result<RunResult> {
+async fn simulate(
+    plan: Plan,
+    seed: u64,
+    options: RunOptions,
+    single_thread: SingleThread,
+) -> anyhow::Result<RunResult> {
     let draw = Draw::of(seed);
     let mut live = LiveCluster::new(plan, draw, &options, single_thread)?;
     let pump = tokio::spawn(live.sim.clone().pump());
     live.begin(draw);
-    let query_task = options.query.map(|(node, at)| live.query(&node, at)).transpose()?;
+    let query_task = options
+        .query
+        .map(|(node, at)| live.query(&node, at))
+        .transpose()?;
     timeline::play(&mut live).await?;
     let ended = live.sim.now();
     let status = match query_task {
@@ -86,11 +105,19 @@ async fn simulate(plan: Plan, seed: u64, options: RunOptions, single_thread: Sin
     let gossip_drops = live.gossip_drops().await;
     let leftovers = live.shut_down(pump).await?;
     single_thread.check("at its end");
-    let LiveCluster { sim, plan, names, .. } = live;
+    let LiveCluster {
+        sim, plan, names, ..
+    } = live;
     let mut core = sim.core();
     let now = core.now;
     let core = &mut *core;
-    for (number, client) in core.log.clients.iter_mut().enumerate().filter(|(_, client)| client.ended.is_none()) {
+    for (number, client) in core
+        .log
+        .clients
+        .iter_mut()
+        .enumerate()
+        .filter(|(_, client)| client.ended.is_none())
+    {
         client.ended = Some((ended.min(now), ClientEnd::Over));
         core.trace.client(now, number, client);
     }

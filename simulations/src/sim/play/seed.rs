@@ -1,9 +1,13 @@
 //! The source of all randomness in a simulation.
 //!
-//! The hash keys of `std`, `rand` and tokio's `select!` take their random bytes from the C library's `getrandom`. This binary
-//! replaces that function. Once a thread has a seed, its bytes are a function of the seed. All other threads get the kernel's
-//! bytes, and so does the demo, whose keys must not be predictable.
-#![expect(unsafe_code, reason = "a C function is replaced, which no safe interface offers")]
+//! The hash keys of `std`, `rand` and tokio's `select!` take their random bytes from the C
+//! library's `getrandom`. This binary replaces that function. Once a thread has a seed, its bytes
+//! are a function of the seed. All other threads get the kernel's bytes, and so does the demo,
+//! whose keys must not be predictable.
+#![expect(
+    unsafe_code,
+    reason = "a C function is replaced, which no safe interface offers"
+)]
 
 use std::cell::Cell;
 use std::collections::hash_map::RandomState;
@@ -32,7 +36,10 @@ impl SeededRng {
 
 /// From now on `seed` determines this thread's random bytes.
 pub(crate) fn seed_thread(seed: u64) {
-    STREAM.set(Some(SeededRng { state: seed, draws: 0 }));
+    STREAM.set(Some(SeededRng {
+        state: seed,
+        draws: 0,
+    }));
 }
 
 pub(crate) fn is_seeded() -> bool {
@@ -55,7 +62,10 @@ pub(crate) fn assert_controls_randomness() {
             draw();
             draws()
         });
-        assert!(drawn.join().is_ok_and(|draws| draws > 0), "the simulation's seed does not control {what}");
+        assert!(
+            drawn.join().is_ok_and(|draws| draws > 0),
+            "the simulation's seed does not control {what}"
+        );
     };
     reached("std", || {
         RandomState::new().hash_one(0);

@@ -1,5 +1,6 @@
-//! A program that has read the keyring of a worker. It seals datagrams as a worker does and sends them from any address. It cannot
-//! sign, and it receives only datagrams that are sent to its own address.
+//! A program that has read the keyring of a worker. It seals datagrams as a worker does and sends
+//! them from any address. It cannot sign, and it receives only datagrams that are sent to its own
+//! address.
 //!
 //! | what it sends each second | how nodes react |
 //! |---|---|
@@ -27,7 +28,8 @@ use crate::sim::model::world::udp::Packet;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The forged source address of the thief's pushes. No node has this address.
-const THIRD_PARTY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), GOSSIP_PORT);
+const THIRD_PARTY: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), GOSSIP_PORT);
 /// The thief sends Reports for this many invented nodes, each from another address.
 const INVENTED_NODES: u8 = 20;
 /// A changed record is so many versions above the real one.
@@ -72,7 +74,10 @@ impl KeyringThief {
     }
 
     pub(crate) async fn run(mut self) {
-        let Ok(socket) = Datagram::bind(&self.host, SocketAddr::new(self.ip, GOSSIP_PORT)).await else { return };
+        let Ok(socket) = Datagram::bind(&self.host, SocketAddr::new(self.ip, GOSSIP_PORT)).await
+        else {
+            return;
+        };
         let mut buffer = vec![0; MAX_DATAGRAM];
         let mut tick = interval(INTERVAL);
         loop {
@@ -98,14 +103,23 @@ impl KeyringThief {
 
     /// Keeps the records and the cookie in an Update.
     fn learn(&mut self, from: SocketAddr, datagram: &[u8]) {
-        let Ok(opened) = self.cipher.open(datagram) else { return };
-        let Some(update) = Update::decode(&opened.plaintext).filter(|_| opened.kind == DatagramKind::Update) else { return };
+        let Ok(opened) = self.cipher.open(datagram) else {
+            return;
+        };
+        let Some(update) =
+            Update::decode(&opened.plaintext).filter(|_| opened.kind == DatagramKind::Update)
+        else {
+            return;
+        };
         if update.cookie != UNSET {
             self.cookies.insert(from, update.cookie);
         }
         for item in update.items {
             let is_new = self.records.iter().all(|(_, known)| *known != item);
-            if let Ok(SignedItem { item: Item::Record(record), .. }) = SignedItem::verify(&item, &self.reader, CLUSTER)
+            if let Ok(SignedItem {
+                item: Item::Record(record),
+                ..
+            }) = SignedItem::verify(&item, &self.reader, CLUSTER)
                 && is_new
             {
                 self.records.push((record, item));
@@ -116,31 +130,47 @@ impl KeyringThief {
     /// The Report claims to hold no records, so the answer contains all records.
     fn own_report(&self, to: SocketAddr) -> Option<Vec<u8>> {
         let cookie = self.cookies.get(&to).copied().unwrap_or(UNSET);
-        let report = Report { cookie, ..self.report("thief") };
+        let report = Report {
+            cookie,
+            ..self.report("thief")
+        };
         self.cipher.seal(DatagramKind::Report, &report.encode()?)
     }
 
     fn report(&self, name: &str) -> Report {
-        Report { echo: u64::from(self.sequence).to_be_bytes(), ..Report::new(NodeId::of(name), 1, self.sequence) }
+        Report {
+            echo: u64::from(self.sequence).to_be_bytes(),
+            ..Report::new(NodeId::of(name), 1, self.sequence)
+        }
     }
 
     /// Pushes old, new and changed records.
     fn push_records(&self) {
         for (record, item) in &self.records {
-            for item in [Some(item.clone()), self.forge(record)].into_iter().flatten() {
+            for item in [Some(item.clone()), self.forge(record)]
+                .into_iter()
+                .flatten()
+            {
                 for to in &self.nodes {
-                    let update = Update { items: vec![item.clone()], ..Update::new(NodeId::of(&record.name), true, *to) };
+                    let update = Update {
+                        items: vec![item.clone()],
+                        ..Update::new(NodeId::of(&record.name), true, *to)
+                    };
                     self.send_from(THIRD_PARTY, *to, DatagramKind::Update, update.encode());
                 }
             }
         }
     }
 
-    /// A control plane's next record, which names this program's address, with a signature of another key under the cluster's key
-    /// id.
+    /// A control plane's next record, which names this program's address, with a signature of
+    /// another key under the cluster's key id.
     fn forge(&self, record: &Record) -> Option<Vec<u8>> {
         let endpoints = vec![Endpoint::from(SocketAddr::new(self.ip, API_PORT))];
-        let record = Record { version: record.version + VERSIONS_AHEAD, endpoints, ..record.clone() };
+        let record = Record {
+            version: record.version + VERSIONS_AHEAD,
+            endpoints,
+            ..record.clone()
+        };
         let mut item = Item::Record(record).sign(&self.forger, CLUSTER)?.bytes;
         // The key id follows the two bytes of format and kind.
         item[2..6].copy_from_slice(&self.reader.primary().id().0);
@@ -158,14 +188,35 @@ impl KeyringThief {
     }
 
     /// Sends a datagram with a source address that is not this machine's.
-    fn send_from(&self, from: SocketAddr, to: SocketAddr, kind: DatagramKind, plaintext: Option<Vec<u8>>) {
-        let Some(bytes) = plaintext.and_then(|plaintext| self.cipher.seal(kind, &plaintext)) else { return };
+    fn send_from(
+        &self,
+        from: SocketAddr,
+        to: SocketAddr,
+        kind: DatagramKind,
+        plaintext: Option<Vec<u8>>,
+    ) {
+        let Some(bytes) = plaintext.and_then(|plaintext| self.cipher.seal(kind, &plaintext)) else {
+            return;
+        };
         let mut core = self.host.sim.core();
-        let Some(machine) = core.state.machine_at(to.ip(), self.host.machine) else { return };
-        let (now, link) = (core.now, core.state.link(self.host.machine, machine, Traffic::Gossip));
+        let Some(machine) = core.state.machine_at(to.ip(), self.host.machine) else {
+            return;
+        };
+        let (now, link) = (
+            core.now,
+            core.state.link(self.host.machine, machine, Traffic::Gossip),
+        );
         core.trace.datagram(now, from, to, &bytes);
         if link.open {
-            core.at(now + u64::from(link.delay), WorldEvent::Datagram(Packet { from, to, machine, bytes }));
+            core.at(
+                now + u64::from(link.delay),
+                WorldEvent::Datagram(Packet {
+                    from,
+                    to,
+                    machine,
+                    bytes,
+                }),
+            );
         }
         drop(core);
         self.host.sim.wake_pump();

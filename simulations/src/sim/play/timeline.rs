@@ -35,10 +35,14 @@ pub(crate) async fn play(live: &mut LiveCluster) -> anyhow::Result<()> {
     let mut turns: Vec<(Ms, TimelineEntry, usize)> = Vec::new();
     for (place, step) in steps.iter().enumerate() {
         turns.push((step.at, TimelineEntry::Begin, place));
-        turns.extend(step.lasts.map(|lasts| (step.at + lasts, TimelineEntry::End, place)));
+        turns.extend(
+            step.lasts
+                .map(|lasts| (step.at + lasts, TimelineEntry::End, place)),
+        );
         if let Fault::StateRestored { of, from } = &step.what {
             for machine in live.machines(of)? {
-                live.snapshots.insert((machine, *from), live.disks[machine].clone());
+                live.snapshots
+                    .insert((machine, *from), live.disks[machine].clone());
                 // No step has this index. The entry only takes the snapshot.
                 turns.push((*from, TimelineEntry::End, usize::MAX));
             }
@@ -85,7 +89,9 @@ impl LiveCluster {
         let mut found = BTreeSet::new();
         for name in named {
             let before = found.len();
-            found.extend((0..self.names.len()).filter(|machine| matches_name(name, &self.names[*machine])));
+            found.extend(
+                (0..self.names.len()).filter(|machine| matches_name(name, &self.names[*machine])),
+            );
             if name == "balancer" && self.plan.cluster.balancer.is_some() {
                 found.insert(self.names.len());
             }
@@ -100,12 +106,18 @@ impl LiveCluster {
         let machines = self.machines(named)?;
         let core = self.sim.core();
         let servers =
-            core.state.servers.iter().filter(|(_, server)| machines.contains(&server.machine) && server.backends.is_none());
+            core.state.servers.iter().filter(|(_, server)| {
+                machines.contains(&server.machine) && server.backends.is_none()
+            });
         Ok(servers.map(|(addr, _)| *addr).collect())
     }
 
     fn family(&self, named: &[String], ipv6: bool) -> anyhow::Result<BTreeSet<SocketAddr>> {
-        Ok(self.servers(named)?.into_iter().filter(|server| server.is_ipv6() == ipv6).collect())
+        Ok(self
+            .servers(named)?
+            .into_iter()
+            .filter(|server| server.is_ipv6() == ipv6)
+            .collect())
     }
 
     /// Changes the world, and adds `delta` to the number of faults in force.
@@ -116,7 +128,8 @@ impl LiveCluster {
         });
     }
 
-    /// Records a step that changes nothing else in the world. Even with a `delta` of 0 it ends a quiet period of the invariants.
+    /// Records a step that changes nothing else in the world. Even with a `delta` of 0 it ends a
+    /// quiet period of the invariants.
     pub(crate) fn count_fault(&self, delta: isize) {
         self.faults(|_| {}, delta);
     }
@@ -127,11 +140,14 @@ impl LiveCluster {
 
     #[expect(clippy::too_many_lines, reason = "a table with one arm per fault")]
     fn begin_step(&mut self, step: &Step, id: u64) -> anyhow::Result<()> {
-        // A permanent step does not count as a fault in force, so the invariants for quiet periods apply after it.
+        // A permanent step does not count as a fault in force, so the invariants for quiet periods
+        // apply after it.
         let delta = isize::from(step.lasts.is_some());
         let draw = self.draw();
         match &step.what {
-            Fault::Apiserver { of, mode } | Fault::Impostor { of, mode } => self.mode(&self.servers(of)?, *mode, delta),
+            Fault::Apiserver { of, mode } | Fault::Impostor { of, mode } => {
+                self.mode(&self.servers(of)?, *mode, delta)
+            }
             Fault::Drain { of } => {
                 let servers = self.servers(of)?;
                 self.mode(&servers, Mode::Draining, delta);
@@ -140,7 +156,9 @@ impl LiveCluster {
             Fault::GracefulStop { of, serves_on } => {
                 let servers = self.servers(of)?;
                 self.mode(&servers, Mode::Closed, delta);
-                servers.iter().for_each(|server| self.sim.core().close_to_new_requests(*server));
+                servers
+                    .iter()
+                    .for_each(|server| self.sim.core().close_to_new_requests(*server));
                 self.sim.wake_pump();
                 self.exit_after(servers, Mode::Closed, *serves_on);
             }
@@ -148,15 +166,24 @@ impl LiveCluster {
                 self.count_fault(delta);
                 self.flap(self.servers(of)?, *period, step.lasts.unwrap_or(0));
             }
-            Fault::Family { of, ipv6 } => self.mode(&self.family(of, *ipv6)?, Mode::Unrouted, delta),
+            Fault::Family { of, ipv6 } => {
+                self.mode(&self.family(of, *ipv6)?, Mode::Unrouted, delta)
+            }
             Fault::Balancer { mode } => self.mode(&self.load_balancer_server(), *mode, delta),
             Fault::BalancerChecksPass => {
                 self.checks_always_pass.send_replace(true);
                 self.count_fault(delta);
             }
             Fault::Dns { silent } => {
-                let name = if *silent { DnsAnswer::Silent } else { DnsAnswer::Fails };
-                self.faults(|state| state.names.values_mut().for_each(|is| *is = name.clone()), delta);
+                let name = if *silent {
+                    DnsAnswer::Silent
+                } else {
+                    DnsAnswer::Fails
+                };
+                self.faults(
+                    |state| state.names.values_mut().for_each(|is| *is = name.clone()),
+                    delta,
+                );
             }
             Fault::Machine { of } => self.power_off(&self.machines(of)?, delta),
             Fault::Stall { of } => {
@@ -193,7 +220,14 @@ impl LiveCluster {
             Fault::Cloned { of, from } => self.clone_machine(of, from)?,
             Fault::ClockJump { of, by } => {
                 let machines = self.machines(of)?;
-                self.faults(|state| machines.iter().for_each(|machine| state.machines[*machine].clock_off += by), delta);
+                self.faults(
+                    |state| {
+                        machines
+                            .iter()
+                            .for_each(|machine| state.machines[*machine].clock_off += by)
+                    },
+                    delta,
+                );
             }
             Fault::Configure { of, config } => {
                 for machine in self.machines(of)? {
@@ -206,7 +240,15 @@ impl LiveCluster {
             Fault::NewCa => {
                 self.ca += 1;
                 let ca = self.ca;
-                self.faults(|state| state.servers.values_mut().for_each(|server| renew(server, ca)), 0);
+                self.faults(
+                    |state| {
+                        state
+                            .servers
+                            .values_mut()
+                            .for_each(|server| renew(server, ca))
+                    },
+                    0,
+                );
             }
             Fault::NextCa => {
                 self.ca += 1;
@@ -215,7 +257,16 @@ impl LiveCluster {
             Fault::Reissue { of } => {
                 let (servers, ca) = (self.servers(of)?, self.ca);
                 let reissued = |(addr, _): &(&SocketAddr, &mut Server)| servers.contains(addr);
-                self.faults(|state| state.servers.iter_mut().filter(reissued).for_each(|(_, server)| server.ca = ca), 0);
+                self.faults(
+                    |state| {
+                        state
+                            .servers
+                            .iter_mut()
+                            .filter(reissued)
+                            .for_each(|(_, server)| server.ca = ca)
+                    },
+                    0,
+                );
             }
             Fault::GiveCa { of, old_too } => self.give_ca(of, *old_too)?,
             Fault::LoseCa { of } => {
@@ -233,8 +284,13 @@ impl LiveCluster {
                 let machines = self.machines(of)?;
                 self.faults(
                     |state| {
-                        let turns = machines.iter().map(|machine| state.machines[*machine].addrs.clone()).collect();
-                        state.names.insert(BALANCER_NAME.to_owned(), DnsAnswer::Rotating(turns));
+                        let turns = machines
+                            .iter()
+                            .map(|machine| state.machines[*machine].addrs.clone())
+                            .collect();
+                        state
+                            .names
+                            .insert(BALANCER_NAME.to_owned(), DnsAnswer::Rotating(turns));
                     },
                     delta,
                 );
@@ -263,7 +319,11 @@ impl LiveCluster {
         let (sim, half) = (self.sim.clone(), (period / 2).max(1));
         self.work.spawn(async move {
             for turn in 0..lasts.div_ceil(half) {
-                let mode = if turn % 2 == 0 { Mode::Refusing } else { Mode::Ready };
+                let mode = if turn % 2 == 0 {
+                    Mode::Refusing
+                } else {
+                    Mode::Ready
+                };
                 sim.change(|state| set_mode(state, &servers, mode));
                 sleep(Duration::from_millis(half)).await;
             }
@@ -273,7 +333,11 @@ impl LiveCluster {
 
     /// Gives these nodes a file with the newest CA, and with the previous CA if `old_too`.
     fn give_ca(&mut self, of: &[String], old_too: bool) -> anyhow::Result<()> {
-        let oldest = if old_too { self.ca.saturating_sub(1) } else { self.ca };
+        let oldest = if old_too {
+            self.ca.saturating_sub(1)
+        } else {
+            self.ca
+        };
         let cas: Vec<u32> = (oldest..=self.ca).collect();
         let machines = self.machines(of)?;
         self.command_agents(of, &AgentCommand::Trust(cas.clone()))?;
@@ -284,7 +348,9 @@ impl LiveCluster {
             sleep(TRUSTED_AFTER).await;
             sim.change(|state| {
                 state.faults -= 1;
-                machines.iter().for_each(|machine| state.machines[*machine].trusts = cas.iter().copied().collect());
+                machines.iter().for_each(|machine| {
+                    state.machines[*machine].trusts = cas.iter().copied().collect()
+                });
             });
             Ok(())
         });
@@ -298,7 +364,12 @@ impl LiveCluster {
             sleep(Duration::from_millis(after)).await;
             // The mode may have changed meanwhile.
             let state = sim.core().state.clone();
-            let exits = |addr: &SocketAddr| state.servers.get(addr).is_some_and(|server| server.mode == mode);
+            let exits = |addr: &SocketAddr| {
+                state
+                    .servers
+                    .get(addr)
+                    .is_some_and(|server| server.mode == mode)
+            };
             let servers: BTreeSet<SocketAddr> = servers.into_iter().filter(exits).collect();
             for server in &servers {
                 sim.core().shut_down(*server);
@@ -330,8 +401,14 @@ impl LiveCluster {
                 let balancer = self.names.len();
                 self.faults(
                     |state| {
-                        let addrs = state.machines.get(balancer).map(|machine| machine.addrs.clone()).unwrap_or_default();
-                        state.names.insert(BALANCER_NAME.to_owned(), DnsAnswer::Is(addrs));
+                        let addrs = state
+                            .machines
+                            .get(balancer)
+                            .map(|machine| machine.addrs.clone())
+                            .unwrap_or_default();
+                        state
+                            .names
+                            .insert(BALANCER_NAME.to_owned(), DnsAnswer::Is(addrs));
                     },
                     -1,
                 );
@@ -347,7 +424,14 @@ impl LiveCluster {
             }
             Fault::ClockJump { of, by } => {
                 let machines = self.machines(of)?;
-                self.faults(|state| machines.iter().for_each(|machine| state.machines[*machine].clock_off -= by), -1);
+                self.faults(
+                    |state| {
+                        machines
+                            .iter()
+                            .for_each(|machine| state.machines[*machine].clock_off -= by)
+                    },
+                    -1,
+                );
             }
             Fault::Configure { of, .. } => {
                 for machine in self.machines(of)? {
@@ -374,13 +458,22 @@ impl LiveCluster {
 
     pub(crate) fn load_balancer_server(&self) -> BTreeSet<SocketAddr> {
         let core = self.sim.core();
-        core.state.servers.iter().filter(|(_, server)| server.backends.is_some()).map(|(addr, _)| *addr).collect()
+        core.state
+            .servers
+            .iter()
+            .filter(|(_, server)| server.backends.is_some())
+            .map(|(addr, _)| *addr)
+            .collect()
     }
 
     fn expire(&self, servers: &BTreeSet<SocketAddr>, expired: bool, delta: isize) {
         self.faults(
             |state| {
-                for (_, server) in state.servers.iter_mut().filter(|(addr, _)| servers.contains(addr)) {
+                for (_, server) in state
+                    .servers
+                    .iter_mut()
+                    .filter(|(addr, _)| servers.contains(addr))
+                {
                     server.expired = expired;
                 }
             },
@@ -389,23 +482,38 @@ impl LiveCluster {
     }
 
     fn install(&mut self, of: &[String], later_build: bool) -> anyhow::Result<()> {
-        [AgentCommand::Stop, AgentCommand::Install { later_build }, AgentCommand::Start]
-            .iter()
-            .try_for_each(|command| self.command_agents(of, command))
+        [
+            AgentCommand::Stop,
+            AgentCommand::Install { later_build },
+            AgentCommand::Start,
+        ]
+        .iter()
+        .try_for_each(|command| self.command_agents(of, command))
     }
 
     /// Queues a command for the agents of these nodes.
-    pub(crate) fn command_agents(&mut self, named: &[String], command: &AgentCommand) -> anyhow::Result<()> {
+    pub(crate) fn command_agents(
+        &mut self,
+        named: &[String],
+        command: &AgentCommand,
+    ) -> anyhow::Result<()> {
         for machine in self.machines(named)? {
-            let (Some(node), command) = (self.nodes.get(machine).cloned(), command.clone()) else { continue };
-            self.work.spawn(async move { node.lock().await.handle_command(command).await });
+            let (Some(node), command) = (self.nodes.get(machine).cloned(), command.clone()) else {
+                continue;
+            };
+            self.work
+                .spawn(async move { node.lock().await.handle_command(command).await });
         }
         Ok(())
     }
 }
 
 fn set_mode(state: &mut State, servers: &BTreeSet<SocketAddr>, mode: Mode) {
-    for (_, server) in state.servers.iter_mut().filter(|(addr, _)| servers.contains(addr)) {
+    for (_, server) in state
+        .servers
+        .iter_mut()
+        .filter(|(addr, _)| servers.contains(addr))
+    {
         server.set_mode(mode);
     }
 }

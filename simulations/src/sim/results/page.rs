@@ -1,7 +1,7 @@
 //! `run --html`: one page about one run, without scripts or external files.
 //!
-//! Every row of the timeline is an SVG of [`COLUMNS`] columns, which the browser stretches to the width of the page. Rows sum over
-//! all nodes, so the page does not grow with the cluster.
+//! Every row of the timeline is an SVG of [`COLUMNS`] columns, which the browser stretches to the
+//! width of the page. Rows sum over all nodes, so the page does not grow with the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,9 +18,21 @@ const COLUMNS: usize = 120;
 /// The states in the order in which they are stacked, with their CSS classes and meanings.
 const STATES: [(Option<HealthState>, &str, &str); 6] = [
     (Some(HealthState::Down), "down", "down: two probes failed"),
-    (Some(HealthState::Suspect), "suspect", "suspect: one probe failed, or traffic or other nodes say so"),
-    (Some(HealthState::Draining), "draining", "draining: it answers, but is not ready"),
-    (Some(HealthState::Unverified), "unverified", "unverified: no valid certificate yet"),
+    (
+        Some(HealthState::Suspect),
+        "suspect",
+        "suspect: one probe failed, or traffic or other nodes say so",
+    ),
+    (
+        Some(HealthState::Draining),
+        "draining",
+        "draining: it answers, but is not ready",
+    ),
+    (
+        Some(HealthState::Unverified),
+        "unverified",
+        "unverified: no valid certificate yet",
+    ),
     (None, "absent", "not used: unknown, rejected or forgotten"),
     (Some(HealthState::Ready), "ready", "ready"),
 ];
@@ -29,16 +41,26 @@ const STATES: [(Option<HealthState>, &str, &str); 6] = [
 type Series = Vec<u64>;
 
 pub(crate) fn render(description: &str, result: &RunResult, outcome: &Outcome) -> String {
-    let timeline = Timeline { result, column_ms: result.ended.div_ceil(COLUMNS as Ms).max(1) };
+    let timeline = Timeline {
+        result,
+        column_ms: result.ended.div_ceil(COLUMNS as Ms).max(1),
+    };
     let title = escape(&format!("{}, seed {}", outcome.scenario, outcome.seed));
-    let failures: String = outcome.failures().iter().map(|failure| format!("<li>{}</li>", escape(failure))).collect();
+    let failures: String = outcome
+        .failures()
+        .iter()
+        .map(|failure| format!("<li>{}</li>", escape(failure)))
+        .collect();
     let verdict = if outcome.passed() {
         "<b class=passed>Passed.</b> prismesh kept all its guarantees in this run. A connection may still fail if its node can reach no apiserver."
     } else {
         "<b class=failed>Failed.</b> The first violation of each kind:"
     };
-    let legend: String =
-        STATES.iter().rev().map(|(_, class, meaning)| format!("<span><i class={class}></i>{meaning}</span>")).collect();
+    let legend: String = STATES
+        .iter()
+        .rev()
+        .map(|(_, class, meaning)| format!("<span><i class={class}></i>{meaning}</span>"))
+        .collect();
     format!(
         include_str!("page.html"),
         style = include_str!("page.css"),
@@ -71,8 +93,13 @@ impl Timeline<'_> {
         at.min(self.result.ended) as f64 / self.column_ms as f64
     }
 
-    /// Combines the values that fall into each column. Values after the end of the run are left out.
-    fn series(&self, values: impl Iterator<Item = (Ms, u64)>, combine: fn(u64, u64) -> u64) -> Series {
+    /// Combines the values that fall into each column. Values after the end of the run are left
+    /// out.
+    fn series(
+        &self,
+        values: impl Iterator<Item = (Ms, u64)>,
+        combine: fn(u64, u64) -> u64,
+    ) -> Series {
         let mut series = vec![0; COLUMNS];
         for (at, value) in values.filter(|(at, _)| *at < self.result.ended) {
             let column = &mut series[usize::try_from(at / self.column_ms).unwrap_or(0)];
@@ -87,12 +114,25 @@ impl Timeline<'_> {
 
     fn axis(&self) -> String {
         let ended = self.result.ended;
-        let intervals = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1_800, 3_600].map(|seconds| seconds * 1_000);
-        let interval = intervals.into_iter().find(|ms| ended / ms < 10).unwrap_or(ended / 5);
+        let intervals =
+            [1, 2, 5, 10, 30, 60, 120, 300, 600, 1_800, 3_600].map(|seconds| seconds * 1_000);
+        let interval = intervals
+            .into_iter()
+            .find(|ms| ended / ms < 10)
+            .unwrap_or(ended / 5);
         let ticks = (0..ended.div_ceil(interval))
             .map(|tick| tick * interval)
-            .map(|at| format!("<span style='left:{:.2}%'>{} s</span>", 100.0 * self.x(at) / COLUMNS as f64, at / 1_000));
-        format!("<div class='row axis'><div></div><div>{}</div></div>", ticks.collect::<String>())
+            .map(|at| {
+                format!(
+                    "<span style='left:{:.2}%'>{} s</span>",
+                    100.0 * self.x(at) / COLUMNS as f64,
+                    at / 1_000
+                )
+            });
+        format!(
+            "<div class='row axis'><div></div><div>{}</div></div>",
+            ticks.collect::<String>()
+        )
     }
 
     /// One row for each kind of step, with a bar for each time that it happens.
@@ -101,20 +141,32 @@ impl Timeline<'_> {
         steps.sort_by_key(|step| step.at);
         let mut rows = String::new();
         while let Some(first) = steps.first().copied() {
-            let same: Vec<_> = steps.extract_if(.., |step| step.what == first.what).collect();
+            let same: Vec<_> = steps
+                .extract_if(.., |step| step.what == first.what)
+                .collect();
             let bars = same.iter().map(|step| {
                 let (from, to) = (self.x(step.at), self.x(step.at + step.lasts.unwrap_or(0)));
                 format!("M{from:.2} .8h{:.2}V.2H{from:.2}z", (to - from).max(0.4))
             });
             let from = first.at as f64 / 1e3;
             let when = match (same.len(), first.lasts) {
-                (1, Some(lasts)) => format!("from {from:.1} s to {:.1} s", from + lasts as f64 / 1e3),
+                (1, Some(lasts)) => {
+                    format!("from {from:.1} s to {:.1} s", from + lasts as f64 / 1e3)
+                }
                 (1, None) => format!("at {from:.1} s"),
                 (times, _) => format!("{times} times from {from:.1} s on"),
             };
-            rows += &row(&first.what.to_string(), &when, &format!("<path class=fault d='{}'/>", bars.collect::<String>()));
+            rows += &row(
+                &first.what.to_string(),
+                &when,
+                &format!("<path class=fault d='{}'/>", bars.collect::<String>()),
+            );
         }
-        if rows.is_empty() { "<p>None.</p>".to_owned() } else { rows }
+        if rows.is_empty() {
+            "<p>None.</p>".to_owned()
+        } else {
+            rows
+        }
     }
 
     /// One row for each endpoint: how many of the running agents have it in each state.
@@ -125,13 +177,21 @@ impl Timeline<'_> {
             let mut agents = vec![0; COLUMNS];
             for (column, from) in (0..COLUMNS).zip((0..).map(|column| column * self.column_ms)) {
                 for (run, _) in self.result.running(from) {
-                    // The worst state within the column counts, so that a short suspicion is visible.
+                    // The worst state within the column counts, so that a short suspicion is
+                    // visible.
                     let routings = self.result.log.routings.get(&run).into_iter().flatten();
-                    let within =
-                        routings.filter(|(at, _)| (from..from + self.column_ms).contains(at)).map(|(_, routing)| &**routing);
-                    let states = within.chain(self.result.routing_of(run, from)).map(|routing| state_in(routing, endpoint));
+                    let within = routings
+                        .filter(|(at, _)| (from..from + self.column_ms).contains(at))
+                        .map(|(_, routing)| &**routing);
+                    let states = within
+                        .chain(self.result.routing_of(run, from))
+                        .map(|routing| state_in(routing, endpoint));
                     let worst = states.max().flatten();
-                    layers[STATES.iter().position(|(state, ..)| *state == worst).unwrap_or(0)].1[column] += 1;
+                    layers[STATES
+                        .iter()
+                        .position(|(state, ..)| *state == worst)
+                        .unwrap_or(0)]
+                    .1[column] += 1;
                     agents[column] += 1;
                 }
             }
@@ -141,24 +201,44 @@ impl Timeline<'_> {
     }
 
     fn clients(&self) -> String {
-        let waits = self.series(self.result.proxied().filter_map(|client| client.hello.zip(client.wait())), u64::max);
+        let waits = self.series(
+            self.result
+                .proxied()
+                .filter_map(|client| client.hello.zip(client.wait())),
+            u64::max,
+        );
         // A scale of at least a second keeps ordinary round trips from looking like trouble.
         let (longest, scale) = (highest(&waits), highest(&waits).max(1_000));
         [
             self.bad_ends("new connections that failed", ClientConn::failed),
-            self.bad_ends("refused, because no agent ran", |client| client.hello.is_none()),
-            self.bad_ends("open connections that broke", |client| client.first_byte.is_some()),
-            row("wait for an answer", &format!("the longest was {longest} ms"), &bars("wait", scale, waits)),
+            self.bad_ends("refused, because no agent ran", |client| {
+                client.hello.is_none()
+            }),
+            self.bad_ends("open connections that broke", |client| {
+                client.first_byte.is_some()
+            }),
+            row(
+                "wait for an answer",
+                &format!("the longest was {longest} ms"),
+                &bars("wait", scale, waits),
+            ),
         ]
         .concat()
     }
 
     /// A row of the selected connections that ended against the will of their clients.
     fn bad_ends(&self, label: &str, is_selected: fn(&ClientConn) -> bool) -> String {
-        let is_bad = |&(at, end): &(Ms, ClientEnd)| at < self.result.ended && !matches!(end, ClientEnd::Done | ClientEnd::Over);
+        let is_bad = |&(at, end): &(Ms, ClientEnd)| {
+            at < self.result.ended && !matches!(end, ClientEnd::Done | ClientEnd::Over)
+        };
         let selected = self.result.proxied().filter(|client| is_selected(client));
-        let ends: Vec<_> = selected.filter_map(|client| Some((client.ended.filter(is_bad)?.0, client.node))).collect();
-        let nodes: BTreeSet<&str> = ends.iter().map(|(_, node)| self.result.names[*node].as_str()).collect();
+        let ends: Vec<_> = selected
+            .filter_map(|client| Some((client.ended.filter(is_bad)?.0, client.node)))
+            .collect();
+        let nodes: BTreeSet<&str> = ends
+            .iter()
+            .map(|(_, node)| self.result.names[*node].as_str())
+            .collect();
         let note = match nodes.len() {
             0 => "none".to_owned(),
             1..=3 => format!("{}, on {}", ends.len(), Vec::from_iter(nodes).join(", ")),
@@ -172,8 +252,11 @@ impl Timeline<'_> {
     fn answers(&self) -> String {
         let endpoints = self.endpoints();
         let answered_by = |endpoint: &SocketAddr| {
-            let clients =
-                self.result.proxied().filter(|client| self.result.upstream(client).is_some_and(|up| up.to == *endpoint));
+            let clients = self.result.proxied().filter(|client| {
+                self.result
+                    .upstream(client)
+                    .is_some_and(|up| up.to == *endpoint)
+            });
             self.count(clients.filter_map(|client| client.first_byte))
         };
         let all: Vec<Series> = endpoints.keys().map(answered_by).collect();
@@ -187,16 +270,35 @@ impl Timeline<'_> {
 
     /// Every address at which a server ever was, with the name of its machine.
     fn endpoints(&self) -> BTreeMap<SocketAddr, String> {
-        let servers = self.result.history.during(0, self.result.ended).flat_map(|state| &state.servers);
-        let machines: BTreeMap<_, _> = servers.map(|(addr, server)| (*addr, server.machine)).collect();
-        let name = |machine: usize| self.result.names.get(machine).map_or("load balancer", String::as_str).to_owned();
-        machines.into_iter().map(|(addr, machine)| (addr, name(machine))).collect()
+        let servers = self
+            .result
+            .history
+            .during(0, self.result.ended)
+            .flat_map(|state| &state.servers);
+        let machines: BTreeMap<_, _> = servers
+            .map(|(addr, server)| (*addr, server.machine))
+            .collect();
+        let name = |machine: usize| {
+            self.result
+                .names
+                .get(machine)
+                .map_or("load balancer", String::as_str)
+                .to_owned()
+        };
+        machines
+            .into_iter()
+            .map(|(addr, machine)| (addr, name(machine)))
+            .collect()
     }
 }
 
 fn row(label: &str, note: &str, paths: &str) -> String {
     let svg = format!("<svg viewBox='0 0 {COLUMNS} 1' preserveAspectRatio=none>{paths}</svg>");
-    format!("<div class=row><div>{}<small>{}</small></div>{svg}</div>\n", escape(label), escape(note))
+    format!(
+        "<div class=row><div>{}<small>{}</small></div>{svg}</div>\n",
+        escape(label),
+        escape(note)
+    )
 }
 
 fn highest(series: &Series) -> u64 {
@@ -226,5 +328,7 @@ fn stacked(layers: &[(&str, Series)], scale: &Series) -> String {
 
 /// Escapes the content of an element. No name is ever put into an attribute.
 fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
 }

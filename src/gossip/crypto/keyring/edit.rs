@@ -1,7 +1,8 @@
 //! Changes to a keyring file, as text: comments stay where they are.
 //!
-//! A rotation is three steps, each completed on all nodes before the next: *append* a key (every node opens what it seals,
-//! none uses it yet), *promote* it (every node uses it, and still opens what the old key sealed), *remove* the old key.
+//! A rotation is three steps, each completed on all nodes before the next: *append* a key (every
+//! node opens what it seals, none uses it yet), *promote* it (every node uses it, and still opens
+//! what the old key sealed), *remove* the old key.
 
 use super::{Key, KeyId, KeyKind, Keyring, KeyringError, Lines, MAX_KEYS};
 use crate::log::list;
@@ -49,7 +50,11 @@ impl Keyring {
     /// Adds a new random key as the last line. A reader keyring is refused.
     pub fn append(file: &[u8]) -> Result<Edited, EditError> {
         let mut lines = Lines::parse(file)?;
-        if lines.keys.iter().any(|(_, key)| key.kind() == KeyKind::Reader) {
+        if lines
+            .keys
+            .iter()
+            .any(|(_, key)| key.kind() == KeyKind::Reader)
+        {
             return Err(EditError::ReaderAppend);
         }
         if lines.keys.len() >= MAX_KEYS {
@@ -60,8 +65,8 @@ impl Keyring {
         lines.edited(key.id())
     }
 
-    /// Moves a key to the front, so that it is the primary: the key `id`, or the last key without one. Promoting the
-    /// primary by its id changes nothing.
+    /// Moves a key to the front, so that it is the primary: the key `id`, or the last key without
+    /// one. Promoting the primary by its id changes nothing.
     pub fn promote(file: &[u8], id: Option<KeyId>) -> Result<Edited, EditError> {
         let mut lines = Lines::parse(file)?;
         let (from, key) = match (id, lines.keys.as_slice()) {
@@ -92,7 +97,9 @@ impl Lines {
     fn index_of(&self, id: KeyId) -> Result<usize, EditError> {
         let known = || self.keys.iter().map(|(_, key)| key.id()).collect();
         let found = self.keys.iter().find(|(_, key)| key.id() == id);
-        found.map(|(index, _)| *index).ok_or_else(|| EditError::UnknownKey { id, known: known() })
+        found
+            .map(|(index, _)| *index)
+            .ok_or_else(|| EditError::UnknownKey { id, known: known() })
     }
 
     fn edited(&self, key: KeyId) -> Result<Edited, EditError> {
@@ -113,12 +120,20 @@ mod tests {
     /// A full keyring of `count` keys with comments between them, and the ids.
     fn commented(count: usize) -> (String, Vec<KeyId>) {
         let keys: Vec<Key> = (0..count).map(|_| Key::random()).collect();
-        let lines = keys.iter().enumerate().map(|(index, key)| format!("# comment {index}\n\n{}\n", key.line()));
-        (lines.collect::<String>() + "# end\n", keys.iter().map(Key::id).collect())
+        let lines = keys
+            .iter()
+            .enumerate()
+            .map(|(index, key)| format!("# comment {index}\n\n{}\n", key.line()));
+        (
+            lines.collect::<String>() + "# end\n",
+            keys.iter().map(Key::id).collect(),
+        )
     }
 
     fn comments(text: &str) -> Vec<&str> {
-        text.lines().filter(|line| line.starts_with('#') || line.is_empty()).collect()
+        text.lines()
+            .filter(|line| line.starts_with('#') || line.is_empty())
+            .collect()
     }
 
     #[test]
@@ -128,7 +143,10 @@ mod tests {
         let added = Keyring::append(start.as_bytes()).unwrap();
         assert_eq!(added.left, [old, added.key]);
         let promoted = Keyring::promote(added.text.as_bytes(), None).unwrap();
-        assert_eq!((promoted.key, promoted.left), (added.key, vec![added.key, old]));
+        assert_eq!(
+            (promoted.key, promoted.left),
+            (added.key, vec![added.key, old])
+        );
         let removed = Keyring::remove(promoted.text.as_bytes(), old).unwrap();
         assert_eq!((removed.key, &removed.left), (old, &vec![added.key]));
         assert_eq!(ids(&removed.text), removed.left);
@@ -162,26 +180,48 @@ mod tests {
         let promote = |id| Keyring::promote(text.as_bytes(), Some(id)).unwrap();
         assert_eq!(promote(keys[1]).left, [keys[1], keys[0], keys[2]]);
         assert_eq!(promote(keys[2]).left, [keys[2], keys[0], keys[1]]);
-        assert_eq!(promote(keys[0]).text, text, "promoting the primary changes nothing");
+        assert_eq!(
+            promote(keys[0]).text,
+            text,
+            "promoting the primary changes nothing"
+        );
     }
 
     #[test]
     fn any_key_but_the_only_one_is_removed() {
         let (text, keys) = commented(2);
-        assert_eq!(Keyring::remove(text.as_bytes(), keys[0]).unwrap().left, [keys[1]]);
+        assert_eq!(
+            Keyring::remove(text.as_bytes(), keys[0]).unwrap().left,
+            [keys[1]]
+        );
         let left = Keyring::remove(text.as_bytes(), keys[1]).unwrap();
-        assert_eq!(Keyring::remove(left.text.as_bytes(), keys[0]), Err(EditError::OnlyKey));
-        assert_eq!(Keyring::promote(left.text.as_bytes(), None), Err(EditError::OnlyKey));
+        assert_eq!(
+            Keyring::remove(left.text.as_bytes(), keys[0]),
+            Err(EditError::OnlyKey)
+        );
+        assert_eq!(
+            Keyring::promote(left.text.as_bytes(), None),
+            Err(EditError::OnlyKey)
+        );
     }
 
     #[test]
     fn an_unknown_id_is_answered_with_the_ids_in_the_file() {
         let (text, keys) = commented(2);
         let id = KeyId(keys[0].0.map(|byte| !byte));
-        let expected = EditError::UnknownKey { id, known: keys.clone() };
+        let expected = EditError::UnknownKey {
+            id,
+            known: keys.clone(),
+        };
         assert_eq!(Keyring::remove(text.as_bytes(), id), Err(expected.clone()));
-        assert_eq!(Keyring::promote(text.as_bytes(), Some(id)), Err(expected.clone()));
-        assert_eq!(expected.to_string(), format!("no key {id} in this file; it has {}, {}", keys[0], keys[1]));
+        assert_eq!(
+            Keyring::promote(text.as_bytes(), Some(id)),
+            Err(expected.clone())
+        );
+        assert_eq!(
+            expected.to_string(),
+            format!("no key {id} in this file; it has {}, {}", keys[0], keys[1])
+        );
     }
 
     #[test]
@@ -194,18 +234,33 @@ mod tests {
     fn a_reader_keyring_is_promoted_and_removed_from_but_takes_no_new_key() {
         let (text, keys) = commented(2);
         let reader = Keyring::parse(text.as_bytes()).unwrap().reader_text();
-        assert_eq!(Keyring::promote(reader.as_bytes(), None).unwrap().left, [keys[1], keys[0]]);
-        assert_eq!(Keyring::remove(reader.as_bytes(), keys[0]).unwrap().left, [keys[1]]);
+        assert_eq!(
+            Keyring::promote(reader.as_bytes(), None).unwrap().left,
+            [keys[1], keys[0]]
+        );
+        assert_eq!(
+            Keyring::remove(reader.as_bytes(), keys[0]).unwrap().left,
+            [keys[1]]
+        );
         let refused = Keyring::append(reader.as_bytes()).unwrap_err();
         assert_eq!(refused, EditError::ReaderAppend);
-        assert!(refused.to_string().contains("`prismesh key add`") && refused.to_string().contains("`prismesh key public`"));
+        assert!(
+            refused.to_string().contains("`prismesh key add`")
+                && refused.to_string().contains("`prismesh key public`")
+        );
     }
 
     #[test]
     fn a_file_that_is_no_keyring_is_not_edited() {
         let error = Keyring::parse(b"\nsecret").unwrap_err();
         assert_eq!(Keyring::append(b"\nsecret"), Err(error.clone().into()));
-        assert_eq!(Keyring::promote(b"\nsecret", None), Err(error.clone().into()));
-        assert_eq!(Keyring::remove(b"\nsecret", KeyId([0; 4])), Err(error.into()));
+        assert_eq!(
+            Keyring::promote(b"\nsecret", None),
+            Err(error.clone().into())
+        );
+        assert_eq!(
+            Keyring::remove(b"\nsecret", KeyId([0; 4])),
+            Err(error.into())
+        );
     }
 }

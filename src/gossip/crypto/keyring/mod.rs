@@ -1,7 +1,8 @@
-//! Full and reader keyrings: text files with one key a line. The first key seals and signs, any key opens and verifies.
+//! Full and reader keyrings: text files with one key a line. The first key seals and signs, any key
+//! opens and verifies.
 //!
-//! A *full* key is one 32-byte secret. HKDF-SHA256 derives everything else from the secret, so that rotating a line rotates
-//! every key that depends on it:
+//! A *full* key is one 32-byte secret. HKDF-SHA256 derives everything else from the secret, so that
+//! rotating a line rotates every key that depends on it:
 //!
 //! ```text
 //! secret ──┬── core secret      traffic between core members
@@ -9,12 +10,14 @@
 //!          └── group secret     datagrams, peer cache ───────┴── reader part (64 bytes)
 //! ```
 //!
-//! A *reader* key is the reader part alone. Its holder can exchange datagrams with the cluster and verify signatures, but can
-//! neither sign nor read core traffic. The key id is a hash of the reader part, so a key has the same id in both files.
-//! One file holds keys of one kind: a full keyring with a reader line could not sign with every key that it promotes.
+//! A *reader* key is the reader part alone. Its holder can exchange datagrams with the cluster and
+//! verify signatures, but can neither sign nor read core traffic. The key id is a hash of the
+//! reader part, so a key has the same id in both files. One file holds keys of one kind: a full
+//! keyring with a reader line could not sign with every key that it promotes.
 //!
-//! Nothing is sealed with a secret itself. [`Key::derive`] and [`Key::derive_core`] bind each cipher's key to a purpose and a
-//! cluster. Secrets are zeroised when the last clone of their key is dropped; the text of a keyring file is not.
+//! Nothing is sealed with a secret itself. [`Key::derive`] and [`Key::derive_core`] bind each
+//! cipher's key to a purpose and a cluster. Secrets are zeroised when the last clone of their key
+//! is dropped; the text of a keyring file is not.
 
 mod edit;
 
@@ -32,7 +35,8 @@ use zeroize::Zeroizing;
 
 pub(crate) use self::edit::{EditError, Edited};
 
-/// Maximum number of keys in a keyring. A rotation needs two; the rest allows for removals that were forgotten.
+/// Maximum number of keys in a keyring. A rotation needs two; the rest allows for removals that
+/// were forgotten.
 pub(crate) const MAX_KEYS: usize = 8;
 
 const SECRET_BYTES: usize = 32;
@@ -43,7 +47,8 @@ const PURPOSE_SALT: &[u8] = b"prismesh";
 /// The first input of the hash that is a key's id.
 const KEY_ID_DOMAIN: &[u8] = b"prismesh-reader-1 key id\0";
 
-/// The public name of a key: a hash of its reader part. Everything that a key seals or signs names it by this id.
+/// The public name of a key: a hash of its reader part. Everything that a key seals or signs names
+/// it by this id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyId(pub [u8; 4]);
 
@@ -73,7 +78,9 @@ impl FromStr for KeyId {
         if text.len() != 8 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(KeyIdError);
         }
-        u32::from_str_radix(text, 16).map(|number| KeyId(number.to_be_bytes())).map_err(|_| KeyIdError)
+        u32::from_str_radix(text, 16)
+            .map(|number| KeyId(number.to_be_bytes()))
+            .map_err(|_| KeyIdError)
     }
 }
 
@@ -138,7 +145,8 @@ impl fmt::Display for KeyKind {
     }
 }
 
-/// One key of a keyring. A clone shares the secrets instead of copying them. `Debug` shows the id only.
+/// One key of a keyring. A clone shares the secrets instead of copying them. `Debug` shows the id
+/// only.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key(Arc<Secrets>);
 
@@ -166,14 +174,35 @@ impl Key {
 
     fn full(secret: &Zeroizing<[u8; SECRET_BYTES]>) -> Key {
         let signing = SigningKey::from_bytes(&expand(FULL_SALT, secret, &[b"signing"]));
-        let full = FullSecrets { secret: secret.clone(), core: expand(FULL_SALT, secret, &[b"core"]), signing };
-        Key::new(expand(FULL_SALT, secret, &[b"group"]), full.signing.verifying_key(), Some(full))
+        let full = FullSecrets {
+            secret: secret.clone(),
+            core: expand(FULL_SALT, secret, &[b"core"]),
+            signing,
+        };
+        Key::new(
+            expand(FULL_SALT, secret, &[b"group"]),
+            full.signing.verifying_key(),
+            Some(full),
+        )
     }
 
-    fn new(group: Zeroizing<[u8; SECRET_BYTES]>, verifying: VerifyingKey, full: Option<FullSecrets>) -> Key {
-        let hash = Sha256::new().chain_update(KEY_ID_DOMAIN).chain_update(*group).chain_update(verifying.as_bytes()).finalize();
+    fn new(
+        group: Zeroizing<[u8; SECRET_BYTES]>,
+        verifying: VerifyingKey,
+        full: Option<FullSecrets>,
+    ) -> Key {
+        let hash = Sha256::new()
+            .chain_update(KEY_ID_DOMAIN)
+            .chain_update(*group)
+            .chain_update(verifying.as_bytes())
+            .finalize();
         let id = KeyId([hash[0], hash[1], hash[2], hash[3]]);
-        Key(Arc::new(Secrets { id, group, verifying, full }))
+        Key(Arc::new(Secrets {
+            id,
+            group,
+            verifying,
+            full,
+        }))
     }
 
     /// The key's public name, the same for a full key and its reader part.
@@ -183,19 +212,26 @@ impl Key {
 
     /// Full keys sign, reader keys do not.
     pub fn kind(&self) -> KeyKind {
-        if self.0.full.is_some() { KeyKind::Full } else { KeyKind::Reader }
+        if self.0.full.is_some() {
+            KeyKind::Full
+        } else {
+            KeyKind::Reader
+        }
     }
 
-    /// The key for one purpose in one cluster, derived from the group secret: equal for a full key and its reader part.
-    /// `purpose` is a constant of the caller without a NUL byte.
+    /// The key for one purpose in one cluster, derived from the group secret: equal for a full key
+    /// and its reader part. `purpose` is a constant of the caller without a NUL byte.
     pub fn derive(&self, purpose: &str, cluster: &str) -> Zeroizing<[u8; 32]> {
         derive(&self.0.group, purpose, cluster)
     }
 
-    /// The key for one purpose in one cluster, derived from the core secret. [`None`] for a reader key.
-    /// `purpose` is a constant of the caller without a NUL byte.
+    /// The key for one purpose in one cluster, derived from the core secret. [`None`] for a reader
+    /// key. `purpose` is a constant of the caller without a NUL byte.
     pub(crate) fn derive_core(&self, purpose: &str, cluster: &str) -> Option<Zeroizing<[u8; 32]>> {
-        self.0.full.as_ref().map(|full| derive(&full.core, purpose, cluster))
+        self.0
+            .full
+            .as_ref()
+            .map(|full| derive(&full.core, purpose, cluster))
     }
 
     /// Verifies what this key signed. It is never a weak key.
@@ -225,14 +261,29 @@ impl Key {
     }
 
     fn parse(line: &str) -> Result<Key, KeyringProblem> {
-        let prefixed = KeyKind::ALL.iter().find_map(|kind| Some((*kind, line.strip_prefix(kind.prefix())?)));
+        let prefixed = KeyKind::ALL
+            .iter()
+            .find_map(|kind| Some((*kind, line.strip_prefix(kind.prefix())?)));
         let (kind, encoded) = prefixed.ok_or(KeyringProblem::NotAKey)?;
-        let bytes = Zeroizing::new(STANDARD.decode(encoded).map_err(|_| KeyringProblem::NotAKey)?);
-        let wrong_length = || KeyringProblem::Length { kind, bytes: bytes.len() };
+        let bytes = Zeroizing::new(
+            STANDARD
+                .decode(encoded)
+                .map_err(|_| KeyringProblem::NotAKey)?,
+        );
+        let wrong_length = || KeyringProblem::Length {
+            kind,
+            bytes: bytes.len(),
+        };
         match kind {
             KeyKind::Full => {
-                let secret = Zeroizing::new(<[u8; SECRET_BYTES]>::try_from(bytes.as_slice()).map_err(|_| wrong_length())?);
-                if guessable(&secret) { Err(KeyringProblem::Weak) } else { Ok(Key::full(&secret)) }
+                let secret = Zeroizing::new(
+                    <[u8; SECRET_BYTES]>::try_from(bytes.as_slice()).map_err(|_| wrong_length())?,
+                );
+                if guessable(&secret) {
+                    Err(KeyringProblem::Weak)
+                } else {
+                    Ok(Key::full(&secret))
+                }
             }
             KeyKind::Reader => {
                 let (group, verifying) = bytes.split_first_chunk().ok_or_else(wrong_length)?;
@@ -240,7 +291,8 @@ impl Key {
                 if guessable(group) {
                     return Err(KeyringProblem::Weak);
                 }
-                let verifying = VerifyingKey::from_bytes(verifying).map_err(|_| KeyringProblem::VerifyingKey)?;
+                let verifying = VerifyingKey::from_bytes(verifying)
+                    .map_err(|_| KeyringProblem::VerifyingKey)?;
                 if verifying.is_weak() {
                     return Err(KeyringProblem::VerifyingKey);
                 }
@@ -256,7 +308,11 @@ fn guessable(secret: &[u8; SECRET_BYTES]) -> bool {
 }
 
 fn derive(secret: &[u8; SECRET_BYTES], purpose: &str, cluster: &str) -> Zeroizing<[u8; 32]> {
-    expand(PURPOSE_SALT, secret, &[purpose.as_bytes(), b"\0", cluster.as_bytes()])
+    expand(
+        PURPOSE_SALT,
+        secret,
+        &[purpose.as_bytes(), b"\0", cluster.as_bytes()],
+    )
 }
 
 fn expand(salt: &[u8], secret: &[u8; SECRET_BYTES], info: &[&[u8]]) -> Zeroizing<[u8; 32]> {
@@ -273,7 +329,8 @@ impl fmt::Debug for Key {
     }
 }
 
-/// At least one key, all of one kind and with different ids. The first key seals and signs. A clone shares the keys.
+/// At least one key, all of one kind and with different ids. The first key seals and signs. A clone
+/// shares the keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyring {
     keys: Vec<Key>,
@@ -282,14 +339,24 @@ pub struct Keyring {
 impl Keyring {
     /// Reads a keyring file. Blank lines and lines that start with `#` are skipped.
     pub fn parse(file: &[u8]) -> Result<Keyring, KeyringError> {
-        Ok(Keyring { keys: Lines::parse(file)?.keys.into_iter().map(|(_, key)| key).collect() })
+        Ok(Keyring {
+            keys: Lines::parse(file)?
+                .keys
+                .into_iter()
+                .map(|(_, key)| key)
+                .collect(),
+        })
     }
 
-    /// Reads the keyring file of one node. A core member signs what it says of itself, so a reader keyring is of no use to it.
+    /// Reads the keyring file of one node. A core member signs what it says of itself, so a reader
+    /// keyring is of no use to it.
     pub fn parse_for(file: &[u8], core: bool) -> Result<Keyring, KeyringError> {
         let keyring = Keyring::parse(file)?;
         if core && !keyring.is_full() {
-            return Err(KeyringError { line: 1, problem: KeyringProblem::ReaderOnly });
+            return Err(KeyringError {
+                line: 1,
+                problem: KeyringProblem::ReaderOnly,
+            });
         }
         Ok(keyring)
     }
@@ -301,7 +368,9 @@ impl Keyring {
 
     /// A full keyring with one random key.
     pub fn random() -> Keyring {
-        Keyring { keys: vec![Key::random()] }
+        Keyring {
+            keys: vec![Key::random()],
+        }
     }
 
     /// Whether this keyring signs: all of its keys are full keys.
@@ -349,7 +418,8 @@ pub struct KeyringError {
     pub problem: KeyringProblem,
 }
 
-/// What is wrong with a line of a keyring file. No variant contains any of the line's text, which may be secret.
+/// What is wrong with a line of a keyring file. No variant contains any of the line's text, which
+/// may be secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringProblem {
     /// Not UTF-8.
@@ -373,11 +443,16 @@ pub enum KeyringProblem {
     /// The secret is one byte repeated.
     #[error("a key that anyone can guess; make a new keyring with `prismesh keygen`")]
     Weak,
-    /// The second half of a reader key is no point of the curve, or one for which signatures can be forged.
-    #[error("a reader key whose last 32 bytes are not a safe Ed25519 verifying key; copy what `prismesh key public` printed")]
+    /// The second half of a reader key is no point of the curve, or one for which signatures can be
+    /// forged.
+    #[error(
+        "a reader key whose last 32 bytes are not a safe Ed25519 verifying key; copy what `prismesh key public` printed"
+    )]
     VerifyingKey,
     /// A key of another kind than the keys before it.
-    #[error("a {found} key, but line {first} holds a key of the other kind; keep full and reader keys in separate files")]
+    #[error(
+        "a {found} key, but line {first} holds a key of the other kind; keep full and reader keys in separate files"
+    )]
     Mixed {
         /// The kind of this line.
         found: KeyKind,
@@ -409,19 +484,35 @@ struct Lines {
 impl Lines {
     fn parse(file: &[u8]) -> Result<Lines, KeyringError> {
         let text = std::str::from_utf8(file).map_err(|error| {
-            let line = 1 + file.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count();
-            KeyringError { line, problem: KeyringProblem::NotText }
+            let line = 1 + file
+                .iter()
+                .take(error.valid_up_to())
+                .filter(|byte| **byte == b'\n')
+                .count();
+            KeyringError {
+                line,
+                problem: KeyringProblem::NotText,
+            }
         })?;
-        let mut lines = Lines { text: text.lines().map(str::to_owned).collect(), keys: Vec::new() };
+        let mut lines = Lines {
+            text: text.lines().map(str::to_owned).collect(),
+            keys: Vec::new(),
+        };
         for (index, line) in text.lines().enumerate() {
             let line = line.trim();
             if !line.is_empty() && !line.starts_with('#') {
-                let key = lines.parse_next(line).map_err(|problem| KeyringError { line: index + 1, problem })?;
+                let key = lines.parse_next(line).map_err(|problem| KeyringError {
+                    line: index + 1,
+                    problem,
+                })?;
                 lines.keys.push((index, key));
             }
         }
         if lines.keys.is_empty() {
-            return Err(KeyringError { line: 1, problem: KeyringProblem::Empty });
+            return Err(KeyringError {
+                line: 1,
+                problem: KeyringProblem::Empty,
+            });
         }
         Ok(lines)
     }
@@ -429,13 +520,24 @@ impl Lines {
     /// Reads one more key and compares it with those before it.
     fn parse_next(&self, line: &str) -> Result<Key, KeyringProblem> {
         let key = Key::parse(line)?;
-        if let Some((first, _)) = self.keys.first().filter(|(_, known)| known.kind() != key.kind()) {
-            return Err(KeyringProblem::Mixed { found: key.kind(), first: first + 1 });
+        if let Some((first, _)) = self
+            .keys
+            .first()
+            .filter(|(_, known)| known.kind() != key.kind())
+        {
+            return Err(KeyringProblem::Mixed {
+                found: key.kind(),
+                first: first + 1,
+            });
         }
         if let Some((first, _)) = self.keys.iter().find(|(_, known)| known.id() == key.id()) {
             return Err(KeyringProblem::Twice(first + 1));
         }
-        if self.keys.len() >= MAX_KEYS { Err(KeyringProblem::TooMany) } else { Ok(key) }
+        if self.keys.len() >= MAX_KEYS {
+            Err(KeyringProblem::TooMany)
+        } else {
+            Ok(key)
+        }
     }
 }
 

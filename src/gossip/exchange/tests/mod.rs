@@ -49,7 +49,13 @@ pub(super) fn endpoint(host: usize) -> Endpoint {
 }
 
 pub(super) fn config(name: String, core: bool) -> ExchangeConfig {
-    ExchangeConfig { cluster: CLUSTER.to_owned(), name, core, names_per_address: 4, allow_reports: Vec::new() }
+    ExchangeConfig {
+        cluster: CLUSTER.to_owned(),
+        name,
+        core,
+        names_per_address: 4,
+        allow_reports: Vec::new(),
+    }
 }
 
 pub(super) fn ms(ms: u64) -> Duration {
@@ -107,7 +113,8 @@ impl Net {
         }
     }
 
-    /// Core members 1 to `core`, which know each other, and workers with higher numbers, whose seed is core member 1.
+    /// Core members 1 to `core`, which know each other, and workers with higher numbers, whose seed
+    /// is core member 1.
     pub(super) fn cluster(core: usize, workers: usize) -> Net {
         let mut net = Net::new();
         for host in 1..=core {
@@ -130,29 +137,74 @@ impl Net {
         self.start(host, false, keyring, generation, seeds);
     }
 
-    fn start(&mut self, host: usize, core: bool, keyring: Keyring, generation: u64, seeds: &[usize]) {
+    fn start(
+        &mut self,
+        host: usize,
+        core: bool,
+        keyring: Keyring,
+        generation: u64,
+        seeds: &[usize],
+    ) {
         self.start_as(name(host), host, core, keyring, generation, seeds);
     }
 
-    fn start_as(&mut self, name: String, host: usize, core: bool, keyring: Keyring, generation: u64, seeds: &[usize]) {
+    fn start_as(
+        &mut self,
+        name: String,
+        host: usize,
+        core: bool,
+        keyring: Keyring,
+        generation: u64,
+        seeds: &[usize],
+    ) {
         let local = LocalState {
-            role: if core { Role::ControlPlane } else { Role::Worker },
+            role: if core {
+                Role::ControlPlane
+            } else {
+                Role::Worker
+            },
             agent: AgentState::Running,
             endpoints: core.then(|| endpoint(host).addr()).into_iter().collect(),
-            health: LocalHealth { apiserver: core.then_some(ApiserverState::Ready), observations: Vec::new() },
+            health: LocalHealth {
+                apiserver: core.then_some(ApiserverState::Ready),
+                observations: Vec::new(),
+            },
         };
-        let mut exchange = Exchange::new(self.now, config(name, core), keyring, local, rand::make_rng());
+        let mut exchange = Exchange::new(
+            self.now,
+            config(name, core),
+            keyring,
+            local,
+            rand::make_rng(),
+        );
         exchange.set_seeds(&seeds.iter().map(|seed| addr(*seed)).collect::<Vec<_>>());
         exchange.begin(self.now, generation, addr(host));
-        let (record, stats) = (exchange.catalog.record(exchange.me.node).cloned(), exchange.stats());
-        self.nodes.insert(host, TestNode { exchange, record, stats, events: Vec::new(), sends: Vec::new(), up: true, sent: 0 });
+        let (record, stats) = (
+            exchange.catalog.record(exchange.me.node).cloned(),
+            exchange.stats(),
+        );
+        self.nodes.insert(
+            host,
+            TestNode {
+                exchange,
+                record,
+                stats,
+                events: Vec::new(),
+                sends: Vec::new(),
+                up: true,
+                sent: 0,
+            },
+        );
     }
 
     /// Does what chitchat would do: core members that are up are live, and know all records.
     pub(super) fn chitchat(&mut self) {
         let now = self.now;
-        let core: Vec<(usize, Record, bool)> =
-            self.nodes.iter().filter_map(|(host, node)| Some((*host, node.record.clone()?, node.up))).collect();
+        let core: Vec<(usize, Record, bool)> = self
+            .nodes
+            .iter()
+            .filter_map(|(host, node)| Some((*host, node.record.clone()?, node.up)))
+            .collect();
         let signed: Vec<Vec<u8>> = self
             .nodes
             .values()
@@ -160,18 +212,21 @@ impl Net {
             .flat_map(|node| node.exchange.catalog.items().cloned().collect::<Vec<_>>())
             .collect();
         for (host, _, _) in core.iter().filter(|(.., up)| *up) {
-            let members = core.iter().filter(|(other, ..)| other != host).map(|(other, record, up)| {
-                let member = CoreMember {
-                    generation: record.generation,
-                    addr: addr(*other),
-                    live: *up,
-                    heartbeat: 1,
-                    heard: None,
-                    observations: Vec::new(),
-                    info: None,
-                };
-                (node(*other), member)
-            });
+            let members =
+                core.iter()
+                    .filter(|(other, ..)| other != host)
+                    .map(|(other, record, up)| {
+                        let member = CoreMember {
+                            generation: record.generation,
+                            addr: addr(*other),
+                            live: *up,
+                            heartbeat: 1,
+                            heard: None,
+                            observations: Vec::new(),
+                            info: None,
+                        };
+                        (node(*other), member)
+                    });
             let exchange = &mut self.nodes.get_mut(host).unwrap().exchange;
             for item in &signed {
                 let _ = exchange.merge(now, item);
@@ -196,11 +251,23 @@ impl Net {
     pub(super) fn observe(&mut self, host: usize, observations: Vec<Observation>) {
         let now = self.now;
         let exchange = &mut self.nodes.get_mut(&host).unwrap().exchange;
-        exchange.publish(now, LocalHealth { observations, ..exchange.me.state.health.clone() }, true);
+        exchange.publish(
+            now,
+            LocalHealth {
+                observations,
+                ..exchange.me.state.health.clone()
+            },
+            true,
+        );
     }
 
     pub(super) fn saved_state(&mut self, host: usize) -> SavedState {
-        self.nodes.get_mut(&host).unwrap().exchange.state_to_save(self.now, true).unwrap()
+        self.nodes
+            .get_mut(&host)
+            .unwrap()
+            .exchange
+            .state_to_save(self.now, true)
+            .unwrap()
     }
 
     pub(super) fn exchange(&self, host: usize) -> &Exchange {
@@ -229,7 +296,12 @@ impl Net {
 
     /// Sends a datagram with any source address.
     pub(super) fn inject(&mut self, from: SocketAddr, to: SocketAddr, bytes: Vec<u8>) {
-        self.queue.push(Reverse(Datagram { at: self.now - self.began + DELAY, from, to, bytes }));
+        self.queue.push(Reverse(Datagram {
+            at: self.now - self.began + DELAY,
+            from,
+            to,
+            bytes,
+        }));
     }
 
     /// Drops all datagrams that have not arrived yet.
@@ -240,15 +312,25 @@ impl Net {
     fn collect(&mut self) {
         let at = self.now - self.began;
         for (host, node) in &mut self.nodes {
-            node.events.extend(std::iter::from_fn(|| node.exchange.next_event()));
+            node.events
+                .extend(std::iter::from_fn(|| node.exchange.next_event()));
             for (to, bytes) in std::mem::take(&mut node.sends) {
-                let datagram = Datagram { at: at + DELAY, from: addr(*host), to, bytes };
+                let datagram = Datagram {
+                    at: at + DELAY,
+                    from: addr(*host),
+                    to,
+                    bytes,
+                };
                 node.sent += 28 + datagram.bytes.len() as u64;
                 if let Some(captured) = &mut self.captured {
                     captured.push(datagram.clone());
                 }
-                let cut = self.cut.contains(&(*host, Net::host(to))) || self.cut.contains(&(Net::host(to), *host));
-                if node.up && !cut && (self.loss == 0.0 || rand::rng().random_range(0.0..1.0) >= self.loss) {
+                let cut = self.cut.contains(&(*host, Net::host(to)))
+                    || self.cut.contains(&(Net::host(to), *host));
+                if node.up
+                    && !cut
+                    && (self.loss == 0.0 || rand::rng().random_range(0.0..1.0) >= self.loss)
+                {
                     self.queue.push(Reverse(datagram));
                 }
             }
@@ -260,23 +342,47 @@ impl Net {
         self.run_until(span, |_| false);
     }
 
-    /// Lets time pass until the condition holds, and returns how long that took; [`None`] after `within`.
-    pub(super) fn run_until(&mut self, within: Duration, holds: impl Fn(&Net) -> bool) -> Option<Duration> {
+    /// Lets time pass until the condition holds, and returns how long that took; [`None`] after
+    /// `within`.
+    pub(super) fn run_until(
+        &mut self,
+        within: Duration,
+        holds: impl Fn(&Net) -> bool,
+    ) -> Option<Duration> {
         let (from, over) = (self.now, self.now + within);
         loop {
             self.collect();
             if holds(self) {
                 return Some(self.now - from);
             }
-            let timer = self.nodes.values().filter(|node| node.up).filter_map(|node| node.exchange.next_tick()).min();
-            let arrival = self.queue.peek().map(|Reverse(datagram)| self.began + datagram.at);
-            let Some(next) = timer.into_iter().chain(arrival).min().filter(|next| *next <= over) else {
+            let timer = self
+                .nodes
+                .values()
+                .filter(|node| node.up)
+                .filter_map(|node| node.exchange.next_tick())
+                .min();
+            let arrival = self
+                .queue
+                .peek()
+                .map(|Reverse(datagram)| self.began + datagram.at);
+            let Some(next) = timer
+                .into_iter()
+                .chain(arrival)
+                .min()
+                .filter(|next| *next <= over)
+            else {
                 self.now = over;
                 return None;
             };
             self.now = self.now.max(next);
-            while self.queue.peek().is_some_and(|Reverse(datagram)| self.began + datagram.at <= self.now) {
-                let Some(Reverse(datagram)) = self.queue.pop() else { break };
+            while self
+                .queue
+                .peek()
+                .is_some_and(|Reverse(datagram)| self.began + datagram.at <= self.now)
+            {
+                let Some(Reverse(datagram)) = self.queue.pop() else {
+                    break;
+                };
                 self.deliver(&datagram);
             }
             for node in self.nodes.values_mut().filter(|node| node.up) {
@@ -287,10 +393,22 @@ impl Net {
 
     fn deliver(&mut self, datagram: &Datagram) {
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(&Net::host(datagram.to)).filter(|node| node.up) else { return };
-        let opened = node.exchange.cipher.open(&datagram.bytes).map_err(|error| error.reason);
+        let Some(node) = self
+            .nodes
+            .get_mut(&Net::host(datagram.to))
+            .filter(|node| node.up)
+        else {
+            return;
+        };
+        let opened = node
+            .exchange
+            .cipher
+            .open(&datagram.bytes)
+            .map_err(|error| error.reason);
         match opened.and_then(|opened| node.exchange.receive(now, datagram.from, &opened)) {
-            Ok(answer) => node.sends.extend(answer.map(|answer| (datagram.from, answer))),
+            Ok(answer) => node
+                .sends
+                .extend(answer.map(|answer| (datagram.from, answer))),
             Err(reason) => node.stats.count_drop(reason),
         }
     }

@@ -10,8 +10,12 @@ use crate::gossip::wire::{Item, Removal, Report, UNSET, Update};
 #[test]
 fn a_change_of_a_control_plane_reaches_all_workers_within_100_ms() {
     let mut net = Net::cluster(3, 20);
-    net.change(1, |record| record.apiserver = Some(ApiserverState::Draining));
-    let took = net.run_until(ms(2_000), |net| (4..=23).all(|host| net.knows(host, 1))).unwrap();
+    net.change(1, |record| {
+        record.apiserver = Some(ApiserverState::Draining)
+    });
+    let took = net
+        .run_until(ms(2_000), |net| (4..=23).all(|host| net.knows(host, 1)))
+        .unwrap();
     assert!(took <= ms(100), "{took:?}");
 }
 
@@ -19,8 +23,12 @@ fn a_change_of_a_control_plane_reaches_all_workers_within_100_ms() {
 fn with_30_percent_loss_a_change_reaches_all_workers_within_2_s() {
     let mut net = Net::cluster(3, 50);
     net.loss = 0.3;
-    net.change(1, |record| record.apiserver = Some(ApiserverState::Draining));
-    let took = net.run_until(ms(10_000), |net| (4..=53).all(|host| net.knows(host, 1))).unwrap();
+    net.change(1, |record| {
+        record.apiserver = Some(ApiserverState::Draining)
+    });
+    let took = net
+        .run_until(ms(10_000), |net| (4..=53).all(|host| net.knows(host, 1)))
+        .unwrap();
     assert!(took <= ms(2_000), "{took:?}");
 }
 
@@ -31,7 +39,13 @@ fn an_acknowledged_push_is_not_repeated() {
     net.captured = Some(Vec::new());
     net.change(1, |record| record.apiserver = Some(ApiserverState::Down));
     net.run(ms(1_500));
-    let pushes = net.captured.take().unwrap().iter().filter(|sent| sent.from == addr(1)).count();
+    let pushes = net
+        .captured
+        .take()
+        .unwrap()
+        .iter()
+        .filter(|sent| sent.from == addr(1))
+        .count();
     // One push to each worker, and answers to regular Reports.
     assert!(pushes <= 40, "{pushes}");
 }
@@ -40,12 +54,22 @@ fn an_acknowledged_push_is_not_repeated() {
 fn acknowledgements(net: &mut Net) -> (Vec<Report>, Vec<Update>) {
     let cipher = DatagramCipher::new(&net.reader, CLUSTER);
     let captured = net.captured.take().unwrap();
-    let opened: Vec<_> = captured.iter().map(|sent| cipher.open(&sent.bytes).unwrap()).collect();
-    let of_kind = |kind| opened.iter().filter(move |datagram| datagram.kind == kind).map(|datagram| &datagram.plaintext);
+    let opened: Vec<_> = captured
+        .iter()
+        .map(|sent| cipher.open(&sent.bytes).unwrap())
+        .collect();
+    let of_kind = |kind| {
+        opened
+            .iter()
+            .filter(move |datagram| datagram.kind == kind)
+            .map(|datagram| &datagram.plaintext)
+    };
     let reports = of_kind(DatagramKind::Report).map(|plaintext| Report::decode(plaintext).unwrap());
     let reports: Vec<Report> = reports.filter(|report| report.acknowledges).collect();
     let updates = of_kind(DatagramKind::Update).map(|plaintext| Update::decode(plaintext).unwrap());
-    let answers = updates.filter(|update| reports.iter().any(|report| report.echo == update.echo)).collect();
+    let answers = updates
+        .filter(|update| reports.iter().any(|report| report.echo == update.echo))
+        .collect();
     (reports, answers)
 }
 
@@ -54,24 +78,58 @@ fn an_acknowledgement_is_answered_only_if_the_digests_differ() {
     let mut net = Net::cluster(1, 10);
     net.run(ms(10_000));
     net.captured = Some(Vec::new());
-    net.change(1, |record| record.apiserver = Some(ApiserverState::Draining));
+    net.change(1, |record| {
+        record.apiserver = Some(ApiserverState::Draining)
+    });
     net.run(ms(150));
-    let pushes = net.captured.as_ref().unwrap().iter().filter(|sent| sent.from == addr(1)).count();
+    let pushes = net
+        .captured
+        .as_ref()
+        .unwrap()
+        .iter()
+        .filter(|sent| sent.from == addr(1))
+        .count();
     let (reports, answers) = acknowledgements(&mut net);
     // A worker whose regular Report is on its way sends another regular one.
-    assert!((9..=10).contains(&reports.len()) && answers.is_empty(), "{} and {}", reports.len(), answers.len());
-    assert!((10..=15).contains(&pushes), "{pushes} datagrams: one push to each worker, and answers to regular Reports");
+    assert!(
+        (9..=10).contains(&reports.len()) && answers.is_empty(),
+        "{} and {}",
+        reports.len(),
+        answers.len()
+    );
+    assert!(
+        (10..=15).contains(&pushes),
+        "{pushes} datagrams: one push to each worker, and answers to regular Reports"
+    );
     // The core member learns of a removal that it does not push.
     net.run(ms(10_000));
-    let removal = Item::Removal(Removal { name: "gone".to_owned(), generation: 1 }).sign(&net.full, CLUSTER).unwrap();
+    let removal = Item::Removal(Removal {
+        name: "gone".to_owned(),
+        generation: 1,
+    })
+    .sign(&net.full, CLUSTER)
+    .unwrap();
     let now = net.now;
-    net.nodes.get_mut(&1).unwrap().exchange.merge(now, &removal.bytes).unwrap();
+    net.nodes
+        .get_mut(&1)
+        .unwrap()
+        .exchange
+        .merge(now, &removal.bytes)
+        .unwrap();
     net.captured = Some(Vec::new());
     net.change(1, |record| record.apiserver = Some(ApiserverState::Ready));
     net.run(ms(150));
     let (reports, answers) = acknowledgements(&mut net);
-    assert!((9..=10).contains(&reports.len()) && answers.len() == reports.len(), "{} and {}", reports.len(), answers.len());
-    assert!((2..=11).all(|host| net.exchange(host).catalog.digest() == net.exchange(1).catalog.digest()));
+    assert!(
+        (9..=10).contains(&reports.len()) && answers.len() == reports.len(),
+        "{} and {}",
+        reports.len(),
+        answers.len()
+    );
+    assert!(
+        (2..=11)
+            .all(|host| net.exchange(host).catalog.digest() == net.exchange(1).catalog.digest())
+    );
 }
 
 #[test]
@@ -80,17 +138,32 @@ fn a_push_of_what_workers_know_already_is_not_repeated() {
     net.run(ms(10_000));
     net.captured = Some(Vec::new());
     let now = net.now;
-    net.nodes.get_mut(&1).unwrap().exchange.push_view(now, [ViewChange::Member(node(1))].into());
+    net.nodes
+        .get_mut(&1)
+        .unwrap()
+        .exchange
+        .push_view(now, [ViewChange::Member(node(1))].into());
     net.run(ms(2_000));
-    let sent = net.captured.take().unwrap().iter().filter(|sent| sent.from == addr(1)).count();
-    assert!((10..=30).contains(&sent), "{sent} datagrams: one push to each worker, and answers to regular Reports");
+    let sent = net
+        .captured
+        .take()
+        .unwrap()
+        .iter()
+        .filter(|sent| sent.from == addr(1))
+        .count();
+    assert!(
+        (10..=30).contains(&sent),
+        "{sent} datagrams: one push to each worker, and answers to regular Reports"
+    );
 }
 
 #[test]
 fn a_lost_acknowledgement_is_repeated() {
     let mut net = Net::cluster(1, 1);
     net.run(ms(10_000));
-    net.change(1, |record| record.apiserver = Some(ApiserverState::Draining));
+    net.change(1, |record| {
+        record.apiserver = Some(ApiserverState::Draining)
+    });
     net.run(DELAY + DELAY / 2);
     assert!(net.knows(2, 1));
     // The acknowledgement is on its way.
@@ -101,9 +174,14 @@ fn a_lost_acknowledgement_is_repeated() {
     let cipher = DatagramCipher::new(&net.reader, CLUSTER);
     let is_push = |sent: &&Datagram| {
         let opened = cipher.open(&sent.bytes).unwrap();
-        opened.kind == DatagramKind::Update && Update::decode(&opened.plaintext).unwrap().echo == UNSET
+        opened.kind == DatagramKind::Update
+            && Update::decode(&opened.plaintext).unwrap().echo == UNSET
     };
-    assert_eq!(sent.iter().filter(is_push).count(), 1, "the push is repeated once, and acknowledged again");
+    assert_eq!(
+        sent.iter().filter(is_push).count(),
+        1,
+        "the push is repeated once, and acknowledged again"
+    );
 }
 
 #[test]
@@ -116,7 +194,13 @@ fn further_changes_do_not_restart_the_repetitions_to_a_silent_worker() {
         net.change(1, |record| record.apiserver = Some(state));
         net.run(ms(1_000));
     }
-    let pushes = net.captured.take().unwrap().iter().filter(|sent| (sent.from, sent.to) == (addr(1), addr(2))).count();
+    let pushes = net
+        .captured
+        .take()
+        .unwrap()
+        .iter()
+        .filter(|sent| (sent.from, sent.to) == (addr(1), addr(2)))
+        .count();
     assert!((13..=13 + 9).contains(&pushes), "{pushes}");
 }
 
@@ -126,7 +210,9 @@ fn workers_learn_from_the_core_that_a_core_member_is_gone() {
     net.run(ms(5_000));
     net.nodes.get_mut(&2).unwrap().up = false;
     net.chitchat();
-    let took = net.run_until(ms(5_000), |net| (4..=13).all(|host| !net.sees(host, 2))).unwrap();
+    let took = net
+        .run_until(ms(5_000), |net| (4..=13).all(|host| !net.sees(host, 2)))
+        .unwrap();
     assert!(took <= ms(300), "{took:?}");
     net.nodes.get_mut(&2).unwrap().up = true;
     net.chitchat();
@@ -141,23 +227,30 @@ fn a_core_member_that_answers_stays_live_though_others_miss_it() {
     // The other core members do not reach it, the worker does.
     let now = net.now;
     for host in [1, 3] {
-        let others = [1, 2, 3].into_iter().filter(|other| *other != host).map(|other| {
-            let live = other != 2;
-            (
-                node(other),
-                CoreMember {
-                    generation: 1,
-                    addr: addr(other),
-                    live,
-                    heartbeat: 1,
-                    heard: None,
-                    observations: Vec::new(),
-                    info: None,
-                },
-            )
-        });
+        let others = [1, 2, 3]
+            .into_iter()
+            .filter(|other| *other != host)
+            .map(|other| {
+                let live = other != 2;
+                (
+                    node(other),
+                    CoreMember {
+                        generation: 1,
+                        addr: addr(other),
+                        live,
+                        heartbeat: 1,
+                        heard: None,
+                        observations: Vec::new(),
+                        info: None,
+                    },
+                )
+            });
         let core = others.collect();
-        net.nodes.get_mut(&host).unwrap().exchange.set_core(now, core, false);
+        net.nodes
+            .get_mut(&host)
+            .unwrap()
+            .exchange
+            .set_core(now, core, false);
     }
     net.run(ms(500));
     assert!(net.sees(4, 2));
@@ -174,7 +267,9 @@ fn a_core_member_that_only_one_worker_cannot_reach_stays_live() {
     assert_eq!(net.exchange(4).reporter.unreachable(), [node(2)]);
     assert!(net.sees(4, 2));
     // The worker gets its new record from the other core members.
-    net.change(2, |record| record.apiserver = Some(ApiserverState::Draining));
+    net.change(2, |record| {
+        record.apiserver = Some(ApiserverState::Draining)
+    });
     net.chitchat();
     let took = net.run_until(ms(5_000), |net| net.knows(4, 2)).unwrap();
     assert!(took <= ms(300), "{took:?}");
@@ -185,7 +280,9 @@ fn a_crash_of_the_only_core_member_is_detected_within_8_s() {
     let mut net = Net::cluster(1, 3);
     net.run(ms(5_000));
     net.nodes.get_mut(&1).unwrap().up = false;
-    let took = net.run_until(ms(20_000), |net| (2..=4).all(|host| !net.exchange(host).reporter.answers(node(1))));
+    let took = net.run_until(ms(20_000), |net| {
+        (2..=4).all(|host| !net.exchange(host).reporter.answers(node(1)))
+    });
     assert!(took.unwrap() <= ms(4_800 + 3_100), "{took:?}");
 }
 
@@ -197,32 +294,61 @@ fn a_restarted_core_member_pushes_to_its_former_workers_at_once() {
     net.nodes.get_mut(&1).unwrap().up = false;
     net.start_core(1, 2, &[]);
     let now = net.now;
-    net.nodes.get_mut(&1).unwrap().exchange.restore(now, &stored);
+    net.nodes
+        .get_mut(&1)
+        .unwrap()
+        .exchange
+        .restore(now, &stored);
     // As in an agent, the stored workers are there before the record is published.
-    net.change(1, |record| record.apiserver = Some(ApiserverState::Draining));
+    net.change(1, |record| {
+        record.apiserver = Some(ApiserverState::Draining)
+    });
     let all_know = |net: &Net| (4..=203).all(|host| net.knows(host, 1));
     let took = net.run_until(ms(5_000), all_know).unwrap();
     assert!(took <= ms(100), "{took:?}");
     net.run(ms(3_000));
-    assert_eq!(net.exchange(1).workers.former().count(), 0, "all have reported since");
+    assert_eq!(
+        net.exchange(1).workers.former().count(),
+        0,
+        "all have reported since"
+    );
     net.change(1, |record| record.apiserver = Some(ApiserverState::Ready));
     assert!(net.run_until(ms(5_000), all_know).unwrap() <= ms(100));
 }
 
 fn observation(endpoint: EndpointTag, state: HealthState) -> Observation {
-    Observation { endpoint, rtt: Some(ms(1)), state, connections: 0 }
+    Observation {
+        endpoint,
+        rtt: Some(ms(1)),
+        state,
+        connections: 0,
+    }
 }
 
 #[test]
 fn a_failing_endpoint_is_known_to_all_workers_within_300_ms() {
     let mut net = Net::cluster(3, 20);
     net.run(ms(5_000));
-    let failing = |net: &Net, host: usize| net.exchange(host).summarizer.summary().failing.contains(&endpoint(1).tag());
+    let failing = |net: &Net, host: usize| {
+        net.exchange(host)
+            .summarizer
+            .summary()
+            .failing
+            .contains(&endpoint(1).tag())
+    };
     net.observe(4, vec![observation(endpoint(1).tag(), HealthState::Down)]);
     net.run(ms(2_000));
-    assert!(!(5..=23).any(|host| failing(&net, host)), "one address alone does not count");
-    net.observe(5, vec![observation(endpoint(1).tag(), HealthState::Suspect)]);
-    let took = net.run_until(ms(5_000), |net| (4..=23).all(|host| failing(net, host))).unwrap();
+    assert!(
+        !(5..=23).any(|host| failing(&net, host)),
+        "one address alone does not count"
+    );
+    net.observe(
+        5,
+        vec![observation(endpoint(1).tag(), HealthState::Suspect)],
+    );
+    let took = net
+        .run_until(ms(5_000), |net| (4..=23).all(|host| failing(net, host)))
+        .unwrap();
     assert!(took <= ms(300), "{took:?}");
 }
 
@@ -235,10 +361,20 @@ fn invented_and_flapping_endpoints_are_not_pushed_each_time() {
     let usual = net.nodes[&1].sent - sent;
     let sent = net.nodes[&1].sent;
     for round in 0..20_u32 {
-        let state = if round % 2 == 0 { HealthState::Down } else { HealthState::Ready };
+        let state = if round % 2 == 0 {
+            HealthState::Down
+        } else {
+            HealthState::Ready
+        };
         for thief in [4, 5] {
-            let invented = (0..15).map(|n| observation(EndpointTag(1_000 + 100 * round + n), HealthState::Down));
-            net.observe(thief, invented.chain([observation(endpoint(1).tag(), state)]).collect());
+            let invented = (0..15)
+                .map(|n| observation(EndpointTag(1_000 + 100 * round + n), HealthState::Down));
+            net.observe(
+                thief,
+                invented
+                    .chain([observation(endpoint(1).tag(), state)])
+                    .collect(),
+            );
         }
         net.run(ms(1_000));
     }
@@ -250,12 +386,18 @@ fn invented_and_flapping_endpoints_are_not_pushed_each_time() {
 #[test]
 fn workers_that_expire_during_a_push_leave_nothing_behind() {
     let mut net = Net::cluster(1, 150);
-    net.change(1, |record| record.apiserver = Some(ApiserverState::Draining));
+    net.change(1, |record| {
+        record.apiserver = Some(ApiserverState::Draining)
+    });
     net.nodes.retain(|host, _| *host == 1);
     let now = net.now;
     let exchange = &mut net.nodes.get_mut(&1).unwrap().exchange;
     exchange.tick(now);
-    let unconfirmed = |exchange: &Exchange| (2..=151).filter(|host| exchange.workers.unconfirmed_pushes(addr(*host)) > 0).count();
+    let unconfirmed = |exchange: &Exchange| {
+        (2..=151)
+            .filter(|host| exchange.workers.unconfirmed_pushes(addr(*host)) > 0)
+            .count()
+    };
     assert!(unconfirmed(exchange) >= 140);
     assert!(exchange.workers.expire(now + ms(100_000)));
     net.run(ms(5_000));

@@ -16,7 +16,9 @@ struct Files {
 
 impl Files {
     fn new(hosts: &str) -> Files {
-        let files = Files { directory: tempfile::tempdir().unwrap() };
+        let files = Files {
+            directory: tempfile::tempdir().unwrap(),
+        };
         files.write("hosts", hosts);
         files.write("resolv.conf", "nameserver 127.255.255.254\n");
         files
@@ -28,7 +30,10 @@ impl Files {
 
     fn resolver(&self, port: u16) -> SystemResolver {
         let file = |name| self.directory.path().join(name);
-        SystemResolver { hosts: Hosts::new(file("hosts")), resolv_conf: ResolvConf::new(file("resolv.conf"), port) }
+        SystemResolver {
+            hosts: Hosts::new(file("hosts")),
+            resolv_conf: ResolvConf::new(file("resolv.conf"), port),
+        }
     }
 }
 
@@ -38,7 +43,10 @@ type Found = Vec<(Family, Result<Lookup, String>)>;
 async fn look_up(resolver: &SystemResolver, name: &str) -> (Found, Result<(), ResolveError>) {
     let reported = Mutex::new(Found::new());
     let found = |family, answer: Result<Lookup, ResolveError>| {
-        reported.lock().unwrap().push((family, answer.map_err(|error| error.to_string())));
+        reported
+            .lock()
+            .unwrap()
+            .push((family, answer.map_err(|error| error.to_string())));
     };
     let ended = resolver.lookup(name, &found).await;
     (reported.into_inner().unwrap(), ended)
@@ -47,7 +55,11 @@ async fn look_up(resolver: &SystemResolver, name: &str) -> (Found, Result<(), Re
 async fn addrs(resolver: &SystemResolver, name: &str) -> Vec<String> {
     let (reported, ended) = look_up(resolver, name).await;
     ended.unwrap();
-    reported.into_iter().flat_map(|(_, answer)| answer.unwrap().addrs).map(|addr| addr.to_string()).collect()
+    reported
+        .into_iter()
+        .flat_map(|(_, answer)| answer.unwrap().addrs)
+        .map(|addr| addr.to_string())
+        .collect()
 }
 
 async fn reason(resolver: &SystemResolver, name: &str) -> String {
@@ -58,12 +70,20 @@ async fn reason(resolver: &SystemResolver, name: &str) -> String {
 
 #[tokio::test]
 async fn the_hosts_file_provides_all_addresses_of_both_families() {
-    let files = Files::new("10.0.0.1 api API.example # the first\n10.0.0.2\tapi\nfd00::1 api.example\n");
+    let files =
+        Files::new("10.0.0.1 api API.example # the first\n10.0.0.2\tapi\nfd00::1 api.example\n");
     let resolver = files.resolver(1);
     assert_eq!(addrs(&resolver, "api").await, ["10.0.0.1", "10.0.0.2"]);
-    assert_eq!(addrs(&resolver, "Api.Example.").await, ["10.0.0.1", "fd00::1"]);
+    assert_eq!(
+        addrs(&resolver, "Api.Example.").await,
+        ["10.0.0.1", "fd00::1"]
+    );
     let (reported, _) = look_up(&resolver, "api").await;
-    assert!(reported.iter().all(|(_, answer)| answer.as_ref().is_ok_and(|lookup| lookup.complete && lookup.ttl == HOSTS_TTL)));
+    assert!(reported.iter().all(|(_, answer)| {
+        answer
+            .as_ref()
+            .is_ok_and(|lookup| lookup.complete && lookup.ttl == HOSTS_TTL)
+    }));
 }
 
 #[tokio::test]
@@ -92,7 +112,11 @@ async fn localhost_never_leaves_the_machine() {
 #[tokio::test]
 async fn an_invalid_name_is_reported() {
     let files = Files::new("");
-    assert!(reason(&files.resolver(1), &"x".repeat(300)).await.contains("not a name"));
+    assert!(
+        reason(&files.resolver(1), &"x".repeat(300))
+            .await
+            .contains("not a name")
+    );
 }
 
 /// The scripted answer to a question: a code and records, or [`None`] for no answer.
@@ -100,7 +124,11 @@ type Answers = fn(&Name, RecordType) -> Option<(ResponseCode, Vec<(Name, u32, RD
 
 /// Starts a name server at 127.0.0.`host`. All name servers of a test share the port.
 async fn name_server(host: u8, port: u16, answers: Answers) -> (u16, Arc<AtomicU32>) {
-    let socket = Arc::new(UdpSocket::bind((Ipv4Addr::new(127, 0, 0, host), port)).await.unwrap());
+    let socket = Arc::new(
+        UdpSocket::bind((Ipv4Addr::new(127, 0, 0, host), port))
+            .await
+            .unwrap(),
+    );
     let port = socket.local_addr().unwrap().port();
     let asked = Arc::new(AtomicU32::new(0));
     let count = asked.clone();
@@ -117,18 +145,30 @@ async fn name_server(host: u8, port: u16, answers: Answers) -> (u16, Arc<AtomicU
                 // On a thread of its own, so that a slow answer does not delay others.
                 let (sender, scripted) = tokio::sync::oneshot::channel();
                 std::thread::spawn(move || sender.send(answers(asked.name(), asked.query_type())));
-                let Some((code, records)) = scripted.await.unwrap() else { return };
+                let Some((code, records)) = scripted.await.unwrap() else {
+                    return;
+                };
                 let mut answer = query.into_response();
                 answer.metadata.response_code = code;
                 answer.metadata.recursion_available = true;
-                answer.add_answers(records.into_iter().map(|(name, ttl, data)| Record::from_rdata(name, ttl, data)));
+                answer.add_answers(
+                    records
+                        .into_iter()
+                        .map(|(name, ttl, data)| Record::from_rdata(name, ttl, data)),
+                );
                 // Messages that do not belong to the question are ignored: another id, or noise.
                 let mut other = answer.clone();
                 other.metadata.id = answer.metadata.id.wrapping_add(1);
                 other.answers.clear();
-                socket.send_to(&other.to_vec().unwrap(), from).await.unwrap();
+                socket
+                    .send_to(&other.to_vec().unwrap(), from)
+                    .await
+                    .unwrap();
                 socket.send_to(b"noise", from).await.unwrap();
-                socket.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+                socket
+                    .send_to(&answer.to_vec().unwrap(), from)
+                    .await
+                    .unwrap();
             });
         }
     });
@@ -164,9 +204,23 @@ async fn asking(servers: &[Answers], more: &str) -> (SystemResolver, Files, Vec<
 #[tokio::test]
 async fn dns_provides_both_families_with_a_bounded_ttl_and_without_a_cache() {
     let answers: [(Answers, Duration); 3] = [
-        (|name, kind| Some((ResponseCode::NoError, vec![(name.clone(), 0, here(kind))])), MIN_TTL),
-        (|name, kind| Some((ResponseCode::NoError, vec![(name.clone(), 60, here(kind))])), Duration::from_secs(60)),
-        (|name, kind| Some((ResponseCode::NoError, vec![(name.clone(), 86_400, here(kind))])), MAX_TTL),
+        (
+            |name, kind| Some((ResponseCode::NoError, vec![(name.clone(), 0, here(kind))])),
+            MIN_TTL,
+        ),
+        (
+            |name, kind| Some((ResponseCode::NoError, vec![(name.clone(), 60, here(kind))])),
+            Duration::from_secs(60),
+        ),
+        (
+            |name, kind| {
+                Some((
+                    ResponseCode::NoError,
+                    vec![(name.clone(), 86_400, here(kind))],
+                ))
+            },
+            MAX_TTL,
+        ),
     ];
     for (answers, kept) in answers {
         let (resolver, _files, asked) = asking(&[answers], "").await;
@@ -174,8 +228,16 @@ async fn dns_provides_both_families_with_a_bounded_ttl_and_without_a_cache() {
         found.sort();
         assert_eq!(found, ["10.0.0.1", "fd00::1"]);
         let (reported, _) = look_up(&resolver, "api.example.").await;
-        assert!(reported.iter().all(|(_, answer)| answer.as_ref().is_ok_and(|lookup| lookup.ttl == kept && !lookup.complete)));
-        assert_eq!(asked[0].load(Ordering::SeqCst), 4, "the resolver does not cache");
+        assert!(reported.iter().all(|(_, answer)| {
+            answer
+                .as_ref()
+                .is_ok_and(|lookup| lookup.ttl == kept && !lookup.complete)
+        }));
+        assert_eq!(
+            asked[0].load(Ordering::SeqCst),
+            4,
+            "the resolver does not cache"
+        );
     }
 }
 
@@ -186,16 +248,32 @@ async fn aliases_are_followed_in_any_order_and_other_records_are_ignored() {
         let records = vec![
             (name("c.example."), 60, here(kind)),
             (name("B.example."), 50, alias("c.example.")),
-            (name("other.example."), 1, RData::from(IpAddr::from([10, 9, 9, 9]))),
+            (
+                name("other.example."),
+                1,
+                RData::from(IpAddr::from([10, 9, 9, 9])),
+            ),
             (asked.clone(), 70, alias("b.EXAMPLE.")),
-            (name("c.example."), 60, RData::from(IpAddr::from([0, 0, 0, 0]))),
+            (
+                name("c.example."),
+                60,
+                RData::from(IpAddr::from([0, 0, 0, 0])),
+            ),
         ];
         Some((ResponseCode::NoError, records))
     };
     let (resolver, _files, _) = asking(&[answers], "options no-aaaa\n").await;
     let (reported, ended) = look_up(&resolver, "api.example.").await;
     ended.unwrap();
-    let lookup = |family| reported.iter().find(|(of, _)| *of == family).unwrap().1.clone().unwrap();
+    let lookup = |family| {
+        reported
+            .iter()
+            .find(|(of, _)| *of == family)
+            .unwrap()
+            .1
+            .clone()
+            .unwrap()
+    };
     assert_eq!(lookup(Family::V4).addrs, [IpAddr::from([10, 0, 0, 1])]);
     assert_eq!(lookup(Family::V4).ttl, Duration::from_secs(50));
     assert_eq!(lookup(Family::V6).addrs, [] as [IpAddr; 0]);
@@ -204,17 +282,32 @@ async fn aliases_are_followed_in_any_order_and_other_records_are_ignored() {
 #[tokio::test]
 async fn errors_distinguish_missing_names_from_failing_servers() {
     let (resolver, _files, _) = asking(&[|_, _| Some((ResponseCode::NXDomain, vec![]))], "").await;
-    assert_eq!(reason(&resolver, "api.example.").await, "there is no such name");
+    assert_eq!(
+        reason(&resolver, "api.example.").await,
+        "there is no such name"
+    );
     let (resolver, _files, _) = asking(&[|_, _| Some((ResponseCode::NoError, vec![]))], "").await;
-    assert_eq!(reason(&resolver, "api.example.").await, "the name has no address");
+    assert_eq!(
+        reason(&resolver, "api.example.").await,
+        "the name has no address"
+    );
     let refuses: Answers = |_, _| Some((ResponseCode::Refused, vec![]));
     let (resolver, _files, _) = asking(&[refuses, refuses], "").await;
     let error = reason(&resolver, "api.example.").await;
-    assert!(error.starts_with("127.0.0.1: answers") && error.contains("127.0.0.2: answers"), "{error}");
+    assert!(
+        error.starts_with("127.0.0.1: answers") && error.contains("127.0.0.2: answers"),
+        "{error}"
+    );
     let closed = Files::new("");
-    closed.write("resolv.conf", "nameserver 127.0.0.9\nnameserver fe80::1%no-such-one\n");
+    closed.write(
+        "resolv.conf",
+        "nameserver 127.0.0.9\nnameserver fe80::1%no-such-one\n",
+    );
     let error = reason(&closed.resolver(1), "api.example.").await;
-    assert!(error.contains("127.0.0.9: Connection refused") && error.contains("no-such-one"), "{error}");
+    assert!(
+        error.contains("127.0.0.9: Connection refused") && error.contains("no-such-one"),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
@@ -234,8 +327,12 @@ async fn a_slow_preferred_server_overrules_a_fast_one_with_another_address() {
         std::thread::sleep(Duration::from_millis(350));
         Some((ResponseCode::NoError, vec![(name.clone(), 60, here(kind))]))
     };
-    let outside: Answers =
-        |name, _| Some((ResponseCode::NoError, vec![(name.clone(), 60, RData::from(IpAddr::from([192, 0, 2, 1])))]));
+    let outside: Answers = |name, _| {
+        Some((
+            ResponseCode::NoError,
+            vec![(name.clone(), 60, RData::from(IpAddr::from([192, 0, 2, 1])))],
+        ))
+    };
     let (resolver, _files, _) = asking(&[inside, outside], "options no-aaaa\n").await;
     assert_eq!(addrs(&resolver, "api.example.").await, ["10.0.0.1"]);
 }
@@ -245,10 +342,16 @@ async fn if_only_ipv6_denies_a_name_the_search_waits_for_ipv4() {
     let answers: Answers = |asked, kind| match (*asked == name("api.example."), kind) {
         (true, RecordType::A) => {
             std::thread::sleep(Duration::from_millis(900));
-            Some((ResponseCode::NoError, vec![(asked.clone(), 60, here(RecordType::A))]))
+            Some((
+                ResponseCode::NoError,
+                vec![(asked.clone(), 60, here(RecordType::A))],
+            ))
         }
         (true, _) => Some((ResponseCode::NXDomain, vec![])),
-        _ => Some((ResponseCode::NoError, vec![(asked.clone(), 60, RData::from(IpAddr::from([192, 0, 2, 1])))])),
+        _ => Some((
+            ResponseCode::NoError,
+            vec![(asked.clone(), 60, RData::from(IpAddr::from([192, 0, 2, 1])))],
+        )),
     };
     let (resolver, _files, _) = asking(&[answers], "search corp.example\n").await;
     assert_eq!(addrs(&resolver, "api.example").await, ["10.0.0.1"]);
@@ -272,9 +375,16 @@ async fn a_server_that_does_not_know_edns_is_asked_again_without_it() {
                 answer.edns = None;
             } else {
                 answer.metadata.recursion_available = true;
-                answer.add_answer(Record::from_rdata(question.name().clone(), 60, here(question.query_type())));
+                answer.add_answer(Record::from_rdata(
+                    question.name().clone(),
+                    60,
+                    here(question.query_type()),
+                ));
             }
-            socket.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+            socket
+                .send_to(&answer.to_vec().unwrap(), from)
+                .await
+                .unwrap();
         }
     });
     let files = Files::new("");
@@ -291,11 +401,21 @@ async fn the_answer_of_a_silent_server_is_not_awaited_again() {
     let (resolver, _files, asked) = asking(&[silent, denies], "").await;
     let took = async || {
         let begin = Instant::now();
-        assert_eq!(reason(&resolver, "api.example.").await, "there is no such name");
+        assert_eq!(
+            reason(&resolver, "api.example.").await,
+            "there is no such name"
+        );
         begin.elapsed()
     };
-    assert!(took().await >= Duration::from_secs(2), "it might have known better");
+    assert!(
+        took().await >= Duration::from_secs(2),
+        "it might have known better"
+    );
     assert!(took().await < lab::time::allowed(Duration::from_secs(1)));
-    assert_eq!(asked[0].load(Ordering::SeqCst), 6, "it is asked all the same");
+    assert_eq!(
+        asked[0].load(Ordering::SeqCst),
+        6,
+        "it is asked all the same"
+    );
     sleep(Duration::from_millis(1)).await;
 }

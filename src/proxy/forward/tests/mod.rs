@@ -41,13 +41,23 @@ async fn start_forwarding(pipes: &'static PipePool) -> Forwarding {
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let front = RealNet.listen(any).await.expect("listens");
     let back = TcpListener::bind(any).await.expect("listens");
-    let client = TcpStream::connect(front.local_addr().expect("bound")).await.expect("connects");
+    let client = TcpStream::connect(front.local_addr().expect("bound"))
+        .await
+        .expect("connects");
     let (inside, _) = front.accept().await.expect("accepts");
-    let outside = RealNet.connect(back.local_addr().expect("bound")).await.expect("connects");
+    let outside = RealNet
+        .connect(back.local_addr().expect("bound"))
+        .await
+        .expect("connects");
     let (upstream, _) = back.accept().await.expect("accepts");
     let stats = Arc::new(ConnectionStats::new(Clock::start()));
     let result = tokio::spawn(forward_with(pipes, inside, outside, stats.clone()));
-    Forwarding { client, upstream, stats, result }
+    Forwarding {
+        client,
+        upstream,
+        stats,
+        result,
+    }
 }
 
 fn pattern(length: usize) -> Vec<u8> {
@@ -58,7 +68,10 @@ fn pattern(length: usize) -> Vec<u8> {
 
 async fn is_reset(stream: &mut TcpStream) -> bool {
     let mut rest = Vec::new();
-    stream.read_to_end(&mut rest).await.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)
+    stream
+        .read_to_end(&mut rest)
+        .await
+        .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)
 }
 
 /// More than the buffers of the sockets and a pipe hold.
@@ -67,11 +80,19 @@ const FLOOD_BYTES: usize = 50_000_000;
 #[tokio::test]
 async fn all_bytes_arrive_in_order_in_both_directions_and_are_counted() {
     for pipes in both_paths() {
-        let Forwarding { client, upstream, stats, result } = start_forwarding(pipes).await;
+        let Forwarding {
+            client,
+            upstream,
+            stats,
+            result,
+        } = start_forwarding(pipes).await;
         let talk = |stream: TcpStream| async move {
             let (mut read, mut write) = stream.into_split();
             let writing = tokio::spawn(async move {
-                write.write_all(&pattern(FLOOD_BYTES)).await.expect("written");
+                write
+                    .write_all(&pattern(FLOOD_BYTES))
+                    .await
+                    .expect("written");
                 write.shutdown().await.expect("half-closed");
             });
             let mut got = Vec::new();
@@ -82,15 +103,27 @@ async fn all_bytes_arrive_in_order_in_both_directions_and_are_counted() {
         let (one, other) = tokio::join!(tokio::spawn(talk(client)), tokio::spawn(talk(upstream)));
         assert!(one.expect("done") && other.expect("done"));
         assert_eq!(result.await.expect("done"), ForwardResult::Closed);
-        assert_eq!((stats.to_client(), stats.to_upstream()), (FLOOD_BYTES as u64, FLOOD_BYTES as u64));
+        assert_eq!(
+            (stats.to_client(), stats.to_upstream()),
+            (FLOOD_BYTES as u64, FLOOD_BYTES as u64)
+        );
     }
 }
 
 #[tokio::test]
 async fn a_half_close_is_forwarded_and_leaves_the_other_direction_open() {
     for upstream_first in [false, true] {
-        let Forwarding { client, upstream, result, .. } = start_forwarding(pool(0)).await;
-        let (mut first, mut second) = if upstream_first { (upstream, client) } else { (client, upstream) };
+        let Forwarding {
+            client,
+            upstream,
+            result,
+            ..
+        } = start_forwarding(pool(0)).await;
+        let (mut first, mut second) = if upstream_first {
+            (upstream, client)
+        } else {
+            (client, upstream)
+        };
         first.write_all(b"question").await.expect("written");
         first.shutdown().await.expect("half-closed");
         let mut got = Vec::new();
@@ -108,13 +141,23 @@ async fn a_half_close_is_forwarded_and_leaves_the_other_direction_open() {
 
 #[tokio::test]
 async fn a_reset_is_forwarded_as_a_reset_in_both_directions() {
-    let Forwarding { client, mut upstream, result, .. } = start_forwarding(pool(0)).await;
+    let Forwarding {
+        client,
+        mut upstream,
+        result,
+        ..
+    } = start_forwarding(pool(0)).await;
     client.set_zero_linger().expect("set");
     drop(client);
     assert!(is_reset(&mut upstream).await);
     assert_eq!(result.await.expect("done"), ForwardResult::ClientFailed);
 
-    let Forwarding { mut client, upstream, result, .. } = start_forwarding(pool(0)).await;
+    let Forwarding {
+        mut client,
+        upstream,
+        result,
+        ..
+    } = start_forwarding(pool(0)).await;
     upstream.set_zero_linger().expect("set");
     drop(upstream);
     assert!(is_reset(&mut client).await);
@@ -124,9 +167,17 @@ async fn a_reset_is_forwarded_as_a_reset_in_both_directions() {
 #[tokio::test]
 async fn a_reset_during_a_large_transfer_is_forwarded() {
     for pipes in both_paths() {
-        let Forwarding { client, mut upstream, result, .. } = start_forwarding(pipes).await;
+        let Forwarding {
+            client,
+            mut upstream,
+            result,
+            ..
+        } = start_forwarding(pipes).await;
         client.set_zero_linger().expect("set");
-        let flood = tokio::spawn(async move { tokio::io::copy(&mut tokio::io::repeat(0), &mut upstream).await });
+        let flood =
+            tokio::spawn(
+                async move { tokio::io::copy(&mut tokio::io::repeat(0), &mut upstream).await },
+            );
         tokio::time::sleep(Duration::from_millis(20)).await;
         drop(client);
         assert!(flood.await.expect("done").is_err());
@@ -137,7 +188,11 @@ async fn a_reset_during_a_large_transfer_is_forwarded() {
 #[tokio::test]
 async fn an_answer_before_a_close_arrives_even_if_the_request_was_not_read() {
     for pipes in both_paths() {
-        let Forwarding { mut client, mut upstream, .. } = start_forwarding(pipes).await;
+        let Forwarding {
+            mut client,
+            mut upstream,
+            ..
+        } = start_forwarding(pipes).await;
         let (mut read, mut write) = client.split();
         let sending = async { while write.write_all(&[1; 4096]).await.is_ok() {} };
         let answering = async {
@@ -152,7 +207,8 @@ async fn an_answer_before_a_close_arrives_even_if_the_request_was_not_read() {
     }
 }
 
-/// A stream that uses up the task's budget. It has a number of chunks to read, and counts what is written or fails to write.
+/// A stream that uses up the task's budget. It has a number of chunks to read, and counts what is
+/// written or fails to write.
 struct BudgetedStream {
     chunks: usize,
     ends: bool,
@@ -160,11 +216,17 @@ struct BudgetedStream {
 }
 
 fn poll_budget(cx: &mut Context<'_>) -> Poll<()> {
-    std::pin::pin!(tokio::task::coop::consume_budget()).as_mut().poll(cx)
+    std::pin::pin!(tokio::task::coop::consume_budget())
+        .as_mut()
+        .poll(cx)
 }
 
 impl AsyncRead for BudgetedStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         ready!(poll_budget(cx));
         match self.chunks.checked_sub(1) {
             Some(left) => {
@@ -179,9 +241,15 @@ impl AsyncRead for BudgetedStream {
 }
 
 impl AsyncWrite for BudgetedStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         ready!(poll_budget(cx));
-        let Some(written) = &self.written else { return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())) };
+        let Some(written) = &self.written else {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        };
         written.fetch_add(bytes.len(), Ordering::SeqCst);
         Poll::Ready(Ok(bytes.len()))
     }
@@ -203,8 +271,16 @@ impl Stream for BudgetedStream {
 async fn a_long_answer_arrives_completely_although_the_upstream_reads_no_more() {
     const CHUNKS: usize = 500;
     let written = Arc::new(AtomicUsize::new(0));
-    let client = BudgetedStream { chunks: 1, ends: false, written: Some(written.clone()) };
-    let upstream = BudgetedStream { chunks: CHUNKS, ends: true, written: None };
+    let client = BudgetedStream {
+        chunks: 1,
+        ends: false,
+        written: Some(written.clone()),
+    };
+    let upstream = BudgetedStream {
+        chunks: CHUNKS,
+        ends: true,
+        written: None,
+    };
     let stats = Arc::new(ConnectionStats::new(Clock::start()));
     forward(Box::new(client), Box::new(upstream), stats).await;
     assert_eq!(written.load(Ordering::SeqCst), CHUNKS * CHUNK);
@@ -213,9 +289,17 @@ async fn a_long_answer_arrives_completely_although_the_upstream_reads_no_more() 
 #[tokio::test]
 async fn a_client_that_does_not_read_delays_only_its_own_bytes() {
     for pipes in both_paths() {
-        let Forwarding { mut client, mut upstream, stats, .. } = start_forwarding(pipes).await;
+        let Forwarding {
+            mut client,
+            mut upstream,
+            stats,
+            ..
+        } = start_forwarding(pipes).await;
         let flood = tokio::spawn(async move {
-            upstream.write_all(&pattern(FLOOD_BYTES)).await.expect("written");
+            upstream
+                .write_all(&pattern(FLOOD_BYTES))
+                .await
+                .expect("written");
             let mut got = Vec::new();
             upstream.read_to_end(&mut got).await.expect("read");
             got
@@ -227,7 +311,10 @@ async fn a_client_that_does_not_read_delays_only_its_own_bytes() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert!(before < FLOOD_BYTES as u64);
-        client.write_all(b"the other direction is free").await.expect("written");
+        client
+            .write_all(b"the other direction is free")
+            .await
+            .expect("written");
         let mut got = Vec::new();
         let mut chunk = [0; 40_000];
         while got.len() < FLOOD_BYTES {
@@ -243,7 +330,12 @@ async fn a_client_that_does_not_read_delays_only_its_own_bytes() {
 #[tokio::test]
 async fn a_client_that_sends_without_reading_causes_a_bounded_buffer() {
     for pipes in both_paths() {
-        let Forwarding { mut client, upstream, stats, result } = start_forwarding(pipes).await;
+        let Forwarding {
+            mut client,
+            upstream,
+            stats,
+            result,
+        } = start_forwarding(pipes).await;
         let echo = tokio::spawn(async move {
             let (mut read, mut write) = upstream.into_split();
             let _ = tokio::io::copy(&mut read, &mut write).await;
@@ -252,13 +344,22 @@ async fn a_client_that_sends_without_reading_causes_a_bounded_buffer() {
         let forwarded = || stats.to_client() + stats.to_upstream();
         let (mut sent, mut before) = (0, None);
         while before.replace(forwarded()) != Some(forwarded()) {
-            while let Ok(written) = tokio::time::timeout(Duration::from_millis(300), client.write(&[0; 65_536])).await {
+            while let Ok(written) =
+                tokio::time::timeout(Duration::from_millis(300), client.write(&[0; 65_536])).await
+            {
                 sent += written.expect("forwarded");
-                assert!(sent < 4 * FLOOD_BYTES, "more was accepted than the sockets can hold");
+                assert!(
+                    sent < 4 * FLOOD_BYTES,
+                    "more was accepted than the sockets can hold"
+                );
             }
         }
         drop(client);
-        assert_eq!(result.await.expect("done"), ForwardResult::ClientFailed, "it ends although both directions were blocked");
+        assert_eq!(
+            result.await.expect("done"),
+            ForwardResult::ClientFailed,
+            "it ends although both directions were blocked"
+        );
         echo.await.expect("done");
     }
 }
@@ -266,8 +367,17 @@ async fn a_client_that_sends_without_reading_causes_a_bounded_buffer() {
 #[tokio::test]
 async fn a_requested_reset_resets_both_ends_even_if_neither_reads() {
     for pipes in both_paths() {
-        let Forwarding { mut client, mut upstream, stats, result } = start_forwarding(pipes).await;
-        let _ = tokio::time::timeout(Duration::from_millis(50), upstream.write_all(&pattern(FLOOD_BYTES))).await;
+        let Forwarding {
+            mut client,
+            mut upstream,
+            stats,
+            result,
+        } = start_forwarding(pipes).await;
+        let _ = tokio::time::timeout(
+            Duration::from_millis(50),
+            upstream.write_all(&pattern(FLOOD_BYTES)),
+        )
+        .await;
         stats.request_reset(None);
         assert_eq!(result.await.expect("done"), ForwardResult::Reset);
         assert!(is_reset(&mut client).await);
@@ -277,12 +387,28 @@ async fn a_requested_reset_resets_both_ends_even_if_neither_reads() {
 
 #[tokio::test]
 async fn an_idle_direction_has_no_buffer_and_a_blocked_one_at_most_a_chunk() {
-    let listener = RealNet.listen((Ipv4Addr::LOCALHOST, 0).into()).await.expect("listens");
-    let mut sink = RealNet.connect(listener.local_addr().expect("bound")).await.expect("connects");
+    let listener = RealNet
+        .listen((Ipv4Addr::LOCALHOST, 0).into())
+        .await
+        .expect("listens");
+    let mut sink = RealNet
+        .connect(listener.local_addr().expect("bound"))
+        .await
+        .expect("connects");
     let mut direction = Direction::default();
     let mut advance = async |direction: &mut Direction, chunks| {
-        let source = &mut BudgetedStream { chunks, ends: false, written: None };
-        let mut ends = Ends { source, sink: &mut *sink, pipes: pool(0), read: &|_| {}, written: &|_| {} };
+        let source = &mut BudgetedStream {
+            chunks,
+            ends: false,
+            written: None,
+        };
+        let mut ends = Ends {
+            source,
+            sink: &mut *sink,
+            pipes: pool(0),
+            read: &|_| {},
+            written: &|_| {},
+        };
         let once = std::future::poll_fn(|cx| {
             direction.advance(cx, &mut ends, None);
             Poll::Ready(())
@@ -290,7 +416,10 @@ async fn an_idle_direction_has_no_buffer_and_a_blocked_one_at_most_a_chunk() {
         tokio::task::coop::unconstrained(once).await;
     };
     advance(&mut direction, 1).await;
-    assert!(matches!(direction.state, State::Reading), "the sink has accepted all of it");
+    assert!(
+        matches!(direction.state, State::Reading),
+        "the sink has accepted all of it"
+    );
     advance(&mut direction, usize::MAX).await;
     assert!(matches!(&direction.state, State::Writing(kept) if kept.capacity() <= CHUNK));
 }
@@ -299,7 +428,11 @@ impl Forwarding {
     /// Sends bytes from the upstream to the client, and checks that exactly these arrive.
     async fn download(&mut self, length: usize) {
         let (sent, mut got) = (pattern(length), vec![0; length]);
-        tokio::try_join!(self.upstream.write_all(&sent), self.client.read_exact(&mut got)).expect("forwarded");
+        tokio::try_join!(
+            self.upstream.write_all(&sent),
+            self.client.read_exact(&mut got)
+        )
+        .expect("forwarded");
         assert!(got == sent);
     }
 
@@ -307,7 +440,10 @@ impl Forwarding {
     async fn occupy(&mut self, pipes: &PipePool) {
         self.download(1_000_000).await;
         let blocked = Duration::from_millis(200);
-        while tokio::time::timeout(blocked, self.upstream.write_all(&[0xff; 65_536])).await.is_ok() {}
+        while tokio::time::timeout(blocked, self.upstream.write_all(&[0xff; 65_536]))
+            .await
+            .is_ok()
+        {}
         assert_eq!(pipes.stats().in_use, 1);
     }
 }
@@ -352,7 +488,11 @@ async fn bytes_that_are_left_in_a_pipe_reach_no_other_connection() {
 
 #[tokio::test]
 async fn a_reset_that_a_write_receives_is_not_forwarded_as_a_close() {
-    let Forwarding { mut client, upstream, .. } = start_forwarding(pool(0)).await;
+    let Forwarding {
+        mut client,
+        upstream,
+        ..
+    } = start_forwarding(pool(0)).await;
     client.write_all(b"request").await.expect("written");
     upstream.set_zero_linger().expect("set");
     drop(upstream);

@@ -1,4 +1,5 @@
-//! Random sizes of writes and reads, stalls and ways to close, on either path and while both directions compete for one pipe.
+//! Random sizes of writes and reads, stalls and ways to close, on either path and while both
+//! directions compete for one pipe.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -29,8 +30,20 @@ enum Ending {
 }
 
 fn remotes() -> impl Strategy<Value = Remote> {
-    let steps = || vec((prop_oneof![1..100_usize, 100..20_000_usize, 20_000..1_500_000_usize], prop::bool::weighted(0.2)), 0..40);
-    (steps(), steps(), any::<bool>()).prop_map(|(writes, reads, has_small_window)| Remote { writes, reads, has_small_window })
+    let steps = || {
+        vec(
+            (
+                prop_oneof![1..100_usize, 100..20_000_usize, 20_000..1_500_000_usize],
+                prop::bool::weighted(0.2),
+            ),
+            0..40,
+        )
+    };
+    (steps(), steps(), any::<bool>()).prop_map(|(writes, reads, has_small_window)| Remote {
+        writes,
+        reads,
+        has_small_window,
+    })
 }
 
 impl Remote {
@@ -43,12 +56,18 @@ impl Remote {
         let mut left = bytes.as_slice();
         for (size, stalls) in &self.writes {
             stall_if(*stalls).await;
-            stream.write_all(left.split_off(..*size).expect("enough bytes")).await?;
+            stream
+                .write_all(left.split_off(..*size).expect("enough bytes"))
+                .await?;
         }
         Ok(())
     }
 
-    async fn read(&self, stream: &mut (impl AsyncRead + Unpin), got: &mut Vec<u8>) -> io::Result<()> {
+    async fn read(
+        &self,
+        stream: &mut (impl AsyncRead + Unpin),
+        got: &mut Vec<u8>,
+    ) -> io::Result<()> {
         for (size, stalls) in &self.reads {
             stall_if(*stalls).await;
             (&mut *stream).take(*size as u64).read_to_end(got).await?;
@@ -74,21 +93,44 @@ async fn stall_if(stalls: bool) {
     }
 }
 
-async fn play(pipes: &'static PipePool, [first, second]: &[Remote; 2], client_is_first: bool, ending: Ending) {
-    let Forwarding { client, upstream, stats, result } = start_forwarding(pipes).await;
-    let (mut one, mut other) = if client_is_first { (client, upstream) } else { (upstream, client) };
+async fn play(
+    pipes: &'static PipePool,
+    [first, second]: &[Remote; 2],
+    client_is_first: bool,
+    ending: Ending,
+) {
+    let Forwarding {
+        client,
+        upstream,
+        stats,
+        result,
+    } = start_forwarding(pipes).await;
+    let (mut one, mut other) = if client_is_first {
+        (client, upstream)
+    } else {
+        (upstream, client)
+    };
     for (remote, stream) in [(first, &one), (second, &other)] {
         stream.set_nodelay(true).expect("set");
         if remote.has_small_window {
-            SockRef::from(stream).set_recv_buffer_size(128 * 1024).expect("set");
+            SockRef::from(stream)
+                .set_recv_buffer_size(128 * 1024)
+                .expect("set");
         }
     }
     if let Ending::Concurrent | Ending::AnswerAfterHalfClose = ending {
         let reads_first = matches!(ending, Ending::AnswerAfterHalfClose);
-        let got = tokio::try_join!(first.exchange(one, false), second.exchange(other, reads_first)).expect("no reset");
+        let got = tokio::try_join!(
+            first.exchange(one, false),
+            second.exchange(other, reads_first)
+        )
+        .expect("no reset");
         assert!(got == (second.bytes(), first.bytes()), "the bytes differ");
         assert_eq!(result.await.expect("done"), ForwardResult::Closed);
-        assert_eq!(stats.to_client() + stats.to_upstream(), (got.0.len() + got.1.len()) as u64);
+        assert_eq!(
+            stats.to_client() + stats.to_upstream(),
+            (got.0.len() + got.1.len()) as u64
+        );
         return;
     }
     let resetting = async {
@@ -101,9 +143,16 @@ async fn play(pipes: &'static PipePool, [first, second]: &[Remote; 2], client_is
         drop(one);
     };
     let ((mut reader, mut writer), mut got) = (other.split(), Vec::new());
-    let ((), read, written) = tokio::join!(resetting, second.read(&mut reader, &mut got), second.write(&mut writer));
+    let ((), read, written) = tokio::join!(
+        resetting,
+        second.read(&mut reader, &mut got),
+        second.write(&mut writer)
+    );
     // Whichever call comes first receives the reset.
-    assert!([read, written].iter().any(|call| call.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)));
+    assert!([read, written].iter().any(|call| {
+        call.as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)
+    }));
     assert!(first.bytes().starts_with(&got), "the bytes differ");
     assert_ne!(result.await.expect("done"), ForwardResult::Closed);
 }

@@ -1,7 +1,7 @@
 //! Drops all packets of a loopback address.
 //!
-//! `tc` redirects the packets, resets included, from the loopback device into a virtual Ethernet pair whose other end discards
-//! them. That needs no firewall in the kernel.
+//! `tc` redirects the packets, resets included, from the loopback device into a virtual Ethernet
+//! pair whose other end discards them. That needs no firewall in the kernel.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -45,7 +45,10 @@ impl Blackhole {
     }
 
     pub fn one_way(addr: IpAddr, direction: Direction) -> Result<Blackhole> {
-        Blackhole { preferences: Vec::new() }.with(addr, direction)
+        Blackhole {
+            preferences: Vec::new(),
+        }
+        .with(addr, direction)
     }
 
     fn with(mut self, addr: IpAddr, direction: Direction) -> Result<Blackhole> {
@@ -66,7 +69,11 @@ impl Drop for Blackhole {
 
 /// The command that starts dropping packets.
 pub(crate) fn filter(addr: IpAddr, direction: Direction, preference: u32) -> String {
-    let field = if direction == Direction::To { "dst" } else { "src" };
+    let field = if direction == Direction::To {
+        "dst"
+    } else {
+        "src"
+    };
     format!(
         "tc filter add dev lo egress pref {preference} protocol ip u32 match ip {field} {addr}/32 action mirred egress redirect dev blackhole"
     )

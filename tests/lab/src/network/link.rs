@@ -13,7 +13,8 @@ const MAX_QUEUE_DELAY: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Link {
     pub delay: Duration,
-    /// Each packet's delay differs from [`Link::delay`] by up to this share of it, in either direction.
+    /// Each packet's delay differs from [`Link::delay`] by up to this share of it, in either
+    /// direction.
     pub jitter: f64,
     /// Share of the packets that are lost, each independently.
     pub loss: f64,
@@ -65,7 +66,14 @@ impl LinkState {
             self.counters.syns += 1;
             self.counters.connection_attempts += u64::from(self.attempts.insert(attempt));
         }
-        let Link { delay, jitter, loss, rate, mtu, down } = self.link;
+        let Link {
+            delay,
+            jitter,
+            loss,
+            rate,
+            mtu,
+            down,
+        } = self.link;
         let turn = self.busy_until.unwrap_or(now).max(now);
         let dropped = if down {
             Some(&mut self.counters.dropped_while_down)
@@ -82,20 +90,25 @@ impl LinkState {
         }
         self.counters.delivered += 1;
         let factor = 1.0 + jitter * (2.0 * rand::random::<f64>() - 1.0);
-        self.busy_until = rate.map(|rate| turn + Duration::from_secs(packet.len() as u64) / rate.get());
-        let arrival = (self.busy_until.unwrap_or(now) + delay.mul_f64(factor.max(0.0))).max(self.last_arrival.unwrap_or(now));
+        self.busy_until =
+            rate.map(|rate| turn + Duration::from_secs(packet.len() as u64) / rate.get());
+        let arrival = (self.busy_until.unwrap_or(now) + delay.mul_f64(factor.max(0.0)))
+            .max(self.last_arrival.unwrap_or(now));
         self.last_arrival = Some(arrival);
         Some(arrival)
     }
 }
 
-/// The ports and the sequence number of an IPv4 packet that starts a TCP connection. A retransmission has the same.
+/// The ports and the sequence number of an IPv4 packet that starts a TCP connection. A
+/// retransmission has the same.
 fn syn(packet: &[u8]) -> Option<[u8; 8]> {
     const TCP: u8 = 6;
     const SYN: u8 = 0x02;
     const ACK: u8 = 0x10;
     let header = usize::from(packet.first()? & 0x0f) * 4;
-    let segment = packet.get(header..).filter(|_| packet[0] >> 4 == 4 && packet.get(9) == Some(&TCP))?;
+    let segment = packet
+        .get(header..)
+        .filter(|_| packet[0] >> 4 == 4 && packet.get(9) == Some(&TCP))?;
     let flags = segment.get(13)? & (SYN | ACK);
     (flags == SYN).then(|| segment.first_chunk().copied())?
 }
@@ -106,9 +119,19 @@ mod tests {
 
     #[test]
     fn a_rate_limit_spaces_packets_and_drops_those_beyond_its_queue() {
-        let mut state = LinkState { link: Link { rate: NonZeroU32::new(25_000), ..Link::default() }, ..LinkState::default() };
+        let mut state = LinkState {
+            link: Link {
+                rate: NonZeroU32::new(25_000),
+                ..Link::default()
+            },
+            ..LinkState::default()
+        };
         let now = Instant::now();
-        let arrivals = [(); 4].map(|()| state.send(&[0; 1000], now).map(|arrival| (arrival - now).as_millis()));
+        let arrivals = [(); 4].map(|()| {
+            state
+                .send(&[0; 1000], now)
+                .map(|arrival| (arrival - now).as_millis())
+        });
         assert_eq!(arrivals, [Some(40), Some(80), Some(120), None]);
     }
 }

@@ -1,20 +1,24 @@
-//! Faults of the network, for real sockets on machines whose kernel has no `netem`. All need a [namespace](crate::netns).
+//! Faults of the network, for real sockets on machines whose kernel has no `netem`. All need a
+//! [namespace](crate::netns).
 //!
 //! | to get | use | mechanism |
 //! |---|---|---|
 //! | an address that is unreachable | [`Blackhole`], or [`Fault`](crate::fault::Fault) in a cluster | the kernel drops packets on loopback |
 //! | latency, jitter, loss, rate limits, a path MTU | [`Network`] | a thread routes packets between namespaces |
 //!
-//! The router could drop packets too. But all traffic would then pass through a thread of the test, which would distort the times
-//! that the fault tests and the benchmark measure, and they would need /dev/net/tun.
+//! The router could drop packets too. But all traffic would then pass through a thread of the test,
+//! which would distort the times that the fault tests and the benchmark measure, and they would
+//! need /dev/net/tun.
 //!
-//! Each host of a [`Network`] is a network namespace with one TUN device. A thread of the test reads the packets of all devices, and delays,
-//! drops or delivers each as the [`Link`] from its source to its destination says. A link has one direction and can be changed
-//! at any time. The namespace in which the test runs is the host [`TEST_HOST`], so agents, clients and admin pages work there
-//! as they do on loopback; only what must be far away runs in another namespace ([`Host::run`]).
+//! Each host of a [`Network`] is a network namespace with one TUN device. A thread of the test
+//! reads the packets of all devices, and delays, drops or delivers each as the [`Link`] from its
+//! source to its destination says. A link has one direction and can be changed at any time. The
+//! namespace in which the test runs is the host [`TEST_HOST`], so agents, clients and admin pages
+//! work there as they do on loopback; only what must be far away runs in another namespace
+//! ([`Host::run`]).
 //!
-//! Packets of one link are never reordered, as on a path with one queue. Packets that are too large are dropped without an
-//! ICMP message, so the kernel does not learn the path MTU.
+//! Packets of one link are never reordered, as on a path with one queue. Packets that are too large
+//! are dropped without an ICMP message, so the kernel does not learn the path MTU.
 
 pub(crate) mod blackhole;
 mod link;
@@ -44,7 +48,8 @@ pub const TEST_HOST: u8 = 1;
 const DEVICE: &str = "emulated0";
 const MTU: u16 = 1500;
 
-/// The address of a host. It also receives what is sent to 10.99.x.HOST and to fd99::HOST, if it configures such an address.
+/// The address of a host. It also receives what is sent to 10.99.x.HOST and to fd99::HOST, if it
+/// configures such an address.
 pub fn host_ip(host: u8) -> IpAddr {
     Ipv4Addr::new(10, 99, 0, host).into()
 }
@@ -57,22 +62,35 @@ pub struct Network {
 }
 
 impl Network {
-    /// Connects this namespace with a new one for each of these host numbers. At first, links have neither delay nor loss.
+    /// Connects this namespace with a new one for each of these host numbers. At first, links have
+    /// neither delay nor loss.
     pub fn new(hosts: &[u8]) -> Result<Network> {
-        let hosts = hosts.iter().map(|number| Host::new(*number)).collect::<Result<Vec<_>>>()?;
+        let hosts = hosts
+            .iter()
+            .map(|number| Host::new(*number))
+            .collect::<Result<Vec<_>>>()?;
         let mut devices = vec![(TEST_HOST, create_device(TEST_HOST)?)];
         for host in &hosts {
             devices.push((host.number, host.run(|| create_device(host.number))??));
         }
         let table = Arc::new(LinkTable::default());
         let router = Router::new(devices, Arc::clone(&table));
-        let router = std::thread::Builder::new().name("router".to_owned()).spawn(move || router.run())?;
-        Ok(Network { hosts, table, router: Some(router) })
+        let router = std::thread::Builder::new()
+            .name("router".to_owned())
+            .spawn(move || router.run())?;
+        Ok(Network {
+            hosts,
+            table,
+            router: Some(router),
+        })
     }
 
     /// A host other than [`TEST_HOST`].
     pub fn host(&self, number: u8) -> Result<&Host> {
-        self.hosts.iter().find(|host| host.number == number).with_context(|| format!("the network has no host {number}"))
+        self.hosts
+            .iter()
+            .find(|host| host.number == number)
+            .with_context(|| format!("the network has no host {number}"))
     }
 
     /// Changes the link from one host to another.
@@ -88,7 +106,13 @@ impl Network {
 
     /// Sets the round trip between the test's namespace and a host, without loss.
     pub fn set_round_trip(&self, host: u8, round_trip: Duration) {
-        self.set_links(host, Link { delay: round_trip / 2, ..Link::default() });
+        self.set_links(
+            host,
+            Link {
+                delay: round_trip / 2,
+                ..Link::default()
+            },
+        );
     }
 
     /// The packets so far from one host to another.
@@ -114,20 +138,31 @@ pub struct Host {
 
 impl Host {
     fn new(number: u8) -> Result<Host> {
-        // A process creates the namespace. It is not needed any more once the namespace's file is open.
+        // A process creates the namespace. It is not needed any more once the namespace's file is
+        // open.
         let mut holder = Command::new("unshare")
-            .args(["--net", "--", "sh", "-c", "ip link set lo up && echo up && exec cat"])
+            .args([
+                "--net",
+                "--",
+                "sh",
+                "-c",
+                "ip link set lo up && echo up && exec cat",
+            ])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot run unshare")?;
         let mut line = String::new();
         BufReader::new(holder.stdout.take().context("its output")?).read_line(&mut line)?;
-        let namespace = File::open(format!("/proc/{}/ns/net", holder.id())).context("the namespace's file");
+        let namespace =
+            File::open(format!("/proc/{}/ns/net", holder.id())).context("the namespace's file");
         holder.kill()?;
         holder.wait()?;
         ensure!(line.trim() == "up", "cannot create a network namespace");
-        Ok(Host { number, namespace: namespace? })
+        Ok(Host {
+            number,
+            namespace: namespace?,
+        })
     }
 
     /// The address of a server on this host.
@@ -135,23 +170,30 @@ impl Host {
         SocketAddr::new(host_ip(self.number), port)
     }
 
-    /// Runs a function in this namespace. Sockets that it creates and processes that it starts stay in the namespace.
-    /// It runs on a thread of its own, and this call blocks until it returns.
+    /// Runs a function in this namespace. Sockets that it creates and processes that it starts stay
+    /// in the namespace. It runs on a thread of its own, and this call blocks until it returns.
     pub fn run<T: Send>(&self, function: impl FnOnce() -> T + Send) -> Result<T> {
         let namespace = self.namespace.as_fd();
         std::thread::scope(|scope| {
             let thread = scope.spawn(move || -> Result<T> {
-                move_into_link_name_space(namespace, Some(LinkNameSpaceType::Network)).context("setns")?;
+                move_into_link_name_space(namespace, Some(LinkNameSpaceType::Network))
+                    .context("setns")?;
                 Ok(function())
             });
-            thread.join().map_err(|_| anyhow!("a function panicked in its namespace"))?
+            thread
+                .join()
+                .map_err(|_| anyhow!("a function panicked in its namespace"))?
         })
     }
 }
 
 /// Creates the TUN device of a host in the calling thread's namespace.
 fn create_device(host: u8) -> Result<SyncDevice> {
-    let device = DeviceBuilder::new().name(DEVICE).inherit_enable_state().build_sync().context("cannot create a TUN device")?;
+    let device = DeviceBuilder::new()
+        .name(DEVICE)
+        .inherit_enable_state()
+        .build_sync()
+        .context("cannot create a TUN device")?;
     device.set_nonblocking(true)?;
     netns::run(&format!("ip addr add {}/24 dev {DEVICE}", host_ip(host)))?;
     netns::run(&format!("ip link set {DEVICE} mtu {MTU} up"))?;

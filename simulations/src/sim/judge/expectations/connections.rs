@@ -18,36 +18,64 @@ impl Expectations<'_> {
     }
 
     pub(crate) fn no_failures_of(&self, of: &Machines, period: impl Into<Period>) -> &Self {
-        for (hello, client) in self.connections(of, period.into()).filter(|(_, client)| client.failed()) {
-            self.fail(format!("{}: the connection of {hello} ms failed: {}", self.name(client.node), client.ending()));
+        for (hello, client) in self
+            .connections(of, period.into())
+            .filter(|(_, client)| client.failed())
+        {
+            self.fail(format!(
+                "{}: the connection of {hello} ms failed: {}",
+                self.name(client.node),
+                client.ending()
+            ));
         }
         self
     }
 
-    /// Like [`Expectations::no_failures_of`], but includes direct clients, and excuses a connection if its agent stopped or
-    /// stalled meanwhile.
-    pub(crate) fn no_failures_while_running(&self, of: &Machines, period: impl Into<Period>) -> &Self {
+    /// Like [`Expectations::no_failures_of`], but includes direct clients, and excuses a connection
+    /// if its agent stopped or stalled meanwhile.
+    pub(crate) fn no_failures_while_running(
+        &self,
+        of: &Machines,
+        period: impl Into<Period>,
+    ) -> &Self {
         let period = self.in_run(period);
-        let opened = self.log.clients.iter().filter(|client| of.contains(&client.node) && period.contains(client.opened));
+        let opened = self
+            .log
+            .clients
+            .iter()
+            .filter(|client| of.contains(&client.node) && period.contains(client.opened));
         for client in opened.filter(|client| client.failed()) {
             let until = client.ended.map_or(self.ended, |(at, _)| at);
-            let running = |state: &State| state.machines[client.node].agent == ProcessState::Running;
+            let running =
+                |state: &State| state.machines[client.node].agent == ProcessState::Running;
             if self.history.throughout(client.opened, until, running) {
                 let (kind, name, at) = (client.kind, self.name(client.node), client.opened);
-                self.fail(format!("{kind:?} connection of {name} opened at {at} ms got nothing: {}", client.ending()));
+                self.fail(format!(
+                    "{kind:?} connection of {name} opened at {at} ms got nothing: {}",
+                    client.ending()
+                ));
             }
         }
         self
     }
 
-    /// These nodes have no failures while their agents run, and a client of each is answered in this period.
+    /// These nodes have no failures while their agents run, and a client of each is answered in
+    /// this period.
     pub(crate) fn served(&self, of: &Machines, period: impl Into<Period>) -> &Self {
         let period = self.in_run(period);
         self.no_failures_while_running(of, period.from..period.to);
         for node in of {
-            let mut clients = self.log.clients.iter().filter(|client| client.node == *node && client.opened >= period.from);
+            let mut clients = self
+                .log
+                .clients
+                .iter()
+                .filter(|client| client.node == *node && client.opened >= period.from);
             if !clients.any(|client| client.first_byte.is_some_and(|at| at < period.to)) {
-                self.fail(format!("no client of {} was answered from {} ms on", self.name(*node), period.from));
+                self.fail(format!(
+                    "no client of {} was answered from {} ms on",
+                    self.name(*node),
+                    period.from
+                ));
             }
         }
         self
@@ -56,10 +84,28 @@ impl Expectations<'_> {
     /// A client of each running node is answered in this period.
     pub(crate) fn all_served(&self, period: impl Into<Period>) -> &Self {
         let period = self.in_run(period);
-        let answered = |client: &&ClientConn| client.first_byte.is_some_and(|first| period.contains(first));
-        let served: Machines = self.log.clients.iter().filter(answered).map(|client| client.node).collect();
-        for (_, run) in self.running(period.to).filter(|(_, run)| !served.contains(&run.machine)) {
-            self.fail(format!("{}: no connection was answered from {} to {} ms", self.name(run.machine), period.from, period.to));
+        let answered = |client: &&ClientConn| {
+            client
+                .first_byte
+                .is_some_and(|first| period.contains(first))
+        };
+        let served: Machines = self
+            .log
+            .clients
+            .iter()
+            .filter(answered)
+            .map(|client| client.node)
+            .collect();
+        for (_, run) in self
+            .running(period.to)
+            .filter(|(_, run)| !served.contains(&run.machine))
+        {
+            self.fail(format!(
+                "{}: no connection was answered from {} to {} ms",
+                self.name(run.machine),
+                period.from,
+                period.to
+            ));
         }
         self
     }
@@ -73,27 +119,49 @@ impl Expectations<'_> {
         self.delay_of_at_most(&self.all_nodes(), max, fault, period)
     }
 
-    pub(crate) fn delay_of_at_most(&self, of: &Machines, max: Ms, fault: Ms, period: impl Into<Period>) -> &Self {
-        let before = Period { from: fault.saturating_sub(USUAL), to: fault };
+    pub(crate) fn delay_of_at_most(
+        &self,
+        of: &Machines,
+        max: Ms,
+        fault: Ms,
+        period: impl Into<Period>,
+    ) -> &Self {
+        let before = Period {
+            from: fault.saturating_sub(USUAL),
+            to: fault,
+        };
         let all = self.all_nodes();
-        let waits = self.connections(&all, before).filter_map(|(hello, client)| Some(client.first_byte? - hello));
+        let waits = self
+            .connections(&all, before)
+            .filter_map(|(hello, client)| Some(client.first_byte? - hello));
         let mut waits: Vec<Ms> = waits.collect();
         waits.sort_unstable();
         self.first_byte_of_within(of, quantile(&waits, 0.5).unwrap_or(0) + max, period)
     }
 
-    /// The fault delays connections by at most `first` ms during its first `until` ms, and not at all afterwards.
+    /// The fault delays connections by at most `first` ms during its first `until` ms, and not at
+    /// all afterwards.
     pub(crate) fn brief_delay(&self, first: Ms, until: Ms, fault: &PlayedStep) -> &Self {
-        self.delay_at_most(first, fault.from, fault.from..fault.from + until).no_delay(fault.from, fault.from + until..)
+        self.delay_at_most(first, fault.from, fault.from..fault.from + until)
+            .no_delay(fault.from, fault.from + until..)
     }
 
     pub(crate) fn first_byte_within(&self, max: Ms, period: impl Into<Period>) -> &Self {
         self.first_byte_of_within(&self.all_nodes(), max, period)
     }
 
-    pub(crate) fn first_byte_of_within(&self, of: &Machines, max: Ms, period: impl Into<Period>) -> &Self {
+    pub(crate) fn first_byte_of_within(
+        &self,
+        of: &Machines,
+        max: Ms,
+        period: impl Into<Period>,
+    ) -> &Self {
         for (hello, client) in self.connections(of, self.in_run(period)) {
-            if let Some(wait) = client.first_byte.map(|first| first - hello).filter(|wait| *wait > max) {
+            if let Some(wait) = client
+                .first_byte
+                .map(|first| first - hello)
+                .filter(|wait| *wait > max)
+            {
                 let name = self.name(client.node);
                 self.fail(format!("{name}: the connection of {hello} ms waited {wait} ms for its first byte, more than {max}"));
             }
@@ -101,12 +169,31 @@ impl Expectations<'_> {
         self
     }
 
-    /// Connections that are answered get their first byte within `max` ms, counted from `since` if they were opened earlier.
-    pub(crate) fn answered_within(&self, of: &Machines, max: Ms, since: Ms, period: impl Into<Period>) -> &Self {
+    /// Connections that are answered get their first byte within `max` ms, counted from `since` if
+    /// they were opened earlier.
+    pub(crate) fn answered_within(
+        &self,
+        of: &Machines,
+        max: Ms,
+        since: Ms,
+        period: impl Into<Period>,
+    ) -> &Self {
         let period = self.in_run(period);
-        for client in self.log.clients.iter().filter(|client| of.contains(&client.node) && period.contains(client.opened)) {
-            if let Some(first) = client.first_byte.filter(|first| *first > client.opened.max(since) + max) {
-                self.fail(format!("{}: the connection of {} ms was answered at {first}", self.name(client.node), client.opened));
+        for client in self
+            .log
+            .clients
+            .iter()
+            .filter(|client| of.contains(&client.node) && period.contains(client.opened))
+        {
+            if let Some(first) = client
+                .first_byte
+                .filter(|first| *first > client.opened.max(since) + max)
+            {
+                self.fail(format!(
+                    "{}: the connection of {} ms was answered at {first}",
+                    self.name(client.node),
+                    client.opened
+                ));
             }
         }
         self
@@ -117,7 +204,10 @@ impl Expectations<'_> {
         for (hello, client) in self.connections(&self.all_nodes(), self.in_run(period)) {
             let open = client.ended.is_none_or(|(at, _)| at > by);
             if client.first_byte.is_none_or(|first| first > by) && open {
-                self.fail(format!("{}: the connection of {hello} ms was not answered by {by} ms", self.name(client.node)));
+                self.fail(format!(
+                    "{}: the connection of {hello} ms was not answered by {by} ms",
+                    self.name(client.node)
+                ));
             }
         }
         self
@@ -126,9 +216,17 @@ impl Expectations<'_> {
     /// Connections of this period that fail have waited for at least this long.
     pub(crate) fn failures_waited(&self, min: Ms, period: impl Into<Period>) -> &Self {
         let all = self.all_nodes();
-        let failed = self.connections(&all, self.in_run(period)).filter(|(_, client)| client.failed());
-        for (hello, client) in failed.filter(|(hello, client)| client.ended.is_some_and(|(at, _)| at < hello + min)) {
-            self.fail(format!("{}: the connection of {hello} ms failed early: {}", self.name(client.node), client.ending()));
+        let failed = self
+            .connections(&all, self.in_run(period))
+            .filter(|(_, client)| client.failed());
+        for (hello, client) in
+            failed.filter(|(hello, client)| client.ended.is_some_and(|(at, _)| at < hello + min))
+        {
+            self.fail(format!(
+                "{}: the connection of {hello} ms failed early: {}",
+                self.name(client.node),
+                client.ending()
+            ));
         }
         self
     }
@@ -151,18 +249,29 @@ impl Expectations<'_> {
 
 /// Established connections and client data.
 impl Expectations<'_> {
-    /// Connections to the fault's endpoints that were open when the fault began end within this time. Those of the fault's own
-    /// machines are not checked.
+    /// Connections to the fault's endpoints that were open when the fault began end within this
+    /// time. Those of the fault's own machines are not checked.
     pub(crate) fn others_leave_within(&self, within: Ms, fault: &PlayedStep) -> &Self {
         self.leave_within(&(&self.all_nodes() - &fault.machines), within, fault)
     }
 
     pub(crate) fn leave_within(&self, of: &Machines, within: Ms, fault: &PlayedStep) -> &Self {
         let by = fault.from + within;
-        let open = self.log.upstreams.values().filter(|it| fault.endpoints.contains(&it.to) && it.bytes <= fault.from);
-        for it in open.filter(|it| it.ended.is_none_or(|(at, _)| at > by) && of.contains(&it.by.0)) {
-            let until = it.ended.map_or("the end".to_owned(), |(at, _)| format!("{at} ms"));
-            self.fail(format!("{}: a connection to {} stayed open until {until}, past {by} ms", self.name(it.by.0), it.to));
+        let open = self
+            .log
+            .upstreams
+            .values()
+            .filter(|it| fault.endpoints.contains(&it.to) && it.bytes <= fault.from);
+        for it in open.filter(|it| it.ended.is_none_or(|(at, _)| at > by) && of.contains(&it.by.0))
+        {
+            let until = it
+                .ended
+                .map_or("the end".to_owned(), |(at, _)| format!("{at} ms"));
+            self.fail(format!(
+                "{}: a connection to {} stayed open until {until}, past {by} ms",
+                self.name(it.by.0),
+                it.to
+            ));
         }
         self
     }
@@ -170,23 +279,51 @@ impl Expectations<'_> {
     /// No agent ends an established connection by itself.
     pub(crate) fn no_resets(&self, period: impl Into<Period>) -> &Self {
         let period = self.in_run(period);
-        for client in self.log.clients.iter().filter(|client| client.first_byte.is_some()) {
-            let (Some(upstream), Some((at, false))) = (self.upstream(client), client.agent_ended) else { continue };
-            let stopped = self.log.runs.get(&upstream.by.1).and_then(|run| run.gone).is_some_and(|gone| gone <= at);
-            if period.contains(at) && upstream.ended.is_some_and(|(_, peer_first)| !peer_first) && !stopped {
-                self.fail(format!("{}: a connection to {} was reset at {at} ms", self.name(client.node), upstream.to));
+        for client in self
+            .log
+            .clients
+            .iter()
+            .filter(|client| client.first_byte.is_some())
+        {
+            let (Some(upstream), Some((at, false))) = (self.upstream(client), client.agent_ended)
+            else {
+                continue;
+            };
+            let stopped = self
+                .log
+                .runs
+                .get(&upstream.by.1)
+                .and_then(|run| run.gone)
+                .is_some_and(|gone| gone <= at);
+            if period.contains(at)
+                && upstream.ended.is_some_and(|(_, peer_first)| !peer_first)
+                && !stopped
+            {
+                self.fail(format!(
+                    "{}: a connection to {} was reset at {at} ms",
+                    self.name(client.node),
+                    upstream.to
+                ));
             }
         }
         self
     }
 
-    /// Watches, uploads and other long exchanges that end in this period are finished, or ended by the apiserver.
+    /// Watches, uploads and other long exchanges that end in this period are finished, or ended by
+    /// the apiserver.
     pub(crate) fn exchanges_complete(&self, period: impl Into<Period>) -> &Self {
         let period = self.in_run(period);
-        let long = |client: &&ClientConn| client.kind == ClientKind::Exchange && client.first_byte.is_some();
+        let long = |client: &&ClientConn| {
+            client.kind == ClientKind::Exchange && client.first_byte.is_some()
+        };
         for client in self.log.clients.iter().filter(long) {
-            let Some((at, end)) = client.ended.filter(|(at, _)| period.contains(*at)) else { continue };
-            let by_apiserver = || self.upstream(client).is_some_and(|it| it.ended.is_some_and(|(_, peer_first)| peer_first));
+            let Some((at, end)) = client.ended.filter(|(at, _)| period.contains(*at)) else {
+                continue;
+            };
+            let by_apiserver = || {
+                self.upstream(client)
+                    .is_some_and(|it| it.ended.is_some_and(|(_, peer_first)| peer_first))
+            };
             let complete = match end {
                 ClientEnd::Done | ClientEnd::Over => true,
                 ClientEnd::Closed => by_apiserver(),
@@ -194,30 +331,64 @@ impl Expectations<'_> {
             };
             if !complete {
                 let (name, opened) = (self.name(client.node), client.opened);
-                self.fail(format!("{name}: an exchange of {opened} ms was not finished at {at} ms: {}", client.ending()));
+                self.fail(format!(
+                    "{name}: an exchange of {opened} ms was not finished at {at} ms: {}",
+                    client.ending()
+                ));
             }
         }
         self
     }
 
-    pub(crate) fn no_client_data_to(&self, endpoints: &Endpoints, period: impl Into<Period>) -> &Self {
+    pub(crate) fn no_client_data_to(
+        &self,
+        endpoints: &Endpoints,
+        period: impl Into<Period>,
+    ) -> &Self {
         self.no_client_data_from(&self.all_nodes(), endpoints, period)
     }
 
-    pub(crate) fn no_client_data_from(&self, of: &Machines, endpoints: &Endpoints, period: impl Into<Period>) -> &Self {
+    pub(crate) fn no_client_data_from(
+        &self,
+        of: &Machines,
+        endpoints: &Endpoints,
+        period: impl Into<Period>,
+    ) -> &Self {
         let period = self.in_run(period);
-        self.no_client_data(endpoints, |it| of.contains(&it.by.0) && period.contains(it.bytes))
+        self.no_client_data(endpoints, |it| {
+            of.contains(&it.by.0) && period.contains(it.bytes)
+        })
     }
 
     /// Agents that start after a time send no client data to these endpoints.
-    pub(crate) fn new_agents_send_nothing(&self, of: &Machines, endpoints: &Endpoints, started: Ms) -> &Self {
-        let new = |run: &RunId| self.log.runs.get(run).is_some_and(|run| run.from >= started);
+    pub(crate) fn new_agents_send_nothing(
+        &self,
+        of: &Machines,
+        endpoints: &Endpoints,
+        started: Ms,
+    ) -> &Self {
+        let new = |run: &RunId| {
+            self.log
+                .runs
+                .get(run)
+                .is_some_and(|run| run.from >= started)
+        };
         self.no_client_data(endpoints, |it| of.contains(&it.by.0) && new(&it.by.1))
     }
 
     fn no_client_data(&self, endpoints: &Endpoints, sent: impl Fn(&UpstreamConn) -> bool) -> &Self {
-        for it in self.log.upstreams.values().filter(|it| endpoints.contains(&it.to) && sent(it)) {
-            self.fail(format!("{}: client data went to {} at {} ms", self.name(it.by.0), it.to, it.bytes));
+        for it in self
+            .log
+            .upstreams
+            .values()
+            .filter(|it| endpoints.contains(&it.to) && sent(it))
+        {
+            self.fail(format!(
+                "{}: client data went to {} at {} ms",
+                self.name(it.by.0),
+                it.to,
+                it.bytes
+            ));
         }
         self
     }
@@ -228,9 +399,19 @@ impl Expectations<'_> {
     }
 
     pub(crate) fn leases_of_renewed_within(&self, of: &Machines, max: Ms) -> &Self {
-        for (machine, renewals) in self.log.leases.iter().filter(|(machine, _)| of.contains(machine)) {
+        for (machine, renewals) in self
+            .log
+            .leases
+            .iter()
+            .filter(|(machine, _)| of.contains(machine))
+        {
             if let Some(gap) = renewals.windows(2).find(|two| two[1] - two[0] > max) {
-                self.fail(format!("{}: its lease was not renewed from {} to {} ms", self.name(*machine), gap[0], gap[1]));
+                self.fail(format!(
+                    "{}: its lease was not renewed from {} to {} ms",
+                    self.name(*machine),
+                    gap[0],
+                    gap[1]
+                ));
             }
         }
         self

@@ -1,7 +1,8 @@
 //! What a scenario expects of its run besides the invariants.
 //!
-//! Each method checks one requirement and records violations, so that a scenario reads as a list of requirements. Methods with
-//! `_of` check only the clients of some nodes. All times are in ms since the start of the run.
+//! Each method checks one requirement and records violations, so that a scenario reads as a list of
+//! requirements. Methods with `_of` check only the clients of some nodes. All times are in ms since
+//! the start of the run.
 
 use std::cell::RefCell;
 use std::ops::{Deref, Range, RangeFrom, RangeFull, RangeInclusive};
@@ -64,31 +65,47 @@ impl Period {
 
 impl From<Range<Ms>> for Period {
     fn from(range: Range<Ms>) -> Period {
-        Period { from: range.start, to: range.end }
+        Period {
+            from: range.start,
+            to: range.end,
+        }
     }
 }
 
 impl From<RangeInclusive<Ms>> for Period {
     fn from(range: RangeInclusive<Ms>) -> Period {
-        Period { from: *range.start(), to: range.end() + 1 }
+        Period {
+            from: *range.start(),
+            to: range.end() + 1,
+        }
     }
 }
 
 impl From<RangeFrom<Ms>> for Period {
     fn from(range: RangeFrom<Ms>) -> Period {
-        Period { from: range.start, to: Ms::MAX }
+        Period {
+            from: range.start,
+            to: Ms::MAX,
+        }
     }
 }
 
 impl From<RangeFull> for Period {
     fn from(_: RangeFull) -> Period {
-        Period { from: 0, to: Ms::MAX }
+        Period {
+            from: 0,
+            to: Ms::MAX,
+        }
     }
 }
 
 impl<'a> Expectations<'a> {
     pub(crate) fn of(result: &'a RunResult) -> Expectations<'a> {
-        Expectations { result, failures: RefCell::default(), figures: RefCell::default() }
+        Expectations {
+            result,
+            failures: RefCell::default(),
+            figures: RefCell::default(),
+        }
     }
 
     /// Adds a figure to the output of the run, and checks its upper limit if it has one.
@@ -110,18 +127,32 @@ impl<'a> Expectations<'a> {
         self.result.plan.steps.get(index).map(|step| &step.what)
     }
 
-    /// The step with this index. A plan from a file may have fewer: then the step begins at the end of the run.
+    /// The step with this index. A plan from a file may have fewer: then the step begins at the end
+    /// of the run.
     pub(crate) fn step(&self, index: usize) -> PlayedStep {
         let Some(step) = self.plan.steps.get(index) else {
-            return PlayedStep { from: self.ended, to: self.ended, machines: Machines::new(), endpoints: Endpoints::new() };
+            return PlayedStep {
+                from: self.ended,
+                to: self.ended,
+                machines: Machines::new(),
+                endpoints: Endpoints::new(),
+            };
         };
-        let to = step.lasts.map_or(self.ended, |lasts| step.at + lasts).min(self.ended);
+        let to = step
+            .lasts
+            .map_or(self.ended, |lasts| step.at + lasts)
+            .min(self.ended);
         let machines = match concerned(&step.what) {
             Some(names) => self.machines(names),
             None => Machines::from([self.load_balancer_machine()]),
         };
         let endpoints = self.endpoints(&machines, step.at.saturating_sub(1));
-        PlayedStep { from: step.at, to, machines, endpoints }
+        PlayedStep {
+            from: step.at,
+            to,
+            machines,
+            endpoints,
+        }
     }
 
     pub(crate) fn last(&self) -> PlayedStep {
@@ -137,19 +168,34 @@ impl<'a> Expectations<'a> {
     }
 
     fn name(&self, machine: MachineId) -> &'a str {
-        self.result.names.get(machine).map_or("the load balancer", String::as_str)
+        self.result
+            .names
+            .get(machine)
+            .map_or("the load balancer", String::as_str)
     }
 
     /// Cuts the period off at the end of the run, when the agents begin to stop.
     fn in_run(&self, period: impl Into<Period>) -> Period {
         let Period { from, to } = period.into();
-        Period { from, to: to.min(self.ended) }
+        Period {
+            from,
+            to: to.min(self.ended),
+        }
     }
 
     /// Connections through prismesh, with the time of their ClientHello.
-    fn connections(&self, of: &Machines, period: Period) -> impl Iterator<Item = (Ms, &'a ClientConn)> {
-        let proxied = self.result.proxied().filter(move |client| of.contains(&client.node));
-        proxied.filter_map(|client| Some((client.hello?, client))).filter(move |(hello, _)| period.contains(*hello))
+    fn connections(
+        &self,
+        of: &Machines,
+        period: Period,
+    ) -> impl Iterator<Item = (Ms, &'a ClientConn)> {
+        let proxied = self
+            .result
+            .proxied()
+            .filter(move |client| of.contains(&client.node));
+        proxied
+            .filter_map(|client| Some((client.hello?, client)))
+            .filter(move |(hello, _)| period.contains(*hello))
     }
 }
 

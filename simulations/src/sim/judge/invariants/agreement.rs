@@ -49,43 +49,95 @@ pub(crate) fn judge(result: &RunResult) -> InvariantTally {
 /// When an agent of a node first verified an endpoint.
 type Verified = BTreeMap<(MachineId, SocketAddr), Ms>;
 
-/// When to check in a quiet period: as soon as the routing must be right, at each routing after that, and at the end.
-fn check_times(result: &RunResult, run: RunId, routings: &[(Ms, Arc<Routing>)], (since, until): (Ms, Ms)) -> Vec<Ms> {
-    let Some(seen) = result.log.runs.get(&run) else { return Vec::new() };
+/// When to check in a quiet period: as soon as the routing must be right, at each routing after
+/// that, and at the end.
+fn check_times(
+    result: &RunResult,
+    run: RunId,
+    routings: &[(Ms, Arc<Routing>)],
+    (since, until): (Ms, Ms),
+) -> Vec<Ms> {
+    let Some(seen) = result.log.runs.get(&run) else {
+        return Vec::new();
+    };
     let (from, until) = (since.max(seen.from), until.min(seen.to.unwrap_or(Ms::MAX)));
     // The interval grows while a node learns the size of its cluster.
     let settled = |interval| from + SETTLED + 4 * interval;
-    let first = settled(probe_interval(result, run, settled(probe_interval(result, run, from))));
+    let first = settled(probe_interval(
+        result,
+        run,
+        settled(probe_interval(result, run, from)),
+    ));
     let after = routings.partition_point(|(at, _)| *at <= first);
     let published = routings[after..].iter().map(|(at, _)| *at);
-    let mut check_times: Vec<Ms> = std::iter::once(first).chain(published).chain(until.checked_sub(1)).collect();
-    check_times
-        .retain(|at| (first..until).contains(at) && result.history.at(*at).machines[seen.machine].agent == ProcessState::Running);
+    let mut check_times: Vec<Ms> = std::iter::once(first)
+        .chain(published)
+        .chain(until.checked_sub(1))
+        .collect();
+    check_times.retain(|at| {
+        (first..until).contains(at)
+            && result.history.at(*at).machines[seen.machine].agent == ProcessState::Running
+    });
     check_times
 }
 
-/// When to check that departed members are forgotten: before each change of the world, and at the end.
+/// When to check that departed members are forgotten: before each change of the world, and at the
+/// end.
 fn removal_check_times(result: &RunResult, run: RunId) -> Vec<Ms> {
-    let Some(seen) = result.log.runs.get(&run) else { return Vec::new() };
+    let Some(seen) = result.log.runs.get(&run) else {
+        return Vec::new();
+    };
     let span = seen.from + FORGOTTEN..seen.to.unwrap_or(result.ended).min(result.ended);
-    let changes = result.history.changes().chain(seen.to).chain([result.ended]);
-    changes.filter_map(|at| at.checked_sub(1)).filter(|at| span.contains(at)).collect()
+    let changes = result
+        .history
+        .changes()
+        .chain(seen.to)
+        .chain([result.ended]);
+    changes
+        .filter_map(|at| at.checked_sub(1))
+        .filter(|at| span.contains(at))
+        .collect()
 }
 
-/// A routing may become empty only if every endpoint in it presented a certificate of an unknown CA. Such endpoints must never be
-/// dialled.
-fn check_never_empty(result: &RunResult, run: RunId, routings: &[(Ms, Arc<Routing>)], tally: &mut InvariantTally) {
-    let Some(seen) = result.log.runs.get(&run) else { return };
+/// A routing may become empty only if every endpoint in it presented a certificate of an unknown
+/// CA. Such endpoints must never be dialled.
+fn check_never_empty(
+    result: &RunResult,
+    run: RunId,
+    routings: &[(Ms, Arc<Routing>)],
+    tally: &mut InvariantTally,
+) {
+    let Some(seen) = result.log.runs.get(&run) else {
+        return;
+    };
     let mut had = BTreeSet::new();
     for pair in routings.windows(2) {
-        had.extend(pair[0].1.upstreams.iter().map(|upstream| upstream.endpoint.addr()));
+        had.extend(
+            pair[0]
+                .1
+                .upstreams
+                .iter()
+                .map(|upstream| upstream.endpoint.addr()),
+        );
         if !pair[0].1.upstreams.is_empty() && pair[1].1.upstreams.is_empty() {
             let at = pair[1].0;
             // The last probe can have seen a foreign server at any time since `probed`.
             let probed = at.saturating_sub(MAX_PROBE_TIME + 2 * probe_interval(result, run, at));
-            let shown = |e: &SocketAddr| result.history.during(probed, at).any(|state| foreign(state, seen.machine, *e));
-            let last: BTreeSet<SocketAddr> = pair[0].1.upstreams.iter().map(|upstream| upstream.endpoint.addr()).collect();
-            let kept = had.iter().find(|e| (last.contains(*e) || is_named(&result.history, seen.machine, **e, at)) && !shown(e));
+            let shown = |e: &SocketAddr| {
+                result
+                    .history
+                    .during(probed, at)
+                    .any(|state| foreign(state, seen.machine, *e))
+            };
+            let last: BTreeSet<SocketAddr> = pair[0]
+                .1
+                .upstreams
+                .iter()
+                .map(|upstream| upstream.endpoint.addr())
+                .collect();
+            let kept = had.iter().find(|e| {
+                (last.contains(*e) || is_named(&result.history, seen.machine, **e, at)) && !shown(e)
+            });
             if let Some(kept) = kept {
                 tally.violation(at, || {
                     format!(
@@ -102,10 +154,20 @@ fn check_never_empty(result: &RunResult, run: RunId, routings: &[(Ms, Arc<Routin
 /// Whether the node's configuration names an endpoint, or a member advertises it.
 fn is_named(history: &History, n: MachineId, e: SocketAddr, at: Ms) -> bool {
     let state = history.at(at);
-    state.machines[n].configured.contains(&e) || state.machines.iter().any(|machine| machine.advertises.contains(&e))
+    state.machines[n].configured.contains(&e)
+        || state
+            .machines
+            .iter()
+            .any(|machine| machine.advertises.contains(&e))
 }
 
-fn check_known(result: &RunResult, run: RunId, (at, quiet_since): (Ms, Ms), verified: &Verified, tally: &mut InvariantTally) {
+fn check_known(
+    result: &RunResult,
+    run: RunId,
+    (at, quiet_since): (Ms, Ms),
+    verified: &Verified,
+    tally: &mut InvariantTally,
+) {
     let n = result.log.runs[&run].machine;
     let empty = Routing::default();
     let routing = result.routing_of(run, at).unwrap_or(&empty);
@@ -117,41 +179,84 @@ fn check_known(result: &RunResult, run: RunId, (at, quiet_since): (Ms, Ms), veri
     let own = &state.machines[n].advertises;
     let answering = routing.upstreams.iter().filter(|upstream| {
         matches!(upstream.state, HealthState::Ready | HealthState::Draining)
-            && upstream.sources.iter().any(|source| matches!(source, Source::Gossip | Source::Local))
+            && upstream
+                .sources
+                .iter()
+                .any(|source| matches!(source, Source::Gossip | Source::Local))
     });
     let knows: BTreeSet<SocketAddr> = answering.map(|upstream| upstream.endpoint.addr()).collect();
     let is_usable = |e: &SocketAddr| usable_now(state, n, *e, MAX_LOSS);
-    let advertised = state.machines.iter().flat_map(|machine| &machine.advertises);
+    let advertised = state
+        .machines
+        .iter()
+        .flat_map(|machine| &machine.advertises);
     for e in advertised.filter(|e| is_usable(e) && result.history.known(n, **e, at)) {
         // A dual-stack control plane uses its own apiserver at only one of its addresses.
         let at_home = own.contains(e) && own.iter().any(|own| knows.contains(own));
-        let unverified = verified.get(&(n, *e)).is_none_or(|first| *first + SETTLED > at);
-        // An endpoint that was never verified is probed with exponential backoff, so the node may not have tried it again yet.
+        let unverified = verified
+            .get(&(n, *e))
+            .is_none_or(|first| *first + SETTLED > at);
+        // An endpoint that was never verified is probed with exponential backoff, so the node may
+        // not have tried it again yet.
         if at < quiet_since + MAX_UNVERIFIED_INTERVAL && unverified && !at_home {
             continue;
         }
         tally.check();
         if !knows.contains(e) && !at_home {
-            tally.violation(at, || format!("{} does not use {}, which it could", result.names[n], result.name_of(*e)));
+            tally.violation(at, || {
+                format!(
+                    "{} does not use {}, which it could",
+                    result.names[n],
+                    result.name_of(*e)
+                )
+            });
         }
     }
     for e in knows.iter().filter(|e| !is_usable(e)) {
-        tally.violation(at, || format!("{} uses {}, which it cannot reach or verify", result.names[n], result.name_of(*e)));
+        tally.violation(at, || {
+            format!(
+                "{} uses {}, which it cannot reach or verify",
+                result.names[n],
+                result.name_of(*e)
+            )
+        });
     }
 }
 
 fn check_forgotten(result: &RunResult, run: RunId, at: Ms, tally: &mut InvariantTally) {
     let n = result.log.runs[&run].machine;
-    let Some(routing) = result.routing_of(run, at) else { return };
-    let Some(from) = at.checked_sub(FORGOTTEN + 2 * probe_interval(result, run, at)) else { return };
-    let ready = routing.upstreams.iter().filter(|upstream| upstream.state == HealthState::Ready).count();
-    for upstream in routing.upstreams.iter().filter(|upstream| upstream.sources.contains(&Source::Gossip)) {
+    let Some(routing) = result.routing_of(run, at) else {
+        return;
+    };
+    let Some(from) = at.checked_sub(FORGOTTEN + 2 * probe_interval(result, run, at)) else {
+        return;
+    };
+    let ready = routing
+        .upstreams
+        .iter()
+        .filter(|upstream| upstream.state == HealthState::Ready)
+        .count();
+    for upstream in routing
+        .upstreams
+        .iter()
+        .filter(|upstream| upstream.sources.contains(&Source::Gossip))
+    {
         tally.check();
         let e = upstream.endpoint.addr();
-        let advertised =
-            result.history.during(from, at).any(|state| state.machines.iter().any(|machine| machine.advertises.contains(&e)));
+        let advertised = result.history.during(from, at).any(|state| {
+            state
+                .machines
+                .iter()
+                .any(|machine| machine.advertises.contains(&e))
+        });
         if !advertised && (ready > 1 || upstream.state != HealthState::Ready) {
-            tally.violation(at, || format!("{} still has {} from a member that left", result.names[n], result.name_of(e)));
+            tally.violation(at, || {
+                format!(
+                    "{} still has {} from a member that left",
+                    result.names[n],
+                    result.name_of(e)
+                )
+            });
         }
     }
 }

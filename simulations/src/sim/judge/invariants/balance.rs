@@ -18,7 +18,8 @@ const WINDOW: Ms = 5_000;
 const MIN_CONNECTIONS: usize = 50;
 /// Maximum share of new connections, in fair shares.
 const MAX_SHARE: f64 = 2.0;
-/// Agents find an apiserver that returns within this time: a probe interval and two successful probes.
+/// Agents find an apiserver that returns within this time: a probe interval and two successful
+/// probes.
 const FOUND_WITHIN: Ms = 2_000;
 /// Time after the last event until established connections must be balanced.
 const SETTLED: Ms = 600_000;
@@ -30,7 +31,10 @@ const EVEN: std::ops::RangeInclusive<f64> = 0.5..=1.5;
 const ESTABLISHED: usize = 20;
 
 pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
-    let (mut new, mut old) = (InvariantTally::new(9, "balance of new"), InvariantTally::new(9, "balance of established"));
+    let (mut new, mut old) = (
+        InvariantTally::new(9, "balance of new"),
+        InvariantTally::new(9, "balance of established"),
+    );
     check_new(result, &mut new);
     check_established(result, &mut old);
     [new, old]
@@ -41,10 +45,17 @@ type Groups = BTreeMap<BTreeSet<SocketAddr>, Vec<MachineId>>;
 
 fn workers(result: &RunResult) -> Vec<MachineId> {
     let nodes = result.plan.cluster.nodes.iter().enumerate();
-    nodes.filter(|(_, node)| !node.control_plane).map(|(n, _)| n).collect()
+    nodes
+        .filter(|(_, node)| !node.control_plane)
+        .map(|(n, _)| n)
+        .collect()
 }
 
-fn groups_by_band(state: &State, workers: &[MachineId], advertised: &BTreeSet<SocketAddr>) -> Groups {
+fn groups_by_band(
+    state: &State,
+    workers: &[MachineId],
+    advertised: &BTreeSet<SocketAddr>,
+) -> Groups {
     let mut groups = Groups::new();
     for n in workers.iter().copied() {
         let band = latency_band(state, n, advertised);
@@ -55,13 +66,24 @@ fn groups_by_band(state: &State, workers: &[MachineId], advertised: &BTreeSet<So
     groups
 }
 
-/// The endpoints in the latency band. The result is empty if jitter could move an endpoint into or out of the band.
-fn latency_band(state: &State, n: MachineId, advertised: &BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
+/// The endpoints in the latency band. The result is empty if jitter could move an endpoint into or
+/// out of the band.
+fn latency_band(
+    state: &State,
+    n: MachineId,
+    advertised: &BTreeSet<SocketAddr>,
+) -> BTreeSet<SocketAddr> {
     // An apiserver that says that it is not ready ranks below the others.
-    let ready = |e: &SocketAddr| !matches!(state.servers[e].mode, Mode::Draining | Mode::Overloaded);
-    let trips = round_trips(state, n, advertised).into_iter().filter(|(e, _)| ready(e));
+    let ready =
+        |e: &SocketAddr| !matches!(state.servers[e].mode, Mode::Draining | Mode::Overloaded);
+    let trips = round_trips(state, n, advertised)
+        .into_iter()
+        .filter(|(e, _)| ready(e));
     let trips: Vec<(SocketAddr, f64)> = trips.map(|(e, trip)| (e, f64::from(trip))).collect();
-    let lowest = trips.iter().map(|(_, trip)| *trip).fold(f64::INFINITY, f64::min);
+    let lowest = trips
+        .iter()
+        .map(|(_, trip)| *trip)
+        .fold(f64::INFINITY, f64::min);
     if !lowest.is_finite() {
         return BTreeSet::new();
     }
@@ -69,10 +91,17 @@ fn latency_band(state: &State, n: MachineId, advertised: &BTreeSet<SocketAddr>) 
     let band = band(Duration::from_secs_f64(lowest / 1e3));
     let surely_in = |trip: f64| trip * noise <= band.enter.as_secs_f64() * 1e3;
     let surely_out = |trip: f64| trip > band.leave.as_secs_f64() * 1e3 * noise;
-    if trips.iter().any(|(_, trip)| !surely_in(*trip) && !surely_out(*trip)) {
+    if trips
+        .iter()
+        .any(|(_, trip)| !surely_in(*trip) && !surely_out(*trip))
+    {
         return BTreeSet::new();
     }
-    trips.into_iter().filter(|(_, trip)| surely_in(*trip)).map(|(e, _)| e).collect()
+    trips
+        .into_iter()
+        .filter(|(_, trip)| surely_in(*trip))
+        .map(|(e, _)| e)
+        .collect()
 }
 
 fn check_new(result: &RunResult, tally: &mut InvariantTally) {
@@ -81,24 +110,39 @@ fn check_new(result: &RunResult, tally: &mut InvariantTally) {
         let upstream = result.upstream(client)?;
         Some((client.first_byte?, client.node, upstream.to)).filter(|_| client.kind.is_proxied())
     };
-    let mut opened: Vec<(Ms, MachineId, SocketAddr)> = result.log.clients.iter().filter_map(answered).collect();
+    let mut opened: Vec<(Ms, MachineId, SocketAddr)> =
+        result.log.clients.iter().filter_map(answered).collect();
     opened.sort_unstable();
     // Bands change only with the world.
-    let quiet_periods: Vec<(Ms, Groups)> =
-        result.history.changes().map(|at| (at, groups_by_band(result.history.at(at), &workers, &advertised))).collect();
+    let quiet_periods: Vec<(Ms, Groups)> = result
+        .history
+        .changes()
+        .map(|at| {
+            (
+                at,
+                groups_by_band(result.history.at(at), &workers, &advertised),
+            )
+        })
+        .collect();
     for (place, (_, groups)) in quiet_periods.iter().enumerate() {
         if place > 0 && quiet_periods[place - 1].1 == *groups {
             continue;
         }
-        let other = quiet_periods[place..].iter().find(|(_, later)| later != groups);
+        let other = quiet_periods[place..]
+            .iter()
+            .find(|(_, later)| later != groups);
         // An endpoint that returns has to be found before it can have a share.
         let found = if place == 0 { 0 } else { FOUND_WITHIN };
         let until = other.map_or(result.ended, |(at, _)| *at);
         let span = ((quiet_periods[place].0 + found).min(until), until);
         for (band, workers) in groups {
-            let within = opened.partition_point(|(at, ..)| *at < span.0)..opened.partition_point(|(at, ..)| *at < span.1);
-            let theirs: Vec<(Ms, SocketAddr)> =
-                opened[within].iter().filter(|(_, n, _)| workers.contains(n)).map(|(at, _, e)| (*at, *e)).collect();
+            let within = opened.partition_point(|(at, ..)| *at < span.0)
+                ..opened.partition_point(|(at, ..)| *at < span.1);
+            let theirs: Vec<(Ms, SocketAddr)> = opened[within]
+                .iter()
+                .filter(|(_, n, _)| workers.contains(n))
+                .map(|(at, _, e)| (*at, *e))
+                .collect();
             check_windows(result, &theirs, band, span.1, tally);
         }
     }
@@ -114,7 +158,11 @@ fn check_windows(
 ) {
     let mut counts: BTreeMap<SocketAddr, usize> = BTreeMap::new();
     let mut end = 0;
-    for (begin, (from, e)) in opened.iter().enumerate().take_while(|(_, (from, _))| from + WINDOW <= until) {
+    for (begin, (from, e)) in opened
+        .iter()
+        .enumerate()
+        .take_while(|(_, (from, _))| from + WINDOW <= until)
+    {
         while let Some((_, e)) = opened.get(end).filter(|(at, _)| *at < from + WINDOW) {
             *counts.entry(*e).or_default() += 1;
             end += 1;
@@ -123,7 +171,10 @@ fn check_windows(
         if all >= MIN_CONNECTIONS * band.len() {
             tally.check();
             let fair = all as f64 / band.len() as f64;
-            for (e, got) in counts.iter().filter(|(_, got)| **got as f64 > MAX_SHARE * fair) {
+            for (e, got) in counts
+                .iter()
+                .filter(|(_, got)| **got as f64 > MAX_SHARE * fair)
+            {
                 tally.violation(*from, || {
                     format!("{} got {got} new connections in 5 s, where {fair:.0} would be its fair share", result.name_of(*e))
                 });
@@ -139,8 +190,14 @@ fn check_established(result: &RunResult, tally: &mut InvariantTally) {
     let (advertised, workers) = (result.history.advertised(), workers(result));
     let mut at = SETTLED;
     while at < result.ended {
-        // The check waits for ten minutes without a change of the world. A fault may still be in force.
-        let last = result.history.changes().take_while(|change| *change <= at).last().unwrap_or(0);
+        // The check waits for ten minutes without a change of the world. A fault may still be in
+        // force.
+        let last = result
+            .history
+            .changes()
+            .take_while(|change| *change <= at)
+            .last()
+            .unwrap_or(0);
         if at >= last + SETTLED {
             for (band, workers) in groups_by_band(result.history.at(at), &workers, &advertised) {
                 check_even(result, at, &band, &workers, tally);
@@ -150,7 +207,13 @@ fn check_established(result: &RunResult, tally: &mut InvariantTally) {
     }
 }
 
-fn check_even(result: &RunResult, at: Ms, band: &BTreeSet<SocketAddr>, workers: &[MachineId], tally: &mut InvariantTally) {
+fn check_even(
+    result: &RunResult,
+    at: Ms,
+    band: &BTreeSet<SocketAddr>,
+    workers: &[MachineId],
+    tally: &mut InvariantTally,
+) {
     let mut counts: BTreeMap<SocketAddr, usize> = band.iter().map(|e| (*e, 0)).collect();
     let open = result.log.clients.iter().filter(|client| {
         client.kind == ClientKind::Steady
@@ -171,7 +234,12 @@ fn check_even(result: &RunResult, at: Ms, band: &BTreeSet<SocketAddr>, workers: 
     let mean = all as f64 / band.len() as f64;
     for (e, count) in counts {
         if !EVEN.contains(&(count as f64 / mean)) {
-            tally.violation(at, || format!("{} has {count} connections, where the mean is {mean:.0}", result.name_of(e)));
+            tally.violation(at, || {
+                format!(
+                    "{} has {count} connections, where the mean is {mean:.0}",
+                    result.name_of(e)
+                )
+            });
         }
     }
 }

@@ -22,7 +22,8 @@ const TO_VERIFY: usize = 2;
 const AFTER_REPORT: usize = 1;
 /// Additional probes after a change of the node's own view.
 const AFTER_CHANGE: usize = 3;
-/// A starting agent does not know the size of the cluster, and probes as in a small one for this long.
+/// A starting agent does not know the size of the cluster, and probes as in a small one for this
+/// long.
 const STARTUP: Ms = 15_000;
 /// Additional probes during [`STARTUP`].
 const AT_STARTUP: usize = 6;
@@ -47,10 +48,20 @@ pub(crate) fn judge(result: &RunResult) -> InvariantTally {
     let mut tally = InvariantTally::new(10, "budgets");
     probes(result, &mut tally);
     gossip(result, &mut tally);
-    for (machine, longest) in result.log.longest_datagrams.iter().filter(|(machine, _)| !is_hostile(result, **machine)) {
+    for (machine, longest) in result
+        .log
+        .longest_datagrams
+        .iter()
+        .filter(|(machine, _)| !is_hostile(result, **machine))
+    {
         tally.check();
         if *longest > MAX_DATAGRAM {
-            tally.violation(result.ended, || format!("a datagram of {} had {longest} bytes", result.names[*machine]));
+            tally.violation(result.ended, || {
+                format!(
+                    "a datagram of {} had {longest} bytes",
+                    result.names[*machine]
+                )
+            });
         }
     }
     tally
@@ -72,13 +83,22 @@ struct Credit {
 fn probes(result: &RunResult, tally: &mut InvariantTally) {
     let mut sent: BTreeMap<SocketAddr, BTreeMap<MachineId, Vec<Ms>>> = BTreeMap::new();
     for probe in &result.log.probes {
-        sent.entry(probe.endpoint).or_default().entry(probe.machine).or_default().push(probe.at);
+        sent.entry(probe.endpoint)
+            .or_default()
+            .entry(probe.machine)
+            .or_default()
+            .push(probe.at);
     }
     let reports = reports(result);
     for (e, by) in sent {
-        let owner = result.history.during(0, result.ended).find_map(|state| state.servers.get(&e).map(|server| server.machine));
+        let owner = result
+            .history
+            .during(0, result.ended)
+            .find_map(|state| state.servers.get(&e).map(|server| server.machine));
         let named = result.history.advertised_since(e);
-        let periodic = |n: MachineId, at: &Vec<Ms>| periodic(at, &credits(result, n, e, &named, reports.get(&e)));
+        let periodic = |n: MachineId, at: &Vec<Ms>| {
+            periodic(at, &credits(result, n, e, &named, reports.get(&e)))
+        };
         let (mut others, mut nodes) = (Vec::new(), 0);
         for (n, at) in &by {
             if Some(*n) == owner {
@@ -90,21 +110,41 @@ fn probes(result: &RunResult, tally: &mut InvariantTally) {
         }
         others.sort_unstable();
         if let Some(per_second) = limits::probes(nodes) {
-            at_most(result, e, "others", &others, (nodes * MAX_PERIODIC).min(per_second * SECONDS), tally);
+            at_most(
+                result,
+                e,
+                "others",
+                &others,
+                (nodes * MAX_PERIODIC).min(per_second * SECONDS),
+                tally,
+            );
         }
     }
 }
 
 /// Checks that no period has more than `max` probes.
-fn at_most(result: &RunResult, e: SocketAddr, by: &str, probes: &[Ms], max: usize, tally: &mut InvariantTally) {
+fn at_most(
+    result: &RunResult,
+    e: SocketAddr,
+    by: &str,
+    probes: &[Ms],
+    max: usize,
+    tally: &mut InvariantTally,
+) {
     let mut end = 0;
     for (begin, from) in probes.iter().enumerate() {
-        end += probes[end..].iter().take_while(|at| **at < from + WINDOW).count();
+        end += probes[end..]
+            .iter()
+            .take_while(|at| **at < from + WINDOW)
+            .count();
         tally.check();
         if end - begin > max {
             let count = end - begin;
             tally.violation(*from, || {
-                format!("{} got {count} periodic probes in 10 s by {by}, {max} are allowed", result.name_of(e))
+                format!(
+                    "{} got {count} periodic probes in 10 s by {by}, {max} are allowed",
+                    result.name_of(e)
+                )
             });
         }
     }
@@ -124,27 +164,66 @@ fn periodic(sent: &[Ms], credits: &[Credit]) -> Vec<Ms> {
     left
 }
 
-/// A node's credits for one endpoint, in the order of time. `named`: when the endpoint began to be advertised.
-fn credits(result: &RunResult, n: MachineId, e: SocketAddr, named: &[Ms], reports: Option<&Vec<(Ms, MachineId)>>) -> Vec<Credit> {
-    let began = result.log.runs.values().filter(|run| run.machine == n).map(|run| run.from);
+/// A node's credits for one endpoint, in the order of time. `named`: when the endpoint began to be
+/// advertised.
+fn credits(
+    result: &RunResult,
+    n: MachineId,
+    e: SocketAddr,
+    named: &[Ms],
+    reports: Option<&Vec<(Ms, MachineId)>>,
+) -> Vec<Credit> {
+    let began = result
+        .log
+        .runs
+        .values()
+        .filter(|run| run.machine == n)
+        .map(|run| run.from);
     let new = named.iter().map(|at| (*at, TO_VERIFY));
     let reports = reports.into_iter().flatten();
-    let own = reports.clone().filter(|(_, by)| *by == n).map(|(at, _)| (*at, AFTER_CHANGE));
+    let own = reports
+        .clone()
+        .filter(|(_, by)| *by == n)
+        .map(|(at, _)| (*at, AFTER_CHANGE));
     // Many equal reports cause one probe.
     let mut last = None;
-    let first = |at: &Ms| last.is_none_or(|last| *at > last + PROMPT).then(|| last = Some(*at)).is_some();
-    let others = reports.filter(|(_, by)| *by != n).map(|(at, _)| *at).filter(first).map(|at| (at, AFTER_REPORT));
+    let first = |at: &Ms| {
+        last.is_none_or(|last| *at > last + PROMPT)
+            .then(|| last = Some(*at))
+            .is_some()
+    };
+    let others = reports
+        .filter(|(_, by)| *by != n)
+        .map(|(at, _)| *at)
+        .filter(first)
+        .map(|at| (at, AFTER_REPORT));
     // After an endpoint fails, the agent probes another endpoint as a control endpoint.
-    let elsewhere = result.log.health_changes.iter().filter(|change| change.machine == n && change.endpoint.addr() != e);
+    let elsewhere = result
+        .log
+        .health_changes
+        .iter()
+        .filter(|change| change.machine == n && change.endpoint.addr() != e);
     let control = elsewhere.map(|change| (change.at, AFTER_REPORT));
-    let mut credits: Vec<Credit> =
-        new.chain(control).chain(own).chain(others).map(|(from, probes)| Credit { from, to: from + PROMPT, probes }).collect();
+    let mut credits: Vec<Credit> = new
+        .chain(control)
+        .chain(own)
+        .chain(others)
+        .map(|(from, probes)| Credit {
+            from,
+            to: from + PROMPT,
+            probes,
+        })
+        .collect();
     let nodes = result.names.len() as u64;
     credits.extend(waiting_periods(result, n).into_iter().map(|(from, to)| {
         let probes = usize::try_from((to - from) / 500.max(nodes * 10) + 1).unwrap_or(usize::MAX);
         Credit { from, to, probes }
     }));
-    credits.extend(began.map(|from| Credit { from, to: from + STARTUP, probes: TO_VERIFY + AT_STARTUP }));
+    credits.extend(began.map(|from| Credit {
+        from,
+        to: from + STARTUP,
+        probes: TO_VERIFY + AT_STARTUP,
+    }));
     credits.sort_by_key(|credit| credit.from);
     credits
 }
@@ -153,27 +232,65 @@ fn credits(result: &RunResult, n: MachineId, e: SocketAddr, named: &[Ms], report
 fn reports(result: &RunResult) -> BTreeMap<SocketAddr, Vec<(Ms, MachineId)>> {
     let mut reports: BTreeMap<SocketAddr, Vec<(Ms, MachineId)>> = BTreeMap::new();
     for change in &result.log.health_changes {
-        reports.entry(change.endpoint.addr()).or_default().push((change.at, change.machine));
+        reports
+            .entry(change.endpoint.addr())
+            .or_default()
+            .push((change.at, change.machine));
     }
     reports
 }
 
 /// When a node's clients waited.
 fn waiting_periods(result: &RunResult, n: MachineId) -> Vec<(Ms, Ms)> {
-    let changes = result.log.waiting_clients.get(&n).map_or(&[][..], Vec::as_slice);
-    let died = |at: Ms| result.log.runs.values().filter(|run| run.machine == n).filter_map(|run| run.to).find(|to| *to >= at);
-    let ends = changes.iter().map(|(at, _)| *at).skip(1).chain([result.ended]);
-    let spans = changes.iter().zip(ends).filter(|((_, waiting), _)| *waiting > 0);
-    spans.map(|((from, _), to)| (*from, to.min(died(*from).unwrap_or(Ms::MAX)))).collect()
+    let changes = result
+        .log
+        .waiting_clients
+        .get(&n)
+        .map_or(&[][..], Vec::as_slice);
+    let died = |at: Ms| {
+        result
+            .log
+            .runs
+            .values()
+            .filter(|run| run.machine == n)
+            .filter_map(|run| run.to)
+            .find(|to| *to >= at)
+    };
+    let ends = changes
+        .iter()
+        .map(|(at, _)| *at)
+        .skip(1)
+        .chain([result.ended]);
+    let spans = changes
+        .iter()
+        .zip(ends)
+        .filter(|((_, waiting), _)| *waiting > 0);
+    spans
+        .map(|((from, _), to)| (*from, to.min(died(*from).unwrap_or(Ms::MAX))))
+        .collect()
 }
 
 fn gossip(result: &RunResult, tally: &mut InvariantTally) {
     let windows = 0..result.ended.saturating_sub(WINDOW) / 1_000 + 1;
     let spans: Vec<Ms> = windows.map(|second| second * 1_000).collect();
-    let bounds = |core: bool| spans.iter().map(|from| max_gossip(result, *from, core)).collect::<Vec<Option<f64>>>();
+    let bounds = |core: bool| {
+        spans
+            .iter()
+            .map(|from| max_gossip(result, *from, core))
+            .collect::<Vec<Option<f64>>>()
+    };
     let (core, workers) = (bounds(true), bounds(false));
-    for (machine, seconds) in result.log.gossip.iter().filter(|(machine, _)| !is_hostile(result, **machine)) {
-        let bounds = if result.plan.cluster.nodes[*machine].control_plane { &core } else { &workers };
+    for (machine, seconds) in result
+        .log
+        .gossip
+        .iter()
+        .filter(|(machine, _)| !is_hostile(result, **machine))
+    {
+        let bounds = if result.plan.cluster.nodes[*machine].control_plane {
+            &core
+        } else {
+            &workers
+        };
         for ((from, bytes), max) in (0_u64..).zip(seconds.windows(SECONDS)).zip(bounds) {
             let Some(max) = max else { continue };
             tally.check();
@@ -192,42 +309,91 @@ fn gossip(result: &RunResult, tally: &mut InvariantTally) {
     }
 }
 
-/// Maximum gossip of a node in the period that begins at `from`, in bytes per second; [`None`] if it is not checked.
+/// Maximum gossip of a node in the period that begins at `from`, in bytes per second; [`None`] if
+/// it is not checked.
 fn max_gossip(result: &RunResult, from: Ms, core: bool) -> Option<f64> {
     let to = from + WINDOW;
     if to > result.ended || agent_stalled(result, from, to) || under_attack(result, from, to) {
         return None;
     }
-    let members = result.log.runs.values().filter(|run| run.from < to && run.to.is_none_or(|at| at + FORGOTTEN > from));
+    let members = result
+        .log
+        .runs
+        .values()
+        .filter(|run| run.from < to && run.to.is_none_or(|at| at + FORGOTTEN > from));
     let members = members.count() as f64;
-    let joined = result.log.runs.values().filter(|run| (from.saturating_sub(WINDOW)..to).contains(&run.from)).count() as f64;
+    let joined = result
+        .log
+        .runs
+        .values()
+        .filter(|run| (from.saturating_sub(WINDOW)..to).contains(&run.from))
+        .count() as f64;
     let joining = joined * (GOSSIP_PER_JOIN.0 + GOSSIP_PER_JOIN.1 * members) / SECONDS as f64;
-    let again = if result.history.during(from, to).any(too_narrow) { RETRY_FACTOR } else { 1.0 };
-    let planes = result.plan.cluster.nodes.iter().filter(|node| node.control_plane).count() as f64;
-    let at_rest = if core { limits::gossip(planes, members) } else { limits::WORKER_GOSSIP };
-    let news = if core { additional_updates(result, from, to) as f64 * UPDATE_BYTES / SECONDS as f64 } else { 0.0 };
+    let again = if result.history.during(from, to).any(too_narrow) {
+        RETRY_FACTOR
+    } else {
+        1.0
+    };
+    let planes = result
+        .plan
+        .cluster
+        .nodes
+        .iter()
+        .filter(|node| node.control_plane)
+        .count() as f64;
+    let at_rest = if core {
+        limits::gossip(planes, members)
+    } else {
+        limits::WORKER_GOSSIP
+    };
+    let news = if core {
+        additional_updates(result, from, to) as f64 * UPDATE_BYTES / SECONDS as f64
+    } else {
+        0.0
+    };
     Some(1e3 * at_rest * again + joining + news)
 }
 
-/// Updates that a core member sends because something has changed: pushes, and answers to nodes that report a new health state. In a
-/// large cluster these Reports are spread over a whole probe interval.
+/// Updates that a core member sends because something has changed: pushes, and answers to nodes
+/// that report a new health state. In a large cluster these Reports are spread over a whole probe
+/// interval.
 fn additional_updates(result: &RunResult, from: Ms, to: Ms) -> usize {
     let is_recent = |at: Ms| (from.saturating_sub(WINDOW)..to).contains(&at);
-    let is_fault = |step: &&Step| is_recent(step.at) || step.lasts.is_some_and(|lasts| is_recent(step.at + lasts));
-    let pushes = result.plan.steps.iter().filter(is_fault).count() * PUSHES_PER_FAULT * result.names.len();
+    let is_fault = |step: &&Step| {
+        is_recent(step.at) || step.lasts.is_some_and(|lasts| is_recent(step.at + lasts))
+    };
+    let pushes =
+        result.plan.steps.iter().filter(is_fault).count() * PUSHES_PER_FAULT * result.names.len();
     let reported = from.saturating_sub(MAX_REPORT_DELAY)..to;
-    pushes + result.log.health_changes.iter().filter(|change| reported.contains(&change.at)).count()
+    pushes
+        + result
+            .log
+            .health_changes
+            .iter()
+            .filter(|change| reported.contains(&change.at))
+            .count()
 }
 
 /// A path drops datagrams that gossip may send.
 fn too_narrow(state: &State) -> bool {
-    state.rules.iter().any(|rule| matches!(rule.what, Impairment::Mtu(bytes) if bytes < MAX_DATAGRAM))
+    state
+        .rules
+        .iter()
+        .any(|rule| matches!(rule.what, Impairment::Mtu(bytes) if bytes < MAX_DATAGRAM))
 }
 
 /// A process that was suspended answers everything at once afterwards.
 fn agent_stalled(result: &RunResult, from: Ms, to: Ms) -> bool {
-    let is_stalled = |state: &State| state.machines.iter().any(|machine| machine.agent == ProcessState::Stalled);
-    result.history.during(from.saturating_sub(1_000), to).any(is_stalled)
+    let is_stalled = |state: &State| {
+        state
+            .machines
+            .iter()
+            .any(|machine| machine.agent == ProcessState::Stalled)
+    };
+    result
+        .history
+        .during(from.saturating_sub(1_000), to)
+        .any(is_stalled)
 }
 
 /// An attacker causes more gossip. Its scenario limits that.

@@ -19,7 +19,8 @@ use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId, State, Traffi
 use crate::sim::plan::{Fault, Hostility};
 use crate::sim::play::run::RunResult;
 
-/// A Report of a failing endpoint is valid for up to 84 s, and a view that repeats it for some seconds more.
+/// A Report of a failing endpoint is valid for up to 84 s, and a view that repeats it for some
+/// seconds more.
 const REPORT_LIFETIME: Ms = 100_000;
 /// A control plane's news reach all workers within this time, even if 30 % of all packets are lost.
 const PROPAGATION_TIMEOUT: Ms = 2_000;
@@ -34,15 +35,26 @@ const STARTUP: Ms = 8_000;
 const RETRY: Ms = 40_000;
 
 pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 4] {
-    [true_records(result), true_reports(result), timely_propagation(result), no_reflection(result)]
+    [
+        true_records(result),
+        true_reports(result),
+        timely_propagation(result),
+        no_reflection(result),
+    ]
 }
 
 /// The attackers that have the signing key, by name. Other nodes accept their records.
 fn hostile_signers(result: &RunResult) -> Vec<&str> {
-    let hostile = result.plan.steps.iter().filter_map(|step| match &step.what {
-        Fault::Hostile { node, act } if *act != Hostility::StolenWorkerKeyring => Some(node.as_str()),
-        _ => None,
-    });
+    let hostile = result
+        .plan
+        .steps
+        .iter()
+        .filter_map(|step| match &step.what {
+            Fault::Hostile { node, act } if *act != Hostility::StolenWorkerKeyring => {
+                Some(node.as_str())
+            }
+            _ => None,
+        });
     hostile.collect()
 }
 
@@ -52,7 +64,8 @@ fn true_records(result: &RunResult) -> InvariantTally {
     // Caches the results of `advertised`, because most agents get the same records.
     let mut known: BTreeMap<(Ms, Vec<SocketAddr>), Option<Ms>> = BTreeMap::new();
     for (run, inputs) in &result.log.gossip_inputs {
-        // For each control plane: when the endpoints in the last record that the agent got were advertised.
+        // For each control plane: when the endpoints in the last record that the agent got were
+        // advertised.
         let mut last: BTreeMap<NodeId, Ms> = BTreeMap::new();
         for (at, input) in inputs {
             let record = match input {
@@ -63,11 +76,17 @@ fn true_records(result: &RunResult) -> InvariantTally {
                 }
                 _ => continue,
             };
-            if record.endpoints.is_empty() || signers.iter().any(|name| record.name.starts_with(name)) {
+            if record.endpoints.is_empty()
+                || signers.iter().any(|name| record.name.starts_with(name))
+            {
                 continue;
             }
             tally.check();
-            let endpoints: Vec<SocketAddr> = record.endpoints.iter().map(|endpoint| endpoint.addr()).collect();
+            let endpoints: Vec<SocketAddr> = record
+                .endpoints
+                .iter()
+                .map(|endpoint| endpoint.addr())
+                .collect();
             let last = last.entry(record.node).or_default();
             match known.entry((*last, endpoints)).or_insert_with_key(|(after, all)| advertised(result, all, *after)) {
                 Some(when) => *last = *when,
@@ -85,9 +104,15 @@ fn true_records(result: &RunResult) -> InvariantTally {
 fn advertised(result: &RunResult, endpoints: &[SocketAddr], after: Ms) -> Option<Ms> {
     let changes = result.history.changes().filter(|at| *at > after);
     let advertises = |state: &State| {
-        state.machines.iter().any(|machine| endpoints.iter().all(|endpoint| machine.advertises.contains(endpoint)))
+        state.machines.iter().any(|machine| {
+            endpoints
+                .iter()
+                .all(|endpoint| machine.advertises.contains(endpoint))
+        })
     };
-    std::iter::once(after).chain(changes).find(|at| advertises(result.history.at(*at)))
+    std::iter::once(after)
+        .chain(changes)
+        .find(|at| advertises(result.history.at(*at)))
 }
 
 fn true_reports(result: &RunResult) -> InvariantTally {
@@ -96,7 +121,12 @@ fn true_reports(result: &RunResult) -> InvariantTally {
         return tally;
     }
     // An attacker with a worker's keyring may take part as one worker.
-    let attackers = result.plan.steps.iter().filter(|step| matches!(step.what, Fault::Hostile { .. })).count();
+    let attackers = result
+        .plan
+        .steps
+        .iter()
+        .filter(|step| matches!(step.what, Fault::Hostile { .. }))
+        .count();
     let mut starts: Vec<Ms> = result.log.runs.values().map(|run| run.from).collect();
     starts.sort_unstable();
     let states = states(result);
@@ -108,13 +138,19 @@ fn true_reports(result: &RunResult) -> InvariantTally {
                     tally.check();
                     let max = starts.partition_point(|start| start <= at) + attackers;
                     if usize::try_from(*nodes).is_ok_and(|nodes| nodes > max) {
-                        tally.violation(*at, || format!("{} counts {nodes} nodes, and there are {max}", name_of(result, *run)));
+                        tally.violation(*at, || {
+                            format!(
+                                "{} counts {nodes} nodes, and there are {max}",
+                                name_of(result, *run)
+                            )
+                        });
                     }
                 }
                 GossipInput::Failing(failing) => {
                     for endpoint in failing.difference(before) {
                         tally.check();
-                        let nodes = failed_for(states.get(endpoint).map_or(&[][..], Vec::as_slice), *at);
+                        let nodes =
+                            failed_for(states.get(endpoint).map_or(&[][..], Vec::as_slice), *at);
                         if nodes < 2 {
                             tally.violation(*at, || {
                                 let name = name_of(result, *run);
@@ -140,12 +176,16 @@ fn states(result: &RunResult) -> BTreeMap<EndpointTag, States> {
     let mut states: BTreeMap<EndpointTag, States> = BTreeMap::new();
     for change in &result.log.health_changes {
         let fails = matches!(change.to, HealthState::Suspect | HealthState::Down);
-        states.entry(change.endpoint.tag()).or_default().push((change.at, change.machine, fails));
+        states
+            .entry(change.endpoint.tag())
+            .or_default()
+            .push((change.at, change.machine, fails));
     }
     states
 }
 
-/// For how many machines an endpoint failed at a moment, or so recently that their Reports may still be valid.
+/// For how many machines an endpoint failed at a moment, or so recently that their Reports may
+/// still be valid.
 fn failed_for(states: &[(Ms, MachineId, bool)], at: Ms) -> usize {
     let mut failed = BTreeSet::new();
     for (changed, machine, fails) in states.iter().take_while(|(changed, ..)| *changed <= at) {
@@ -161,17 +201,29 @@ fn failed_for(states: &[(Ms, MachineId, bool)], at: Ms) -> usize {
 fn timely_propagation(result: &RunResult) -> InvariantTally {
     let mut tally = InvariantTally::new(15, "timely propagation");
     for (run, states) in &result.log.own_apiserver {
-        let Some(author) = result.log.runs.get(run) else { continue };
-        let ends = states.iter().skip(1).map(|(at, _)| *at).chain([result.ended]);
+        let Some(author) = result.log.runs.get(run) else {
+            continue;
+        };
+        let ends = states
+            .iter()
+            .skip(1)
+            .map(|(at, _)| *at)
+            .chain([result.ended]);
         for ((at, state), end) in states.iter().zip(ends) {
             let by = at + PROPAGATION_TIMEOUT;
             let has_started = |seen: &AgentRun| seen.from + STARTUP <= *at;
             if !has_started(author) || by >= end {
                 continue;
             }
-            let is_worker = |seen: &AgentRun| !result.plan.cluster.nodes[seen.machine].control_plane;
+            let is_worker =
+                |seen: &AgentRun| !result.plan.cluster.nodes[seen.machine].control_plane;
             let runs = |seen: &AgentRun| has_started(seen) && seen.to.is_none_or(|to| to > by);
-            for (worker, seen) in result.log.runs.iter().filter(|(_, seen)| is_worker(seen) && runs(seen)) {
+            for (worker, seen) in result
+                .log
+                .runs
+                .iter()
+                .filter(|(_, seen)| is_worker(seen) && runs(seen))
+            {
                 if !exchange_gossip(result, author.machine, seen.machine, (*at, by)) {
                     continue;
                 }
@@ -190,27 +242,44 @@ fn timely_propagation(result: &RunResult) -> InvariantTally {
 }
 
 /// The state of a control plane's apiserver in the last record that an agent got.
-fn known_state(result: &RunResult, run: RunId, control_plane: MachineId, by: Ms) -> Option<ApiserverState> {
+fn known_state(
+    result: &RunResult,
+    run: RunId,
+    control_plane: MachineId,
+    by: Ms,
+) -> Option<ApiserverState> {
     let node = NodeId::of(&result.names[control_plane]);
     let inputs = result.log.gossip_inputs.get(&run).into_iter().flatten();
-    let states = inputs.take_while(|(at, _)| *at <= by).filter_map(|(_, input)| match input {
-        GossipInput::Record(record) if record.node == node => Some(record.apiserver),
-        _ => None,
-    });
+    let states = inputs
+        .take_while(|(at, _)| *at <= by)
+        .filter_map(|(_, input)| match input {
+            GossipInput::Record(record) if record.node == node => Some(record.apiserver),
+            _ => None,
+        });
     states.last().flatten()
 }
 
-/// Whether two agents exchanged gossip until `by`, and for so long before `at` that each considers the other live. Short outages
-/// are ignored.
-fn exchange_gossip(result: &RunResult, one: MachineId, other: MachineId, (at, by): (Ms, Ms)) -> bool {
+/// Whether two agents exchanged gossip until `by`, and for so long before `at` that each considers
+/// the other live. Short outages are ignored.
+fn exchange_gossip(
+    result: &RunResult,
+    one: MachineId,
+    other: MachineId,
+    (at, by): (Ms, Ms),
+) -> bool {
     let exchange = |state: &State| {
-        let runs = |id: MachineId| state.machines[id].agent == ProcessState::Running && state.machines[id].gossips;
+        let runs = |id: MachineId| {
+            state.machines[id].agent == ProcessState::Running && state.machines[id].gossips
+        };
         let is_wide = |from, to| state.link(from, to, Traffic::Gossip).mtu >= MAX_DATAGRAM;
         let passes = state.both_directions(one, other, Traffic::Gossip, PROPAGATION_MAX_LOSS);
         runs(one) && runs(other) && passes && is_wide(one, other) && is_wide(other, one)
     };
     let from = at.saturating_sub(RETRY).max(STARTUP);
-    let changes = result.history.changes().filter(|change| (from + 1..by).contains(change));
+    let changes = result
+        .history
+        .changes()
+        .filter(|change| (from + 1..by).contains(change));
     let mut outage = None;
     for change in std::iter::once(from).chain(changes).chain([by]) {
         if outage.is_some_and(|since| change > since + PROPAGATION_MAX_OUTAGE) {
@@ -229,13 +298,26 @@ fn no_reflection(result: &RunResult) -> InvariantTally {
     let mut tally = InvariantTally::new(16, "no reflection");
     for ((machine, to), at) in &result.log.reports {
         tally.check();
-        if !result.history.during(0, result.ended).any(|state| state.by_ip.contains_key(&to.ip())) {
-            tally.violation(*at, || format!("{} sent a Report to {to}, which no node ever had", result.names[*machine]));
+        if !result
+            .history
+            .during(0, result.ended)
+            .any(|state| state.by_ip.contains_key(&to.ip()))
+        {
+            tally.violation(*at, || {
+                format!(
+                    "{} sent a Report to {to}, which no node ever had",
+                    result.names[*machine]
+                )
+            });
         }
     }
     tally
 }
 
 fn name_of(result: &RunResult, run: RunId) -> &str {
-    result.log.runs.get(&run).map_or("an agent", |seen| &result.names[seen.machine])
+    result
+        .log
+        .runs
+        .get(&run)
+        .map_or("an agent", |seen| &result.names[seen.machine])
 }

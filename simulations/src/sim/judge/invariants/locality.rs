@@ -18,9 +18,13 @@ pub(crate) fn judge(result: &RunResult) -> InvariantTally {
     let mut tally = InvariantTally::new(7, "locality");
     let bands = bands(result);
     for client in result.proxied() {
-        let (Some(first), Some(upstream)) = (client.first_byte, result.upstream(client)) else { continue };
+        let (Some(first), Some(upstream)) = (client.first_byte, result.upstream(client)) else {
+            continue;
+        };
         let n = client.node;
-        let Some(run) = run_at(result, n, client.opened) else { continue };
+        let Some(run) = run_at(result, n, client.opened) else {
+            continue;
+        };
         let settled = result.history.quiet_since(first).is_some_and(|since| {
             let from = result.log.runs.get(&run).map_or(since, |seen| seen.from);
             client.opened >= since.max(from) + SETTLED + 5 * probe_interval(result, run, first)
@@ -29,7 +33,9 @@ pub(crate) fn judge(result: &RunResult) -> InvariantTally {
             continue;
         }
         let seen = bands[n].partition_point(|(at, _)| *at <= client.opened);
-        let Some((_, band)) = seen.checked_sub(1).map(|last| &bands[n][last]) else { continue };
+        let Some((_, band)) = seen.checked_sub(1).map(|last| &bands[n][last]) else {
+            continue;
+        };
         if band.far.is_empty() {
             continue;
         }
@@ -71,21 +77,45 @@ fn bands(result: &RunResult) -> Vec<Vec<(Ms, Near)>> {
     (0..result.names.len()).map(of).collect()
 }
 
-fn near(state: &State, n: MachineId, advertised: &BTreeSet<SocketAddr>, before: Option<&BTreeSet<SocketAddr>>) -> Near {
+fn near(
+    state: &State,
+    n: MachineId,
+    advertised: &BTreeSet<SocketAddr>,
+    before: Option<&BTreeSet<SocketAddr>>,
+) -> Near {
     let trips = round_trips(state, n, advertised);
-    let Some(lowest) = trips.values().min().copied() else { return Near::default() };
+    let Some(lowest) = trips.values().min().copied() else {
+        return Near::default();
+    };
     let band = band(Duration::from_millis(lowest.into()));
     let is_near = |e: &SocketAddr, trip: u32| {
-        // The band has hysteresis: an endpoint in it may be farther away than an endpoint that enters.
-        let bound = if before.is_some_and(|before| before.contains(e)) { band.leave } else { band.enter };
+        // The band has hysteresis: an endpoint in it may be farther away than an endpoint that
+        // enters.
+        let bound = if before.is_some_and(|before| before.contains(e)) {
+            band.leave
+        } else {
+            band.enter
+        };
         Duration::from_millis(trip.into()) <= bound + rounding(state)
     };
-    let near = trips.iter().filter(|(e, trip)| is_near(e, **trip)).map(|(e, _)| *e).collect();
-    let far = trips.into_iter().filter(|(e, trip)| !is_near(e, *trip)).collect();
+    let near = trips
+        .iter()
+        .filter(|(e, trip)| is_near(e, **trip))
+        .map(|(e, _)| *e)
+        .collect();
+    let far = trips
+        .into_iter()
+        .filter(|(e, trip)| !is_near(e, *trip))
+        .collect();
     Near { lowest, near, far }
 }
 
-/// Packet delays are whole milliseconds, so a round trip with jitter may differ by one from its mean.
+/// Packet delays are whole milliseconds, so a round trip with jitter may differ by one from its
+/// mean.
 fn rounding(state: &State) -> Duration {
-    if state.zones.jitter > 0.0 { Duration::from_millis(1) } else { Duration::ZERO }
+    if state.zones.jitter > 0.0 {
+        Duration::from_millis(1)
+    } else {
+        Duration::ZERO
+    }
 }

@@ -1,7 +1,7 @@
 //! Properties that must hold in each run.
 //!
-//! Invariants read the history of the world and what was observed from outside. Of an agent they read only what its engine
-//! publishes: routings, health changes and its probe interval.
+//! Invariants read the history of the world and what was observed from outside. Of an agent they
+//! read only what its engine publishes: routings, health changes and its probe interval.
 
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +55,13 @@ pub(crate) struct InvariantTally {
 
 impl InvariantTally {
     fn new(number: u8, name: &str) -> InvariantTally {
-        InvariantTally { number, name: name.to_owned(), evaluated: 0, broken: 0, first: Vec::new() }
+        InvariantTally {
+            number,
+            name: name.to_owned(),
+            evaluated: 0,
+            broken: 0,
+            first: Vec::new(),
+        }
     }
 
     /// Counts a check in which the invariant could have been violated.

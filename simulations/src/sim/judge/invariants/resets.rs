@@ -19,8 +19,8 @@ pub(crate) const EXCUSED_FOR: Ms = 20_000;
 const KILLED_LIMIT: Ms = 500;
 /// A connection to a silent peer is gone after this time.
 const SILENT_LIMIT: Ms = 6_000;
-/// A connection to a peer that receives nothing and may go on sending is gone after this time: 6 s after a client sends
-/// something, as a kubelet does every 10 s.
+/// A connection to a peer that receives nothing and may go on sending is gone after this time: 6 s
+/// after a client sends something, as a kubelet does every 10 s.
 const INBOUND_DROPPED_LIMIT: Ms = 16_500;
 /// A connection to a hung process is gone after this time.
 const HUNG_LIMIT: Ms = 10_000;
@@ -32,7 +32,9 @@ pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
     let mut lingering = InvariantTally::new(5, "timely reset");
     let conditions = Conditions::itself(result);
     for client in &result.log.clients {
-        let Some(upstream) = result.upstream(client) else { continue };
+        let Some(upstream) = result.upstream(client) else {
+            continue;
+        };
         check_reset(result, &conditions, client, upstream, &mut resets);
         check_lingering(result, &conditions, client, upstream, &mut lingering);
     }
@@ -47,24 +49,47 @@ fn check_reset(
     tally: &mut InvariantTally,
 ) {
     let (n, run) = upstream.by;
-    // `false` means that the agent closed this side first. If it did so on both sides, it has reset the connection.
+    // `false` means that the agent closed this side first. If it did so on both sides, it has reset
+    // the connection.
     let (Some((at, false)), Some((_, false))) = (client.agent_ended, upstream.ended) else {
-        // The client or the server ended the connection. It still counts as a check if a fault could have provoked a reset.
+        // The client or the server ended the connection. It still counts as a check if a fault
+        // could have provoked a reset.
         let to = client.ended.map_or(result.ended, |(at, _)| at);
-        if result.history.during(client.opened, to).any(|state| state.faults > 0) {
+        if result
+            .history
+            .during(client.opened, to)
+            .any(|state| state.faults > 0)
+        {
             tally.check();
         }
         return;
     };
-    let gone = result.log.runs.get(&run).and_then(|seen| seen.gone).is_some_and(|gone| gone <= at);
-    if gone || !result.history.during(at.saturating_sub(EXCUSED_FOR), at).all(|state| loss_is_low(state, n, upstream.to)) {
+    let gone = result
+        .log
+        .runs
+        .get(&run)
+        .and_then(|seen| seen.gone)
+        .is_some_and(|gone| gone <= at);
+    if gone
+        || !result
+            .history
+            .during(at.saturating_sub(EXCUSED_FOR), at)
+            .all(|state| loss_is_low(state, n, upstream.to))
+    {
         return;
     }
     tally.check();
-    let trusted = result.history.during(at.saturating_sub(EXCUSED_FOR), at).all(|state| trusts(state, n, upstream.to));
+    let trusted = result
+        .history
+        .during(at.saturating_sub(EXCUSED_FOR), at)
+        .all(|state| trusts(state, n, upstream.to));
     // Data that the path drops is not acknowledged.
     let conn = client.upstream.unwrap_or_default();
-    let swallowed = result.log.swallowed.get(&conn).is_some_and(|since| *since + MIN_SILENCE <= at);
+    let swallowed = result
+        .log
+        .swallowed
+        .get(&conn)
+        .is_some_and(|since| *since + MIN_SILENCE <= at);
     if trusted && !swallowed && !server_was_silent(result, conditions, client, upstream, at) {
         tally.violation(at, || {
             format!(
@@ -76,7 +101,8 @@ fn check_reset(
     }
 }
 
-/// Whether the server that a connection reached was silent or hung: the endpoint, or the apiserver behind the load balancer.
+/// Whether the server that a connection reached was silent or hung: the endpoint, or the apiserver
+/// behind the load balancer.
 pub(crate) fn server_was_silent(
     result: &RunResult,
     conditions: &Conditions<'_>,
@@ -84,16 +110,32 @@ pub(crate) fn server_was_silent(
     upstream: &UpstreamConn,
     at: Ms,
 ) -> bool {
-    let behind = client.upstream.and_then(|conn| result.log.behind.get(&conn));
-    let balancer = result.history.at(at).servers.get(&upstream.to).map(|server| server.machine);
-    let heard = result.log.heard.get(&(upstream.by.1, upstream.to)).map_or(&[][..], Vec::as_slice);
-    let heard = heard.iter().any(|heard| (at.saturating_sub(MIN_SILENCE) + 1..at.saturating_sub(RESET_WITHIN)).contains(heard));
+    let behind = client
+        .upstream
+        .and_then(|conn| result.log.behind.get(&conn));
+    let balancer = result
+        .history
+        .at(at)
+        .servers
+        .get(&upstream.to)
+        .map(|server| server.machine);
+    let heard = result
+        .log
+        .heard
+        .get(&(upstream.by.1, upstream.to))
+        .map_or(&[][..], Vec::as_slice);
+    let heard = heard.iter().any(|heard| {
+        (at.saturating_sub(MIN_SILENCE) + 1..at.saturating_sub(RESET_WITHIN)).contains(heard)
+    });
     was_silent(&conditions.of(upstream.by.0, upstream.to), heard, at)
-        || behind.zip(balancer).is_some_and(|(backend, balancer)| was_silent(&conditions.of(balancer, *backend), heard, at))
+        || behind.zip(balancer).is_some_and(|(backend, balancer)| {
+            was_silent(&conditions.of(balancer, *backend), heard, at)
+        })
 }
 
-/// Whether an endpoint was silent or hung for [`MIN_SILENCE`], until at most [`RESET_WITHIN`] ago. An endpoint without file
-/// descriptors looks hung to a node that has not `heard` from it on any connection.
+/// Whether an endpoint was silent or hung for [`MIN_SILENCE`], until at most [`RESET_WITHIN`] ago.
+/// An endpoint without file descriptors looks hung to a node that has not `heard` from it on any
+/// connection.
 fn was_silent(changes: &[(Ms, ServerBehaviour)], heard: bool, at: Ms) -> bool {
     let silent = |behaviour: &ServerBehaviour| match behaviour {
         ServerBehaviour::Silent | ServerBehaviour::InboundDropped | ServerBehaviour::Hung => true,
@@ -114,19 +156,30 @@ fn was_silent(changes: &[(Ms, ServerBehaviour)], heard: bool, at: Ms) -> bool {
         }
     }
     spans.extend(since.map(|began| (began, at)));
-    spans.iter().any(|(from, to)| to - from >= MIN_SILENCE && to + RESET_WITHIN >= at)
+    spans
+        .iter()
+        .any(|(from, to)| to - from >= MIN_SILENCE && to + RESET_WITHIN >= at)
 }
 
 pub(crate) fn loss_is_low(state: &State, n: MachineId, e: SocketAddr) -> bool {
     let there = state.machine_at(e.ip(), n);
     there.is_none_or(|there| {
-        [state.link(n, there, Traffic::Api), state.link(there, n, Traffic::Api)].iter().all(|link| link.loss <= MAX_LOSS)
+        [
+            state.link(n, there, Traffic::Api),
+            state.link(there, n, Traffic::Api),
+        ]
+        .iter()
+        .all(|link| link.loss <= MAX_LOSS)
     })
 }
 
 pub(crate) fn trusts(state: &State, n: MachineId, e: SocketAddr) -> bool {
     let verified = |ca| state.machines[n].trusts.contains(ca);
-    state.permits(n, e) && state.servers.get(&e).is_none_or(|server| server.backends.is_some() || verified(&server.ca))
+    state.permits(n, e)
+        && state
+            .servers
+            .get(&e)
+            .is_none_or(|server| server.backends.is_some() || verified(&server.ca))
 }
 
 fn check_lingering(
@@ -138,8 +191,14 @@ fn check_lingering(
 ) {
     let (n, run) = upstream.by;
     let opened = client.first_byte.unwrap_or(client.opened);
-    let open_until =
-        [client.ended.map(|(at, _)| at), upstream.ended.map(|(at, _)| at)].into_iter().flatten().min().unwrap_or(result.ended);
+    let open_until = [
+        client.ended.map(|(at, _)| at),
+        upstream.ended.map(|(at, _)| at),
+    ]
+    .into_iter()
+    .flatten()
+    .min()
+    .unwrap_or(result.ended);
     for dead in outages(&conditions.of(n, upstream.to)) {
         if dead.from < opened || dead.from > open_until {
             continue;
@@ -147,12 +206,19 @@ fn check_lingering(
         let bound = match dead.bound {
             KILLED_LIMIT if reset_arrives(result, n, upstream.to, dead.from) => KILLED_LIMIT,
             KILLED_LIMIT => SILENT_LIMIT,
-            // The agent notices a silent peer on the connection itself, at any cluster size. Only probes find a hang, so this
-            // limit grows with the probe interval, plus a fifth for jitter.
-            HUNG_LIMIT => HUNG_LIMIT + 2 * (probe_interval(result, run, dead.from) * 6 / 5).saturating_sub(MAX_PROBE_INTERVAL),
+            // The agent notices a silent peer on the connection itself, at any cluster size. Only
+            // probes find a hang, so this limit grows with the probe interval, plus a fifth for
+            // jitter.
+            HUNG_LIMIT => {
+                HUNG_LIMIT
+                    + 2 * (probe_interval(result, run, dead.from) * 6 / 5)
+                        .saturating_sub(MAX_PROBE_INTERVAL)
+            }
             bound => bound,
         };
-        let Some(by) = deadline(result, n, upstream.to, dead.from, bound).filter(|by| dead.to.is_none_or(|to| *by < to)) else {
+        let Some(by) = deadline(result, n, upstream.to, dead.from, bound)
+            .filter(|by| dead.to.is_none_or(|to| *by < to))
+        else {
             continue;
         };
         tally.check();
@@ -173,7 +239,9 @@ fn check_lingering(
 /// The kernel of a dead process sends RST once, and a poor path may lose it.
 fn reset_arrives(result: &RunResult, n: MachineId, e: SocketAddr, at: Ms) -> bool {
     let state = result.history.at(at);
-    state.machine_at(e.ip(), n).is_some_and(|there| state.both_directions(n, there, Traffic::Api, MAX_LOSS))
+    state
+        .machine_at(e.ip(), n)
+        .is_some_and(|there| state.both_directions(n, there, Traffic::Api, MAX_LOSS))
 }
 
 /// A period in which an endpoint was dead, in one way or several.
@@ -181,7 +249,8 @@ struct Outage {
     from: Ms,
     to: Option<Ms>,
     behaviour: ServerBehaviour,
-    /// How long a connection may outlive the beginning: the longest limit of all behaviours in the period.
+    /// How long a connection may outlive the beginning: the longest limit of all behaviours in the
+    /// period.
     bound: Ms,
 }
 
@@ -198,7 +267,12 @@ fn outages(changes: &[(Ms, ServerBehaviour)]) -> Vec<Outage> {
         let under_way = outages.last_mut().filter(|outage| outage.to.is_none());
         match (bound, under_way) {
             (Some(bound), Some(outage)) => outage.bound = outage.bound.max(bound),
-            (Some(bound), None) => outages.push(Outage { from: *at, to: None, behaviour: *behaviour, bound }),
+            (Some(bound), None) => outages.push(Outage {
+                from: *at,
+                to: None,
+                behaviour: *behaviour,
+                bound,
+            }),
             (None, Some(outage)) => outage.to = Some(*at),
             (None, None) => {}
         }
@@ -206,18 +280,27 @@ fn outages(changes: &[(Ms, ServerBehaviour)]) -> Vec<Outage> {
     outages
 }
 
-/// The deadline for a connection to an endpoint that died at `t0`. The agent resets a connection only if the client has somewhere
-/// else to go, so `bound` counts from when another endpoint is usable. [`None`] if no other endpoint becomes usable.
+/// The deadline for a connection to an endpoint that died at `t0`. The agent resets a connection
+/// only if the client has somewhere else to go, so `bound` counts from when another endpoint is
+/// usable. [`None`] if no other endpoint becomes usable.
 fn deadline(result: &RunResult, n: MachineId, dead: SocketAddr, t0: Ms, bound: Ms) -> Option<Ms> {
-    let servers = result.history.during(t0, result.ended).flat_map(|state| state.servers.keys().copied().collect::<Vec<_>>());
+    let servers = result
+        .history
+        .during(t0, result.ended)
+        .flat_map(|state| state.servers.keys().copied().collect::<Vec<_>>());
     let others: BTreeSet<SocketAddr> = servers.filter(|e| *e != dead).collect();
-    let starts: BTreeSet<Ms> = std::iter::once(t0).chain(result.history.usability_changes().filter(|at| *at > t0)).collect();
+    let starts: BTreeSet<Ms> = std::iter::once(t0)
+        .chain(result.history.usability_changes().filter(|at| *at > t0))
+        .collect();
     for from in starts {
         let by = from + bound;
         if by > result.ended {
             return None;
         }
-        if others.iter().any(|e| result.history.usable(n, *e, (from, by), MAX_LOSS)) {
+        if others
+            .iter()
+            .any(|e| result.history.usable(n, *e, (from, by), MAX_LOSS))
+        {
             return Some(by);
         }
     }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use prismesh::internal::engine::event::HealthState;
 use prismesh::internal::engine::{EndpointTag, NodeId};
 use prismesh::internal::gossip::Keyring;
-use prismesh::internal::gossip::wire::{Cookie, EncodedObservation, Item, ItemError, Record, SignedItem, UNSET, decode_item};
+use prismesh::internal::gossip::wire::{
+    Cookie, EncodedObservation, Item, ItemError, Record, SignedItem, UNSET, decode_item,
+};
 use tokio::time::Instant;
 
 use crate::sim::model::addresses::CLUSTER;
@@ -21,7 +23,13 @@ const fn gossip_mutator(
     what: &'static str,
     make: fn(MutatedNode) -> Box<dyn GossipMutator>,
 ) -> Mutation {
-    Mutation { name, invariant, revealed_by, what, how: MutationKind::Gossip(make) }
+    Mutation {
+        name,
+        invariant,
+        revealed_by,
+        what,
+        how: MutationKind::Gossip(make),
+    }
 }
 
 pub(crate) const ACCEPTS_FORGERIES: Mutation = gossip_mutator(
@@ -64,10 +72,18 @@ pub(crate) const TRUSTS_ONE_REPORTER: Mutation = gossip_mutator(
     |_| Box::new(TrustsOneReporter::default()),
 );
 
-pub(crate) const PUSHES_ONCE: Mutation =
-    gossip_mutator("pushes-once", 15, ("first-pushes-lost", 1), "a push is not repeated", |node| {
-        Box::new(PushesOnce { keyring: node.keyring, last: BTreeMap::new() })
-    });
+pub(crate) const PUSHES_ONCE: Mutation = gossip_mutator(
+    "pushes-once",
+    15,
+    ("first-pushes-lost", 1),
+    "a push is not repeated",
+    |node| {
+        Box::new(PushesOnce {
+            keyring: node.keyring,
+            last: BTreeMap::new(),
+        })
+    },
+);
 
 pub(crate) const IGNORES_OWN_RECORD: Mutation = gossip_mutator(
     "ignores-own-record",
@@ -82,11 +98,17 @@ pub(crate) const ANSWERS_THE_SENDER: Mutation = gossip_mutator(
     16,
     ("stolen-worker-keyring", 1),
     "a push is acknowledged to its source address, not to the signed address of its node",
-    |node| Box::new(AnswersTheSender { keyring: node.keyring, records: BTreeMap::new(), senders: BTreeMap::new() }),
+    |node| {
+        Box::new(AnswersTheSender {
+            keyring: node.keyring,
+            records: BTreeMap::new(),
+            senders: BTreeMap::new(),
+        })
+    },
 );
 
-/// Replaces signed items that arrive with ones that the agent accepts. Items that the agent passes on are changed back, so no
-/// other node gets a replacement.
+/// Replaces signed items that arrive with ones that the agent accepts. Items that the agent passes
+/// on are changed back, so no other node gets a replacement.
 struct Replaces<R> {
     node: MutatedNode,
     rule: R,
@@ -101,7 +123,11 @@ trait ItemReplacer: Send {
 
 impl<R> Replaces<R> {
     fn new(node: MutatedNode, rule: R) -> Replaces<R> {
-        Replaces { node, rule, originals: BTreeMap::new() }
+        Replaces {
+            node,
+            rule,
+            originals: BTreeMap::new(),
+        }
     }
 }
 
@@ -109,7 +135,9 @@ impl<R: ItemReplacer> GossipMutator for Replaces<R> {
     fn receive(&mut self, _: SocketAddr, message: &mut Message) {
         for item in message.items() {
             let replacement = self.rule.replacement(item, &self.node);
-            if let Some(signed) = replacement.and_then(|replacement| replacement.sign(&self.node.keyring, CLUSTER)) {
+            if let Some(signed) =
+                replacement.and_then(|replacement| replacement.sign(&self.node.keyring, CLUSTER))
+            {
                 let original = std::mem::replace(item, signed.bytes);
                 self.originals.insert(item.clone(), original);
             }
@@ -146,18 +174,27 @@ const ITEM_HEADER: usize = 1 + 1 + 4 + 64;
 
 impl ItemReplacer for AcceptsForgeries {
     fn replacement(&mut self, item: &[u8], node: &MutatedNode) -> Option<Item> {
-        let is_forged = matches!(SignedItem::verify(item, &node.keyring, CLUSTER), Err(ItemError::Forged));
-        if is_forged { decode_item(*item.get(1)?, item.get(ITEM_HEADER..)?) } else { None }
+        let is_forged = matches!(
+            SignedItem::verify(item, &node.keyring, CLUSTER),
+            Err(ItemError::Forged)
+        );
+        if is_forged {
+            decode_item(*item.get(1)?, item.get(ITEM_HEADER..)?)
+        } else {
+            None
+        }
     }
 }
 
-/// For each control plane: the record that arrived last, and the generation and version under which the agent holds it.
+/// For each control plane: the record that arrived last, and the generation and version under which
+/// the agent holds it.
 #[derive(Default)]
 struct IgnoresVersions(BTreeMap<NodeId, (Vec<u8>, (u64, u64))>);
 
 impl ItemReplacer for IgnoresVersions {
     fn replacement(&mut self, item: &[u8], node: &MutatedNode) -> Option<Item> {
-        // A core member gets the newest records by chitchat as well, which passes unchanged: only workers have this defect.
+        // A core member gets the newest records by chitchat as well, which passes unchanged: only
+        // workers have this defect.
         let record = record(item, &node.keyring).filter(|_| !node.is_core)?;
         let held = self.0.get(&NodeId::of(&record.name));
         let (generation, version) = match held {
@@ -165,9 +202,16 @@ impl ItemReplacer for IgnoresVersions {
             Some((_, held)) if revision(&record) <= *held => (held.0, held.1 + 1),
             _ => revision(&record),
         };
-        self.0.insert(NodeId::of(&record.name), (item.to_vec(), (generation, version)));
+        self.0.insert(
+            NodeId::of(&record.name),
+            (item.to_vec(), (generation, version)),
+        );
         let differs = (generation, version) != revision(&record);
-        differs.then_some(Item::Record(Record { generation, version, ..record }))
+        differs.then_some(Item::Record(Record {
+            generation,
+            version,
+            ..record
+        }))
     }
 }
 
@@ -182,7 +226,10 @@ impl ItemReplacer for ForgetsRemovals {
     fn replacement(&mut self, item: &[u8], node: &MutatedNode) -> Option<Item> {
         match SignedItem::verify(item, &node.keyring, CLUSTER).ok()?.item {
             Item::Removal(removal) => {
-                let removed = self.0.entry(NodeId::of(&removal.name)).or_insert((removal.generation, Instant::now()));
+                let removed = self
+                    .0
+                    .entry(NodeId::of(&removal.name))
+                    .or_insert((removal.generation, Instant::now()));
                 if removed.0 < removal.generation {
                     *removed = (removal.generation, Instant::now());
                 }
@@ -190,16 +237,20 @@ impl ItemReplacer for ForgetsRemovals {
             }
             Item::Record(record) => {
                 let (removed, since) = *self.0.get(&NodeId::of(&record.name))?;
-                let is_accepted = record.generation <= removed && Instant::now() >= since + REMOVAL_LIFETIME;
-                is_accepted.then_some(Item::Record(Record { generation: removed + 1, ..record }))
+                let is_accepted =
+                    record.generation <= removed && Instant::now() >= since + REMOVAL_LIFETIME;
+                is_accepted.then_some(Item::Record(Record {
+                    generation: removed + 1,
+                    ..record
+                }))
             }
             Item::View(_) => None,
         }
     }
 }
 
-/// The cookies that this node has given out. Each Report gets the one of its source address, so only the first Report from an
-/// address changes nothing.
+/// The cookies that this node has given out. Each Report gets the one of its source address, so
+/// only the first Report from an address changes nothing.
 #[derive(Default)]
 struct IgnoresCookies(BTreeMap<SocketAddr, Cookie>);
 
@@ -220,16 +271,21 @@ impl GossipMutator for IgnoresCookies {
     }
 }
 
-/// The endpoints that each node reports as failing. The next Report of every other node says so too, which makes a second
-/// reporter.
+/// The endpoints that each node reports as failing. The next Report of every other node says so
+/// too, which makes a second reporter.
 #[derive(Default)]
 struct TrustsOneReporter(BTreeMap<SocketAddr, BTreeSet<EndpointTag>>);
 
 impl GossipMutator for TrustsOneReporter {
     fn receive(&mut self, from: SocketAddr, message: &mut Message) {
-        let Message::Report(report) = message else { return };
-        let failing = report.observations().filter(|observed| matches!(observed.state, HealthState::Suspect | HealthState::Down));
-        self.0.insert(from, failing.map(|observed| observed.endpoint).collect());
+        let Message::Report(report) = message else {
+            return;
+        };
+        let failing = report
+            .observations()
+            .filter(|observed| matches!(observed.state, HealthState::Suspect | HealthState::Down));
+        self.0
+            .insert(from, failing.map(|observed| observed.endpoint).collect());
         let reported: BTreeSet<EndpointTag> = self.0.values().flatten().copied().collect();
         let seen = report.observations().map(|mut observed| {
             if reported.contains(&observed.endpoint) {
@@ -252,11 +308,15 @@ type Push = (Vec<Vec<u8>>, Vec<(NodeId, u64)>, Vec<[u8; 4]>);
 
 impl GossipMutator for PushesOnce {
     fn send(&mut self, to: SocketAddr, message: &mut Message) -> Option<SocketAddr> {
-        let Message::Update(update) = message else { return Some(to) };
+        let Message::Update(update) = message else {
+            return Some(to);
+        };
         if update.echo != UNSET {
             return Some(to);
         }
-        let (live, failing) = match SignedItem::verify(&update.view, &self.keyring, CLUSTER).map(|signed| signed.item) {
+        let (live, failing) = match SignedItem::verify(&update.view, &self.keyring, CLUSTER)
+            .map(|signed| signed.item)
+        {
             Ok(Item::View(view)) => (view.live, view.failing),
             _ => Default::default(),
         };
@@ -272,7 +332,9 @@ struct IgnoresOwnRecord(MutatedNode);
 impl GossipMutator for IgnoresOwnRecord {
     fn receive(&mut self, _: SocketAddr, message: &mut Message) {
         let MutatedNode { id, keyring, .. } = &self.0;
-        message.items().retain(|item| record(item, keyring).is_none_or(|record| NodeId::of(&record.name) != *id));
+        message.items().retain(|item| {
+            record(item, keyring).is_none_or(|record| NodeId::of(&record.name) != *id)
+        });
     }
 }
 
@@ -286,24 +348,42 @@ struct AnswersTheSender {
 
 impl GossipMutator for AnswersTheSender {
     fn receive(&mut self, from: SocketAddr, message: &mut Message) {
-        let Message::Update(update) = message else { return };
+        let Message::Update(update) = message else {
+            return;
+        };
         let mut has_news = false;
-        for record in update.items.iter().filter_map(|item| record(item, &self.keyring)) {
+        for record in update
+            .items
+            .iter()
+            .filter_map(|item| record(item, &self.keyring))
+        {
             let node = NodeId::of(&record.name);
-            if self.records.get(&node).is_none_or(|held| revision(held) < revision(&record)) {
+            if self
+                .records
+                .get(&node)
+                .is_none_or(|held| revision(held) < revision(&record))
+            {
                 self.records.insert(node, record);
                 has_news = true;
             }
         }
         // A push without news is not acknowledged.
         if update.echo == UNSET && has_news {
-            let signed = self.records.get(&update.node).into_iter().flat_map(|record| &record.gossip);
+            let signed = self
+                .records
+                .get(&update.node)
+                .into_iter()
+                .flat_map(|record| &record.gossip);
             self.senders.extend(signed.map(|addr| (*addr, from)));
         }
     }
 
     fn send(&mut self, to: SocketAddr, message: &mut Message) -> Option<SocketAddr> {
-        let sender = if matches!(message, Message::Report(_)) { self.senders.remove(&to) } else { None };
+        let sender = if matches!(message, Message::Report(_)) {
+            self.senders.remove(&to)
+        } else {
+            None
+        };
         Some(sender.unwrap_or(to))
     }
 }

@@ -32,17 +32,27 @@ pub(crate) struct ConstantRoundTrips(BTreeMap<Endpoint, Duration>);
 
 impl Mutator for ConstantRoundTrips {
     fn event(&mut self, _: Moment, mut event: Event) -> Vec<Event> {
-        if let Event::ProbeFinished(ProbeResult { rtt: Some(rtt), endpoint, .. }) = &mut event {
+        if let Event::ProbeFinished(ProbeResult {
+            rtt: Some(rtt),
+            endpoint,
+            ..
+        }) = &mut event
+        {
             *rtt = *self.0.entry(*endpoint).or_insert(*rtt);
         }
-        if let Event::Traffic { event: UpstreamEvent::Connected(rtt), endpoint } = &mut event {
+        if let Event::Traffic {
+            event: UpstreamEvent::Connected(rtt),
+            endpoint,
+        } = &mut event
+        {
             *rtt = *self.0.entry(*endpoint).or_insert(*rtt);
         }
         vec![event]
     }
 }
 
-/// Passes on only one of the addresses behind a name, and changes to the next address whenever DNS rotates.
+/// Passes on only one of the addresses behind a name, and changes to the next address whenever DNS
+/// rotates.
 #[derive(Default)]
 pub(crate) struct OneAddressPerName {
     all: Vec<Configured>,
@@ -56,12 +66,24 @@ impl Mutator for OneAddressPerName {
         if let Some(Event::Configured(all)) = events.first() {
             self.all.clone_from(all);
         }
-        if now >= *self.next.get_or_insert(now + Duration::from_millis(DNS_TURN)) {
+        if now
+            >= *self
+                .next
+                .get_or_insert(now + Duration::from_millis(DNS_TURN))
+        {
             self.next = Some(now + Duration::from_millis(DNS_TURN));
             self.turn += 1;
-            let named: Vec<Endpoint> = self.all.iter().filter(|one| one.by_name).map(|one| one.endpoint).collect();
+            let named: Vec<Endpoint> = self
+                .all
+                .iter()
+                .filter(|one| one.by_name)
+                .map(|one| one.endpoint)
+                .collect();
             let answer = named.get(self.turn % named.len().max(1)).copied();
-            let answered = self.all.iter().filter(|one| !one.by_name || Some(one.endpoint) == answer);
+            let answered = self
+                .all
+                .iter()
+                .filter(|one| !one.by_name || Some(one.endpoint) == answer);
             events.push(Event::Configured(answered.cloned().collect()));
         }
         events

@@ -1,13 +1,17 @@
-//! Deliberate defects of agents, which test the invariants: an invariant that no defect breaks shows nothing.
+//! Deliberate defects of agents, which test the invariants: an invariant that no defect breaks
+//! shows nothing.
 //!
-//! Most of them drop, delay or change the events and effects that pass between an agent and its engine. The others are settings
-//! that no configuration allows. The agent itself contains none of them.
+//! Most of them drop, delay or change the events and effects that pass between an agent and its
+//! engine. The others are settings that no configuration allows. The agent itself contains none of
+//! them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use prismesh::internal::engine::event::{HealthState, Notice, ProbeOutcome, ProbeResult, UpstreamEvent};
+use prismesh::internal::engine::event::{
+    HealthState, Notice, ProbeOutcome, ProbeResult, UpstreamEvent,
+};
 use prismesh::internal::engine::{Effect, Endpoint, Event, Moment, Routing, Source, Upstream};
 
 use crate::sim::play::node::mutation::{Mutation, MutationKind, Mutator};
@@ -21,7 +25,9 @@ mod trusting;
 mod weak;
 
 pub(crate) fn find(name: &str) -> Option<&'static Mutation> {
-    ALL.iter().chain([&WITHOUT_PRIORS]).find(|mutation| mutation.name == name)
+    ALL.iter()
+        .chain([&WITHOUT_PRIORS])
+        .find(|mutation| mutation.name == name)
 }
 
 const fn engine_mutation(
@@ -31,7 +37,13 @@ const fn engine_mutation(
     what: &'static str,
     make: fn() -> Box<dyn Mutator>,
 ) -> Mutation {
-    Mutation { name, invariant, revealed_by, what, how: MutationKind::Engine(make) }
+    Mutation {
+        name,
+        invariant,
+        revealed_by,
+        what,
+        how: MutationKind::Engine(make),
+    }
 }
 
 /// One or more for each invariant, and one for the check against livelocks.
@@ -43,19 +55,39 @@ pub(crate) const ALL: &[Mutation] = &[
         what: "the agent accepts one client connection",
         how: MutationKind::MaxConnections(1),
     },
-    engine_mutation("one-upstream", 1, ("apiserver-drops", 1), "the proxy gets a single upstream, which never changes", || {
-        Box::new(OneUpstream::default())
-    }),
+    engine_mutation(
+        "one-upstream",
+        1,
+        ("apiserver-drops", 1),
+        "the proxy gets a single upstream, which never changes",
+        || Box::new(OneUpstream::default()),
+    ),
     engine_mutation(
         "no-second-attempt",
         2,
         ("apiserver-drops", 1),
         "the second connection attempt begins after ten seconds",
-        || Box::new(Routes(|routing| each(routing, |upstream| upstream.attempt_delay = Duration::from_secs(10)))),
+        || {
+            Box::new(Routes(|routing| {
+                each(routing, |upstream| {
+                    upstream.attempt_delay = Duration::from_secs(10)
+                })
+            }))
+        },
     ),
-    engine_mutation("no-first-byte-timeout", 2, ("apiserver-hangs", 1), "the first-byte timeout is half a minute", || {
-        Box::new(Routes(|routing| each(routing, |upstream| upstream.first_byte_timeout = Duration::from_secs(30))))
-    }),
+    engine_mutation(
+        "no-first-byte-timeout",
+        2,
+        ("apiserver-hangs", 1),
+        "the first-byte timeout is half a minute",
+        || {
+            Box::new(Routes(|routing| {
+                each(routing, |upstream| {
+                    upstream.first_byte_timeout = Duration::from_secs(30)
+                })
+            }))
+        },
+    ),
     engine_mutation(
         "accepts-failed-probes",
         3,
@@ -64,7 +96,10 @@ pub(crate) const ALL: &[Mutation] = &[
         || {
             Box::new(Events(|event| {
                 if let Event::ProbeFinished(probed) = event {
-                    probed.outcome = ProbeOutcome::Status { code: 200, expired: false };
+                    probed.outcome = ProbeOutcome::Status {
+                        code: 200,
+                        expired: false,
+                    };
                 }
             }))
         },
@@ -111,15 +146,27 @@ pub(crate) const ALL: &[Mutation] = &[
         "quiet connections to the best upstream are reset every ten seconds",
         || Box::new(ResetsAtRandom::default()),
     ),
-    engine_mutation("resets-suspects", 4, ("apiserver-pauses", 1), "connections to a suspect endpoint are reset at once", || {
-        Box::new(ResetsSuspects)
-    }),
-    engine_mutation("late-as-hung", 4, ("readyz-late", 5), "a late answer of /readyz counts as a hang", || {
-        Box::new(Events(weak::late_as_hung))
-    }),
-    engine_mutation("refused-as-hung", 4, ("apiserver-closes-its-port", 3), "a refused probe counts as a hang", || {
-        Box::new(Events(weak::refused_as_hung))
-    }),
+    engine_mutation(
+        "resets-suspects",
+        4,
+        ("apiserver-pauses", 1),
+        "connections to a suspect endpoint are reset at once",
+        || Box::new(ResetsSuspects),
+    ),
+    engine_mutation(
+        "late-as-hung",
+        4,
+        ("readyz-late", 5),
+        "a late answer of /readyz counts as a hang",
+        || Box::new(Events(weak::late_as_hung)),
+    ),
+    engine_mutation(
+        "refused-as-hung",
+        4,
+        ("apiserver-closes-its-port", 3),
+        "a refused probe counts as a hang",
+        || Box::new(Events(weak::refused_as_hung)),
+    ),
     engine_mutation(
         "dial-timeout-as-hung",
         4,
@@ -148,29 +195,57 @@ pub(crate) const ALL: &[Mutation] = &[
         "a new CA file rejects all endpoints that were verified",
         || Box::new(Events(trusting::rejects_verified)),
     ),
-    engine_mutation("never-resets", 5, ("apiserver-hangs", 1), "connections to a hung endpoint are not reset", || {
-        Box::new(Effects(|effect| !matches!(effect, Effect::Reset { .. })))
-    }),
-    engine_mutation("late-probe-results", 5, ("apiserver-hangs", 1), "the engine gets failed probes twelve seconds late", || {
-        Box::new(Late::default())
-    }),
-    engine_mutation("ignores-records", 6, ("an-hour-of-noise", 1), "the engine does not get other nodes' records", || {
-        Box::new(Drops(|event| matches!(event, Event::Record(_))))
-    }),
-    engine_mutation("empties-routing", 6, ("apiserver-crashes", 2), "the routing is emptied when an endpoint is down", || {
-        Box::new(EmptiesRouting)
-    }),
-    engine_mutation("ignores-unreachable", 6, ("path-forbidden", 1), "an unreachable endpoint does not count as failed", || {
-        Box::new(Events(|event| match event {
-            Event::ProbeFinished(ProbeResult { outcome: outcome @ ProbeOutcome::Unreachable(_), .. }) => {
-                *outcome = ProbeOutcome::LocalError("not tried".to_owned());
-            }
-            Event::Traffic { event: observed @ UpstreamEvent::Unreachable(_), .. } => {
-                *observed = UpstreamEvent::LocalError("not tried".to_owned());
-            }
-            _ => {}
-        }))
-    }),
+    engine_mutation(
+        "never-resets",
+        5,
+        ("apiserver-hangs", 1),
+        "connections to a hung endpoint are not reset",
+        || Box::new(Effects(|effect| !matches!(effect, Effect::Reset { .. }))),
+    ),
+    engine_mutation(
+        "late-probe-results",
+        5,
+        ("apiserver-hangs", 1),
+        "the engine gets failed probes twelve seconds late",
+        || Box::new(Late::default()),
+    ),
+    engine_mutation(
+        "ignores-records",
+        6,
+        ("an-hour-of-noise", 1),
+        "the engine does not get other nodes' records",
+        || Box::new(Drops(|event| matches!(event, Event::Record(_)))),
+    ),
+    engine_mutation(
+        "empties-routing",
+        6,
+        ("apiserver-crashes", 2),
+        "the routing is emptied when an endpoint is down",
+        || Box::new(EmptiesRouting),
+    ),
+    engine_mutation(
+        "ignores-unreachable",
+        6,
+        ("path-forbidden", 1),
+        "an unreachable endpoint does not count as failed",
+        || {
+            Box::new(Events(|event| match event {
+                Event::ProbeFinished(ProbeResult {
+                    outcome: outcome @ ProbeOutcome::Unreachable(_),
+                    ..
+                }) => {
+                    *outcome = ProbeOutcome::LocalError("not tried".to_owned());
+                }
+                Event::Traffic {
+                    event: observed @ UpstreamEvent::Unreachable(_),
+                    ..
+                } => {
+                    *observed = UpstreamEvent::LocalError("not tried".to_owned());
+                }
+                _ => {}
+            }))
+        },
+    ),
     engine_mutation(
         "inverted-round-trips",
         7,
@@ -184,9 +259,17 @@ pub(crate) const ALL: &[Mutation] = &[
             }))
         },
     ),
-    engine_mutation("ignores-distance", 7, ("zone-80-ms-away", 1), "all upstreams are equally good", || {
-        Box::new(Routes(|routing| each(routing, |upstream| upstream.group = 0)))
-    }),
+    engine_mutation(
+        "ignores-distance",
+        7,
+        ("zone-80-ms-away", 1),
+        "all upstreams are equally good",
+        || {
+            Box::new(Routes(|routing| {
+                each(routing, |upstream| upstream.group = 0)
+            }))
+        },
+    ),
     engine_mutation(
         "unstable-round-trips",
         8,
@@ -215,36 +298,79 @@ pub(crate) const ALL: &[Mutation] = &[
         "a probe succeeds although a client's longer ClientHello would be lost",
         || Box::new(Events(weak::short_probes_pass)),
     ),
-    engine_mutation("same-upstream", 9, ("busy", 1), "all nodes prefer the same upstream", || {
-        Box::new(Routes(|routing| {
-            let first = routing.upstreams.iter().map(|upstream| upstream.endpoint).min();
-            each(routing, |upstream| upstream.weight = if Some(upstream.endpoint) == first { 1_000 } else { 1 });
-        }))
-    }),
-    engine_mutation("least-loaded", 9, ("busy", 1), "all nodes choose the upstream that last had the fewest connections", || {
-        Box::new(Routes(|routing| {
-            let lightest = routing
-                .upstreams
-                .iter()
-                .filter(|upstream| upstream.group == 0)
-                .map(|upstream| (upstream.weight, upstream.endpoint))
-                .max();
-            each(routing, |upstream| {
-                upstream.weight = if Some(upstream.endpoint) == lightest.map(|(_, endpoint)| endpoint) { 1_000 } else { 1 }
-            });
-        }))
-    }),
-    engine_mutation("repeats-probes", 10, ("no-faults", 1), "each probe is sent twelve times", || Box::new(RepeatsProbes)),
-    engine_mutation("ignores-cluster-size", 10, ("failure-in-large-cluster", 1), "each node probes as if it were alone", || {
-        Box::new(Events(|event| match event {
-            Event::ClusterSize(nodes) => *nodes = 1,
-            Event::Cached { cluster_size, .. } => *cluster_size = 1,
-            _ => {}
-        }))
-    }),
-    engine_mutation("gives-up", 11, ("apiserver-hangs-for-a-minute", 1), "after 15 s the routing is emptied", || {
-        Box::new(GivesUp)
-    }),
+    engine_mutation(
+        "same-upstream",
+        9,
+        ("busy", 1),
+        "all nodes prefer the same upstream",
+        || {
+            Box::new(Routes(|routing| {
+                let first = routing
+                    .upstreams
+                    .iter()
+                    .map(|upstream| upstream.endpoint)
+                    .min();
+                each(routing, |upstream| {
+                    upstream.weight = if Some(upstream.endpoint) == first {
+                        1_000
+                    } else {
+                        1
+                    }
+                });
+            }))
+        },
+    ),
+    engine_mutation(
+        "least-loaded",
+        9,
+        ("busy", 1),
+        "all nodes choose the upstream that last had the fewest connections",
+        || {
+            Box::new(Routes(|routing| {
+                let lightest = routing
+                    .upstreams
+                    .iter()
+                    .filter(|upstream| upstream.group == 0)
+                    .map(|upstream| (upstream.weight, upstream.endpoint))
+                    .max();
+                each(routing, |upstream| {
+                    upstream.weight =
+                        if Some(upstream.endpoint) == lightest.map(|(_, endpoint)| endpoint) {
+                            1_000
+                        } else {
+                            1
+                        }
+                });
+            }))
+        },
+    ),
+    engine_mutation(
+        "repeats-probes",
+        10,
+        ("no-faults", 1),
+        "each probe is sent twelve times",
+        || Box::new(RepeatsProbes),
+    ),
+    engine_mutation(
+        "ignores-cluster-size",
+        10,
+        ("failure-in-large-cluster", 1),
+        "each node probes as if it were alone",
+        || {
+            Box::new(Events(|event| match event {
+                Event::ClusterSize(nodes) => *nodes = 1,
+                Event::Cached { cluster_size, .. } => *cluster_size = 1,
+                _ => {}
+            }))
+        },
+    ),
+    engine_mutation(
+        "gives-up",
+        11,
+        ("apiserver-hangs-for-a-minute", 1),
+        "after 15 s the routing is emptied",
+        || Box::new(GivesUp),
+    ),
     engine_mutation(
         "never-resets-leases",
         11,
@@ -259,9 +385,13 @@ pub(crate) const ALL: &[Mutation] = &[
         "connections to a suspect endpoint are reset at once",
         || Box::new(ResetsSuspects),
     ),
-    engine_mutation("refused-as-hung-differential", 12, ("differential", 2), "a refused probe counts as a hang", || {
-        Box::new(Events(weak::refused_as_hung))
-    }),
+    engine_mutation(
+        "refused-as-hung-differential",
+        12,
+        ("differential", 2),
+        "a refused probe counts as a hang",
+        || Box::new(Events(weak::refused_as_hung)),
+    ),
     gossip::ACCEPTS_FORGERIES,
     gossip::IGNORES_VERSIONS,
     gossip::FORGETS_REMOVALS,
@@ -270,16 +400,24 @@ pub(crate) const ALL: &[Mutation] = &[
     gossip::PUSHES_ONCE,
     gossip::IGNORES_OWN_RECORD,
     gossip::ANSWERS_THE_SENDER,
-    engine_mutation("busy-loops", 0, ("no-faults", 1), "after five seconds the engine always asks to be called at once", || {
-        Box::new(BusyLoops::default())
-    }),
+    engine_mutation(
+        "busy-loops",
+        0,
+        ("no-faults", 1),
+        "after five seconds the engine always asks to be called at once",
+        || Box::new(BusyLoops::default()),
+    ),
 ];
 
-/// Not in [`ALL`], because it is no defect that a check must detect. Compare the figures of its scenario with and without it.
-const WITHOUT_PRIORS: Mutation =
-    engine_mutation("without-priors", 0, ("new-node-among-far-apiservers", 1), "reported round trips are discarded", || {
-        Box::new(Drops(|event| matches!(event, Event::Priors(_))))
-    });
+/// Not in [`ALL`], because it is no defect that a check must detect. Compare the figures of its
+/// scenario with and without it.
+const WITHOUT_PRIORS: Mutation = engine_mutation(
+    "without-priors",
+    0,
+    ("new-node-among-far-apiservers", 1),
+    "reported round trips are discarded",
+    || Box::new(Drops(|event| matches!(event, Event::Priors(_)))),
+);
 
 fn each(routing: &mut Routing, change: impl FnMut(&mut Upstream)) {
     routing.upstreams.iter_mut().for_each(change);
@@ -298,7 +436,11 @@ struct Drops(fn(&Event) -> bool);
 
 impl Mutator for Drops {
     fn event(&mut self, _: Moment, event: Event) -> Vec<Event> {
-        if (self.0)(&event) { Vec::new() } else { vec![event] }
+        if (self.0)(&event) {
+            Vec::new()
+        } else {
+            vec![event]
+        }
     }
 }
 
@@ -332,12 +474,17 @@ impl Mutator for OneUpstream {
     fn effects(&mut self, _: Moment, mut effects: Vec<Effect>) -> Vec<Effect> {
         for effect in &mut effects {
             if let Effect::UpdateRouting(routing) = effect {
-                let ready = routing.upstreams.iter().find(|upstream| upstream.state == HealthState::Ready);
+                let ready = routing
+                    .upstreams
+                    .iter()
+                    .find(|upstream| upstream.state == HealthState::Ready);
                 let only = *self.0.get_or_insert(match ready {
                     Some(ready) => ready.endpoint,
                     None => continue,
                 });
-                routing.upstreams.retain(|upstream| upstream.endpoint == only);
+                routing
+                    .upstreams
+                    .retain(|upstream| upstream.endpoint == only);
             }
         }
         effects
@@ -351,14 +498,21 @@ struct TrustsGossip(BTreeSet<SocketAddr>);
 impl Mutator for TrustsGossip {
     fn event(&mut self, _: Moment, event: Event) -> Vec<Event> {
         if let Event::Record(record) = &event {
-            self.0.extend(record.endpoints.iter().map(|endpoint| endpoint.addr()));
+            self.0
+                .extend(record.endpoints.iter().map(|endpoint| endpoint.addr()));
         }
         vec![event]
     }
 
     fn effects(&mut self, _: Moment, mut effects: Vec<Effect>) -> Vec<Effect> {
-        if effects.iter().any(|effect| matches!(effect, Effect::Notice(Notice::EndpointAdded { .. }))) {
-            if !effects.iter().any(|effect| matches!(effect, Effect::UpdateRouting(_))) {
+        if effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Notice(Notice::EndpointAdded { .. })))
+        {
+            if !effects
+                .iter()
+                .any(|effect| matches!(effect, Effect::UpdateRouting(_)))
+            {
                 effects.push(Effect::UpdateRouting(Routing::default()));
             }
             // Waiting clients are released to it.
@@ -366,8 +520,16 @@ impl Mutator for TrustsGossip {
         }
         for effect in &mut effects {
             if let Effect::UpdateRouting(routing) = effect {
-                let known: BTreeSet<SocketAddr> = routing.upstreams.iter().map(|upstream| upstream.endpoint.addr()).collect();
-                routing.upstreams.extend(self.0.difference(&known).map(|addr| gossiped_upstream(*addr)));
+                let known: BTreeSet<SocketAddr> = routing
+                    .upstreams
+                    .iter()
+                    .map(|upstream| upstream.endpoint.addr())
+                    .collect();
+                routing.upstreams.extend(
+                    self.0
+                        .difference(&known)
+                        .map(|addr| gossiped_upstream(*addr)),
+                );
             }
         }
         effects
@@ -428,7 +590,10 @@ impl Mutator for EmptiesRouting {
     fn effects(&mut self, _: Moment, mut effects: Vec<Effect>) -> Vec<Effect> {
         for effect in &mut effects {
             if let Effect::UpdateRouting(routing) = effect
-                && routing.upstreams.iter().any(|upstream| upstream.state == HealthState::Down)
+                && routing
+                    .upstreams
+                    .iter()
+                    .any(|upstream| upstream.state == HealthState::Down)
             {
                 routing.upstreams.clear();
             }
@@ -442,8 +607,17 @@ struct RepeatsProbes;
 
 impl Mutator for RepeatsProbes {
     fn effects(&mut self, _: Moment, effects: Vec<Effect>) -> Vec<Effect> {
-        let times = |effect: &Effect| if matches!(effect, Effect::Probe(_)) { 12 } else { 1 };
-        effects.into_iter().flat_map(|effect| std::iter::repeat_n(effect.clone(), times(&effect))).collect()
+        let times = |effect: &Effect| {
+            if matches!(effect, Effect::Probe(_)) {
+                12
+            } else {
+                1
+            }
+        };
+        effects
+            .into_iter()
+            .flat_map(|effect| std::iter::repeat_n(effect.clone(), times(&effect)))
+            .collect()
     }
 }
 
@@ -453,7 +627,9 @@ struct GivesUp;
 impl Mutator for GivesUp {
     fn effects(&mut self, now: Moment, mut effects: Vec<Effect>) -> Vec<Effect> {
         if now > Moment::START + Duration::from_secs(15) {
-            effects.retain(|effect| !matches!(effect, Effect::UpdateRouting(_) | Effect::ReleaseClients));
+            effects.retain(|effect| {
+                !matches!(effect, Effect::UpdateRouting(_) | Effect::ReleaseClients)
+            });
             effects.push(Effect::UpdateRouting(Routing::default()));
         }
         effects

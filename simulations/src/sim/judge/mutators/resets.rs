@@ -9,7 +9,12 @@ use crate::sim::play::node::mutation::Mutator;
 
 /// Resets connections that have received nothing since now, which is every quiet one.
 fn reset(endpoint: Endpoint, now: Moment) -> Effect {
-    Effect::Reset { endpoint, reason: ResetReason::Hung, silent_since: Some(now), spread: Duration::ZERO }
+    Effect::Reset {
+        endpoint,
+        reason: ResetReason::Hung,
+        silent_since: Some(now),
+        spread: Duration::ZERO,
+    }
 }
 
 #[derive(Default)]
@@ -44,9 +49,11 @@ pub(crate) struct ResetsSuspects;
 impl Mutator for ResetsSuspects {
     fn effects(&mut self, now: Moment, mut effects: Vec<Effect>) -> Vec<Effect> {
         let suspects = effects.iter().filter_map(|effect| match effect {
-            Effect::Notice(Notice::HealthChanged { endpoint, to: HealthState::Suspect | HealthState::Down, .. }) => {
-                Some(*endpoint)
-            }
+            Effect::Notice(Notice::HealthChanged {
+                endpoint,
+                to: HealthState::Suspect | HealthState::Down,
+                ..
+            }) => Some(*endpoint),
             _ => None,
         });
         let resets: Vec<Effect> = suspects.map(|endpoint| reset(endpoint, now)).collect();

@@ -47,17 +47,24 @@ pub(crate) async fn open(host: &Host, to: SocketAddr, kind: ClientKind) -> Optio
 }
 
 async fn handshake(host: &Host, to: SocketAddr, number: usize) -> Result<Session, ClientEnd> {
-    let dialled = timeout(DIAL_TIMEOUT, host.dial(to, Owner::Task)).await.map_err(|_| ClientEnd::GaveUp)?;
+    let dialled = timeout(DIAL_TIMEOUT, host.dial(to, Owner::Task))
+        .await
+        .map_err(|_| ClientEnd::GaveUp)?;
     let mut stream = dialled.map_err(|error| of_error(&error))?;
     host.sim.core().log.client_dialled(number, stream.conn);
-    stream.write_all(&wire::client_hello(number as u64)).await.map_err(|error| of_error(&error))?;
+    stream
+        .write_all(&wire::client_hello(number as u64))
+        .await
+        .map_err(|error| of_error(&error))?;
     {
         let mut core = host.sim.core();
         let now = core.now;
         core.log.clients[number].hello = Some(now);
     }
     let mut read = Vec::new();
-    let answer = timeout(HANDSHAKE_TIMEOUT, next_record(&mut stream, &mut read)).await.map_err(|_| ClientEnd::GaveUp)?;
+    let answer = timeout(HANDSHAKE_TIMEOUT, next_record(&mut stream, &mut read))
+        .await
+        .map_err(|_| ClientEnd::GaveUp)?;
     let (_, content) = answer.map_err(|error| of_error(&error))?;
     let mut core = host.sim.core();
     let now = core.now;
@@ -70,7 +77,11 @@ async fn handshake(host: &Host, to: SocketAddr, number: usize) -> Result<Session
     if shown.is_some_and(|shown| shown.ca == wire::UNKNOWN_CA) {
         return Err(ClientEnd::Distrusts);
     }
-    Ok(Session { stream, read, number })
+    Ok(Session {
+        stream,
+        read,
+        number,
+    })
 }
 
 pub(crate) fn of_error(error: &io::Error) -> ClientEnd {
@@ -86,7 +97,11 @@ pub(crate) fn ended(host: &Host, number: usize, end: ClientEnd) {
     let mut core = host.sim.core();
     let now = core.now;
     // Clients on a machine without power do not count as failed.
-    let end = if core.state.machines[host.machine].up { end } else { ClientEnd::Over };
+    let end = if core.state.machines[host.machine].up {
+        end
+    } else {
+        ClientEnd::Over
+    };
     let client = &mut core.log.clients[number];
     if client.ended.is_none() {
         client.ended = Some((now, end));
@@ -97,12 +112,16 @@ pub(crate) fn ended(host: &Host, number: usize, end: ClientEnd) {
 
 impl Session {
     pub(crate) async fn ask(&mut self, verb: Verb, stream: u32) -> io::Result<()> {
-        self.stream.write_all(&Frame::ask(verb, stream).encode()).await?;
+        self.stream
+            .write_all(&Frame::ask(verb, stream).encode())
+            .await?;
         loop {
             let (_, content) = next_record(&mut self.stream, &mut self.read).await?;
             match Frame::decode(&content) {
                 Some(frame) if (frame.verb, frame.stream) == (verb, stream) => return Ok(()),
-                Some(frame) if frame.verb == Verb::GoAway => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Some(frame) if frame.verb == Verb::GoAway => {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
                 _ => {}
             }
         }
@@ -112,7 +131,10 @@ impl Session {
 /// Opens a connection for each request, about every `every` ms, forever.
 pub(crate) async fn fresh(host: Host, to: SocketAddr, every: Ms, mut rng: StdRng) {
     loop {
-        sleep(Duration::from_millis(rng.random_range(every / 2..=every + every / 2))).await;
+        sleep(Duration::from_millis(
+            rng.random_range(every / 2..=every + every / 2),
+        ))
+        .await;
         if host.sim.core().state.machines[host.machine].up {
             tokio::spawn(one_request(host.clone(), to));
         }
@@ -120,7 +142,9 @@ pub(crate) async fn fresh(host: Host, to: SocketAddr, every: Ms, mut rng: StdRng
 }
 
 async fn one_request(host: Host, to: SocketAddr) {
-    let Some(mut session) = open(&host, to, ClientKind::Fresh).await else { return };
+    let Some(mut session) = open(&host, to, ClientKind::Fresh).await else {
+        return;
+    };
     let end = match timeout(REQUEST_TIMEOUT, session.ask(Verb::Get, 1)).await {
         Ok(Ok(())) => ClientEnd::Done,
         Ok(Err(error)) => of_error(&error),
@@ -129,14 +153,17 @@ async fn one_request(host: Host, to: SocketAddr) {
     ended(&host, session.number, end);
 }
 
-/// Keeps one connection open and opens another when it ends. About a tenth of such connections are renewed per minute.
+/// Keeps one connection open and opens another when it ends. About a tenth of such connections are
+/// renewed per minute.
 pub(crate) async fn steady(host: Host, to: SocketAddr, mut rng: StdRng) {
     loop {
         sleep(Duration::from_millis(rng.random_range(0..2_000))).await;
         if !host.sim.core().state.machines[host.machine].up {
             continue;
         }
-        let Some(mut session) = open(&host, to, ClientKind::Steady).await else { continue };
+        let Some(mut session) = open(&host, to, ClientKind::Steady).await else {
+            continue;
+        };
         // Lifetimes are distributed exponentially, with a mean of ten minutes.
         let life = Duration::from_secs_f64(-600.0 * f64::ln(1.0 - rng.random::<f64>()));
         let end = tokio::select! {

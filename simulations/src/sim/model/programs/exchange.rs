@@ -1,5 +1,5 @@
-//! Modelled clients with long exchanges, so that faults happen during them. Each client can have a twin, which does the same
-//! without prismesh, directly at the endpoint that prismesh chose.
+//! Modelled clients with long exchanges, so that faults happen during them. Each client can have a
+//! twin, which does the same without prismesh, directly at the endpoint that prismesh chose.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,7 +27,12 @@ pub(crate) enum ExchangeKind {
     Kept,
 }
 
-pub(crate) const ALL: &[ExchangeKind] = &[ExchangeKind::Watch, ExchangeKind::Upload, ExchangeKind::Long, ExchangeKind::Kept];
+pub(crate) const ALL: &[ExchangeKind] = &[
+    ExchangeKind::Watch,
+    ExchangeKind::Upload,
+    ExchangeKind::Long,
+    ExchangeKind::Kept,
+];
 
 /// Parts of an upload, their size and their interval.
 const PARTS: u32 = 64;
@@ -52,7 +57,13 @@ impl ExchangeKind {
 }
 
 /// Runs one exchange after another, forever.
-pub(crate) async fn exchanges(host: Host, to: SocketAddr, what: ExchangeKind, client_pairs: bool, mut rng: StdRng) {
+pub(crate) async fn exchanges(
+    host: Host,
+    to: SocketAddr,
+    what: ExchangeKind,
+    client_pairs: bool,
+    mut rng: StdRng,
+) {
     loop {
         sleep(Duration::from_millis(rng.random_range(0..2_000))).await;
         if !host.sim.core().state.machines[host.machine].up {
@@ -60,7 +71,9 @@ pub(crate) async fn exchanges(host: Host, to: SocketAddr, what: ExchangeKind, cl
         }
         // Both clients of a pair draw the same numbers.
         let drawn: u64 = rng.random();
-        let Some(session) = client::open(&host, to, ClientKind::Exchange).await else { continue };
+        let Some(session) = client::open(&host, to, ClientKind::Exchange).await else {
+            continue;
+        };
         let proxied = session.number;
         tokio::join!(play(&host, session, what, drawn), async {
             if let Some(endpoint) = chosen(&host, proxied).filter(|_| client_pairs) {
@@ -78,8 +91,14 @@ fn chosen(host: &Host, number: usize) -> Option<SocketAddr> {
 }
 
 async fn twin(host: &Host, endpoint: SocketAddr, what: ExchangeKind, drawn: u64, proxied: usize) {
-    let Some(session) = client::open(host, endpoint, ClientKind::Twin).await else { return };
-    host.sim.core().log.client_pairs.push(ClientPair { proxied, direct: session.number, what: what.name() });
+    let Some(session) = client::open(host, endpoint, ClientKind::Twin).await else {
+        return;
+    };
+    host.sim.core().log.client_pairs.push(ClientPair {
+        proxied,
+        direct: session.number,
+        what: what.name(),
+    });
     play(host, session, what, drawn).await;
 }
 
@@ -90,7 +109,18 @@ async fn play(host: &Host, mut session: Session, what: ExchangeKind, drawn: u64)
         ExchangeKind::Upload => upload(&mut session).await,
         ExchangeKind::Long => session.ask(Verb::Long, 1).await,
         ExchangeKind::Kept => keep(&mut session, life).await,
-        ExchangeKind::Watch => watch(&mut session, if rng.random() { Verb::Watch } else { Verb::QuietWatch }, life).await,
+        ExchangeKind::Watch => {
+            watch(
+                &mut session,
+                if rng.random() {
+                    Verb::Watch
+                } else {
+                    Verb::QuietWatch
+                },
+                life,
+            )
+            .await
+        }
     };
     let end = match done {
         Ok(()) => ClientEnd::Done,
@@ -102,7 +132,10 @@ async fn play(host: &Host, mut session: Session, what: ExchangeKind, drawn: u64)
 
 async fn upload(session: &mut Session) -> io::Result<()> {
     for _ in 0..PARTS {
-        session.stream.write_all(&Frame::ask(Verb::Part, 1).encode_with(PART)).await?;
+        session
+            .stream
+            .write_all(&Frame::ask(Verb::Part, 1).encode_with(PART))
+            .await?;
         idle(session, PART_INTERVAL).await?;
     }
     session.ask(Verb::Get, 1).await
@@ -111,7 +144,9 @@ async fn upload(session: &mut Session) -> io::Result<()> {
 async fn keep(session: &mut Session, life: Duration) -> io::Result<()> {
     let mut request_time = Duration::ZERO;
     while request_time < life {
-        timeout(REQUEST_TIMEOUT, session.ask(Verb::Get, 1)).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        timeout(REQUEST_TIMEOUT, session.ask(Verb::Get, 1))
+            .await
+            .map_err(|_| io::ErrorKind::TimedOut)??;
         idle(session, REQUEST_INTERVAL).await?;
         request_time += REQUEST_INTERVAL;
     }

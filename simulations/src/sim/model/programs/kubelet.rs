@@ -1,7 +1,9 @@
-//! A kubelet's connection to the API: one HTTP/2 connection for its watches and its node lease, with client-go's pings.
+//! A kubelet's connection to the API: one HTTP/2 connection for its watches and its node lease,
+//! with client-go's pings.
 //!
-//! The first request without a connection dials, and the others share the new one. The lease is retried within 7 s, so it
-//! restores the connection long before the watches would, which wait up to 30 s.
+//! The first request without a connection dials, and the others share the new one. The lease is
+//! retried within 7 s, so it restores the connection long before the watches would, which wait up
+//! to 30 s.
 
 use std::io;
 use std::net::SocketAddr;
@@ -45,7 +47,12 @@ struct Backoff {
 
 impl Backoff {
     fn new((first, max): (Duration, Duration)) -> Backoff {
-        Backoff { first, max, pause: Duration::ZERO, next: Instant::now() }
+        Backoff {
+            first,
+            max,
+            pause: Duration::ZERO,
+            next: Instant::now(),
+        }
     }
 
     fn due(&self) -> bool {
@@ -53,7 +60,11 @@ impl Backoff {
     }
 
     fn failed(&mut self, rng: &mut StdRng) {
-        self.pause = if self.pause.is_zero() { self.first } else { (2 * self.pause).min(self.max) };
+        self.pause = if self.pause.is_zero() {
+            self.first
+        } else {
+            (2 * self.pause).min(self.max)
+        };
         self.next = Instant::now() + self.pause.mul_f64(rng.random_range(0.5..=1.0));
     }
 
@@ -82,14 +93,22 @@ pub(crate) async fn kubelet(host: Host, to: SocketAddr, mut rng: StdRng) {
         if begun.elapsed() > watches.max {
             watches.done(Duration::ZERO);
         }
-        for tries in [&mut watches, &mut lease].into_iter().filter(|tries| tries.due()) {
+        for tries in [&mut watches, &mut lease]
+            .into_iter()
+            .filter(|tries| tries.due())
+        {
             tries.failed(&mut rng);
         }
     }
 }
 
 /// Uses the connection until it ends.
-async fn live(host: &Host, session: &mut Session, watching: Instant, lease: &mut Backoff) -> ClientEnd {
+async fn live(
+    host: &Host,
+    session: &mut Session,
+    watching: Instant,
+    lease: &mut Backoff,
+) -> ClientEnd {
     match talk(host, session, watching, lease).await {
         Err(error) if error.kind() == io::ErrorKind::TimedOut => ClientEnd::GaveUp,
         Err(error) => client::of_error(&error),
@@ -97,14 +116,20 @@ async fn live(host: &Host, session: &mut Session, watching: Instant, lease: &mut
     }
 }
 
-async fn talk(host: &Host, session: &mut Session, watching: Instant, lease: &mut Backoff) -> io::Result<()> {
+async fn talk(
+    host: &Host,
+    session: &mut Session,
+    watching: Instant,
+    lease: &mut Backoff,
+) -> io::Result<()> {
     let mut heard = Instant::now();
     let mut pinged: Option<Instant> = None;
     let mut renewal_sent: Option<Instant> = None;
     let mut watches = 0;
     loop {
         let silence = pinged.map_or(heard + PING_IDLE, |pinged| pinged + PING_TIMEOUT);
-        let lease_due = renewal_sent.map_or(lease.next, |renewal_sent| renewal_sent + LEASE_TIMEOUT);
+        let lease_due =
+            renewal_sent.map_or(lease.next, |renewal_sent| renewal_sent + LEASE_TIMEOUT);
         tokio::select! {
             biased;
             record = next_record(&mut session.stream, &mut session.read) => {

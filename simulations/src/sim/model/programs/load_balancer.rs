@@ -1,4 +1,5 @@
-//! The load balancer: round robin over the apiservers that accept connections, which it checks every 2 s.
+//! The load balancer: round robin over the apiservers that accept connections, which it checks
+//! every 2 s.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -22,7 +23,11 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a hung load balancer checks whether the fault is over.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) async fn serve(host: Host, listener: SimListener, checks_always_pass: watch::Receiver<bool>) {
+pub(crate) async fn serve(
+    host: Host,
+    listener: SimListener,
+    checks_always_pass: watch::Receiver<bool>,
+) {
     let (healthy, mut known) = watch::channel(Vec::new());
     let checking = check(host.clone(), healthy, checks_always_pass);
     let serving = async {
@@ -30,7 +35,9 @@ pub(crate) async fn serve(host: Host, listener: SimListener, checks_always_pass:
         let _ = known.changed().await;
         let mut turn = 0_usize;
         loop {
-            let Ok((client, _)) = listener.next().await else { continue };
+            let Ok((client, _)) = listener.next().await else {
+                continue;
+            };
             let backends = known.borrow().clone();
             turn = turn.wrapping_add(1);
             // A hung load balancer keeps new clients waiting.
@@ -50,13 +57,21 @@ async fn hang(host: Host, client: SimStream) {
     }
 }
 
-async fn check(host: Host, healthy: watch::Sender<Vec<SocketAddr>>, checks_always_pass: watch::Receiver<bool>) {
+async fn check(
+    host: Host,
+    healthy: watch::Sender<Vec<SocketAddr>>,
+    checks_always_pass: watch::Receiver<bool>,
+) {
     loop {
-        let backends = own(&host).and_then(|server| server.backends).unwrap_or_default();
+        let backends = own(&host)
+            .and_then(|server| server.backends)
+            .unwrap_or_default();
         let mut open = Vec::new();
         for backend in backends.iter() {
             if *checks_always_pass.borrow()
-                || timeout(DIAL_TIMEOUT, host.dial(*backend, Owner::Task)).await.is_ok_and(|dialled| dialled.is_ok())
+                || timeout(DIAL_TIMEOUT, host.dial(*backend, Owner::Task))
+                    .await
+                    .is_ok_and(|dialled| dialled.is_ok())
             {
                 open.push(*backend);
             }
@@ -67,9 +82,18 @@ async fn check(host: Host, healthy: watch::Sender<Vec<SocketAddr>>, checks_alway
 }
 
 async fn relay(host: Host, client: SimStream, backend: SocketAddr) {
-    let Ok(Ok(upstream)) = timeout(DIAL_TIMEOUT, host.dial(backend, Owner::Task)).await else { return };
-    host.sim.core().log.relayed((upstream.conn, backend), client.conn);
-    let mut forwarding = pin!(forward(Box::new(client), Box::new(upstream), Arc::new(ConnectionStats::new(Clock::start()))));
+    let Ok(Ok(upstream)) = timeout(DIAL_TIMEOUT, host.dial(backend, Owner::Task)).await else {
+        return;
+    };
+    host.sim
+        .core()
+        .log
+        .relayed((upstream.conn, backend), client.conn);
+    let mut forwarding = pin!(forward(
+        Box::new(client),
+        Box::new(upstream),
+        Arc::new(ConnectionStats::new(Clock::start()))
+    ));
     // A hung load balancer forwards nothing, but loses no data.
     let mut pause = pin!(sleep(Duration::ZERO));
     poll_fn(|cx| {
@@ -88,5 +112,9 @@ fn hangs(host: &Host) -> bool {
 
 fn own(host: &Host) -> Option<Server> {
     let core = host.sim.core();
-    core.state.servers.values().find(|server| server.machine == host.machine && server.backends.is_some()).cloned()
+    core.state
+        .servers
+        .values()
+        .find(|server| server.machine == host.machine && server.backends.is_some())
+        .cloned()
 }

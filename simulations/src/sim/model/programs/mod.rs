@@ -15,7 +15,10 @@ pub(crate) mod load_balancer;
 pub(crate) mod prober;
 
 /// Reads the next record. Data that is not TLS is an `InvalidData` error.
-pub(crate) async fn next_record(stream: &mut SimStream, read: &mut Vec<u8>) -> io::Result<(u8, Vec<u8>)> {
+pub(crate) async fn next_record(
+    stream: &mut SimStream,
+    read: &mut Vec<u8>,
+) -> io::Result<(u8, Vec<u8>)> {
     loop {
         if read.first().is_some_and(|kind| !matches!(*kind, 20..=23)) {
             return Err(io::ErrorKind::InvalidData.into());

@@ -1,4 +1,5 @@
-//! The modelled prober: `GET /readyz` over a modelled connection, which it keeps between probes like the real prober.
+//! The modelled prober: `GET /readyz` over a modelled connection, which it keeps between probes
+//! like the real prober.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,7 +10,9 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use prismesh::internal::engine::event::{ProbeOutcome, ProbeRequest, ProbeResult, Reverification, UnverifiedReason};
+use prismesh::internal::engine::event::{
+    ProbeOutcome, ProbeRequest, ProbeResult, Reverification, UnverifiedReason,
+};
 use prismesh::internal::engine::liveness::{AckState, Unacknowledged};
 use prismesh::internal::engine::{Endpoint, policy};
 use prismesh::internal::world::connection_error::ConnectionError;
@@ -65,17 +68,29 @@ impl SimProber {
         Arc::new(SimProber {
             host,
             clock,
-            state: Mutex::new(ProberState { trusted, changes: 0, kept: BTreeMap::new(), shown: BTreeMap::new() }),
+            state: Mutex::new(ProberState {
+                trusted,
+                changes: 0,
+                kept: BTreeMap::new(),
+                shown: BTreeMap::new(),
+            }),
         })
     }
 
-    /// Replaces the trusted CAs. Returns whether they verify the certificate that each endpoint presented last, like the real
-    /// prober; [`None`] if nothing has changed.
-    pub(crate) async fn replace(&self, trusted: BTreeSet<u32>) -> Option<BTreeMap<Endpoint, Reverification>> {
+    /// Replaces the trusted CAs. Returns whether they verify the certificate that each endpoint
+    /// presented last, like the real prober; [`None`] if nothing has changed.
+    pub(crate) async fn replace(
+        &self,
+        trusted: BTreeSet<u32>,
+    ) -> Option<BTreeMap<Endpoint, Reverification>> {
         let (before, dropped, shown) = {
             let mut state = self.state();
             state.changes += 1;
-            (state.trusted.replace(trusted.clone()), std::mem::take(&mut state.kept), state.shown.clone())
+            (
+                state.trusted.replace(trusted.clone()),
+                std::mem::take(&mut state.kept),
+                state.shown.clone(),
+            )
         };
         drop(dropped);
         if before.as_ref() == Some(&trusted) {
@@ -86,19 +101,33 @@ impl SimProber {
             _ if trusted.contains(&ca) => Reverification::Verified,
             _ => Reverification::Rejected("another CA".to_owned()),
         };
-        let rejected = shown.into_iter().filter(|(_, ca)| matches!(reverify(*ca), Reverification::Rejected(_)));
+        let rejected = shown
+            .into_iter()
+            .filter(|(_, ca)| matches!(reverify(*ca), Reverification::Rejected(_)));
         join_all(rejected.map(|(endpoint, _)| self.look(endpoint))).await;
-        Some(self.state().shown.iter().map(|(endpoint, ca)| (*endpoint, reverify(*ca))).collect())
+        Some(
+            self.state()
+                .shown
+                .iter()
+                .map(|(endpoint, ca)| (*endpoint, reverify(*ca)))
+                .collect(),
+        )
     }
 
     /// Learns which certificate an endpoint presents now.
     async fn look(&self, endpoint: Endpoint) {
         let shakes_hands = async {
-            let (stream, _) = self.dial(endpoint.addr(), policy::REJECTED_CERTIFICATE_GRACE).await.ok()?;
+            let (stream, _) = self
+                .dial(endpoint.addr(), policy::REJECTED_CERTIFICATE_GRACE)
+                .await
+                .ok()?;
             hello(stream).await.ok()
         };
         if let Ok(Some(shown)) = timeout(policy::REJECTED_CERTIFICATE_GRACE, shakes_hands).await {
-            self.state().shown.entry(endpoint).and_modify(|ca| *ca = shown.ca);
+            self.state()
+                .shown
+                .entry(endpoint)
+                .and_modify(|ca| *ca = shown.ca);
         }
     }
 
@@ -127,8 +156,14 @@ impl SimProber {
                 }
                 // The trusted CAs may have changed during the probe.
                 let outcome = match self.verify(shown.ca) {
-                    Ok(None) => ProbeOutcome::Status { code: status, expired: shown.expired },
-                    Ok(Some(lack)) => ProbeOutcome::Unverified { code: status, reason: lack },
+                    Ok(None) => ProbeOutcome::Status {
+                        code: status,
+                        expired: shown.expired,
+                    },
+                    Ok(Some(lack)) => ProbeOutcome::Unverified {
+                        code: status,
+                        reason: lack,
+                    },
                     Err(untrusted) => untrusted,
                 };
                 (outcome, Some(shown))
@@ -150,21 +185,43 @@ impl SimProber {
     /// Whether a certificate of this CA is verified, or why that cannot be determined.
     fn verify(&self, ca: u32) -> Result<Option<UnverifiedReason>, ProbeOutcome> {
         match &self.state().trusted {
-            None => Ok(Some(UnverifiedReason::Ca("the CA's file is missing".to_owned()))),
-            Some(_) if ca == wire::UNSUPPORTED => Ok(Some(UnverifiedReason::Algorithm("an algorithm".to_owned()))),
+            None => Ok(Some(UnverifiedReason::Ca(
+                "the CA's file is missing".to_owned(),
+            ))),
+            Some(_) if ca == wire::UNSUPPORTED => {
+                Ok(Some(UnverifiedReason::Algorithm("an algorithm".to_owned())))
+            }
             Some(trusted) if trusted.contains(&ca) => Ok(None),
-            Some(_) => Err(ProbeOutcome::Untrusted("not signed by the cluster's CA".to_owned())),
+            Some(_) => Err(ProbeOutcome::Untrusted(
+                "not signed by the cluster's CA".to_owned(),
+            )),
         }
     }
 
-    /// The kept connection if it may be used, the version of the trusted CAs, and connections to drop.
-    fn begin(&self, order: &ProbeRequest, now: Instant) -> (Option<KeptConnection>, u64, Vec<KeptConnection>) {
+    /// The kept connection if it may be used, the version of the trusted CAs, and connections to
+    /// drop.
+    fn begin(
+        &self,
+        order: &ProbeRequest,
+        now: Instant,
+    ) -> (Option<KeptConnection>, u64, Vec<KeptConnection>) {
         let mut state = self.state();
-        let unused = |kept: &KeptConnection| now.saturating_duration_since(kept.used) >= MAX_KEPT_IDLE;
-        let old: Vec<Endpoint> = state.kept.iter().filter(|(_, kept)| unused(kept)).map(|(endpoint, _)| *endpoint).collect();
-        let mut dropped: Vec<KeptConnection> = old.iter().filter_map(|endpoint| state.kept.remove(endpoint)).collect();
+        let unused =
+            |kept: &KeptConnection| now.saturating_duration_since(kept.used) >= MAX_KEPT_IDLE;
+        let old: Vec<Endpoint> = state
+            .kept
+            .iter()
+            .filter(|(_, kept)| unused(kept))
+            .map(|(endpoint, _)| *endpoint)
+            .collect();
+        let mut dropped: Vec<KeptConnection> = old
+            .iter()
+            .filter_map(|endpoint| state.kept.remove(endpoint))
+            .collect();
         let kept = state.kept.remove(&order.endpoint);
-        let serves = |kept: &KeptConnection| !order.fresh && now < kept.renew && kept.server_name == order.server_name;
+        let serves = |kept: &KeptConnection| {
+            !order.fresh && now < kept.renew && kept.server_name == order.server_name
+        };
         let (kept, other) = match kept {
             Some(kept) if serves(&kept) => (Some(kept), None),
             other => (None, other),
@@ -176,26 +233,56 @@ impl SimProber {
     /// Keeps a connection, unless the trusted CAs have changed since it was verified.
     fn keep(&self, endpoint: Endpoint, kept: KeptConnection, changes: u64) {
         let mut state = self.state();
-        let dropped = if state.changes == changes { state.kept.insert(endpoint, kept) } else { Some(kept) };
+        let dropped = if state.changes == changes {
+            state.kept.insert(endpoint, kept)
+        } else {
+            Some(kept)
+        };
         drop(state);
         drop(dropped);
     }
 
     /// Records the probe for the invariants.
-    fn note(&self, order: &ProbeRequest, at: u64, shown: Option<&ServerIdentity>, outcome: &ProbeOutcome) {
+    fn note(
+        &self,
+        order: &ProbeRequest,
+        at: u64,
+        shown: Option<&ServerIdentity>,
+        outcome: &ProbeOutcome,
+    ) {
         let Some(run) = self.host.run else { return };
         let mut core = self.host.sim.core();
         let (now, endpoint) = (core.now, order.endpoint.addr());
-        let answered = matches!(outcome, ProbeOutcome::Status { code: 200 | 401 | 403 | 429 | 500 | 503, .. });
+        let answered = matches!(
+            outcome,
+            ProbeOutcome::Status {
+                code: 200 | 401 | 403 | 429 | 500 | 503,
+                ..
+            }
+        );
         let byte = answered
             || *outcome == ProbeOutcome::AnswerTimedOut
             || matches!(
                 outcome,
-                ProbeOutcome::NotTls | ProbeOutcome::Untrusted(_) | ProbeOutcome::WrongName(_) | ProbeOutcome::Unverified { .. }
+                ProbeOutcome::NotTls
+                    | ProbeOutcome::Untrusted(_)
+                    | ProbeOutcome::WrongName(_)
+                    | ProbeOutcome::Unverified { .. }
             );
-        core.log.probes.push(Probe { at, machine: self.host.machine, run, endpoint, done: now, answered, byte });
+        core.log.probes.push(Probe {
+            at,
+            machine: self.host.machine,
+            run,
+            endpoint,
+            done: now,
+            answered,
+            byte,
+        });
         if let Some(shown) = shown.filter(|_| answered) {
-            core.log.verifications.entry((run, endpoint, shown.incarnation)).or_insert(now);
+            core.log
+                .verifications
+                .entry((run, endpoint, shown.incarnation))
+                .or_insert(now);
         }
     }
 
@@ -210,22 +297,29 @@ impl SimProber {
         if let Some(mut kept) = kept {
             let asked = Instant::now();
             kept.used = asked;
-            let status = timeout(limits.answer, readyz(&mut kept)).await.map_err(|_| ProbeOutcome::AnswerTimedOut)?;
+            let status = timeout(limits.answer, readyz(&mut kept))
+                .await
+                .map_err(|_| ProbeOutcome::AnswerTimedOut)?;
             let status = status.map_err(|_| ProbeOutcome::Stale)?;
             measured.rtt = Some(asked.elapsed());
             return Ok((kept, status));
         }
         let dialled = timeout(limits.dial, self.dial(order.endpoint.addr(), limits.dial)).await;
-        let (stream, round_trip) = dialled.map_err(|_| ProbeOutcome::DialTimedOut)?.map_err(|error| of_error(&error))?;
+        let (stream, round_trip) = dialled
+            .map_err(|_| ProbeOutcome::DialTimedOut)?
+            .map_err(|error| of_error(&error))?;
         measured.rtt = Some(round_trip);
         let begun = Instant::now();
         let mut kept = self.greet(stream, order, measured).await?;
         measured.handshake = Some(begun.elapsed());
-        let status = timeout(limits.answer, readyz(&mut kept)).await.map_err(|_| ProbeOutcome::AnswerTimedOut)?;
+        let status = timeout(limits.answer, readyz(&mut kept))
+            .await
+            .map_err(|_| ProbeOutcome::AnswerTimedOut)?;
         Ok((kept, status.map_err(|error| of_error(&error))?))
     }
 
-    /// Dials, and starts a further dial beside it each time a share of the limit has passed, as the real prober does.
+    /// Dials, and starts a further dial beside it each time a share of the limit has passed, as the
+    /// real prober does.
     async fn dial(&self, to: SocketAddr, limit: Duration) -> io::Result<(SimStream, Duration)> {
         let dial = || async move {
             let begun = Instant::now();
@@ -235,7 +329,10 @@ impl SimProber {
         };
         let mut dials = FuturesUnordered::from_iter([dial()]);
         let mut started = 1;
-        let mut again = interval_at(Instant::now() + limit / policy::MAX_DIALS_PER_PROBE, limit / policy::MAX_DIALS_PER_PROBE);
+        let mut again = interval_at(
+            Instant::now() + limit / policy::MAX_DIALS_PER_PROBE,
+            limit / policy::MAX_DIALS_PER_PROBE,
+        );
         loop {
             tokio::select! {
                 biased;
@@ -259,34 +356,60 @@ impl SimProber {
         measured: &mut Measurements,
     ) -> Result<KeptConnection, ProbeOutcome> {
         let hello = wire::client_hello(u64::MAX);
-        stream.write_all(&hello).await.map_err(|error| of_error(&error))?;
+        stream
+            .write_all(&hello)
+            .await
+            .map_err(|error| of_error(&error))?;
         measured.hello_bytes = u32::try_from(hello.len()).unwrap_or(u32::MAX);
         let mut read = Vec::new();
         let answer = timeout(order.limits.handshake, next_record(&mut stream, &mut read)).await;
-        let hangs = |peer: AckState| peer.unacknowledged == Unacknowledged::Nothing && !peer.has_sent;
-        let hung = || ProbeOutcome::HandshakeTimedOut { hung: stream.ack_state().is_none_or(hangs) };
-        let (kind, content) = answer.map_err(|_| hung())?.map_err(|error| of_error(&error))?;
-        let shown = wire::shown(&content).filter(|_| kind == wire::HANDSHAKE).ok_or(ProbeOutcome::NotTls)?;
+        let hangs =
+            |peer: AckState| peer.unacknowledged == Unacknowledged::Nothing && !peer.has_sent;
+        let hung = || ProbeOutcome::HandshakeTimedOut {
+            hung: stream.ack_state().is_none_or(hangs),
+        };
+        let (kind, content) = answer
+            .map_err(|_| hung())?
+            .map_err(|error| of_error(&error))?;
+        let shown = wire::shown(&content)
+            .filter(|_| kind == wire::HANDSHAKE)
+            .ok_or(ProbeOutcome::NotTls)?;
         self.state().shown.insert(order.endpoint, shown.ca);
         self.verify(shown.ca)?;
         let now = Instant::now();
         // Jitter, so that a cluster's connections are not all renewed at the same moment.
         let spread = 1.0 + policy::PROBE_JITTER * rand::rng().random_range(-1.0..=1.0);
         let renew = now + policy::PROBE_CONNECTION_LIFETIME.mul_f64(spread);
-        Ok(KeptConnection { stream, read, shown, server_name: order.server_name.clone(), used: now, renew })
+        Ok(KeptConnection {
+            stream,
+            read,
+            shown,
+            server_name: order.server_name.clone(),
+            used: now,
+            renew,
+        })
     }
 }
 
 /// Sends a ClientHello and reads the server's handshake.
 async fn hello(mut stream: SimStream) -> Result<ServerIdentity, ProbeOutcome> {
-    stream.write_all(&wire::client_hello(u64::MAX)).await.map_err(|error| of_error(&error))?;
+    stream
+        .write_all(&wire::client_hello(u64::MAX))
+        .await
+        .map_err(|error| of_error(&error))?;
     let mut read = Vec::new();
-    let (kind, content) = next_record(&mut stream, &mut read).await.map_err(|error| of_error(&error))?;
-    wire::shown(&content).filter(|_| kind == wire::HANDSHAKE).ok_or(ProbeOutcome::NotTls)
+    let (kind, content) = next_record(&mut stream, &mut read)
+        .await
+        .map_err(|error| of_error(&error))?;
+    wire::shown(&content)
+        .filter(|_| kind == wire::HANDSHAKE)
+        .ok_or(ProbeOutcome::NotTls)
 }
 
 async fn readyz(kept: &mut KeptConnection) -> io::Result<u16> {
-    kept.stream.write_all(&Frame::ask(Verb::Readyz, 1).encode()).await?;
+    kept.stream
+        .write_all(&Frame::ask(Verb::Readyz, 1).encode())
+        .await?;
     loop {
         let (kind, content) = next_record(&mut kept.stream, &mut kept.read).await?;
         if let (wire::DATA, Some(frame)) = (kind, Frame::decode(&content))

@@ -24,17 +24,28 @@ fn with_server() -> State {
 }
 
 fn set_mode(sim: &Sim, mode: Mode) {
-    sim.change(|state| state.servers.values_mut().for_each(|server| server.mode = mode));
+    sim.change(|state| {
+        state
+            .servers
+            .values_mut()
+            .for_each(|server| server.mode = mode)
+    });
 }
 
 async fn connected(sim: &Sim) -> Session {
-    client::open(&host(sim, 0), api(1), ClientKind::Exchange).await.expect("connected")
+    client::open(&host(sim, 0), api(1), ClientKind::Exchange)
+        .await
+        .expect("connected")
 }
 
 async fn dialled(sim: &Sim) -> Result<(), io::ErrorKind> {
     let host = host(sim, 0);
     let dialling = timeout(ms(900), host.dial(api(1), Owner::Task));
-    dialling.await.map_err(|_| io::ErrorKind::TimedOut)?.map(drop).map_err(|error| error.kind())
+    dialling
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)?
+        .map(drop)
+        .map_err(|error| error.kind())
 }
 
 async fn takes(session: &mut Session, verb: Verb) -> Duration {
@@ -66,9 +77,14 @@ fn without_etcd_only_pings_are_answered() {
         watching.ask(Verb::Watch, 1).await.expect("opened");
         set_mode(&sim, Mode::EtcdFrozen);
         assert_eq!(takes(&mut one, Verb::Ping).await, ms(3));
-        timeout(ms(20_000), one.ask(Verb::Get, 2)).await.expect_err("nothing comes");
+        timeout(ms(20_000), one.ask(Verb::Get, 2))
+            .await
+            .expect_err("nothing comes");
         let event = next_record(&mut watching.stream, &mut watching.read);
-        timeout(ms(20_000), event).await.map(drop).expect_err("nothing happens");
+        timeout(ms(20_000), event)
+            .await
+            .map(drop)
+            .expect_err("nothing happens");
         set_mode(&sim, Mode::Ready);
         one.ask(Verb::Get, 2).await.expect("answered now");
     });
@@ -76,7 +92,10 @@ fn without_etcd_only_pings_are_answered() {
 
 #[test]
 fn a_closed_port_or_full_queue_leaves_open_connections_alone() {
-    for (mode, refused) in [(Mode::Closed, io::ErrorKind::ConnectionRefused), (Mode::QueueFull, io::ErrorKind::TimedOut)] {
+    for (mode, refused) in [
+        (Mode::Closed, io::ErrorKind::ConnectionRefused),
+        (Mode::QueueFull, io::ErrorKind::TimedOut),
+    ] {
         in_virtual_time(with_server(), async |sim| {
             let mut session = connected(&sim).await;
             set_mode(&sim, mode);
@@ -96,7 +115,10 @@ fn without_descriptors_only_open_connections_are_served() {
         assert_eq!(dialled(&sim).await, Ok(()));
         assert_eq!(takes(&mut session, Verb::Get).await, ms(3));
         let mut newcomer = std::pin::pin!(connected(&sim));
-        timeout(ms(5_000), &mut newcomer).await.map(drop).expect_err("no answer");
+        timeout(ms(5_000), &mut newcomer)
+            .await
+            .map(drop)
+            .expect_err("no answer");
         set_mode(&sim, Mode::Ready);
         newcomer.await;
     });
@@ -106,11 +128,19 @@ fn without_descriptors_only_open_connections_are_served() {
 fn a_server_that_does_not_read_closes_the_window() {
     in_virtual_time(with_server(), async |sim| {
         let mut session = connected(&sim).await;
-        session.stream.write_all(&Frame::ask(Verb::Part, 1).encode()).await.expect("read");
+        session
+            .stream
+            .write_all(&Frame::ask(Verb::Part, 1).encode())
+            .await
+            .expect("read");
         sleep(ms(10)).await;
         set_mode(&sim, Mode::NotReading);
         let mut other = connected(&sim).await;
-        assert_eq!(takes(&mut other, Verb::Get).await, ms(3), "connections without an upload are served");
+        assert_eq!(
+            takes(&mut other, Verb::Get).await,
+            ms(3),
+            "connections without an upload are served"
+        );
         let part = Frame::ask(Verb::Part, 1).encode_with(60_000);
         let upload = async {
             for _ in 0..10 {
@@ -119,7 +149,9 @@ fn a_server_that_does_not_read_closes_the_window() {
             session.ask(Verb::Get, 1).await
         };
         let mut upload = std::pin::pin!(upload);
-        timeout(ms(20_000), &mut upload).await.expect_err("there is no room");
+        timeout(ms(20_000), &mut upload)
+            .await
+            .expect_err("there is no room");
         set_mode(&sim, Mode::Ready);
         upload.await.expect("all of it arrived");
     });

@@ -29,7 +29,13 @@ fn at(port: u16) -> SocketAddr {
 }
 
 fn impair(sim: &Sim, from: MachineId, to: MachineId, what: Impairment) {
-    let rule = Rule { id: 1, from: Arc::new([from].into()), to: Arc::new([to].into()), class: None, what };
+    let rule = Rule {
+        id: 1,
+        from: Arc::new([from].into()),
+        to: Arc::new([to].into()),
+        class: None,
+        what,
+    };
     sim.change(|state| state.rules.push(rule));
 }
 
@@ -69,7 +75,12 @@ fn a_dial_takes_a_round_trip() {
 
 #[test]
 fn a_lost_syn_is_sent_again_after_1_3_and_7_seconds() {
-    for (healed, connected) in [(500, 1_002), (1_500, 3_002), (3_500, 7_002), (7_500, 15_002)] {
+    for (healed, connected) in [
+        (500, 1_002),
+        (1_500, 3_002),
+        (3_500, 7_002),
+        (7_500, 15_002),
+    ] {
         in_virtual_time(state(2), async |sim| {
             let _listener = listening(&sim);
             impair(&sim, HERE, THERE, Impairment::Block);
@@ -86,7 +97,8 @@ fn lost_data_is_sent_again_with_exponential_backoff() {
     // Data is sent 0, 200, 600, 1,400 and 3,000 ms after it was written.
     for (healed, arrived) in [(100, 201), (300, 601), (700, 1_401), (1_500, 3_001)] {
         in_virtual_time(state(2), async |sim| {
-            let (mut one, mut other) = connected(&host(&sim, HERE), Owner::Task, &listening(&sim)).await;
+            let (mut one, mut other) =
+                connected(&host(&sim, HERE), Owner::Task, &listening(&sim)).await;
             impair(&sim, HERE, THERE, Impairment::Block);
             tokio::spawn(heal_after(sim.clone(), healed));
             one.write_all(b"first").await.expect("taken");
@@ -94,7 +106,11 @@ fn lost_data_is_sent_again_with_exponential_backoff() {
             let mut got = [0; 13];
             let (read, took) = how_long(other.read_exact(&mut got)).await;
             read.expect("read");
-            assert_eq!((&got[..], took), (&b"first, second"[..], ms(arrived)), "healed after {healed} ms");
+            assert_eq!(
+                (&got[..], took),
+                (&b"first, second"[..], ms(arrived)),
+                "healed after {healed} ms"
+            );
         });
     }
 }
@@ -109,7 +125,10 @@ fn unacknowledged_data_is_visible() {
         sleep(ms(5_000)).await;
         let state = one.ack_state().expect("a kernel");
         assert_eq!(state.unacknowledged, Unacknowledged::Data);
-        assert!((ms(4_900)..=ms(5_000)).contains(&state.since_acknowledged), "{state:?}");
+        assert!(
+            (ms(4_900)..=ms(5_000)).contains(&state.since_acknowledged),
+            "{state:?}"
+        );
     });
 }
 
@@ -120,11 +139,18 @@ fn broken_idle_paths_show_unacknowledged_keepalives() {
         let (one, _other) = connected(&own, Owner::Agent(run), &listening(&sim)).await;
         sleep(ms(61_000)).await;
         let state = one.ack_state().expect("a kernel");
-        assert!(state.unacknowledged == Unacknowledged::Nothing && state.since_acknowledged < ms(2_000), "{state:?}");
+        assert!(
+            state.unacknowledged == Unacknowledged::Nothing && state.since_acknowledged < ms(2_000),
+            "{state:?}"
+        );
         impair(&sim, HERE, THERE, Impairment::Block);
         sleep(ms(5_000)).await;
         let state = one.ack_state().expect("a kernel");
-        assert!(state.unacknowledged == Unacknowledged::Keepalives && state.since_acknowledged >= ms(5_000), "{state:?}");
+        assert!(
+            state.unacknowledged == Unacknowledged::Keepalives
+                && state.since_acknowledged >= ms(5_000),
+            "{state:?}"
+        );
     });
 }
 
@@ -135,21 +161,36 @@ fn a_live_peer_acknowledges_window_probes() {
         let (mut one, mut other) = connected(&own, Owner::Agent(run), &listening(&sim)).await;
         // More than the window holds, so that the rest waits.
         let writing = tokio::spawn(async move {
-            one.write_all(&vec![7; 400_000]).await.expect("taken in the end");
+            one.write_all(&vec![7; 400_000])
+                .await
+                .expect("taken in the end");
             one
         });
         let peer = |sim: &Sim| sim.core().peer(1, 0).expect("a kernel");
         sleep(ms(600_000)).await;
         let state = peer(&sim);
-        assert_eq!(state.unacknowledged, Unacknowledged::FreshData, "each question is acknowledged");
-        assert!(state.since_acknowledged > ms(15_000) && state.since_acknowledged <= ms(120_000), "{state:?}");
+        assert_eq!(
+            state.unacknowledged,
+            Unacknowledged::FreshData,
+            "each question is acknowledged"
+        );
+        assert!(
+            state.since_acknowledged > ms(15_000) && state.since_acknowledged <= ms(120_000),
+            "{state:?}"
+        );
         impair(&sim, HERE, THERE, Impairment::Block);
         sleep(ms(240_000)).await;
         assert_eq!(peer(&sim).unacknowledged, Unacknowledged::WindowProbes(2));
         heal(&sim);
-        other.read_exact(&mut vec![0; 400_000]).await.expect("all of it");
+        other
+            .read_exact(&mut vec![0; 400_000])
+            .await
+            .expect("all of it");
         let one = writing.await.expect("no panic");
-        assert_eq!(one.ack_state().expect("a kernel").unacknowledged, Unacknowledged::Nothing);
+        assert_eq!(
+            one.ack_state().expect("a kernel").unacknowledged,
+            Unacknowledged::Nothing
+        );
     });
 }
 
@@ -164,12 +205,23 @@ fn an_mtu_black_hole_drops_long_segments_and_blocks_later_data() {
         assert_eq!(other.read(&mut read).await.expect("a short segment"), 1_400);
         one.write_all(&[2; 1_700]).await.expect("taken");
         one.write_all(b"and this").await.expect("taken");
-        timeout(ms(20_000), other.read(&mut read)).await.expect_err("nothing comes");
-        assert_eq!(one.ack_state().expect("a kernel").unacknowledged, Unacknowledged::Data);
+        timeout(ms(20_000), other.read(&mut read))
+            .await
+            .expect_err("nothing comes");
+        assert_eq!(
+            one.ack_state().expect("a kernel").unacknowledged,
+            Unacknowledged::Data
+        );
         other.write_all(&[3; 1_700]).await.expect("taken");
-        assert_eq!(one.read(&mut read).await.expect("the other way is whole"), 1_700);
+        assert_eq!(
+            one.read(&mut read).await.expect("the other way is whole"),
+            1_700
+        );
         heal(&sim);
-        other.read_exact(&mut read[..1_708]).await.expect("all of it");
+        other
+            .read_exact(&mut read[..1_708])
+            .await
+            .expect("all of it");
     });
 }
 
@@ -182,9 +234,15 @@ fn a_process_that_dies_resets_its_connections_and_refuses_new_ones() {
         sim.core().end_run(run);
         sim.wake_pump();
         let (read, took) = how_long(one.read(&mut [0; 8])).await;
-        assert_eq!((read.expect_err("reset").kind(), took), (io::ErrorKind::ConnectionReset, ms(1)));
+        assert_eq!(
+            (read.expect_err("reset").kind(), took),
+            (io::ErrorKind::ConnectionReset, ms(1))
+        );
         let (dialled, took) = how_long(host(&sim, HERE).dial(at(PORT), Owner::Task)).await;
-        assert_eq!((dialled.map(drop).expect_err("refused").kind(), took), (io::ErrorKind::ConnectionRefused, ms(2)));
+        assert_eq!(
+            (dialled.map(drop).expect_err("refused").kind(), took),
+            (io::ErrorKind::ConnectionRefused, ms(2))
+        );
     });
 }
 
@@ -195,21 +253,29 @@ fn a_machine_without_power_is_silent() {
         let (mut one, _other) = connected(&host(&sim, HERE), Owner::Task, &listener).await;
         sim.change(|state| state.machines[THERE].up = false);
         one.write_all(b"request").await.expect("taken");
-        timeout(ms(60_000), one.read(&mut [0; 8])).await.expect_err("nothing comes");
-        timeout(ms(20_000), host(&sim, HERE).dial(at(PORT), Owner::Task)).await.map(drop).expect_err("no answer");
+        timeout(ms(60_000), one.read(&mut [0; 8]))
+            .await
+            .expect_err("nothing comes");
+        timeout(ms(20_000), host(&sim, HERE).dial(at(PORT), Owner::Task))
+            .await
+            .map(drop)
+            .expect_err("no answer");
     });
 }
 
 #[test]
 fn a_partition_can_affect_one_direction_only() {
     in_virtual_time(state(2), async |sim| {
-        let (mut one, mut other) = connected(&host(&sim, HERE), Owner::Task, &listening(&sim)).await;
+        let (mut one, mut other) =
+            connected(&host(&sim, HERE), Owner::Task, &listening(&sim)).await;
         impair(&sim, HERE, THERE, Impairment::Block);
         other.write_all(b"this arrives").await.expect("taken");
         let (read, took) = how_long(one.read(&mut [0; 64])).await;
         assert_eq!((read.expect("read"), took), (12, ms(1)));
         one.write_all(b"this does not").await.expect("taken");
-        timeout(ms(10_000), other.read(&mut [0; 64])).await.expect_err("nothing comes");
+        timeout(ms(10_000), other.read(&mut [0; 64]))
+            .await
+            .expect_err("nothing comes");
     });
 }
 
@@ -219,7 +285,9 @@ async fn a_thousand(sim: &Sim, bytes: usize) -> (usize, Duration) {
     let (here, _) = agent(sim, HERE);
     let to = at(PORT);
     let receiver = Datagram::bind(&there, to).await.expect("free");
-    let sender = Datagram::bind(&here, SocketAddr::new(ip(HERE), PORT)).await.expect("free");
+    let sender = Datagram::bind(&here, SocketAddr::new(ip(HERE), PORT))
+        .await
+        .expect("free");
     let (mut got, mut slowest) = (0, Duration::ZERO);
     let mut buffer = vec![0; 4_096];
     for _ in 0..1_000 {
@@ -256,11 +324,16 @@ fn a_stalled_agent_neither_sends_nor_receives() {
     in_virtual_time(state(2), async |sim| {
         let (own, _) = agent(&sim, HERE);
         let _listener = listening(&sim);
-        sim.change(|state| state.machines[HERE].agent = crate::sim::model::state::ProcessState::Stalled);
-        let dialling = tokio::spawn(async move { how_long(own.dial(at(PORT), Owner::Task)).await.1 });
+        sim.change(|state| {
+            state.machines[HERE].agent = crate::sim::model::state::ProcessState::Stalled
+        });
+        let dialling =
+            tokio::spawn(async move { how_long(own.dial(at(PORT), Owner::Task)).await.1 });
         sleep(ms(10_000)).await;
         assert!(!dialling.is_finished());
-        sim.change(|state| state.machines[HERE].agent = crate::sim::model::state::ProcessState::Running);
+        sim.change(|state| {
+            state.machines[HERE].agent = crate::sim::model::state::ProcessState::Running
+        });
         sim.wake_pump();
         assert_eq!(dialling.await.expect("no panic"), ms(10_002));
     });

@@ -31,12 +31,17 @@ pub(crate) fn state(machines: usize) -> State {
         trusts: [0].into(),
         allows: Vec::new(),
         configured: Default::default(),
-        seeds: (0..machines).map(|seed| SocketAddr::new(ip(seed), GOSSIP_PORT)).collect(),
+        seeds: (0..machines)
+            .map(|seed| SocketAddr::new(ip(seed), GOSSIP_PORT))
+            .collect(),
         advertises: Default::default(),
         gossips: true,
     };
     State {
-        zones: Arc::new(Zones { one_way: vec![vec![1]], jitter: 0.0 }),
+        zones: Arc::new(Zones {
+            one_way: vec![vec![1]],
+            jitter: 0.0,
+        }),
         machines: (0..machines).map(machine).collect(),
         servers: BTreeMap::new(),
         rules: Vec::new(),
@@ -47,24 +52,43 @@ pub(crate) fn state(machines: usize) -> State {
 }
 
 pub(crate) fn with_apiserver(mut state: State, machine: MachineId) -> State {
-    state.servers.insert(api(machine), new_server(machine, 1, 0));
+    state
+        .servers
+        .insert(api(machine), new_server(machine, 1, 0));
     state
 }
 
 /// A program other than the agent on a machine.
 pub(crate) fn host(sim: &Sim, machine: MachineId) -> Host {
-    Host { sim: sim.clone(), machine, run: None, disk: Disk::default() }
+    Host {
+        sim: sim.clone(),
+        machine,
+        run: None,
+        disk: Disk::default(),
+    }
 }
 
 /// An agent's process on a machine.
 pub(crate) fn agent(sim: &Sim, machine: MachineId) -> (Host, RunId) {
     let run = sim.core().new_run(machine);
-    (Host { sim: sim.clone(), machine, run: Some(run), disk: Disk::default() }, run)
+    (
+        Host {
+            sim: sim.clone(),
+            machine,
+            run: Some(run),
+            disk: Disk::default(),
+        },
+        run,
+    )
 }
 
 /// Runs `play` in a new world with a virtual clock.
 pub(crate) fn in_virtual_time(state: State, play: impl AsyncFnOnce(Sim)) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("a runtime");
     runtime.block_on(async {
         let sim = Sim::new(Draw::of(1), state);
         let pump = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(sim.clone().pump()));

@@ -1,7 +1,7 @@
 //! Modelled apiservers, which behave as their [`Mode`] says.
 //!
-//! They have no tasks: arriving data and queued events drive them, under the world's lock. A hung apiserver continues its work
-//! afterwards, because a paused process loses nothing.
+//! They have no tasks: arriving data and queued events drive them, under the world's lock. A hung
+//! apiserver continues its work afterwards, because a paused process loses nothing.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,10 +10,13 @@ use rand::RngExt;
 
 use super::tcp::{Owner, Piece};
 use super::{Core, WorldEvent};
-use crate::sim::model::state::{ConnId, HELLO_DURATION, Mode, Ms, READYZ_WITHOUT_ETCD, REQUEST_DURATION, State};
+use crate::sim::model::state::{
+    ConnId, HELLO_DURATION, Mode, Ms, READYZ_WITHOUT_ETCD, REQUEST_DURATION, State,
+};
 use crate::sim::model::wire::{self, Frame, ServerIdentity, Verb};
 
-/// Without etcd, this share of the answers to `/readyz` takes the maximum time: two checks of 2 s each.
+/// Without etcd, this share of the answers to `/readyz` takes the maximum time: two checks of 2 s
+/// each.
 const READYZ_WITHOUT_ETCD_LATEST_SHARE: f64 = 0.5;
 /// Share of the answers of [`Mode::LateReadyz`] that are 500.
 const LATE_NOT_READY_SHARE: f64 = 0.3;
@@ -51,7 +54,10 @@ struct ServedConnection {
 
 /// Whether a server in this mode postpones some work until the mode changes.
 fn postpones_work(mode: Mode) -> bool {
-    matches!(mode, Mode::Hung | Mode::EtcdFrozen | Mode::NotReading | Mode::NoDescriptors)
+    matches!(
+        mode,
+        Mode::Hung | Mode::EtcdFrozen | Mode::NotReading | Mode::NoDescriptors
+    )
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,7 +102,9 @@ impl Core {
     }
 
     pub(crate) fn apiserver_receives(&mut self, conn: ConnId, bytes: &[u8]) {
-        let Some(served) = self.apiservers.served.get_mut(&conn) else { return };
+        let Some(served) = self.apiservers.served.get_mut(&conn) else {
+            return;
+        };
         served.read.extend(bytes);
         served.unread += bytes.len();
         if let Some(server) = self.state.servers.get(&served.server) {
@@ -107,8 +115,15 @@ impl Core {
 
     /// Reads what has arrived, unless the mode prevents it.
     fn read_received(&mut self, conn: ConnId) {
-        let Some(served) = self.apiservers.served.get_mut(&conn) else { return };
-        let is_blocked = match self.state.servers.get(&served.server).map(|server| server.mode) {
+        let Some(served) = self.apiservers.served.get_mut(&conn) else {
+            return;
+        };
+        let is_blocked = match self
+            .state
+            .servers
+            .get(&served.server)
+            .map(|server| server.mode)
+        {
             Some(Mode::Hung) => true,
             Some(Mode::NotReading) => served.uploads,
             Some(Mode::NoDescriptors) => !served.spoke,
@@ -125,17 +140,27 @@ impl Core {
     /// Handles all complete records.
     fn serve(&mut self, conn: ConnId) {
         loop {
-            let Some(served) = self.apiservers.served.get_mut(&conn) else { return };
-            let Some(server) = self.state.servers.get(&served.server).cloned() else { return };
+            let Some(served) = self.apiservers.served.get_mut(&conn) else {
+                return;
+            };
+            let Some(server) = self.state.servers.get(&served.server).cloned() else {
+                return;
+            };
             if server.mode == Mode::Hung {
                 return;
             }
             if server.mode == Mode::NotTls && !served.read.is_empty() {
                 served.read.clear();
-                self.prepare(conn, REQUEST_DURATION, b"HTTP/1.0 400 Bad Request\r\n\r\n".to_vec());
+                self.prepare(
+                    conn,
+                    REQUEST_DURATION,
+                    b"HTTP/1.0 400 Bad Request\r\n\r\n".to_vec(),
+                );
                 return;
             }
-            let Some((kind, content)) = wire::take_record(&mut served.read) else { return };
+            let Some((kind, content)) = wire::take_record(&mut served.read) else {
+                return;
+            };
             match kind {
                 wire::HANDSHAKE if !served.greeted => {
                     served.greeted = true;
@@ -144,8 +169,17 @@ impl Core {
                         Mode::UnsupportedCertificate => wire::UNSUPPORTED,
                         _ => server.ca,
                     };
-                    let shown = ServerIdentity { conn, incarnation: server.incarnation, ca, expired: server.expired };
-                    self.prepare(conn, HELLO_DURATION + server.mode.delay(), wire::server_hello(shown));
+                    let shown = ServerIdentity {
+                        conn,
+                        incarnation: server.incarnation,
+                        ca,
+                        expired: server.expired,
+                    };
+                    self.prepare(
+                        conn,
+                        HELLO_DURATION + server.mode.delay(),
+                        wire::server_hello(shown),
+                    );
                 }
                 wire::DATA => {
                     if let Some(frame) = Frame::decode(&content) {
@@ -158,7 +192,11 @@ impl Core {
     }
 
     fn request(&mut self, conn: ConnId, frame: Frame, mode: Mode) {
-        let (status, later) = if frame.verb == Verb::Readyz { self.readyz(mode) } else { (200, mode.delay()) };
+        let (status, later) = if frame.verb == Verb::Readyz {
+            self.readyz(mode)
+        } else {
+            (200, mode.delay())
+        };
         if frame.verb == Verb::Watch
             && let Some(served) = self.apiservers.served.get_mut(&conn)
         {
@@ -170,14 +208,21 @@ impl Core {
             }
             return;
         }
-        let later = if frame.verb == Verb::Long { later + LONG_REQUEST_DURATION } else { later };
+        let later = if frame.verb == Verb::Long {
+            later + LONG_REQUEST_DURATION
+        } else {
+            later
+        };
         if let Some(served) = self.apiservers.served.get_mut(&conn) {
             served.busy_until = served.busy_until.max(self.now + later);
             served.watched |= matches!(frame.verb, Verb::Watch | Verb::QuietWatch);
             // The request that ends an upload.
             served.uploads &= frame.verb != Verb::Get;
         }
-        let needs_etcd = matches!(frame.verb, Verb::Get | Verb::Lease | Verb::Watch | Verb::QuietWatch);
+        let needs_etcd = matches!(
+            frame.verb,
+            Verb::Get | Verb::Lease | Verb::Watch | Verb::QuietWatch
+        );
         let bytes = Frame { status, ..frame }.encode();
         if needs_etcd && mode == Mode::EtcdFrozen {
             self.apiservers.postponed.extend(self.answer(conn, bytes));
@@ -194,10 +239,21 @@ impl Core {
             Mode::EtcdFrozen => {
                 let (min, max) = READYZ_WITHOUT_ETCD;
                 let latest = self.chance.random_bool(READYZ_WITHOUT_ETCD_LATEST_SHARE);
-                (500, if latest { max } else { self.chance.random_range(min..=max) })
+                (
+                    500,
+                    if latest {
+                        max
+                    } else {
+                        self.chance.random_range(min..=max)
+                    },
+                )
             }
             Mode::LateReadyz(min, max) => {
-                let status = if self.chance.random_bool(LATE_NOT_READY_SHARE) { 500 } else { 200 };
+                let status = if self.chance.random_bool(LATE_NOT_READY_SHARE) {
+                    500
+                } else {
+                    200
+                };
                 (status, self.chance.random_range(min.into()..=max.into()))
             }
             _ => (200, mode.delay()),
@@ -212,12 +268,23 @@ impl Core {
 
     fn answer(&self, conn: ConnId, bytes: Vec<u8>) -> Option<Answer> {
         let server = self.apiservers.served.get(&conn)?.server;
-        let incarnation = self.state.servers.get(&server).map_or(0, |server| server.incarnation);
-        Some(Answer { conn, server, incarnation, bytes })
+        let incarnation = self
+            .state
+            .servers
+            .get(&server)
+            .map_or(0, |server| server.incarnation);
+        Some(Answer {
+            conn,
+            server,
+            incarnation,
+            bytes,
+        })
     }
 
     pub(crate) fn answer_due(&mut self, answer: Answer) {
-        let Some(server) = self.state.servers.get(&answer.server) else { return };
+        let Some(server) = self.state.servers.get(&answer.server) else {
+            return;
+        };
         if server.incarnation != answer.incarnation {
             return;
         }
@@ -225,11 +292,9 @@ impl Core {
             Mode::Hung => self.apiservers.postponed.push(answer),
             Mode::Refusing | Mode::Gone => {}
             _ => {
-                let held = self
-                    .tcp
-                    .conns
-                    .get(&answer.conn)
-                    .is_some_and(|conn| conn.ends[1].owner == Owner::Apiserver && conn.ends[1].held);
+                let held = self.tcp.conns.get(&answer.conn).is_some_and(|conn| {
+                    conn.ends[1].owner == Owner::Apiserver && conn.ends[1].held
+                });
                 if held {
                     let not_tls = server.mode == Mode::NotTls;
                     if let Some(served) = self.apiservers.served.get_mut(&answer.conn) {
@@ -250,13 +315,32 @@ impl Core {
             .apiservers
             .served
             .iter()
-            .flat_map(|(conn, served)| served.watches.iter().map(|stream| (*conn, *stream, served.server)))
+            .flat_map(|(conn, served)| {
+                served
+                    .watches
+                    .iter()
+                    .map(|stream| (*conn, *stream, served.server))
+            })
             .collect();
         for (conn, stream, server) in watches {
-            let serves =
-                self.state.servers.get(&server).is_some_and(|server| !matches!(server.mode, Mode::Hung | Mode::EtcdFrozen));
+            let serves = self
+                .state
+                .servers
+                .get(&server)
+                .is_some_and(|server| !matches!(server.mode, Mode::Hung | Mode::EtcdFrozen));
             if serves && self.tcp.conns.contains_key(&conn) {
-                self.send(conn, 1, Piece::Data(Frame { verb: Verb::Event, stream, status: 200 }.encode()));
+                self.send(
+                    conn,
+                    1,
+                    Piece::Data(
+                        Frame {
+                            verb: Verb::Event,
+                            stream,
+                            status: 200,
+                        }
+                        .encode(),
+                    ),
+                );
             }
         }
         self.apiservers.watch_events_scheduled = !self.apiservers.served.is_empty();
@@ -265,11 +349,14 @@ impl Core {
         }
     }
 
-    /// Resets the connections of servers whose process has ended, and continues postponed work of the others.
+    /// Resets the connections of servers whose process has ended, and continues postponed work of
+    /// the others.
     pub(crate) fn servers_changed(&mut self, before: &State) {
         let after = self.state.clone();
         for (addr, server) in &after.servers {
-            let Some(was) = before.servers.get(addr) else { continue };
+            let Some(was) = before.servers.get(addr) else {
+                continue;
+            };
             let ended = was.incarnation != server.incarnation
                 || (matches!(server.mode, Mode::Refusing | Mode::Gone) && was.mode != server.mode);
             if ended {
@@ -278,37 +365,64 @@ impl Core {
                 self.resume(*addr);
             }
         }
-        for addr in before.servers.keys().filter(|addr| !after.servers.contains_key(*addr)) {
+        for addr in before
+            .servers
+            .keys()
+            .filter(|addr| !after.servers.contains_key(*addr))
+        {
             self.server_ended(*addr);
         }
     }
 
     fn resume(&mut self, server: SocketAddr) {
         let (late, others): (Vec<Answer>, Vec<Answer>) =
-            std::mem::take(&mut self.apiservers.postponed).into_iter().partition(|answer| answer.server == server);
+            std::mem::take(&mut self.apiservers.postponed)
+                .into_iter()
+                .partition(|answer| answer.server == server);
         self.apiservers.postponed = others;
         for answer in late {
             self.answer_due(answer);
         }
-        let waiting: Vec<ConnId> =
-            self.apiservers.served.iter().filter(|(_, served)| served.server == server).map(|(conn, _)| *conn).collect();
+        let waiting: Vec<ConnId> = self
+            .apiservers
+            .served
+            .iter()
+            .filter(|(_, served)| served.server == server)
+            .map(|(conn, _)| *conn)
+            .collect();
         for conn in waiting {
             self.read_received(conn);
         }
     }
 
-    /// An apiserver has closed its port: it closes idle connections, and sends GOAWAY on the others while their requests
-    /// continue.
+    /// An apiserver has closed its port: it closes idle connections, and sends GOAWAY on the others
+    /// while their requests continue.
     pub(crate) fn close_to_new_requests(&mut self, server: SocketAddr) {
         let open: Vec<(ConnId, bool)> = self
             .apiservers
             .served
             .iter()
             .filter(|(_, served)| served.server == server && served.spoke)
-            .map(|(conn, served)| (*conn, served.watched || served.uploads || served.busy_until > self.now))
+            .map(|(conn, served)| {
+                (
+                    *conn,
+                    served.watched || served.uploads || served.busy_until > self.now,
+                )
+            })
             .collect();
         for (conn, under_way) in open {
-            self.send(conn, 1, Piece::Data(Frame { verb: Verb::NoMore, stream: 0, status: 0 }.encode()));
+            self.send(
+                conn,
+                1,
+                Piece::Data(
+                    Frame {
+                        verb: Verb::NoMore,
+                        stream: 0,
+                        status: 0,
+                    }
+                    .encode(),
+                ),
+            );
             if !under_way {
                 self.send(conn, 1, Piece::Fin);
             }
@@ -317,12 +431,27 @@ impl Core {
 
     /// Orderly shutdown: GOAWAY and FIN on each connection.
     pub(crate) fn shut_down(&mut self, server: SocketAddr) {
-        let open = self.apiservers.served.iter().filter(|(_, served)| served.server == server);
+        let open = self
+            .apiservers
+            .served
+            .iter()
+            .filter(|(_, served)| served.server == server);
         let open: Vec<(ConnId, bool)> = open.map(|(conn, served)| (*conn, served.spoke)).collect();
         for (conn, spoke) in open {
             // Without a handshake there is no HTTP/2 to send GOAWAY on.
             if spoke {
-                self.send(conn, 1, Piece::Data(Frame { verb: Verb::GoAway, stream: 0, status: 0 }.encode()));
+                self.send(
+                    conn,
+                    1,
+                    Piece::Data(
+                        Frame {
+                            verb: Verb::GoAway,
+                            stream: 0,
+                            status: 0,
+                        }
+                        .encode(),
+                    ),
+                );
             }
             self.send(conn, 1, Piece::Fin);
         }

@@ -17,7 +17,10 @@ struct Files {
 
 impl Files {
     fn is_directory(&self, path: &Path) -> bool {
-        let below = self.files.range::<Path, _>((Bound::Excluded(path), Bound::Unbounded)).next();
+        let below = self
+            .files
+            .range::<Path, _>((Bound::Excluded(path), Bound::Unbounded))
+            .next();
         below.is_some_and(|(file, _)| file.starts_with(path))
     }
 }
@@ -42,7 +45,11 @@ impl Disk {
         if files.is_directory(path) {
             return Err(io::ErrorKind::IsADirectory.into());
         }
-        if path.ancestors().skip(1).any(|above| files.files.contains_key(above)) {
+        if path
+            .ancestors()
+            .skip(1)
+            .any(|above| files.files.contains_key(above))
+        {
             return Err(io::ErrorKind::NotADirectory.into());
         }
         files.files.insert(path.to_owned(), bytes.to_vec());
@@ -61,6 +68,8 @@ impl Disk {
     }
 
     pub(crate) fn wipe(&self, under: &Path) {
-        self.files().files.retain(|path, _| !path.starts_with(under));
+        self.files()
+            .files
+            .retain(|path, _| !path.starts_with(under));
     }
 }

@@ -1,6 +1,8 @@
-//! Implements prismesh's interfaces to the outside (`Net`, `Datagram`, `Resolver`, `Store`, `WallClock`) on a modelled machine.
+//! Implements prismesh's interfaces to the outside (`Net`, `Datagram`, `Resolver`, `Store`,
+//! `WallClock`) on a modelled machine.
 //!
-//! Calls of a stalled agent wait. Calls of a dead one fail, or wait forever where the caller would only retry.
+//! Calls of a stalled agent wait. Calls of a dead one fail, or wait forever where the caller would
+//! only retry.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -14,8 +16,8 @@ use std::time::{Duration, SystemTime};
 use prismesh::internal::engine::event::{ProbeRequest, ProbeResult};
 use prismesh::internal::engine::liveness::AckState;
 use prismesh::internal::world::{
-    BoxFuture, Clock, Datagram, DatagramSocket, Family, Listener, Lookup, LookupCallback, Net, Prober, Received, ResolveError,
-    Resolver, Store, Stream, WallClock, World,
+    BoxFuture, Clock, Datagram, DatagramSocket, Family, Listener, Lookup, LookupCallback, Net,
+    Prober, Received, ResolveError, Resolver, Store, Stream, WallClock, World,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -59,7 +61,9 @@ impl Host {
 
     /// Pending while the process is stalled, and an error once it is dead.
     fn gate(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
-        let Some(run) = self.run else { return Poll::Ready(Ok(())) };
+        let Some(run) = self.run else {
+            return Poll::Ready(Ok(()));
+        };
         let mut core = self.sim.core();
         match core.gate(run) {
             Gate::Open => Poll::Ready(Ok(())),
@@ -79,12 +83,19 @@ impl Host {
         self.run.map_or(Owner::Task, Owner::Agent)
     }
 
-    /// Counts the addresses behind a name as configured from the first lookup on. Only the load balancer has a name.
+    /// Counts the addresses behind a name as configured from the first lookup on. Only the load
+    /// balancer has a name.
     fn add_configured(&self, addrs: &[IpAddr]) {
-        let named: Vec<SocketAddr> = addrs.iter().map(|ip| SocketAddr::new(*ip, LOAD_BALANCER_PORT)).collect();
-        let configured = self.sim.core().state.machines[self.machine].configured.clone();
+        let named: Vec<SocketAddr> = addrs
+            .iter()
+            .map(|ip| SocketAddr::new(*ip, LOAD_BALANCER_PORT))
+            .collect();
+        let configured = self.sim.core().state.machines[self.machine]
+            .configured
+            .clone();
         if named.iter().any(|addr| !configured.contains(addr)) {
-            self.sim.change(|state| state.machines[self.machine].configured.extend(named));
+            self.sim
+                .change(|state| state.machines[self.machine].configured.extend(named));
         }
     }
 
@@ -92,7 +103,11 @@ impl Host {
         self.pass().await?;
         let conn = self.sim.core().dial(self.machine, owner, to)?;
         self.sim.wake_pump();
-        let stream = SimStream { host: self.clone(), conn, end: 0 };
+        let stream = SimStream {
+            host: self.clone(),
+            conn,
+            end: 0,
+        };
         poll_fn(|cx| {
             std::task::ready!(self.gate(cx))?;
             self.sim.core().dialled(conn, cx.waker())
@@ -103,7 +118,10 @@ impl Host {
 
     pub(crate) fn bind_listener(&self, addr: SocketAddr) -> io::Result<SimListener> {
         let addr = self.sim.core().listen(self.machine, self.run, addr)?;
-        Ok(SimListener { host: self.clone(), addr })
+        Ok(SimListener {
+            host: self.clone(),
+            addr,
+        })
     }
 }
 
@@ -130,10 +148,23 @@ impl SimListener {
         poll_fn(|cx| match std::task::ready!(self.host.gate(cx)) {
             // The caller would only retry.
             Err(_) => Poll::Pending,
-            Ok(()) => self.host.sim.core().accept(self.host.machine, self.addr.port(), cx.waker()),
+            Ok(()) => self
+                .host
+                .sim
+                .core()
+                .accept(self.host.machine, self.addr.port(), cx.waker()),
         })
         .await
-        .map(|(conn, from)| (SimStream { host: self.host.clone(), conn, end: 1 }, from))
+        .map(|(conn, from)| {
+            (
+                SimStream {
+                    host: self.host.clone(),
+                    conn,
+                    end: 1,
+                },
+                from,
+            )
+        })
     }
 }
 
@@ -150,8 +181,12 @@ impl Listener for SimListener {
     }
 
     fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>> {
-        let next = pin!(self.next()).as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        let Poll::Ready(next) = next else { return Ok(None) };
+        let next = pin!(self.next())
+            .as_mut()
+            .poll(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(next) = next else {
+            return Ok(None);
+        };
         let (stream, from) = next?;
         Ok(Some((Box::new(stream), from)))
     }
@@ -160,7 +195,10 @@ impl Listener for SimListener {
 impl Drop for SimListener {
     fn drop(&mut self) {
         let mut core = self.host.sim.core();
-        let ours = self.host.run.is_none_or(|run| !matches!(core.gate(run), Gate::Dead));
+        let ours = self
+            .host
+            .run
+            .is_none_or(|run| !matches!(core.gate(run), Gate::Dead));
         if ours {
             core.unlisten(self.host.machine, self.addr.port());
         }
@@ -183,14 +221,22 @@ impl SimStream {
 }
 
 impl AsyncRead for SimStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         std::task::ready!(self.host.gate(cx))?;
         self.host.sim.core().read(self.conn, self.end, cx, buffer)
     }
 }
 
 impl AsyncWrite for SimStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         std::task::ready!(self.host.gate(cx))?;
         let written = self.host.sim.core().write(self.conn, self.end, cx, bytes);
         self.host.sim.wake_pump();
@@ -232,7 +278,10 @@ impl Datagram for Host {
             self.pass().await?;
             let run = self.run.unwrap_or_default();
             let addr = self.sim.core().udp_bind(self.machine, run, addr)?;
-            Ok(Box::new(SimSocket { host: self.clone(), addr }) as Box<dyn DatagramSocket>)
+            Ok(Box::new(SimSocket {
+                host: self.clone(),
+                addr,
+            }) as Box<dyn DatagramSocket>)
         })
     }
 
@@ -254,17 +303,28 @@ impl DatagramSocket for SimSocket {
     fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             self.host.pass().await?;
-            let sent = self.host.sim.core().udp_send(self.host.machine, self.addr.port(), to, bytes);
+            let sent =
+                self.host
+                    .sim
+                    .core()
+                    .udp_send(self.host.machine, self.addr.port(), to, bytes);
             self.host.sim.wake_pump();
             sent
         })
     }
 
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>> {
-        Box::pin(poll_fn(move |cx| match std::task::ready!(self.host.gate(cx)) {
-            // The caller would only retry.
-            Err(_) => Poll::Pending,
-            Ok(()) => self.host.sim.core().udp_receive(self.host.machine, self.addr.port(), buffer, cx.waker()),
+        Box::pin(poll_fn(move |cx| {
+            match std::task::ready!(self.host.gate(cx)) {
+                // The caller would only retry.
+                Err(_) => Poll::Pending,
+                Ok(()) => self.host.sim.core().udp_receive(
+                    self.host.machine,
+                    self.addr.port(),
+                    buffer,
+                    cx.waker(),
+                ),
+            }
         }))
     }
 }
@@ -272,33 +332,58 @@ impl DatagramSocket for SimSocket {
 impl Drop for SimSocket {
     fn drop(&mut self) {
         let run = self.host.run.unwrap_or_default();
-        self.host.sim.core().udp_close(self.host.machine, run, self.addr.port());
+        self.host
+            .sim
+            .core()
+            .udp_close(self.host.machine, run, self.addr.port());
     }
 }
 
 impl Resolver for Host {
-    fn lookup<'a>(&'a self, name: &'a str, found: LookupCallback<'a>) -> BoxFuture<'a, Result<(), ResolveError>> {
+    fn lookup<'a>(
+        &'a self,
+        name: &'a str,
+        found: LookupCallback<'a>,
+    ) -> BoxFuture<'a, Result<(), ResolveError>> {
         Box::pin(async move {
             let error = |reason: &str| ResolveError::Other(Arc::new(io::Error::other(reason)));
-            self.pass().await.map_err(|_| error("the process is gone"))?;
+            self.pass()
+                .await
+                .map_err(|_| error("the process is gone"))?;
             let written = name.trim_end_matches('.').to_lowercase();
             let answer = self.sim.core().state.names.get(&written).cloned();
             let (answer, ttl) = match answer {
                 Some(DnsAnswer::Rotating(mut turns)) if !turns.is_empty() => {
                     let turn = self.sim.core().now / DNS_TURN;
                     let turn = usize::try_from(turn).unwrap_or_default() % turns.len();
-                    (Some(DnsAnswer::Is(turns.swap_remove(turn))), Duration::from_millis(DNS_TURN))
+                    (
+                        Some(DnsAnswer::Is(turns.swap_remove(turn))),
+                        Duration::from_millis(DNS_TURN),
+                    )
                 }
                 answer => (answer, DNS_TTL),
             };
             match answer {
                 Some(DnsAnswer::Is(addrs)) => {
                     tokio::time::sleep(Duration::from_millis(2)).await;
-                    self.pass().await.map_err(|_| error("the process is gone"))?;
+                    self.pass()
+                        .await
+                        .map_err(|_| error("the process is gone"))?;
                     self.add_configured(&addrs);
                     for family in Family::ALL {
-                        let addrs = addrs.iter().copied().filter(|addr| Family::of(*addr) == family).collect();
-                        found(family, Ok(Lookup { addrs, ttl, complete: false }));
+                        let addrs = addrs
+                            .iter()
+                            .copied()
+                            .filter(|addr| Family::of(*addr) == family)
+                            .collect();
+                        found(
+                            family,
+                            Ok(Lookup {
+                                addrs,
+                                ttl,
+                                complete: false,
+                            }),
+                        );
                     }
                     Ok(())
                 }

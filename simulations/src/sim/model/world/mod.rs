@@ -1,7 +1,8 @@
 //! The modelled world: its state, and a queue of future events.
 //!
-//! All of it is behind one lock, which no task holds across an await. One task, the pump, sleeps until the next event is due.
-//! Events of the same millisecond run in the order in which they were queued.
+//! All of it is behind one lock, which no task holds across an await. One task, the pump, sleeps
+//! until the next event is due. Events of the same millisecond run in the order in which they were
+//! queued.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -152,7 +153,11 @@ impl Sim {
             next_run: 1,
             closed_windows_are_silent: false,
         };
-        Sim(Arc::new(SimInner { core: Mutex::new(core), pump: Notify::new(), start: Instant::now() }))
+        Sim(Arc::new(SimInner {
+            core: Mutex::new(core),
+            pump: Notify::new(),
+            start: Instant::now(),
+        }))
     }
 
     /// Locks the world and updates its time.
@@ -215,24 +220,30 @@ impl Core {
         self.due.push(Reverse((at.max(self.now), self.queued, due)));
     }
 
-    /// Number of queued events, without periodic ones and those of connections that no longer exist.
+    /// Number of queued events, without periodic ones and those of connections that no longer
+    /// exist.
     pub(crate) fn waiting(&self) -> usize {
         let counts = |due: &WorldEvent| match due {
             WorldEvent::Watches | WorldEvent::Keepalive { .. } => false,
             WorldEvent::Answer(answer) => self.tcp.conns.contains_key(&answer.conn()),
-            WorldEvent::Syn { conn, .. } | WorldEvent::Retry { conn, .. } | WorldEvent::Check { conn } => {
-                self.tcp.conns.contains_key(conn)
-            }
+            WorldEvent::Syn { conn, .. }
+            | WorldEvent::Retry { conn, .. }
+            | WorldEvent::Check { conn } => self.tcp.conns.contains_key(conn),
             _ => true,
         };
-        self.due.iter().filter(|Reverse((.., due))| counts(due)).count()
+        self.due
+            .iter()
+            .filter(|Reverse((.., due))| counts(due))
+            .count()
     }
 
     fn run_due_events(&mut self) {
         while let Some(Reverse((at, ..))) = self.due.peek()
             && *at <= self.now
         {
-            let Some(Reverse((_, _, due))) = self.due.pop() else { return };
+            let Some(Reverse((_, _, due))) = self.due.pop() else {
+                return;
+            };
             match due {
                 WorldEvent::Datagram(packet) => self.datagram_arrives(packet),
                 WorldEvent::Piece { conn, from, piece } => self.piece_arrives(conn, from, piece),
@@ -248,7 +259,8 @@ impl Core {
         }
     }
 
-    /// Publishes a new state and applies its consequences: lost power, ended processes, broken paths.
+    /// Publishes a new state and applies its consequences: lost power, ended processes, broken
+    /// paths.
     pub(crate) fn change(&mut self, change: impl FnOnce(&mut State)) {
         let before = self.state.clone();
         let mut after = (*before).clone();
@@ -277,8 +289,11 @@ impl Core {
                 self.machine_lost(id);
             }
             if was.agent == ProcessState::Stalled && machine.agent != ProcessState::Stalled {
-                let parked =
-                    self.runs.values_mut().filter(|run| run.machine == id).flat_map(|run| std::mem::take(&mut run.parked));
+                let parked = self
+                    .runs
+                    .values_mut()
+                    .filter(|run| run.machine == id)
+                    .flat_map(|run| std::mem::take(&mut run.parked));
                 for waker in parked.collect::<Vec<_>>() {
                     waker.wake();
                 }
@@ -296,13 +311,22 @@ impl Core {
     pub(crate) fn new_run(&mut self, machine: MachineId) -> RunId {
         let run = self.next_run;
         self.next_run += 1;
-        self.runs.insert(run, AgentProcess { machine, alive: true, parked: Vec::new() });
+        self.runs.insert(
+            run,
+            AgentProcess {
+                machine,
+                alive: true,
+                parked: Vec::new(),
+            },
+        );
         run
     }
 
     /// Ends a process as SIGKILL does: connections are reset and sockets closed.
     pub(crate) fn end_run(&mut self, run: RunId) {
-        let Some(ended) = self.runs.get_mut(&run) else { return };
+        let Some(ended) = self.runs.get_mut(&run) else {
+            return;
+        };
         ended.alive = false;
         for waker in std::mem::take(&mut ended.parked) {
             waker.wake();

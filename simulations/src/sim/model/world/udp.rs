@@ -1,4 +1,5 @@
-//! Modelled datagrams. They may be lost, delayed, duplicated, reordered, or dropped because they are too long.
+//! Modelled datagrams. They may be lost, delayed, duplicated, reordered, or dropped because they
+//! are too long.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -61,63 +62,130 @@ pub(crate) fn listens_at(bound: IpAddr, to: IpAddr) -> bool {
 }
 
 impl Core {
-    pub(crate) fn udp_bind(&mut self, machine: MachineId, run: RunId, addr: SocketAddr) -> io::Result<SocketAddr> {
+    pub(crate) fn udp_bind(
+        &mut self,
+        machine: MachineId,
+        run: RunId,
+        addr: SocketAddr,
+    ) -> io::Result<SocketAddr> {
         self.has_address(machine, addr.ip())?;
-        let free = || (FIRST_FREE_PORT..).find(|port| !self.udp.sockets.contains_key(&(machine, *port)));
-        let port = if addr.port() == 0 { free().ok_or(io::ErrorKind::AddrInUse)? } else { addr.port() };
+        let free =
+            || (FIRST_FREE_PORT..).find(|port| !self.udp.sockets.contains_key(&(machine, *port)));
+        let port = if addr.port() == 0 {
+            free().ok_or(io::ErrorKind::AddrInUse)?
+        } else {
+            addr.port()
+        };
         if self.udp.sockets.contains_key(&(machine, port)) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        self.udp.sockets.insert((machine, port), Socket { run, ip: addr.ip(), got: VecDeque::new(), reader: None });
+        self.udp.sockets.insert(
+            (machine, port),
+            Socket {
+                run,
+                ip: addr.ip(),
+                got: VecDeque::new(),
+                reader: None,
+            },
+        );
         Ok(SocketAddr::new(addr.ip(), port))
     }
 
     pub(crate) fn udp_close(&mut self, machine: MachineId, run: RunId, port: u16) {
-        if self.udp.sockets.get(&(machine, port)).is_some_and(|socket| socket.run == run) {
+        if self
+            .udp
+            .sockets
+            .get(&(machine, port))
+            .is_some_and(|socket| socket.run == run)
+        {
             self.udp.sockets.remove(&(machine, port));
         }
     }
 
     pub(crate) fn has_address(&self, machine: MachineId, ip: IpAddr) -> io::Result<()> {
-        let has = ip.is_unspecified() || ip.is_loopback() || self.state.machines[machine].addrs.contains(&ip);
-        if has { Ok(()) } else { Err(io::ErrorKind::AddrNotAvailable.into()) }
+        let has = ip.is_unspecified()
+            || ip.is_loopback()
+            || self.state.machines[machine].addrs.contains(&ip);
+        if has {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::AddrNotAvailable.into())
+        }
     }
 
     /// The source address that a machine uses towards a destination.
     pub(crate) fn source_address_for(&self, machine: MachineId, to: IpAddr) -> io::Result<IpAddr> {
         if to.is_loopback() {
-            return Ok(if to.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { std::net::Ipv6Addr::LOCALHOST.into() });
+            return Ok(if to.is_ipv4() {
+                Ipv4Addr::LOCALHOST.into()
+            } else {
+                std::net::Ipv6Addr::LOCALHOST.into()
+            });
         }
-        let own = self.state.machines[machine].addrs.iter().find(|own| own.is_ipv4() == to.is_ipv4());
-        own.copied().ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
+        let own = self.state.machines[machine]
+            .addrs
+            .iter()
+            .find(|own| own.is_ipv4() == to.is_ipv4());
+        own.copied()
+            .ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
     }
 
-    pub(crate) fn udp_send(&mut self, machine: MachineId, port: u16, to: SocketAddr, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn udp_send(
+        &mut self,
+        machine: MachineId,
+        port: u16,
+        to: SocketAddr,
+        bytes: &[u8],
+    ) -> io::Result<()> {
         let to = SocketAddr::new(to.ip().to_canonical(), to.port());
         if bytes.len() > MAX_DATAGRAM {
             return Err(io::Error::other("message too long"));
         }
-        let bound = self.udp.sockets.get(&(machine, port)).map(|socket| socket.ip).filter(|ip| !ip.is_unspecified());
+        let bound = self
+            .udp
+            .sockets
+            .get(&(machine, port))
+            .map(|socket| socket.ip)
+            .filter(|ip| !ip.is_unspecified());
         let towards = self.source_address_for(machine, to.ip())?;
         let mut from = SocketAddr::new(bound.unwrap_or(towards), port);
-        if let Some(seen) = self.state.machines[machine].nat.filter(|_| !towards.is_loopback()) {
+        if let Some(seen) = self.state.machines[machine]
+            .nat
+            .filter(|_| !towards.is_loopback())
+        {
             self.udp.sent_to.insert((machine, to), self.now);
             from.set_ip(seen);
         }
         self.trace.datagram(self.now, from, to, bytes);
         self.log.datagram(machine, self.now, to, bytes);
-        let Some(receiver) = self.state.machine_at(to.ip(), machine) else { return Ok(()) };
+        let Some(receiver) = self.state.machine_at(to.ip(), machine) else {
+            return Ok(());
+        };
         let link = self.state.link(machine, receiver, Traffic::Gossip);
-        if !link.open || bytes.len() > link.mtu || (link.loss > 0.0 && self.chance.random_bool(link.loss)) {
+        if !link.open
+            || bytes.len() > link.mtu
+            || (link.loss > 0.0 && self.chance.random_bool(link.loss))
+        {
             return Ok(());
         }
-        let copies = if link.twice > 0.0 && self.chance.random_bool(link.twice) { 2 } else { 1 };
+        let copies = if link.twice > 0.0 && self.chance.random_bool(link.twice) {
+            2
+        } else {
+            1
+        };
         for _ in 0..copies {
             let mut delay = self.delay(link.delay, link.jitter);
             if link.late > 0.0 && self.chance.random_bool(link.late) {
-                delay += 1 + self.chance.random_range(0..4 * u64::from(link.delay.max(5)));
+                delay += 1 + self
+                    .chance
+                    .random_range(0..4 * u64::from(link.delay.max(5)));
             }
-            let packet = Packet { from, to, machine: receiver, bytes: bytes.to_vec() };
+            let packet = Packet {
+                from,
+                to,
+                machine: receiver,
+                bytes: bytes.to_vec(),
+            };
             self.at(self.now + delay, WorldEvent::Datagram(packet));
         }
         Ok(())
@@ -128,8 +196,16 @@ impl Core {
         if base == 0 {
             return 0;
         }
-        let factor = if jitter > 0.0 { 1.0 + self.chance.random_range(-jitter..=jitter) } else { 1.0 };
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a handful of milliseconds")]
+        let factor = if jitter > 0.0 {
+            1.0 + self.chance.random_range(-jitter..=jitter)
+        } else {
+            1.0
+        };
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "a handful of milliseconds"
+        )]
         let delay = (f64::from(base) * factor).round() as u64;
         delay.max(1)
     }
@@ -139,14 +215,23 @@ impl Core {
             return;
         }
         let mut to = packet.to.ip();
-        if let Some(seen) = self.state.machines[packet.machine].nat.filter(|_| !to.is_loopback()) {
+        if let Some(seen) = self.state.machines[packet.machine]
+            .nat
+            .filter(|_| !to.is_loopback())
+        {
             let sent = self.udp.sent_to.get(&(packet.machine, packet.from));
             if to != seen || sent.is_none_or(|sent| self.now > *sent + NAT_FLOW_TIMEOUT) {
                 return;
             }
             to = self.state.machines[packet.machine].addrs[0];
         }
-        let Some(socket) = self.udp.sockets.get_mut(&(packet.machine, packet.to.port())) else { return };
+        let Some(socket) = self
+            .udp
+            .sockets
+            .get_mut(&(packet.machine, packet.to.port()))
+        else {
+            return;
+        };
         if !listens_at(socket.ip, to) {
             return;
         }

@@ -1,7 +1,8 @@
 //! A deliberate defect of a node's gossip, at its datagram socket.
 //!
-//! The agent is the one that ships. The socket opens each Report and Update, lets the defect change it, and seals it again with
-//! the same key. The messages of chitchat, which core members exchange, pass unchanged.
+//! The agent is the one that ships. The socket opens each Report and Update, lets the defect change
+//! it, and seals it again with the same key. The messages of chitchat, which core members exchange,
+//! pass unchanged.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +21,8 @@ pub(crate) trait GossipMutator: Send {
     /// Changes a message that the agent receives.
     fn receive(&mut self, _from: SocketAddr, _message: &mut Message) {}
 
-    /// Changes a message that the agent sends. Returns the address that it goes to; [`None`] drops it.
+    /// Changes a message that the agent sends. Returns the address that it goes to; [`None`] drops
+    /// it.
     fn send(&mut self, to: SocketAddr, _message: &mut Message) -> Option<SocketAddr> {
         Some(to)
     }
@@ -45,7 +47,8 @@ impl Message {
 pub(crate) struct MutatedNode {
     pub(crate) id: NodeId,
     pub(crate) is_core: bool,
-    /// The cluster's full keyring, on a worker too: a defect signs what the agent would otherwise reject.
+    /// The cluster's full keyring, on a worker too: a defect signs what the agent would otherwise
+    /// reject.
     pub(crate) keyring: Keyring,
 }
 
@@ -61,9 +64,19 @@ struct MutatedGossip {
 }
 
 impl MutatedNetwork {
-    pub(crate) fn new(network: Arc<dyn Datagram>, keyring: &Keyring, mutation: Box<dyn GossipMutator>) -> MutatedNetwork {
-        let gossip = MutatedGossip { cipher: DatagramCipher::new(keyring, CLUSTER), mutation: Mutex::new(mutation) };
-        MutatedNetwork { network, gossip: Arc::new(gossip) }
+    pub(crate) fn new(
+        network: Arc<dyn Datagram>,
+        keyring: &Keyring,
+        mutation: Box<dyn GossipMutator>,
+    ) -> MutatedNetwork {
+        let gossip = MutatedGossip {
+            cipher: DatagramCipher::new(keyring, CLUSTER),
+            mutation: Mutex::new(mutation),
+        };
+        MutatedNetwork {
+            network,
+            gossip: Arc::new(gossip),
+        }
     }
 }
 
@@ -71,7 +84,10 @@ impl Datagram for MutatedNetwork {
     fn bind(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
         Box::pin(async move {
             let socket = self.network.bind(addr).await?;
-            Ok(Box::new(MutatedSocket { socket, gossip: self.gossip.clone() }) as Box<dyn DatagramSocket>)
+            Ok(Box::new(MutatedSocket {
+                socket,
+                gossip: self.gossip.clone(),
+            }) as Box<dyn DatagramSocket>)
         })
     }
 
@@ -92,7 +108,10 @@ impl DatagramSocket for MutatedSocket {
 
     fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            match self.gossip.change(bytes, |mutation, message| mutation.send(to, message)) {
+            match self
+                .gossip
+                .change(bytes, |mutation, message| mutation.send(to, message))
+            {
                 Some((Some(to), datagram)) => self.socket.send(to, &datagram).await,
                 Some((None, _)) => Ok(()),
                 None => self.socket.send(to, bytes).await,
@@ -104,18 +123,30 @@ impl DatagramSocket for MutatedSocket {
         Box::pin(async move {
             let received = self.socket.receive(buffer).await?;
             let arrived = &buffer[..received.length];
-            let changed = self.gossip.change(arrived, |mutation, message| mutation.receive(received.from, message));
-            let Some(((), datagram)) = changed else { return Ok(received) };
+            let changed = self.gossip.change(arrived, |mutation, message| {
+                mutation.receive(received.from, message)
+            });
+            let Some(((), datagram)) = changed else {
+                return Ok(received);
+            };
             buffer[..datagram.len()].copy_from_slice(&datagram);
-            Ok(Received { length: datagram.len(), ..received })
+            Ok(Received {
+                length: datagram.len(),
+                ..received
+            })
         })
     }
 }
 
 impl MutatedGossip {
-    /// Applies `change`, and returns its result with the new datagram. Returns [`None`] if the original must pass, because it is
-    /// no Report or Update, or because the new datagram is too long.
-    fn change<T>(&self, datagram: &[u8], change: impl FnOnce(&mut dyn GossipMutator, &mut Message) -> T) -> Option<(T, Vec<u8>)> {
+    /// Applies `change`, and returns its result with the new datagram. Returns [`None`] if the
+    /// original must pass, because it is no Report or Update, or because the new datagram is too
+    /// long.
+    fn change<T>(
+        &self,
+        datagram: &[u8],
+        change: impl FnOnce(&mut dyn GossipMutator, &mut Message) -> T,
+    ) -> Option<(T, Vec<u8>)> {
         let opened = self.cipher.open(datagram).ok()?;
         let mut message = match opened.kind {
             DatagramKind::Report => Message::Report(Report::decode(&opened.plaintext)?),
@@ -129,6 +160,9 @@ impl MutatedGossip {
             Message::Report(report) => report.encode()?,
             Message::Update(update) => update.encode()?,
         };
-        Some((result, self.cipher.seal_with(opened.key, opened.kind, &plaintext)?))
+        Some((
+            result,
+            self.cipher.seal_with(opened.key, opened.kind, &plaintext)?,
+        ))
     }
 }

@@ -1,8 +1,8 @@
 //! An agent of a later build: the current agent with a later format version in its signed items.
 //!
-//! Only its socket differs. It opens outgoing datagrams, raises the version of the agent's own signed items and seals them again.
-//! Split and compressed messages are joined first. Of chitchat's format it knows only where an item begins. Messages of an
-//! unknown form pass unchanged.
+//! Only its socket differs. It opens outgoing datagrams, raises the version of the agent's own
+//! signed items and seals them again. Split and compressed messages are joined first. Of chitchat's
+//! format it knows only where an item begins. Messages of an unknown form pass unchanged.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -50,7 +50,15 @@ impl LaterBuild {
     pub(crate) fn new(host: Host, name: &str, keyring: &Keyring) -> LaterBuild {
         let cipher = DatagramCipher::new(keyring, CLUSTER);
         let own = NodeId::of(name).as_str().to_owned();
-        LaterBuild { host, of: Arc::new(Translator { cipher, keyring: keyring.clone(), own, waiting: Mutex::default() }) }
+        LaterBuild {
+            host,
+            of: Arc::new(Translator {
+                cipher,
+                keyring: keyring.clone(),
+                own,
+                waiting: Mutex::default(),
+            }),
+        }
     }
 }
 
@@ -58,7 +66,10 @@ impl Datagram for LaterBuild {
     fn bind(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
         Box::pin(async move {
             let socket = Datagram::bind(&self.host, addr).await?;
-            Ok(Box::new(LaterBuildSocket { socket, of: self.of.clone() }) as Box<dyn DatagramSocket>)
+            Ok(Box::new(LaterBuildSocket {
+                socket,
+                of: self.of.clone(),
+            }) as Box<dyn DatagramSocket>)
         })
     }
 
@@ -94,29 +105,40 @@ impl DatagramSocket for LaterBuildSocket {
 impl Translator {
     /// The datagrams to send instead. There are none while parts of the message are missing.
     fn translated(&self, to: SocketAddr, datagram: &[u8]) -> Vec<Vec<u8>> {
-        let Ok(opened) = self.cipher.open(datagram) else { return vec![datagram.to_vec()] };
+        let Ok(opened) = self.cipher.open(datagram) else {
+            return vec![datagram.to_vec()];
+        };
         let plaintext = opened.plaintext;
         let raised = match (opened.kind, plaintext.first()) {
             (DatagramKind::Update, _) => self.raised_update(&plaintext),
             (DatagramKind::Report, _) => self.raised_report(&plaintext),
-            (DatagramKind::Core, Some(&WHOLE)) => {
-                self.raised_packet(&plaintext[1..]).map(|packet| [&[WHOLE], packet.as_slice()].concat())
-            }
+            (DatagramKind::Core, Some(&WHOLE)) => self
+                .raised_packet(&plaintext[1..])
+                .map(|packet| [&[WHOLE], packet.as_slice()].concat()),
             (DatagramKind::Core, Some(&PART)) => return self.part(to, plaintext),
             _ => None,
         };
         match raised {
             None => vec![datagram.to_vec()],
-            // A real later build would split this message. Here the message is lost, and gossip sends it again.
+            // A real later build would split this message. Here the message is lost, and gossip
+            // sends it again.
             Some(plaintext) if plaintext.len() > MAX_PLAINTEXT => Vec::new(),
-            Some(plaintext) => self.cipher.seal(opened.kind, &plaintext).into_iter().collect(),
+            Some(plaintext) => self
+                .cipher
+                .seal(opened.kind, &plaintext)
+                .into_iter()
+                .collect(),
         }
     }
 
     /// An Update in which this node's own items have the later version.
     fn raised_update(&self, plaintext: &[u8]) -> Option<Vec<u8>> {
         let mut update = Update::decode(plaintext)?;
-        update.items.iter_mut().chain([&mut update.view]).for_each(|item| self.raise(item));
+        update
+            .items
+            .iter_mut()
+            .chain([&mut update.view])
+            .for_each(|item| self.raise(item));
         update.encode()
     }
 
@@ -146,7 +168,9 @@ impl Translator {
     }
 
     fn part(&self, to: SocketAddr, plaintext: Vec<u8>) -> Vec<Vec<u8>> {
-        let Some([_, a, b, c, d, _, count]) = plaintext.first_chunk::<PART_HEAD>().copied() else { return Vec::new() };
+        let Some([_, a, b, c, d, _, count]) = plaintext.first_chunk::<PART_HEAD>().copied() else {
+            return Vec::new();
+        };
         let key = (to, u32::from_be_bytes([a, b, c, d]));
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let parts = waiting.entry(key).or_default();
@@ -157,24 +181,39 @@ impl Translator {
         let parts = waiting.remove(&key).unwrap_or_default();
         drop(waiting);
         let parts = self.raised_parts(&parts).unwrap_or(parts);
-        parts.iter().filter_map(|plaintext| self.cipher.seal(DatagramKind::Core, plaintext)).collect()
+        parts
+            .iter()
+            .filter_map(|plaintext| self.cipher.seal(DatagramKind::Core, plaintext))
+            .collect()
     }
 
     /// The message in as many parts; [`None`] if it has no record of this node, or no longer fits.
     fn raised_parts(&self, parts: &[Vec<u8>]) -> Option<Vec<Vec<u8>>> {
-        let compressed: Vec<u8> = parts.iter().flat_map(|plaintext| &plaintext[PART_HEAD..]).copied().collect();
+        let compressed: Vec<u8> = parts
+            .iter()
+            .flat_map(|plaintext| &plaintext[PART_HEAD..])
+            .copied()
+            .collect();
         let packet = zstd::bulk::decompress(&compressed, MESSAGE).ok()?;
         let raised = zstd::bulk::compress(&self.raised_packet(&packet)?, 1).ok()?;
         let each = raised.len().div_ceil(parts.len());
         let fits = each <= MAX_PLAINTEXT - PART_HEAD && raised.len().div_ceil(each) == parts.len();
         let heads = parts.iter().map(|plaintext| &plaintext[..PART_HEAD]);
-        fits.then(|| heads.zip(raised.chunks(each)).map(|(head, bytes)| [head, bytes].concat()).collect())
+        fits.then(|| {
+            heads
+                .zip(raised.chunks(each))
+                .map(|(head, bytes)| [head, bytes].concat())
+                .collect()
+        })
     }
 }
 
 /// A message of chitchat in which this node's record, if there is one, has the later version.
 fn raised_message(message: &[u8], own: &str) -> Option<Vec<u8>> {
-    let mut input = Input { bytes: message, at: 4 };
+    let mut input = Input {
+        bytes: message,
+        at: 4,
+    };
     match *message.get(3)? {
         SYN_ACK => input.digests()?,
         ACK => {}
@@ -182,13 +221,21 @@ fn raised_message(message: &[u8], own: &str) -> Option<Vec<u8>> {
     }
     let mut raised = message[..input.at].to_vec();
     let mut stream = input.stream()?;
-    let records = Input { bytes: &stream, at: 0 }.records_of(own)?;
+    let records = Input {
+        bytes: &stream,
+        at: 0,
+    }
+    .records_of(own)?;
     for at in &records {
         raise_text(stream.get_mut(*at..*at + 2)?)?;
     }
     for block in stream.chunks(BLOCK) {
         let compressed = zstd::bulk::compress(block, 1).ok()?;
-        let (kind, block) = if compressed.len() < block.len() { (1, compressed.as_slice()) } else { (2, block) };
+        let (kind, block) = if compressed.len() < block.len() {
+            (1, compressed.as_slice())
+        } else {
+            (2, block)
+        };
         raised.push(kind);
         raised.extend(u16::try_from(block.len()).ok()?.to_le_bytes());
         raised.extend_from_slice(block);

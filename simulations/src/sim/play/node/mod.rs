@@ -95,7 +95,13 @@ pub(crate) struct BaseConfig {
 impl BaseConfig {
     /// As YAML. Keys in `more` replace generated ones.
     pub(crate) fn yaml(&self, more: &[&str]) -> String {
-        let list = |addrs: &[SocketAddr]| addrs.iter().map(|addr| format!("\"{addr}\"")).collect::<Vec<_>>().join(", ");
+        let list = |addrs: &[SocketAddr]| {
+            addrs
+                .iter()
+                .map(|addr| format!("\"{addr}\""))
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
         let mut lines = vec![
             ("cluster", self.cluster.clone()),
             ("node", self.node.clone()),
@@ -113,9 +119,17 @@ impl BaseConfig {
         if let Some(load_balancer) = &self.load_balancer {
             lines.push(("load-balancers", format!("[\"{load_balancer}\"]")));
         }
-        let is_replaced = |key: &str| more.iter().any(|more| more.lines().any(|line| line.starts_with(&format!("{key}:"))));
-        let mut text: String =
-            lines.iter().filter(|(key, _)| !is_replaced(key)).map(|(key, value)| format!("{key}: {value}\n")).collect();
+        let is_replaced = |key: &str| {
+            more.iter().any(|more| {
+                more.lines()
+                    .any(|line| line.starts_with(&format!("{key}:")))
+            })
+        };
+        let mut text: String = lines
+            .iter()
+            .filter(|(key, _)| !is_replaced(key))
+            .map(|(key, value)| format!("{key}: {value}\n"))
+            .collect();
         for more in more.iter().filter(|more| !more.trim().is_empty()) {
             text.push_str(more.trim_end());
             text.push('\n');
@@ -126,13 +140,17 @@ impl BaseConfig {
 
 /// A CA file in the model: numbers in PEM framing.
 pub(crate) fn ca_file(cas: &[u32]) -> String {
-    let block = |ca: &u32| format!("-----BEGIN CERTIFICATE-----\n{ca:08x}\n-----END CERTIFICATE-----\n");
+    let block =
+        |ca: &u32| format!("-----BEGIN CERTIFICATE-----\n{ca:08x}\n-----END CERTIFICATE-----\n");
     cas.iter().map(block).collect()
 }
 
 fn cas_of(file: &[u8]) -> BTreeSet<u32> {
     let text = String::from_utf8_lossy(file);
-    text.lines().filter(|line| !line.starts_with('-')).filter_map(|line| u32::from_str_radix(line, 16).ok()).collect()
+    text.lines()
+        .filter(|line| !line.starts_with('-'))
+        .filter_map(|line| u32::from_str_radix(line, 16).ok())
+        .collect()
 }
 
 impl SimNode {
@@ -149,7 +167,9 @@ impl SimNode {
     }
 
     pub(crate) fn admin(&self) -> Option<SocketAddr> {
-        self.running.as_ref().map(|running| running.agent.config().admin.addr)
+        self.running
+            .as_ref()
+            .map(|running| running.agent.config().admin.addr)
     }
 
     pub(crate) async fn handle_command(&mut self, command: AgentCommand) -> anyhow::Result<()> {
@@ -177,37 +197,79 @@ impl SimNode {
                 self.reload().await
             }
             AgentCommand::RemoveMember(removal) => {
-                let running = self.running.as_ref().context("only a running agent can receive a removal")?;
+                let running = self
+                    .running
+                    .as_ref()
+                    .context("only a running agent can receive a removal")?;
                 let result = running.agent.forget(removal).await;
-                result.map(drop).map_err(|error| anyhow::anyhow!("the agent rejected the removal: {error:?}"))
+                result
+                    .map(drop)
+                    .map_err(|error| anyhow::anyhow!("the agent rejected the removal: {error:?}"))
             }
         }
     }
 
     fn host(&self, run: RunId) -> Host {
-        Host { sim: self.sim.clone(), machine: self.machine, run: Some(run), disk: self.disk.clone() }
+        Host {
+            sim: self.sim.clone(),
+            machine: self.machine,
+            run: Some(run),
+            disk: self.disk.clone(),
+        }
     }
 
     /// Describes a rejected configuration in terms of the plan that it was made from.
     fn config_rejected(&self, error: &ConfigError) -> ConfigRejected {
-        let text = self.disk.read(Path::new(CONFIG), usize::MAX).unwrap_or_default();
-        let number = error.place.strip_prefix(CONFIG).and_then(|line| line.strip_prefix(':')?.parse::<usize>().ok());
-        let rejected_line =
-            number.and_then(|number| String::from_utf8_lossy(&text).lines().nth(number - 1).map(|line| line.trim().to_owned()));
-        let node = self.sim.core().state.machines[self.machine].name.to_string();
-        ConfigRejected { node, rejected_line, what: format!("{}; {}", error.problem, error.fix) }
+        let text = self
+            .disk
+            .read(Path::new(CONFIG), usize::MAX)
+            .unwrap_or_default();
+        let number = error
+            .place
+            .strip_prefix(CONFIG)
+            .and_then(|line| line.strip_prefix(':')?.parse::<usize>().ok());
+        let rejected_line = number.and_then(|number| {
+            String::from_utf8_lossy(&text)
+                .lines()
+                .nth(number - 1)
+                .map(|line| line.trim().to_owned())
+        });
+        let node = self.sim.core().state.machines[self.machine]
+            .name
+            .to_string();
+        ConfigRejected {
+            node,
+            rejected_line,
+            what: format!("{}; {}", error.problem, error.fix),
+        }
     }
 
     /// Reads the configuration, the CAs in its file if that exists, and the keyring.
-    async fn load(&self, host: &Host) -> anyhow::Result<(Config, Option<BTreeSet<u32>>, Option<Keyring>)> {
-        let sources = Sources { file: Some(PathBuf::from(CONFIG)), ..Sources::default() };
-        let config = Config::load(&sources, host).await.map_err(|error| self.config_rejected(&error))?.config;
+    async fn load(
+        &self,
+        host: &Host,
+    ) -> anyhow::Result<(Config, Option<BTreeSet<u32>>, Option<Keyring>)> {
+        let sources = Sources {
+            file: Some(PathBuf::from(CONFIG)),
+            ..Sources::default()
+        };
+        let config = Config::load(&sources, host)
+            .await
+            .map_err(|error| self.config_rejected(&error))?
+            .config;
         let trusted = match &config.ca {
-            Some(ca) => self.disk.read(ca, usize::MAX).ok().map(|file| cas_of(&file)),
+            Some(ca) => self
+                .disk
+                .read(ca, usize::MAX)
+                .ok()
+                .map(|file| cas_of(&file)),
             None => Some((0..=u32::MAX).take(64).collect()),
         };
         let keyring = match &config.gossip {
-            Some(gossip) => Some(Keyring::parse_for(&self.disk.read(&gossip.keyring, usize::MAX)?, config.is_core())?),
+            Some(gossip) => Some(Keyring::parse_for(
+                &self.disk.read(&gossip.keyring, usize::MAX)?,
+                config.is_core(),
+            )?),
             None => None,
         };
         Ok((config, trusted, keyring))
@@ -215,9 +277,15 @@ impl SimNode {
 
     /// The network, with the mutator's defect if it has one in gossip.
     fn mutated(&self, network: Arc<dyn Datagram>, config: &Config) -> Arc<dyn Datagram> {
-        let Some(mutation) = self.mutation.and_then(Mutation::gossip_mutation) else { return network };
+        let Some(mutation) = self.mutation.and_then(Mutation::gossip_mutation) else {
+            return network;
+        };
         let keyring = self.cluster_keyring.clone();
-        let node = MutatedNode { id: NodeId::of(&config.node), is_core: config.is_core(), keyring: keyring.clone() };
+        let node = MutatedNode {
+            id: NodeId::of(&config.node),
+            is_core: config.is_core(),
+            keyring: keyring.clone(),
+        };
         Arc::new(MutatedNetwork::new(network, &keyring, mutation(node)))
     }
 
@@ -237,10 +305,17 @@ impl SimNode {
             None => Arc::new(host.clone()),
         };
         let datagram = self.mutated(datagram, &config);
-        let world = World { datagram: datagram.clone(), prober: prober.clone(), clock, ..host.world() };
+        let world = World {
+            datagram: datagram.clone(),
+            prober: prober.clone(),
+            clock,
+            ..host.world()
+        };
         let sockets = sockets(&host, &*datagram, &config, keyring).await?;
         let mutated = self.mutation.and_then(Mutation::max_connections);
-        let max_connections = mutated.or(config.max_connections).unwrap_or(DEFAULT_MAX_CONNECTIONS);
+        let max_connections = mutated
+            .or(config.max_connections)
+            .unwrap_or(DEFAULT_MAX_CONNECTIONS);
         let mutator = self.mutation.and_then(Mutation::mutator);
         let (sim, machine) = (self.sim.clone(), self.machine);
         let record = self.record.as_ref().map(|record| record.of(machine));
@@ -250,13 +325,29 @@ impl SimNode {
         let gossips = config.gossip.is_some() && !self.later_build;
         let agent = Agent::start(config, &world, sockets, max_connections, move |engine| {
             let record = record.map(|record| record.begin(engine.settings()));
-            Box::new(ObservedEngine { engine, sim, machine, run, mutator, interval: Duration::ZERO, record })
+            Box::new(ObservedEngine {
+                engine,
+                sim,
+                machine,
+                run,
+                mutator,
+                interval: Duration::ZERO,
+                record,
+            })
         })?;
         agent.trust_changed(ca, None).await;
         {
             let mut core = self.sim.core();
             let now = core.now;
-            core.log.runs.insert(run, AgentRun { machine: self.machine, from: now, to: None, gone: None });
+            core.log.runs.insert(
+                run,
+                AgentRun {
+                    machine: self.machine,
+                    from: now,
+                    to: None,
+                    gone: None,
+                },
+            );
         }
         self.sim.change(|state| {
             let machine = &mut state.machines[machine];
@@ -265,15 +356,27 @@ impl SimNode {
             machine.gossips = gossips;
             machine.allows = allows;
         });
-        self.running = Some(RunningAgent { run, agent, world, prober });
+        self.running = Some(RunningAgent {
+            run,
+            agent,
+            world,
+            prober,
+        });
         Ok(())
     }
 
     pub(crate) async fn stop(&mut self) {
-        let Some(running) = self.running.take() else { return };
+        let Some(running) = self.running.take() else {
+            return;
+        };
         self.set_process_state(ProcessState::Stopping);
         self.record_end(running.run, DRAIN);
-        let RunningAgent { run, agent, world, prober } = running;
+        let RunningAgent {
+            run,
+            agent,
+            world,
+            prober,
+        } = running;
         agent.stop(CancellationToken::new()).await;
         drop((world, prober));
         self.sim.core().end_run(run);
@@ -282,7 +385,9 @@ impl SimNode {
     }
 
     pub(crate) fn kill(&mut self) {
-        let Some(running) = self.running.take() else { return };
+        let Some(running) = self.running.take() else {
+            return;
+        };
         self.record_end(running.run, Duration::ZERO);
         self.sim.core().end_run(running.run);
         self.sim.wake_pump();
@@ -311,7 +416,9 @@ impl SimNode {
     }
 
     pub(crate) async fn reload(&mut self) -> anyhow::Result<()> {
-        let Some(running) = &self.running else { return Ok(()) };
+        let Some(running) = &self.running else {
+            return Ok(());
+        };
         let (config, trusted, keyring) = self.load(&self.host(running.run)).await?;
         let missing = trusted.is_none();
         // If the file is missing, the CAs that were read before stay in force.
@@ -324,24 +431,49 @@ impl SimNode {
         let (allows, machine) = (reload.config.allow_cidrs.clone(), self.machine);
         running.agent.reload(reload.config, keyring).await;
         running.agent.trust_changed(ca, reverified).await;
-        self.sim.change(|state| state.machines[machine].allows = allows);
+        self.sim
+            .change(|state| state.machines[machine].allows = allows);
         Ok(())
     }
 }
 
 fn ca_status(config: &Config, missing: bool, read: bool) -> CaStatus {
-    CaStatus { in_force: config.ca.is_some() && read, problem: missing.then(|| "the CA's file is missing".to_owned()) }
+    CaStatus {
+        in_force: config.ca.is_some() && read,
+        problem: missing.then(|| "the CA's file is missing".to_owned()),
+    }
 }
 
-async fn sockets(host: &Host, datagram: &dyn Datagram, config: &Config, keyring: Option<Keyring>) -> anyhow::Result<Sockets> {
+async fn sockets(
+    host: &Host,
+    datagram: &dyn Datagram,
+    config: &Config,
+    keyring: Option<Keyring>,
+) -> anyhow::Result<Sockets> {
     let mut proxy = Vec::new();
     for listen in &config.listen {
-        proxy.push(Net::listen(host, listen.addr).await.context("the proxy's port")?);
+        proxy.push(
+            Net::listen(host, listen.addr)
+                .await
+                .context("the proxy's port")?,
+        );
     }
-    let admin = Net::listen(host, config.admin.addr).await.context("the admin port")?;
+    let admin = Net::listen(host, config.admin.addr)
+        .await
+        .context("the admin port")?;
     let gossip = match (&config.gossip, keyring) {
-        (Some(gossip), Some(keyring)) => Some((datagram.bind(gossip.listen.addr).await.context("the gossip port")?, keyring)),
+        (Some(gossip), Some(keyring)) => Some((
+            datagram
+                .bind(gossip.listen.addr)
+                .await
+                .context("the gossip port")?,
+            keyring,
+        )),
         _ => None,
     };
-    Ok(Sockets { proxy, admin, gossip })
+    Ok(Sockets {
+        proxy,
+        admin,
+        gossip,
+    })
 }

@@ -27,7 +27,8 @@ pub(crate) trait Mutator: Send {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mutation {
     pub(crate) name: &'static str,
-    /// The invariant that must detect it; 0: any other check, such as an expectation of the scenario.
+    /// The invariant that must detect it; 0: any other check, such as an expectation of the
+    /// scenario.
     pub(crate) invariant: u8,
     /// A scenario and a seed that reveal the defect.
     pub(crate) revealed_by: (&'static str, u64),
@@ -49,13 +50,19 @@ impl Mutation {
     pub(crate) fn mutator(&self) -> Option<Box<dyn Mutator>> {
         match self.how {
             MutationKind::Engine(make) => Some(make()),
-            MutationKind::Gossip(_) | MutationKind::MaxConnections(_) | MutationKind::ClosedWindowsAreSilent => None,
+            MutationKind::Gossip(_)
+            | MutationKind::MaxConnections(_)
+            | MutationKind::ClosedWindowsAreSilent => None,
         }
     }
 
     /// Makes the defect of one node's gossip.
     pub(crate) fn gossip_mutation(&self) -> Option<fn(MutatedNode) -> Box<dyn GossipMutator>> {
-        if let MutationKind::Gossip(make) = self.how { Some(make) } else { None }
+        if let MutationKind::Gossip(make) = self.how {
+            Some(make)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn closed_windows_are_silent(&self) -> bool {
@@ -64,7 +71,9 @@ impl Mutation {
 
     pub(crate) fn max_connections(&self) -> Option<usize> {
         match self.how {
-            MutationKind::Engine(_) | MutationKind::Gossip(_) | MutationKind::ClosedWindowsAreSilent => None,
+            MutationKind::Engine(_)
+            | MutationKind::Gossip(_)
+            | MutationKind::ClosedWindowsAreSilent => None,
             MutationKind::MaxConnections(max) => Some(max),
         }
     }

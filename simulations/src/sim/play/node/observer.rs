@@ -1,4 +1,5 @@
-//! Sits between a simulated agent and its engine: records events and effects, and lets a mutator change them.
+//! Sits between a simulated agent and its engine: records events and effects, and lets a mutator
+//! change them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,18 +38,36 @@ impl ObservedEngine {
         let interval = self.engine.probe_interval();
         let mut core = self.sim.core();
         let at = core.now;
-        assert!(seed::is_seeded(), "an engine runs outside the simulation's thread");
+        assert!(
+            seed::is_seeded(),
+            "an engine runs outside the simulation's thread"
+        );
         core.trace.step(at, self.run, event, &effects);
-        assert!(core.trace.at_once.1 <= AT_ONCE, "more than {AT_ONCE} engine events at {at} ms: a livelock");
+        assert!(
+            core.trace.at_once.1 <= AT_ONCE,
+            "more than {AT_ONCE} engine events at {at} ms: a livelock"
+        );
         if interval != self.interval {
             self.interval = interval;
-            core.log.intervals.entry(self.run).or_default().push((at, interval));
+            core.log
+                .intervals
+                .entry(self.run)
+                .or_default()
+                .push((at, interval));
         }
         if let Event::ClientsWaiting(held) = event {
-            core.log.waiting_clients.entry(self.machine).or_default().push((at, *held));
+            core.log
+                .waiting_clients
+                .entry(self.machine)
+                .or_default()
+                .push((at, *held));
         }
         if let Some(input) = gossip_input(event) {
-            core.log.gossip_inputs.entry(self.run).or_default().push((at, input));
+            core.log
+                .gossip_inputs
+                .entry(self.run)
+                .or_default()
+                .push((at, input));
         }
         drop(core);
         if let Some(mutator) = &mut self.mutator {
@@ -65,14 +84,26 @@ impl ObservedEngine {
         for effect in effects {
             match effect {
                 Effect::UpdateRouting(routing) => {
-                    core.log.routings.entry(self.run).or_default().push((at, Arc::new(routing.clone())));
+                    core.log
+                        .routings
+                        .entry(self.run)
+                        .or_default()
+                        .push((at, Arc::new(routing.clone())));
                 }
                 Effect::Notice(Notice::HealthChanged { endpoint, to, .. }) => {
-                    core.log.health_changes.push(HealthChange { at, machine: self.machine, endpoint: *endpoint, to: *to });
+                    core.log.health_changes.push(HealthChange {
+                        at,
+                        machine: self.machine,
+                        endpoint: *endpoint,
+                        to: *to,
+                    });
                 }
                 Effect::Publish { health, .. } => {
                     let published = core.log.own_apiserver.entry(self.run).or_default();
-                    if let Some(state) = health.apiserver.filter(|state| published.last().is_none_or(|(_, last)| last != state)) {
+                    if let Some(state) = health
+                        .apiserver
+                        .filter(|state| published.last().is_none_or(|(_, last)| last != state))
+                    {
                         published.push((at, state));
                     }
                 }
@@ -98,7 +129,10 @@ impl PolicyEngine for ObservedEngine {
             Some(mutator) => mutator.event(now, event),
             None => vec![event],
         };
-        events.into_iter().flat_map(|event| self.step(now, &event)).collect()
+        events
+            .into_iter()
+            .flat_map(|event| self.step(now, &event))
+            .collect()
     }
 
     fn next_deadline(&self) -> Option<Moment> {

@@ -33,15 +33,23 @@ pub(crate) type StepWriter = Arc<dyn Fn(Moment, &Event, &[Effect]) + Send + Sync
 
 impl Recorder {
     pub(crate) fn new(dir: PathBuf, names: Vec<String>) -> Recorder {
-        Recorder { dir, names: names.into(), files: Arc::default() }
+        Recorder {
+            dir,
+            names: names.into(),
+            files: Arc::default(),
+        }
     }
 
     pub(crate) fn of(&self, machine: MachineId) -> Recording {
         let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         let open = || {
             let path = self.dir.join(format!("{}.jsonl", self.names[machine]));
-            let file = File::create(&path).unwrap_or_else(|error| panic!("cannot write {}: {error}", path.display()));
-            Recording(Arc::new(Mutex::new(LogFile { file: BufWriter::new(file), processes: 0 })))
+            let file = File::create(&path)
+                .unwrap_or_else(|error| panic!("cannot write {}: {error}", path.display()));
+            Recording(Arc::new(Mutex::new(LogFile {
+                file: BufWriter::new(file),
+                processes: 0,
+            })))
         };
         files.entry(machine).or_insert_with(open).clone()
     }
@@ -59,7 +67,11 @@ impl Recording {
         Arc::new(move |at, event, effects| {
             let mut lines = recording.lines();
             if lines.processes == process {
-                lines.write(&EventLogEntry::Step { at, event: event.clone(), effects: effects.to_vec() });
+                lines.write(&EventLogEntry::Step {
+                    at,
+                    event: event.clone(),
+                    effects: effects.to_vec(),
+                });
             }
         })
     }

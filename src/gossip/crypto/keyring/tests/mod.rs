@@ -27,7 +27,9 @@ fn reader_line(group: [u8; 32], verifying: &[u8]) -> String {
 
 /// A full keyring of three keys, and its reader keyring.
 fn pair() -> (Keyring, Keyring) {
-    let full = Keyring { keys: (0..3).map(|_| Key::random()).collect() };
+    let full = Keyring {
+        keys: (0..3).map(|_| Key::random()).collect(),
+    };
     let reader = keyring(&full.reader_text());
     (full, reader)
 }
@@ -54,7 +56,10 @@ fn a_key_has_the_same_id_and_group_keys_in_both_files() {
     let (full, reader) = pair();
     assert_eq!(full.key_ids(), reader.key_ids());
     for (full, reader) in full.keys().iter().zip(reader.keys()) {
-        assert_eq!(full.derive("cache", CLUSTER), reader.derive("cache", CLUSTER));
+        assert_eq!(
+            full.derive("cache", CLUSTER),
+            reader.derive("cache", CLUSTER)
+        );
         assert_eq!(full.verifying(), reader.verifying());
     }
 }
@@ -66,8 +71,19 @@ fn a_reader_verifies_what_its_full_key_signed_and_nothing_else() {
         let signature = key.signing().unwrap().sign(b"record");
         assert!(key.verifying().verify_strict(b"record", &signature).is_ok());
         for (other, reader) in reader.keys().iter().enumerate() {
-            assert_eq!(reader.verifying().verify_strict(b"record", &signature).is_ok(), other == index);
-            assert!(reader.verifying().verify_strict(b"other", &signature).is_err());
+            assert_eq!(
+                reader
+                    .verifying()
+                    .verify_strict(b"record", &signature)
+                    .is_ok(),
+                other == index
+            );
+            assert!(
+                reader
+                    .verifying()
+                    .verify_strict(b"other", &signature)
+                    .is_err()
+            );
         }
     }
 }
@@ -96,14 +112,20 @@ fn every_purpose_cluster_and_secret_has_a_key_of_its_own() {
     assert_eq!(different.len(), derived.len());
 }
 
-/// Nodes of different versions share keyring files, so these values must not change while the prefix says `1`. They were
-/// computed by a second implementation, with Python's `hmac` and the curve's formulas.
+/// Nodes of different versions share keyring files, so these values must not change while the
+/// prefix says `1`. They were computed by a second implementation, with Python's `hmac` and the
+/// curve's formulas.
 #[test]
 fn the_derivations_of_format_1_are_fixed() {
     let ring = keyring(FULL);
     let key = ring.primary();
     assert_eq!(key.line(), FULL);
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let hex = |bytes: &[u8]| {
+        bytes
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
+    };
     let actual = [
         key.id().to_string(),
         hex(&key.0.group[..]),
@@ -133,24 +155,56 @@ fn a_bad_file_names_its_line_and_problem() {
     assert_eq!(error("# nothing\n"), at(1, KeyringProblem::Empty));
     assert_eq!(error("\nsecret!\n"), at(2, KeyringProblem::NotAKey));
     assert_eq!(error(b"# x\n\xff\xfe\n"), at(2, KeyringProblem::NotText));
-    assert_eq!(error("prismesh-full-1:secret!"), at(1, KeyringProblem::NotAKey));
-    assert_eq!(error("prismesh-full-2:AAAA"), at(1, KeyringProblem::NotAKey));
+    assert_eq!(
+        error("prismesh-full-1:secret!"),
+        at(1, KeyringProblem::NotAKey)
+    );
+    assert_eq!(
+        error("prismesh-full-2:AAAA"),
+        at(1, KeyringProblem::NotAKey)
+    );
     assert_eq!(error("c2hvcnQ="), at(1, KeyringProblem::NotAKey));
-    assert_eq!(error(format!("# x\n{}", STANDARD.encode([7; 32]))), at(2, KeyringProblem::NotAKey));
-    assert_eq!(error("prismesh-full-1:c2hvcnQ="), at(1, KeyringProblem::Length { kind: KeyKind::Full, bytes: 5 }));
-    let many: String = (0..=MAX_KEYS).map(|_| Key::random().line() + "\n").collect();
+    assert_eq!(
+        error(format!("# x\n{}", STANDARD.encode([7; 32]))),
+        at(2, KeyringProblem::NotAKey)
+    );
+    assert_eq!(
+        error("prismesh-full-1:c2hvcnQ="),
+        at(
+            1,
+            KeyringProblem::Length {
+                kind: KeyKind::Full,
+                bytes: 5
+            }
+        )
+    );
+    let many: String = (0..=MAX_KEYS)
+        .map(|_| Key::random().line() + "\n")
+        .collect();
     assert_eq!(error(many), at(MAX_KEYS + 1, KeyringProblem::TooMany));
-    assert_eq!(error(format!("{FULL}\n#\n{FULL}\n")), at(3, KeyringProblem::Twice(1)));
+    assert_eq!(
+        error(format!("{FULL}\n#\n{FULL}\n")),
+        at(3, KeyringProblem::Twice(1))
+    );
 }
 
 #[test]
 fn a_reader_key_of_any_other_length_is_refused() {
     let line = Key::random().reader_line();
-    let bytes = STANDARD.decode(line.strip_prefix(KeyKind::Reader.prefix()).unwrap()).unwrap();
+    let bytes = STANDARD
+        .decode(line.strip_prefix(KeyKind::Reader.prefix()).unwrap())
+        .unwrap();
     for length in (0..130).filter(|length| *length != 64) {
         let encoded: Vec<u8> = bytes.iter().cycle().take(length).copied().collect();
-        let problem = error(KeyKind::Reader.prefix().to_owned() + &STANDARD.encode(encoded)).problem;
-        assert_eq!(problem, KeyringProblem::Length { kind: KeyKind::Reader, bytes: length });
+        let problem =
+            error(KeyKind::Reader.prefix().to_owned() + &STANDARD.encode(encoded)).problem;
+        assert_eq!(
+            problem,
+            KeyringProblem::Length {
+                kind: KeyKind::Reader,
+                bytes: length
+            }
+        );
     }
 }
 
@@ -159,9 +213,27 @@ fn full_and_reader_keys_in_one_file_are_refused() {
     let (full, reader) = pair();
     let (full_line, reader_line) = (full.keys()[0].line(), reader.keys()[1].line());
     let mixed = error(format!("#\n{full_line}\n{reader_line}\n"));
-    assert_eq!(mixed, at(3, KeyringProblem::Mixed { found: KeyKind::Reader, first: 2 }));
+    assert_eq!(
+        mixed,
+        at(
+            3,
+            KeyringProblem::Mixed {
+                found: KeyKind::Reader,
+                first: 2
+            }
+        )
+    );
     let mixed = error(format!("{reader_line}\n{full_line}\n"));
-    assert_eq!(mixed, at(2, KeyringProblem::Mixed { found: KeyKind::Full, first: 1 }));
+    assert_eq!(
+        mixed,
+        at(
+            2,
+            KeyringProblem::Mixed {
+                found: KeyKind::Full,
+                first: 1
+            }
+        )
+    );
 }
 
 #[test]
@@ -170,7 +242,10 @@ fn a_secret_that_anyone_can_guess_is_refused() {
     for byte in [0, 7, 255] {
         let full = KeyKind::Full.prefix().to_owned() + &STANDARD.encode([byte; 32]);
         assert_eq!(error(full), at(1, KeyringProblem::Weak));
-        assert_eq!(error(reader_line([byte; 32], &verifying)), at(1, KeyringProblem::Weak));
+        assert_eq!(
+            error(reader_line([byte; 32], &verifying)),
+            at(1, KeyringProblem::Weak)
+        );
     }
 }
 
@@ -184,7 +259,11 @@ fn a_weak_or_malformed_verifying_key_is_refused() {
         bytes
     };
     for y in [1, 0, 2] {
-        assert_eq!(error(reader_line(group, &small(y))), at(1, KeyringProblem::VerifyingKey), "y = {y}");
+        assert_eq!(
+            error(reader_line(group, &small(y))),
+            at(1, KeyringProblem::VerifyingKey),
+            "y = {y}"
+        );
     }
 }
 
@@ -192,33 +271,62 @@ fn a_weak_or_malformed_verifying_key_is_refused() {
 fn every_error_says_what_would_be_right() {
     let problems = [
         (KeyringProblem::NotText, "prismesh keygen"),
-        (KeyringProblem::NotAKey, "expected `prismesh-full-1:` or `prismesh-reader-1:`"),
         (
-            KeyringProblem::Length { kind: KeyKind::Full, bytes: 5 },
+            KeyringProblem::NotAKey,
+            "expected `prismesh-full-1:` or `prismesh-reader-1:`",
+        ),
+        (
+            KeyringProblem::Length {
+                kind: KeyKind::Full,
+                bytes: 5,
+            },
             "full key of 5 bytes; expected 32 bytes in base64, as `prismesh keygen`",
         ),
-        (KeyringProblem::Length { kind: KeyKind::Reader, bytes: 5 }, "expected 64 bytes in base64, as `prismesh key public`"),
+        (
+            KeyringProblem::Length {
+                kind: KeyKind::Reader,
+                bytes: 5,
+            },
+            "expected 64 bytes in base64, as `prismesh key public`",
+        ),
         (KeyringProblem::Weak, "prismesh keygen"),
         (KeyringProblem::VerifyingKey, "prismesh key public"),
-        (KeyringProblem::Mixed { found: KeyKind::Reader, first: 2 }, "a reader key, but line 2"),
+        (
+            KeyringProblem::Mixed {
+                found: KeyKind::Reader,
+                first: 2,
+            },
+            "a reader key, but line 2",
+        ),
         (KeyringProblem::Twice(1), "line 1; remove one"),
         (KeyringProblem::TooMany, "more than 8 keys; remove old ones"),
         (KeyringProblem::Empty, "prismesh keygen"),
     ];
     for (problem, part) in problems {
         let text = at(4, problem).to_string();
-        assert!(text.starts_with("line 4: ") && text.contains(part), "{text}");
+        assert!(
+            text.starts_with("line 4: ") && text.contains(part),
+            "{text}"
+        );
     }
 }
 
 #[test]
 fn neither_debug_nor_an_error_shows_a_secret() {
     let (full, reader) = pair();
-    let ids: Vec<String> = full.key_ids().iter().map(|id| format!("Key({id})")).collect();
+    let ids: Vec<String> = full
+        .key_ids()
+        .iter()
+        .map(|id| format!("Key({id})"))
+        .collect();
     let shown = format!("Keyring {{ keys: [{}] }}", ids.join(", "));
     assert_eq!(format!("{full:?}"), shown);
     assert_eq!(format!("{reader:?}"), shown);
-    assert!(!error(format!("x{FULL}")).to_string().contains(&FULL[20..30]));
+    assert!(
+        !error(format!("x{FULL}"))
+            .to_string()
+            .contains(&FULL[20..30])
+    );
 }
 
 #[test]
@@ -227,7 +335,15 @@ fn a_key_id_is_read_as_it_is_written() {
     assert_eq!(id.to_string(), "0abc00ff");
     assert_eq!("0abc00ff".parse(), Ok(id));
     assert_eq!("0ABC00FF".parse(), Ok(id));
-    for wrong in ["", "0abc00f", "0abc00ff0", "0abc00fg", "+abc00ff", "0x0abc00", "éabc00f"] {
+    for wrong in [
+        "",
+        "0abc00f",
+        "0abc00ff0",
+        "0abc00fg",
+        "+abc00ff",
+        "0x0abc00",
+        "éabc00f",
+    ] {
         assert_eq!(wrong.parse::<KeyId>(), Err(KeyIdError), "{wrong}");
     }
 }
@@ -241,14 +357,26 @@ fn a_clone_of_a_keyring_shares_its_secrets() {
 /// Lines that come near to being keys, as well as arbitrary text.
 fn line() -> impl Strategy<Value = Vec<u8>> {
     let bytes = proptest::collection::vec(any::<u8>(), 0..70);
-    let prefix = proptest::sample::select(vec!["prismesh-full-1:", "prismesh-reader-1:", "prismesh-reader-1: ", "#", ""]);
+    let prefix = proptest::sample::select(vec![
+        "prismesh-full-1:",
+        "prismesh-reader-1:",
+        "prismesh-reader-1: ",
+        "#",
+        "",
+    ]);
     prop_oneof![
         bytes.clone(),
-        (prefix.clone(), bytes.clone()).prop_map(|(prefix, bytes)| [prefix.as_bytes(), &bytes].concat()),
-        (prefix.clone(), bytes).prop_map(|(prefix, bytes)| (prefix.to_owned() + &STANDARD.encode(bytes)).into_bytes()),
+        (prefix.clone(), bytes.clone())
+            .prop_map(|(prefix, bytes)| [prefix.as_bytes(), &bytes].concat()),
+        (prefix.clone(), bytes)
+            .prop_map(|(prefix, bytes)| (prefix.to_owned() + &STANDARD.encode(bytes)).into_bytes()),
         (prefix, any::<[u8; 32]>(), any::<[u8; 32]>())
-            .prop_map(|(prefix, one, two)| (prefix.to_owned() + &STANDARD.encode([one, two].concat())).into_bytes()),
-        any::<[u8; 32]>().prop_map(|secret| (KeyKind::Full.prefix().to_owned() + &STANDARD.encode(secret)).into_bytes()),
+            .prop_map(|(prefix, one, two)| (prefix.to_owned()
+                + &STANDARD.encode([one, two].concat()))
+                .into_bytes()),
+        any::<[u8; 32]>().prop_map(|secret| (KeyKind::Full.prefix().to_owned()
+            + &STANDARD.encode(secret))
+            .into_bytes()),
     ]
 }
 

@@ -41,7 +41,11 @@ super::holds_everywhere! {
 }
 
 async fn port_0_takes_a_free_port_each_time(ground: Fixture) {
-    let sockets = [bound(&ground.here).await, bound(&ground.here).await, bound(&ground.here).await];
+    let sockets = [
+        bound(&ground.here).await,
+        bound(&ground.here).await,
+        bound(&ground.here).await,
+    ];
     let ports: BTreeSet<u16> = sockets.iter().map(|(_, addr)| addr.port()).collect();
     assert_eq!(ports.len(), 3);
     assert!(!ports.contains(&0));
@@ -49,14 +53,26 @@ async fn port_0_takes_a_free_port_each_time(ground: Fixture) {
 
 async fn a_port_is_in_use_until_its_socket_is_dropped(ground: Fixture) {
     let (socket, addr) = bound(&ground.here).await;
-    let error = ground.here.datagram.bind(addr).await.map(drop).expect_err("it is taken");
+    let error = ground
+        .here
+        .datagram
+        .bind(addr)
+        .await
+        .map(drop)
+        .expect_err("it is taken");
     assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     drop(socket);
-    ground.here.datagram.bind(addr).await.expect("it is free again");
+    ground
+        .here
+        .datagram
+        .bind(addr)
+        .await
+        .expect("it is free again");
 }
 
 async fn datagrams_arrive_with_their_sender(ground: Fixture) {
-    let ((here, at_here), (there, at_there)) = (bound(&ground.here).await, bound(&ground.there).await);
+    let ((here, at_here), (there, at_there)) =
+        (bound(&ground.here).await, bound(&ground.there).await);
     here.send(at_there, b"there").await.expect("sent");
     assert_eq!(received(&*there).await, (b"there".to_vec(), at_here));
     there.send(at_here, b"and back").await.expect("sent");
@@ -64,28 +80,46 @@ async fn datagrams_arrive_with_their_sender(ground: Fixture) {
 }
 
 async fn a_wildcard_socket_receives_on_all_addresses(ground: Fixture) {
-    let wild = ground.there.datagram.bind((Ipv4Addr::UNSPECIFIED, 0).into()).await.expect("binds");
+    let wild = ground
+        .there
+        .datagram
+        .bind((Ipv4Addr::UNSPECIFIED, 0).into())
+        .await
+        .expect("binds");
     let port = wild.local_addr().expect("bound").port();
     let (here, at_here) = bound(&ground.here).await;
-    here.send(ground.there.at(port), b"you").await.expect("sent");
+    here.send(ground.there.at(port), b"you")
+        .await
+        .expect("sent");
     assert_eq!(received(&*wild).await, (b"you".to_vec(), at_here));
     wild.send(at_here, b"me").await.expect("sent");
-    assert_eq!(received(&*here).await, (b"me".to_vec(), ground.there.at(port)));
+    assert_eq!(
+        received(&*here).await,
+        (b"me".to_vec(), ground.there.at(port))
+    );
 }
 
 async fn a_datagram_longer_than_the_buffer_is_truncated(ground: Fixture) {
-    let ((here, at_here), (there, at_there)) = (bound(&ground.here).await, bound(&ground.there).await);
-    here.send(at_there, b"longer than that").await.expect("sent");
+    let ((here, at_here), (there, at_there)) =
+        (bound(&ground.here).await, bound(&ground.there).await);
+    here.send(at_there, b"longer than that")
+        .await
+        .expect("sent");
     here.send(at_there, b"next").await.expect("sent");
     let mut buffer = [0; 6];
     let cut = there.receive(&mut buffer).await.expect("received");
     assert_eq!((cut.length, cut.from), (6, at_here));
     assert_eq!(&buffer, b"longer");
-    assert_eq!(received(&*there).await.0, b"next", "what was cut off is gone");
+    assert_eq!(
+        received(&*there).await.0,
+        b"next",
+        "what was cut off is gone"
+    );
 }
 
 async fn an_empty_datagram_arrives(ground: Fixture) {
-    let ((here, at_here), (there, at_there)) = (bound(&ground.here).await, bound(&ground.there).await);
+    let ((here, at_here), (there, at_there)) =
+        (bound(&ground.here).await, bound(&ground.there).await);
     here.send(at_there, b"").await.expect("sent");
     assert_eq!(received(&*there).await, (Vec::new(), at_here));
 }
@@ -102,17 +136,24 @@ async fn datagrams_of_many_senders_all_arrive(ground: Fixture) {
     }
     let mut got = BTreeSet::new();
     while got.len() < sent.len() {
-        got.insert(timeout(SOON, received(&*there)).await.expect("none is lost"));
+        got.insert(
+            timeout(SOON, received(&*there))
+                .await
+                .expect("none is lost"),
+        );
     }
     assert_eq!(got, sent);
 }
 
 async fn a_datagram_without_a_receiver_has_no_effect(ground: Fixture) {
-    let ((here, at_here), (there, at_there)) = (bound(&ground.here).await, bound(&ground.there).await);
+    let ((here, at_here), (there, at_there)) =
+        (bound(&ground.here).await, bound(&ground.there).await);
     let (gone, nowhere) = bound(&ground.there).await;
     drop(gone);
     for _ in 0..3 {
-        here.send(nowhere, b"lost").await.expect("there is no error");
+        here.send(nowhere, b"lost")
+            .await
+            .expect("there is no error");
         sleep(SOON).await;
         there.send(at_here, b"me").await.expect("sent");
         assert_eq!(received(&*here).await, (b"me".to_vec(), at_there));
@@ -131,7 +172,9 @@ async fn a_new_socket_gets_no_old_datagrams(ground: Fixture) {
 
 async fn a_datagram_that_is_too_long_is_rejected(ground: Fixture) {
     let ((here, _), (there, at_there)) = (bound(&ground.here).await, bound(&ground.there).await);
-    here.send(at_there, &vec![0; 65_508]).await.expect_err("IPv4 and UDP have headers of 28 bytes");
+    here.send(at_there, &vec![0; 65_508])
+        .await
+        .expect_err("IPv4 and UDP have headers of 28 bytes");
     here.send(at_there, b"short").await.expect("sent");
     assert_eq!(received(&*there).await.0, b"short");
 }
@@ -139,10 +182,19 @@ async fn a_datagram_that_is_too_long_is_rejected(ground: Fixture) {
 async fn a_cancelled_receive_loses_no_datagram(ground: Fixture) {
     let ((here, _), (there, at_there)) = (bound(&ground.here).await, bound(&ground.there).await);
     for number in 0..20_u8 {
-        assert!(timeout(Duration::from_millis(1), received(&*there)).await.is_err(), "nothing was sent");
+        assert!(
+            timeout(Duration::from_millis(1), received(&*there))
+                .await
+                .is_err(),
+            "nothing was sent"
+        );
         here.send(at_there, &[number]).await.expect("sent");
         // Cancelled before or after the datagram has arrived.
-        let early = timeout(Duration::from_millis(u64::from(number % 3)), received(&*there)).await;
+        let early = timeout(
+            Duration::from_millis(u64::from(number % 3)),
+            received(&*there),
+        )
+        .await;
         let got = match early {
             Ok(got) => got,
             Err(_) => received(&*there).await,
@@ -152,7 +204,15 @@ async fn a_cancelled_receive_loses_no_datagram(ground: Fixture) {
 }
 
 async fn the_source_address_is_local(ground: Fixture) {
-    let source = |to: IpAddr| ground.here.datagram.source_address_for(SocketAddr::new(to, 7447));
+    let source = |to: IpAddr| {
+        ground
+            .here
+            .datagram
+            .source_address_for(SocketAddr::new(to, 7447))
+    };
     assert_eq!(source(ground.there.ip).expect("a way"), ground.here.ip);
-    assert_eq!(source(Ipv4Addr::LOCALHOST.into()).expect("a way"), IpAddr::from(Ipv4Addr::LOCALHOST));
+    assert_eq!(
+        source(Ipv4Addr::LOCALHOST.into()).expect("a way"),
+        IpAddr::from(Ipv4Addr::LOCALHOST)
+    );
 }

@@ -1,11 +1,14 @@
-//! Checks that gossip sends as much in the model as between real sockets: datagrams per node and round, and bytes per datagram.
+//! Checks that gossip sends as much in the model as between real sockets: datagrams per node and
+//! round, and bytes per datagram.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use prismesh::internal::engine::event::{AgentState, LocalHealth, Role};
-use prismesh::internal::gossip::{DEAD_MEMBER_GRACE, Gossip, INTERVAL, Keyring, LocalState, Seeds, Settings};
+use prismesh::internal::gossip::{
+    DEAD_MEMBER_GRACE, Gossip, INTERVAL, Keyring, LocalState, Seeds, Settings,
+};
 use prismesh::internal::names::SystemResolver;
 use prismesh::internal::world::real::{Files, RealDatagram, RealNet, SystemClock};
 use prismesh::internal::world::{Clock, World};
@@ -51,17 +54,31 @@ async fn traffic(places: Vec<Place>, span: Duration) -> Traffic {
     let keyring = Keyring::parse(Keyring::generate().as_bytes()).expect("a keyring");
     let mut sockets = Vec::new();
     for place in &places {
-        sockets.push(place.world.datagram.bind(place.listen).await.expect("binds"));
+        sockets.push(
+            place
+                .world
+                .datagram
+                .bind(place.listen)
+                .await
+                .expect("binds"),
+        );
     }
-    let at: Vec<SocketAddr> = sockets.iter().map(|socket| socket.local_addr().expect("bound")).collect();
+    let at: Vec<SocketAddr> = sockets
+        .iter()
+        .map(|socket| socket.local_addr().expect("bound"))
+        .collect();
     let mut members = Vec::new();
     for (number, (place, socket)) in places.into_iter().zip(sockets).enumerate() {
-        // Rounds of all members at exactly the same virtual time would never happen on real machines.
+        // Rounds of all members at exactly the same virtual time would never happen on real
+        // machines.
         sleep(START_INTERVAL).await;
         let control_plane = number < CONTROL_PLANES;
         let last = u8::try_from(number + 1).expect("few");
-        let endpoints: Vec<SocketAddr> =
-            if control_plane { vec![(Ipv4Addr::new(10, 9, 0, last), 6443).into()] } else { Vec::new() };
+        let endpoints: Vec<SocketAddr> = if control_plane {
+            vec![(Ipv4Addr::new(10, 9, 0, last), 6443).into()]
+        } else {
+            Vec::new()
+        };
         let settings = Settings {
             cluster: "contract".to_owned(),
             name: format!("node-{number}"),
@@ -70,45 +87,85 @@ async fn traffic(places: Vec<Place>, span: Duration) -> Traffic {
             advertise: Some(at[number]),
             apiservers: endpoints.clone(),
             keyring: keyring.clone(),
-            seeds: watch::channel(Seeds { configured: true, addrs: at[..CONTROL_PLANES].to_vec() }).1,
+            seeds: watch::channel(Seeds {
+                configured: true,
+                addrs: at[..CONTROL_PLANES].to_vec(),
+            })
+            .1,
             allow_reports: Vec::new(),
             names_per_address: 4,
             dead_member_grace: DEAD_MEMBER_GRACE,
             saved: watch::Sender::new(Some(Default::default())),
             state_dir: place.state_dir,
         };
-        let role = if control_plane { Role::ControlPlane } else { Role::Worker };
-        let say = LocalState { role, agent: AgentState::Running, endpoints, health: LocalHealth::default() };
+        let role = if control_plane {
+            Role::ControlPlane
+        } else {
+            Role::Worker
+        };
+        let say = LocalState {
+            role,
+            agent: AgentState::Running,
+            endpoints,
+            health: LocalHealth::default(),
+        };
         let (sender, mut heard) = mpsc::channel(64);
         let gossip = Gossip::start(&place.world, settings, say, sender);
         let listening = tokio::spawn(async move { while heard.recv().await.is_some() {} });
-        members.push(Member { gossip, _listening: tokio_util::task::AbortOnDropHandle::new(listening) });
+        members.push(Member {
+            gossip,
+            _listening: tokio_util::task::AbortOnDropHandle::new(listening),
+        });
     }
     // A core member knows all members, a worker the core.
     let knows_all = |(number, member): (usize, &Member)| {
-        let others = if number < CONTROL_PLANES { MEMBERS - 1 } else { CONTROL_PLANES };
-        member.gossip.members().iter().filter(|other| other.alive).count() == others
+        let others = if number < CONTROL_PLANES {
+            MEMBERS - 1
+        } else {
+            CONTROL_PLANES
+        };
+        member
+            .gossip
+            .members()
+            .iter()
+            .filter(|other| other.alive)
+            .count()
+            == others
     };
     let begun = Instant::now();
     while !members.iter().enumerate().all(knows_all) {
-        assert!(begun.elapsed() < CONVERGED, "the members do not find each other");
+        assert!(
+            begun.elapsed() < CONVERGED,
+            "the members do not find each other"
+        );
         sleep(Duration::from_millis(50)).await;
     }
     sleep(SETTLED).await;
     let sent = || {
         let stats = members.iter().map(|member| member.gossip.stats());
-        stats.fold((0, 0), |(count, bytes), stats| (count + stats.datagrams_out.get(), bytes + stats.bytes_out.get()))
+        stats.fold((0, 0), |(count, bytes), stats| {
+            (
+                count + stats.datagrams_out.get(),
+                bytes + stats.bytes_out.get(),
+            )
+        })
     };
     let (before, from) = (sent(), Instant::now());
     sleep(span).await;
     let (after, lasted) = (sent(), from.elapsed());
     let rounds = lasted.as_secs_f64() / INTERVAL.as_secs_f64() * MEMBERS as f64;
     let count = (after.0 - before.0) as f64;
-    Traffic { datagrams_per_node_round: count / rounds, bytes_per_datagram: (after.1 - before.1) as f64 / count }
+    Traffic {
+        datagrams_per_node_round: count / rounds,
+        bytes_per_datagram: (after.1 - before.1) as f64 / count,
+    }
 }
 
 fn real() -> Traffic {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime");
     let directory = tempfile::tempdir().expect("a directory");
     runtime.block_on(async {
         let place = |number: usize| Place {
@@ -133,7 +190,11 @@ fn modelled() -> Traffic {
     support::in_virtual_time(support::state(MEMBERS), async |sim| {
         let place = |machine: usize| {
             let (host, _) = support::agent(&sim, machine);
-            Place { world: host.world(), listen: SocketAddr::new(support::ip(machine), 0), state_dir: "/var/lib/prismesh".into() }
+            Place {
+                world: host.world(),
+                listen: SocketAddr::new(support::ip(machine), 0),
+                state_dir: "/var/lib/prismesh".into(),
+            }
         };
         found = Some(traffic((0..MEMBERS).map(place).collect(), MODELLED_SPAN).await);
     });
@@ -145,9 +206,15 @@ fn the_model_has_as_much_gossip_as_real_sockets() {
     let (real, modelled) = (real(), modelled());
     println!("real {real:.2?}, modelled {modelled:.2?}");
     for (one, other) in [
-        (real.datagrams_per_node_round, modelled.datagrams_per_node_round),
+        (
+            real.datagrams_per_node_round,
+            modelled.datagrams_per_node_round,
+        ),
         (real.bytes_per_datagram, modelled.bytes_per_datagram),
     ] {
-        assert!((other / one - 1.0).abs() <= ALIKE, "real {real:.2?}, modelled {modelled:.2?}");
+        assert!(
+            (other / one - 1.0).abs() <= ALIKE,
+            "real {real:.2?}, modelled {modelled:.2?}"
+        );
     }
 }

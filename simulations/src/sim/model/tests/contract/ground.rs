@@ -46,7 +46,10 @@ impl Side {
 
 /// On loopback.
 pub(crate) fn real(contract: impl AsyncFnOnce(Fixture)) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime");
     let directory = tempfile::tempdir().expect("a directory");
     let side = |name: &str| {
         let own = directory.path().join(name);
@@ -64,22 +67,39 @@ pub(crate) fn real(contract: impl AsyncFnOnce(Fixture)) {
             wall: Arc::new(SystemClock),
         }
     };
-    let ground = Fixture { here: side("here"), there: side("there"), _directory: Some(directory) };
-    runtime.block_on(async { timeout(TIME_LIMIT, contract(ground)).await.expect("it hangs") });
+    let ground = Fixture {
+        here: side("here"),
+        there: side("there"),
+        _directory: Some(directory),
+    };
+    runtime.block_on(async {
+        timeout(TIME_LIMIT, contract(ground))
+            .await
+            .expect("it hangs")
+    });
 }
 
 /// In the model, on two machines or on one.
 pub(crate) fn modelled(apart: bool, contract: impl AsyncFnOnce(Fixture)) {
     support::in_virtual_time(support::state(2), async |sim| {
         sim.change(|state| {
-            let name = crate::sim::model::state::DnsAnswer::Is(vec![Ipv4Addr::new(10, 0, 0, 77).into()]);
+            let name =
+                crate::sim::model::state::DnsAnswer::Is(vec![Ipv4Addr::new(10, 0, 0, 77).into()]);
             state.names.insert(KNOWN_NAME.to_owned(), name);
         });
         let side = |machine: usize| {
             let host = support::host(&sim, machine);
             Side {
-                ip: if apart { support::ip(machine) } else { Ipv4Addr::LOCALHOST.into() },
-                other_ip: if apart { Ipv4Addr::LOCALHOST.into() } else { support::ip(machine) },
+                ip: if apart {
+                    support::ip(machine)
+                } else {
+                    Ipv4Addr::LOCALHOST.into()
+                },
+                other_ip: if apart {
+                    Ipv4Addr::LOCALHOST.into()
+                } else {
+                    support::ip(machine)
+                },
                 directory: PathBuf::from(format!("/somewhere/{machine}")),
                 datagram: Arc::new(host.clone()),
                 net: Arc::new(host.clone()),
@@ -88,7 +108,13 @@ pub(crate) fn modelled(apart: bool, contract: impl AsyncFnOnce(Fixture)) {
                 wall: Arc::new(SimClock(host)),
             }
         };
-        let ground = Fixture { here: side(0), there: side(usize::from(apart)), _directory: None };
-        timeout(TIME_LIMIT, contract(ground)).await.expect("it hangs");
+        let ground = Fixture {
+            here: side(0),
+            there: side(usize::from(apart)),
+            _directory: None,
+        };
+        timeout(TIME_LIMIT, contract(ground))
+            .await
+            .expect("it hangs");
     });
 }

@@ -1,7 +1,8 @@
-//! Contract tests: each runs against the real and against the modelled implementation of an interface.
+//! Contract tests: each runs against the real and against the modelled implementation of an
+//! interface.
 //!
-//! Simulations would be wrong if the model behaved differently from a kernel. So each test applies to both, and none depends on
-//! how long something takes.
+//! Simulations would be wrong if the model behaved differently from a kernel. So each test applies
+//! to both, and none depends on how long something takes.
 
 mod datagram;
 

@@ -54,7 +54,11 @@ async fn reset(stream: &mut Box<dyn Stream>) -> bool {
 
 /// Bytes that reveal lost and duplicated ones.
 fn bytes(count: usize) -> Vec<u8> {
-    (0..count).map(|place| u8::try_from((place ^ (place >> 8) ^ (place >> 16)) & 0xff).unwrap_or_default()).collect()
+    (0..count)
+        .map(|place| {
+            u8::try_from((place ^ (place >> 8) ^ (place >> 16)) & 0xff).unwrap_or_default()
+        })
+        .collect()
 }
 
 super::holds_everywhere! {
@@ -87,7 +91,11 @@ super::holds_everywhere! {
 }
 
 async fn port_0_takes_a_free_port_each_time(ground: Fixture) {
-    let listeners = [listening(&ground.here).await, listening(&ground.here).await, listening(&ground.here).await];
+    let listeners = [
+        listening(&ground.here).await,
+        listening(&ground.here).await,
+        listening(&ground.here).await,
+    ];
     let ports: BTreeSet<u16> = listeners.iter().map(|(_, addr)| addr.port()).collect();
     assert_eq!(ports.len(), 3);
     assert!(!ports.contains(&0));
@@ -95,10 +103,21 @@ async fn port_0_takes_a_free_port_each_time(ground: Fixture) {
 
 async fn a_port_is_in_use_until_its_listener_is_dropped(ground: Fixture) {
     let (listener, addr) = listening(&ground.here).await;
-    let error = ground.here.net.listen(addr).await.map(drop).expect_err("it is taken");
+    let error = ground
+        .here
+        .net
+        .listen(addr)
+        .await
+        .map(drop)
+        .expect_err("it is taken");
     assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     drop(listener);
-    ground.here.net.listen(addr).await.expect("it is free again");
+    ground
+        .here
+        .net
+        .listen(addr)
+        .await
+        .expect("it is free again");
 }
 
 async fn data_arrives_in_both_directions(ground: Fixture) {
@@ -127,22 +146,51 @@ async fn each_connection_has_its_own_source_address(ground: Fixture) {
 async fn a_port_without_a_listener_refuses(ground: Fixture) {
     let (listener, addr) = listening(&ground.there).await;
     drop(listener);
-    let error = ground.here.net.connect(addr).await.map(drop).expect_err("no listener");
+    let error = ground
+        .here
+        .net
+        .connect(addr)
+        .await
+        .map(drop)
+        .expect_err("no listener");
     assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
 }
 
 async fn a_listener_accepts_only_at_its_address(ground: Fixture) {
-    let listener = ground.there.net.listen(SocketAddr::new(ground.there.other_ip, 0)).await.expect("listens");
+    let listener = ground
+        .there
+        .net
+        .listen(SocketAddr::new(ground.there.other_ip, 0))
+        .await
+        .expect("listens");
     let port = listener.local_addr().expect("bound").port();
-    let error = ground.here.net.connect(ground.there.at(port)).await.map(drop).expect_err("no listener");
+    let error = ground
+        .here
+        .net
+        .connect(ground.there.at(port))
+        .await
+        .map(drop)
+        .expect_err("no listener");
     assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
 }
 
 async fn a_foreign_address_cannot_be_bound(ground: Fixture) {
     let foreign = SocketAddr::from(([192, 0, 2, 1], 0));
-    let error = ground.here.net.listen(foreign).await.map(drop).expect_err("not ours");
+    let error = ground
+        .here
+        .net
+        .listen(foreign)
+        .await
+        .map(drop)
+        .expect_err("not ours");
     assert_eq!(error.kind(), io::ErrorKind::AddrNotAvailable);
-    let error = ground.here.datagram.bind(foreign).await.map(drop).expect_err("not ours");
+    let error = ground
+        .here
+        .datagram
+        .bind(foreign)
+        .await
+        .map(drop)
+        .expect_err("not ours");
     assert_eq!(error.kind(), io::ErrorKind::AddrNotAvailable);
 }
 
@@ -155,7 +203,10 @@ async fn a_shutdown_leaves_the_other_direction_open(ground: Fixture) {
     assert!(ended(&mut accepted).await, "and it stays so");
     sends(&mut accepted, "answer").await;
     receives(&mut dialled, "answer").await;
-    let error = dialled.write_all(b"more").await.expect_err("it has shut down");
+    let error = dialled
+        .write_all(b"more")
+        .await
+        .expect_err("it has shut down");
     assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
     accepted.shutdown().await.expect("ended");
     assert!(ended(&mut dialled).await);
@@ -226,14 +277,26 @@ async fn writing_to_a_closed_peer_eventually_fails(ground: Fixture) {
     sleep(SOON).await;
     sends(&mut dialled, "the peer is gone").await;
     sleep(SOON).await;
-    let error = dialled.write_all(b"more").await.expect_err("now it is known");
-    assert!(matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset), "{error}");
+    let error = dialled
+        .write_all(b"more")
+        .await
+        .expect_err("now it is known");
+    assert!(
+        matches!(
+            error.kind(),
+            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+        ),
+        "{error}"
+    );
 }
 
 /// Writes more than fits, then ends the stream.
 fn writes_all(mut stream: Box<dyn Stream>) -> JoinHandle<Box<dyn Stream>> {
     tokio::spawn(async move {
-        stream.write_all(&bytes(MORE_THAN_FITS)).await.expect("written");
+        stream
+            .write_all(&bytes(MORE_THAN_FITS))
+            .await
+            .expect("written");
         stream.shutdown().await.expect("ended");
         stream
     })
@@ -243,7 +306,10 @@ async fn read_all(stream: &mut Box<dyn Stream>) {
     let mut got = Vec::new();
     stream.read_to_end(&mut got).await.expect("read");
     assert_eq!(got.len(), MORE_THAN_FITS);
-    assert!(got == bytes(MORE_THAN_FITS), "every byte, once and in its place");
+    assert!(
+        got == bytes(MORE_THAN_FITS),
+        "every byte, once and in its place"
+    );
 }
 
 async fn a_writer_waits_for_the_reader_and_no_data_is_lost(ground: Fixture) {
@@ -258,9 +324,13 @@ async fn a_writer_waits_for_the_reader_and_no_data_is_lost(ground: Fixture) {
 async fn a_cancelled_accept_loses_no_connection(ground: Fixture) {
     let (listener, addr) = listening(&ground.there).await;
     for number in 0..6_u64 {
-        let _ = timeout(Duration::from_millis(1), listener.accept()).await.map(|_| panic!("no connection was dialled"));
-        let (dialled, early) =
-            tokio::join!(ground.here.net.connect(addr), timeout(Duration::from_millis(number % 3), listener.accept()));
+        let _ = timeout(Duration::from_millis(1), listener.accept())
+            .await
+            .map(|_| panic!("no connection was dialled"));
+        let (dialled, early) = tokio::join!(
+            ground.here.net.connect(addr),
+            timeout(Duration::from_millis(number % 3), listener.accept())
+        );
         let mut accepted = match early {
             Ok(accepted) => accepted.expect("accepts").0,
             Err(_) => listener.accept().await.expect("accepts").0,
@@ -275,7 +345,12 @@ async fn connections_are_accepted_in_order_with_their_data(ground: Fixture) {
     let (listener, addr) = listening(&ground.there).await;
     let mut dialled = Vec::new();
     for number in 0..5 {
-        let mut stream = ground.here.net.connect(addr).await.expect("the kernel accepts");
+        let mut stream = ground
+            .here
+            .net
+            .connect(addr)
+            .await
+            .expect("the kernel accepts");
         sends(&mut stream, &format!("number {number}")).await;
         dialled.push(stream);
     }
@@ -288,7 +363,12 @@ async fn connections_are_accepted_in_order_with_their_data(ground: Fixture) {
 
 async fn a_connection_reset_before_accept_is_still_accepted(ground: Fixture) {
     let (listener, addr) = listening(&ground.there).await;
-    let mut hasty = ground.here.net.connect(addr).await.expect("the kernel accepts");
+    let mut hasty = ground
+        .here
+        .net
+        .connect(addr)
+        .await
+        .expect("the kernel accepts");
     hasty.reset_on_drop();
     drop(hasty);
     sleep(SOON).await;
@@ -298,7 +378,12 @@ async fn a_connection_reset_before_accept_is_still_accepted(ground: Fixture) {
 
 async fn a_dropped_listener_resets_unaccepted_connections(ground: Fixture) {
     let (listener, addr) = listening(&ground.there).await;
-    let mut waiting = ground.here.net.connect(addr).await.expect("the kernel accepts");
+    let mut waiting = ground
+        .here
+        .net
+        .connect(addr)
+        .await
+        .expect("the kernel accepts");
     sends(&mut waiting, "unread").await;
     sleep(SOON).await;
     drop(listener);
@@ -324,7 +409,12 @@ async fn line(ground: &Fixture) -> Line {
     let (back, upstream) = connected(ground).await;
     let meter = Arc::new(ConnectionStats::new(Clock::start()));
     let forwarded = tokio::spawn(forward(front, back, meter.clone()));
-    Line { client, upstream, meter, forwarded }
+    Line {
+        client,
+        upstream,
+        meter,
+        forwarded,
+    }
 }
 
 async fn forwarding_passes_on_and_counts_data_and_shutdowns(ground: Fixture) {
@@ -340,7 +430,10 @@ async fn forwarding_passes_on_and_counts_data_and_shutdowns(ground: Fixture) {
     assert!(line.meter.last_from_upstream() > before);
     drop(line.upstream);
     assert!(ended(&mut line.client).await);
-    assert_eq!(line.forwarded.await.expect("proxied"), ForwardResult::Closed);
+    assert_eq!(
+        line.forwarded.await.expect("proxied"),
+        ForwardResult::Closed
+    );
     assert_eq!((line.meter.to_upstream(), line.meter.to_client()), (8, 15));
 }
 
@@ -349,7 +442,10 @@ async fn forwarding_passes_on_a_reset_of_the_upstream(ground: Fixture) {
     line.upstream.reset_on_drop();
     drop(line.upstream);
     assert!(reset(&mut line.client).await);
-    assert_eq!(line.forwarded.await.expect("proxied"), ForwardResult::UpstreamFailed);
+    assert_eq!(
+        line.forwarded.await.expect("proxied"),
+        ForwardResult::UpstreamFailed
+    );
 }
 
 async fn forwarding_passes_on_a_reset_of_the_client(ground: Fixture) {
@@ -357,7 +453,10 @@ async fn forwarding_passes_on_a_reset_of_the_client(ground: Fixture) {
     line.client.reset_on_drop();
     drop(line.client);
     assert!(reset(&mut line.upstream).await);
-    assert_eq!(line.forwarded.await.expect("proxied"), ForwardResult::ClientFailed);
+    assert_eq!(
+        line.forwarded.await.expect("proxied"),
+        ForwardResult::ClientFailed
+    );
 }
 
 async fn forwarding_ends_with_resets_on_request(ground: Fixture) {
@@ -378,6 +477,9 @@ async fn forwarding_loses_no_data_while_the_reader_pauses(ground: Fixture) {
     read_all(&mut line.upstream).await;
     drop(line.upstream);
     drop(writing.await.expect("it is done"));
-    assert_eq!(line.forwarded.await.expect("proxied"), ForwardResult::Closed);
+    assert_eq!(
+        line.forwarded.await.expect("proxied"),
+        ForwardResult::Closed
+    );
     assert_eq!(line.meter.to_upstream(), MORE_THAN_FITS as u64);
 }

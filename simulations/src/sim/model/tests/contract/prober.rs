@@ -1,4 +1,5 @@
-//! The real prober against a TLS server, and the modelled prober against a modelled apiserver: both must report the same.
+//! The real prober against a TLS server, and the modelled prober against a modelled apiserver: both
+//! must report the same.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -66,7 +67,12 @@ impl Bench {
     async fn expires(&mut self) {
         match &mut self.apiserver {
             Apiserver::Real(server) => server.expires().await,
-            Apiserver::Modelled(sim) => sim.change(|state| state.servers.values_mut().for_each(|server| server.expired = true)),
+            Apiserver::Modelled(sim) => sim.change(|state| {
+                state
+                    .servers
+                    .values_mut()
+                    .for_each(|server| server.expired = true)
+            }),
         }
     }
 
@@ -84,19 +90,30 @@ impl Bench {
 }
 
 fn real(contract: impl AsyncFnOnce(Bench)) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime");
     let directory = tempfile::tempdir().expect("a directory");
     runtime.block_on(async {
         let server = Server::start(directory.path()).await;
         let prober = Arc::new(server.prober().await);
-        contract(Bench { prober, apiserver: Apiserver::Real(Box::new(server)) }).await;
+        contract(Bench {
+            prober,
+            apiserver: Apiserver::Real(Box::new(server)),
+        })
+        .await;
     });
 }
 
 fn modelled(contract: impl AsyncFnOnce(Bench)) {
     support::in_virtual_time(support::with_apiserver(support::state(2), 1), async |sim| {
         let prober = SimProber::new(support::host(&sim, 0), Clock::start(), Some([0].into()));
-        contract(Bench { prober, apiserver: Apiserver::Modelled(sim) }).await;
+        contract(Bench {
+            prober,
+            apiserver: Apiserver::Modelled(sim),
+        })
+        .await;
     });
 }
 
@@ -129,7 +146,10 @@ holds_for_both! {
 }
 
 fn answered(code: u16) -> ProbeOutcome {
-    ProbeOutcome::Status { code, expired: false }
+    ProbeOutcome::Status {
+        code,
+        expired: false,
+    }
 }
 
 async fn one_connection_serves_many_probes(bench: Bench) {
@@ -141,7 +161,11 @@ async fn one_connection_serves_many_probes(bench: Bench) {
 
 async fn the_status_of_the_apiserver_is_reported(mut bench: Bench) {
     assert_eq!(bench.finds().await, (true, answered(200)));
-    for (mode, code) in [(Mode::Draining, 500), (Mode::Overloaded, 429), (Mode::Ready, 200)] {
+    for (mode, code) in [
+        (Mode::Draining, 500),
+        (Mode::Overloaded, 429),
+        (Mode::Ready, 200),
+    ] {
         bench.does(mode).await;
         assert_eq!(bench.finds().await, (false, answered(code)));
     }
@@ -150,7 +174,10 @@ async fn the_status_of_the_apiserver_is_reported(mut bench: Bench) {
 async fn a_closed_port_is_refused(mut bench: Bench) {
     bench.does(Mode::Refusing).await;
     let probed = bench.probe(bench.order()).await;
-    assert_eq!((probed.fresh, probed.outcome, probed.rtt), (true, ProbeOutcome::Refused, None));
+    assert_eq!(
+        (probed.fresh, probed.outcome, probed.rtt),
+        (true, ProbeOutcome::Refused, None)
+    );
     bench.does(Mode::Ready).await;
     assert_eq!(bench.finds().await, (true, answered(200)));
 }
@@ -158,21 +185,46 @@ async fn a_closed_port_is_refused(mut bench: Bench) {
 async fn a_server_without_tls_is_reported(mut bench: Bench) {
     bench.does(Mode::NotTls).await;
     assert_eq!(bench.finds().await, (true, ProbeOutcome::NotTls));
-    assert_eq!(bench.finds().await, (true, ProbeOutcome::NotTls), "such a connection is not kept");
+    assert_eq!(
+        bench.finds().await,
+        (true, ProbeOutcome::NotTls),
+        "such a connection is not kept"
+    );
 }
 
 async fn a_certificate_of_another_ca_is_not_trusted(mut bench: Bench) {
     bench.does(Mode::WrongCertificate).await;
     for _ in 0..2 {
         let (fresh, outcome) = bench.finds().await;
-        assert!(fresh && matches!(outcome, ProbeOutcome::Untrusted(_)), "{outcome:?}");
+        assert!(
+            fresh && matches!(outcome, ProbeOutcome::Untrusted(_)),
+            "{outcome:?}"
+        );
     }
 }
 
 async fn an_expired_certificate_is_reported_with_the_answer(mut bench: Bench) {
     bench.expires().await;
-    assert_eq!(bench.finds().await, (true, ProbeOutcome::Status { code: 200, expired: true }));
-    assert_eq!(bench.finds().await, (false, ProbeOutcome::Status { code: 200, expired: true }));
+    assert_eq!(
+        bench.finds().await,
+        (
+            true,
+            ProbeOutcome::Status {
+                code: 200,
+                expired: true
+            }
+        )
+    );
+    assert_eq!(
+        bench.finds().await,
+        (
+            false,
+            ProbeOutcome::Status {
+                code: 200,
+                expired: true
+            }
+        )
+    );
 }
 
 async fn a_hang_takes_the_timeout_and_the_kept_connection(mut bench: Bench) {
@@ -180,8 +232,17 @@ async fn a_hang_takes_the_timeout_and_the_kept_connection(mut bench: Bench) {
     bench.does(Mode::Hung).await;
     for fresh in [false, true, true] {
         let begun = Instant::now();
-        let probed = bench.probe(ProbeRequest { limits: ProbeLimits::of(SHORT), ..bench.order() }).await;
-        let outcome = if fresh { ProbeOutcome::HandshakeTimedOut { hung: true } } else { ProbeOutcome::AnswerTimedOut };
+        let probed = bench
+            .probe(ProbeRequest {
+                limits: ProbeLimits::of(SHORT),
+                ..bench.order()
+            })
+            .await;
+        let outcome = if fresh {
+            ProbeOutcome::HandshakeTimedOut { hung: true }
+        } else {
+            ProbeOutcome::AnswerTimedOut
+        };
         assert_eq!((probed.fresh, probed.outcome), (fresh, outcome));
         assert!((SHORT..SHORT * 2).contains(&begun.elapsed()));
     }
@@ -192,10 +253,22 @@ async fn a_hang_takes_the_timeout_and_the_kept_connection(mut bench: Bench) {
 async fn a_late_answer_is_ignored(mut bench: Bench) {
     assert_eq!(bench.finds().await, (true, answered(200)));
     bench.does(Mode::Slow(600)).await;
-    let probed = bench.probe(ProbeRequest { limits: ProbeLimits::of(SHORT), ..bench.order() }).await;
-    assert_eq!((probed.fresh, probed.outcome, probed.rtt), (false, ProbeOutcome::AnswerTimedOut, None));
+    let probed = bench
+        .probe(ProbeRequest {
+            limits: ProbeLimits::of(SHORT),
+            ..bench.order()
+        })
+        .await;
+    assert_eq!(
+        (probed.fresh, probed.outcome, probed.rtt),
+        (false, ProbeOutcome::AnswerTimedOut, None)
+    );
     bench.does(Mode::Ready).await;
-    assert_eq!(bench.finds().await, (true, answered(200)), "the late answer is ignored");
+    assert_eq!(
+        bench.finds().await,
+        (true, answered(200)),
+        "the late answer is ignored"
+    );
 }
 
 async fn the_round_trip_is_that_of_the_dial_or_of_the_answer(mut bench: Bench) {
@@ -206,7 +279,11 @@ async fn the_round_trip_is_that_of_the_dial_or_of_the_answer(mut bench: Bench) {
     assert!(dialled.rtt.expect("measured") < slow, "{:?}", dialled.rtt);
     let kept = bench.probe(bench.order()).await;
     assert_eq!((kept.fresh, kept.outcome), (false, answered(200)));
-    assert!((slow..slow * 2).contains(&kept.rtt.expect("measured")), "{:?}", kept.rtt);
+    assert!(
+        (slow..slow * 2).contains(&kept.rtt.expect("measured")),
+        "{:?}",
+        kept.rtt
+    );
 }
 
 async fn a_closed_kept_connection_is_followed_by_a_fresh_probe(mut bench: Bench) {
@@ -214,20 +291,33 @@ async fn a_closed_kept_connection_is_followed_by_a_fresh_probe(mut bench: Bench)
     bench.does(Mode::Refusing).await;
     bench.does(Mode::Ready).await;
     let probed = bench.probe(bench.order()).await;
-    assert_eq!((probed.fresh, probed.outcome, probed.rtt), (false, ProbeOutcome::Stale, None));
+    assert_eq!(
+        (probed.fresh, probed.outcome, probed.rtt),
+        (false, ProbeOutcome::Stale, None)
+    );
     assert_eq!(bench.finds().await, (true, answered(200)));
 }
 
 async fn a_fresh_probe_replaces_the_kept_connection(bench: Bench) {
     assert_eq!(bench.finds().await, (true, answered(200)));
-    let probed = bench.probe(ProbeRequest { fresh: true, ..bench.order() }).await;
+    let probed = bench
+        .probe(ProbeRequest {
+            fresh: true,
+            ..bench.order()
+        })
+        .await;
     assert_eq!((probed.fresh, probed.outcome), (true, answered(200)));
     assert_eq!(bench.finds().await, (false, answered(200)));
 }
 
 async fn a_probe_without_keep_keeps_no_connection(bench: Bench) {
     for fresh in [true, true] {
-        let probed = bench.probe(ProbeRequest { keep: false, ..bench.order() }).await;
+        let probed = bench
+            .probe(ProbeRequest {
+                keep: false,
+                ..bench.order()
+            })
+            .await;
         assert_eq!((probed.fresh, probed.outcome), (fresh, answered(200)));
     }
 }
@@ -240,7 +330,10 @@ async fn a_forgotten_endpoint_is_dialled_again(bench: Bench) {
 
 async fn a_kept_connection_is_not_used_for_another_server_name(bench: Bench) {
     assert_eq!(bench.finds().await, (true, answered(200)));
-    let other = ProbeRequest { server_name: Some("kubernetes.default".to_owned()), ..bench.order() };
+    let other = ProbeRequest {
+        server_name: Some("kubernetes.default".to_owned()),
+        ..bench.order()
+    };
     let probed = bench.probe(other.clone()).await;
     assert_eq!((probed.fresh, probed.outcome), (true, answered(200)));
     let probed = bench.probe(other).await;

@@ -34,7 +34,11 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) async fn start(directory: &Path) -> Server {
         let ca = |name: &str| Ca::create(directory, name).expect("a CA");
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("binds").local_addr().expect("bound");
+        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .await
+            .expect("binds")
+            .local_addr()
+            .expect("bound");
         let mut server = Server {
             addr: free,
             directory: directory.to_owned(),
@@ -49,7 +53,10 @@ impl Server {
     }
 
     pub(crate) async fn prober(&self) -> TlsProber {
-        let anywhere = Listen { addr: (Ipv4Addr::LOCALHOST, 0).into(), is_explicit: true };
+        let anywhere = Listen {
+            addr: (Ipv4Addr::LOCALHOST, 0).into(),
+            is_explicit: true,
+        };
         let config = Config {
             cluster: "test".to_owned(),
             node: "here".to_owned(),
@@ -70,7 +77,14 @@ impl Server {
             log_level: String::new(),
             file: None,
         };
-        let trust = Trust::load(Arc::new(Files), Arc::new(SystemClock), &config, PreviousCa::Never).await.expect("a CA");
+        let trust = Trust::load(
+            Arc::new(Files),
+            Arc::new(SystemClock),
+            &config,
+            PreviousCa::Never,
+        )
+        .await
+        .expect("a CA");
         TlsProber::new(Arc::new(RealNet), Clock::start(), trust)
     }
 
@@ -112,16 +126,28 @@ impl Server {
 }
 
 fn acceptor(pair: &CertificateFiles) -> TlsAcceptor {
-    let chain = CertificateDer::pem_file_iter(&pair.cert).expect("read").collect::<Result<Vec<_>, _>>().expect("PEM");
+    let chain = CertificateDer::pem_file_iter(&pair.cert)
+        .expect("read")
+        .collect::<Result<Vec<_>, _>>()
+        .expect("PEM");
     let key = PrivateKeyDer::from_pem_file(&pair.key).expect("PEM");
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().expect("TLS");
-    TlsAcceptor::from(Arc::new(builder.with_no_client_auth().with_single_cert(chain, key).expect("a pair")))
+    let builder = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("TLS");
+    TlsAcceptor::from(Arc::new(
+        builder
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .expect("a pair"),
+    ))
 }
 
 /// A hung process does nothing until its mode changes.
 async fn while_hung(mode: &mut watch::Receiver<Mode>) -> Mode {
-    mode.wait_for(|mode| *mode != Mode::Hung).await.map_or(Mode::Gone, |mode| *mode)
+    mode.wait_for(|mode| *mode != Mode::Hung)
+        .await
+        .map_or(Mode::Gone, |mode| *mode)
 }
 
 async fn connection(mut stream: TcpStream, tls: TlsAcceptor, mut mode: watch::Receiver<Mode>) {
@@ -138,7 +164,9 @@ async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, mut mode: watch
     let mut request = Vec::new();
     loop {
         while !request.ends_with(b"\r\n\r\n") {
-            let Ok(byte) = stream.read_u8().await else { return };
+            let Ok(byte) = stream.read_u8().await else {
+                return;
+            };
             request.push(byte);
         }
         request.clear();

@@ -1,8 +1,9 @@
 //! Modelled TCP, as applications see it.
 //!
-//! Loss appears as delay: a lost SYN is sent again after 1, 3 and 7 s, lost data after 200 ms and then after twice as long each
-//! time, and later data waits behind it. A partition is silence until keepalives or the user timeout end the connection. A dead
-//! process answers with RST, and a machine without power does not answer. Bandwidth and congestion are not modelled.
+//! Loss appears as delay: a lost SYN is sent again after 1, 3 and 7 s, lost data after 200 ms and
+//! then after twice as long each time, and later data waits behind it. A partition is silence until
+//! keepalives or the user timeout end the connection. A dead process answers with RST, and a
+//! machine without power does not answer. Bandwidth and congestion are not modelled.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -10,7 +11,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::task::{Context, Poll, Waker};
 
 use prismesh::internal::engine::liveness::{AckState, Unacknowledged};
-use prismesh::internal::engine::policy::{UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES};
+use prismesh::internal::engine::policy::{
+    UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
+};
 use rand::RngExt;
 
 use super::udp::listens_at;
@@ -31,8 +34,8 @@ const MIN_RETRANSMIT_TIMEOUT: Ms = 200;
 const MAX_RETRANSMIT_TIMEOUT: Ms = 120_000;
 /// Silence after which an idle upstream connection is given up, by the agent's keepalive settings.
 #[expect(clippy::cast_possible_truncation, reason = "a few seconds")]
-const KEEPALIVE_TIMEOUT: Ms =
-    UPSTREAM_KEEPALIVE_IDLE.as_millis() as Ms + UPSTREAM_KEEPALIVE_INTERVAL.as_millis() as Ms * UPSTREAM_KEEPALIVE_PROBES as Ms;
+const KEEPALIVE_TIMEOUT: Ms = UPSTREAM_KEEPALIVE_IDLE.as_millis() as Ms
+    + UPSTREAM_KEEPALIVE_INTERVAL.as_millis() as Ms * UPSTREAM_KEEPALIVE_PROBES as Ms;
 /// Maximum length of an accept queue; further SYNs are dropped.
 const BACKLOG: usize = 4096;
 /// Automatic ports: the first of a listener, the first of a dial, and the number of the latter.
@@ -43,7 +46,8 @@ const DIAL_PORTS: u64 = 28_232;
 const WINDOW_PROBE_FIRST: Ms = MIN_RETRANSMIT_TIMEOUT;
 /// How long a kernel retransmits before it gives up (`tcp_retries2`).
 const MAX_RETRANSMIT_TIME: Ms = 924_000;
-/// Idle time before the first keepalive probe: Go's default, and below that of an agent's upstream connections.
+/// Idle time before the first keepalive probe: Go's default, and below that of an agent's upstream
+/// connections.
 const KEEPALIVE: Ms = 15_000;
 #[expect(clippy::cast_possible_truncation, reason = "a few seconds")]
 const KEEPALIVE_UPSTREAM: Ms = UPSTREAM_KEEPALIVE_IDLE.as_millis() as Ms;
@@ -191,7 +195,10 @@ impl End {
     }
 
     fn wake(&mut self) {
-        for waker in [self.reader.take(), self.writer.take()].into_iter().flatten() {
+        for waker in [self.reader.take(), self.writer.take()]
+            .into_iter()
+            .flatten()
+        {
             waker.wake();
         }
     }
@@ -204,21 +211,37 @@ impl End {
     /// Returns the pending error once, and `BrokenPipe` afterwards, as Linux does.
     fn take_error(&mut self) -> Option<io::ErrorKind> {
         let error = self.error?;
-        Some(if std::mem::replace(&mut self.error_reported, true) || self.eof { io::ErrorKind::BrokenPipe } else { error })
+        Some(
+            if std::mem::replace(&mut self.error_reported, true) || self.eof {
+                io::ErrorKind::BrokenPipe
+            } else {
+                error
+            },
+        )
     }
 }
 
 /// Time until the next SYN after this attempt.
 fn syn_wait(attempt: u32) -> Option<Ms> {
     let place = usize::try_from(attempt).ok()?;
-    let before = place.checked_sub(1).map_or(0, |before| SYN_RETRANSMITS.get(before).copied().unwrap_or(0));
+    let before = place.checked_sub(1).map_or(0, |before| {
+        SYN_RETRANSMITS.get(before).copied().unwrap_or(0)
+    });
     Some(SYN_RETRANSMITS.get(place)? - before)
 }
 
 /// The path of packets from one end. It is closed if the apiserver drops packets.
 fn link(state: &State, conn: &Conn, from: usize) -> Link {
-    let mut link = state.link(conn.ends[from].machine, conn.ends[1 - from].machine, Traffic::Api);
-    if state.servers.get(&conn.to).is_some_and(|server| server.vanishes_for(conn.ends[0].machine)) {
+    let mut link = state.link(
+        conn.ends[from].machine,
+        conn.ends[1 - from].machine,
+        Traffic::Api,
+    );
+    if state
+        .servers
+        .get(&conn.to)
+        .is_some_and(|server| server.vanishes_for(conn.ends[0].machine))
+    {
         link.open = false;
     }
     link
@@ -226,28 +249,53 @@ fn link(state: &State, conn: &Conn, from: usize) -> Link {
 
 /// Listening and dialling.
 impl Core {
-    pub(crate) fn listen(&mut self, machine: MachineId, run: Option<RunId>, addr: SocketAddr) -> io::Result<SocketAddr> {
+    pub(crate) fn listen(
+        &mut self,
+        machine: MachineId,
+        run: Option<RunId>,
+        addr: SocketAddr,
+    ) -> io::Result<SocketAddr> {
         self.has_address(machine, addr.ip())?;
-        let free = || (FIRST_LISTENER_PORT..).find(|port| !self.tcp.listeners.contains_key(&(machine, *port)));
-        let port = if addr.port() == 0 { free().ok_or(io::ErrorKind::AddrInUse)? } else { addr.port() };
+        let free = || {
+            (FIRST_LISTENER_PORT..).find(|port| !self.tcp.listeners.contains_key(&(machine, *port)))
+        };
+        let port = if addr.port() == 0 {
+            free().ok_or(io::ErrorKind::AddrInUse)?
+        } else {
+            addr.port()
+        };
         if self.tcp.listeners.contains_key(&(machine, port)) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        let listening = ListenSocket { run, ip: addr.ip(), queue: VecDeque::new(), acceptor: None };
+        let listening = ListenSocket {
+            run,
+            ip: addr.ip(),
+            queue: VecDeque::new(),
+            acceptor: None,
+        };
         self.tcp.listeners.insert((machine, port), listening);
         Ok(SocketAddr::new(addr.ip(), port))
     }
 
     /// Closes a listener and resets connections that were not accepted.
     pub(crate) fn unlisten(&mut self, machine: MachineId, port: u16) {
-        let Some(closed) = self.tcp.listeners.remove(&(machine, port)) else { return };
+        let Some(closed) = self.tcp.listeners.remove(&(machine, port)) else {
+            return;
+        };
         for conn in closed.queue {
             self.abort(conn, 1);
         }
     }
 
-    pub(crate) fn accept(&mut self, machine: MachineId, port: u16, waker: &Waker) -> Poll<io::Result<(ConnId, SocketAddr)>> {
-        let Some(listening) = self.tcp.listeners.get_mut(&(machine, port)) else { return Poll::Pending };
+    pub(crate) fn accept(
+        &mut self,
+        machine: MachineId,
+        port: u16,
+        waker: &Waker,
+    ) -> Poll<io::Result<(ConnId, SocketAddr)>> {
+        let Some(listening) = self.tcp.listeners.get_mut(&(machine, port)) else {
+            return Poll::Pending;
+        };
         let Some(conn) = listening.queue.pop_front() else {
             listening.acceptor = Some(waker.clone());
             return Poll::Pending;
@@ -265,19 +313,30 @@ impl Core {
     }
 
     /// Begins to dial. End 0 is the caller's.
-    pub(crate) fn dial(&mut self, machine: MachineId, owner: Owner, to: SocketAddr) -> io::Result<ConnId> {
+    pub(crate) fn dial(
+        &mut self,
+        machine: MachineId,
+        owner: Owner,
+        to: SocketAddr,
+    ) -> io::Result<ConnId> {
         let source = self.source_address_for(machine, to.ip())?;
         self.tcp.next += 1;
         let id = self.tcp.next;
         let port = FIRST_DIAL_PORT + u16::try_from(id % DIAL_PORTS).unwrap_or_default();
         let from = SocketAddr::new(source, port);
         // An unused address behaves like a machine without power.
-        let there = self.state.machine_at(to.ip(), machine).unwrap_or(usize::MAX);
+        let there = self
+            .state
+            .machine_at(to.ip(), machine)
+            .unwrap_or(usize::MAX);
         if self.state.link(machine, there, Traffic::Api).forbidden {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let conn = Conn {
-            ends: [End::new(machine, owner, owner.run().is_some()), End::new(there, Owner::Unowned, false)],
+            ends: [
+                End::new(machine, owner, owner.run().is_some()),
+                End::new(there, Owner::Unowned, false),
+            ],
             flows: [Flow::default(), Flow::default()],
             dial_state: DialState::Dialling,
             to,
@@ -289,9 +348,22 @@ impl Core {
         };
         self.tcp.conns.insert(id, conn);
         if let Owner::Agent(run) = owner {
-            self.log.dialled(id, Dial { at: self.now, run, to });
+            self.log.dialled(
+                id,
+                Dial {
+                    at: self.now,
+                    run,
+                    to,
+                },
+            );
         }
-        self.at(self.now, WorldEvent::Syn { conn: id, attempt: 0 });
+        self.at(
+            self.now,
+            WorldEvent::Syn {
+                conn: id,
+                attempt: 0,
+            },
+        );
         Ok(id)
     }
 
@@ -310,23 +382,34 @@ impl Core {
     }
 
     pub(crate) fn send_syn(&mut self, id: ConnId, attempt: u32) {
-        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        let Some(conn) = self.tcp.conns.get(&id) else {
+            return;
+        };
         if conn.dial_state != DialState::Dialling || !conn.ends[0].held {
             return;
         }
         let there = link(&self.state, conn, 0);
         if self.gets_through(id, attempt, there) {
             let delay = self.delay(there.delay, there.jitter);
-            self.at(self.now + delay, WorldEvent::SynArrives { conn: id, attempt });
+            self.at(
+                self.now + delay,
+                WorldEvent::SynArrives { conn: id, attempt },
+            );
         }
         match syn_wait(attempt) {
-            Some(wait) => self.at(self.now + wait, WorldEvent::Syn { conn: id, attempt: attempt + 1 }),
+            Some(wait) => self.at(
+                self.now + wait,
+                WorldEvent::Syn {
+                    conn: id,
+                    attempt: attempt + 1,
+                },
+            ),
             None => self.syn_answered_with(id, Err(io::ErrorKind::TimedOut)),
         }
     }
 
-    /// Whether a SYN or SYN-ACK arrives. Random loss is recorded, because it excuses a wait in the invariants. A blocked path is
-    /// no excuse.
+    /// Whether a SYN or SYN-ACK arrives. Random loss is recorded, because it excuses a wait in the
+    /// invariants. A blocked path is no excuse.
     fn gets_through(&mut self, id: ConnId, attempt: u32, link: Link) -> bool {
         let lost = link.open && self.lost(link);
         if lost {
@@ -336,19 +419,34 @@ impl Core {
     }
 
     pub(crate) fn syn_arrives(&mut self, id: ConnId, attempt: u32) {
-        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        let Some(conn) = self.tcp.conns.get(&id) else {
+            return;
+        };
         let (machine, to) = (conn.ends[1].machine, conn.to);
-        if !self.state.machines.get(machine).is_some_and(|machine| machine.up) {
+        if !self
+            .state
+            .machines
+            .get(machine)
+            .is_some_and(|machine| machine.up)
+        {
             return;
         }
         // A retransmitted SYN of an accepted connection only gets another SYN-ACK.
         let accepted = if conn.ends[1].owner != Owner::Unowned || conn.ends[1].held {
             true
-        } else if let Some(server) = self.state.servers.get(&to).filter(|server| server.backends.is_none()) {
+        } else if let Some(server) = self
+            .state
+            .servers
+            .get(&to)
+            .filter(|server| server.backends.is_none())
+        {
             if server.mode == Mode::QueueFull {
                 return;
             }
-            let accepts = !matches!(server.mode, Mode::Refusing | Mode::Gone | Mode::Dropping | Mode::Closed);
+            let accepts = !matches!(
+                server.mode,
+                Mode::Refusing | Mode::Gone | Mode::Dropping | Mode::Closed
+            );
             if accepts {
                 self.own(id, Owner::Apiserver);
                 self.apiserver_accepts(to, id);
@@ -360,8 +458,14 @@ impl Core {
                 return;
             }
             let refusing = matches!(mode, Some(Mode::Refusing | Mode::Closed));
-            let there = |listening: &&mut ListenSocket| !refusing && listens_at(listening.ip, to.ip());
-            match self.tcp.listeners.get_mut(&(machine, to.port())).filter(there) {
+            let there =
+                |listening: &&mut ListenSocket| !refusing && listens_at(listening.ip, to.ip());
+            match self
+                .tcp
+                .listeners
+                .get_mut(&(machine, to.port()))
+                .filter(there)
+            {
                 Some(listening) if listening.queue.len() >= BACKLOG => return,
                 Some(listening) => {
                     listening.queue.push_back(id);
@@ -374,11 +478,16 @@ impl Core {
                 None => false,
             }
         };
-        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        let Some(conn) = self.tcp.conns.get(&id) else {
+            return;
+        };
         let back = link(&self.state, conn, 1);
         if self.gets_through(id, attempt, back) {
             let delay = self.delay(back.delay, back.jitter);
-            self.at(self.now + delay, WorldEvent::SynAnswer { conn: id, accepted });
+            self.at(
+                self.now + delay,
+                WorldEvent::SynAnswer { conn: id, accepted },
+            );
         }
     }
 
@@ -390,11 +499,20 @@ impl Core {
     }
 
     pub(crate) fn syn_answered(&mut self, id: ConnId, accepted: bool) {
-        self.syn_answered_with(id, if accepted { Ok(()) } else { Err(io::ErrorKind::ConnectionRefused) });
+        self.syn_answered_with(
+            id,
+            if accepted {
+                Ok(())
+            } else {
+                Err(io::ErrorKind::ConnectionRefused)
+            },
+        );
     }
 
     fn syn_answered_with(&mut self, id: ConnId, answer: Result<(), io::ErrorKind>) {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
         if conn.dial_state != DialState::Dialling {
             return;
         }

@@ -13,7 +13,9 @@ impl Core {
         cx: &mut Context<'_>,
         buffer: &mut tokio::io::ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())) };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        };
         let it = &mut conn.ends[end];
         if it.received.is_empty() {
             if it.eof || (it.error_reported && it.error.is_some()) {
@@ -44,8 +46,16 @@ impl Core {
         Poll::Ready(Ok(()))
     }
 
-    pub(crate) fn write(&mut self, id: ConnId, end: usize, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())) };
+    pub(crate) fn write(
+        &mut self,
+        id: ConnId,
+        end: usize,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        };
         let it = &mut conn.ends[end];
         if let Some(error) = it.take_error() {
             return Poll::Ready(Err(error.into()));
@@ -66,7 +76,11 @@ impl Core {
     }
 
     pub(crate) fn shut(&mut self, id: ConnId, end: usize) {
-        let finished = self.tcp.conns.get(&id).is_none_or(|conn| conn.ends[end].finished || conn.ends[end].error.is_some());
+        let finished = self
+            .tcp
+            .conns
+            .get(&id)
+            .is_none_or(|conn| conn.ends[end].finished || conn.ends[end].error.is_some());
         if !finished {
             self.send(id, end, Piece::Fin);
         }
@@ -74,10 +88,14 @@ impl Core {
 
     /// The peer has ended the connection.
     pub(crate) fn ended(&self, id: ConnId, end: usize) -> bool {
-        self.tcp.conns.get(&id).is_none_or(|conn| conn.ends[end].eof || conn.ends[end].error.is_some())
+        self.tcp
+            .conns
+            .get(&id)
+            .is_none_or(|conn| conn.ends[end].eof || conn.ends[end].error.is_some())
     }
 
-    /// What the kernel knows of the peer (`TCP_INFO`). Keepalives fail only with the path, never by random loss.
+    /// What the kernel knows of the peer (`TCP_INFO`). Keepalives fail only with the path, never by
+    /// random loss.
     pub(crate) fn peer(&self, id: ConnId, end: usize) -> Option<AckState> {
         let conn = self.tcp.conns.get(&id)?;
         let (this, flow) = (&conn.ends[end], &conn.flows[end]);
@@ -87,9 +105,11 @@ impl Core {
         }
         // On an idle connection keepalives were acknowledged until the path broke.
         let until = conn.broken.unwrap_or(self.now);
-        let idle = until.saturating_sub(this.last_received) / KEEPALIVE_UPSTREAM * KEEPALIVE_UPSTREAM;
+        let idle =
+            until.saturating_sub(this.last_received) / KEEPALIVE_UPSTREAM * KEEPALIVE_UPSTREAM;
         let acknowledged = if data {
-            this.last_received.max(flow.unacknowledged_since.unwrap_or(0).min(until))
+            this.last_received
+                .max(flow.unacknowledged_since.unwrap_or(0).min(until))
         } else {
             this.last_received + idle
         };
@@ -98,7 +118,9 @@ impl Core {
         let unacknowledged = match data {
             true if flow.retry == Some(MIN_RETRANSMIT_TIMEOUT) => Unacknowledged::FreshData,
             true => Unacknowledged::Data,
-            false if silent >= KEEPALIVE_UPSTREAM && conn.broken.is_some() => Unacknowledged::Keepalives,
+            false if silent >= KEEPALIVE_UPSTREAM && conn.broken.is_some() => {
+                Unacknowledged::Keepalives
+            }
             false => Unacknowledged::Nothing,
         };
         Some(AckState {
@@ -110,8 +132,8 @@ impl Core {
         })
     }
 
-    /// [`Core::peer`] while the window is closed. The kernel sends window probes with exponential backoff, and a live peer acks
-    /// them.
+    /// [`Core::peer`] while the window is closed. The kernel sends window probes with exponential
+    /// backoff, and a live peer acks them.
     fn behind_a_closed_window(&self, conn: &Conn, end: usize, closed: Ms) -> AckState {
         let (mut at, mut gap) = (closed, WINDOW_PROBE_FIRST);
         let (mut acknowledged, mut unacknowledged) = (conn.ends[end].last_received.max(closed), 0);
@@ -143,8 +165,15 @@ impl Core {
     }
 
     fn round_trip(&self, conn: &Conn) -> Duration {
-        let [one, other] =
-            [0, 1].map(|end| self.state.link(conn.ends[end].machine, conn.ends[1 - end].machine, Traffic::Api).delay);
+        let [one, other] = [0, 1].map(|end| {
+            self.state
+                .link(
+                    conn.ends[end].machine,
+                    conn.ends[1 - end].machine,
+                    Traffic::Api,
+                )
+                .delay
+        });
         Duration::from_millis(u64::from(one) + u64::from(other))
     }
 
@@ -157,7 +186,9 @@ impl Core {
     /// A task drops its end.
     pub(crate) fn drop_end(&mut self, id: ConnId, end: usize) {
         self.agent_drops(id, end);
-        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        let Some(conn) = self.tcp.conns.get(&id) else {
+            return;
+        };
         let it = &conn.ends[end];
         if conn.dial_state == DialState::Dialling || it.error.is_some() {
             self.release(id, end);
@@ -176,15 +207,23 @@ impl Core {
 impl Core {
     /// A packet on a proxy's connection to an upstream was lost, in either direction.
     pub(crate) fn note_retry(&mut self, id: ConnId, wait: Ms) {
-        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        let Some(conn) = self.tcp.conns.get(&id) else {
+            return;
+        };
         if let Owner::Agent(_) = conn.ends[0].owner {
-            self.log.retries.entry(conn.ends[0].machine).or_default().push((self.now, id, wait));
+            self.log
+                .retries
+                .entry(conn.ends[0].machine)
+                .or_default()
+                .push((self.now, id, wait));
         }
     }
 
     /// Records the first client data that an agent sends to an upstream.
     pub(crate) fn agent_sends(&mut self, id: ConnId, end: usize) {
-        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        let Some(conn) = self.tcp.conns.get(&id) else {
+            return;
+        };
         if let (0, Owner::Agent(run)) = (end, conn.ends[end].owner) {
             let machine = conn.ends[0].machine;
             self.log.client_bytes(self.now, id, (machine, run), conn.to);
@@ -193,7 +232,9 @@ impl Core {
 
     /// An agent closes an end. Records whether the peer had ended the connection before.
     pub(crate) fn agent_drops(&mut self, id: ConnId, end: usize) {
-        let Some(conn) = self.tcp.conns.get(&id) else { return };
+        let Some(conn) = self.tcp.conns.get(&id) else {
+            return;
+        };
         let it = &conn.ends[end];
         if let Owner::Agent(_) = it.owner {
             let peer_first = it.eof || it.error.is_some();
@@ -206,13 +247,18 @@ impl Core {
 impl Core {
     /// Starts checks of a connection whose path is broken or whose peer has lost its state.
     pub(crate) fn watch(&mut self, id: ConnId) {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
-        let broken = conn.dial_state == DialState::Open && !(link(&self.state, conn, 0).open && link(&self.state, conn, 1).open);
-        // A connection is an orphan if one end has lost its state and the other does not know: after a reboot, or if an RST was
-        // lost.
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
+        let broken = conn.dial_state == DialState::Open
+            && !(link(&self.state, conn, 0).open && link(&self.state, conn, 1).open);
+        // A connection is an orphan if one end has lost its state and the other does not know:
+        // after a reboot, or if an RST was lost.
         let dead = |end: usize| !conn.ends[end].held && conn.ends[end].error.is_some();
         let waits = |end: usize| conn.ends[end].held && conn.ends[end].error.is_none();
-        let orphan = conn.dial_state == DialState::Open && !broken && ((dead(0) && waits(1)) || (dead(1) && waits(0)));
+        let orphan = conn.dial_state == DialState::Open
+            && !broken
+            && ((dead(0) && waits(1)) || (dead(1) && waits(0)));
         conn.broken = broken.then(|| conn.broken.unwrap_or(self.now));
         conn.orphan = orphan.then(|| conn.orphan.unwrap_or(self.now));
         if !broken && !orphan {
@@ -224,11 +270,18 @@ impl Core {
     }
 
     pub(crate) fn check_broken(&mut self, id: ConnId) {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
         conn.watched = false;
         self.watch(id);
-        let Some(conn) = self.tcp.conns.get(&id) else { return };
-        if conn.orphan.is_some_and(|since| self.now >= since + KEEPALIVE) {
+        let Some(conn) = self.tcp.conns.get(&id) else {
+            return;
+        };
+        if conn
+            .orphan
+            .is_some_and(|since| self.now >= since + KEEPALIVE)
+        {
             let dead = usize::from(conn.ends[0].held);
             self.send_reset(id, dead);
             return;
@@ -254,7 +307,8 @@ impl Core {
         }
         // Neither end waits any more.
         let forgotten = self.tcp.conns.get(&id).is_some_and(|conn| {
-            self.now >= since + MAX_RETRANSMIT_TIME || conn.ends.iter().all(|end| !end.held || end.error.is_some())
+            self.now >= since + MAX_RETRANSMIT_TIME
+                || conn.ends.iter().all(|end| !end.held || end.error.is_some())
         });
         if forgotten {
             self.remove_if_closed(id);
@@ -269,8 +323,12 @@ impl Core {
 
     /// A machine loses power. Its connections vanish without a packet.
     pub(crate) fn machine_lost(&mut self, machine: MachineId) {
-        let runs: Vec<RunId> =
-            self.runs.iter().filter(|(_, run)| run.machine == machine && run.alive).map(|(id, _)| *id).collect();
+        let runs: Vec<RunId> = self
+            .runs
+            .iter()
+            .filter(|(_, run)| run.machine == machine && run.alive)
+            .map(|(id, _)| *id)
+            .collect();
         for id in self.tcp.conns.keys().copied().collect::<Vec<_>>() {
             let mut apiserver = false;
             if let Some(conn) = self.tcp.conns.get_mut(&id) {
@@ -302,8 +360,9 @@ impl Core {
     pub(crate) fn tcp_run_ended(&mut self, run: RunId) {
         for id in self.tcp.conns.keys().copied().collect::<Vec<_>>() {
             for end in 0..2 {
-                let owned =
-                    self.tcp.conns.get(&id).is_some_and(|conn| conn.ends[end].owner.run() == Some(run) && conn.ends[end].held);
+                let owned = self.tcp.conns.get(&id).is_some_and(|conn| {
+                    conn.ends[end].owner.run() == Some(run) && conn.ends[end].held
+                });
                 if owned {
                     self.agent_drops(id, end);
                     if let Some(conn) = self.tcp.conns.get_mut(&id) {
@@ -314,18 +373,26 @@ impl Core {
                 }
             }
         }
-        let closed: Vec<(MachineId, u16)> =
-            self.tcp.listeners.iter().filter(|(_, listening)| listening.run == Some(run)).map(|(at, _)| *at).collect();
+        let closed: Vec<(MachineId, u16)> = self
+            .tcp
+            .listeners
+            .iter()
+            .filter(|(_, listening)| listening.run == Some(run))
+            .map(|(at, _)| *at)
+            .collect();
         for (machine, port) in closed {
             self.unlisten(machine, port);
         }
     }
 
-    /// The process of an apiserver or of the load balancer has ended, and its kernel resets its connections.
+    /// The process of an apiserver or of the load balancer has ended, and its kernel resets its
+    /// connections.
     pub(crate) fn server_ended(&mut self, server: SocketAddr) {
         for id in self.tcp.conns.keys().copied().collect::<Vec<_>>() {
             let owned = self.tcp.conns.get(&id).is_some_and(|conn| {
-                conn.to == server && matches!(conn.ends[1].owner, Owner::Apiserver | Owner::Task) && conn.ends[1].held
+                conn.to == server
+                    && matches!(conn.ends[1].owner, Owner::Apiserver | Owner::Task)
+                    && conn.ends[1].held
             });
             if owned {
                 self.apiserver_lost(id);

@@ -5,7 +5,9 @@ use super::*;
 impl Core {
     /// Sends a piece. The caller has checked that the window is open.
     pub(crate) fn send(&mut self, id: ConnId, from: usize, piece: Piece) {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
         if let Piece::Data(bytes) = &piece {
             conn.flows[from].buffered += bytes.len();
         }
@@ -16,7 +18,10 @@ impl Core {
             conn.flows[from].queue.push_back(piece);
             return;
         }
-        let (there, back) = (link(&self.state, conn, from), link(&self.state, conn, 1 - from));
+        let (there, back) = (
+            link(&self.state, conn, from),
+            link(&self.state, conn, 1 - from),
+        );
         let swallowed = self.swallowed(id, there, &piece);
         let lost = there.open && self.lost(there);
         if there.open && !lost && !swallowed {
@@ -24,14 +29,16 @@ impl Core {
         } else if let Some(conn) = self.tcp.conns.get_mut(&id) {
             conn.flows[from].queue.push_back(piece);
         }
-        // If only the way back is blocked, the data arrives but its ack does not, so the sender retransmits too.
+        // If only the way back is blocked, the data arrives but its ack does not, so the sender
+        // retransmits too.
         if lost || swallowed || !there.open || !back.open {
             self.retry_after(id, from, MIN_RETRANSMIT_TIMEOUT, lost);
         }
         self.watch(id);
     }
 
-    /// Whether the path drops a piece because it is too long. Data longer than a segment contains a full-sized one.
+    /// Whether the path drops a piece because it is too long. Data longer than a segment contains a
+    /// full-sized one.
     fn swallowed(&mut self, id: ConnId, link: Link, piece: &Piece) -> bool {
         let swallowed = matches!(piece, Piece::Data(bytes) if bytes.len() > link.segment);
         if swallowed {
@@ -40,9 +47,17 @@ impl Core {
         swallowed
     }
 
-    pub(crate) fn deliver(&mut self, id: ConnId, from: usize, pieces: impl IntoIterator<Item = Piece>, link: Link) {
+    pub(crate) fn deliver(
+        &mut self,
+        id: ConnId,
+        from: usize,
+        pieces: impl IntoIterator<Item = Piece>,
+        link: Link,
+    ) {
         let delay = self.delay(link.delay, link.jitter);
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
         let flow = &mut conn.flows[from];
         flow.last = flow.last.max(self.now + delay);
         let at = flow.last;
@@ -50,15 +65,27 @@ impl Core {
             if let (Piece::Data(bytes), Some(conn)) = (&piece, self.tcp.conns.get_mut(&id)) {
                 conn.flows[from].delivered += bytes.len() as u64;
             }
-            self.at(at, WorldEvent::Piece { conn: id, from, piece });
+            self.at(
+                at,
+                WorldEvent::Piece {
+                    conn: id,
+                    from,
+                    piece,
+                },
+            );
         }
     }
 
-    /// Schedules a retransmission in `wait` ms. `lost` says that the cause is random loss, and not a broken path.
+    /// Schedules a retransmission in `wait` ms. `lost` says that the cause is random loss, and not
+    /// a broken path.
     pub(crate) fn retry_after(&mut self, id: ConnId, from: usize, wait: Ms, lost: bool) {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
         conn.flows[from].retry = Some(wait);
-        conn.flows[from].unacknowledged_since.get_or_insert(self.now);
+        conn.flows[from]
+            .unacknowledged_since
+            .get_or_insert(self.now);
         if lost {
             self.note_retry(id, wait);
         }
@@ -66,24 +93,47 @@ impl Core {
     }
 
     pub(crate) fn send_again(&mut self, id: ConnId, from: usize) {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
-        let Some(wait) = conn.flows[from].retry.take() else { return };
-        let (there, back) = (link(&self.state, conn, from), link(&self.state, conn, 1 - from));
-        let swallowed = conn.flows[from].queue.front().is_some_and(|piece| piece.bytes() > there.segment);
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
+        let Some(wait) = conn.flows[from].retry.take() else {
+            return;
+        };
+        let (there, back) = (
+            link(&self.state, conn, from),
+            link(&self.state, conn, 1 - from),
+        );
+        let swallowed = conn.flows[from]
+            .queue
+            .front()
+            .is_some_and(|piece| piece.bytes() > there.segment);
         let lost = there.open && self.lost(there);
         if there.open && back.open && !lost && !swallowed {
-            let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+            let Some(conn) = self.tcp.conns.get_mut(&id) else {
+                return;
+            };
             conn.flows[from].unacknowledged_since = None;
-            let pass = conn.flows[from].queue.iter().take_while(|piece| piece.bytes() <= there.segment).count();
+            let pass = conn.flows[from]
+                .queue
+                .iter()
+                .take_while(|piece| piece.bytes() <= there.segment)
+                .count();
             let rest = conn.flows[from].queue.split_off(pass);
             let pieces = std::mem::replace(&mut conn.flows[from].queue, rest);
             self.deliver(id, from, pieces, there);
-            if self.tcp.conns.get(&id).is_some_and(|conn| !conn.flows[from].queue.is_empty()) {
+            if self
+                .tcp
+                .conns
+                .get(&id)
+                .is_some_and(|conn| !conn.flows[from].queue.is_empty())
+            {
                 self.retry_after(id, from, MIN_RETRANSMIT_TIMEOUT, false);
             }
             return;
         }
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
         let since = conn.flows[from].unacknowledged_since.unwrap_or(self.now);
         if self.now >= since + MAX_RETRANSMIT_TIME {
             conn.flows[from].queue.clear();
@@ -95,7 +145,9 @@ impl Core {
 
     /// A kernel gives up on a connection.
     pub(crate) fn give_up(&mut self, id: ConnId, end: usize) {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
         conn.ends[end].fail(io::ErrorKind::TimedOut);
         if conn.ends[end].owner == Owner::Apiserver {
             self.apiserver_lost(id);
@@ -105,10 +157,17 @@ impl Core {
     }
 
     pub(crate) fn piece_arrives(&mut self, id: ConnId, from: usize, piece: Piece) {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
         let to = 1 - from;
         let end = &mut conn.ends[to];
-        if !self.state.machines.get(end.machine).is_some_and(|machine| machine.up) {
+        if !self
+            .state
+            .machines
+            .get(end.machine)
+            .is_some_and(|machine| machine.up)
+        {
             self.not_acknowledged(id, from, piece);
             return;
         }
@@ -163,7 +222,9 @@ impl Core {
 
     /// An apiserver has read this many bytes.
     pub(crate) fn apiserver_took(&mut self, id: ConnId, bytes: usize) {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
         let flow = &mut conn.flows[0];
         flow.buffered = flow.buffered.saturating_sub(bytes);
         if flow.buffered < WINDOW {
@@ -176,7 +237,14 @@ impl Core {
 
     /// Data that arrives at a machine without power is sent again.
     pub(crate) fn not_acknowledged(&mut self, id: ConnId, from: usize, piece: Piece) {
-        let Some(conn) = self.tcp.conns.get_mut(&id).filter(|_| piece != Piece::Reset) else { return };
+        let Some(conn) = self
+            .tcp
+            .conns
+            .get_mut(&id)
+            .filter(|_| piece != Piece::Reset)
+        else {
+            return;
+        };
         if conn.ends[from].held && conn.ends[from].error.is_none() {
             conn.flows[from].queue.push_back(piece);
             if conn.flows[from].retry.is_none() {
@@ -185,9 +253,12 @@ impl Core {
         }
     }
 
-    /// Sends RST, which is not retransmitted. If the RST is lost, the peer gets another when it next sends.
+    /// Sends RST, which is not retransmitted. If the RST is lost, the peer gets another when it
+    /// next sends.
     pub(crate) fn send_reset(&mut self, id: ConnId, from: usize) {
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
         conn.flows[from].queue.clear();
         conn.flows[from].retry = None;
         let link = link(&self.state, conn, from);
@@ -216,7 +287,8 @@ impl Core {
     /// Removes a connection that neither end holds.
     pub(crate) fn remove_if_closed(&mut self, id: ConnId) {
         let over = self.tcp.conns.get(&id).is_some_and(|conn| {
-            conn.ends.iter().all(|end| !end.held) || (!conn.ends[0].held && conn.ends[1].owner == Owner::Unowned)
+            conn.ends.iter().all(|end| !end.held)
+                || (!conn.ends[0].held && conn.ends[1].owner == Owner::Unowned)
         });
         if over {
             self.tcp.conns.remove(&id);
@@ -225,7 +297,8 @@ impl Core {
         }
     }
 
-    /// The end that is still held although the peer has closed; the peer's FIN or RST may have been lost.
+    /// The end that is still held although the peer has closed; the peer's FIN or RST may have been
+    /// lost.
     pub(crate) fn half_open(&self, id: ConnId) -> Option<usize> {
         let conn = self.tcp.conns.get(&id)?;
         (0..2).find(|end| {
@@ -235,10 +308,18 @@ impl Core {
     }
 
     pub(crate) fn schedule_keepalive(&mut self, id: ConnId) {
-        let Some(end) = self.half_open(id) else { return };
-        let Some(conn) = self.tcp.conns.get_mut(&id) else { return };
+        let Some(end) = self.half_open(id) else {
+            return;
+        };
+        let Some(conn) = self.tcp.conns.get_mut(&id) else {
+            return;
+        };
         if !std::mem::replace(&mut conn.keepalive_queued, true) {
-            let wait = if conn.ends[end].upstream_side { KEEPALIVE_UPSTREAM } else { KEEPALIVE };
+            let wait = if conn.ends[end].upstream_side {
+                KEEPALIVE_UPSTREAM
+            } else {
+                KEEPALIVE
+            };
             self.at(self.now + wait, WorldEvent::Keepalive { conn: id });
         }
     }
@@ -249,7 +330,9 @@ impl Core {
             conn.keepalive_queued = false;
         }
         if let Some(end) = self.half_open(id) {
-            let Some(conn) = self.tcp.conns.get(&id) else { return };
+            let Some(conn) = self.tcp.conns.get(&id) else {
+                return;
+            };
             let there = link(&self.state, conn, end);
             if there.open && !self.lost(there) {
                 self.send_reset(id, 1 - end);
