@@ -43,7 +43,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
-pub(crate) use self::crypto::{KeyId, Keyring};
+pub(crate) use self::crypto::KeyId;
+pub use self::crypto::Keyring;
 use self::exchange::{Exchange, ExchangeConfig};
 pub(crate) use self::metrics::add_metrics;
 pub use self::stats::DropReason;
