@@ -352,7 +352,7 @@ pub(super) const FORGED_HEALTH: Scenario = Scenario {
 
 pub(super) const RECORD_STORM: Scenario = Scenario {
     name: "hostile-record-storm",
-    description: "A program with the gossip key sends an urgent new record 50 times a second, and joins as more and more \
+    description: "A program with the gossip key sends a new record 50 times a second, and joins as more and more \
                   members. No client notices, and the gossip traffic of the other nodes at most doubles.",
     plan: |setup| intruder(setup, Hostility::RecordStorm),
     expect: |run| {

@@ -289,7 +289,7 @@ impl Driver {
                 spread,
             } => self.proxy.reset(endpoint, reason, silent_since, spread),
             Effect::ReleaseClients => self.proxy.release_clients(),
-            Effect::Publish { health, urgent } => self.publish(health, urgent),
+            Effect::Publish(health) => self.publish(health),
             Effect::SaveEndpoints {
                 endpoints,
                 cluster_size,
@@ -336,10 +336,10 @@ impl Driver {
         });
     }
 
-    fn publish(&mut self, health: LocalHealth, urgent: bool) {
+    fn publish(&mut self, health: LocalHealth) {
         self.published.health = health;
         if let Some(gossip) = self.gossip.get() {
-            gossip.publish(self.published.health.clone(), urgent);
+            gossip.publish(self.published.health.clone());
         }
     }
 }

@@ -30,7 +30,7 @@ pub struct Sources {
 
 impl Sources {
     /// The environment variable that names the configuration file.
-    pub(crate) const FILE_VARIABLE: &'static str = "PRISMESH_CONFIG";
+    const FILE_VARIABLE: &'static str = "PRISMESH_CONFIG";
 
     /// The configuration file of the packages.
     pub(crate) const DEFAULT_FILE: &'static str = "/etc/prismesh/config.yaml";

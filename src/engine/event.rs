@@ -323,11 +323,7 @@ pub enum Effect {
     /// An endpoint answers: release the waiting clients.
     ReleaseClients,
     /// Pass this to gossip, in place of what was published before.
-    Publish {
-        health: LocalHealth,
-        /// The state of this node's own apiserver has changed: other nodes should learn of it soon.
-        urgent: bool,
-    },
+    Publish(LocalHealth),
     /// Write these endpoints to the peer cache for the next start.
     SaveEndpoints {
         /// All endpoints to keep. Their age is relative to now.

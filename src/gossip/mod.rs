@@ -272,11 +272,9 @@ impl Gossip {
     }
 
     /// Other nodes learn at once of a changed state of the apiserver. They learn soon of changed
-    /// observations if a health state differs, or if the change is `urgent`.
-    pub fn publish(&self, health: LocalHealth, urgent: bool) {
-        self.state
-            .exchange()
-            .publish(Instant::now(), health, urgent);
+    /// observations if a health state differs.
+    pub fn publish(&self, health: LocalHealth) {
+        self.state.exchange().publish(Instant::now(), health);
         self.signal(TaskSignal::Changed);
     }
 

@@ -61,10 +61,7 @@ impl Engine {
             }
             published.numbers_due = self.now + PUBLISH_INTERVAL;
             published.health = health.clone();
-            self.effects.push(Effect::Publish {
-                health,
-                urgent: is_new_apiserver_state,
-            });
+            self.effects.push(Effect::Publish(health));
         }
     }
 

@@ -558,12 +558,22 @@ impl Harness {
         changes.into_iter().map(|(_, state)| state).collect()
     }
 
-    /// The published reports, and whether each was urgent.
-    fn published(&self, since: Moment) -> Vec<(Moment, (LocalHealth, bool))> {
+    fn published(&self, since: Moment) -> Vec<(Moment, LocalHealth)> {
         self.effects_since(since, |effect| match effect {
-            Effect::Publish { health, urgent } => Some((health.clone(), *urgent)),
+            Effect::Publish(health) => Some(health.clone()),
             _ => None,
         })
+    }
+
+    /// The publications that changed the state of this node's own apiserver.
+    fn published_apiserver_states(&self, since: Moment) -> Vec<(Moment, ApiserverState)> {
+        let all = self.published(Moment::START).into_iter();
+        let mut states: Vec<_> = all
+            .filter_map(|(when, health)| Some((when, health.apiserver?)))
+            .collect();
+        states.dedup_by_key(|(_, state)| *state);
+        states.retain(|(when, _)| *when >= since);
+        states
     }
 
     /// No connection was reset and no health state changed.

@@ -319,7 +319,7 @@ impl Checker {
                         "the last verified endpoint was removed"
                     );
                 }
-                Effect::Publish { health, .. } => {
+                Effect::Publish(health) => {
                     assert!(health.observations.len() <= policy::MAX_OBSERVATIONS)
                 }
                 _ => {}

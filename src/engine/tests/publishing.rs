@@ -36,7 +36,6 @@ fn with_noise_alone_a_report_is_published_at_most_every_10_s() {
     for pair in published.windows(2) {
         assert!(pair[1].0.since(pair[0].0) >= policy::PUBLISH_INTERVAL);
     }
-    assert!(published.iter().all(|(_, (_, urgent))| !urgent));
 }
 
 #[test]
@@ -65,7 +64,7 @@ fn without_changes_no_report_is_published() {
 }
 
 #[test]
-fn a_change_of_the_own_apiserver_is_published_at_once_and_urgently() {
+fn a_change_of_the_own_apiserver_is_published_at_once() {
     let (mut harness, local) = control_plane_node();
     for (server, state, max) in [
         (Server::Status(500), ApiserverState::Draining, ms(310)),
@@ -81,13 +80,11 @@ fn a_change_of_the_own_apiserver_is_published_at_once_and_urgently() {
         let since = harness.now;
         harness.set_server(local, server);
         harness.run_for(max);
-        let urgent: Vec<ApiserverState> = harness
-            .published(since)
-            .into_iter()
-            .filter(|(_, (_, urgent))| *urgent)
-            .filter_map(|(_, (health, _))| health.apiserver)
-            .collect();
-        assert_eq!(urgent, [state]);
+        let changes = harness.published_apiserver_states(since);
+        assert!(
+            changes.iter().map(|(_, state)| *state).eq([state]),
+            "{changes:?}"
+        );
     }
 }
 
@@ -100,16 +97,12 @@ fn a_flapping_own_apiserver_is_published_at_most_once_a_second() {
         harness.run_for(ms(300));
     }
     let published = harness.published(since);
-    let urgent: Vec<Moment> = published
-        .iter()
-        .filter(|(_, (_, urgent))| *urgent)
-        .map(|(when, _)| *when)
-        .collect();
-    assert!(urgent.len() > 20);
+    let changes = harness.published_apiserver_states(since);
+    assert!(changes.len() > 20);
     assert!(
-        urgent
+        changes
             .windows(2)
-            .all(|pair| pair[1].since(pair[0]) >= secs(1))
+            .all(|pair| pair[1].0.since(pair[0].0) >= secs(1))
     );
     assert!(published.len() < 2 * 60, "{} in a minute", published.len());
 }
@@ -121,7 +114,7 @@ fn a_worker_reports_no_own_apiserver() {
         harness
             .published(Moment::START)
             .iter()
-            .all(|(_, (health, urgent))| health.apiserver.is_none() && !urgent)
+            .all(|(_, health)| health.apiserver.is_none())
     );
 }
 
@@ -134,7 +127,7 @@ fn a_report_has_the_16_nearest_endpoints() {
         harness.record(n, &[apiserver(n)]);
     }
     harness.run_for(secs(30));
-    let (_, (health, _)) = harness.published(Moment::START).pop().unwrap();
+    let (_, health) = harness.published(Moment::START).pop().unwrap();
     let reported: Vec<_> = health
         .observations
         .iter()
@@ -149,7 +142,7 @@ fn the_own_apiserver_is_reported_at_its_advertised_address() {
     let (mut harness, local) = control_plane_node();
     harness.set_connections(local, 40);
     harness.run_for(secs(20));
-    let (_, (health, _)) = harness.published(Moment::START).pop().unwrap();
+    let (_, health) = harness.published(Moment::START).pop().unwrap();
     let own = health
         .observations
         .iter()
@@ -170,15 +163,12 @@ fn a_report_never_repeats_the_round_trips_of_other_nodes() {
     harness.configure(&[(apiserver(1), Source::Static)]);
     harness.handle(Event::Priors([(apiserver(1).tag(), ms(3))].into()));
     harness.run_for(secs(30));
-    assert!(
-        harness
-            .published(Moment::START)
+    assert!(harness.published(Moment::START).iter().all(|(_, health)| {
+        health
+            .observations
             .iter()
-            .all(|(_, (health, _))| health
-                .observations
-                .iter()
-                .all(|observation| observation.rtt.is_none()))
-    );
+            .all(|observation| observation.rtt.is_none())
+    }));
 }
 
 #[test]
@@ -192,7 +182,6 @@ fn a_change_of_a_health_state_is_published_at_once() {
     assert!(
         published[0]
             .1
-            .0
             .observations
             .iter()
             .any(|observation| observation.state == HealthState::Suspect)
@@ -287,7 +276,7 @@ fn no_change_of_a_health_state_is_held_back_at_any_cluster_size() {
             ] {
                 harness.run_for(ms(10));
                 harness.observe(apiserver(1), event);
-                let (_, (health, _)) = harness.published(Moment::START).pop().unwrap();
+                let (_, health) = harness.published(Moment::START).pop().unwrap();
                 let observed = health
                     .observations
                     .iter()

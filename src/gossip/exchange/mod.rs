@@ -174,8 +174,8 @@ impl Exchange {
     }
 
     /// Sets the state of this node's apiserver and its observations. Core members get a Report soon
-    /// if a health state has changed, or if the change is `urgent`.
-    pub(crate) fn publish(&mut self, now: Instant, health: LocalHealth, urgent: bool) {
+    /// if a health state has changed.
+    pub(crate) fn publish(&mut self, now: Instant, health: LocalHealth) {
         let states = |health: &LocalHealth| -> BTreeMap<_, _> {
             health
                 .observations
@@ -183,7 +183,8 @@ impl Exchange {
                 .map(|seen| (seen.endpoint, seen.state))
                 .collect()
         };
-        if urgent || states(&self.me.state.health) != states(&health) {
+        let before = &self.me.state.health;
+        if before.apiserver != health.apiserver || states(before) != states(&health) {
             self.reporter.report_change(now);
         }
         self.me.state.health = health;

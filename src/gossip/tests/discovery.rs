@@ -93,7 +93,7 @@ async fn a_change_of_an_apiserver_is_known_before_the_next_gossip_round() {
     nodes[0].idle(5 * SECOND + Duration::from_millis(130)).await;
     let mut state = machines[0].state();
     state.health.apiserver = Some(ApiserverState::Draining);
-    nodes[0].gossip.publish(state.health, true);
+    nodes[0].gossip.publish(state.health);
     for node in &mut nodes[1..] {
         node.catch_up();
         let draining = |node: &Node| {
@@ -117,7 +117,7 @@ async fn chitchat_delivers_what_a_push_could_not() {
     lan.cut(&[ip(1)], &[ip(3)]);
     let mut state = machines[0].state();
     state.health.apiserver = Some(ApiserverState::Draining);
-    nodes[0].gossip.publish(state.health, true);
+    nodes[0].gossip.publish(state.health);
     let draining =
         |node: &Node| node.record("node-1").unwrap().apiserver == Some(ApiserverState::Draining);
     nodes[2].until(4 * SECOND, "draining", draining).await;
@@ -145,11 +145,11 @@ async fn an_unchanged_state_is_not_published_again() {
     ] {
         let mut state = machines[0].state();
         state.health.apiserver = Some(apiserver);
-        nodes[0].gossip.publish(state.health.clone(), false);
+        nodes[0].gossip.publish(state.health.clone());
         let told = |node: &Node| node.record("node-1").unwrap().apiserver == Some(apiserver);
         nodes[1].until(2 * SECOND, "the state", told).await;
         for _ in 0..5 {
-            nodes[0].gossip.publish(state.health.clone(), false);
+            nodes[0].gossip.publish(state.health.clone());
             nodes[1].idle(SECOND).await;
         }
     }
@@ -181,11 +181,10 @@ async fn an_endpoint_fails_if_two_other_live_nodes_report_it() {
     };
     nodes[0]
         .gossip
-        .publish(seeing(&machines[0], seen(HealthState::Down)).health, false);
-    nodes[1].gossip.publish(
-        seeing(&machines[1], seen(HealthState::Suspect)).health,
-        false,
-    );
+        .publish(seeing(&machines[0], seen(HealthState::Down)).health);
+    nodes[1]
+        .gossip
+        .publish(seeing(&machines[1], seen(HealthState::Suspect)).health);
     nodes[2]
         .until(2 * SECOND, "two others report it", failing)
         .await;
@@ -196,7 +195,7 @@ async fn an_endpoint_fails_if_two_other_live_nodes_report_it() {
     );
     nodes[1]
         .gossip
-        .publish(seeing(&machines[1], seen(HealthState::Ready)).health, false);
+        .publish(seeing(&machines[1], seen(HealthState::Ready)).health);
     nodes[2]
         .until(2 * SECOND, "one of them reports it as ready", |node| {
             !failing(node)
@@ -204,7 +203,7 @@ async fn an_endpoint_fails_if_two_other_live_nodes_report_it() {
         .await;
     nodes[1]
         .gossip
-        .publish(seeing(&machines[1], seen(HealthState::Down)).health, false);
+        .publish(seeing(&machines[1], seen(HealthState::Down)).health);
     nodes[2]
         .until(2 * SECOND, "two others report it again", failing)
         .await;
@@ -252,7 +251,6 @@ async fn an_endpoint_that_flaps_25_times_a_second_causes_little_gossip() {
                         },
                     )
                     .health,
-                    false,
                 );
                 node.catch_up();
             }
@@ -297,7 +295,7 @@ async fn the_median_round_trip_of_other_nodes_is_reported() {
         };
         nodes[place]
             .gossip
-            .publish(seeing(&machines[place], seen).health, false);
+            .publish(seeing(&machines[place], seen).health);
     }
     // Round trips are encoded with an error of up to 3%.
     let median = |node: &Node| node.priors.get(&EndpointTag(7)).map(Duration::as_millis);
@@ -331,7 +329,7 @@ async fn connections_are_summed_over_live_members_and_this_node() {
             connections,
         };
         state.health.observations = vec![seen];
-        node.gossip.publish(state.health, false);
+        node.gossip.publish(state.health);
     }
     nodes[0]
         .until(20 * SECOND, "the sum of three nodes", |node| {
@@ -563,7 +561,7 @@ async fn chitchat_is_restarted_after_a_failure_and_nothing_is_lost() {
     // It receives and sends changes again.
     let mut state = machines[1].state();
     state.health.apiserver = Some(ApiserverState::Down);
-    nodes[1].gossip.publish(state.health, true);
+    nodes[1].gossip.publish(state.health);
     let down = |node: &Node| node.record("node-2").unwrap().apiserver == Some(ApiserverState::Down);
     nodes[0].until(3 * SECOND, "node 2's state", down).await;
     nodes[1]

@@ -272,7 +272,7 @@ impl HostileMember {
         }
     }
 
-    /// Publishes one urgent change after another.
+    /// Publishes one change after another.
     async fn storm(self) {
         let Ok(gossip) = self
             .join(0, self.name.clone(), forged_endpoints(&self))
@@ -289,7 +289,7 @@ impl HostileMember {
                 sleep(STORM_INTERVAL).await;
                 let mut published = forged_endpoints(&self);
                 published.health.apiserver = Some(state);
-                gossip.publish(published.health, true);
+                gossip.publish(published.health);
             }
         }
     }

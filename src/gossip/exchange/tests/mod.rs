@@ -257,8 +257,9 @@ impl Net {
                 observations,
                 ..exchange.me.state.health.clone()
             },
-            true,
         );
+        // A change of numbers alone would wait for the next periodic Report.
+        exchange.reporter.report_change(now);
     }
 
     pub(super) fn saved_state(&mut self, host: usize) -> SavedState {

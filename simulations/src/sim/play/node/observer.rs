@@ -98,7 +98,7 @@ impl ObservedEngine {
                         to: *to,
                     });
                 }
-                Effect::Publish { health, .. } => {
+                Effect::Publish(health) => {
                     let published = core.log.own_apiserver.entry(self.run).or_default();
                     if let Some(state) = health
                         .apiserver
