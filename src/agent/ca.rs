@@ -64,7 +64,7 @@ impl CaStatus {
                 );
             }
             None if before.problem.is_some() && self.in_force => {
-                info!("the CA was read and is in force")
+                info!("the CA was read and is in force");
             }
             _ => {}
         }

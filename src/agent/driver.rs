@@ -347,10 +347,10 @@ impl Driver {
 fn log(notice: &Notice, prober: &dyn Prober) {
     match notice {
         Notice::EndpointAdded { endpoint, source } => {
-            info!(%endpoint, source = source.as_str(), "endpoint added")
+            info!(%endpoint, source = source.as_str(), "endpoint added");
         }
         Notice::EndpointRemoved { endpoint, reason } => {
-            info!(%endpoint, reason = reason.to_string(), "endpoint removed")
+            info!(%endpoint, reason = reason.to_string(), "endpoint removed");
         }
         Notice::HealthChanged {
             endpoint,

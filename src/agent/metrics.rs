@@ -40,13 +40,8 @@ impl AdminBackend {
         self.add_faults(&mut metrics, &proxy);
         proxy.add_client_metrics(&mut metrics);
         let expiry = self.world.prober.certificate_expiry();
-        add_upstreams(
-            &mut metrics,
-            &engine.endpoints,
-            &proxy,
-            &self.counters,
-            &expiry,
-        );
+        add_upstream_gauges(&mut metrics, &engine.endpoints, &proxy, &expiry);
+        add_upstream_counters(&mut metrics, &engine.endpoints, &proxy, &self.counters);
         if self.config.load().gossip.is_some() {
             gossip::add_metrics(
                 &mut metrics,
@@ -194,14 +189,14 @@ impl AdminBackend {
     }
 }
 
-fn add_upstreams(
+const LABELS: [&str; 2] = ["endpoint", "source"];
+
+fn add_upstream_gauges(
     metrics: &mut Metrics,
     upstreams: &[Explanation],
     proxy: &ProxyStats,
-    counters: &Counters,
     certificate_expiry: &BTreeMap<Endpoint, i64>,
 ) {
-    const LABELS: [&str; 2] = ["endpoint", "source"];
     let none = UpstreamCounts::default();
     let counts = |upstream: &Explanation| proxy.upstreams.get(&upstream.endpoint).unwrap_or(&none);
 
@@ -264,6 +259,16 @@ fn add_upstreams(
         LABELS,
         expiry,
     );
+}
+
+fn add_upstream_counters(
+    metrics: &mut Metrics,
+    upstreams: &[Explanation],
+    proxy: &ProxyStats,
+    counters: &Counters,
+) {
+    let none = UpstreamCounts::default();
+    let counts = |upstream: &Explanation| proxy.upstreams.get(&upstream.endpoint).unwrap_or(&none);
 
     let dials = series_of(upstreams, |upstream| {
         DialOutcome::ALL.map(|outcome| {
@@ -660,13 +665,14 @@ pub(super) mod tests {
         let counters = Counters::default();
         counters.count_dial(endpoint, Duration::from_millis(2));
         let mut metrics = Metrics::default();
-        add_upstreams(
+        let upstreams = [upstream];
+        add_upstream_gauges(
             &mut metrics,
-            &[upstream],
+            &upstreams,
             &proxy,
-            &counters,
             &[(endpoint, 1_900_000_000)].into(),
         );
+        add_upstream_counters(&mut metrics, &upstreams, &proxy, &counters);
         let text = metrics.encode(Format::Classic);
         for (metric, labels, value) in [
             ("connections", "", "0"),

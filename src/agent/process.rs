@@ -243,7 +243,7 @@ impl Process<'_> {
             match self.agent.healthy().await {
                 Ok(()) => service::notify_watchdog(),
                 Err(reason) => {
-                    error!(%reason, "the agent is not healthy: the watchdog is not notified")
+                    error!(%reason, "the agent is not healthy: the watchdog is not notified");
                 }
             }
         }

@@ -144,7 +144,7 @@ impl AdminClient {
         WARNING.call_once(|| {
             print_error(&printable(&format!(
                 "warning: using the agent at {admin}, in spite of {error}"
-            )))
+            )));
         });
         Ok(answer)
     }

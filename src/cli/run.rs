@@ -91,7 +91,7 @@ async fn serve(
         match recording {
             None => Box::new(engine),
             Some(mut recording) => Box::new(RecordingEngine::new(engine, move |entry| {
-                recording.write(entry)
+                recording.write(entry);
             })),
         }
     };

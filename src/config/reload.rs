@@ -73,7 +73,7 @@ impl Config {
         files.push(self.ca.clone().unwrap_or_else(|| DEFAULT_CA.into()));
         match &self.probe_credentials {
             Some(ProbeCredentials::Certificate { cert, key }) => {
-                files.extend([cert.clone(), key.clone()])
+                files.extend([cert.clone(), key.clone()]);
             }
             Some(ProbeCredentials::Token(token)) => files.push(token.clone()),
             None => {}

@@ -79,7 +79,7 @@ impl Layer {
             match self.get(setting) {
                 None => lines.push((format!("# {setting}:"), "not set".to_owned())),
                 Some(entry) if entry.values.is_empty() => {
-                    lines.push((format!("{setting}: []"), entry.origin.to_string()))
+                    lines.push((format!("{setting}: []"), entry.origin.to_string()));
                 }
                 Some(entry) => {
                     let mut key = format!("{setting}:");

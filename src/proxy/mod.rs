@@ -131,7 +131,7 @@ impl Proxy {
         tokio::spawn(async move {
             watching
                 .run(|| liveness::run(watched.clone(), closed.clone()))
-                .await
+                .await;
         });
         Proxy {
             shared,
@@ -299,7 +299,7 @@ impl ProxyState {
         event: Option<UpstreamEvent>,
     ) {
         self.count_upstream(endpoint, |counts| {
-            *counts.dials.entry(outcome).or_default() += 1
+            *counts.dials.entry(outcome).or_default() += 1;
         });
         if let Some(event) = event {
             self.report(endpoint, event);

@@ -369,7 +369,7 @@ impl<'a, 'c> Race<'a, 'c> {
         // Without a complete ClientHello, the close is no evidence against the upstream.
         if buffer.is_exactly_one_hello() {
             shared.count_upstream(attempt.candidate.endpoint, |counts| {
-                counts.closed_early += 1
+                counts.closed_early += 1;
             });
             shared.report(
                 attempt.candidate.endpoint,
@@ -422,7 +422,7 @@ impl<'a, 'c> Race<'a, 'c> {
             };
             attempt.is_late = true;
             shared.count_upstream(attempt.candidate.endpoint, |counts| {
-                counts.no_first_byte += 1
+                counts.no_first_byte += 1;
             });
             let hello_bytes = self.context.buffer.hello_bytes();
             let event = UpstreamEvent::NoFirstByte {

@@ -149,7 +149,7 @@ impl FaultInjector<'_> {
             }),
             Fault::Killed => result.map(|()| {
                 self.terminated
-                    .retain(|terminated| terminated.apiserver != apiserver)
+                    .retain(|terminated| terminated.apiserver != apiserver);
             })?,
             // A process that was terminated before may have exited.
             Fault::Suspended if result.is_err() => return Ok(()),

@@ -87,7 +87,7 @@ fn clients_survive_with_prismesh_what_they_survive_without() -> Result<()> {
         let kubernetes = kubernetes.inspect_err(|reason| {
             print(&format!(
                 "SKIPPED: trials with real API servers. {reason:#}"
-            ))
+            ));
         });
         runtime.block_on(run(&options, packet_loss, kubernetes.ok()))
     };

@@ -83,9 +83,9 @@ pub(crate) async fn run(pair: Pair, context: TrialContext) -> PairResult {
     let mut direct = None;
     for (index, task) in connecting.into_iter().enumerate() {
         if index == chosen {
-            direct = Some(task)
+            direct = Some(task);
         } else {
-            task.abort()
+            task.abort();
         }
     }
     let direct = match direct {

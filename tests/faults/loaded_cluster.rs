@@ -266,7 +266,7 @@ impl LoadedCluster {
             match (&clients.before, clients.watcher.current()) {
                 (Some(before), Some(now)) if before.dialled == now.dialled => {}
                 (Some(before), Some(_)) => {
-                    disturbed.push(format!("{name} lost its watch on {:?}", before.server))
+                    disturbed.push(format!("{name} lost its watch on {:?}", before.server));
                 }
                 _ => disturbed.push(format!("{name} has none")),
             }

@@ -241,7 +241,7 @@ impl<'b> Trial<'b> {
         match self.workload {
             Workload::RoundTrips(_) => {
                 work.repeat(instance, connections, Connection::round_trip)
-                    .await?
+                    .await?;
             }
             Workload::NewConnections(count) => {
                 let mut clients: Vec<_> =

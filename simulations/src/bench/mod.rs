@@ -186,7 +186,7 @@ async fn measure(options: &Options, programs: &Programs, out: &Path) -> Result<(
         let mut results = Results::new(*suite, options, programs)?;
         match (suite, &programs.kubernetes) {
             (Suite::Failover, Ok(kubernetes)) => {
-                failover::run(options, &programs.balancers, kubernetes, &mut results).await?
+                failover::run(options, &programs.balancers, kubernetes, &mut results).await?;
             }
             (Suite::Failover, Err(reason)) => println!("failover is skipped: {reason}\n"),
             _ => cost::run(options, &programs.balancers, descriptors, &mut results).await?,

@@ -128,7 +128,7 @@ fn run_script(options: &Options) -> Result<bool> {
         links
             .lines()
             .try_for_each(|line| change_link(&network, &line?))
-            .expect("a valid link")
+            .expect("a valid link");
     });
     let status = Command::new("bash")
         .arg(options.script_file())
@@ -159,7 +159,7 @@ fn change_link(network: &Network, line: &str) -> Result<()> {
     for word in words {
         match word.split_once('=').unwrap_or((word, "")) {
             ("delay", value) => {
-                link.delay = Duration::try_from_secs_f64(value.parse::<f64>()? / 1e3)?
+                link.delay = Duration::try_from_secs_f64(value.parse::<f64>()? / 1e3)?;
             }
             ("jitter", value) => link.jitter = value.parse()?,
             ("loss", value) => link.loss = value.parse()?,

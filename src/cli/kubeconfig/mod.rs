@@ -409,7 +409,7 @@ async fn in_place_of_kube_proxy() -> Option<KubeconfigFile> {
         .inspect_err(|error| {
             print_error(&format!(
                 "warning: the new values were not tried: {error:#}"
-            ))
+            ));
         })
         .ok()
 }

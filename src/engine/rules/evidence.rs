@@ -36,10 +36,10 @@ impl Engine {
                 }
             }
             ProbeOutcome::LocalError(error) => {
-                known.dial_error = Some(DialError::Local(error.clone()))
+                known.dial_error = Some(DialError::Local(error.clone()));
             }
             ProbeOutcome::Status { .. } | ProbeOutcome::HandshakeTimedOut { .. } => {
-                self.record_connected(endpoint)
+                self.record_connected(endpoint);
             }
             _ => known.dial_error = None,
         }
@@ -114,7 +114,7 @@ impl Engine {
                 // in a row raise a suspicion.
                 match (is_slow, probe.fresh) {
                     (true, true) if known.had_slow_handshake => {
-                        known.health.suspect(now, HealthReason::SlowHandshake)
+                        known.health.suspect(now, HealthReason::SlowHandshake);
                     }
                     (true, true) => known.schedule.request_fresh(now + CONFIRM_DELAY),
                     // A slow answer on a kept connection counts as the first of the two.
@@ -132,7 +132,7 @@ impl Engine {
             // A probe that could not be sent fails at once. Without a delay, it would be repeated
             // in a busy loop.
             ProbeAssessment::NoEvidence if known.dial_error.is_some() => {
-                known.schedule.request(now + CONFIRM_DELAY)
+                known.schedule.request(now + CONFIRM_DELAY);
             }
             ProbeAssessment::NoEvidence => known.schedule.request_fresh(now),
         }

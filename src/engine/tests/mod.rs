@@ -334,7 +334,7 @@ impl Harness {
             self.now = self.now.max(next);
             match self.pending.pop_first() {
                 Some(((when, id), probe)) if when <= self.now => {
-                    self.advance_probe(when, id, probe)
+                    self.advance_probe(when, id, probe);
                 }
                 Some((key, probe)) => {
                     self.pending.insert(key, probe);

@@ -37,13 +37,13 @@ fn an_own_listener_is_ignored_from_every_source_and_reported_once() {
             });
         }),
         (Source::Local, |harness| {
-            harness.configure(&[(own(), Source::Local)])
+            harness.configure(&[(own(), Source::Local)]);
         }),
         (Source::Static, |harness| {
-            harness.configure(&[(own(), Source::Static)])
+            harness.configure(&[(own(), Source::Static)]);
         }),
         (Source::LoadBalancer, |harness| {
-            harness.configure(&[(own(), Source::LoadBalancer)])
+            harness.configure(&[(own(), Source::LoadBalancer)]);
         }),
     ];
     for (source, add) in sources {

@@ -212,7 +212,7 @@ impl Checker {
             Step::Handle(event) => self.handle(event),
             Step::Wait(duration) => self.wait(duration),
             Step::FinishProbe(outcome, rtt) if !self.pending.is_empty() => {
-                self.finish_oldest_probe(outcome, rtt)
+                self.finish_oldest_probe(outcome, rtt);
             }
             Step::FinishProbe(..) => {}
             Step::AnswerAll => {
@@ -320,7 +320,7 @@ impl Checker {
                     );
                 }
                 Effect::Publish(health) => {
-                    assert!(health.observations.len() <= policy::MAX_OBSERVATIONS)
+                    assert!(health.observations.len() <= policy::MAX_OBSERVATIONS);
                 }
                 _ => {}
             }

@@ -69,7 +69,7 @@ impl NameWatch {
                 if (record.generation, record.version)
                     <= (rival.record.generation, rival.record.version) => {}
             Some(rival) if rival.record.gossip.first() == record.gossip.first() => {
-                rival.record = record.clone()
+                rival.record = record.clone();
             }
             _ => {
                 self.rival = Some(Rival {
@@ -77,7 +77,7 @@ impl NameWatch {
                     next_question: now,
                     unanswered: 0,
                     is_proven: false,
-                })
+                });
             }
         }
     }

@@ -175,9 +175,9 @@ impl Responder {
                 .filter(|other| same_network(other.ip(), addr.ip()))
                 .count();
             if same < MAX_SAMPLE_PER_NETWORK && sample.len() < MAX_SAMPLE {
-                sample.push(addr)
+                sample.push(addr);
             } else {
-                rest.push(addr)
+                rest.push(addr);
             }
         }
         sample.into_iter().chain(rest).take(MAX_SAMPLE).collect()

@@ -221,9 +221,9 @@ impl CoreLink {
                 "{size} core members gossip; more than {exceeded} cause much traffic, and each of them holds the signing key"
             );
             if exceeded == MANY_CORE_MEMBERS[0] {
-                warn!("{text}")
+                warn!("{text}");
             } else {
-                error!("{text}")
+                error!("{text}");
             }
         }
     }

@@ -134,7 +134,7 @@ impl Conf {
                     .servers
                     .extend(words.next().and_then(|word| Server::parse(word, port))),
                 Some("domain") => {
-                    domains = Some(words.take(1).map(str::to_owned).collect::<Vec<_>>())
+                    domains = Some(words.take(1).map(str::to_owned).collect::<Vec<_>>());
                 }
                 Some("search") => domains = Some(words.map(str::to_owned).collect()),
                 Some("options") => words.for_each(|word| conf.option(word)),
@@ -162,7 +162,7 @@ impl Conf {
             ("ndots", dots) => {
                 self.ndots = dots
                     .parse()
-                    .map_or(self.ndots, |dots: usize| dots.min(MAX_NDOTS))
+                    .map_or(self.ndots, |dots: usize| dots.min(MAX_NDOTS));
             }
             ("use-vc", _) => self.use_vc = true,
             ("edns0", _) => self.edns0 = true,

@@ -209,7 +209,7 @@ async fn unsupported_forms_are_unverified_unless_another_ca_signed_them() {
     let any = |params: &mut CertificateParams| {
         params
             .extended_key_usages
-            .push(ExtendedKeyUsagePurpose::Any)
+            .push(ExtendedKeyUsagePurpose::Any);
     };
     let forms: [(Form, &str); 3] = [
         (critical, "2.5.29.36"),

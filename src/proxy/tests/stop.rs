@@ -34,7 +34,7 @@ async fn new_clients_are_served_until_the_drain_ends_and_for_some_time_after() {
     let stopped = tokio::spawn(async move {
         proxy
             .stop(policy::DRAIN_TIMEOUT, CancellationToken::new())
-            .await
+            .await;
     });
     sleep(ms(4_600)).await;
     let mut young = fixture.served_client().await.0;
@@ -79,7 +79,7 @@ async fn the_drain_ends_when_the_last_client_closes() {
     let stopped = tokio::spawn(async move {
         proxy
             .stop(policy::DRAIN_TIMEOUT, CancellationToken::new())
-            .await
+            .await;
     });
     sleep(ms(700)).await;
     drop(client);
@@ -140,7 +140,7 @@ async fn waiting_and_silent_clients_are_reset_when_the_drain_ends() {
     let stopped = tokio::spawn(async move {
         proxy
             .stop(policy::DRAIN_TIMEOUT, CancellationToken::new())
-            .await
+            .await;
     });
     assert_eq!(
         read_to_close(&mut waiting).await,

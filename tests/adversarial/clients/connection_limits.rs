@@ -185,7 +185,7 @@ async fn plain_http_is_forwarded_to_the_apiserver() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env
         .start_apiserver_with(11, |options| {
-            options.connection_mode = ConnectionMode::PlainHttp
+            options.connection_mode = ConnectionMode::PlainHttp;
         })
         .await?;
     let agent = env.agent().endpoint(11).start().await?;

@@ -149,7 +149,7 @@ impl RequestStats {
         self.0.iter().for_each(|request| {
             *servers
                 .entry(request.server().unwrap_or("failed"))
-                .or_default() += 1
+                .or_default() += 1;
         });
         format!(
             "median {:.0?}, p99 {:.0?}, {servers:?}",

@@ -97,7 +97,7 @@ async fn bind<T>(attempt: impl AsyncFn() -> std::io::Result<T>) -> std::io::Resu
     for _ in 0..100 {
         match attempt().await {
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
-                sleep(Duration::from_millis(20)).await
+                sleep(Duration::from_millis(20)).await;
             }
             result => return result,
         }

@@ -30,7 +30,7 @@ async fn start_with_certificate(env: &TestEnv, kind: &str, host: u8) -> Result<P
         key: env.write(&format!("{kind}.key"), key)?,
     };
     env.start_apiserver_with(host, |options| {
-        (options.certificate, options.log_client_hellos) = (files, true)
+        (options.certificate, options.log_client_hellos) = (files, true);
     })
     .await
 }
@@ -207,7 +207,7 @@ async fn the_probe_token_is_sent_only_with_a_valid_certificate() -> Result<()> {
     let certificate = env.ca.expired_server_certificate("expired", &[])?;
     let expired = env
         .start_apiserver_with(11, |options| {
-            (options.certificate, options.log_requests) = (certificate, true)
+            (options.certificate, options.log_requests) = (certificate, true);
         })
         .await?;
     let valid = env

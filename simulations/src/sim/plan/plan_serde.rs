@@ -182,7 +182,7 @@ impl<'de> Visitor<'de> for StepReader {
                     what = Some(Fault::deserialize(Tagged {
                         tag: key,
                         map: &mut map,
-                    })?)
+                    })?);
                 }
                 _ => {
                     return Err(A::Error::custom(format!(

@@ -81,7 +81,7 @@ impl Plan {
             |plan| plan.cluster.config.clear(),
             |plan| {
                 plan.lasts = (plan.lasts / 4 * 3)
-                    .max(plan.steps.iter().map(|step| step.at).max().unwrap_or(0))
+                    .max(plan.steps.iter().map(|step| step.at).max().unwrap_or(0));
             },
         ];
         let before = super::file::to_yaml(self).unwrap_or_default();

@@ -146,7 +146,7 @@ impl LiveCluster {
         let draw = self.draw();
         match &step.what {
             Fault::Apiserver { of, mode } | Fault::Impostor { of, mode } => {
-                self.mode(&self.servers(of)?, *mode, delta)
+                self.mode(&self.servers(of)?, *mode, delta);
             }
             Fault::Drain { of } => {
                 let servers = self.servers(of)?;
@@ -167,7 +167,7 @@ impl LiveCluster {
                 self.flap(self.servers(of)?, *period, step.lasts.unwrap_or(0));
             }
             Fault::Family { of, ipv6 } => {
-                self.mode(&self.family(of, *ipv6)?, Mode::Unrouted, delta)
+                self.mode(&self.family(of, *ipv6)?, Mode::Unrouted, delta);
             }
             Fault::Balancer { mode } => self.mode(&self.load_balancer_server(), *mode, delta),
             Fault::BalancerChecksPass => {
@@ -224,7 +224,7 @@ impl LiveCluster {
                     |state| {
                         machines
                             .iter()
-                            .for_each(|machine| state.machines[*machine].clock_off += by)
+                            .for_each(|machine| state.machines[*machine].clock_off += by);
                     },
                     delta,
                 );
@@ -245,7 +245,7 @@ impl LiveCluster {
                         state
                             .servers
                             .values_mut()
-                            .for_each(|server| renew(server, ca))
+                            .for_each(|server| renew(server, ca));
                     },
                     0,
                 );
@@ -263,7 +263,7 @@ impl LiveCluster {
                             .servers
                             .iter_mut()
                             .filter(reissued)
-                            .for_each(|(_, server)| server.ca = ca)
+                            .for_each(|(_, server)| server.ca = ca);
                     },
                     0,
                 );
@@ -349,7 +349,7 @@ impl LiveCluster {
             sim.change(|state| {
                 state.faults -= 1;
                 machines.iter().for_each(|machine| {
-                    state.machines[*machine].trusts = cas.iter().copied().collect()
+                    state.machines[*machine].trusts = cas.iter().copied().collect();
                 });
             });
             Ok(())
@@ -428,7 +428,7 @@ impl LiveCluster {
                     |state| {
                         machines
                             .iter()
-                            .for_each(|machine| state.machines[*machine].clock_off -= by)
+                            .for_each(|machine| state.machines[*machine].clock_off -= by);
                     },
                     -1,
                 );

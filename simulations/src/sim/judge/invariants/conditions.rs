@@ -180,7 +180,7 @@ fn behind(state: &State, backends: Option<&[SocketAddr]>, balancer: MachineId) -
             ServerBehaviour::Fine if lossy => worst = ServerBehaviour::Hung,
             ServerBehaviour::Fine => {}
             ServerBehaviour::Dead | ServerBehaviour::Closed if worst == ServerBehaviour::Fine => {
-                worst = ServerBehaviour::Dead
+                worst = ServerBehaviour::Dead;
             }
             // The load balancer accepts connections, so a silent backend looks hung.
             ServerBehaviour::Silent

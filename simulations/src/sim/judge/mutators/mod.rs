@@ -70,8 +70,8 @@ pub(crate) const ALL: &[Mutation] = &[
         || {
             Box::new(Routes(|routing| {
                 each(routing, |upstream| {
-                    upstream.attempt_delay = Duration::from_secs(10)
-                })
+                    upstream.attempt_delay = Duration::from_secs(10);
+                });
             }))
         },
     ),
@@ -83,8 +83,8 @@ pub(crate) const ALL: &[Mutation] = &[
         || {
             Box::new(Routes(|routing| {
                 each(routing, |upstream| {
-                    upstream.first_byte_timeout = Duration::from_secs(30)
-                })
+                    upstream.first_byte_timeout = Duration::from_secs(30);
+                });
             }))
         },
     ),
@@ -266,7 +266,7 @@ pub(crate) const ALL: &[Mutation] = &[
         "all upstreams are equally good",
         || {
             Box::new(Routes(|routing| {
-                each(routing, |upstream| upstream.group = 0)
+                each(routing, |upstream| upstream.group = 0);
             }))
         },
     ),

@@ -31,7 +31,7 @@ fn accept(event: &mut Event, applies: fn(&UnverifiedReason) -> bool) {
 pub(crate) fn rejects_verified(event: &mut Event) {
     if let Event::TrustChanged(results) = event {
         results.values_mut().for_each(|result| {
-            *result = Reverification::Rejected("it was verified before".to_owned())
+            *result = Reverification::Rejected("it was verified before".to_owned());
         });
     }
 }

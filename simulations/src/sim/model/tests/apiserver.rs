@@ -28,7 +28,7 @@ fn set_mode(sim: &Sim, mode: Mode) {
         state
             .servers
             .values_mut()
-            .for_each(|server| server.mode = mode)
+            .for_each(|server| server.mode = mode);
     });
 }
 

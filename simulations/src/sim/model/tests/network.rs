@@ -325,14 +325,14 @@ fn a_stalled_agent_neither_sends_nor_receives() {
         let (own, _) = agent(&sim, HERE);
         let _listener = listening(&sim);
         sim.change(|state| {
-            state.machines[HERE].agent = crate::sim::model::state::ProcessState::Stalled
+            state.machines[HERE].agent = crate::sim::model::state::ProcessState::Stalled;
         });
         let dialling =
             tokio::spawn(async move { how_long(own.dial(at(PORT), Owner::Task)).await.1 });
         sleep(ms(10_000)).await;
         assert!(!dialling.is_finished());
         sim.change(|state| {
-            state.machines[HERE].agent = crate::sim::model::state::ProcessState::Running
+            state.machines[HERE].agent = crate::sim::model::state::ProcessState::Running;
         });
         sim.wake_pump();
         assert_eq!(dialling.await.expect("no panic"), ms(10_002));

@@ -124,7 +124,7 @@ impl DatagramSocket for MutatedSocket {
             let received = self.socket.receive(buffer).await?;
             let arrived = &buffer[..received.length];
             let changed = self.gossip.change(arrived, |mutation, message| {
-                mutation.receive(received.from, message)
+                mutation.receive(received.from, message);
             });
             let Some(((), datagram)) = changed else {
                 return Ok(received);

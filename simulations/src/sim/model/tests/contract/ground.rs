@@ -75,7 +75,7 @@ pub(crate) fn real(contract: impl AsyncFnOnce(Fixture)) {
     runtime.block_on(async {
         timeout(TIME_LIMIT, contract(ground))
             .await
-            .expect("it hangs")
+            .expect("it hangs");
     });
 }
 

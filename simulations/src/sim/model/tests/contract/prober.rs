@@ -71,7 +71,7 @@ impl Bench {
                 state
                     .servers
                     .values_mut()
-                    .for_each(|server| server.expired = true)
+                    .for_each(|server| server.expired = true);
             }),
         }
     }
