@@ -203,6 +203,7 @@ pub struct Gossip {
 
 /// Why a handle wakes the task.
 enum TaskSignal {
+    /// The exchange has changed. The task only has to ask it again what is due.
     Changed,
     KeysChanged,
     Leave,
@@ -271,8 +272,9 @@ impl Gossip {
         Gossip { signals, state }
     }
 
-    /// Other nodes learn at once of a changed state of the apiserver. They learn soon of changed
-    /// observations if a health state differs.
+    /// Passes this node's health to other nodes. If the state of its apiserver has changed, a core
+    /// member signs and pushes a new record at once. If that state or the health state of an
+    /// endpoint has changed, the next Reports are sent early.
     pub fn publish(&self, health: LocalHealth) {
         self.state.exchange().publish(Instant::now(), health);
         self.signal(TaskSignal::Changed);

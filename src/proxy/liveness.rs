@@ -46,7 +46,8 @@ struct EndpointLiveness {
     dials: DialHistory,
     /// The connection that the last tick sampled.
     sampled: Option<Arc<ConnectionStats>>,
-    /// The last tick found a connection that needs more than samples, or may soon.
+    /// The last tick checked all connections, or found a connection with unacknowledged data. The
+    /// periodic check of one quiet connection is then not enough.
     is_busy: bool,
 }
 

@@ -490,7 +490,8 @@ fn backup_key() -> String {
 /// The text of a file that uses the agent, after a check that it works.
 async fn pointed(file: &KubeconfigFile, agent: &Status) -> Result<String> {
     let mut target = target_of(agent)?;
-    // The TLS bootstrap copies only the server and the CA to kubelet.conf.
+    // kubelet's TLS bootstrap copies only the server and the CA to kubelet.conf. The bootstrap file
+    // therefore has to work without a server name too.
     target
         .server_name
         .take_if(|_| file.path.ends_with("bootstrap-kubelet.conf"));

@@ -26,7 +26,7 @@ use crate::engine::{HealthReason, Moment, NodeId};
 #[derive(Debug)]
 pub(crate) struct Health {
     probes: ProbeState,
-    /// The reason for `probes`.
+    /// Why the endpoint is in the state that the field `probes` holds.
     reason: HealthReason,
     verification: Verification,
     was_verified: bool,

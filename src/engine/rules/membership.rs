@@ -58,8 +58,8 @@ impl Engine {
         self.apply_record(&record);
         let (node, apiserver, generation) = (record.node, record.apiserver, record.generation);
         let previous = self.cluster.store(record);
-        // After a restart, every state is news: a machine that lost power never published that its
-        // apiserver was no longer ready.
+        // The first claim of a new generation is applied even if it equals the last claim: a
+        // machine that lost power never published that its apiserver was no longer ready.
         let claimed = previous
             .filter(|previous| previous.generation == generation)
             .and_then(|previous| previous.apiserver);

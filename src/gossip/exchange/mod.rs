@@ -8,7 +8,7 @@
 //!
 //! | part | state |
 //! |---|---|
-//! | [`Catalog`] | the signed items. It alone verifies signatures and compares versions |
+//! | [`Catalog`] | the signed items. It verifies signatures, and decides which version is kept |
 //! | [`Reporter`] | when to send a Report to which node, and which Reports await an answer |
 //! | [`Responder`] | how far to trust a Report that arrives: cookies and rate limits |
 //! | [`WorkerTable`], [`CoreTable`] | the workers and the other core members, as this core member hears them |
@@ -189,7 +189,8 @@ impl Exchange {
         }
         self.me.state.health = health;
         self.update_record(now, false);
-        // A summary visits all workers, and an endpoint can flap with every client connection.
+        // The summary is debounced: computing it visits all workers, and an endpoint can flap with
+        // every client connection.
         self.summarizer
             .update_within(now, summary::FAILURE_SUMMARY_INTERVAL);
     }
@@ -390,8 +391,9 @@ impl Exchange {
                 self.outbox.put(Event::NodeRemoved { node: *node });
                 self.catalog_changed(now);
             }
-            // Either another machine has signed it, or this machine did before it moved. Only
-            // asking there can tell.
+            // The record has this node's name and another address. Either another machine has
+            // signed it, or this machine did before it moved. Only a Report to that address can
+            // tell which.
             Merged::OwnRecord { record, .. }
                 if self
                     .me
@@ -603,8 +605,8 @@ impl Exchange {
     ) -> Result<(), DropReason> {
         let update = Update::decode(&datagram.plaintext).ok_or(DropReason::Malformed)?;
         let is_push = update.echo == UNSET;
-        // Signatures are expensive to check. A limit for the addresses of core members would let
-        // replays displace their pushes.
+        // Pushes are rate-limited, because signatures are expensive to check. The addresses of core
+        // members are exempt: replays from a forged address would use up the limit of real pushes.
         if is_push
             && !self.catalog.names_address(from)
             && !self.responder.admits_unproven(now, from)
@@ -679,7 +681,8 @@ impl Exchange {
     /// Compares a core member's new view with its last view. Returns whether the core has changed,
     /// or an endpoint has begun to fail.
     fn compare_view(&mut self, now: Instant, author: NodeId, before: Option<View>) -> bool {
-        // Views of different authors are not compared: they differ while the core is partitioned.
+        // An author's first view always counts as a change. It is not compared with the views of
+        // other authors, because those differ while the core is partitioned.
         let (Some(before), Some(view)) = (before, self.catalog.view(author)) else {
             return true;
         };

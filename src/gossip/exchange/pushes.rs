@@ -68,7 +68,7 @@ pub(super) struct Pushes {
 
 /// One push to many nodes, with its repetitions.
 struct Round {
-    /// The nodes whose records or removals are pushed, beside the view.
+    /// The nodes whose records or removals are pushed. Each push also contains this node's view.
     nodes: BTreeSet<NodeId>,
     audience: Audience,
     /// The receivers that this repetition has not reached yet.
@@ -126,7 +126,8 @@ impl Pushes {
             .min()
     }
 
-    /// The batch to send now: its receivers, and the signed items beside the view.
+    /// Returns the next batch if it is due: the receivers, and the records and removals to push.
+    /// The caller adds this node's view to each push.
     pub(super) fn due(
         &mut self,
         now: Instant,
@@ -144,8 +145,8 @@ impl Pushes {
                 self.outdated_workers(&round, catalog.digest(), workers),
                 now,
             );
-            // Counted now, because a worker's entry may expire before its turn, and a later count
-            // would never be removed.
+            // The unconfirmed push is counted now, and not when its batch is sent. By then the
+            // worker's entry may have expired, and nothing would remove the counter.
             for (to, _) in &round.pending {
                 workers.count_push(*to);
             }

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::{NodeId, SavedState};
 use crate::gossip::wire::{Cookie, Echo, UNSET, Update};
 
-/// Minimum and maximum T.
+/// Minimum and maximum interval between two regular Reports to one core member.
 const REPORT_INTERVAL: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(30));
 /// Intervals vary by this share, up and down.
 const JITTER: f64 = 0.2;
@@ -176,7 +176,8 @@ pub(super) struct Reporter {
     /// [`None`] on a core member that hears another member.
     search: Option<Search>,
     seeds: BTreeSet<SocketAddr>,
-    /// Addresses from samples, answers and the cache, the oldest first.
+    /// Addresses to ask in a search, the oldest first. They come from [`Update::sample`], from the
+    /// senders of answers, and from the peer cache.
     learned: Vec<SocketAddr>,
     /// Reports that are not answered yet, and when they were sent.
     pending: BTreeMap<Echo, (Instant, DueReport)>,

@@ -44,7 +44,8 @@ pub(super) enum ReportClass {
     Behind(u64),
     /// The sender has this node's name.
     OwnName,
-    /// A search for the core: the sender is a core member, or this node is a worker.
+    /// The sender only searches for core members, so it gets an answer but no entry in the worker
+    /// table. This is the case if the sender is a core member, or if this node is a worker.
     Untracked,
     /// From a worker that may not enter the table, or for which the table has no room.
     Refused(DropReason),

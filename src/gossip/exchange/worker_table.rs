@@ -344,8 +344,8 @@ impl WorkerTable {
         self.iter().flat_map(Worker::observed)
     }
 
-    /// The observations of one worker at each of the next `count` addresses above `ip`, and below
-    /// `ip`.
+    /// The observations of workers whose addresses are numerically next to `ip`: `count` addresses
+    /// above it and `count` below it. Only one worker counts for each address.
     pub(super) fn observations_near(
         &self,
         ip: IpAddr,

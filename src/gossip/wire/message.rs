@@ -60,7 +60,8 @@ pub struct Report {
     pub digest: u64,
     /// The low 32 bits of the number of the receiver's last view that the sender holds.
     pub view: u32,
-    /// Tags of the sender's items, if the receiver is assumed to hold others.
+    /// Tags of the sender's items. Empty if the sender assumes that the receiver holds the same
+    /// items.
     pub tags: Vec<ItemTag>,
     /// What the sender observes of endpoints.
     pub observations: Vec<EncodedObservation>,
@@ -113,7 +114,7 @@ pub struct Update {
     pub wanted: Vec<[u8; 4]>,
     /// The median round trips that other nodes report.
     pub priors: Vec<RoundTrip>,
-    /// Addresses of other nodes.
+    /// Addresses of some workers, which the receiver can ask if no core member answers it.
     pub sample: Vec<SocketAddr>,
     /// If the Report had the sender's own name: shows that the sender holds the full keyring.
     pub proof: Option<[u8; 8]>,
