@@ -385,6 +385,9 @@ fn log(notice: &Notice, prober: &dyn Prober) {
                 "best upstream changed"
             );
         }
+        Notice::EndpointNotAllowed(endpoint) => {
+            warn!(%endpoint, "endpoint left out: gossip names it, but it is outside allow-cidrs");
+        }
         Notice::OwnListenerIgnored { endpoint, source } => {
             warn!(%endpoint, source = source.as_str(), "endpoint left out: it is this agent's own listener");
         }

@@ -405,6 +405,8 @@ pub enum Notice {
     OutageEnded(Duration),
     /// The validity period of an endpoint's certificate has ended or not begun.
     CertificateExpired(Endpoint),
+    /// A record names an endpoint outside the allowed networks.
+    EndpointNotAllowed(Endpoint),
     /// An endpoint was ignored because it is this agent's own listener.
     OwnListenerIgnored {
         endpoint: Endpoint,

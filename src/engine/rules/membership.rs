@@ -55,6 +55,11 @@ impl Engine {
             return;
         }
         record.endpoints.truncate(MAX_ENDPOINTS_PER_MEMBER);
+        for endpoint in &record.endpoints {
+            if !self.is_allowed(*endpoint) && !self.cluster.names(*endpoint) {
+                self.log(Notice::EndpointNotAllowed(*endpoint));
+            }
+        }
         self.apply_record(&record);
         let (node, apiserver, generation) = (record.node, record.apiserver, record.generation);
         let previous = self.cluster.store(record);

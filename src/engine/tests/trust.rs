@@ -297,6 +297,18 @@ fn disallowed_endpoints_are_accepted_from_neither_gossip_nor_cache() {
         [1, 2, 3].map(|n| harness.is_known(apiserver(n))),
         [false, true, false]
     );
+    harness.record(3, &[apiserver(3), apiserver(4)]);
+    let logged = harness.effects_since(Moment::START, |effect| match effect {
+        Effect::Notice(Notice::EndpointNotAllowed(endpoint)) => Some(*endpoint),
+        _ => None,
+    });
+    assert!(
+        logged
+            .iter()
+            .map(|(_, endpoint)| *endpoint)
+            .eq([3, 4].map(apiserver)),
+        "{logged:?}"
+    );
 }
 
 #[test]

@@ -211,11 +211,20 @@ impl Exchange {
         if keyring == *self.catalog.keyring() {
             return false;
         }
+        let ids = keyring.key_ids();
+        if self
+            .catalog
+            .keyring()
+            .key_ids()
+            .iter()
+            .any(|id| !ids.contains(id))
+        {
+            self.names.forget_rival();
+        }
         self.cipher = DatagramCipher::new(&keyring, &self.me.config.cluster);
         for node in self.catalog.set_keyring(keyring) {
             self.outbox.put(Event::RecordExpired(node));
         }
-        self.names.forget_rival();
         self.reporter.reintroduce(now);
         self.catalog_changed(now);
         self.update_record(now, true);
@@ -398,7 +407,8 @@ impl Exchange {
                 if self
                     .me
                     .addr
-                    .is_some_and(|own| record.gossip.first() != Some(&own)) =>
+                    .zip(record.gossip.first())
+                    .is_some_and(|(own, theirs)| own != *theirs) =>
             {
                 self.names.suspect(now, record);
             }
@@ -562,9 +572,16 @@ impl Exchange {
                 update.sample = self.responder.sample(now, from, &self.workers);
             }
         }
-        let own_addr = self.me.addr.filter(|_| has_own_name);
+        // A node that was removed gives no proof, so that its namesake stops naming its endpoints.
+        let own_addr = self.me.addr.filter(|_| has_own_name && !self.me.is_removed);
         update.proof = own_addr.and_then(|addr| {
-            name_watch::proof(self.catalog.keyring(), datagram.key, addr, report.echo)
+            name_watch::proof(
+                self.catalog.keyring(),
+                datagram.key,
+                self.me.node,
+                addr,
+                report.echo,
+            )
         });
         update.wanted = self.catalog.unknown_subjects(&report.tags);
         update.view = self.view(now);
@@ -621,7 +638,13 @@ impl Exchange {
             self.name_is_used_at(now, from);
             if update.proof.is_some()
                 && update.proof
-                    == name_watch::proof(self.catalog.keyring(), datagram.key, asked, update.echo)
+                    == name_watch::proof(
+                        self.catalog.keyring(),
+                        datagram.key,
+                        self.me.node,
+                        asked,
+                        update.echo,
+                    )
             {
                 self.names.proven(asked);
                 self.update_record(now, false);
@@ -952,13 +975,22 @@ impl Exchange {
     fn watch_name(&mut self, now: Instant) -> Option<DueReport> {
         match self.names.due(now)? {
             NameStep::Ask(addr) => return Some(self.reporter.ask(now, addr)),
-            NameStep::RivalGone { generation } if self.me.config.core => {
-                // Other nodes keep the record with the highest generation, so this node has to get
-                // above its former self.
-                self.raise_floor(generation);
-                self.update_record(now, false);
+            NameStep::RivalGone {
+                addr,
+                generation,
+                has_restarted,
+            } => {
+                // A worker signs no record, so the rival's record stays until it is removed.
+                if has_restarted || !self.me.config.core {
+                    self.name_is_used_at(now, addr);
+                }
+                if self.me.config.core {
+                    // Other nodes keep the record with the highest generation, so this node has to
+                    // get above its former self.
+                    self.raise_floor(generation);
+                    self.update_record(now, false);
+                }
             }
-            NameStep::RivalGone { .. } => {}
             NameStep::ConflictOver => {
                 info!(
                     node = self.me.config.name,
@@ -983,7 +1015,7 @@ impl Exchange {
     fn name_conflict(&self) -> Option<String> {
         let (name, ours, theirs) = (&self.me.config.name, self.me.addr?, self.names.conflict()?);
         Some(format!(
-            "two machines have the name {name}: this one at {ours}, the other at {theirs}; rename one"
+            "two machines have the name {name}: this one at {ours}, the other at {theirs}; rename one, or run `prismesh forget {name}` if the other is gone"
         ))
     }
 }

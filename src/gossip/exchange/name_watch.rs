@@ -8,7 +8,7 @@
 //!
 //! A record with this node's name and another address shows no conflict, because this machine may
 //! have signed it before it moved. It only makes its author a *rival*, to which this node sends
-//! Reports. If none is answered, the rival was this node's former self.
+//! Reports. If none is answered, the rival was this node's former self, unless it signs on.
 //!
 //! Any holder of a reader keyring can use any name. So a conflict changes only what this node logs,
 //! unless the answer contains a [`proof`] that its sender holds the full keyring.
@@ -19,6 +19,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Record;
+use crate::engine::NodeId;
 use crate::gossip::wire::Echo;
 use crate::gossip::{KeyId, Keyring};
 
@@ -34,7 +35,11 @@ pub(super) enum NameStep {
     /// Send a Report to the rival at this address.
     Ask(SocketAddr),
     RivalGone {
+        addr: SocketAddr,
         generation: u64,
+        /// The same address was given up before, with a lower generation. So a machine runs there,
+        /// which this node cannot reach.
+        has_restarted: bool,
     },
     ConflictOver,
 }
@@ -44,6 +49,8 @@ pub(super) struct NameWatch {
     /// Where another machine has last used this node's name, and when the conflict is over.
     conflict: Option<(SocketAddr, Instant)>,
     rival: Option<Rival>,
+    /// The address and the generation of the last rival that did not answer.
+    gone: Option<(SocketAddr, u64)>,
 }
 
 struct Rival {
@@ -93,8 +100,8 @@ impl NameWatch {
         }
     }
 
-    /// For a new keyring: a removed key may have signed the rival's record. A real machine sends
-    /// its record again.
+    /// For a keyring that has lost a key, which may have signed the rival's record. A real machine
+    /// sends its record again.
     pub(super) fn forget_rival(&mut self) {
         self.rival = None;
     }
@@ -108,12 +115,18 @@ impl NameWatch {
             .as_mut()
             .filter(|rival| now >= rival.next_question)?;
         (rival.next_question, rival.unanswered) = (now + QUESTION_INTERVAL, rival.unanswered + 1);
-        match rival.record.gossip.first() {
-            Some(addr) if rival.unanswered <= MAX_UNANSWERED => Some(NameStep::Ask(*addr)),
-            _ => Some(NameStep::RivalGone {
-                generation: self.rival.take()?.record.generation,
-            }),
+        let (addr, generation) = (*rival.record.gossip.first()?, rival.record.generation);
+        if rival.unanswered <= MAX_UNANSWERED {
+            return Some(NameStep::Ask(addr));
         }
+        self.rival = None;
+        let before = self.gone.replace((addr, generation));
+        let has_restarted = before.is_some_and(|before| before.0 == addr && before.1 < generation);
+        Some(NameStep::RivalGone {
+            addr,
+            generation,
+            has_restarted,
+        })
     }
 
     /// When to call [`NameWatch::due`].
@@ -140,11 +153,12 @@ impl NameWatch {
 }
 
 /// A keyed hash that shows that the holder of a full keyring who advertises `addr` has received the
-/// Report with this echo. The address keeps an attacker from getting the proof from another core
-/// member. [`None`] with a reader keyring.
+/// Report with this echo. The name and the address keep an attacker from getting the proof from
+/// another core member. [`None`] with a reader keyring.
 pub(super) fn proof(
     keyring: &Keyring,
     key: KeyId,
+    node: NodeId,
     addr: SocketAddr,
     echo: Echo,
 ) -> Option<[u8; 8]> {
@@ -154,7 +168,7 @@ pub(super) fn proof(
         .find(|candidate| candidate.id() == key)?;
     key.derive_core(
         "name proof 1",
-        &format!("{addr} {}", u64::from_be_bytes(echo)),
+        &format!("{node} {addr} {}", u64::from_be_bytes(echo)),
     )?
     .first_chunk()
     .copied()

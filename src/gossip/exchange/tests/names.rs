@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::gossip::crypto::{DatagramCipher, DatagramKind};
-use crate::gossip::wire::{Report, Update};
+use crate::gossip::wire::{Item, Removal, Report, Update};
 
 fn own_record(net: &Net, host: usize) -> &Record {
     net.exchange(host)
@@ -83,21 +83,29 @@ fn a_record_whose_address_does_not_answer_is_a_former_generation() {
 
 #[test]
 fn a_reader_keyring_at_the_former_address_revives_no_endpoint() {
+    // Another core member runs elsewhere, or has taken over the former address.
+    for prover in [1, 2] {
+        relay_proof_from(prover);
+    }
+}
+
+fn relay_proof_from(prover: usize) {
     let mut net = moved(40);
-    net.start_core(1, 1, &[]);
+    net.start_as(name(1), prover, true, net.full.clone(), 1, &[]);
+    net.cut.push((9, 2));
     let cipher = DatagramCipher::new(&net.reader, CLUSTER);
-    let captured_to_thief = |net: &mut Net| {
+    let captured_to_thief = |net: &mut Net, host| {
         net.captured = Some(Vec::new());
         net.run(ms(100));
         net.captured
             .take()
             .unwrap()
             .into_iter()
-            .find(|sent| sent.to == addr(2))
+            .find(|sent| sent.to == addr(host))
             .map(|sent| cipher.open(&sent.bytes).unwrap())
     };
     while net.now < net.began + ms(5_300) {
-        let Some(question) = captured_to_thief(&mut net) else {
+        let Some(question) = captured_to_thief(&mut net, 2) else {
             continue;
         };
         // The thief gets a proof for the same echo from another core member, and passes it on.
@@ -107,13 +115,13 @@ fn a_reader_keyring_at_the_former_address_revives_no_endpoint() {
             ..Report::new(node(1), 7, 1)
         };
         net.inject(
-            addr(2),
-            addr(1),
+            addr(3),
+            addr(prover),
             cipher
                 .seal(DatagramKind::Report, &relayed.encode().unwrap())
                 .unwrap(),
         );
-        let proof = Update::decode(&captured_to_thief(&mut net).unwrap().plaintext)
+        let proof = Update::decode(&captured_to_thief(&mut net, 3).unwrap().plaintext)
             .unwrap()
             .proof;
         assert!(proof.is_some());
@@ -136,4 +144,80 @@ fn a_reader_keyring_at_the_former_address_revives_no_endpoint() {
         (1, 50),
         "it is reported, and changes nothing else"
     );
+}
+
+/// Core members at hosts 2 and 9 have one name, and have proven that to each other.
+fn namesakes() -> Net {
+    let mut net = Net::new();
+    net.start_core(2, 50, &[]);
+    net.start_as(name(2), 9, true, net.full.clone(), 60, &[2]);
+    net.run(ms(5_000));
+    assert_eq!(own_record(&net, 2).endpoints, [endpoint(2), endpoint(9)]);
+    net
+}
+
+fn merge_at(net: &mut Net, host: usize, item: &[u8]) {
+    net.nodes
+        .get_mut(&host)
+        .unwrap()
+        .exchange
+        .merge(net.now, item)
+        .unwrap();
+}
+
+#[test]
+fn the_endpoint_of_a_removed_namesake_is_no_longer_named() {
+    let mut net = namesakes();
+    let removal = Item::Removal(Removal {
+        name: name(2),
+        generation: 60,
+    });
+    let removal = removal.sign(&net.full, CLUSTER).unwrap().bytes;
+    merge_at(&mut net, 9, &removal);
+    merge_at(&mut net, 2, &removal);
+    net.nodes
+        .get_mut(&2)
+        .unwrap()
+        .exchange
+        .begin(net.now, 61, addr(2));
+    net.run(ms(6_000));
+    assert_eq!(own_record(&net, 2).endpoints, [endpoint(2)]);
+}
+
+#[test]
+fn only_the_removal_of_a_key_withdraws_the_endpoint_of_a_namesake() {
+    let mut net = namesakes();
+    let added = Keyring::append(net.full.to_text().as_bytes()).unwrap().text;
+    for (keyring, endpoints) in [
+        (Keyring::parse(added.as_bytes()).unwrap(), 2),
+        (Keyring::random(), 1),
+    ] {
+        net.nodes
+            .get_mut(&2)
+            .unwrap()
+            .exchange
+            .set_keyring(net.now, keyring);
+        assert_eq!(own_record(&net, 2).endpoints.len(), endpoints);
+    }
+}
+
+#[test]
+fn an_unreachable_namesake_that_signs_on_is_reported() {
+    let mut net = moved(40);
+    net.run(ms(5_100));
+    net.cut.push((9, 2));
+    net.start_core(2, 52, &[]);
+    let later = net.exchange(2).catalog.own().unwrap().clone();
+    merge_at(&mut net, 9, &later);
+    net.run(ms(5_100));
+    assert_eq!(conflicts(&net, 9), 1);
+}
+
+#[test]
+fn a_worker_with_the_name_of_a_gone_control_plane_is_told() {
+    let mut net = Net::cluster(2, 0);
+    net.nodes.remove(&2);
+    net.start_as(name(2), 9, false, net.reader.clone(), 70, &[1]);
+    net.run(ms(10_000));
+    assert_eq!(conflicts(&net, 9), 1);
 }
