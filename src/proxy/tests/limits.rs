@@ -125,6 +125,20 @@ async fn accept_errors_are_counted_and_the_loop_continues() {
     assert_eq!(fixture.served_client().await.1, 1);
     assert!(fixture.proxy.is_responsive().await);
     assert_eq!(fixture.proxy.stats().accept_errors, 3);
+    // The watchdog must not end an agent that only lacks descriptors.
+    for _ in 0..10_000 {
+        let error = rustix::io::Errno::MFILE.into();
+        fixture
+            .incoming
+            .send(Err(error))
+            .expect("the listener is open");
+    }
+    sleep(ms(1)).await;
+    assert!(fixture.proxy.is_responsive().await);
+    assert!(
+        fixture.proxy.stats().accept_errors < 10_000,
+        "accepts still fail"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -215,6 +215,7 @@ async fn the_listener_survives_a_lack_of_descriptors_and_recovers() -> Result<()
     ensure!(agent.metric("prismesh_accept_errors_total").await? == 0.0);
     drop(clients);
     agent.wait_until_idle(TIMEOUT).await?;
+    env.check_serves(&agent).await?;
     // The agent does not know of this lower limit, so now the descriptors do run out. The admin
     // port cannot answer meanwhile.
     let pid = agent.process.pid();
@@ -229,7 +230,6 @@ async fn the_listener_survives_a_lack_of_descriptors_and_recovers() -> Result<()
     sleep(secs(3)).await;
     drop(clients);
     let client = env.client(&agent, "/")?;
-    // The rule is one second. A shared machine gets five times that.
     agent
         .wait_until("the agent serves again", secs(5), async || {
             client.get(secs(5)).await.is_ok()
