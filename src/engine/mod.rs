@@ -126,7 +126,15 @@ impl Engine {
     pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect> {
         self.now = self.now.max(now);
         self.cluster.expire_sizes(self.now);
-        let is_wake = event == Event::Wake;
+        // These two are frequent, and can change the ranking only by a health state.
+        let is_routine = matches!(
+            event,
+            Event::Wake
+                | Event::Traffic {
+                    event: event::UpstreamEvent::Answered { .. },
+                    ..
+                }
+        );
         match event {
             Event::Wake => {}
             Event::OwnListeners(addresses) => self.set_own_listeners(addresses),
@@ -154,7 +162,7 @@ impl Engine {
             Event::TrustChanged(certificates) => self.handle_trust_change(&certificates),
             Event::AllowedNetworks(networks) => self.set_allowed_networks(networks),
         }
-        self.reconcile(is_wake);
+        self.reconcile(is_routine);
         self.assert_invariants();
         std::mem::take(&mut self.effects)
     }

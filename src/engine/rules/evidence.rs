@@ -181,9 +181,12 @@ impl Engine {
                 self.client_unanswered_at = Some(now);
                 self.prompt_probe(endpoint);
                 if is_distrusted {
-                    self.known(endpoint)
-                        .health
-                        .withdraw_verification(now, reason);
+                    let known = self.known(endpoint);
+                    // No probe was prompted, and the answer to a pending probe will not count.
+                    if !known.health.is_answering() && !known.schedule.is_idle() {
+                        known.schedule.request_fresh(now);
+                    }
+                    known.health.withdraw_verification(now, reason);
                 }
             }
         }

@@ -67,7 +67,7 @@ impl Engine {
 
     fn local_health(&self) -> LocalHealth {
         let mut nearest: Vec<&KnownEndpoint> = self.endpoints.values().collect();
-        nearest.sort_by_key(|known| {
+        nearest.sort_by_cached_key(|known| {
             (
                 known.latency.estimate().unwrap_or(Duration::MAX),
                 self.public_tag(known),

@@ -15,7 +15,7 @@ use crate::engine::selection::rank;
 use crate::engine::{Effect, Endpoint, Engine, Moment, Routing, hash, share};
 
 impl Engine {
-    pub(crate) fn reconcile(&mut self, is_wake: bool) {
+    pub(crate) fn reconcile(&mut self, is_routine: bool) {
         self.remove_disallowed_endpoints();
         self.remove_obsolete_endpoints();
         self.send_due_probes();
@@ -23,8 +23,8 @@ impl Engine {
         self.log_outage();
         self.reset_hung_connections();
         self.defer_load_balancers();
-        // Most wake-ups only send a probe, and ranking is the most expensive step.
-        if !is_wake || self.has_time_changed_ranking() {
+        // Ranking is the most expensive step.
+        if !is_routine || self.is_ranking_outdated() {
             self.update_routing();
         }
         if std::mem::take(&mut self.has_new_answer) && self.waiting_clients > 0 {
@@ -170,9 +170,9 @@ impl Engine {
         }
     }
 
-    /// Whether a step of slow start is due, or a timeout has changed which endpoints are eligible,
-    /// or their states.
-    fn has_time_changed_ranking(&self) -> bool {
+    /// Whether a step of slow start is due, or the last ranking had other eligible endpoints or
+    /// other states.
+    fn is_ranking_outdated(&self) -> bool {
         let is_outdated = |known: &KnownEndpoint| {
             known.last_score.map(|score| score.state)
                 != known.is_eligible().then(|| known.health.state())

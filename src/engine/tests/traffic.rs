@@ -97,6 +97,26 @@ fn a_probe_from_before_an_answer_without_tls_verifies_nothing() {
 }
 
 #[test]
+fn a_confirming_probe_that_verifies_nothing_is_repeated_at_once() {
+    let mut harness = Harness::with_apiservers(2, 1);
+    harness.handle(Event::ClusterSize(1_000));
+    harness.run_for(secs(120));
+    harness.set_round_trip(apiserver(1), ms(100));
+    harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
+    harness.run_until(secs(120), |harness| {
+        harness.state(apiserver(1)) == HealthState::Suspect
+    });
+    harness.set_server(apiserver(1), Server::Status(200));
+    let since = harness.now + ms(1);
+    harness.run_until(secs(2), |harness| {
+        !harness.probes(apiserver(1), since).is_empty()
+    });
+    harness.observe(apiserver(1), UpstreamEvent::NotTls);
+    harness.run_for(secs(2));
+    assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
+}
+
+#[test]
 fn a_discovered_endpoint_without_tls_is_down_after_one_probe() {
     let mut harness = Harness::with_connections(2, 1);
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::NotTls));
