@@ -110,6 +110,7 @@ impl Node<'_> {
         let mut seeds = settings.seeds.clone();
         while self.leaving.is_none_or(|end| Instant::now() < end) {
             let next_tick = state.exchange().next_tick();
+            let next_tick = next_tick.into_iter().chain(self.leaving).min();
             let has_events = state.exchange().has_events();
             tokio::select! {
                 received = settings.socket.receive(&mut buffer) => self.received(received, &buffer).await,

@@ -444,6 +444,21 @@ async fn a_leaving_member_announces_it_and_its_record_stays() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_worker_leaves_after_half_a_second_and_not_at_its_next_tick() {
+    let (lan, keyring) = (Lan::default(), Keyring::random());
+    let _core = Machine::new(&lan, 1, Role::ControlPlane).start(&keyring, &[]);
+    let mut worker = Machine::new(&lan, 2, Role::Worker).start(&keyring, &[at(1)]);
+    worker.idle(SECOND + Duration::from_millis(600)).await;
+    let begun = Instant::now();
+    worker.gossip.leave().await;
+    assert!(
+        begun.elapsed() < Duration::from_millis(510),
+        "{:?}",
+        begun.elapsed()
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_control_plane_at_a_new_address_is_known_within_5_s() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
