@@ -33,6 +33,8 @@ const MAX_RECORD_CONTENT: usize = 1 << 14;
 const MESSAGE_HEADER: usize = 4;
 const CLIENT_HELLO: u8 = 1;
 const EARLY_DATA: u16 = 42;
+/// The extension that lists the application protocols of the client (RFC 7301).
+const ALPN: u16 = 16;
 
 #[derive(Clone, Debug, Default)]
 pub struct HelloParser {
@@ -48,6 +50,14 @@ pub struct HelloParser {
     message_left: usize,
     /// The size of the complete ClientHello with its record headers; 0 before it is complete.
     length: usize,
+    offers_http2: bool,
+}
+
+/// What the proxy needs to know of the extensions of a ClientHello.
+#[derive(Clone, Copy, Default)]
+struct Extensions {
+    early_data: bool,
+    offers_http2: bool,
 }
 
 impl HelloParser {
@@ -58,6 +68,11 @@ impl HelloParser {
     /// The size of the complete ClientHello with its record headers; 0 before it is complete.
     pub fn length(&self) -> usize {
         self.length
+    }
+
+    /// Whether the ClientHello is complete and lists the protocol `h2`.
+    pub fn offers_http2(&self) -> bool {
+        self.offers_http2
     }
 
     /// Parses more bytes. `all` are the client's bytes from the beginning, of which the last `new`
@@ -82,11 +97,11 @@ impl HelloParser {
                 // `advance` has checked only the framing. The extensions can be parsed now that all
                 // records have arrived.
                 let body = message_body(all.get(..all.len() - rest.len()).unwrap_or_default());
-                self.state = body
-                    .and_then(|body| early_data(&body))
-                    .map_or(HelloState::Other, |early_data| HelloState::Complete {
-                        early_data,
-                    });
+                let extensions = body.and_then(|body| extensions(&body));
+                self.offers_http2 = extensions.is_some_and(|found| found.offers_http2);
+                self.state = extensions.map_or(HelloState::Other, |found| HelloState::Complete {
+                    early_data: found.early_data,
+                });
             }
         }
     }
@@ -176,24 +191,32 @@ fn message_body(mut records: &[u8]) -> Option<Vec<u8>> {
     (message.len() > MESSAGE_HEADER).then(|| message.split_off(MESSAGE_HEADER))
 }
 
-/// Whether a ClientHello announces early data; [`None`] if it is malformed.
-fn early_data(body: &[u8]) -> Option<bool> {
+/// Searches the extensions of a ClientHello; [`None`] if the ClientHello is malformed.
+fn extensions(body: &[u8]) -> Option<Extensions> {
     const VERSION_AND_RANDOM: usize = 2 + 32;
     let mut rest = body.get(VERSION_AND_RANDOM..)?;
     take_vector(&mut rest, 1)?; // session id
     take_vector(&mut rest, 2)?; // cipher suites
     take_vector(&mut rest, 1)?; // compression methods
+    let mut found = Extensions::default();
     if rest.is_empty() {
-        return Some(false); // TLS 1.2 allows a ClientHello without extensions.
+        return Some(found); // TLS 1.2 allows a ClientHello without extensions.
     }
     let mut extensions = take_vector(&mut rest, 2)?;
     if !rest.is_empty() {
         return None;
     }
-    let mut found = false;
     while !extensions.is_empty() {
-        found |= take_number(&mut extensions, 2)? == usize::from(EARLY_DATA);
-        take_vector(&mut extensions, 2)?;
+        let kind = take_number(&mut extensions, 2)?;
+        let mut content = take_vector(&mut extensions, 2)?;
+        found.early_data |= kind == usize::from(EARLY_DATA);
+        // A malformed list of protocols is left for the server to reject.
+        if kind == usize::from(ALPN)
+            && let Some(mut protocols) = take_vector(&mut content, 2)
+        {
+            found.offers_http2 |=
+                std::iter::from_fn(|| take_vector(&mut protocols, 1)).any(|name| name == b"h2");
+        }
     }
     Some(found)
 }
@@ -257,12 +280,20 @@ mod tests {
 
     /// The ClientHello of a real TLS client.
     fn real_hello() -> Vec<u8> {
+        real_hello_offering(&[])
+    }
+
+    fn real_hello_offering(protocols: &[&str]) -> Vec<u8> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let config = rustls::ClientConfig::builder_with_provider(provider)
+        let mut config = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("versions")
             .with_root_certificates(rustls::RootCertStore::empty())
             .with_no_client_auth();
+        config.alpn_protocols = protocols
+            .iter()
+            .map(|name| name.as_bytes().to_vec())
+            .collect();
         let mut client = rustls::ClientConnection::new(
             Arc::new(config),
             "kubernetes".try_into().expect("a name"),
@@ -288,6 +319,26 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn only_the_protocol_h2_counts_as_an_offer_of_http2() {
+        let offers = |hello: &[u8]| {
+            let mut parser = HelloParser::default();
+            parser.feed(hello, hello.len());
+            assert!(matches!(parser.state(), HelloState::Complete { .. }));
+            parser.offers_http2()
+        };
+        assert!(offers(&real_hello_offering(&["h2", "http/1.1"])));
+        assert!(offers(&real_hello_offering(&["http/1.1", "h2"])));
+        assert!(offers(&reframed(
+            &real_hello_offering(&["h2"]),
+            &[1, 60, 7]
+        )));
+        assert!(!offers(&real_hello_offering(&["http/1.1"])));
+        assert!(!offers(&real_hello_offering(&["h2c", "\x02h2"])));
+        assert!(!offers(&real_hello()));
+        assert!(!offers(&hello_with(&[16])), "a malformed list");
     }
 
     #[test]

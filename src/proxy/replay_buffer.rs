@@ -90,6 +90,11 @@ impl ReplayBuffer {
         )
     }
 
+    /// Whether the bytes begin with a ClientHello that lists the protocol `h2`.
+    pub(super) fn offers_http2(&self) -> bool {
+        self.hello.offers_http2()
+    }
+
     /// The complete ClientHello; empty until the ClientHello is complete.
     pub(super) fn complete_hello(&self) -> &[u8] {
         self.bytes.get(..self.hello.length()).unwrap_or_default()

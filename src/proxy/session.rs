@@ -98,7 +98,9 @@ async fn establish<'p>(
     };
     let (endpoint, first_bytes) = (candidate.endpoint, answer.unwrap_or_default());
     permit.protect();
-    let stats = Arc::new(ConnectionStats::new(shared.clock));
+    let mut stats = ConnectionStats::new(shared.clock);
+    stats.is_http2 = buffer.offers_http2();
+    let stats = Arc::new(stats);
     let listed = permit.forwarding(endpoint, stats.clone());
     if shared.is_distrusted(endpoint) {
         stats.request_reset(Some(ResetReason::TrustWithdrawn));

@@ -18,6 +18,9 @@ use crate::world::{Clock, Stream};
 #[derive(Debug)]
 pub struct ConnectionStats {
     clock: Clock,
+    /// The client's ClientHello offered `h2`, which every kube-apiserver accepts. `kubectl exec`
+    /// and `port-forward` do not offer it.
+    pub is_http2: bool,
     to_upstream: AtomicU64,
     to_client: AtomicU64,
     last_from_upstream: AtomicU64,
@@ -39,6 +42,7 @@ impl ConnectionStats {
     pub fn new(clock: Clock) -> ConnectionStats {
         ConnectionStats {
             clock,
+            is_http2: false,
             to_upstream: AtomicU64::new(0),
             to_client: AtomicU64::new(0),
             last_from_upstream: AtomicU64::new(clock.now().as_nanos()),

@@ -14,6 +14,8 @@ const EXTENSION_HEADER: usize = 4;
 const EXTENSIONS_HEADER: usize = 2 + EXTENSION_HEADER;
 /// The padding extension (RFC 7685).
 const PADDING: u16 = 21;
+/// The extension that offers the protocol `h2` (RFC 7301).
+const OFFER_OF_HTTP2: &[u8] = b"\0\x10\0\x05\0\x03\x02h2";
 /// Length of client-go's ClientHello with its post-quantum key share: more than one segment.
 pub(crate) const CLIENT_HELLO_BYTES: usize = 1_700;
 const CLIENT_HELLO: u8 = 1;
@@ -39,16 +41,22 @@ pub(crate) fn take_record(bytes: &mut Vec<u8>) -> Option<(u8, Vec<u8>)> {
     Some((whole[0], whole[HEADER..].to_vec()))
 }
 
-/// A ClientHello. Its random ends in the connection's number, so that no two are equal.
+/// A ClientHello that offers HTTP/2. Its random ends in the connection's number, so that no two are equal.
 pub(crate) fn client_hello(connection: u64) -> Vec<u8> {
     let mut body = vec![3, 3];
     body.extend([0; 24]);
     body.extend(connection.to_be_bytes());
     // No session id, one cipher suite, no compression. Padding stands for all other extensions.
     body.extend([0, 0, 2, 0x13, 0x01, 1, 0]);
-    let padding = CLIENT_HELLO_BYTES - HEADER - MESSAGE_HEADER - body.len() - EXTENSIONS_HEADER;
+    let padding = CLIENT_HELLO_BYTES
+        - HEADER
+        - MESSAGE_HEADER
+        - body.len()
+        - EXTENSIONS_HEADER
+        - OFFER_OF_HTTP2.len();
     let length = |bytes: usize| u16::try_from(bytes).unwrap_or(u16::MAX).to_be_bytes();
-    body.extend(length(padding + EXTENSION_HEADER));
+    body.extend(length(OFFER_OF_HTTP2.len() + EXTENSION_HEADER + padding));
+    body.extend(OFFER_OF_HTTP2);
     body.extend(PADDING.to_be_bytes());
     body.extend(length(padding));
     body.resize(body.len() + padding, 0);
@@ -188,6 +196,7 @@ mod tests {
         let mut hello = HelloParser::default();
         hello.feed(&bytes, bytes.len());
         assert_eq!(hello.state(), HelloState::Complete { early_data: false });
+        assert!(hello.offers_http2());
         let (kind, _) = take_record(&mut bytes.clone()).expect("whole");
         assert_eq!(kind, HANDSHAKE);
         assert_eq!(bytes.len(), CLIENT_HELLO_BYTES);
