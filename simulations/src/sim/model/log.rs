@@ -134,9 +134,17 @@ pub(crate) enum ClientKind {
     Exchange,
     /// Does the same as an `Exchange`, directly at the endpoint that prismesh chose for it.
     Twin,
+    /// Stays open and idle, and is never renewed.
+    Lasting,
+    /// Like `Lasting`, but does not offer HTTP/2, as `kubectl exec`.
+    Exec,
 }
 
 impl ClientKind {
+    pub(crate) fn is_http2(self) -> bool {
+        self != ClientKind::Exec
+    }
+
     /// Whether the client connects through prismesh, or through the forwarder that replaces it.
     pub(crate) fn is_proxied(self) -> bool {
         self != ClientKind::Twin

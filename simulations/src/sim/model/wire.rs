@@ -41,22 +41,19 @@ pub(crate) fn take_record(bytes: &mut Vec<u8>) -> Option<(u8, Vec<u8>)> {
     Some((whole[0], whole[HEADER..].to_vec()))
 }
 
-/// A ClientHello that offers HTTP/2. Its random ends in the connection's number, so that no two are equal.
-pub(crate) fn client_hello(connection: u64) -> Vec<u8> {
+/// A ClientHello. Its random ends in the connection's number, so that no two are equal.
+pub(crate) fn client_hello(connection: u64, offers_http2: bool) -> Vec<u8> {
+    let offer = if offers_http2 { OFFER_OF_HTTP2 } else { &[] };
     let mut body = vec![3, 3];
     body.extend([0; 24]);
     body.extend(connection.to_be_bytes());
     // No session id, one cipher suite, no compression. Padding stands for all other extensions.
     body.extend([0, 0, 2, 0x13, 0x01, 1, 0]);
-    let padding = CLIENT_HELLO_BYTES
-        - HEADER
-        - MESSAGE_HEADER
-        - body.len()
-        - EXTENSIONS_HEADER
-        - OFFER_OF_HTTP2.len();
+    let padding =
+        CLIENT_HELLO_BYTES - HEADER - MESSAGE_HEADER - body.len() - EXTENSIONS_HEADER - offer.len();
     let length = |bytes: usize| u16::try_from(bytes).unwrap_or(u16::MAX).to_be_bytes();
-    body.extend(length(OFFER_OF_HTTP2.len() + EXTENSION_HEADER + padding));
-    body.extend(OFFER_OF_HTTP2);
+    body.extend(length(offer.len() + EXTENSION_HEADER + padding));
+    body.extend(offer);
     body.extend(PADDING.to_be_bytes());
     body.extend(length(padding));
     body.resize(body.len() + padding, 0);
@@ -192,7 +189,7 @@ mod tests {
 
     #[test]
     fn the_proxy_accepts_a_modelled_client_hello() {
-        let bytes = client_hello(77);
+        let bytes = client_hello(77, true);
         let mut hello = HelloParser::default();
         hello.feed(&bytes, bytes.len());
         assert_eq!(hello.state(), HelloState::Complete { early_data: false });

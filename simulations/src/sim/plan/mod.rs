@@ -54,6 +54,10 @@ pub(crate) struct Cluster {
     /// Connections that the clients of each worker keep open; a tenth of them is renewed per
     /// minute.
     pub(crate) steady: usize,
+    /// Connections that the clients of each worker keep open and never renew.
+    pub(crate) lasting: usize,
+    /// The same without HTTP/2, as those of `kubectl exec`.
+    pub(crate) execs: usize,
     /// Each worker has clients with long exchanges: watches, uploads, long requests, kept
     /// connections.
     pub(crate) exchanges: bool,
@@ -79,6 +83,8 @@ impl Default for Cluster {
             fresh_every: 500,
             kubelets: true,
             steady: 0,
+            lasting: 0,
+            execs: 0,
             exchanges: false,
             direct_clients: false,
             ipv6_only: false,

@@ -22,6 +22,7 @@ use crate::sim::model::addresses::{
     new_server, second_address,
 };
 use crate::sim::model::draw::Draw;
+use crate::sim::model::log::ClientKind;
 use crate::sim::model::programs::{client, exchange, kubelet, kubeprism, load_balancer};
 use crate::sim::model::state::{
     DnsAnswer, Machine, MachineId, Mode, Ms, ProcessState, Server, State, Zones,
@@ -285,9 +286,16 @@ impl LiveCluster {
             self.clients.spawn(kubelet::kubelet(host.clone(), to, rng));
         }
         if !cluster.nodes[machine].control_plane {
-            for each in 0..cluster.steady {
-                let rng = draw.stream(&format!("steady client {each} of {name}"));
-                self.clients.spawn(client::steady(host.clone(), to, rng));
+            for (label, kind, count) in [
+                ("steady", ClientKind::Steady, cluster.steady),
+                ("lasting", ClientKind::Lasting, cluster.lasting),
+                ("exec", ClientKind::Exec, cluster.execs),
+            ] {
+                for each in 0..count {
+                    let rng = draw.stream(&format!("{label} client {each} of {name}"));
+                    self.clients
+                        .spawn(client::steady(host.clone(), to, kind, rng));
+                }
             }
             for what in exchange::ALL.iter().copied().filter(|_| cluster.exchanges) {
                 let rng = draw.stream(&format!("{what:?} of {name}"));

@@ -52,8 +52,9 @@ async fn handshake(host: &Host, to: SocketAddr, number: usize) -> Result<Session
         .map_err(|_| ClientEnd::GaveUp)?;
     let mut stream = dialled.map_err(|error| of_error(&error))?;
     host.sim.core().log.client_dialled(number, stream.conn);
+    let offers_http2 = host.sim.core().log.clients[number].kind.is_http2();
     stream
-        .write_all(&wire::client_hello(number as u64))
+        .write_all(&wire::client_hello(number as u64, offers_http2))
         .await
         .map_err(|error| of_error(&error))?;
     {
@@ -153,15 +154,15 @@ async fn one_request(host: Host, to: SocketAddr) {
     ended(&host, session.number, end);
 }
 
-/// Keeps one connection open and opens another when it ends. About a tenth of such connections are
-/// renewed per minute.
-pub(crate) async fn steady(host: Host, to: SocketAddr, mut rng: StdRng) {
+/// Keeps one connection open and opens another when it ends. Of [`ClientKind::Steady`] about a
+/// tenth is renewed per minute; the other kinds never close by themselves.
+pub(crate) async fn steady(host: Host, to: SocketAddr, kind: ClientKind, mut rng: StdRng) {
     loop {
         sleep(Duration::from_millis(rng.random_range(0..2_000))).await;
         if !host.sim.core().state.machines[host.machine].up {
             continue;
         }
-        let Some(mut session) = open(&host, to, ClientKind::Steady).await else {
+        let Some(mut session) = open(&host, to, kind).await else {
             continue;
         };
         // Lifetimes are distributed exponentially, with a mean of ten minutes.
@@ -169,7 +170,7 @@ pub(crate) async fn steady(host: Host, to: SocketAddr, mut rng: StdRng) {
         let end = tokio::select! {
             biased;
             watched = watch(&mut session) => watched.err().map_or(ClientEnd::Closed, |error| of_error(&error)),
-            () = sleep(life) => ClientEnd::Done,
+            () = sleep(life), if kind == ClientKind::Steady => ClientEnd::Done,
         };
         ended(&host, session.number, end);
     }

@@ -355,7 +355,7 @@ impl SimProber {
         order: &ProbeRequest,
         measured: &mut Measurements,
     ) -> Result<KeptConnection, ProbeOutcome> {
-        let hello = wire::client_hello(u64::MAX);
+        let hello = wire::client_hello(u64::MAX, true);
         stream
             .write_all(&hello)
             .await
@@ -394,7 +394,7 @@ impl SimProber {
 /// Sends a ClientHello and reads the server's handshake.
 async fn hello(mut stream: SimStream) -> Result<ServerIdentity, ProbeOutcome> {
     stream
-        .write_all(&wire::client_hello(u64::MAX))
+        .write_all(&wire::client_hello(u64::MAX, true))
         .await
         .map_err(|error| of_error(&error))?;
     let mut read = Vec::new();
