@@ -15,7 +15,10 @@ use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::io::retry_on_intr;
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid,
+};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::time::{START_TIMEOUT, allowed, time_until};
@@ -146,9 +149,16 @@ impl Process {
         self.signal(Signal::TERM)
     }
 
-    /// Sends SIGSTOP: the process hangs, while the kernel still accepts connections for it.
+    /// Sends SIGSTOP and waits until the process hangs. The kernel still accepts connections for
+    /// the process.
     pub fn suspend(&mut self) -> Result<()> {
-        self.signal(Signal::STOP)
+        self.signal(Signal::STOP)?;
+        // One thread receives the signal and then stops the others. On a busy machine, they can
+        // answer a whole request before that thread runs.
+        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        let child = Pid::from_child(&self.child);
+        retry_on_intr(|| waitid(WaitId::Pid(child), stopped))?;
+        Ok(())
     }
 
     /// Sends SIGCONT to a suspended process.
@@ -298,6 +308,21 @@ fn tail(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_suspended_process_has_stopped_when_the_call_returns() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let mut sleep = command("sleep");
+        sleep.arg("600");
+        let mut process = Process::start("child", dir.path(), sleep)?;
+        for _ in 0..100 {
+            process.suspend()?;
+            let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid()))?;
+            ensure!(status.contains("T (stopped)"), "{status}");
+            process.resume()?;
+        }
+        Ok(())
+    }
 
     #[tokio::test]
     async fn a_child_is_killed_when_its_parent_closes_the_pipe() -> Result<()> {
