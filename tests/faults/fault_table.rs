@@ -279,7 +279,9 @@ fn a_recovered_apiserver_is_used_again_and_not_overloaded() {
     });
 }
 
+/// The old agent resets requests that take over a second, which a busy machine can cause.
 #[test]
+#[ignore = "needs an idle machine: .ci/run bounds"]
 fn an_agent_restart_with_an_inherited_socket_fails_no_request() {
     check_guarantee(async |checks| {
         let worker = 4;

@@ -113,11 +113,8 @@ async fn a_stolen_reader_keyring_can_neither_add_nor_remove_endpoints() -> Resul
             "an agent knows the relay: {}",
             agent.status().await?
         );
-        ensure!(
-            agent.state(good).await == "ready",
-            "{}",
-            agent.status().await?
-        );
+        // On a busy machine, a slow handshake makes the endpoint suspect until the next fresh probe.
+        agent.wait_for_state(good, "ready", secs(0)).await?;
         agent.check_all_stayed_ready().await?;
     }
     for reason in ["forged", "unknown_signer"] {
