@@ -1,8 +1,10 @@
 //! The connections of the admin port: a bounded number, with eviction of the oldest.
 //!
-//! When the port is full, a new connection evicts the oldest connection that is not in the middle
-//! of a liveness check. So neither idle clients nor clients that send requests without end can
-//! block others, and accepting never waits.
+//! Connections that have sent no request yet wait in one queue, and all others in a second queue.
+//! When the port is full, a new connection evicts the oldest connection of the longer queue. So a
+//! flood of requests cannot evict a liveness check whose request is still on its way, a flood of
+//! idle connections cannot evict a scrape, and accepting never waits. A connection in the middle of
+//! a liveness check is never evicted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,8 +24,20 @@ pub(super) struct Connections {
 struct Table {
     next_id: u64,
     open: usize,
-    /// The connections that may be evicted, the oldest first.
-    evictable: BTreeMap<u64, CancellationToken>,
+    /// The connections that have sent no request yet, the oldest first.
+    silent: BTreeMap<u64, CancellationToken>,
+    /// The other connections that may be evicted, the oldest first.
+    active: BTreeMap<u64, CancellationToken>,
+}
+
+impl Table {
+    fn longer_queue(&mut self) -> &mut BTreeMap<u64, CancellationToken> {
+        if self.silent.len() > self.active.len() {
+            &mut self.silent
+        } else {
+            &mut self.active
+        }
+    }
 }
 
 /// The permit of one open connection. Dropping the permit makes room for another connection.
@@ -42,7 +56,7 @@ impl Connections {
         let mut table = self.table.lock();
         if table.open < MAX_CONNECTIONS {
             table.open += 1;
-        } else if let Some((_, oldest)) = table.evictable.pop_first() {
+        } else if let Some((_, oldest)) = table.longer_queue().pop_first() {
             oldest.cancel();
             rejections.evicted.fetch_add(1, Ordering::Relaxed);
         } else {
@@ -55,25 +69,28 @@ impl Connections {
             id: table.next_id,
             evicted: CancellationToken::new(),
         };
-        table.evictable.insert(permit.id, permit.evicted.clone());
+        table.silent.insert(permit.id, permit.evicted.clone());
         Some(permit)
     }
 }
 
 impl Permit {
-    /// Allows new connections to evict this connection.
+    /// Allows new connections to evict this connection, which has sent a request.
     pub(super) fn allow_eviction(&self) {
         let mut table = self.connections.table.lock();
         // `admit` cancels tokens only under this lock, so an evicted connection cannot be listed
         // again.
         if !self.evicted.is_cancelled() {
-            table.evictable.insert(self.id, self.evicted.clone());
+            table.silent.remove(&self.id);
+            table.active.insert(self.id, self.evicted.clone());
         }
     }
 
     /// Protects this connection from eviction.
     pub(super) fn forbid_eviction(&self) {
-        self.connections.table.lock().evictable.remove(&self.id);
+        let mut table = self.connections.table.lock();
+        table.silent.remove(&self.id);
+        table.active.remove(&self.id);
     }
 
     pub(super) async fn evicted(&self) {

@@ -47,7 +47,7 @@ use connections::{Connections, Permit};
 pub(crate) use forget::RemovalError;
 pub(crate) use status::{PeerStatus, Status};
 
-/// Maximum number of connections. A further connection evicts the oldest connection.
+/// Maximum number of connections. A further connection evicts an old connection.
 const MAX_CONNECTIONS: usize = 64;
 /// Maximum number of expensive answers that are made at the same time, so that they cannot crowd
 /// out a liveness check.
@@ -189,6 +189,8 @@ async fn serve_requests(
     let service = service_fn(|request: Request<Incoming>| async move {
         if request.uri().path() == "/healthz" {
             permit.forbid_eviction();
+        } else {
+            permit.allow_eviction();
         }
         let answer = answer(request, server).await;
         permit.allow_eviction();

@@ -53,6 +53,29 @@ async fn idle_clients_delay_no_other_and_the_oldest_is_evicted_first() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_flood_of_requests_does_not_evict_a_check_that_is_on_its_way() {
+    let clients = served(HEALTHY);
+    let mut check = connect(&clients).await;
+    let mut flood = Vec::new();
+    for _ in 0..2 * MAX_CONNECTIONS {
+        let mut client = connect(&clients).await;
+        client
+            .write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            .await
+            .unwrap();
+        client.read_u8().await.unwrap();
+        flood.push(client);
+    }
+    check
+        .write_all(b"GET /healthz HTTP/1.0\r\n\r\n")
+        .await
+        .expect("the connection is open");
+    let mut answer = String::new();
+    check.read_to_string(&mut answer).await.unwrap();
+    assert!(answer.ends_with("ok\n"), "{answer}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn clients_that_do_not_read_their_answer_delay_no_other() {
     let clients = served(HEALTHY);
     let mut stuck = Vec::new();
