@@ -59,7 +59,7 @@ use super::wire::{
     View, low_bits,
 };
 use super::{AcceptedRemoval, DropReason, ForgetError, LocalState, SavedState, Stats};
-use crate::engine::event::{AgentState, LocalHealth};
+use crate::engine::event::{AgentState, HealthState, LocalHealth};
 use crate::engine::{Endpoint, Event, NodeId, policy};
 
 /// A generation that is further ahead of this node's own cannot be genuine. The limit is 1,000
@@ -176,10 +176,13 @@ impl Exchange {
     /// Sets the state of this node's apiserver and its observations. Core members get a Report soon
     /// if a health state has changed.
     pub(crate) fn publish(&mut self, now: Instant, health: LocalHealth) {
+        // An endpoint that is merely named is no news. Otherwise all workers would report a new
+        // apiserver twice: when they hear of the apiserver, and when they have probed it.
         let states = |health: &LocalHealth| -> BTreeMap<_, _> {
             health
                 .observations
                 .iter()
+                .filter(|seen| seen.state != HealthState::Unverified)
                 .map(|seen| (seen.endpoint, seen.state))
                 .collect()
         };

@@ -353,6 +353,26 @@ fn a_failing_endpoint_is_known_to_all_workers_within_300_ms() {
 }
 
 #[test]
+fn a_new_endpoint_is_reported_when_it_has_been_probed_and_not_before() {
+    let mut net = Net::cluster(1, 1);
+    net.run(ms(20_000));
+    for (state, is_reported) in [(HealthState::Unverified, false), (HealthState::Ready, true)] {
+        // The next regular Report is then seconds away.
+        let sent = net.nodes[&2].sent;
+        net.run_until(ms(10_000), |net| net.nodes[&2].sent > sent);
+        let sent = net.nodes[&2].sent;
+        let health = LocalHealth {
+            observations: vec![observation(endpoint(9).tag(), state)],
+            ..LocalHealth::default()
+        };
+        let worker = net.nodes.get_mut(&2).unwrap();
+        worker.exchange.publish(net.now, health);
+        net.run(ms(1_500));
+        assert_eq!(net.nodes[&2].sent > sent, is_reported, "{state:?}");
+    }
+}
+
+#[test]
 fn invented_and_flapping_endpoints_are_not_pushed_each_time() {
     let mut net = Net::cluster(1, 20);
     net.run(ms(20_000));
