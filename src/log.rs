@@ -332,7 +332,11 @@ mod tests {
         wait_until("all dropped lines are counted", || {
             log.state.dropped() == 10
         });
-        assert!(log.state.problem().unwrap().contains("Broken pipe"));
+        wait_until("the reason is reported", || {
+            log.state
+                .problem()
+                .is_some_and(|problem| problem.contains("Broken pipe"))
+        });
         log.finish();
     }
 

@@ -96,6 +96,8 @@ fn admin(status: &'static str, body: &'static str) -> SocketAddr {
     let addr = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
+        // A second request must be refused, however late this thread ends.
+        drop(listener);
         let mut request = [0; 1024];
         let read = stream.read(&mut request).unwrap();
         assert!(request[..read].starts_with(b"GET /status HTTP/1.1\r\n"));

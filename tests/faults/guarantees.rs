@@ -8,7 +8,7 @@ use lab::apiserver::Options;
 use lab::ca::Ca;
 use lab::cluster::{Cluster, ClusterConfig, Node};
 use lab::fault::{Fault, Target};
-use lab::time::{allowed, millis, secs, time_until};
+use lab::time::{START_TIMEOUT, allowed, millis, secs, time_until, wait_until};
 use tokio::time::{Instant, sleep};
 
 use crate::checks::{Checks, check_guarantee, strict_or_ordinary};
@@ -75,7 +75,7 @@ fn a_node_that_restarts_alone_serves_from_its_cache_within_1_s() {
             .lab
             .dir()
             .join(format!("{}-state", cluster.nodes[worker].name));
-        let written = time_until(secs(15), async || cache.join("peers").exists()).await;
+        let written = time_until(allowed(secs(15)), async || cache.join("peers").exists()).await;
         checks.add(
             written.is_some(),
             "the cache is written while the agent runs",
@@ -151,7 +151,7 @@ fn an_endpoint_of_another_ca_never_receives_a_byte_of_a_client() {
         let rogue = add_control_plane(&mut cluster, true).await?;
         cluster.spawn(Target::Node(rogue))?;
         let workers = [3, 4];
-        let known = time_until(secs(10), async || {
+        let known = time_until(allowed(secs(10)), async || {
             knows(&cluster.nodes[3], cluster.apiservers[3].listen).await
         })
         .await;
@@ -235,6 +235,10 @@ fn a_node_of_another_cluster_learns_and_changes_nothing() {
 /// Starts the last node, and checks that it and the others learn nothing of each other.
 async fn check_isolated(cluster: &mut Cluster, outsider: usize, checks: &mut Checks) -> Result<()> {
     cluster.spawn(Target::Node(outsider))?;
+    wait_until("the outsider runs", START_TIMEOUT, async || {
+        cluster.nodes[outsider].status().await.is_ok()
+    })
+    .await?;
     // Nodes of one cluster know each other after 3 s.
     sleep(secs(5)).await;
     let (members, outsider) = cluster.nodes.split_at(outsider);

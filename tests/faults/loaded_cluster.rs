@@ -11,7 +11,7 @@ use lab::fault::{Fault, Target};
 use lab::load::{LoadGenerator, LoadOptions};
 use lab::request_log::{Request, RequestLog, duration_quantile};
 use lab::status::admin_page;
-use lab::time::{TIMEOUT, allowed, is_strict, millis, secs, time_until};
+use lab::time::{TIMEOUT, allowed, is_strict, millis, secs, time_until, wait_until};
 use lab::watcher::{End, Stream, Watcher};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -86,6 +86,21 @@ impl LoadedCluster {
             });
         }
         sleep(strict_or_ordinary(secs(10), secs(3))).await;
+        // Faults hit api-1, but a late first byte sends even its own node's watches elsewhere.
+        let client = cluster.client(Target::Node(0), "/watch")?;
+        let is_watched = async || {
+            let servers: Option<Vec<String>> = clients
+                .iter()
+                .map(|clients| clients.watcher.current()?.server)
+                .collect();
+            let Some(servers) = servers else { return false };
+            let is_watched = servers.iter().any(|server| server == "api-1");
+            if !is_watched {
+                clients[0].watcher = Watcher::start(client.clone());
+            }
+            is_watched
+        };
+        wait_until("all watches run, one of them on api-1", TIMEOUT, is_watched).await?;
         for agent in cluster.nodes.iter().flat_map(|node| &node.agent) {
             let splices = async || {
                 admin_page(agent.admin, "/metrics").await.is_ok_and(|page| {

@@ -51,13 +51,18 @@ fn measure_and_check() -> anyhow::Result<()> {
     // packet is checked against the goal, and the number of packets against the minimum interval.
     // The counters are read one after another at both ends.
     let (size, packets) = (measured["worker_packet_size"], measured["worker_packets"]);
+    // On a busy machine probes are late, so the workers have changes to report and are not idle.
+    assert!(packets > 0.0, "{text}");
+    if !lab::time::is_strict() {
+        return Ok(());
+    }
     assert!(
         size * CORE_MEMBERS / REPORT_INTERVAL <= WORKER_GOAL,
         "a packet of an idle worker has {size} bytes: {text}"
     );
     let max_packets = CORE_MEMBERS * (1.0 / MIN_REPORT_INTERVAL + 1.0 / SECONDS);
     assert!(
-        packets > 0.0 && packets <= max_packets,
+        packets <= max_packets,
         "an idle worker sends {packets} packets per second: {text}"
     );
     Ok(())

@@ -1,6 +1,7 @@
 //! The credentials of a probe, and errors in the files of a trust.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::fixture::*;
@@ -8,6 +9,7 @@ use crate::config::ProbeCredentials;
 use crate::engine::event::{ProbeOutcome, ProbeRequest, UnverifiedReason};
 use crate::probe::PreviousCa;
 use crate::world::Prober as _;
+use crate::world::testing::Disk;
 
 #[tokio::test]
 async fn each_connection_reads_the_token_and_an_unreadable_one_is_remembered() {
@@ -17,17 +19,23 @@ async fn each_connection_reads_the_token_and_an_unreadable_one_is_remembered() {
         Behaviour::Answers(status(200)),
     )
     .await;
-    let fixture = Fixture::with_ca(&ca).with_token("first\n");
+    // In memory, because a probe uses the previous token if a real file is slow.
+    let (mut fixture, disk) = (Fixture::without_ca(), Arc::new(Disk::default()));
+    disk.put("ca.crt", ca.pem().into());
+    disk.put("token", "first\n".into());
+    fixture.store = disk.clone();
+    fixture.config.ca = Some("/state/ca.crt".into());
+    fixture.config.probe_credentials = Some(ProbeCredentials::Token("/state/token".into()));
     let prober = fixture.prober().await;
     let fresh = ProbeRequest {
         fresh: true,
         ..request(server.endpoint)
     };
     prober.probe(fresh.clone()).await;
-    let path = fixture.file("token", "second");
+    disk.put("token", "second".into());
     prober.probe(request(server.endpoint)).await;
     prober.probe(fresh.clone()).await;
-    std::fs::remove_file(path).unwrap();
+    disk.files.lock().unwrap().clear();
     assert_eq!(prober.probe(fresh).await.outcome, answered(200));
     let bytes = |request: String| {
         request

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -27,7 +27,7 @@ use crate::engine::event::{ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult}
 use crate::probe::{PreviousCa, TlsProber, Trust, TrustError};
 use crate::world::real::Files;
 use crate::world::testing::Plain;
-use crate::world::{BoxFuture, Clock, Listener, Net, Prober as _, Stream, WallClock};
+use crate::world::{BoxFuture, Clock, Listener, Net, Prober as _, Store, Stream, WallClock};
 
 /// 2026-07-01, the current time of all tests.
 const NOW: Duration = Duration::from_secs(1_782_864_000);
@@ -377,6 +377,8 @@ async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Strin
 #[derive(Default)]
 pub(super) struct Loopback {
     pub(super) script: Mutex<VecDeque<ScriptedDial>>,
+    /// The test has paused the clock for the script. The dial that connects resumes the clock.
+    pub(super) is_paused: AtomicBool,
 }
 
 /// How a dial ends.
@@ -412,7 +414,13 @@ impl Net for Loopback {
                     return Err(errno.into());
                 }
             }
-            let stream = TcpStream::connect(to).await?;
+            // A blocking call, because a paused clock advances while a task waits.
+            let stream = std::net::TcpStream::connect(to)?;
+            stream.set_nonblocking(true)?;
+            let stream = TcpStream::from_std(stream)?;
+            if self.is_paused.swap(false, Ordering::SeqCst) {
+                tokio::time::resume();
+            }
             stream.set_nodelay(true)?;
             Ok(Box::new(Plain(stream)) as Box<dyn Stream>)
         })
@@ -424,6 +432,7 @@ pub(super) struct Fixture {
     pub(super) directory: tempfile::TempDir,
     pub(super) config: Config,
     pub(super) net: Arc<Loopback>,
+    pub(super) store: Arc<dyn Store>,
 }
 
 impl Fixture {
@@ -458,6 +467,7 @@ impl Fixture {
             directory,
             config,
             net: Arc::default(),
+            store: Arc::new(Files),
         }
     }
 
@@ -484,7 +494,13 @@ impl Fixture {
     }
 
     pub(super) async fn trust_after(&self, before: PreviousCa<'_>) -> Result<Trust, TrustError> {
-        Trust::load(Arc::new(Files), Arc::new(FixedClock), &self.config, before).await
+        Trust::load(
+            self.store.clone(),
+            Arc::new(FixedClock),
+            &self.config,
+            before,
+        )
+        .await
     }
 
     pub(super) async fn prober(&self) -> TlsProber {
@@ -501,7 +517,7 @@ impl Fixture {
     }
 }
 
-/// The limit of each phase in tests where it is exceeded.
+/// The limit of the phase that a test lets time out.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A request that may use a kept connection, and keeps the connection.
@@ -512,15 +528,22 @@ pub(super) fn request(endpoint: Endpoint) -> ProbeRequest {
         server_name: None,
         fresh: false,
         keep: true,
-        limits: ProbeLimits::of(Duration::from_secs(5)),
+        limits: ProbeLimits::of(lab::time::allowed(Duration::from_secs(5))),
     }
 }
 
+/// A request whose answer times out. The dial and the handshake may be slow.
 pub(super) fn short_request(endpoint: Endpoint) -> ProbeRequest {
-    ProbeRequest {
-        limits: ProbeLimits::of(SHORT_TIMEOUT),
-        ..request(endpoint)
-    }
+    let mut request = request(endpoint);
+    request.limits.answer = SHORT_TIMEOUT;
+    request
+}
+
+/// A request whose handshake times out too.
+pub(super) fn short_handshake_request(endpoint: Endpoint) -> ProbeRequest {
+    let mut request = short_request(endpoint);
+    request.limits.handshake = SHORT_TIMEOUT;
+    request
 }
 
 /// The outcome of a probe that was answered with this status.

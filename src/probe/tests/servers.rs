@@ -6,7 +6,6 @@ use lab::time::allowed;
 use rand::{RngExt as _, SeedableRng as _};
 use rcgen::{BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, IsCa};
 use rustix::io::Errno;
-use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
 
 use super::fixture::*;
@@ -28,7 +27,7 @@ async fn every_status_of_readyz_is_reported_unchanged() {
         let probed = fixture.prober().await.probe(request(server.endpoint)).await;
         assert_eq!(seen(&probed), (true, answered(code)));
         assert_eq!((probed.id, probed.endpoint), (7, server.endpoint));
-        assert!(probed.rtt.unwrap() < Duration::from_secs(1));
+        assert!(probed.rtt.unwrap() < allowed(Duration::from_secs(1)));
     }
 }
 
@@ -60,11 +59,8 @@ async fn the_request_is_a_valid_get_that_identifies_prismesh() {
 
 #[tokio::test]
 async fn a_free_port_is_refused() {
-    let gone = TcpListener::bind("127.0.0.1:0")
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    // Another test could take a port that the kernel hands out.
+    let gone = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
     assert_eq!(
         Fixture::without_ca().outcome(gone.into()).await,
         ProbeOutcome::Refused
@@ -117,7 +113,7 @@ async fn a_server_that_does_not_answer_tls_is_hung() {
     let probed = Fixture::without_ca()
         .prober()
         .await
-        .probe(short_request(server.endpoint))
+        .probe(short_handshake_request(server.endpoint))
         .await;
     assert_eq!(
         seen(&probed),
@@ -567,8 +563,8 @@ async fn random_bytes_neither_block_a_probe_nor_count_as_an_answer() {
                 Server::tls(tls, text).await
             };
             timeout(
-                Duration::from_secs(10),
-                prober.probe(short_request(server.endpoint)),
+                allowed(Duration::from_secs(10)),
+                prober.probe(short_handshake_request(server.endpoint)),
             )
             .await
             .expect("it ends")
@@ -601,13 +597,15 @@ async fn dialled(
     let fixture = Fixture::with_ca(&ca);
     fixture.net.script.lock().unwrap().extend(script);
     let prober = fixture.prober().await;
+    let mut request = request(server.endpoint);
+    request.limits.dial = policy::MAX_DIALS_PER_PROBE * REDIAL_DELAY;
+    tokio::time::pause();
+    fixture
+        .net
+        .is_paused
+        .store(true, std::sync::atomic::Ordering::SeqCst);
     let begun = Instant::now();
-    let probed = prober
-        .probe(ProbeRequest {
-            limits: ProbeLimits::of(policy::MAX_DIALS_PER_PROBE * REDIAL_DELAY),
-            ..request(server.endpoint)
-        })
-        .await;
+    let probed = prober.probe(request).await;
     (probed.outcome, probed.rtt, begun.elapsed())
 }
 
@@ -615,9 +613,8 @@ async fn dialled(
 async fn a_second_dial_makes_up_for_a_lost_syn() {
     let (outcome, rtt, took) = dialled([ScriptedDial::Hangs, ScriptedDial::Connects]).await;
     assert_eq!(outcome, answered(200));
-    assert!(took >= REDIAL_DELAY);
     assert!(
-        rtt.unwrap() < REDIAL_DELAY,
+        REDIAL_DELAY + rtt.unwrap() <= took,
         "{rtt:?} is measured from the start of the second dial"
     );
 }
@@ -681,7 +678,7 @@ async fn a_dial_that_is_refused_early_is_not_repeated() {
     let (outcome, rtt, took) =
         dialled([ScriptedDial::Fails(Duration::ZERO, Errno::CONNREFUSED)]).await;
     assert_eq!((outcome, rtt), (ProbeOutcome::Refused, None));
-    assert!(took < allowed(REDIAL_DELAY));
+    assert!(took < REDIAL_DELAY);
 }
 
 #[tokio::test]

@@ -339,9 +339,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_dial_to_a_free_port_is_refused() {
-        let listener = RealListener::bind(ANY.into()).expect("listens");
-        let addr = listener.local_addr().expect("bound");
-        drop(listener);
+        // Another test could take a port that the kernel hands out.
+        let addr = (Ipv4Addr::LOCALHOST, 1).into();
         let error = RealNet
             .connect(addr)
             .await

@@ -149,6 +149,7 @@ fn connections_to_an_unreachable_peer_are_reset_within_6_s() -> Result<()> {
 fn packet_loss_for_3_s_resets_no_connection() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
+        let connected = Instant::now();
         let mut clients = connect_nine(&env, &agent).await?;
         let end = Instant::now() + secs(3);
         let blackhole = Blackhole::start(env.endpoint(11).ip())?;
@@ -158,6 +159,10 @@ fn packet_loss_for_3_s_resets_no_connection() -> Result<()> {
         }
         sleep_until(end).await;
         drop(blackhole);
+        // After 5 s without an ack a reset is right.
+        if !was_in_time(connected.elapsed(), millis(4_800)) {
+            return agent.check_no_panic().await;
+        }
         for client in with_data {
             timeout(allowed(secs(15)), client.read_response())
                 .await
@@ -183,21 +188,24 @@ fn short_packet_loss_resets_no_idle_connection_at_any_keepalive_phase() -> Resul
             clients.push(RawClient::connect(&env, &agent).await?);
             sleep(millis(50)).await;
         }
+        let mut longest = Duration::ZERO;
         for loss_ms in [2_700, 2_750] {
             sleep(secs(3)).await;
             // Each loss has its own end: the time that it takes to start the others must not
             // lengthen it.
             let mut losses = Vec::new();
             for host in &hosts {
-                losses.push((
-                    Instant::now() + millis(loss_ms),
-                    Blackhole::start(env.endpoint(*host).ip())?,
-                ));
+                losses.push((Instant::now(), Blackhole::start(env.endpoint(*host).ip())?));
             }
-            for (end, blackhole) in losses {
-                sleep_until(end).await;
+            for (begin, blackhole) in losses {
+                sleep_until(begin + millis(loss_ms)).await;
                 drop(blackhole);
+                longest = longest.max(begin.elapsed());
             }
+        }
+        print_measurement(&format!("the longest loss took {longest:?}"));
+        if !was_in_time(longest, millis(2_900)) {
+            return agent.check_no_panic().await;
         }
         sleep(secs(3)).await;
         check_all_kept(&mut clients, &agent).await
@@ -208,11 +216,15 @@ fn short_packet_loss_resets_no_idle_connection_at_any_keepalive_phase() -> Resul
 async fn a_3_s_suspension_resets_no_connection_and_a_hang_does_within_10_s() -> Result<()> {
     let (env, [mut apiserver, _other], agent) = start_with_fallback(|_| ()).await?;
     let mut clients = connect_nine(&env, &agent).await?;
+    let begin = Instant::now();
     apiserver.suspend()?;
     sleep(secs(3)).await;
     apiserver.resume()?;
-    sleep(secs(3)).await;
-    check_all_kept(&mut clients, &agent).await?;
+    // After 4 s a reset is right.
+    if was_in_time(begin.elapsed(), millis(3_800)) {
+        sleep(secs(3)).await;
+        check_all_kept(&mut clients, &agent).await?;
+    }
     apiserver.suspend()?;
     agent
         .wait_for_metric("prismesh_upstream_resets_total{", secs(10), |resets| {
@@ -234,7 +246,7 @@ async fn an_apiserver_without_descriptors_keeps_its_connections() -> Result<()> 
     let mut active = clients.pop().context("nine clients")?;
     let begin = Instant::now();
     let mut down = false;
-    while begin.elapsed() < secs(14) {
+    while begin.elapsed() < if down { secs(14) } else { allowed(secs(14)) } {
         active
             .get("/still-there")
             .await

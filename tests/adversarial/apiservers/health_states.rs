@@ -85,23 +85,25 @@ async fn each_misbehaviour_leads_to_its_state_and_explain_names_the_reason() -> 
     }
     // The states must last.
     sleep(secs(3)).await;
-    let explanation = agent.run_subcommand("explain")?;
     for (host, (name, _, state, reason)) in (101..).zip(cases) {
-        let upstream = agent.upstream(env.endpoint(host)).await?.context(name)?;
-        let reasons = upstream["reasons"].to_string();
-        ensure!(
-            upstream["state"] == state,
-            "an apiserver that {name} is {upstream:#}"
-        );
-        ensure!(
-            reasons.contains(reason),
-            "an apiserver that {name}: {reason:?} is not in {reasons}"
-        );
-        let section = section(&explanation, &env.endpoint(host).to_string());
-        ensure!(
-            section.contains(reason),
-            "an apiserver that {name}:\n{explanation}"
-        );
+        let endpoint = env.endpoint(host);
+        let is_explained = async || {
+            let upstream = agent
+                .upstream(endpoint)
+                .await
+                .ok()
+                .flatten()
+                .unwrap_or_default();
+            let explanation = agent.run_subcommand("explain").unwrap_or_default();
+            upstream["state"] == state
+                && upstream["reasons"].to_string().contains(reason)
+                && section(&explanation, &endpoint.to_string()).contains(reason)
+        };
+        // In an ordinary run a late probe may have changed the state for a moment.
+        let what = format!("an apiserver that {name} is {state}: {reason}");
+        wait_until(&what, Duration::ZERO, is_explained)
+            .await
+            .with_context(|| agent.run_subcommand("explain").unwrap_or_default())?;
     }
     agent.check_logged(1, &["WARN", "outside its validity"])?;
     let response = env.client(&agent, "/")?.get(allowed(secs(5))).await?;

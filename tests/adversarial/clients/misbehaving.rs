@@ -151,8 +151,9 @@ async fn a_client_reset_ends_the_upstream_connection_and_blames_nothing() -> Res
         result??;
     }
     check_unharmed(&env, &agent).await?;
-    let open = agent.metric("prismesh_upstream_connections").await?;
-    ensure!(open == 0.0, "{open} upstream connections are left");
+    agent
+        .wait_for_metric("prismesh_upstream_connections", TIMEOUT, |open| open == 0.0)
+        .await?;
     Ok(())
 }
 

@@ -179,16 +179,20 @@ async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> 
     recorder
         .send(env.gossip_addr(CONTROL_PLANE), &report)
         .await?;
-    let recorded = received(&recorder.socket).await;
+    let mut recorded = received(&recorder.socket).await;
     for kind in [
         DatagramKind::Report,
         DatagramKind::Update,
         DatagramKind::Core,
     ] {
-        ensure!(
-            recorded.iter().any(|datagram| datagram[1] == kind as u8),
-            "no {kind:?} was recorded"
-        );
+        let is_recorded = async || {
+            let has_kind = recorded.iter().any(|datagram| datagram[1] == kind as u8);
+            if !has_kind {
+                recorded.extend(received(&recorder.socket).await);
+            }
+            has_kind
+        };
+        wait_until(&format!("a {kind:?} is recorded"), TIMEOUT, is_recorded).await?;
     }
     drop(second);
     let (admin, file) = (
@@ -254,20 +258,15 @@ async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> 
             core_members(&cluster.worker).await? == before
                 && core_members(&cluster.control_plane).await?.is_empty()
         );
-        ensure!(
-            cluster
-                .control_plane
-                .metric_with("prismesh_gossip_dropped_total", "unknown_address")
-                .await?
-                > 0.0
-        );
-        ensure!(
-            cluster
-                .worker
-                .metric_with("prismesh_gossip_dropped_total", "replayed")
-                .await?
-                > 0.0
-        );
+        for (agent, reason) in [
+            (&cluster.control_plane, "unknown_address"),
+            (&cluster.worker, "replayed"),
+        ] {
+            let series = format!("prismesh_gossip_dropped_total{{reason=\"{reason}\"");
+            agent
+                .wait_for_metric(&series, TIMEOUT, |count| count > 0.0)
+                .await?;
+        }
         cluster.check_serves().await?;
     }
     Ok(())

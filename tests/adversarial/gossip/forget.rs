@@ -47,7 +47,11 @@ async fn a_control_plane_lists_all_nodes_and_a_worker_refers_to_it() -> Result<(
     );
     let list = || anyhow::Ok(run_prismesh(&["peers", "--all", "--admin", &admin])?.1);
     let all_listed = async || {
-        list().is_ok_and(|text| ["third", "fourth"].iter().all(|name| text.contains(name)))
+        list().is_ok_and(|text| {
+            ["worker", "third", "fourth"]
+                .iter()
+                .all(|name| text.contains(name))
+        })
     };
     wait_until("all nodes are listed", START_TIMEOUT, all_listed)
         .await

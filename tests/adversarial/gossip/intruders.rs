@@ -195,12 +195,11 @@ async fn replayed_and_modified_datagrams_change_nothing() -> Result<()> {
     let second = control_plane_agent(env, "second", 43, 11)
         .flag("--seed", receiver.local_addr()?.to_string());
     let second = second.start_ready(&[11]).await?;
-    let knows_all = async || {
-        live_peers(&second)
-            .await
-            .is_ok_and(|peers| peers.len() == 2)
-    };
-    wait_until("all agents know each other", TIMEOUT, knows_all).await?;
+    let knows_all = async |agent| live_peers(agent).await.is_ok_and(|peers| peers.len() == 2);
+    wait_until("all agents know each other", TIMEOUT, async || {
+        knows_all(&second).await && knows_all(worker).await
+    })
+    .await?;
     let mut recorded = Vec::new();
     let mut buffer = [0; 2048];
     while recorded.len() < 3 {
@@ -210,7 +209,7 @@ async fn replayed_and_modified_datagrams_change_nothing() -> Result<()> {
         recorded.push(buffer[..length].to_vec());
     }
     let dropped = async || worker.metric("prismesh_gossip_dropped_total").await;
-    let (peers, dropped_before) = (live_peers(worker).await?, dropped().await?);
+    let dropped_before = dropped().await?;
     for datagram in &recorded {
         let mut modified = datagram.clone();
         *modified.last_mut().context("not empty")? ^= 1;
@@ -232,11 +231,12 @@ async fn replayed_and_modified_datagrams_change_nothing() -> Result<()> {
     };
     wait_until("the modified ones are counted", TIMEOUT, are_counted).await?;
     sleep(secs(1)).await;
-    ensure!(
-        live_peers(worker).await? == peers,
-        "{:?} after {peers:?}",
-        live_peers(worker).await?
-    );
+    let is_unchanged = async || {
+        live_peers(worker)
+            .await
+            .is_ok_and(|peers| peers == ["first", "second"])
+    };
+    wait_until("the same peers are live", Duration::ZERO, is_unchanged).await?;
     cluster.check_serves().await?;
     worker.check_all_stayed_ready().await
 }

@@ -84,7 +84,10 @@ async fn check_restarts(
     live.with_context(|| agent.log())?;
     // By then the others have noticed that the processes before are gone.
     while begin.elapsed() < secs(5) {
-        ensure!(is_live().await, "it is not live any more:\n{}", agent.log());
+        // In an ordinary run the others rightly miss an agent while it is stalled.
+        agent
+            .wait_until("it is still live", Duration::ZERO, is_live)
+            .await?;
         sleep(millis(100)).await;
     }
     for other in others.iter().copied().chain([&agent]) {
@@ -94,14 +97,13 @@ async fn check_restarts(
         );
         other.check_all_stayed_ready().await?;
     }
-    let size = cluster
+    cluster
         .control_plane
-        .metric("prismesh_cluster_size")
-        .await?;
-    ensure!(
-        size == NODES,
-        "a restarted node counts more than once: {size} nodes"
-    );
+        .wait_for_metric("prismesh_cluster_size", Duration::ZERO, |size| {
+            size == NODES
+        })
+        .await
+        .context("a restarted node counts once")?;
     env.check_serves(&agent).await
 }
 

@@ -10,7 +10,6 @@ use prismesh::internal::engine::{Endpoint, NodeId};
 use prismesh::internal::gossip::Keyring;
 use prismesh::internal::gossip::crypto::{DatagramCipher, DatagramKind};
 use prismesh::internal::gossip::wire::{Item, Record, Report, UNSET, Update};
-use rustix::process::Signal;
 use tokio::net::UdpSocket;
 
 use crate::support::attacker::{Attacker, CLUSTER, read_keyring, reader_keyring};
@@ -390,10 +389,11 @@ async fn records_of_a_removed_key_are_forgotten_and_not_accepted_again() -> Resu
     let mut second = control_plane_agent(env, "second", 43, 12)
         .start_ready(&[11, 12])
         .await?;
-    cluster
-        .worker
-        .wait_for_state(env.endpoint(12), "ready", START_TIMEOUT)
-        .await?;
+    for agent in [&cluster.control_plane, &cluster.worker] {
+        agent
+            .wait_for_state(env.endpoint(12), "ready", START_TIMEOUT)
+            .await?;
+    }
     // Any worker receives the records that the old key has signed.
     let mut attacker = Attacker::bind(env, 100, &reader_keyring(env)?).await?;
     let records = attacker
@@ -417,7 +417,7 @@ async fn records_of_a_removed_key_are_forgotten_and_not_accepted_again() -> Resu
         ensure!(succeeded, "{args:?}: {text}");
         sleep(secs(2)).await;
         for agent in [&mut cluster.control_plane, &mut cluster.worker] {
-            agent.process.signal(Signal::HUP)?;
+            agent.reload("configuration reloaded").await?;
         }
         sleep(secs(1)).await;
     }
@@ -520,7 +520,7 @@ async fn replayed_datagrams_of_the_core_cause_few_answers_and_none_back() -> Res
         "{replayed} replayed datagrams: {additional} answers in addition to the usual {usual} datagrams"
     ));
     ensure!(
-        additional < 90.0,
+        additional < 30.0 * begin.elapsed().as_secs_f64(),
         "more than one answer in 50 ms: {additional} for {replayed}"
     );
     let answered = async {

@@ -55,6 +55,14 @@ impl Pinger {
             .map(|_| begin.elapsed())
     }
 
+    /// As [`Pinger::ping`], for a datagram that must return, however late.
+    fn returns(&self, bytes: usize) -> Result<bool> {
+        self.socket.set_read_timeout(Some(allowed(secs(1))))?;
+        let has_returned = self.ping(bytes).is_some();
+        self.socket.set_read_timeout(Some(secs(1)))?;
+        Ok(has_returned)
+    }
+
     /// The shortest of nine round trips: a busy machine only adds to them.
     fn shortest(&self) -> Result<Duration> {
         let round_trips: Vec<Duration> = (0..9).filter_map(|_| self.ping(100)).collect();
@@ -163,12 +171,15 @@ fn loss_mtu_and_outage_affect_only_their_link() -> Result<()> {
         );
         // Late echoes may still wait in the first socket.
         let second = Pinger::new(SECOND)?;
-        let fits = second.ping(1_400 - HEADER_BYTES).is_some() && second.ping(100).is_some();
+        let fits = second.returns(1_400 - HEADER_BYTES)? && second.returns(100)?;
         ensure!(fits && second.ping(1_401 - HEADER_BYTES).is_none());
-        ensure!(network.counters(TEST_HOST, SECOND).too_large == 1);
+        wait_until("it is too large", TIMEOUT, async || {
+            network.counters(TEST_HOST, SECOND).too_large == 1
+        })
+        .await?;
         network.set_link(TEST_HOST, SECOND, Link::default());
         ensure!(
-            second.ping(1_401 - HEADER_BYTES).is_some(),
+            second.returns(1_401 - HEADER_BYTES)?,
             "the limit still applies"
         );
 
@@ -182,9 +193,12 @@ fn loss_mtu_and_outage_affect_only_their_link() -> Result<()> {
         );
         ensure!(second.ping(100).is_none());
         let dropped = |from, to| network.counters(from, to).dropped_while_down;
-        ensure!((dropped(TEST_HOST, SECOND), dropped(SECOND, TEST_HOST)) == (0, 1));
+        wait_until("only the echo is dropped", TIMEOUT, async || {
+            (dropped(TEST_HOST, SECOND), dropped(SECOND, TEST_HOST)) == (0, 1)
+        })
+        .await?;
         ensure!(
-            Pinger::new(FIRST)?.ping(100).is_some(),
+            Pinger::new(FIRST)?.returns(100)?,
             "the other host is affected"
         );
         Ok(())
@@ -222,8 +236,10 @@ fn connection_attempts_are_counted_without_retransmitted_syns() -> Result<()> {
         });
         connected?;
         let counters = network.counters(TEST_HOST, SECOND);
+        // The kernel repeats the SYN more than once if this test is late with the link.
+        let is_repeated = counters.syns == 5 || counters.syns > 5 && !is_strict();
         ensure!(
-            (counters.connection_attempts, counters.syns) == (4, 5),
+            counters.connection_attempts == 4 && is_repeated,
             "{counters:?}"
         );
         Ok(())

@@ -287,11 +287,9 @@ fn answers_that_rotate_through_subsets_keep_all_endpoints() -> Result<()> {
             .await?;
         sleep(millis(500)).await;
         for ip in all {
-            ensure!(
-                agent.upstream(SocketAddr::new(ip, 6443)).await?.is_some(),
-                "{ip} is missing:\n{}",
-                agent.log()
-            );
+            agent
+                .wait_for_endpoint(SocketAddr::new(ip, 6443), Duration::ZERO)
+                .await?;
         }
         agent.check_logged(0, &["endpoint removed"])?;
         agent.check_no_panic().await
@@ -514,7 +512,7 @@ fn search_domains_are_tried_like_glibc_does() -> Result<()> {
             setup
                 .etc
                 .write("resolv.conf", one_server(&format!("search {search}\n")))?;
-            let (found, _) = resolve_with_glibc("api", GLIBC_TIMEOUT).await?;
+            let (found, _) = resolve_with_glibc("api", allowed(GLIBC_TIMEOUT)).await?;
             ensure!(found == [expected], "glibc: {found:?}");
             let agent = setup.start_agent("api").await?;
             agent

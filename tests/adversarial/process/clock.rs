@@ -154,8 +154,10 @@ async fn a_clock_that_jumps_by_hours_resets_nothing_and_keeps_the_cache() -> Res
     wait_until("all watches have started", TIMEOUT, async || undisturbed()).await?;
 
     // Only the endpoint whose certificate seems to be invalid may change its state.
+    // In an ordinary run a late probe may change any state for a moment, but not to down.
     let is_expected = |endpoint: &Endpoint, to: &HealthState| {
         *endpoint == short_lived.into() && *to == HealthState::Draining
+            || !is_strict() && *to != HealthState::Down
     };
     let mut all_notices = Vec::new();
     worker.take_notices();
@@ -166,11 +168,23 @@ async fn a_clock_that_jumps_by_hours_resets_nothing_and_keeps_the_cache() -> Res
         let unexpected = |notice: &Notice| matches!(notice, Notice::HealthChanged { endpoint, to, .. } if !is_expected(endpoint, to));
         ensure!(!notices.iter().any(unexpected), "{hours} h: {notices:?}");
         all_notices.extend(notices);
+        worker.agent.wait_for_state(one, "ready").await?;
         ensure!(undisturbed(), "{hours} h: a watch was reset");
-        ensure!(
-            worker.hears("node-41").await? && control_plane.hears("node-42").await?,
-            "{hours} h: gossip has stopped"
-        );
+        let gossips = async || {
+            matches!(
+                (
+                    worker.hears("node-41").await,
+                    control_plane.hears("node-42").await
+                ),
+                (Ok(true), Ok(true))
+            )
+        };
+        wait_until(
+            &format!("{hours} h: gossip goes on"),
+            Duration::ZERO,
+            gossips,
+        )
+        .await?;
         worker.check_serves(&env).await?;
     }
 

@@ -28,7 +28,11 @@ async fn a_replay_of_the_event_log_gives_the_same_effects() -> Result<()> {
     cluster.apiserver.kill();
     agent.wait_for_state(endpoint, "down", TIMEOUT).await?;
     let waiting = tokio::spawn(async move { client.get(TIMEOUT).await });
-    sleep(secs(1)).await;
+    agent
+        .wait_for_metric("prismesh_clients_waiting", TIMEOUT, |clients| {
+            clients == 1.0
+        })
+        .await?;
     cluster.apiserver = env.start_apiserver(11).await?;
     agent.wait_for_state(endpoint, "ready", TIMEOUT).await?;
     waiting.await??;

@@ -114,9 +114,7 @@ async fn files_that_hang_block_neither_watchdog_nor_signals_nor_clients() -> Res
             count_threads(agent.process.pid())? <= threads + 8,
             "threads accumulate: {threads} before"
         );
-        agent
-            .wait_for_state(env.endpoint(11), "ready", Duration::ZERO)
-            .await?;
+        agent.check_ready(env.endpoint(11)).await?;
         let begin = Instant::now();
         let status = agent.stop().await?;
         ensure!(

@@ -87,7 +87,11 @@ async fn a_name_that_resolves_to_the_own_listener_is_ignored() -> Result<()> {
     let _apiserver = env.start_apiserver(11).await?;
     // `localhost` is the only name that can be resolved without a name server. It is not in the
     // test's subnet.
-    let own = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    // A socket that does not listen keeps the port from other tests, and lets the agent bind it.
+    let reservation = tokio::net::TcpSocket::new_v4()?;
+    reservation.set_reuseaddr(true)?;
+    reservation.bind("127.0.0.1:0".parse()?)?;
+    let own = reservation.local_addr()?;
     let mut agent = env
         .agent()
         .endpoint(11)

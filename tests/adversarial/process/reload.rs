@@ -213,10 +213,7 @@ async fn an_invalid_file_changes_nothing_and_is_reported_and_counted() -> Result
             setup.agent.metric("prismesh_reload_failures_total").await? == failures,
             "not counted: {config}"
         );
-        ensure!(
-            setup.agent.state(setup.env.endpoint(11)).await == "ready",
-            "the old endpoint is gone: {config}"
-        );
+        setup.agent.check_ready(setup.env.endpoint(11)).await?;
         ensure!(
             setup.agent.state(setup.env.endpoint(12)).await.is_empty(),
             "the new endpoint is used: {config}"

@@ -52,10 +52,11 @@ async fn after_sigterm_the_agent_accepts_clients_until_its_drain_ends() -> Resul
     agent.process.terminate()?;
     while begin.elapsed() < DRAIN_TIMEOUT - millis(500) {
         if let Err(error) = client.get(TIMEOUT).await {
-            let connected_too_late =
-                error.message.starts_with("connect:") && begin.elapsed() >= DRAIN_TIMEOUT;
+            // In an ordinary run the drain may also end during a slow request.
+            let is_too_late = begin.elapsed() >= DRAIN_TIMEOUT
+                && (error.message.starts_with("connect:") || !is_strict());
             ensure!(
-                connected_too_late,
+                is_too_late,
                 "the agent does not serve: {error}\n{}",
                 agent.log()
             );

@@ -68,7 +68,9 @@ async fn only_gossip_waits_for_a_missing_keyring() -> Result<()> {
         !agent.notes().await.contains("waits")
     })
     .await?;
-    ensure!(agent.metric("prismesh_gossip_members").await? == 1.0);
+    agent
+        .wait_for_metric("prismesh_gossip_members", TIMEOUT, |members| members == 1.0)
+        .await?;
     ensure!(
         agent.metric("prismesh_waiting").await? == 0.0,
         "it still waits"
@@ -242,11 +244,11 @@ async fn gossip_waits_while_the_hostname_is_a_placeholder() -> Result<()> {
             code == 200,
             "the admin port does not accept the new name: {code}"
         );
-        ensure!(
-            !agent.notes().await.contains("name"),
-            "{}",
-            agent.notes().await
-        );
+        agent
+            .wait_until("the note is gone", TIMEOUT, async || {
+                !agent.notes().await.contains("name")
+            })
+            .await?;
         env.check_serves(&agent).await?;
         agent.check_no_panic().await?;
         agent.stop().await?;

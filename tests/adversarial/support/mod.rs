@@ -17,7 +17,9 @@ pub(crate) use anyhow::{Context, Result, ensure};
 pub(crate) use lab::agent::{Agent, AgentBuilder};
 pub(crate) use lab::ca::Ca;
 pub(crate) use lab::process::Process;
-pub(crate) use lab::time::{START_TIMEOUT, TIMEOUT, allowed, is_strict, millis, secs, wait_until};
+pub(crate) use lab::time::{
+    START_TIMEOUT, TIMEOUT, allowed, is_strict, millis, secs, wait_until, was_in_time,
+};
 use lab::{Lab, netns};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tokio::io::AsyncWriteExt;

@@ -73,7 +73,10 @@ impl Setup {
         let mut watchers = Vec::new();
         let client = self.client(agent, "/watch")?;
         for host in hosts {
-            let (name, deadline) = (format!("api-{host}"), Instant::now() + START_TIMEOUT);
+            let (name, deadline) = (
+                format!("api-{host}"),
+                Instant::now() + allowed(START_TIMEOUT),
+            );
             while watches_of(&watchers, &name).is_empty() {
                 ensure!(
                     Instant::now() < deadline && watchers.len() < 64,
@@ -239,11 +242,7 @@ async fn a_rotation_of_the_ca_under_load_fails_and_delays_no_client() -> Result<
     );
     ensure!(trust_resets(&agent).await? == 0.0, "a connection was reset");
     for host in [11, 12] {
-        ensure!(
-            agent.state(env.endpoint(host)).await == "ready",
-            "{host}:\n{}",
-            agent.log()
-        );
+        agent.check_ready(env.endpoint(host)).await?;
     }
     agent.check_no_panic().await
 }
@@ -298,11 +297,7 @@ async fn a_default_ca_that_appears_is_used_and_endpoints_are_verified_again() ->
         "other watches were reset:\n{}",
         agent.log()
     );
-    ensure!(
-        agent.state(env.endpoint(11)).await == "ready",
-        "{}",
-        agent.log()
-    );
+    agent.check_ready(env.endpoint(11)).await?;
     wait_until("the use of a CA is recorded", TIMEOUT, async || {
         env.path("agent-state/ca-in-force").exists()
     })

@@ -104,12 +104,18 @@ async fn configured_endpoints_with_unsupported_algorithms_are_used() -> Result<(
             .wait_for_log(&["WARN", &env.endpoint(11).to_string(), algorithm], TIMEOUT)
             .await?;
         sleep(secs(3)).await;
-        let upstream = upstream(&agent, &env, 11).await?;
-        ensure!(upstream["eligible"] == true, "{kind}: {upstream:#}");
-        ensure!(
-            upstream["reasons"].to_string().contains(algorithm),
-            "{kind}: {upstream:#}"
-        );
+        let is_used = async || {
+            upstream(&agent, &env, 11).await.is_ok_and(|upstream| {
+                upstream["eligible"] == true && upstream["reasons"].to_string().contains(algorithm)
+            })
+        };
+        agent
+            .wait_until(
+                &format!("it is eligible despite {algorithm}"),
+                Duration::ZERO,
+                is_used,
+            )
+            .await?;
         agent.check_logged(1, &["WARN", algorithm])?;
         ensure!(
             agent.metric("prismesh_upstream_probes_total{").await? > 0.0,

@@ -10,12 +10,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::Lab;
 use crate::process::{self, Process};
 use crate::status::{admin_page, metric};
 use crate::subnet::{ADMIN_PORT, APISERVER_PORT, GOSSIP_PORT, PROXY_PORT, Subnet};
-use crate::time::{START_TIMEOUT, TIMEOUT, is_strict, wait_until};
+use crate::time::{POLL_INTERVAL, START_TIMEOUT, TIMEOUT, allowed, is_strict, wait_until};
 
 /// The name that agents give their cluster.
 pub const CLUSTER: &str = "lab";
@@ -340,6 +341,14 @@ impl Agent {
         .await
     }
 
+    /// Checks that an endpoint is ready: now in a strict run. In an ordinary run a late probe may
+    /// have changed the state for a moment.
+    pub async fn check_ready(&self, endpoint: SocketAddr) -> Result<()> {
+        self.wait_for_state(endpoint, "ready", Duration::ZERO)
+            .await
+            .map(drop)
+    }
+
     /// Waits until the agent knows an endpoint, in any state.
     pub async fn wait_for_endpoint(
         &self,
@@ -401,8 +410,13 @@ impl Agent {
             .collect()
     }
 
-    /// Checks that exactly `count` lines of the log contain all these words.
+    /// Checks that exactly `count` lines of the log contain all these words. Waits for missing
+    /// lines, because the agent's log thread may be behind its status.
     pub fn check_logged(&self, count: usize, words: &[&str]) -> Result<()> {
+        let deadline = Instant::now() + allowed(Duration::ZERO);
+        while self.log_lines(words).len() < count && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
+        }
         ensure!(
             self.log_lines(words).len() == count,
             "not {count} lines with {words:?}:\n{}",

@@ -33,6 +33,12 @@ pub fn allowed(promised: Duration) -> Duration {
     }
 }
 
+/// Whether a check applies that needs `took` to be at most `limit`, as a fault does that must be
+/// too short for a reset. A busy machine lengthens such a time. A strict run makes every check.
+pub fn was_in_time(took: Duration, limit: Duration) -> bool {
+    is_strict() || took <= limit
+}
+
 pub const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }

@@ -73,7 +73,7 @@ pub(crate) fn real(contract: impl AsyncFnOnce(Fixture)) {
         _directory: Some(directory),
     };
     runtime.block_on(async {
-        timeout(TIME_LIMIT, contract(ground))
+        timeout(lab::time::allowed(TIME_LIMIT), contract(ground))
             .await
             .expect("it hangs");
     });

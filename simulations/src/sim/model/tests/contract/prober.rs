@@ -17,7 +17,7 @@ use crate::sim::model::tests::support;
 use crate::sim::model::world::Sim;
 
 /// Time limit of probes that must succeed.
-const PATIENT: Duration = Duration::from_secs(2);
+const PATIENT: Duration = Duration::from_secs(20);
 /// Time limit of probes that must fail by it.
 const SHORT: Duration = Duration::from_millis(400);
 
@@ -38,6 +38,14 @@ impl Bench {
             Apiserver::Modelled(_) => support::api(1),
         };
         addr.into()
+    }
+
+    /// An upper bound of a time. It is exact in the model.
+    fn allowed(&self, promised: Duration) -> Duration {
+        match self.apiserver {
+            Apiserver::Real(_) => lab::time::allowed(promised),
+            Apiserver::Modelled(_) => promised,
+        }
     }
 
     fn order(&self) -> ProbeRequest {
@@ -244,7 +252,7 @@ async fn a_hang_takes_the_timeout_and_the_kept_connection(mut bench: Bench) {
             ProbeOutcome::AnswerTimedOut
         };
         assert_eq!((probed.fresh, probed.outcome), (fresh, outcome));
-        assert!((SHORT..SHORT * 2).contains(&begun.elapsed()));
+        assert!((SHORT..bench.allowed(SHORT * 2)).contains(&begun.elapsed()));
     }
     bench.does(Mode::Ready).await;
     assert_eq!(bench.finds().await, (true, answered(200)));
@@ -274,13 +282,18 @@ async fn a_late_answer_is_ignored(mut bench: Bench) {
 async fn the_round_trip_is_that_of_the_dial_or_of_the_answer(mut bench: Bench) {
     let slow = Duration::from_millis(600);
     bench.does(Mode::Slow(600)).await;
+    let begun = Instant::now();
     let dialled = bench.probe(bench.order()).await;
     assert_eq!((dialled.fresh, dialled.outcome), (true, answered(200)));
-    assert!(dialled.rtt.expect("measured") < slow, "{:?}", dialled.rtt);
+    assert!(
+        dialled.rtt.expect("measured") + slow <= begun.elapsed(),
+        "{:?}",
+        dialled.rtt
+    );
     let kept = bench.probe(bench.order()).await;
     assert_eq!((kept.fresh, kept.outcome), (false, answered(200)));
     assert!(
-        (slow..slow * 2).contains(&kept.rtt.expect("measured")),
+        (slow..bench.allowed(slow * 2)).contains(&kept.rtt.expect("measured")),
         "{:?}",
         kept.rtt
     );

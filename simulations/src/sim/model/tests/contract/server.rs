@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lab::ca::{Ca, CertificateFiles};
+use lab::subnet::{APISERVER_PORT, Subnet};
 use prismesh::internal::config::{Config, Listen, LogFormat};
 use prismesh::internal::probe::{PreviousCa, TlsProber, Trust};
 use prismesh::internal::world::Clock;
@@ -23,6 +24,8 @@ use crate::sim::model::state::Mode;
 
 pub(crate) struct Server {
     pub(crate) addr: SocketAddr,
+    /// No other test can take the address while the port is closed.
+    _subnet: Subnet,
     directory: PathBuf,
     ours: Ca,
     foreign: Ca,
@@ -34,13 +37,10 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) async fn start(directory: &Path) -> Server {
         let ca = |name: &str| Ca::create(directory, name).expect("a CA");
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
-            .await
-            .expect("binds")
-            .local_addr()
-            .expect("bound");
+        let subnet = Subnet::claim().expect("a subnet");
         let mut server = Server {
-            addr: free,
+            addr: subnet.addr(1, APISERVER_PORT),
+            _subnet: subnet,
             directory: directory.to_owned(),
             ours: ca("ours"),
             foreign: ca("foreign"),
