@@ -23,6 +23,10 @@ const MAX_INHERITED_SOCKETS: usize = 64;
 /// How often a notification that could not be sent is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A pause of the process may begin just before a notification is due. With this interval, the
+/// unit's `WatchdogSec=5` tolerates each pause of less than 4.5 s.
+const MAX_WATCHDOG_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The last state and the last status text that could not be sent, for example because the service
 /// manager's queue was full.
 static UNSENT: Mutex<[Option<String>; 2]> = Mutex::new([None, None]);
@@ -64,17 +68,26 @@ pub(crate) async fn retry_notifications() {
     }
 }
 
-/// Tells the watchdog that the service works. Call this only after all main loops have responded.
-pub(crate) fn notify_watchdog() {
+/// Notifies the watchdog regularly, if there is one. Never completes.
+pub(crate) async fn feed_watchdog() {
+    let Some(interval) = watchdog_interval() else {
+        return std::future::pending().await;
+    };
+    loop {
+        notify_watchdog();
+        tokio::time::sleep(interval).await;
+    }
+}
+
+fn notify_watchdog() {
     // The next notification follows soon, so a lost notification is not repeated.
     let _ = send(&message(&[NotifyState::Watchdog]));
 }
 
-/// How often to call [`notify_watchdog`]: twice in the time that the service manager allows.
 /// [`None`] if there is no watchdog.
 pub(crate) fn watchdog_interval() -> Option<Duration> {
     sd_notify::watchdog_enabled()
-        .map(|allowed| allowed / 2)
+        .map(|allowed| MAX_WATCHDOG_INTERVAL.min(allowed / 2))
         .filter(|interval| !interval.is_zero())
 }
 
@@ -406,7 +419,7 @@ mod tests {
             "NOTIFY_SOCKET={} WATCHDOG_USEC=3000000 WATCHDOG_PID=$$",
             path.display()
         );
-        assert!(run_child(&listener, &datagrams, &environment).contains("watchdog Some(1.5s)\n"));
+        assert!(run_child(&listener, &datagrams, &environment).contains("watchdog Some(500ms)\n"));
         let states: Vec<String> = (0..4).map(|_| received(&manager)).collect();
         assert_eq!(
             (&*states[0], &*states[2], &*states[3]),

@@ -82,7 +82,12 @@ spec:
             - {name: admin, containerPort: 7446}
           livenessProbe:
             httpGet: {host: "127.0.0.1", port: admin, path: /healthz}
-            timeoutSeconds: 5
+            # Ends a frozen agent after about 10 s, and tolerates a pause of 3 s.
+            initialDelaySeconds: 20
+            periodSeconds: 2
+            timeoutSeconds: 3
+            failureThreshold: 2
+            terminationGracePeriodSeconds: 1
           readinessProbe:
             httpGet: {host: "127.0.0.1", port: admin, path: /readyz}
             periodSeconds: 3
@@ -166,7 +171,12 @@ spec:
             - {name: admin, containerPort: 7446}
           livenessProbe:
             httpGet: {host: "127.0.0.1", port: admin, path: /healthz}
-            timeoutSeconds: 5
+            # Ends a frozen agent after about 10 s, and tolerates a pause of 3 s.
+            initialDelaySeconds: 20
+            periodSeconds: 2
+            timeoutSeconds: 3
+            failureThreshold: 2
+            terminationGracePeriodSeconds: 1
           readinessProbe:
             httpGet: {host: "127.0.0.1", port: admin, path: /readyz}
             periodSeconds: 3

@@ -91,16 +91,16 @@ pub(super) struct AdminBackend {
 impl AdminBackend {
     /// Asks the driver, which answers between two events.
     pub(super) async fn engine_status(&self) -> Result<EngineStatus, Unavailable> {
+        let answer = timeout(DRIVER_TIMEOUT, self.ask_driver()).await;
+        answer.unwrap_or(Err(Unavailable::DriverStuck))
+    }
+
+    /// Waits without a time limit.
+    async fn ask_driver(&self) -> Result<EngineStatus, Unavailable> {
         let (reply, answer) = oneshot::channel();
-        let asked = async {
-            self.commands.send(Command::Explain(reply)).await.ok()?;
-            answer.await.ok()
-        };
-        match timeout(DRIVER_TIMEOUT, asked).await {
-            Ok(Some(status)) => Ok(status),
-            Ok(None) => Err(Unavailable::DriverEnded),
-            Err(_) => Err(Unavailable::DriverStuck),
-        }
+        // If the driver has ended, `reply` is dropped.
+        let _ = self.commands.send(Command::Explain(reply)).await;
+        answer.await.map_err(|_| Unavailable::DriverEnded)
     }
 
     /// A sentence for each address that this machine does not have now.
@@ -170,7 +170,7 @@ impl AdminBackend {
 impl admin::Backend for AdminBackend {
     fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>> {
         Box::pin(async {
-            self.engine_status().await?;
+            self.ask_driver().await?;
             if self.proxy.is_responsive().await {
                 Ok(())
             } else {

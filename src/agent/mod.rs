@@ -266,7 +266,8 @@ impl Agent {
         self.backend.config.load_full()
     }
 
-    /// Checks that the engine's driver and the accept loops respond.
+    /// Waits until the engine's driver and the accept loops have responded. The caller limits the
+    /// time.
     pub async fn healthy(&self) -> Result<(), admin::Unavailable> {
         self.backend.healthy().await
     }

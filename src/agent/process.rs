@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -33,6 +33,10 @@ use crate::world::{Clock, DatagramSocket, Net, Store, WallClock, World, real};
 const FILE_CHECK_INTERVAL: Duration = ca::RETRY_INTERVAL;
 /// The shorter interval that applies while a file is missing.
 const MISSING_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the driver and the accept loops are checked for the watchdog.
+const STUCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// They count as stuck after this time without an answer. Established connections need neither.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// File descriptors that connections may not use: 64 for probes, gossip, cache and admin port, the
 /// others for connection attempts.
 const RESERVED_DESCRIPTORS: u64 = 256;
@@ -155,7 +159,11 @@ async fn stop(agent: Agent, mut signals: Signals) {
         signals.stop_requested().await;
         second_signal.cancel();
     }));
-    agent.stop(force).await;
+    // The drain can take longer than the watchdog allows.
+    tokio::select! {
+        () = agent.stop(force) => {}
+        () = service::feed_watchdog() => {}
+    }
     info!("stopped");
 }
 
@@ -231,22 +239,30 @@ impl Process<'_> {
         }
     }
 
-    /// Notifies the watchdog while the agent is healthy. Never completes.
+    /// Notifies the watchdog unless the agent is stuck. Never completes.
+    ///
+    /// A notification shows that the thread runs which forwards all connections. It does not wait
+    /// for a check of the other tasks: an agent that gets little CPU answers that check late, and a
+    /// restart would only break its connections.
     async fn feed_watchdog(&self) {
-        let Some(allowed) = service::watchdog_interval() else {
-            return std::future::pending().await;
-        };
-        let mut ticks = interval(allowed);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            match self.agent.healthy().await {
-                Ok(()) => service::notify_watchdog(),
-                Err(reason) => {
-                    error!(%reason, "the agent is not healthy: the watchdog is not notified");
+        while service::watchdog_interval().is_some() {
+            let stuck = async {
+                while let Ok(Ok(())) = timeout(STUCK_TIMEOUT, self.agent.healthy()).await {
+                    sleep(STUCK_CHECK_INTERVAL).await;
                 }
+            };
+            tokio::select! {
+                () = service::feed_watchdog() => {}
+                () = stuck => {}
+            }
+            error!(
+                "the engine's driver or an accept loop does not answer: the watchdog is not notified"
+            );
+            if self.agent.healthy().await.is_err() {
+                break;
             }
         }
+        std::future::pending::<()>().await;
     }
 
     /// Reloads when a file has changed or SIGHUP asks for it. Never completes.

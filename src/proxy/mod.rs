@@ -60,8 +60,6 @@ mod testing;
 mod tests;
 mod wait_queue;
 
-/// An accept loop that does not answer a [`HealthPing`] within this time counts as stuck.
-const HEALTH_PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// While connections to a hung endpoint are being reset, all of them are scanned for received data
 /// at most this often.
 const RECEIVED_SCAN_INTERVAL: Duration = Duration::from_millis(50);
@@ -241,22 +239,16 @@ impl Proxy {
         self.shared.clients.reset_all.cancel();
     }
 
-    /// Whether all accept loops respond within a second. A proxy that was stopped counts as
-    /// responsive.
+    /// Waits until all accept loops have responded; false if a loop has ended. A proxy that was
+    /// stopped counts as responsive.
     pub(crate) async fn is_responsive(&self) -> bool {
-        if self.closing.is_cancelled() {
-            return true;
-        }
-        let all = async {
-            for pings in self.health_pings.iter() {
-                let (ping, answered) = oneshot::channel();
-                if pings.send(ping).await.is_err() || answered.await.is_err() {
-                    return false;
-                }
+        for pings in self.health_pings.iter() {
+            let (ping, answered) = oneshot::channel();
+            if pings.send(ping).await.is_err() || answered.await.is_err() {
+                return self.closing.is_cancelled();
             }
-            true
-        };
-        timeout(HEALTH_PING_TIMEOUT, all).await.unwrap_or(false)
+        }
+        true
     }
 
     /// Drops the counts of an endpoint that the engine no longer knows.

@@ -37,7 +37,7 @@ async fn systemd_is_notified_of_start_liveness_reload_and_stop() -> Result<()> {
     let agent = env
         .agent()
         .endpoint(11)
-        .after_shell(&format!("{environment} WATCHDOG_USEC=3000000"));
+        .after_shell(&format!("{environment} WATCHDOG_USEC=5000000"));
     let mut agent = agent.spawn()?;
     ensure!(timeout(START_TIMEOUT, receive(&socket)).await?? == "READY=1");
     let ready = begin.elapsed();
@@ -48,7 +48,7 @@ async fn systemd_is_notified_of_start_liveness_reload_and_stop() -> Result<()> {
         let begin = Instant::now();
         ensure!(receive(&socket).await? == "WATCHDOG=1");
         ensure!(
-            begin.elapsed() < allowed(millis(2700)),
+            begin.elapsed() < allowed(secs(1)),
             "late: {:?}",
             begin.elapsed()
         );
@@ -104,6 +104,51 @@ async fn a_suspended_agent_sends_no_watchdog_notification() -> Result<()> {
     agent.process.resume()?;
     while receive(&socket).await? != "WATCHDOG=1" {}
     Ok(())
+}
+
+#[tokio::test]
+#[ignore = "load: needs an optimised build and an idle machine"]
+async fn neither_a_pause_of_3_s_nor_3_percent_of_a_core_trips_the_watchdog() -> Result<()> {
+    let env = TestEnv::exclusive().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let (socket, environment) = notify_socket(&env)?;
+    let agent = env
+        .agent()
+        .endpoint(11)
+        .after_shell(&format!("{environment} WATCHDOG_USEC=5000000"));
+    let mut agent = agent.start_ready(&[11]).await?;
+    let mut downloads = tokio::task::JoinSet::new();
+    for _ in 0..8 {
+        let client = env.client(&agent, "/")?;
+        downloads.spawn(async move { client.download_with_pause(1 << 40, Duration::ZERO).await });
+    }
+    // A thread of its own, so that the downloads do not lengthen the agent's turns.
+    let starving = std::thread::spawn(move || {
+        let turns = [(millis(1_490), secs(3)); 3]
+            .into_iter()
+            .chain([(millis(3), millis(97)); 200]);
+        for (running, suspended) in turns {
+            std::thread::sleep(running);
+            agent.process.suspend()?;
+            std::thread::sleep(suspended);
+            agent.process.resume()?;
+        }
+        anyhow::Ok(agent)
+    });
+    let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
+    while !starving.is_finished() {
+        if receive(&socket).await? == "WATCHDOG=1" {
+            longest = longest.max(last.elapsed());
+            last = Instant::now();
+        }
+    }
+    print_measurement(&format!(
+        "the longest time without a notification: {longest:?}"
+    ));
+    ensure!(longest < millis(4_500), "no notification for {longest:?}");
+    ensure!(downloads.try_join_next().is_none(), "a download has ended");
+    let agent = starving.join().ok().context("the thread panicked")??;
+    agent.check_no_panic().await
 }
 
 #[tokio::test]

@@ -72,7 +72,12 @@ spec:
             - {name: admin, containerPort: {{ $.Values.adminPort }}}
           livenessProbe:
             httpGet: {host: "{{ $probeHost }}", port: admin, path: /healthz}
-            timeoutSeconds: 5
+            # Ends a frozen agent after about 10 s, and tolerates a pause of 3 s.
+            initialDelaySeconds: 20
+            periodSeconds: 2
+            timeoutSeconds: 3
+            failureThreshold: 2
+            terminationGracePeriodSeconds: 1
           readinessProbe:
             httpGet: {host: "{{ $probeHost }}", port: admin, path: /readyz}
             periodSeconds: 3
