@@ -39,7 +39,7 @@ pub mod engine {
     }
 
     pub mod liveness {
-        pub use crate::engine::liveness::{AckState, Unacknowledged};
+        pub use crate::engine::liveness::{AckState, RemoteEnd, Unacknowledged};
     }
 
     pub mod policy {

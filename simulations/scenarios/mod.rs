@@ -62,6 +62,7 @@ const ALL: &[Scenario] = &[
     network::SMALL_MTU,
     network::PATH_MTU_BLACK_HOLE,
     chaos::differential::DIFFERENTIAL,
+    chaos::differential::CLIENTS_PAUSE,
     load_balancer::REFUSES,
     load_balancer::DROPS,
     load_balancer::HANGS,

@@ -36,6 +36,29 @@ pub struct AckState {
     pub has_sent: bool,
     /// The kernel's estimate of the round trip.
     pub round_trip: Duration,
+    pub remote_end: RemoteEnd,
+}
+
+impl AckState {
+    /// Whether the send queue holds bytes that can still reach the remote end.
+    pub(crate) fn is_delivering(&self) -> bool {
+        self.remote_end != RemoteEnd::Gone
+            && !matches!(
+                self.unacknowledged,
+                Unacknowledged::Nothing | Unacknowledged::Keepalives
+            )
+    }
+}
+
+/// Whether the remote end has ended the connection. The kernel knows this before the bytes that
+/// precede the end are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RemoteEnd {
+    Open,
+    /// The remote end sends no more (FIN), but may still receive.
+    Closed,
+    /// The connection was reset, has timed out, or is closed in both directions.
+    Gone,
 }
 
 /// What an upstream has not acknowledged.
@@ -235,6 +258,7 @@ mod tests {
             acknowledged_bytes: 7,
             has_sent: false,
             round_trip: Duration::ZERO,
+            remote_end: RemoteEnd::Open,
         }
     }
 

@@ -123,13 +123,23 @@ pub(crate) const LIVENESS_DIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// this long.
 pub(crate) const FINAL_DIAL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Idle time after which the kernel sends a keepalive to a client. There is no user timeout on this
-/// side, because a client may stop reading for as long as it likes.
-pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+/// side, because a client may stop reading for as long as it likes. Only a keepalive tells a
+/// client that has closed its socket from a client that has half-closed it and waits.
+pub const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// Time between two unacknowledged keepalives to a client.
 pub(crate) const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Unacknowledged keepalives after which the kernel ends a client connection: one minute in all.
 /// The kernel's defaults (9 keepalives, 75 s apart) take twelve.
-pub(crate) const CLIENT_KEEPALIVE_PROBES: u32 = 3;
+pub(crate) const CLIENT_KEEPALIVE_PROBES: u32 = 5;
+/// A connection whose client has gone is reset if the upstream has accepted none of the client's
+/// last bytes for this long. No client is left that could give up on a stuck upstream.
+pub(crate) const GONE_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time until the proxy checks again whether the last bytes of a connection are acknowledged. The
+/// time doubles with each check.
+pub(crate) const MIN_END_CHECK_INTERVAL: Duration = Duration::from_millis(4);
+/// The limit of that time, and the interval at which a blocked connection is checked for its end.
+/// Well below [`SILENCE_TIMEOUT`], so that a closed connection never counts as silent.
+pub(crate) const MAX_END_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 // Probes: timeouts.
 

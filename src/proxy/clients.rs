@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::forward::ConnectionStats;
 use super::stats::RejectReason;
+use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, Moment, policy};
 use crate::mutex::Mutex;
 
@@ -158,14 +159,21 @@ impl Clients {
             .is_some_and(|traffic| !traffic.open.is_empty())
     }
 
-    /// The established connections to an upstream.
-    pub(super) fn connections_to(&self, endpoint: Endpoint) -> Vec<Arc<ConnectionStats>> {
+    /// The established connections to an upstream that a reset for this reason concerns. A client
+    /// may read the last bytes of a closed connection whatever happens to the upstream, unless the
+    /// upstream is no longer trusted.
+    pub(super) fn connections_to(
+        &self,
+        endpoint: Endpoint,
+        reason: ResetReason,
+    ) -> Vec<Arc<ConnectionStats>> {
         self.table
             .lock()
             .traffic
             .get(&endpoint)
             .into_iter()
             .flat_map(|traffic| traffic.open.values())
+            .filter(|open| reason == ResetReason::TrustWithdrawn || !open.has_upstream_closed())
             .cloned()
             .collect()
     }
@@ -180,19 +188,22 @@ impl Clients {
             .is_some_and(|traffic| traffic.last_received().is_some_and(|last| last > since))
     }
 
-    /// Calls `visit` with the established connections of each upstream. The table is locked
-    /// meanwhile, so `visit` must not call other methods of this type.
+    /// Calls `visit` with the established connections of each upstream, except those that the
+    /// upstream has closed. The table is locked meanwhile, so `visit` must not call other methods
+    /// of this type.
     pub(super) fn for_each_upstream(
         &self,
         mut visit: impl FnMut(Endpoint, &mut dyn Iterator<Item = &Arc<ConnectionStats>>),
     ) {
         let table = self.table.lock();
-        for (endpoint, traffic) in table
-            .traffic
-            .iter()
-            .filter(|(_, traffic)| !traffic.open.is_empty())
-        {
-            visit(*endpoint, &mut traffic.open.values());
+        for (endpoint, traffic) in &table.traffic {
+            let connections = traffic.open.values();
+            let mut open = connections
+                .filter(|connection| !connection.has_upstream_closed())
+                .peekable();
+            if open.peek().is_some() {
+                visit(*endpoint, &mut open);
+            }
         }
     }
 

@@ -288,7 +288,7 @@ mod tests {
     use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
     use super::*;
-    use crate::engine::liveness::{AckState, Unacknowledged};
+    use crate::engine::liveness::{AckState, RemoteEnd, Unacknowledged};
     use crate::world::{Clock, Stream};
 
     /// A stream that returns this ack state, and counts the checks.
@@ -305,6 +305,7 @@ mod tests {
                 acknowledged_bytes: 0,
                 has_sent: true,
                 round_trip: Duration::ZERO,
+                remote_end: RemoteEnd::Open,
             })
         }
     }

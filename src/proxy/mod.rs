@@ -172,7 +172,7 @@ impl Proxy {
         if reason == ResetReason::TrustWithdrawn {
             self.shared.clients.distrust(endpoint);
         }
-        let connections = self.shared.clients.connections_to(endpoint);
+        let connections = self.shared.clients.connections_to(endpoint, reason);
         let Ok(count) = u32::try_from(connections.len()) else {
             return;
         };

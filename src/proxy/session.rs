@@ -53,6 +53,9 @@ pub(super) async fn serve(
     tokio::select! {
         biased;
         result = &mut connection.forwarding => {
+            if result == ForwardResult::Abandoned {
+                shared.stats.count_rejection(RejectReason::Abandoned);
+            }
             if let (ForwardResult::Reset, Some(Some(reason))) = (result, connection.stats.reset_reason()) {
                 shared.count_upstream(connection.endpoint, |counts| *counts.resets.entry(reason).or_default() += 1);
             }

@@ -46,6 +46,9 @@ label_values! {
         QueueFull = "queue_full",
         /// No endpoint answered while the client waited. Its connection was reset.
         QueueTimeout = "queue_timeout",
+        /// The client had gone, and the upstream did not accept its last bytes in time. The
+        /// upstream's connection was reset.
+        Abandoned = "abandoned",
         /// The agent stopped. The connection was reset.
         Shutdown = "shutdown",
     }

@@ -33,6 +33,43 @@ pub(in super::super) const DIFFERENTIAL: Scenario = Scenario {
     ..Scenario::QUICK
 };
 
+pub(in super::super) const CLIENTS_PAUSE: Scenario = Scenario {
+    name: "clients-pause",
+    description: "Apiservers close or reset connections whose clients pause before a large answer, and clients leave before \
+                  their upload was read. One apiserver reads no uploads, and another one hangs or falls silent later. All \
+                  bytes that an agent has received arrive, and no connection stays after its client has gone.",
+    plan: |setup| {
+        let mut cluster = setup.cluster(&[3]);
+        // All apiservers are equally near, so that each of them gets clients.
+        cluster
+            .zones
+            .iter_mut()
+            .flatten()
+            .for_each(|round_trip| *round_trip = 2);
+        cluster.pausing = 8;
+        let apiserver = |name: &str, mode| Fault::Apiserver {
+            of: named(name),
+            mode,
+        };
+        let reads_nothing = setup.draw.choose("for how long", &[40_000, 84_000]);
+        let mode = setup
+            .draw
+            .choose("how it fails", &[Mode::Hung, Mode::Dropping]);
+        Plan::new(cluster, 88_000)
+            .fault(
+                setup.moment("when", 1_000, 3_000),
+                reads_nothing,
+                apiserver("cp-1", Mode::NotReading),
+            )
+            .fault(
+                setup.moment("when it fails", 25_000, 35_000),
+                20_000,
+                apiserver("cp-2", mode),
+            )
+    },
+    ..Scenario::QUICK
+};
+
 /// A random fault; [`None`] if its apiserver has one already, because it would be unclear when each
 /// ends.
 fn fault(

@@ -33,6 +33,7 @@ pub struct ConnectionStats {
     is_unanswered_reported: AtomicBool,
     acks: Mutex<Option<AckHistory>>,
     is_ack_check_requested: AtomicBool,
+    has_upstream_closed: AtomicBool,
     reset: OnceLock<Option<ResetReason>>,
     requests: Notify,
 }
@@ -51,6 +52,7 @@ impl ConnectionStats {
             is_unanswered_reported: AtomicBool::new(false),
             acks: Mutex::new(None),
             is_ack_check_requested: AtomicBool::new(false),
+            has_upstream_closed: AtomicBool::new(false),
             reset: OnceLock::new(),
             requests: Notify::new(),
         }
@@ -69,6 +71,10 @@ impl ConnectionStats {
     /// Counts bytes that were read from the upstream's socket just now.
     pub(crate) fn count_to_client(&self, bytes: usize) {
         self.to_client.fetch_add(bytes as u64, Ordering::Relaxed);
+        // These bytes have waited for the client, and are no sign that the upstream lives.
+        if self.has_upstream_closed() {
+            return;
+        }
         self.last_from_upstream
             .store(self.clock.now().as_nanos(), Ordering::Relaxed);
         self.unanswered_since.store(0, Ordering::Relaxed);
@@ -111,6 +117,17 @@ impl ConnectionStats {
         self.unanswered_since()
             .is_some_and(|since| last.since(since) >= after)
             && !self.is_unanswered_reported.swap(true, Ordering::Relaxed)
+    }
+
+    /// Whether the upstream has closed or reset the connection; known up to a second late. The
+    /// connection then lasts only for the client to read the rest. Its silence says nothing about
+    /// the endpoint, and a later fault of the endpoint does not concern the connection.
+    pub(crate) fn has_upstream_closed(&self) -> bool {
+        self.has_upstream_closed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn record_upstream_closed(&self) {
+        self.has_upstream_closed.store(true, Ordering::Relaxed);
     }
 
     /// Requests a check of the upstream's acks, which costs a system call. The result appears in

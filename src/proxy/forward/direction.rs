@@ -82,9 +82,22 @@ impl Direction {
         }
     }
 
-    /// Whether the direction waits for its sink.
-    pub(super) fn is_blocked(&self) -> bool {
-        matches!(self.state, State::Writing(_) | State::Splicing(_))
+    /// Whether the direction waits for its source.
+    pub(super) fn is_reading(&self) -> bool {
+        matches!(self.state, State::Reading)
+    }
+
+    /// After a failed write, reads and drops what the source sends. A remote end that reads only
+    /// after its last write would otherwise block, and never take the bytes that it is owed.
+    pub(super) fn discard_if_undeliverable(&self, cx: &mut Context<'_>, source: &mut dyn Stream) {
+        while let Some(DirectionEnd::WriteFailed(_)) = self.end() {
+            let mut space = [const { MaybeUninit::uninit() }; CHUNK];
+            let mut chunk = ReadBuf::uninit(&mut space);
+            let _ = Pin::new(&mut *source).poll_read(cx, &mut chunk);
+            if chunk.filled().is_empty() {
+                return;
+            }
+        }
     }
 
     fn poll_next_state(
@@ -123,8 +136,6 @@ impl Direction {
                 Some(DirectionEnd::WriteFailed(error)) if error != io::ErrorKind::BrokenPipe => {
                     DirectionEnd::ReadFailed
                 }
-                // No shutdown is needed, because the caller closes both streams next.
-                Some(DirectionEnd::Complete) => DirectionEnd::Complete,
                 _ => {
                     // An error means that the sink is gone. For this direction that is as good as
                     // closed.

@@ -11,23 +11,24 @@
 //! little more than their sockets, unlike with `tokio::io::copy_bidirectional`.
 //! docs/decisions/0010-data-path.md has the alternatives.
 //!
-//! An end of stream is forwarded as a half-close, a reset as a reset. If *writing* fails, the other
-//! direction continues for as long as that direction makes progress: a server may answer and close
-//! without reading the whole request, and its answer is then still on its way.
+//! An end of stream is forwarded as a half-close, and a reset as a reset, both after the last byte
+//! that was received. If *writing* fails, the other direction still delivers everything: a server
+//! may answer and close without reading the whole request. `ending` decides when the connection is
+//! over. Bytes are lost only in the cases [`ForwardResult::Reset`] and [`ForwardResult::Abandoned`].
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use tokio::task::coop::has_budget_remaining;
-
 pub use self::connection_stats::ConnectionStats;
 use self::direction::{Direction, DirectionEnd, Ends};
+use self::ending::Ending;
 pub(crate) use self::pipes::{PIPES, PipePool, PipeStats};
 use crate::world::Stream;
 
 mod connection_stats;
 mod direction;
+mod ending;
 mod pipes;
 #[cfg(test)]
 mod tests;
@@ -41,6 +42,9 @@ pub enum ForwardResult {
     ClientFailed,
     /// The upstream reset its connection or vanished.
     UpstreamFailed,
+    /// The client had gone, and the upstream did not accept the client's last bytes for
+    /// [`GONE_CLIENT_TIMEOUT`](crate::engine::policy::GONE_CLIENT_TIMEOUT).
+    Abandoned,
     /// [`ConnectionStats::request_reset`] was called. Both ends were reset.
     Reset,
 }
@@ -62,9 +66,9 @@ async fn forward_with(
     mut upstream: Box<dyn Stream>,
     stats: Arc<ConnectionStats>,
 ) -> ForwardResult {
-    use DirectionEnd::{Complete, ReadFailed, WriteFailed};
     let mut to_upstream = Direction::default();
     let mut to_client = Direction::default();
+    let mut ending = Ending::default();
     let mut request = pin!(stats.next_request());
     let forwarding = std::future::poll_fn(|cx| {
         // Poll the new future too, so that it registers the waker for the next request.
@@ -73,7 +77,13 @@ async fn forward_with(
             request.set(stats.next_request());
         }
         if stats.reset_reason().is_some() {
-            return Poll::Ready(ForwardResult::Reset);
+            // If both ends have closed, the kernel can deliver the rest without this task.
+            let ends = [to_upstream.end(), to_client.end()];
+            return Poll::Ready(if ends == [Some(DirectionEnd::Complete); 2] {
+                ForwardResult::Closed
+            } else {
+                ForwardResult::Reset
+            });
         }
         let (client, upstream) = (&mut *client, &mut *upstream);
         let written = &|bytes| stats.count_to_upstream(bytes);
@@ -100,21 +110,10 @@ async fn forward_with(
             },
             to_upstream.end(),
         );
-        // A write that is pending because the task's budget is used up is not blocked: the task is
-        // woken again at once.
-        let has_stopped = |direction: &Direction| {
-            direction.end().is_some() || direction.is_blocked() && has_budget_remaining()
-        };
-        Poll::Ready(match (to_upstream.end(), to_client.end()) {
-            (Some(Complete), Some(Complete)) => ForwardResult::Closed,
-            (Some(ReadFailed), _) => ForwardResult::ClientFailed,
-            (_, Some(ReadFailed)) => ForwardResult::UpstreamFailed,
-            // After a failed write, the other direction first delivers what the failed end has
-            // sent.
-            (_, Some(WriteFailed(_))) if has_stopped(&to_upstream) => ForwardResult::ClientFailed,
-            (Some(WriteFailed(_)), _) if has_stopped(&to_client) => ForwardResult::UpstreamFailed,
-            _ => return Poll::Pending,
-        })
+        // Last, so that discarded bytes cannot use up the task's budget before the others.
+        to_upstream.discard_if_undeliverable(cx, client);
+        to_client.discard_if_undeliverable(cx, upstream);
+        ending.poll(cx, [&to_upstream, &to_client], [upstream, client], &stats)
     });
     let result = forwarding.await;
     if result != ForwardResult::Closed {

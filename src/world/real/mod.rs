@@ -15,4 +15,6 @@ pub use net::{RealListener, RealNet};
 pub(crate) use process::ProcessStats;
 pub use store::Files;
 pub(crate) use store::open_regular;
+#[cfg(test)]
+pub(crate) use tcp_info::ack_state;
 pub use wall::SystemClock;

@@ -9,10 +9,16 @@ use std::mem::size_of;
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
-use crate::engine::liveness::{AckState, Unacknowledged};
+use crate::engine::liveness::{AckState, RemoteEnd, Unacknowledged};
+
+// Values of `tcpi_state`, from the kernel's `tcp_states.h`.
+const CLOSE: u8 = 7;
+const CLOSE_WAIT: u8 = 8;
+const LAST_ACK: u8 = 9;
+const CLOSING: u8 = 11;
 
 /// Fails if the socket is not a TCP socket.
-pub(super) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
+pub(crate) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
     let (info, filled) = tcp_info(socket)?;
     // Since Linux 5.4 the kernel reports the window of the remote end.
     let tells_window =
@@ -40,6 +46,11 @@ pub(super) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
         acknowledged_bytes: info.tcpi_bytes_acked,
         has_sent: info.tcpi_data_segs_in > 0,
         round_trip: Duration::from_micros(info.tcpi_rtt.into()),
+        remote_end: match info.tcpi_state {
+            CLOSE => RemoteEnd::Gone,
+            CLOSE_WAIT | LAST_ACK | CLOSING => RemoteEnd::Closed,
+            _ => RemoteEnd::Open,
+        },
     })
 }
 

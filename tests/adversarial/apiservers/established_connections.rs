@@ -3,6 +3,7 @@
 
 use lab::apiserver::Options;
 use lab::network::Blackhole;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep_until;
 
 use crate::support::raw_client::{RawClient, check_all_kept, check_no_resets, connect_nine};
@@ -260,4 +261,37 @@ async fn an_apiserver_without_descriptors_keeps_its_connections() -> Result<()> 
         agent.log()
     );
     check_all_kept(&mut clients, &agent).await
+}
+
+/// A minute after the close, the apiserver's kernel forgets the connection and no longer
+/// acknowledges keepalives.
+#[tokio::test]
+#[ignore = "takes 90 s"]
+async fn a_client_that_pauses_for_90_s_after_the_close_gets_all_bytes() -> Result<()> {
+    const BYTES: usize = 1_000_000;
+    let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
+    let mut client = env.client(&agent, "/")?.connect().await?;
+    let request = format!("GET /bulk?bytes={BYTES} HTTP/1.0\r\n\r\n");
+    client.write_all(request.as_bytes()).await?;
+    sleep(secs(90)).await;
+    let mut answer = Vec::new();
+    client.read_to_end(&mut answer).await?;
+    ensure!(answer.len() > BYTES, "{} bytes", answer.len());
+    check_no_resets(&agent).await?;
+    agent.check_all_stayed_ready().await
+}
+
+/// Only a keepalive tells this client from one that has half-closed its connection and waits.
+#[tokio::test]
+#[ignore = "takes 70 s"]
+async fn a_connection_to_a_stuck_apiserver_is_freed_after_its_client_closed() -> Result<()> {
+    let (env, mut apiservers, agent) = TestEnv::start(&[11]).await?;
+    let mut client = env.client(&agent, "/")?.connect().await?;
+    apiservers[0].suspend()?;
+    client.write_all(&vec![0; 400_000]).await?;
+    drop(client);
+    agent.wait_until_idle(secs(80)).await?;
+    let abandoned = "prismesh_client_rejections_total{reason=\"abandoned\"}";
+    ensure!(agent.metric(abandoned).await? == 1.0, "it was not counted");
+    Ok(())
 }

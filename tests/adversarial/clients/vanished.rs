@@ -18,8 +18,8 @@ const BULK_BYTES: u64 = 1 << 30;
 /// Lets the kernel of the test's namespace give up unacknowledged data after 3 s instead of a
 /// quarter of an hour.
 const FEW_RETRANSMISSIONS: (&str, &str) = ("/proc/sys/net/ipv4/tcp_retries2", "3");
-/// The first keepalive probe is sent to an idle client within 30 s, and the connection is closed
-/// 30 s later.
+/// The first keepalive probe is sent to an idle client within 10 s, and the connection is closed
+/// 50 s later.
 const KEEPALIVE_TIMEOUT: Duration = secs(60);
 
 #[test]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prismesh::internal::engine::event::{ApiserverState, HealthState, MemberRecord};
+use prismesh::internal::engine::liveness::RemoteEnd;
 use prismesh::internal::engine::{Endpoint, EndpointTag, NodeId, Routing};
 use prismesh::internal::gossip::crypto::DatagramKind;
 
@@ -87,6 +88,21 @@ pub(crate) struct ClientConn {
     pub(crate) ended: Option<(Ms, ClientEnd)>,
     /// When the agent closed the connection, and whether the client had closed it first.
     pub(crate) agent_ended: Option<(Ms, bool)>,
+    pub(crate) transfer: Option<Transfer>,
+}
+
+/// What had passed through a socket of an agent when the agent closed the socket.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Transfer {
+    /// Bytes that the agent's kernel has received, whether or not the agent has read them.
+    pub(crate) received: u64,
+    pub(crate) last_received: Ms,
+    /// Bytes that have left the send queue.
+    pub(crate) sent: u64,
+    pub(crate) remote_end: RemoteEnd,
+    pub(crate) has_received_fin: bool,
+    /// Includes a FIN that the close itself sends.
+    pub(crate) has_sent_fin: bool,
 }
 
 impl ClientConn {
@@ -138,6 +154,8 @@ pub(crate) enum ClientKind {
     Lasting,
     /// Like `Lasting`, but does not offer HTTP/2, as `kubectl exec`.
     Exec,
+    /// Ends its connection, or lets the apiserver end it, while bytes wait for the other end.
+    Pausing,
 }
 
 impl ClientKind {
@@ -189,6 +207,7 @@ pub(crate) struct UpstreamConn {
     pub(crate) met: Option<u64>,
     /// When the agent closed the connection, and whether the server had closed it first.
     pub(crate) ended: Option<(Ms, bool)>,
+    pub(crate) transfer: Option<Transfer>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -250,6 +269,7 @@ impl Log {
             upstream: None,
             ended: None,
             agent_ended: None,
+            transfer: None,
         });
         self.clients.len() - 1
     }
@@ -271,6 +291,7 @@ impl Log {
             bytes: now,
             met: None,
             ended: None,
+            transfer: None,
         });
     }
 
@@ -305,6 +326,15 @@ impl Log {
     /// load balancer is involved.
     pub(crate) fn front(&self, conn: ConnId) -> ConnId {
         self.relays.get(&conn).copied().unwrap_or(conn)
+    }
+
+    /// To be called before [`Log::agent_ended`].
+    pub(crate) fn transferred(&mut self, conn: ConnId, transfer: Transfer) {
+        if let Some(upstream) = self.upstreams.get_mut(&conn) {
+            upstream.transfer.get_or_insert(transfer);
+        } else if let Some(client) = self.by_conn.get(&conn) {
+            self.clients[*client].transfer.get_or_insert(transfer);
+        }
     }
 
     pub(crate) fn agent_ended(&mut self, now: Ms, conn: ConnId, peer_first: bool) {

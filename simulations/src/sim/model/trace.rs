@@ -113,6 +113,7 @@ mod tests {
             upstream: Some(3),
             ended: Some((9, ClientEnd::Done)),
             agent_ended: None,
+            transfer: None,
         };
         let hash = |now, client: &ClientConn| {
             let mut trace = Trace::default();

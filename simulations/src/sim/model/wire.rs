@@ -114,6 +114,10 @@ pub(crate) enum Verb {
     Long,
     /// Part of an upload; it gets no answer of its own.
     Part,
+    /// The apiserver sends a large answer, and closes the connection.
+    AnswerAndClose,
+    /// The apiserver sends a large answer, and resets the connection.
+    AnswerAndReset,
     Ping,
     Event,
     /// GOAWAY before the connection closes.
@@ -122,7 +126,7 @@ pub(crate) enum Verb {
     NoMore,
 }
 
-const VERBS: [(u8, Verb); 11] = [
+const VERBS: [(u8, Verb); 13] = [
     (b'R', Verb::Readyz),
     (b'G', Verb::Get),
     (b'L', Verb::Lease),
@@ -130,6 +134,8 @@ const VERBS: [(u8, Verb); 11] = [
     (b'Q', Verb::QuietWatch),
     (b'T', Verb::Long),
     (b'U', Verb::Part),
+    (b'C', Verb::AnswerAndClose),
+    (b'X', Verb::AnswerAndReset),
     (b'P', Verb::Ping),
     (b'E', Verb::Event),
     (b'A', Verb::GoAway),

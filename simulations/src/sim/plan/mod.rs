@@ -58,6 +58,8 @@ pub(crate) struct Cluster {
     pub(crate) lasting: usize,
     /// The same without HTTP/2, as those of `kubectl exec`.
     pub(crate) execs: usize,
+    /// Clients of each worker whose connections end while bytes wait for one of the ends.
+    pub(crate) pausing: usize,
     /// Each worker has clients with long exchanges: watches, uploads, long requests, kept
     /// connections.
     pub(crate) exchanges: bool,
@@ -85,6 +87,7 @@ impl Default for Cluster {
             steady: 0,
             lasting: 0,
             execs: 0,
+            pausing: 0,
             exchanges: false,
             direct_clients: false,
             ipv6_only: false,

@@ -23,7 +23,7 @@ use crate::sim::model::addresses::{
 };
 use crate::sim::model::draw::Draw;
 use crate::sim::model::log::ClientKind;
-use crate::sim::model::programs::{client, exchange, kubelet, kubeprism, load_balancer};
+use crate::sim::model::programs::{client, exchange, kubelet, kubeprism, load_balancer, pausing};
 use crate::sim::model::state::{
     DnsAnswer, Machine, MachineId, Mode, Ms, ProcessState, Server, State, Zones,
 };
@@ -74,9 +74,7 @@ impl LiveCluster {
         let names = plan.names();
         let state = first_state(&plan, &names);
         let sim = Sim::new(draw, state);
-        sim.core().closed_windows_are_silent = options
-            .mutation
-            .is_some_and(Mutation::closed_windows_are_silent);
+        sim.core().socket_defect = options.mutation.and_then(Mutation::socket_defect);
         let disks: Vec<Disk> = names.iter().map(|_| Disk::default()).collect();
         let keyring = Keyring::random();
         let recorder = options
@@ -296,6 +294,10 @@ impl LiveCluster {
                     self.clients
                         .spawn(client::steady(host.clone(), to, kind, rng));
                 }
+            }
+            for each in 0..cluster.pausing {
+                let rng = draw.stream(&format!("pausing client {each} of {name}"));
+                self.clients.spawn(pausing::pausing(host.clone(), to, rng));
             }
             for what in exchange::ALL.iter().copied().filter(|_| cluster.exchanges) {
                 let rng = draw.stream(&format!("{what:?} of {name}"));

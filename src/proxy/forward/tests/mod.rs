@@ -1,5 +1,6 @@
 //! Forwarding between real sockets.
 
+mod ends;
 mod properties;
 
 use std::io;

@@ -5,7 +5,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use socket2::SockRef;
 
+use super::ends::{Departure, leave, pause_for};
 use super::*;
+use crate::world::real::ack_state;
 
 /// What the client or the upstream does.
 #[derive(Clone, Debug)]
@@ -14,10 +16,15 @@ struct Remote {
     writes: Vec<(usize, bool)>,
     /// The same for the first reads.
     reads: Vec<(usize, bool)>,
+    /// Whether it pauses for long after these reads, if the other remote leaves.
+    pauses: bool,
     has_small_window: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
+/// Less than the time for which an upstream may pause after its client has gone.
+const LONG_PAUSE: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
     /// Each remote closes its side after its last write.
     Concurrent,
@@ -27,6 +34,8 @@ enum Ending {
     RemoteResets,
     /// The same, but the proxy resets it.
     ProxyResets,
+    /// The same, but the first remote waits until its bytes are acknowledged.
+    RemoteLeaves(Departure),
 }
 
 fn remotes() -> impl Strategy<Value = Remote> {
@@ -39,11 +48,14 @@ fn remotes() -> impl Strategy<Value = Remote> {
             0..40,
         )
     };
-    (steps(), steps(), any::<bool>()).prop_map(|(writes, reads, has_small_window)| Remote {
-        writes,
-        reads,
-        has_small_window,
-    })
+    (steps(), steps(), any::<[bool; 2]>()).prop_map(
+        |(writes, reads, [pauses, has_small_window])| Remote {
+            writes,
+            reads,
+            pauses,
+            has_small_window,
+        },
+    )
 }
 
 impl Remote {
@@ -67,10 +79,14 @@ impl Remote {
         &self,
         stream: &mut (impl AsyncRead + Unpin),
         got: &mut Vec<u8>,
+        may_pause: bool,
     ) -> io::Result<()> {
         for (size, stalls) in &self.reads {
             stall_if(*stalls).await;
             (&mut *stream).take(*size as u64).read_to_end(got).await?;
+        }
+        if may_pause && self.pauses {
+            pause_for(LONG_PAUSE).await;
         }
         stream.read_to_end(got).await.map(drop)
     }
@@ -79,10 +95,10 @@ impl Remote {
     async fn exchange(&self, mut stream: TcpStream, reads_first: bool) -> io::Result<Vec<u8>> {
         let ((mut reader, mut writer), mut got) = (stream.split(), Vec::new());
         if reads_first {
-            self.read(&mut reader, &mut got).await?;
+            self.read(&mut reader, &mut got, false).await?;
         }
         let writing = async { self.write(&mut writer).await.and(writer.shutdown().await) };
-        tokio::try_join!(writing, self.read(&mut reader, &mut got))?;
+        tokio::try_join!(writing, self.read(&mut reader, &mut got, false))?;
         Ok(got)
     }
 }
@@ -105,7 +121,7 @@ async fn play(
         stats,
         result,
     } = start_forwarding(pipes).await;
-    let (mut one, mut other) = if client_is_first {
+    let (one, other) = if client_is_first {
         (client, upstream)
     } else {
         (upstream, client)
@@ -133,28 +149,52 @@ async fn play(
         );
         return;
     }
-    let resetting = async {
+    end_early([(first, one), (second, other)], &stats, ending).await;
+    let result = result.await.expect("done");
+    assert!(result != ForwardResult::Closed || ending == Ending::RemoteLeaves(Departure::Closes));
+}
+
+/// Plays the endings in which the first remote reads nothing.
+async fn end_early(
+    [(first, mut one), (second, mut other)]: [(&Remote, TcpStream); 2],
+    stats: &ConnectionStats,
+    ending: Ending,
+) {
+    let acknowledged = |stream: &TcpStream| ack_state(stream).expect("a socket").acknowledged_bytes;
+    // Returns the number of bytes that must arrive.
+    let leaving = async {
+        let before = acknowledged(&one);
         first.write(&mut one).await.expect("written");
-        if let Ending::ProxyResets = ending {
-            stats.request_reset(None);
-            assert!(is_reset(&mut one).await);
+        match ending {
+            Ending::RemoteLeaves(departure) => {
+                leave(one, departure).await;
+                return first.bytes().len() as u64;
+            }
+            Ending::ProxyResets => {
+                stats.request_reset(None);
+                assert!(is_reset(&mut one).await);
+                return 0;
+            }
+            _ => one.set_zero_linger().expect("set"),
         }
-        one.set_zero_linger().expect("set");
+        let owed = acknowledged(&one) - before;
         drop(one);
+        owed
     };
     let ((mut reader, mut writer), mut got) = (other.split(), Vec::new());
-    let ((), read, written) = tokio::join!(
-        resetting,
-        second.read(&mut reader, &mut got),
+    let (owed, read, written) = tokio::join!(
+        leaving,
+        second.read(&mut reader, &mut got, true),
         second.write(&mut writer)
     );
     // Whichever call comes first receives the reset.
-    assert!([read, written].iter().any(|call| {
+    let was_reset = [read, written].iter().any(|call| {
         call.as_ref()
             .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)
-    }));
+    });
+    assert_eq!(was_reset, ending != Ending::RemoteLeaves(Departure::Closes));
+    assert!(got.len() as u64 >= owed, "{} of {owed} bytes", got.len());
     assert!(first.bytes().starts_with(&got), "the bytes differ");
-    assert_ne!(result.await.expect("done"), ForwardResult::Closed);
 }
 
 proptest! {
@@ -165,10 +205,17 @@ proptest! {
         limit in 0..=2_u64,
         remotes in [remotes(), remotes()],
         client_is_first: bool,
-        ending in prop::sample::select(vec![Ending::Concurrent, Ending::AnswerAfterHalfClose, Ending::RemoteResets, Ending::ProxyResets]),
+        ending in prop::sample::select(vec![
+            Ending::Concurrent,
+            Ending::AnswerAfterHalfClose,
+            Ending::RemoteResets,
+            Ending::ProxyResets,
+            Ending::RemoteLeaves(Departure::Closes),
+            Ending::RemoteLeaves(Departure::Resets),
+        ]),
     ) {
         let (pipes, runtime) = (pool(limit), tokio::runtime::Builder::new_current_thread().enable_all().build()?);
-        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), play(pipes, &remotes, client_is_first, ending)).await })?;
+        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60) + LONG_PAUSE, play(pipes, &remotes, client_is_first, ending)).await })?;
         prop_assert_eq!(pipes.stats().in_use, 0);
         pipes.set_limit(0);
     }

@@ -13,6 +13,7 @@ mod balance;
 mod budgets;
 mod conditions;
 mod connections;
+mod delivery;
 mod direct;
 mod gossip;
 mod leases;
@@ -37,6 +38,7 @@ pub(crate) fn judge(result: &RunResult) -> Vec<InvariantTally> {
     all.push(leases::judge(result));
     all.push(direct::judge(result));
     all.extend(gossip::judge(result));
+    all.push(delivery::judge(result));
     all
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::InvariantTally;
 use super::conditions::{Conditions, MAX_LOSS, ServerBehaviour, probe_interval};
-use crate::sim::model::log::{ClientConn, UpstreamConn};
+use crate::sim::model::log::{ClientConn, ClientKind, UpstreamConn};
 use crate::sim::model::state::{MachineId, Ms, State, Traffic};
 use crate::sim::play::run::RunResult;
 
@@ -36,7 +36,10 @@ pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
             continue;
         };
         check_reset(result, &conditions, client, upstream, &mut resets);
-        check_lingering(result, &conditions, client, upstream, &mut lingering);
+        // A connection stays for as long as its client pauses before the last bytes (invariant 17).
+        if client.kind != ClientKind::Pausing {
+            check_lingering(result, &conditions, client, upstream, &mut lingering);
+        }
     }
     [resets, lingering]
 }

@@ -14,6 +14,7 @@ use prismesh::internal::engine::event::{
 };
 use prismesh::internal::engine::{Effect, Endpoint, Event, Moment, Routing, Source, Upstream};
 
+use crate::sim::model::world::tcp::SocketDefect;
 use crate::sim::play::node::mutation::{Mutation, MutationKind, Mutator};
 use inaccurate::{ConstantRoundTrips, OneAddressPerName, UnstableRoundTrips};
 use resets::{ResetsAtRandom, ResetsReceiving, ResetsSuspects};
@@ -186,7 +187,21 @@ pub(crate) const ALL: &[Mutation] = &[
         invariant: 4,
         revealed_by: ("apiserver-does-not-read", 1),
         what: "a closed TCP window counts as silence, as it does for the kernel's user timeout",
-        how: MutationKind::ClosedWindowsAreSilent,
+        how: MutationKind::Socket(SocketDefect::ClosedWindowsAreSilent),
+    },
+    Mutation {
+        name: "reset-overtakes-data",
+        invariant: 17,
+        revealed_by: ("clients-pause", 1),
+        what: "a reset discards the bytes that were received before it",
+        how: MutationKind::Socket(SocketDefect::ResetsOvertakeData),
+    },
+    Mutation {
+        name: "overlooks-ends",
+        invariant: 17,
+        revealed_by: ("clients-pause", 1),
+        what: "an end of a connection is noticed only when all bytes before it have been read",
+        how: MutationKind::Socket(SocketDefect::EndsAreHidden),
     },
     engine_mutation(
         "rejects-verified",

@@ -12,6 +12,7 @@ pub(crate) mod exchange;
 pub(crate) mod kubelet;
 pub(crate) mod kubeprism;
 pub(crate) mod load_balancer;
+pub(crate) mod pausing;
 pub(crate) mod prober;
 
 /// Reads the next record. Data that is not TLS is an `InvalidData` error.

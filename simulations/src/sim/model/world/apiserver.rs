@@ -24,6 +24,8 @@ const LATE_NOT_READY_SHARE: f64 = 0.3;
 const WATCH_EVENT_INTERVAL: Ms = 2_000;
 /// Duration of a long request, in ms.
 const LONG_REQUEST_DURATION: Ms = 20_000;
+/// Size of a last answer: more than a client that does not read can receive.
+const LAST_ANSWER_BYTES: usize = 400_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Apiservers {
@@ -181,13 +183,26 @@ impl Core {
                         wire::server_hello(shown),
                     );
                 }
-                wire::DATA => {
-                    if let Some(frame) = Frame::decode(&content) {
-                        self.request(conn, frame, server.mode);
-                    }
-                }
+                wire::DATA => match Frame::decode(&content) {
+                    Some(Frame {
+                        verb: verb @ (Verb::AnswerAndClose | Verb::AnswerAndReset),
+                        ..
+                    }) => self.answer_and_end(conn, verb),
+                    Some(frame) => self.request(conn, frame, server.mode),
+                    None => {}
+                },
                 _ => {}
             }
+        }
+    }
+
+    fn answer_and_end(&mut self, conn: ConnId, verb: Verb) {
+        self.send(conn, 1, Piece::Data(vec![0; LAST_ANSWER_BYTES]));
+        self.apiserver_lost(conn);
+        if verb == Verb::AnswerAndReset {
+            self.abort(conn, 1);
+        } else {
+            self.drop_end(conn, 1);
         }
     }
 

@@ -68,8 +68,7 @@ pub(crate) struct Core {
     due: BinaryHeap<Reverse<(Ms, u64, WorldEvent)>>,
     queued: u64,
     next_run: RunId,
-    /// A mutator: agents see a closed TCP window as unacknowledged data.
-    pub(crate) closed_windows_are_silent: bool,
+    pub(crate) socket_defect: Option<tcp::SocketDefect>,
 }
 
 #[derive(Debug)]
@@ -151,7 +150,7 @@ impl Sim {
             due: BinaryHeap::new(),
             queued: 0,
             next_run: 1,
-            closed_windows_are_silent: false,
+            socket_defect: None,
         };
         Sim(Arc::new(SimInner {
             core: Mutex::new(core),

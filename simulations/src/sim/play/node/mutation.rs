@@ -4,6 +4,7 @@ use prismesh::internal::engine::Moment;
 use prismesh::internal::engine::event::{Effect, Event};
 
 use super::gossip_mutation::{GossipMutator, MutatedNode};
+use crate::sim::model::world::tcp::SocketDefect;
 
 /// Changes what passes between an agent and its engine.
 pub(crate) trait Mutator: Send {
@@ -42,17 +43,16 @@ pub(crate) enum MutationKind {
     /// Changes the Reports and Updates of a node.
     Gossip(fn(MutatedNode) -> Box<dyn GossipMutator>),
     MaxConnections(usize),
-    /// A closed TCP window looks like unacknowledged data, as it does to the kernel's user timeout.
-    ClosedWindowsAreSilent,
+    Socket(SocketDefect),
 }
 
 impl Mutation {
     pub(crate) fn mutator(&self) -> Option<Box<dyn Mutator>> {
         match self.how {
             MutationKind::Engine(make) => Some(make()),
-            MutationKind::Gossip(_)
-            | MutationKind::MaxConnections(_)
-            | MutationKind::ClosedWindowsAreSilent => None,
+            MutationKind::Gossip(_) | MutationKind::MaxConnections(_) | MutationKind::Socket(_) => {
+                None
+            }
         }
     }
 
@@ -65,15 +65,17 @@ impl Mutation {
         }
     }
 
-    pub(crate) fn closed_windows_are_silent(&self) -> bool {
-        matches!(self.how, MutationKind::ClosedWindowsAreSilent)
+    pub(crate) fn socket_defect(&self) -> Option<SocketDefect> {
+        if let MutationKind::Socket(defect) = self.how {
+            Some(defect)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn max_connections(&self) -> Option<usize> {
         match self.how {
-            MutationKind::Engine(_)
-            | MutationKind::Gossip(_)
-            | MutationKind::ClosedWindowsAreSilent => None,
+            MutationKind::Engine(_) | MutationKind::Gossip(_) | MutationKind::Socket(_) => None,
             MutationKind::MaxConnections(max) => Some(max),
         }
     }

@@ -10,7 +10,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::task::{Context, Poll, Waker};
 
-use prismesh::internal::engine::liveness::{AckState, Unacknowledged};
+use prismesh::internal::engine::liveness::{AckState, RemoteEnd, Unacknowledged};
 use prismesh::internal::engine::policy::{
     UPSTREAM_KEEPALIVE_IDLE, UPSTREAM_KEEPALIVE_INTERVAL, UPSTREAM_KEEPALIVE_PROBES,
 };
@@ -18,7 +18,7 @@ use rand::RngExt;
 
 use super::udp::listens_at;
 use super::{Core, WorldEvent};
-use crate::sim::model::log::Dial;
+use crate::sim::model::log::{Dial, Transfer};
 use crate::sim::model::state::{ConnId, Link, MachineId, Mode, Ms, RunId, State, Traffic};
 
 mod socket_events;
@@ -101,6 +101,8 @@ pub(crate) struct End {
     /// A task or process holds this end.
     pub(crate) held: bool,
     received: VecDeque<u8>,
+    /// All bytes that have ever entered `received`.
+    received_bytes: u64,
     eof: bool,
     error: Option<io::ErrorKind>,
     /// The owner knows of the error.
@@ -114,6 +116,17 @@ pub(crate) struct End {
     reset_on_drop: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
+}
+
+/// A mutator at the sockets of all agents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SocketDefect {
+    /// A closed window looks like unacknowledged data, as it does to the kernel's user timeout.
+    ClosedWindowsAreSilent,
+    /// A reset discards the bytes that the agent has not read yet.
+    ResetsOvertakeData,
+    /// `TCP_INFO` does not show that the peer has ended the connection.
+    EndsAreHidden,
 }
 
 /// What holds an end of a connection.
@@ -181,6 +194,7 @@ impl End {
             owner,
             held: owner != Owner::Unowned,
             received: VecDeque::new(),
+            received_bytes: 0,
             eof: false,
             error: None,
             error_reported: false,
@@ -191,6 +205,15 @@ impl End {
             reset_on_drop: false,
             reader: None,
             writer: None,
+        }
+    }
+
+    /// What has arrived of the peer's end.
+    fn remote_end(&self) -> RemoteEnd {
+        match (self.error, self.eof) {
+            (Some(_), _) => RemoteEnd::Gone,
+            (None, true) => RemoteEnd::Closed,
+            (None, false) => RemoteEnd::Open,
         }
     }
 

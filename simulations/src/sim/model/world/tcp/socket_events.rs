@@ -129,6 +129,7 @@ impl Core {
             acknowledged_bytes: flow.delivered,
             has_sent: this.peer_sent,
             round_trip: self.round_trip(conn),
+            remote_end: self.remote_end(conn, end),
         })
     }
 
@@ -146,11 +147,12 @@ impl Core {
                 acknowledged = acknowledged.max(at);
             }
         }
-        if self.closed_windows_are_silent {
+        let is_silent = self.socket_defect == Some(SocketDefect::ClosedWindowsAreSilent);
+        if is_silent {
             acknowledged = closed;
         }
         AckState {
-            unacknowledged: if self.closed_windows_are_silent {
+            unacknowledged: if is_silent {
                 Unacknowledged::Data
             } else if unacknowledged > 0 {
                 Unacknowledged::WindowProbes(unacknowledged)
@@ -161,6 +163,17 @@ impl Core {
             acknowledged_bytes: conn.flows[end].delivered,
             has_sent: conn.ends[end].peer_sent,
             round_trip: self.round_trip(conn),
+            remote_end: self.remote_end(conn, end),
+        }
+    }
+
+    fn remote_end(&self, conn: &Conn, end: usize) -> RemoteEnd {
+        let this = &conn.ends[end];
+        let is_over = this.eof && this.finished && conn.flows[end].retry.is_none();
+        match this.remote_end() {
+            _ if self.socket_defect == Some(SocketDefect::EndsAreHidden) => RemoteEnd::Open,
+            RemoteEnd::Closed if is_over => RemoteEnd::Gone,
+            remote_end => remote_end,
         }
     }
 
@@ -238,6 +251,15 @@ impl Core {
         let it = &conn.ends[end];
         if let Owner::Agent(_) = it.owner {
             let peer_first = it.eof || it.error.is_some();
+            let transfer = Transfer {
+                received: it.received_bytes,
+                last_received: it.last_received,
+                sent: conn.flows[end].delivered,
+                remote_end: it.remote_end(),
+                has_received_fin: it.eof,
+                has_sent_fin: it.finished || !it.reset_on_drop,
+            };
+            self.log.transferred(id, transfer);
             self.log.agent_ended(self.now, id, peer_first);
         }
     }

@@ -176,6 +176,11 @@ impl Core {
         if piece == Piece::Reset {
             let apiserver = end.owner == Owner::Apiserver;
             end.fail(io::ErrorKind::ConnectionReset);
+            if self.socket_defect == Some(SocketDefect::ResetsOvertakeData)
+                && matches!(end.owner, Owner::Agent(_))
+            {
+                end.received.clear();
+            }
             if apiserver {
                 self.apiserver_lost(id);
                 self.release(id, to);
@@ -196,6 +201,7 @@ impl Core {
         match piece {
             Piece::Data(bytes) if owner == Owner::Apiserver => self.apiserver_receives(id, &bytes),
             Piece::Data(bytes) => {
+                end.received_bytes += bytes.len() as u64;
                 end.received.extend(bytes);
                 if let Some(waker) = end.reader.take() {
                     waker.wake();

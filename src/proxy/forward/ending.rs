@@ -1,0 +1,127 @@
+//! Decides when a forwarded connection is over: when neither end is owed anything that it can still
+//! receive.
+//!
+//! A byte that a socket has accepted is not delivered yet. A reset discards the socket's send
+//! queue. So does a close, if the remote end sends another byte or pauses for some minutes. Both
+//! sockets therefore stay open until the remote ends have acknowledged everything.
+//!
+//! The kernel wakes no task for an acknowledgement, and a socket that is not read does not report
+//! its end. This module asks the kernel for both (`TCP_INFO`), but only while a direction is blocked
+//! or has ended. An idle connection has no timer.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::direction::DirectionEnd::{Complete, ReadFailed, WriteFailed};
+use super::direction::{Direction, DirectionEnd};
+use super::{ConnectionStats, ForwardResult};
+use crate::engine::liveness::{AckState, RemoteEnd};
+use crate::engine::policy::{GONE_CLIENT_TIMEOUT, MAX_END_CHECK_INTERVAL, MIN_END_CHECK_INTERVAL};
+use crate::world::Stream;
+
+/// How the directions to the upstream and to the client have ended, if they have.
+type DirectionEnds = (Option<DirectionEnd>, Option<DirectionEnd>);
+
+#[derive(Default)]
+pub(super) struct Ending(Option<Box<Checks>>);
+
+struct Checks {
+    timer: Pin<Box<Sleep>>,
+    interval: Duration,
+    ends: DirectionEnds,
+    /// The bytes that the upstream has acknowledged, and when that number was first seen.
+    progress: (Option<u64>, Instant),
+}
+
+impl Ending {
+    /// Ready when both streams may be dropped. To be called after both directions have advanced.
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        [to_upstream, to_client]: [&Direction; 2],
+        [upstream, client]: [&dyn Stream; 2],
+        stats: &ConnectionStats,
+    ) -> Poll<ForwardResult> {
+        let is_idle = to_upstream.is_reading() && to_client.is_reading();
+        if is_idle && self.0.is_none() {
+            return Poll::Pending;
+        }
+        let checks = self.0.get_or_insert_with(Checks::new);
+        let ends = (to_upstream.end(), to_client.end());
+        while checks.is_due(cx, ends) {
+            if is_idle {
+                self.0 = None;
+                break;
+            }
+            let upstream = upstream.ack_state();
+            if upstream.is_some_and(|acks| acks.remote_end != RemoteEnd::Open) {
+                stats.record_upstream_closed();
+            }
+            if let Some(result) = checks.result(upstream, client.ack_state()) {
+                return Poll::Ready(result);
+            }
+        }
+        Poll::Pending
+    }
+}
+
+impl Checks {
+    fn new() -> Box<Checks> {
+        Box::new(Checks {
+            timer: Box::pin(sleep(MAX_END_CHECK_INTERVAL)),
+            interval: MAX_END_CHECK_INTERVAL,
+            ends: (None, None),
+            progress: (None, Instant::now()),
+        })
+    }
+
+    /// Whether to ask the kernel now. If not, the task is woken for the next check.
+    fn is_due(&mut self, cx: &mut Context<'_>, ends: DirectionEnds) -> bool {
+        let now = Instant::now();
+        // A half-close alone ends nothing. After any other change, often only an ack is missing.
+        let is_half_closed = matches!(ends, (Some(Complete), None) | (None, Some(Complete)));
+        if std::mem::replace(&mut self.ends, ends) != ends && !is_half_closed {
+            self.interval = MIN_END_CHECK_INTERVAL;
+        // The timer alone is not enough: it stays pending while transfers use up the task's budget.
+        } else if now < self.timer.deadline() && self.timer.as_mut().poll(cx).is_pending() {
+            return false;
+        }
+        self.timer.as_mut().reset(now + self.interval);
+        self.interval = MAX_END_CHECK_INTERVAL.min(2 * self.interval);
+        true
+    }
+
+    fn result(
+        &mut self,
+        upstream: Option<AckState>,
+        client: Option<AckState>,
+    ) -> Option<ForwardResult> {
+        let acknowledged = upstream.map(|acks| acks.acknowledged_bytes);
+        if self.progress.0 != acknowledged {
+            self.progress = (acknowledged, Instant::now());
+        }
+        let (to_upstream, to_client) = self.ends;
+        let has_failed = |from, to| from == Some(ReadFailed) || matches!(to, Some(WriteFailed(_)));
+        let is_delivered = |end: Option<DirectionEnd>, acks: Option<AckState>| {
+            end.is_some() && acks.is_none_or(|acks| !acks.is_delivering())
+        };
+        let has_upstream_failed = has_failed(to_client, to_upstream);
+        let is_client_gone = has_failed(to_upstream, to_client)
+            || client.is_some_and(|acks| acks.remote_end == RemoteEnd::Gone);
+        if !is_client_gone && !is_delivered(to_client, client) {
+            None
+        } else if has_upstream_failed {
+            Some(ForwardResult::UpstreamFailed)
+        } else if !is_delivered(to_upstream, upstream) {
+            (is_client_gone && self.progress.1.elapsed() >= GONE_CLIENT_TIMEOUT)
+                .then_some(ForwardResult::Abandoned)
+        } else if self.ends == (Some(Complete), Some(Complete)) {
+            Some(ForwardResult::Closed)
+        } else {
+            Some(ForwardResult::ClientFailed)
+        }
+    }
+}

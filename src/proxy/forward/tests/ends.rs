@@ -1,0 +1,205 @@
+//! One end leaves while the other end is still owed bytes.
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::*;
+use crate::engine::policy::GONE_CLIENT_TIMEOUT;
+use crate::world::real::ack_state;
+
+/// More than a receiver's own socket takes while it is not read, and less than the proxy's sockets.
+const OWED_BYTES: usize = 400_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Departure {
+    Closes,
+    Resets,
+}
+
+/// Closes or resets a connection, after the proxy's kernel has acknowledged everything.
+pub(super) async fn leave(mut stream: TcpStream, departure: Departure) {
+    match departure {
+        Departure::Closes => stream.shutdown().await.expect("half-closed"),
+        Departure::Resets => stream.set_zero_linger().expect("set"),
+    }
+    until_acknowledged(&stream).await;
+}
+
+async fn until_acknowledged(stream: &TcpStream) {
+    while ack_state(stream).expect("a socket").is_delivering() {
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Lets time pass for the proxy, but not for the kernel.
+pub(super) async fn pause_for(duration: Duration) {
+    tokio::time::pause();
+    sleep(duration).await;
+    tokio::time::resume();
+}
+
+/// Reads slowly, and sends a ping before each read if `pings`. Returns the bytes and the kind of
+/// end.
+async fn read_slowly(stream: &mut TcpStream, pings: bool) -> (Vec<u8>, Departure) {
+    let (mut got, mut end) = (Vec::new(), Departure::Closes);
+    loop {
+        // Whichever call comes first receives a reset.
+        if pings
+            && let Err(error) = stream.write_all(b"ping").await
+            && error.kind() == io::ErrorKind::ConnectionReset
+        {
+            end = Departure::Resets;
+        }
+        sleep(Duration::from_millis(1)).await;
+        match (&mut *stream).take(50_000).read_to_end(&mut got).await {
+            Ok(0) => return (got, end),
+            Ok(_) => {}
+            Err(_) => return (got, Departure::Resets),
+        }
+    }
+}
+
+#[tokio::test]
+async fn acknowledged_bytes_reach_a_slow_reader_before_the_end() {
+    let cases = [Departure::Closes, Departure::Resets]
+        .into_iter()
+        .flat_map(|departure| [(departure, false), (departure, true)]);
+    for ((departure, pings), pipes) in
+        cases.flat_map(|case| both_paths().map(|pipes| (case, pipes)))
+    {
+        for is_download in [true, false] {
+            let Forwarding {
+                client,
+                upstream,
+                result,
+                ..
+            } = start_forwarding(pipes).await;
+            let (mut sender, mut receiver) = if is_download {
+                (upstream, client)
+            } else {
+                (client, upstream)
+            };
+            let sent = pattern(3_000_000);
+            let sending = async {
+                sender.write_all(&sent).await.expect("written");
+                leave(sender, departure).await;
+            };
+            let ((), (got, end)) = tokio::join!(sending, read_slowly(&mut receiver, pings));
+            let case = format!("pings: {pings}, download: {is_download}, {pipes:?}");
+            assert_eq!((got.len(), end), (sent.len(), departure), "{case}");
+            assert!(got == sent, "{case}");
+            drop(receiver);
+            result.await.expect("done");
+        }
+    }
+}
+
+/// A connection whose upstream has sent [`OWED_BYTES`] and left.
+async fn after_last_answer(
+    departure: Departure,
+    half_closes: bool,
+) -> (TcpStream, Arc<ConnectionStats>, JoinHandle<ForwardResult>) {
+    let Forwarding {
+        mut client,
+        mut upstream,
+        stats,
+        result,
+    } = start_forwarding(pool(1)).await;
+    if half_closes {
+        client.shutdown().await.expect("half-closed");
+    }
+    upstream
+        .write_all(&pattern(OWED_BYTES))
+        .await
+        .expect("written");
+    leave(upstream, departure).await;
+    (client, stats, result)
+}
+
+/// The kernel alone would keep the bytes of a closed socket only for some minutes.
+#[tokio::test]
+async fn a_connection_stays_while_its_client_pauses_after_the_end() {
+    for departure in [Departure::Closes, Departure::Resets] {
+        for half_closes in [false, true] {
+            let (mut client, stats, result) = after_last_answer(departure, half_closes).await;
+            pause_for(10 * GONE_CLIENT_TIMEOUT).await;
+            assert!(!result.is_finished(), "{departure:?} {half_closes}");
+            while !stats.has_upstream_closed() {
+                sleep(Duration::from_millis(1)).await;
+            }
+            assert!(read_slowly(&mut client, false).await == (pattern(OWED_BYTES), departure));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_reads_only_after_its_last_write_gets_the_answer() {
+    let (mut client, ..) = after_last_answer(Departure::Resets, false).await;
+    client
+        .write_all(&pattern(FLOOD_BYTES))
+        .await
+        .expect("discarded");
+    assert!(read_slowly(&mut client, false).await == (pattern(OWED_BYTES), Departure::Resets));
+}
+
+#[tokio::test]
+async fn a_requested_reset_waits_for_no_client_that_pauses() {
+    let (mut client, stats, result) = after_last_answer(Departure::Resets, false).await;
+    stats.request_reset(None);
+    assert_eq!(result.await.expect("done"), ForwardResult::Reset);
+    assert!(is_reset(&mut client).await);
+}
+
+#[tokio::test]
+async fn a_stuck_upstream_is_reset_60_s_after_its_client_has_gone() {
+    for (pipes, fills_all_buffers) in both_paths()
+        .into_iter()
+        .flat_map(|pipes| [(pipes, false), (pipes, true)])
+    {
+        let begin = Instant::now();
+        let Forwarding {
+            mut client,
+            mut upstream,
+            result,
+            ..
+        } = start_forwarding(pipes).await;
+        client
+            .write_all(&pattern(OWED_BYTES))
+            .await
+            .expect("written");
+        until_acknowledged(&client).await;
+        if fills_all_buffers {
+            let blocked = Duration::from_millis(100);
+            while timeout(blocked, client.write_all(&[0; 65_536]))
+                .await
+                .is_ok()
+            {}
+        }
+        client.set_zero_linger().expect("set");
+        drop(client);
+        tokio::time::pause();
+        assert_eq!(result.await.expect("done"), ForwardResult::Abandoned);
+        tokio::time::resume();
+        assert!(begin.elapsed() >= GONE_CLIENT_TIMEOUT);
+        assert!(is_reset(&mut upstream).await);
+        assert_eq!(pipes.stats().in_use, 0);
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_has_half_closed_waits_for_a_stuck_upstream() {
+    let Forwarding {
+        mut client,
+        mut upstream,
+        ..
+    } = start_forwarding(pool(0)).await;
+    client
+        .write_all(&pattern(OWED_BYTES))
+        .await
+        .expect("written");
+    client.shutdown().await.expect("half-closed");
+    pause_for(10 * GONE_CLIENT_TIMEOUT).await;
+    assert!(read_slowly(&mut upstream, false).await == (pattern(OWED_BYTES), Departure::Closes));
+    upstream.write_all(b"late").await.expect("written");
+    drop(upstream);
+    assert_eq!(read_slowly(&mut client, false).await.0, b"late");
+}
