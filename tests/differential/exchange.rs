@@ -20,6 +20,7 @@ use lab::kubernetes::{CHANGING_WIDGET, WIDGETS};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::last_answer;
 use super::trial::{ApiserverKind, ClientKind};
 
 /// Receive buffer of a client that reads slowly, in bytes.
@@ -43,6 +44,9 @@ pub(crate) async fn run(
     connection: Connection,
     duration: Duration,
 ) -> Result<String> {
+    if kind.is_last_answer() {
+        return last_answer::run(kind, connection, duration).await;
+    }
     let mut builder = http1::Builder::new();
     if kind == ClientKind::SlowList {
         builder.max_buf_size(SMALL_RECEIVE_BUFFER as usize);
@@ -87,6 +91,9 @@ async fn with_lab(kind: ClientKind, sender: &mut Sender, duration: Duration) -> 
         }
         ClientKind::Exec => exec(sender, duration).await,
         ClientKind::ShortRequests => short_requests(sender, "/short", duration).await,
+        ClientKind::ClosedAnswer | ClientKind::PingedAnswer | ClientKind::ResetAnswer => {
+            bail!("not an exchange of HTTP")
+        }
     }
 }
 
@@ -114,7 +121,10 @@ async fn with_kubernetes(
             read_whole(post(sender, &dry_run, KUBERNETES_UPLOAD_BYTES, duration / 2).await?).await
         }
         ClientKind::SlowList => read_slowly(get(sender, WIDGETS).await?, duration).await,
-        ClientKind::Exec => bail!("the real API servers have no pods"),
+        ClientKind::Exec
+        | ClientKind::ClosedAnswer
+        | ClientKind::PingedAnswer
+        | ClientKind::ResetAnswer => bail!("needs the lab's apiservers"),
         ClientKind::ShortRequests => {
             short_requests(sender, &format!("{WIDGETS}/{CHANGING_WIDGET}"), duration).await
         }

@@ -31,13 +31,15 @@ mod comparison;
 mod exchange;
 mod exemption;
 mod faults;
+mod last_answer;
 mod pair;
 mod report;
 mod runner;
 mod trial;
 
-/// The longest duration of a trial. No trial starts later than this before the end of the run.
-const MAX_TRIAL_DURATION: Duration = Duration::from_secs(45);
+/// No trial starts later than this before the end of the run. Only a trial with a long pause or a
+/// long gap of the network takes longer.
+const USUAL_TRIAL_DURATION: Duration = Duration::from_secs(45);
 /// Number and size of the widgets that make a list large.
 const LARGE_WIDGETS: usize = 60;
 const LARGE_WIDGET_BYTES: usize = 100_000;
@@ -116,7 +118,7 @@ impl Queue {
     fn next(&self, apiservers: ApiserverKind) -> Option<Trial> {
         let mut next = self.next.lock().ok()?;
         let first = *next.get(&apiservers).unwrap_or(&0);
-        if first > 0 && (self.only.is_some() || Instant::now() + MAX_TRIAL_DURATION > self.end) {
+        if first > 0 && (self.only.is_some() || Instant::now() + USUAL_TRIAL_DURATION > self.end) {
             return None;
         }
         let numbers = self.only.map_or(first..u64::MAX, |only| only..only + 1);

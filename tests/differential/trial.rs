@@ -21,6 +21,10 @@ const FAULTS_PER_TRIAL: RangeInclusive<usize> = 2..=6;
 const PAIRS_PER_KIND: usize = 2;
 /// One pair in this many starts during the faults, not before.
 const LATE_PAIR_RATIO: u32 = 4;
+/// One trial in this many has clients that pause for longer than a kernel remembers a closed
+/// connection.
+const LONG_PAUSE_RATIO: u32 = 8;
+const LONG_PAUSE: Duration = Duration::from_secs(95);
 /// Attempts to draw a fault that is compatible with those that were drawn before.
 const FAULT_ATTEMPTS: usize = 20;
 
@@ -52,10 +56,16 @@ pub(crate) enum ClientKind {
     Exec,
     /// Short requests, one after another, on one connection.
     ShortRequests,
+    /// The apiserver answers and closes the connection. The client pauses, and then reads slowly.
+    ClosedAnswer,
+    /// The same, but the client keeps sending pings.
+    PingedAnswer,
+    /// The apiserver resets the connection when its answer is acknowledged.
+    ResetAnswer,
 }
 
 impl ClientKind {
-    const ALL: [ClientKind; 7] = [
+    const ALL: [ClientKind; 10] = [
         ClientKind::QuietWatch,
         ClientKind::EventWatch,
         ClientKind::LongRequest,
@@ -63,13 +73,26 @@ impl ClientKind {
         ClientKind::SlowList,
         ClientKind::Exec,
         ClientKind::ShortRequests,
+        ClientKind::ClosedAnswer,
+        ClientKind::PingedAnswer,
+        ClientKind::ResetAnswer,
     ];
 
+    /// Whether the apiserver ends the connection before the client has read the answer.
+    pub(crate) fn is_last_answer(self) -> bool {
+        matches!(
+            self,
+            ClientKind::ClosedAnswer | ClientKind::PingedAnswer | ClientKind::ResetAnswer
+        )
+    }
+
     fn supported_by(apiservers: ApiserverKind) -> impl Iterator<Item = ClientKind> {
-        // The API servers that Kubernetes publishes as a library have no pods.
-        ClientKind::ALL
-            .into_iter()
-            .filter(move |kind| apiservers == ApiserverKind::Lab || *kind != ClientKind::Exec)
+        // The API servers that Kubernetes publishes as a library have no pods, and cannot be told
+        // how to end a connection.
+        ClientKind::ALL.into_iter().filter(move |kind| {
+            apiservers == ApiserverKind::Lab
+                || (*kind != ClientKind::Exec && !kind.is_last_answer())
+        })
     }
 }
 
@@ -199,6 +222,7 @@ impl Trial {
 
 fn draw_pairs(random: &mut StdRng, apiservers: ApiserverKind) -> Vec<Pair> {
     let mut pairs = Vec::new();
+    let has_long_pauses = random.random_ratio(1, LONG_PAUSE_RATIO);
     for kind in ClientKind::supported_by(apiservers) {
         for _ in 0..PAIRS_PER_KIND {
             let late = random.random_ratio(1, LATE_PAIR_RATIO) || kind == ClientKind::Upload;
@@ -213,6 +237,7 @@ fn draw_pairs(random: &mut StdRng, apiservers: ApiserverKind) -> Vec<Pair> {
                 ClientKind::Upload => *[Duration::ZERO, Duration::from_secs(8)]
                     .choose(random)
                     .unwrap_or(&Duration::ZERO),
+                _ if kind.is_last_answer() && has_long_pauses => LONG_PAUSE,
                 _ => millis(random, 12_000..=20_000),
             };
             pairs.push(Pair {

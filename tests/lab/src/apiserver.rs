@@ -312,11 +312,18 @@ impl Apiserver {
                     hyper::upgrade::on(request),
                     self.behaviour.clone(),
                 )));
-                let mut response = full(StatusCode::SWITCHING_PROTOCOLS, Bytes::new());
-                let headers = behaviour::UPGRADE_HEADERS
-                    .map(|(name, value)| (name, HeaderValue::from_static(value)));
-                response.headers_mut().extend(headers);
-                response
+                switching_protocols()
+            }
+            path @ ("/answer-and-close" | "/answer-and-reset") => {
+                let resets = path.ends_with("reset");
+                let bytes = usize::try_from(query_number(&request, "bytes=")).unwrap_or_default();
+                let upgraded = hyper::upgrade::on(request);
+                drop(tokio::spawn(behaviour::answer_and_end(
+                    upgraded,
+                    bulk_bytes(0, bytes),
+                    resets,
+                )));
+                switching_protocols()
             }
             "/watch" => watch(self.options.name.clone(), false),
             "/large-watch" => watch(self.options.name.clone(), true),
@@ -349,6 +356,14 @@ type ResponseBody = UnsyncBoxBody<Bytes, Infallible>;
 fn full(status: StatusCode, text: Bytes) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::new(Full::new(text)));
     *response.status_mut() = status;
+    response
+}
+
+fn switching_protocols() -> Response<ResponseBody> {
+    let mut response = full(StatusCode::SWITCHING_PROTOCOLS, Bytes::new());
+    let headers =
+        behaviour::UPGRADE_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value)));
+    response.headers_mut().extend(headers);
     response
 }
 

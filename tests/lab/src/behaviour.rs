@@ -2,6 +2,7 @@
 //! a line of JSON on the apiserver's standard input, which works even while the server's packets
 //! are dropped.
 
+use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -9,11 +10,14 @@ use hyper::header::{CONNECTION, HeaderName, UPGRADE};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_rustls::server::TlsStream;
 
 use crate::fault::Fault;
-use crate::process;
-use crate::time::whole_ms;
+use crate::time::{millis, whole_ms};
+use crate::{process, procfs};
 
 /// Headers of a response that switches from HTTP to a stream of bytes in both directions, as for
 /// `kubectl exec`.
@@ -89,4 +93,24 @@ pub(super) async fn echo(upgraded: OnUpgrade, mut behaviour: watch::Receiver<Beh
         }
     }
     let _ = stream.shutdown().await;
+}
+
+/// Sends an answer on an upgraded stream, waits until all of it is acknowledged, and then closes or
+/// resets the connection.
+pub(super) async fn answer_and_end(upgraded: OnUpgrade, answer: Bytes, resets: bool) -> Result<()> {
+    let parts = upgraded.await?.downcast::<TokioIo<TlsStream<TcpStream>>>();
+    let mut stream = parts.map_err(|_| anyhow!("not TLS"))?.io.into_inner();
+    let socket = stream.get_ref().0;
+    let (local, remote) = (socket.local_addr()?, socket.peer_addr()?);
+    stream.write_all(&answer).await?;
+    stream.flush().await?;
+    if resets {
+        stream.get_ref().0.set_zero_linger()?;
+    } else {
+        stream.shutdown().await?;
+    }
+    while procfs::has_unacknowledged_bytes(local, remote)? {
+        sleep(millis(500)).await;
+    }
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Counters of the kernel for a process, for a network namespace and for the machine.
 
 use std::fs::read_to_string;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -151,6 +152,25 @@ fn kilobytes(text: &str, name: &str) -> Result<u64> {
         .parse::<u64>()
         .with_context(|| format!("{name} {value}"))?
         * 1024)
+}
+
+/// Whether the send queue of the IPv4 socket between these addresses holds anything.
+pub(crate) fn has_unacknowledged_bytes(local: SocketAddr, remote: SocketAddr) -> Result<bool> {
+    let hex = |addr: SocketAddr| match addr.ip() {
+        IpAddr::V4(ip) => format!(
+            "{:08X}:{:04X}",
+            u32::from_ne_bytes(ip.octets()),
+            addr.port()
+        ),
+        IpAddr::V6(_) => String::new(),
+    };
+    let addresses = format!(" {} {} ", hex(local), hex(remote));
+    // The addresses are followed by the state, and by `tx_queue:rx_queue`.
+    let table = read_to_string("/proc/self/net/tcp")?;
+    let queues = table
+        .split_once(&addresses)
+        .and_then(|(_, rest)| rest.split(' ').nth(1));
+    Ok(queues.is_some_and(|queues| !queues.starts_with("00000000:")))
 }
 
 #[cfg(test)]

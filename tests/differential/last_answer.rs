@@ -1,0 +1,69 @@
+//! Exchanges in which the apiserver ends the connection while its client has not read the answer.
+
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use lab::apiserver::bulk_byte;
+use lab::client::Connection;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, sleep};
+
+use super::trial::ClientKind;
+
+/// More than the client's socket takes, and less than the agent's sockets.
+const ANSWER_BYTES: u64 = 1_000_000;
+/// The client reads the answer during this last part of the exchange, and pauses before.
+const READING_TIME: Duration = Duration::from_secs(5);
+const TICK: Duration = Duration::from_millis(100);
+
+/// Succeeds if all bytes arrive, and then the kind of end that the apiserver has sent.
+pub(crate) async fn run(
+    kind: ClientKind,
+    mut connection: Connection,
+    duration: Duration,
+) -> Result<String> {
+    let is_reset = kind == ClientKind::ResetAnswer;
+    let path = if is_reset { "reset" } else { "close" };
+    let request = format!(
+        "POST /answer-and-{path}?bytes={ANSWER_BYTES} HTTP/1.1\r\nhost: kubernetes\r\n\
+         connection: upgrade\r\nupgrade: echo\r\n\r\n"
+    );
+    connection.write_all(request.as_bytes()).await?;
+    connection.flush().await?;
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(connection.read_u8().await.context("no answer")?);
+    }
+    let reading_begins = Instant::now() + duration.saturating_sub(READING_TIME);
+    let (mut read, mut buffer) = (0, [0; 4096]);
+    let end = loop {
+        let share = reading_begins.elapsed().div_duration_f64(READING_TIME);
+        // A client that was reset reads at once, because exemptions depend on the time of a reset.
+        let is_connected = connection.get_ref().0.get_ref().peer_addr().is_ok();
+        if is_connected && share < 1.0 && read as f64 >= ANSWER_BYTES as f64 * share {
+            sleep(TICK).await;
+            if kind == ClientKind::PingedAnswer {
+                // This fails after the apiserver has closed, also without prismesh.
+                let _ = connection.write_all(b"ping").await;
+            }
+            continue;
+        }
+        match connection.read(&mut buffer).await {
+            Ok(0) => break None,
+            Ok(count) => {
+                let expected = (read..).map(bulk_byte).take(count);
+                ensure!(
+                    expected.eq(buffer[..count].iter().copied()),
+                    "wrong bytes after {read} B"
+                );
+                read += count as u64;
+            }
+            Err(error) => break Some(error.kind()),
+        }
+    };
+    if read != ANSWER_BYTES || end != is_reset.then_some(ErrorKind::ConnectionReset) {
+        bail!("{read} of {ANSWER_BYTES} B, then the error {end:?}");
+    }
+    Ok(format!("{read} B, then a {path}"))
+}
