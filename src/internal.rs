@@ -34,12 +34,13 @@ pub mod engine {
         pub use crate::engine::event::{
             AgentState, ApiserverState, Configured, Effect, Event, HealthState, LocalHealth,
             MemberRecord, Notice, Observation, ProbeLimits, ProbeOutcome, ProbeRequest,
-            ProbeResult, ResetReason, Reverification, Role, UnverifiedReason, UpstreamEvent,
+            ProbeResult, ResetCondition, ResetOrder, ResetReason, ResetResult, ResetScope,
+            Reverification, Role, UnverifiedReason, UpstreamEvent,
         };
     }
 
     pub mod liveness {
-        pub use crate::engine::liveness::{AckState, RemoteEnd, Unacknowledged};
+        pub use crate::engine::liveness::{AckState, RemoteEnd, Silence, Unacknowledged};
     }
 
     pub mod policy {

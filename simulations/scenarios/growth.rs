@@ -33,8 +33,8 @@ macro_rules! sizes {
 }
 
 /// With 5,000 nodes each run takes minutes, so only the events that burden gossip most have that
-/// size.
-pub(super) const BY_EVENT: [&[Scenario]; 7] = [
+/// size, and the faults that leaders must survive.
+pub(super) const BY_EVENT: [&[Scenario]; 10] = [
     sizes!(5 50 200 1000: "workers-join", "One worker in ten joins, all at the same moment.", workers_join, invariants_only),
     sizes!(5 50 200 1000: "apiserver-dies", "The process of an apiserver dies.", apiserver_dies, invariants_only),
     sizes!(5 50 200 1000: "machine-lost", "A control plane loses power.", machine_lost, invariants_only),
@@ -42,6 +42,9 @@ pub(super) const BY_EVENT: [&[Scenario]; 7] = [
     sizes!(5 50 200 1000 5000: "control-plane-joins", "A fourth control plane joins.", control_plane_joins, newcomer_known),
     sizes!(5 50 200 1000 5000: "core-restarts", "A core member restarts, then its apiserver drains.", core_restarts, restart_known),
     sizes!(5 50 200 1000 5000: "workers-restart", "The agents of all workers restart at once.", workers_restart, workers_answered),
+    sizes!(5 200 1000 5000: "leaders-lose-etcd", "The apiserver of some leaders loses its etcd.", leaders_lose_etcd, leaders_leave),
+    sizes!(5 200 1000 5000: "leaders-hang", "The apiserver of some leaders hangs.", leaders_hang, leaders_leave),
+    sizes!(5 200 1000 5000: "leaders-lose-machine", "The control plane of some leaders loses power.", leaders_lose_machine, leaders_leave),
 ];
 
 const CONTROL_PLANES: usize = 3;
@@ -53,6 +56,8 @@ const IDLE_FROM: Ms = EVENT_AT - 1_000 * IDLE_SECONDS as Ms;
 /// In larger clusters workers report less often than once in [`IDLE_SECONDS`], so idle gossip
 /// cannot be measured.
 const MAX_NODES_FOR_IDLE_GOSSIP: usize = 1_250;
+/// Nodes with a leader. About a third of them use each apiserver.
+const LEADERS: usize = 150;
 /// How long a restarted agent is away.
 const DOWNTIME: Ms = 500;
 
@@ -128,6 +133,29 @@ fn workers_restart(plan: Plan) -> Plan {
             of: named("worker-*"),
         },
     )
+}
+
+fn with_leaders(mut plan: Plan) -> Plan {
+    plan.cluster.leaders = LEADERS;
+    plan
+}
+
+fn leaders_lose_etcd(plan: Plan) -> Plan {
+    let (of, mode) = (named("cp-2"), Mode::EtcdFrozen);
+    with_leaders(plan).step(EVENT_AT, Fault::Apiserver { of, mode })
+}
+
+fn leaders_hang(plan: Plan) -> Plan {
+    let (of, mode) = (named("cp-2"), Mode::Hung);
+    with_leaders(plan).step(EVENT_AT, Fault::Apiserver { of, mode })
+}
+
+fn leaders_lose_machine(plan: Plan) -> Plan {
+    machine_lost(with_leaders(plan))
+}
+
+fn leaders_leave(run: &Expectations<'_>) {
+    run.leaders_leave_within(8_000, &run.last());
 }
 
 fn idle_costs(run: &Expectations<'_>, nodes: usize) {

@@ -282,12 +282,7 @@ impl Driver {
             Effect::UpdateRouting(routing) => {
                 self.routing.send_replace(Arc::new(routing));
             }
-            Effect::Reset {
-                endpoint,
-                reason,
-                silent_since,
-                spread,
-            } => self.proxy.reset(endpoint, reason, silent_since, spread),
+            Effect::Reset(order) => self.proxy.reset(order),
             Effect::ReleaseClients => self.proxy.release_clients(),
             Effect::Publish(health) => self.publish(health),
             Effect::SaveEndpoints {
@@ -329,6 +324,7 @@ impl Driver {
                         handshake: None,
                         hello_bytes: 0,
                         outcome,
+                        has_lost_etcd: false,
                     }
                 });
             // The driver may have ended.
@@ -384,6 +380,14 @@ fn log(notice: &Notice, prober: &dyn Prober) {
                 reason = score.to_string(),
                 "best upstream changed"
             );
+        }
+        Notice::ConnectionsReset(result) => {
+            let (endpoint, reason) = (result.endpoint, result.reason.as_str());
+            if result.reset > 0 {
+                warn!(%endpoint, reason, reset = result.reset, spared = result.spared, "connections reset");
+            } else {
+                info!(%endpoint, reason, spared = result.spared, "no connection reset: the endpoint still serves established ones");
+            }
         }
         Notice::EndpointNotAllowed(endpoint) => {
             warn!(%endpoint, "endpoint left out: gossip names it, but it is outside allow-cidrs");

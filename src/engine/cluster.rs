@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::event::MemberRecord;
+use super::event::{ApiserverState, MemberRecord};
 use super::policy::{CONFIRMING_NODES, SIZE_WINDOW};
 use super::{Endpoint, EndpointTag, Moment, NodeId, hash, share};
 
@@ -90,6 +90,14 @@ impl Cluster {
     /// The generation of a node's record.
     pub(super) fn generation(&self, node: NodeId) -> Option<u64> {
         self.records.get(&node).map(|record| record.generation)
+    }
+
+    /// Whether the record of one of these nodes says that its apiserver is draining or down.
+    pub(super) fn claims_failure(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        nodes
+            .iter()
+            .filter_map(|node| self.records.get(node)?.apiserver)
+            .any(|state| matches!(state, ApiserverState::Draining | ApiserverState::Down))
     }
 
     pub(super) fn remove_record(&mut self, node: NodeId) {

@@ -8,7 +8,9 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 pub use super::endpoint::HealthState;
+use super::liveness::Silence;
 pub use super::probing::{ProbeLimits, ProbeRequest};
+pub use super::reset::{ResetCondition, ResetOrder, ResetReason, ResetResult, ResetScope};
 use super::selection::Score;
 use super::{Endpoint, EndpointTag, HealthReason, Moment, NodeId, RemovalReason, Routing, Source};
 
@@ -68,6 +70,8 @@ pub enum Event {
         endpoint: Endpoint,
         event: UpstreamEvent,
     },
+    /// The proxy has carried out an [`Effect::Reset`].
+    ResetFinished(ResetResult),
     /// The number of clients in the wait queue has changed.
     ClientsWaiting(u32),
     /// The CA that probes trust has changed. For each endpoint that has shown a certificate: how
@@ -187,6 +191,9 @@ pub struct ProbeResult {
     /// Size of the ClientHello; 0 on a kept connection.
     pub hello_bytes: u32,
     pub outcome: ProbeOutcome,
+    /// The answer names a failed check of etcd, and the apiserver is not shutting down.
+    #[serde(default)]
+    pub has_lost_etcd: bool,
 }
 
 /// How a probe ended.
@@ -287,9 +294,12 @@ pub enum UpstreamEvent {
         /// Size of the ClientHello.
         hello_bytes: u32,
     },
-    /// The upstream no longer acked anything on an established connection, and the proxy reset that
-    /// connection.
-    FellSilent,
+    /// The upstream leaves data or keepalives of an established connection unacknowledged.
+    /// Repeated at each check of the connections.
+    FellSilent(Silence),
+    /// A client of an established connection waits for an answer, or sends every few seconds as a
+    /// leader does. This is no evidence against the upstream. Repeated at most once a second.
+    ClientWaits,
     /// On an established connection, a client kept sending for
     /// [`UNANSWERED_TIMEOUT`](super::policy::UNANSWERED_TIMEOUT) without any answer.
     Unanswered,
@@ -310,16 +320,8 @@ pub enum Effect {
     Probe(ProbeRequest),
     /// Publish this routing to the proxy, in place of the previous routing.
     UpdateRouting(Routing),
-    /// Reset established connections to an endpoint.
-    Reset {
-        endpoint: Endpoint,
-        reason: ResetReason,
-        /// Reset only connections that have received nothing since this moment; [`None`] resets
-        /// all.
-        silent_since: Option<Moment>,
-        /// Spread the resets over this time.
-        spread: Duration,
-    },
+    /// Pass this order to the proxy, which answers with [`Event::ResetFinished`].
+    Reset(ResetOrder),
     /// An endpoint answers: release the waiting clients.
     ReleaseClients,
     /// Pass this to gossip, in place of what was published before.
@@ -334,36 +336,6 @@ pub enum Effect {
     ForgetEndpoint(Endpoint),
     /// Write this to the log. A notice has no other effect.
     Notice(Notice),
-}
-
-/// Why the proxy resets an established connection. There are no other reasons.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ResetReason {
-    /// The upstream no longer acks anything.
-    Silent,
-    /// The process accepts connections and does not answer TLS, while another apiserver answers.
-    Hung,
-    /// The configuration no longer trusts the endpoint.
-    TrustWithdrawn,
-}
-
-impl ResetReason {
-    /// All variants, for metrics.
-    pub const ALL: [ResetReason; 3] = [
-        ResetReason::Silent,
-        ResetReason::Hung,
-        ResetReason::TrustWithdrawn,
-    ];
-
-    /// The name in logs and metrics.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            ResetReason::Silent => "peer_silent",
-            ResetReason::Hung => "hung",
-            ResetReason::TrustWithdrawn => "trust_withdrawn",
-        }
-    }
 }
 
 /// What this node tells the cluster about the health of apiservers.
@@ -399,6 +371,8 @@ pub enum Notice {
         /// Their common rank.
         score: Option<Score>,
     },
+    /// The proxy has reset connections, or has spared all that an order concerned.
+    ConnectionsReset(ResetResult),
     /// No endpoint can serve clients any more. The list has all known endpoints.
     OutageBegan(Vec<(Endpoint, HealthReason)>),
     /// An endpoint answers again after an outage of this length.

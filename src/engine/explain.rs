@@ -115,6 +115,10 @@ fn evidence(known: &KnownEndpoint, now: Moment) -> Vec<String> {
             .unsupported_algorithm
             .clone()
             .map(|name| UnverifiedReason::Algorithm(name).to_string()),
+        known
+            .etcd
+            .fault
+            .map(|fault| format!("its check of etcd fails, first seen {}", ago(fault.since))),
         exclusion,
         slow_start.map(|began| {
             format!(
@@ -208,7 +212,10 @@ impl Display for HealthReason {
             Traffic(UpstreamEvent::NotTls) => {
                 "answered a ClientHello with something other than TLS"
             }
-            Traffic(UpstreamEvent::FellSilent) => "an established connection is not acknowledged",
+            Traffic(UpstreamEvent::FellSilent(_)) => {
+                "an established connection is not acknowledged"
+            }
+            Traffic(UpstreamEvent::ClientWaits) => "a client waits for an answer",
             Traffic(UpstreamEvent::Unanswered) => "a client keeps sending and gets no answer",
             Self::NotProbed => "not probed yet",
             Self::Unverifiable(reason) => return reason.fmt(f),

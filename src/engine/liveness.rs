@@ -1,5 +1,4 @@
-//! Decides when the upstream of an established connection is silent, so that the connection is
-//! reset.
+//! What the proxy observes of a silent upstream, and how long a silence may last.
 //!
 //! The evidence comes from the connection itself: what its kernel knows about acks (`TCP_INFO` on
 //! Linux). Late answers, errors and timeouts on *other* connections say nothing about this
@@ -8,20 +7,54 @@
 //!
 //! Dials to the same address add one fact: whether the path works. After some seconds without an
 //! ack, the kernel retransmits only every few seconds, so a path that works again does not show on
-//! the connection yet. While dials are answered, the connection therefore gets
-//! [`SILENCE_TIMEOUT_WHILE_REACHABLE`]. An unanswered dial alone never resets a connection, since a
-//! full accept queue drops SYNs too. Before a reset the address is dialled once more: the path may
-//! have recovered since the last retransmission. On a long path, all of this takes correspondingly
-//! longer.
+//! the connection yet. While dials are answered, the connection therefore gets more time. An
+//! unanswered dial alone never resets a connection, since a full accept queue drops SYNs too. On a
+//! long path, all of this takes correspondingly longer.
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::policy::{
-    DIAL_TIMEOUT_ROUND_TRIPS, FINAL_DIAL_TIMEOUT, LIVENESS_DIAL_INTERVAL, MAX_ROUND_TRIP,
+    DIAL_TIMEOUT_ROUND_TRIPS, LIVENESS_DIAL_DELAY, LIVENESS_DIAL_INTERVAL, MAX_ROUND_TRIP,
     MIN_ATTEMPT_DELAY_ROUND_TRIPS, MIN_WINDOW_PROBES, SILENCE_TIMEOUT,
-    SILENCE_TIMEOUT_WHILE_REACHABLE, UPSTREAM_KEEPALIVE_IDLE,
+    SILENCE_TIMEOUT_WHILE_REACHABLE, SILENCE_TIMEOUT_WITHOUT_CONTROL, UPSTREAM_KEEPALIVE_IDLE,
 };
 use super::time::Moment;
+
+/// The silence of one endpoint's connections, as the proxy reports it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Silence {
+    /// The beginning of the longest silence.
+    pub since: Moment,
+    /// When the silence is last known to have lasted: now if the address answers, and otherwise
+    /// when the last unanswered dial began. The path may have recovered since that dial.
+    pub seen: Moment,
+    /// When the first of the consecutive unanswered dials began; [`None`] if the address answers.
+    pub unreachable_since: Option<Moment>,
+    /// For how much of the silence the address has not answered.
+    pub unreachable_for: Duration,
+    pub round_trip: Duration,
+}
+
+impl Silence {
+    /// Connections that have been silent since the returned moment have to be reset; [`None`] if
+    /// there is no such connection. `is_confirmed`: a control endpoint shows that the fault is not
+    /// this node's.
+    pub(super) fn cutoff(&self, is_confirmed: bool) -> Option<Moment> {
+        let timeout = match self.unreachable_since {
+            Some(_) if is_confirmed => SILENCE_TIMEOUT.saturating_add(self.round_trip),
+            Some(_) => SILENCE_TIMEOUT_WITHOUT_CONTROL,
+            // The kernel doubles the time between retransmissions. After an outage, the next
+            // retransmission can take as long again as the outage has lasted.
+            None => {
+                SILENCE_TIMEOUT_WHILE_REACHABLE
+                    + 2 * self.unreachable_for.min(SILENCE_TIMEOUT_WITHOUT_CONTROL)
+            }
+        };
+        (self.seen.since(self.since) >= timeout).then(|| self.seen - timeout)
+    }
+}
 
 /// What the kernel knows about the acks of the remote end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,41 +181,29 @@ impl AckHistory {
         self.state.unacknowledged == Unacknowledged::Nothing
     }
 
-    /// Whether the upstream is silent, given the dials to its address.
-    pub(crate) fn is_silent(&self, dials: &DialHistory) -> bool {
-        if !self.is_suspect() {
-            return false;
-        }
-        let silent_for = self.state.since_acknowledged;
-        let timeout = SILENCE_TIMEOUT + self.round_trip();
-        let last_acknowledged = Moment::START
-            + self
-                .observed_at
-                .since(Moment::START)
-                .saturating_sub(silent_for);
-        let unacknowledged_for = self
-            .unacknowledged_since
-            .map_or(Duration::ZERO, |since| self.observed_at.since(since));
-        // A dial counts if it began after the upstream was last heard, or after data was first seen
-        // unacknowledged.
-        let since = self.unacknowledged_since.unwrap_or(last_acknowledged);
-        // An upstream that receives nothing may still send, which keeps `silent_for` short. The age
-        // of the unacked data shows the silence.
-        if dials.is_unreachable_since(since)
-            && unacknowledged_for >= timeout - UPSTREAM_KEEPALIVE_IDLE
-        {
-            return true;
-        }
+    /// Since when the upstream has been silent; [`None`] if it owes no ack. `is_reachable`: its
+    /// address answers dials.
+    pub(crate) fn silent_since(&self, is_reachable: bool) -> Option<Moment> {
+        // A keepalive is sent this long after the last ack, so the same timeouts leave the
+        // upstream the same time to answer.
+        let unacknowledged = self.unacknowledged_since.map(|since| {
+            if is_reachable {
+                since
+            } else {
+                since - UPSTREAM_KEEPALIVE_IDLE
+            }
+        });
+        let last_heard = self.observed_at - self.state.since_acknowledged;
         match self.state.unacknowledged {
-            // The kernel sends zero-window probes with exponential backoff, so a long `silent_for`
-            // is normal here.
+            Unacknowledged::Nothing | Unacknowledged::FreshData => None,
+            // The kernel sends zero-window probes with exponential backoff, so a long time since
+            // the last ack is normal here, and one lost probe is not repeated for long.
             Unacknowledged::WindowProbes(count) => {
-                count >= MIN_WINDOW_PROBES && unacknowledged_for >= SILENCE_TIMEOUT_WHILE_REACHABLE
+                unacknowledged.filter(|_| !is_reachable || count >= MIN_WINDOW_PROBES)
             }
-            _ => {
-                (dials.is_unreachable_since(last_acknowledged) && silent_for >= timeout)
-                    || silent_for.max(unacknowledged_for) >= SILENCE_TIMEOUT_WHILE_REACHABLE
-            }
+            // An upstream that receives nothing may still send. The age of the unacked data then
+            // shows the silence.
+            _ => unacknowledged.into_iter().chain([last_heard]).min(),
         }
     }
 }
@@ -192,54 +213,69 @@ pub(crate) fn dial_timeout(round_trip: Duration) -> Duration {
     LIVENESS_DIAL_INTERVAL.max(round_trip.saturating_mul(DIAL_TIMEOUT_ROUND_TRIPS))
 }
 
-/// The dials to an address while one of its connections was suspect.
+/// The dials to an address while one of its connections is suspect.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DialHistory {
+    /// When the last dial began.
     last_dial: Option<Moment>,
-    last_answer: Option<Moment>,
-    /// When the last dial began that timed out.
-    last_timeout: Option<Moment>,
+    /// A dial was answered since then.
+    is_answered: bool,
+    /// Consecutive dials that were answered.
+    answers: u32,
+    /// When the first and the last of the consecutive unanswered dials began.
+    unanswered: Option<(Moment, Moment)>,
+    unreachable_for: Duration,
 }
 
 impl DialHistory {
-    pub(crate) fn record_dial(&mut self, now: Moment) {
-        self.last_dial = Some(now);
-    }
-
     /// A dial was answered, by a connection or a refusal.
-    pub(crate) fn record_answer(&mut self, now: Moment) {
-        self.last_answer = Some(now);
+    pub(crate) fn record_answer(&mut self) {
+        if !std::mem::replace(&mut self.is_answered, true) {
+            self.answers = self.answers.saturating_add(1);
+        }
+        self.unanswered = None;
     }
 
-    /// The dial that began at `begun` timed out.
-    pub(crate) fn record_timeout(&mut self, begun: Moment) {
-        self.last_timeout = Some(begun);
+    /// Whether the next dial has to begin now. If so, the dial is recorded.
+    pub(crate) fn take_due_dial(&mut self, now: Moment, round_trip: Duration) -> bool {
+        if let Some(last) = self.last_dial {
+            let delay = if self.is_answered {
+                dial_timeout(round_trip)
+            } else {
+                LIVENESS_DIAL_DELAY.max(round_trip.mul_f64(MIN_ATTEMPT_DELAY_ROUND_TRIPS))
+            };
+            if now.since(last) < delay {
+                return false;
+            }
+            if !self.is_answered {
+                self.unanswered = Some((self.unanswered.map_or(last, |(first, _)| first), last));
+                // A longer time means that this agent was stalled, or that the path is very long.
+                self.unreachable_for += now.since(last).min(dial_timeout(round_trip));
+                self.answers = 0;
+            }
+        }
+        (self.last_dial, self.is_answered) = (Some(now), false);
+        true
     }
 
-    /// When the last dial began.
-    pub(crate) fn last_dial(&self) -> Option<Moment> {
-        self.last_dial
+    /// Whether the address answers; [`None`] while the dials do not tell. One answer is not enough:
+    /// the path may have recovered just now, and the next keepalive is up to a second away.
+    pub(crate) fn is_reachable(&self) -> Option<bool> {
+        match self.unanswered {
+            Some(_) => Some(false),
+            None => (self.answers >= 2).then_some(true),
+        }
     }
 
-    /// Whether a dial that began after `silent_since` has had [`FINAL_DIAL_TIMEOUT`] to be
-    /// answered, or longer on a long path. Earlier dials and retransmissions may all date from an
-    /// interruption that is over.
-    pub(crate) fn was_redialled(
-        &self,
-        silent_since: Moment,
-        now: Moment,
-        round_trip: Duration,
-    ) -> bool {
-        let timeout = FINAL_DIAL_TIMEOUT.max(round_trip.mul_f64(MIN_ATTEMPT_DELAY_ROUND_TRIPS));
-        self.last_dial
-            .is_some_and(|dial| dial >= silent_since && now.since(dial) >= timeout)
-    }
-
-    /// Whether a dial that began after `then` timed out, and none was answered since it began.
-    fn is_unreachable_since(&self, then: Moment) -> bool {
-        self.last_timeout.is_some_and(|begun| {
-            begun >= then && self.last_answer.is_none_or(|answer| answer < begun)
-        })
+    /// The report about connections that have been silent since `since`.
+    pub(crate) fn silence(&self, now: Moment, since: Moment, round_trip: Duration) -> Silence {
+        Silence {
+            since,
+            seen: self.unanswered.map_or(now, |(_, last)| last),
+            unreachable_since: self.unanswered.map(|(first, _)| first),
+            unreachable_for: self.unreachable_for,
+            round_trip,
+        }
     }
 }
 
@@ -262,125 +298,126 @@ mod tests {
         }
     }
 
-    fn unreachable() -> DialHistory {
-        DialHistory {
-            last_answer: Some(at(0)),
-            last_timeout: Some(at(100_000)),
-            ..DialHistory::default()
+    /// An upstream whose connection is checked every 250 ms from 100 s on. Returns after how many
+    /// ms the connection is first due for a reset, within a minute and a half. `acks` and
+    /// `answers_dial` get the ms since the first check.
+    fn reset_after(
+        is_confirmed: bool,
+        acks: impl Fn(u64) -> AckState,
+        answers_dial: impl Fn(u64) -> bool,
+    ) -> Option<u64> {
+        let (mut history, mut dials) = (None, DialHistory::default());
+        (0..90_000).step_by(250).find(|ms| {
+            let now = at(100_000 + ms);
+            let acks = *history.insert(AckHistory::observe(history, now, acks(*ms)));
+            if !acks.is_suspect() {
+                dials = DialHistory::default();
+                return false;
+            }
+            let has_dialled = dials.take_due_dial(now, acks.round_trip());
+            let since = dials.is_reachable().and_then(|is| acks.silent_since(is));
+            let silence = since.map(|since| dials.silence(now, since, acks.round_trip()));
+            if has_dialled && answers_dial(*ms) {
+                dials.record_answer();
+            }
+            silence.is_some_and(|silence| silence.cutoff(is_confirmed).is_some())
+        })
+    }
+
+    /// The last ack arrives at the first check, and the first keepalive is sent 2 s later.
+    fn idle(ms: u64) -> AckState {
+        if ms < 2_000 {
+            state(Unacknowledged::Nothing, ms)
+        } else {
+            state(Unacknowledged::Keepalives, ms)
         }
     }
 
-    fn silent(unacknowledged: Unacknowledged, ago_ms: u64, dials: DialHistory) -> bool {
-        AckHistory::observe(None, at(100_000 + ago_ms), state(unacknowledged, ago_ms))
-            .is_silent(&dials)
+    /// The last check is for a dial that begins after the timeout and has time to be answered.
+    #[test]
+    fn unacknowledged_data_or_keepalives_are_silence_after_5_s() {
+        assert_eq!(reset_after(true, idle, |_| false), Some(5_250));
+        let data = |ms| state(Unacknowledged::Data, ms + 2_000);
+        assert_eq!(reset_after(true, data, |_| false), Some(3_250));
     }
 
     #[test]
-    fn unacknowledged_data_or_keepalives_are_silence_after_5_s() {
-        for unacknowledged in [Unacknowledged::Data, Unacknowledged::Keepalives] {
-            assert!(!silent(unacknowledged, 4_900, unreachable()));
-            assert!(silent(unacknowledged, 5_000, unreachable()));
-        }
+    fn without_a_control_endpoint_the_timeout_is_45_s() {
+        assert_eq!(reset_after(false, idle, |_| false), Some(45_250));
     }
 
     #[test]
     fn an_upstream_that_sends_without_acknowledging_is_silent_after_3_s() {
-        let mut history = None;
-        let mut silent_at = None;
-        for check in 0..40_u64 {
-            let next = AckHistory::observe(
-                history,
-                at(200_000 + 250 * check),
-                state(Unacknowledged::Data, 10),
-            );
-            if next.is_silent(&DialHistory {
-                last_timeout: Some(at(201_000)),
-                ..DialHistory::default()
-            }) {
-                silent_at.get_or_insert(250 * check);
-            }
-            history = Some(next);
-        }
-        assert_eq!(silent_at, Some(3_000));
+        let sends = |_| state(Unacknowledged::Data, 10);
+        assert_eq!(reset_after(true, sends, |_| false), Some(3_250));
     }
 
     #[test]
     fn a_slow_upload_with_partial_acknowledgements_is_not_silence() {
-        let mut history = None;
-        for check in 0..400_u64 {
-            let state = AckState {
-                acknowledged_bytes: check / 4,
-                ..state(Unacknowledged::Data, 10)
-            };
-            let next = AckHistory::observe(history, at(200_000 + 250 * check), state);
-            assert!(!next.is_silent(&DialHistory {
-                last_timeout: Some(at(201_000)),
-                ..DialHistory::default()
-            }));
-            history = Some(next);
-        }
+        let uploads = |ms| AckState {
+            acknowledged_bytes: ms / 1_000,
+            ..state(Unacknowledged::Data, 10)
+        };
+        assert_eq!(reset_after(true, uploads, |_| false), None);
     }
 
     #[test]
     fn a_connection_without_unacknowledged_data_is_never_silent() {
         for unacknowledged in [Unacknowledged::Nothing, Unacknowledged::FreshData] {
-            assert!(!silent(unacknowledged, 3_600_000, unreachable()));
+            let acks = AckHistory::observe(None, at(4_000_000), state(unacknowledged, 3_600_000));
+            assert_eq!(acks.silent_since(false), None);
         }
     }
 
     #[test]
     fn while_the_address_answers_dials_the_timeout_is_15_s() {
-        let dials = DialHistory {
-            last_answer: Some(at(104_000)),
-            last_timeout: Some(at(103_000)),
-            ..DialHistory::default()
-        };
-        assert!(!silent(Unacknowledged::Data, 6_000, dials));
-        assert!(!silent(Unacknowledged::Data, 14_900, dials));
-        assert!(silent(Unacknowledged::Data, 15_000, dials));
+        for is_confirmed in [false, true] {
+            assert_eq!(reset_after(is_confirmed, idle, |_| true), Some(15_000));
+        }
     }
 
     #[test]
-    fn a_reset_requires_one_more_dial_after_the_silence_began() {
-        let mut dials = DialHistory::default();
-        let was_redialled = |dials: &DialHistory, now_ms: u64| {
-            dials.was_redialled(at(5_000), at(now_ms), Duration::from_millis(1))
-        };
-        assert!(!was_redialled(&dials, 9_000));
-        dials.record_dial(at(4_999));
-        assert!(
-            !was_redialled(&dials, 9_000),
-            "that dial may have been lost before the path recovered"
-        );
-        dials.record_dial(at(5_000));
-        assert!(
-            !was_redialled(&dials, 5_100),
-            "the dial has not had enough time"
-        );
-        assert!(was_redialled(&dials, 5_250));
+    fn a_path_that_recovers_just_before_the_timeout_causes_no_reset() {
+        let recovers = |ms| idle(if ms < 6_000 { ms } else { 0 });
+        assert_eq!(reset_after(true, recovers, |ms| ms >= 5_000), None);
     }
 
-    /// The answer to a keepalive, a dial, and the answer to the last dial each take a round trip.
+    /// The kernel retransmits after 0.2 s, and then doubles the time.
+    #[test]
+    fn after_an_outage_the_next_retransmission_is_awaited() {
+        for outage in (1_000..=30_000).step_by(250) {
+            let mut retransmissions = (1..).map(|count| 200 * ((1 << count) - 1));
+            let acked: u64 = retransmissions.find(|ms| *ms >= outage).unwrap();
+            let acks = |ms| {
+                if ms < acked {
+                    state(Unacknowledged::Data, ms + 2_000)
+                } else {
+                    state(Unacknowledged::Nothing, 0)
+                }
+            };
+            assert_eq!(
+                reset_after(false, acks, |ms| ms >= outage),
+                None,
+                "{outage}"
+            );
+        }
+    }
+
+    /// The answer to a keepalive and the answer to the last dial each take a round trip.
     #[test]
     fn timeouts_grow_with_the_round_trip() {
         for ms in [250, 500, 1_000] {
-            let far = Duration::from_millis(ms);
-            let silent = |ago_ms| {
-                let state = AckState {
-                    round_trip: far,
-                    ..state(Unacknowledged::Keepalives, ago_ms)
-                };
-                AckHistory::observe(None, at(100_000 + ago_ms), state).is_silent(&unreachable())
+            let round_trip = Duration::from_millis(ms);
+            let far = |ms| AckState {
+                round_trip,
+                ..idle(ms)
             };
-            assert!(!silent(5_000 + ms - 1) && silent(5_000 + ms), "{ms} ms");
-            assert!(dial_timeout(far) >= 4 * far);
-            let mut dials = DialHistory::default();
-            dials.record_dial(at(9_000));
+            let after = reset_after(true, far, |_| false).unwrap();
             assert!(
-                !dials.was_redialled(at(9_000), at(9_000) + far, far),
-                "the answer may still be on its way"
+                (5_000 + 2 * ms..=5_500 + 4 * ms).contains(&after),
+                "{ms} ms: {after}"
             );
-            assert!(dials.was_redialled(at(9_000), at(9_000) + 2 * far, far));
+            assert!(dial_timeout(round_trip) >= 4 * round_trip);
         }
         assert_eq!(
             dial_timeout(Duration::from_millis(1)),
@@ -389,77 +426,26 @@ mod tests {
     }
 
     #[test]
-    fn a_timed_out_dial_from_before_the_silence_does_not_count() {
-        let dials = DialHistory {
-            last_timeout: Some(at(99_999)),
-            ..DialHistory::default()
-        };
-        assert!(!silent(Unacknowledged::Data, 6_000, dials));
-    }
-
-    #[test]
     fn a_closed_window_with_acknowledged_probes_is_not_silence() {
-        let mut history = None;
-        for check in 0..2_400_u64 {
-            let now = at(200_000 + 250 * check);
-            // Each probe is acknowledged after a moment, so only some checks see it unacknowledged.
-            let is_pending = check % 240 == 0;
-            let unacknowledged = if is_pending {
-                Unacknowledged::WindowProbes(1)
-            } else {
-                Unacknowledged::Nothing
-            };
-            let next = AckHistory::observe(
-                history,
-                now,
-                state(
-                    unacknowledged,
-                    250 * (check % 240) + 60_000 * u64::from(is_pending),
-                ),
-            );
-            assert!(!next.is_silent(&unreachable()), "check {check}");
-            history = Some(next);
-        }
+        // Each probe is acknowledged after a moment, so only some checks see it unacknowledged.
+        let acks = |ms| match ms % 60_000 {
+            0 => state(Unacknowledged::WindowProbes(1), 60_000),
+            since => state(Unacknowledged::Nothing, since),
+        };
+        assert_eq!(reset_after(true, acks, |_| false), None);
     }
 
     #[test]
     fn while_reachable_a_closed_window_gets_three_probes_and_15_s() {
-        let dials = DialHistory {
-            last_answer: Some(at(300_000)),
-            ..DialHistory::default()
-        };
-        for (probes, silent_from) in [(2, None), (3, Some(15_000)), (6, Some(15_000))] {
-            let (mut history, mut silent_at) = (None, None);
-            for check in 0..80_u64 {
-                let state = state(Unacknowledged::WindowProbes(probes), 60_000 + 250 * check);
-                let next = AckHistory::observe(history, at(200_000 + 250 * check), state);
-                if next.is_silent(&dials) {
-                    silent_at.get_or_insert(250 * check);
-                }
-                history = Some(next);
-            }
-            assert_eq!(silent_at, silent_from, "{probes} probes");
+        for (probes, after) in [(2, None), (3, Some(15_000)), (6, Some(15_000))] {
+            let acks = |ms| state(Unacknowledged::WindowProbes(probes), 60_000 + ms);
+            assert_eq!(reset_after(true, acks, |_| true), after, "{probes} probes");
         }
     }
 
     #[test]
     fn a_closed_window_without_acknowledgements_is_silence_after_3_s() {
-        let mut history = None;
-        let mut silent_at = None;
-        for check in 0..40_u64 {
-            let next = AckHistory::observe(
-                history,
-                at(200_000 + 250 * check),
-                state(Unacknowledged::WindowProbes(2), 60_000 + 250 * check),
-            );
-            if next.is_silent(&DialHistory {
-                last_timeout: Some(at(200_000)),
-                ..DialHistory::default()
-            }) {
-                silent_at.get_or_insert(250 * check);
-            }
-            history = Some(next);
-        }
-        assert_eq!(silent_at, Some(3_000));
+        let acks = |ms| state(Unacknowledged::WindowProbes(2), 60_000 + ms);
+        assert_eq!(reset_after(true, acks, |_| false), Some(3_250));
     }
 }

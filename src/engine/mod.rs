@@ -36,6 +36,7 @@ pub(crate) mod liveness;
 pub(crate) mod policy;
 mod probing;
 mod reason;
+mod reset;
 mod rules;
 pub(crate) mod selection;
 #[cfg(test)]
@@ -126,12 +127,13 @@ impl Engine {
     pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Effect> {
         self.now = self.now.max(now);
         self.cluster.expire_sizes(self.now);
-        // These two are frequent, and can change the ranking only by a health state.
+        // These are frequent, and can change the ranking only by a health state.
         let is_routine = matches!(
             event,
             Event::Wake
                 | Event::Traffic {
-                    event: event::UpstreamEvent::Answered { .. },
+                    event: event::UpstreamEvent::Answered { .. }
+                        | event::UpstreamEvent::ClientWaits,
                     ..
                 }
         );
@@ -158,6 +160,8 @@ impl Engine {
             }
             Event::ProbeFinished(probe) => self.handle_probe_result(&probe),
             Event::Traffic { endpoint, event } => self.handle_upstream_event(endpoint, event),
+            Event::ResetFinished(result) if result.reset == 0 && result.spared == 0 => {}
+            Event::ResetFinished(result) => self.log(event::Notice::ConnectionsReset(result)),
             Event::ClientsWaiting(clients) => self.waiting_clients = clients,
             Event::TrustChanged(certificates) => self.handle_trust_change(&certificates),
             Event::AllowedNetworks(networks) => self.set_allowed_networks(networks),
@@ -178,13 +182,13 @@ impl Engine {
                 }
                 _ => None,
             };
-            // A reset that is overdue waits for the answer of a control endpoint, and not for a
-            // time.
+            // A reset that is overdue waits for the results of probes, and not for a time.
             let reset = known.reset_due().filter(|due| *due > self.now);
             [
                 Some(known.next_probe()),
                 life_change,
                 reset,
+                known.next_fault_step(),
                 known.health.suspicion_expiry(),
             ]
         });

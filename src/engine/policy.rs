@@ -93,16 +93,23 @@ pub const UPSTREAM_KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 /// Time between two unacknowledged keepalives to an upstream.
 pub const UPSTREAM_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Unacknowledged keepalives after which the kernel ends an upstream connection. This is a
-/// fallback, and therefore slower than [`SILENCE_TIMEOUT_WHILE_REACHABLE`].
-pub const UPSTREAM_KEEPALIVE_PROBES: u32 = 20;
+/// fallback, and therefore slower than [`SILENCE_TIMEOUT_WITHOUT_CONTROL`].
+pub const UPSTREAM_KEEPALIVE_PROBES: u32 = 50;
 /// Time without an ack after which an upstream is silent, if its address does not answer dials
-/// either. The upstream has had [`UPSTREAM_KEEPALIVE_IDLE`] less to answer, so it may pause for
-/// 3 s, as a virtual machine does during live migration. The connection is reset within 6 s.
+/// either and a control endpoint answers. The upstream has had [`UPSTREAM_KEEPALIVE_IDLE`] less to
+/// answer, so it may pause for 3 s, as a virtual machine does during live migration. The
+/// connection is reset within 6 s.
 pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_millis(5_000);
 /// Time without an ack after which an upstream is silent although its address answers dials. Then
 /// only this connection loses its packets: through heavy loss, or because a device on the path has
 /// dropped its state.
 pub(crate) const SILENCE_TIMEOUT_WHILE_REACHABLE: Duration = Duration::from_secs(15);
+/// Time without an ack after which an upstream is silent although no other endpoint answers. The
+/// client has nowhere better to go, and client-go itself gives up after this time.
+pub(crate) const SILENCE_TIMEOUT_WITHOUT_CONTROL: Duration = Duration::from_secs(45);
+/// A silence that the proxy has not confirmed for this long is over. On the longest path, the proxy
+/// waits 15 s for a dial ([`MAX_ROUND_TRIP`]).
+pub(crate) const MAX_SILENCE_REPORT_GAP: Duration = Duration::from_secs(20);
 /// Unacknowledged zero-window probes before an upstream with a closed window can be silent while
 /// its address answers dials. The kernel sends these probes with exponential backoff.
 pub(crate) const MIN_WINDOW_PROBES: u32 = 3;
@@ -116,12 +123,16 @@ pub(crate) const LIVENESS_CHECK_AFTER: Duration = Duration::from_secs(1);
 /// Of the other connections to an endpoint, the proxy samples the quietest at this interval. If
 /// that connection has unacked data, the proxy checks all connections to the endpoint.
 pub(crate) const LIVENESS_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two dials to the address of an upstream that leaves data unacknowledged, and
-/// minimum timeout of such a dial.
+/// A connection that has neither received anything nor been checked for this long is checked, in
+/// case the network loses only this connection.
+pub(crate) const MAX_LIVENESS_CHECK_GAP: Duration = Duration::from_secs(20);
+/// Time between two answered dials to the address of an upstream that leaves data unacknowledged,
+/// and minimum timeout of such a dial.
 pub(crate) const LIVENESS_DIAL_INTERVAL: Duration = Duration::from_secs(1);
-/// Before it resets a silent connection, the proxy dials the address once more and waits at least
-/// this long.
-pub(crate) const FINAL_DIAL_TIMEOUT: Duration = Duration::from_millis(200);
+/// Minimum time after which such a dial counts as unanswered, and the next dial begins.
+pub(crate) const LIVENESS_DIAL_DELAY: Duration = Duration::from_millis(200);
+/// A client that sends again within this time may be a leader, which renews its lease every 2 s.
+pub(crate) const MAX_LEADER_INTERVAL: Duration = Duration::from_secs(3);
 /// Idle time after which the kernel sends a keepalive to a client. There is no user timeout on this
 /// side, because a client may stop reading for as long as it likes. Only a keepalive tells a
 /// client that has closed its socket from a client that has half-closed it and waits.
@@ -241,6 +252,28 @@ pub(crate) const HUNG_RESET_DELAY: Duration = Duration::from_secs(4);
 /// Time for which a client must have continued to send without an answer before that counts as
 /// evidence. A kubelet sends a request every 10 s.
 pub(crate) const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time between the steps that confirm a fault. An apiserver gives the result of a check of etcd to
+/// other requests for 1 s, and after an outage the kernel finds each neighbour within 1 s.
+pub(crate) const CONTROL_GAP: Duration = Duration::from_secs(1);
+/// Time for which a node sends additional probes to find a control endpoint. This covers several
+/// elections of etcd's leader.
+pub(crate) const CONTROL_SEARCH_TIME: Duration = Duration::from_secs(15);
+/// Time between two additional probes for a control endpoint, or of an inquiry about etcd.
+pub(crate) const FAULT_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Time after which kube-apiserver's check of etcd fails, by default.
+pub(crate) const ETCD_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which an inquiry about etcd sends probes, unless an answer ends it.
+pub(crate) const INQUIRY_TIME: Duration = Duration::from_secs(3);
+/// Time between two inquiries about an apiserver whose `/readyz` is always late.
+pub(crate) const MIN_INQUIRY_GAP: Duration = Duration::from_secs(30);
+/// Longest time between two failed checks of etcd that count as one fault: two steps of
+/// [`CONTROL_GAP`], and an answer that waits for two checks.
+pub(crate) const MAX_ETCD_FAILURE_GAP: Duration = Duration::from_millis(6_500);
+/// Time for which a client counts as waiting after the proxy has said so. A leader sends nothing
+/// more while its request is stuck, and the claim of the apiserver's node takes up to 4 s.
+pub(crate) const CLIENT_WAITS_FOR: Duration = Duration::from_secs(5);
+/// Longest delay of a prompted probe while a client of the endpoint waits, at any cluster size.
+pub(crate) const MAX_URGENT_PROBE_DELAY: Duration = Duration::from_millis(500);
 /// Period over which resets are spread, so that the clients do not reconnect all at once.
 pub(crate) const RESET_SPREAD: Duration = Duration::from_secs(1);
 /// Lifetime of a suspicion that no probe can refute, because the client's ClientHello was larger

@@ -186,6 +186,11 @@ impl Schedule {
         self.pending.is_none()
     }
 
+    #[cfg(test)]
+    pub(super) fn is_pending(&self, id: u64) -> bool {
+        self.pending.is_some_and(|probe| probe.id == id)
+    }
+
     /// Whether the next probe must use a fresh connection.
     pub(super) fn is_fresh(&self) -> bool {
         self.is_fresh

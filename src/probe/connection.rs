@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rand::RngExt;
@@ -153,9 +154,14 @@ impl Connection {
         self.http.get_readyz().await
     }
 
-    /// Reads the rest of a response. Returns [`None`] if the connection cannot be used again.
-    pub(super) async fn finish(mut self, response: Response) -> Option<Connection> {
-        self.http.finish(response).await.then_some(self)
+    /// Reads the rest of a response. Returns the body if it is complete, and the connection if it
+    /// can be used again.
+    pub(super) async fn finish(
+        mut self,
+        response: Response,
+    ) -> (Option<Bytes>, Option<Connection>) {
+        let (body, is_reusable) = self.http.finish(response).await;
+        (body, is_reusable.then_some(self))
     }
 }
 

@@ -36,6 +36,10 @@ const MAX_BODY_BYTES: usize = 64 << 10;
 /// counts. The body usually arrives in the same segment.
 const BODY_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// [`BODY_TIMEOUT`] for an answer of 500, whose body names the failed checks. This leaves time for
+/// a retransmission.
+const FAILURE_BODY_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// A response of which only the head was read.
 pub(super) struct Response {
     pub(super) status: StatusCode,
@@ -158,36 +162,67 @@ impl Http {
         response.map_err(|error| ended.unwrap_or(error))
     }
 
-    /// Reads the rest of a response. Returns false if the connection cannot be used again.
-    pub(super) async fn finish(&mut self, response: Response) -> bool {
-        let sender = &mut self.sender;
+    /// Reads the rest of a response. Returns the body if it is complete, and whether the
+    /// connection can be used again.
+    pub(super) async fn finish(&mut self, response: Response) -> (Option<Bytes>, bool) {
+        let limit = if response.is_failure() {
+            FAILURE_BODY_TIMEOUT
+        } else {
+            BODY_TIMEOUT
+        };
+        let (sender, mut content) = (&mut self.sender, None);
         let rest = async {
-            match response.body {
-                Body::Http1(body) => drop(Limited::new(body, MAX_BODY_BYTES).collect().await.ok()?),
+            content = Some(match response.body {
+                Body::Http1(body) => Limited::new(body, MAX_BODY_BYTES)
+                    .collect()
+                    .await
+                    .ok()?
+                    .to_bytes(),
                 Body::Http2(body) => read_body(body).await?,
-            }
+            });
             match sender {
                 Sender::Http1(sender) => sender.ready().await.ok(),
                 Sender::Http2(sender) => poll_fn(|context| sender.poll_ready(context)).await.ok(),
             }
         };
-        let finished = timeout(BODY_TIMEOUT, drive(&mut self.io, rest)).await;
-        matches!(finished, Ok((Some(()), _))) && self.io.is_some()
+        let finished = timeout(limit, drive(&mut self.io, rest)).await;
+        (
+            content,
+            matches!(finished, Ok((Some(()), _))) && self.io.is_some(),
+        )
     }
 }
 
+impl Response {
+    /// Whether the body lists the checks of `/readyz`, as it does if a check has failed.
+    pub(super) fn is_failure(&self) -> bool {
+        self.status == StatusCode::INTERNAL_SERVER_ERROR
+    }
+}
+
+/// Whether the body of a failing `/readyz` says that etcd is lost. An apiserver that shuts down
+/// closes its client of etcd, and then fails these checks too.
+pub(super) fn shows_lost_etcd(body: &[u8]) -> bool {
+    let has_failed = |check: &str| {
+        let line = format!("[-]{check} failed");
+        body.split(|byte| *byte == b'\n')
+            .any(|other| other.starts_with(line.as_bytes()))
+    };
+    (has_failed("etcd") || has_failed("etcd-readiness")) && !has_failed("shutdown")
+}
+
 /// Reads a body to its end. Returns [`None`] if the body is too long.
-async fn read_body(mut body: h2::RecvStream) -> Option<()> {
-    let mut bytes = 0;
+async fn read_body(mut body: h2::RecvStream) -> Option<Bytes> {
+    let mut content = Vec::new();
     while let Some(part) = body.data().await {
-        let count = part.ok()?.len();
-        bytes += count;
-        if bytes > MAX_BODY_BYTES {
+        let part = part.ok()?;
+        if content.len() + part.len() > MAX_BODY_BYTES {
             return None;
         }
-        body.flow_control().release_capacity(count).ok()?;
+        content.extend_from_slice(&part);
+        body.flow_control().release_capacity(part.len()).ok()?;
     }
-    Some(())
+    Some(content.into())
 }
 
 fn request<B>(

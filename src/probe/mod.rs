@@ -100,15 +100,20 @@ impl TlsProber {
         let (trust, kept) = self.take_connection(&request, begun);
         let fresh = kept.is_none();
         let mut measured = Measurements::default();
+        let mut has_lost_etcd = false;
         let outcome = match self.get_readyz(&request, &trust, kept, &mut measured).await {
             Err(outcome) => outcome,
             Ok((connection, response)) => {
                 let outcome = connection.outcome(response.status.as_u16());
                 let outcome = self.reverify(outcome, &request, &trust, &connection.certificate);
-                if request.keep
-                    && let Some(connection) = connection.finish(response).await
-                {
-                    self.keep_connection(request.endpoint, &trust, connection);
+                let is_failure = response.is_failure();
+                if request.keep || is_failure {
+                    let (body, connection) = connection.finish(response).await;
+                    has_lost_etcd =
+                        is_failure && body.is_some_and(|body| http::shows_lost_etcd(&body));
+                    if let Some(connection) = connection.filter(|_| request.keep) {
+                        self.keep_connection(request.endpoint, &trust, connection);
+                    }
                 }
                 outcome
             }
@@ -122,6 +127,7 @@ impl TlsProber {
             handshake: measured.handshake,
             hello_bytes: measured.hello_bytes,
             outcome,
+            has_lost_etcd,
         }
     }
 

@@ -1,5 +1,5 @@
-//! Watches the upstreams of established connections, and resets connections whose upstream
-//! acknowledges nothing any more.
+//! Watches established connections, and tells the engine when an upstream acknowledges nothing any
+//! more, or a client waits.
 //!
 //! [`liveness`](crate::engine::liveness) has the rules. This module decides which connections to
 //! check, because each check costs a system call:
@@ -8,6 +8,7 @@
 //!   acknowledged;
 //! - of the other connections, one *sample* for each endpoint every second: the connection that has
 //!   received nothing for longest;
+//! - each connection that has received nothing for [`MAX_LIVENESS_CHECK_GAP`], once in that time;
 //! - all connections of an endpoint while any of them is suspect. Meanwhile the watcher dials the
 //!   endpoint, to learn whether its address answers at all. No data is sent.
 //!
@@ -24,10 +25,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::ProxyState;
 use super::forward::ConnectionStats;
-use crate::engine::event::{ResetReason, UpstreamEvent};
+use crate::engine::event::UpstreamEvent;
 use crate::engine::liveness::{AckHistory, DialHistory, dial_timeout};
 use crate::engine::policy::{
-    LIVENESS_CHECK_AFTER, LIVENESS_CHECK_INTERVAL, LIVENESS_SAMPLE_INTERVAL, UNANSWERED_TIMEOUT,
+    LIVENESS_CHECK_AFTER, LIVENESS_CHECK_INTERVAL, LIVENESS_SAMPLE_INTERVAL, MAX_LEADER_INTERVAL,
+    MAX_LIVENESS_CHECK_GAP, UNANSWERED_TIMEOUT,
 };
 use crate::engine::{Endpoint, Moment};
 use crate::world::connection_error::ConnectionError;
@@ -39,8 +41,10 @@ struct EndpointLiveness {
     last_suspect: Option<Moment>,
     /// When one of the quiet connections was last checked.
     last_sample: Option<Moment>,
-    /// Since when at least one connection has counted as silent.
-    silent_since: Option<Moment>,
+    /// When a client last sent something, as of that sample.
+    last_sent: Option<Moment>,
+    /// The last tick found that the address has to be dialled.
+    is_dial_due: bool,
     /// The longest round trip of the connections.
     round_trip: Duration,
     dials: DialHistory,
@@ -51,19 +55,12 @@ struct EndpointLiveness {
     is_busy: bool,
 }
 
-struct DialResult {
-    endpoint: Endpoint,
-    started: Moment,
-    /// Whether the address answered; [`None`] if this node could not dial.
-    answered: Option<bool>,
-}
-
 /// Runs until `closing` is cancelled.
 pub(super) async fn run(shared: Arc<ProxyState>, closing: CancellationToken) {
     let mut watcher = Watcher {
         shared,
         endpoints: BTreeMap::new(),
-        dial_results: mpsc::channel(64),
+        answered_dials: mpsc::channel(64),
     };
     let clock = watcher.shared.clock;
     let watching = async {
@@ -94,12 +91,16 @@ pub(super) async fn run(shared: Arc<ProxyState>, closing: CancellationToken) {
 struct Watcher {
     shared: Arc<ProxyState>,
     endpoints: BTreeMap<Endpoint, EndpointLiveness>,
-    dial_results: (mpsc::Sender<DialResult>, mpsc::Receiver<DialResult>),
+    answered_dials: (mpsc::Sender<Endpoint>, mpsc::Receiver<Endpoint>),
 }
 
 impl Watcher {
     fn tick(&mut self, now: Moment) {
-        self.record_dial_results(now);
+        while let Ok(endpoint) = self.answered_dials.1.try_recv() {
+            if let Some(liveness) = self.endpoints.get_mut(&endpoint) {
+                liveness.dials.record_answer();
+            }
+        }
         let mut endpoints = BTreeMap::new();
         let mut events = Vec::new();
         let before = &mut self.endpoints;
@@ -121,57 +122,21 @@ impl Watcher {
         for (endpoint, event) in events {
             self.shared.report(endpoint, event);
         }
-        self.dial_suspects(now);
+        self.dial_suspects();
     }
 
-    fn record_dial_results(&mut self, now: Moment) {
-        while let Ok(DialResult {
-            endpoint,
-            started,
-            answered,
-        }) = self.dial_results.1.try_recv()
-        {
-            let Some(liveness) = self.endpoints.get_mut(&endpoint) else {
-                continue;
-            };
-            match answered {
-                Some(true) => liveness.dials.record_answer(now),
-                Some(false) => liveness.dials.record_timeout(started),
-                None => {}
-            }
-        }
-    }
-
-    /// Dials the endpoints with suspect connections: again after each dial timeout, and once more
-    /// when a connection falls silent.
-    fn dial_suspects(&mut self, now: Moment) {
-        for (endpoint, liveness) in &mut self.endpoints {
-            let limit = dial_timeout(liveness.round_trip);
-            let is_due = liveness.dials.last_dial().is_none_or(|last| {
-                now.since(last) >= limit || liveness.silent_since.is_some_and(|since| last < since)
-            });
-            if !is_due
-                || liveness
-                    .last_suspect
-                    .is_none_or(|last| now.since(last) > LIVENESS_CHECK_INTERVAL)
-            {
-                continue;
-            }
-            liveness.dials.record_dial(now);
-            let (shared, endpoint, results) =
-                (self.shared.clone(), *endpoint, self.dial_results.0.clone());
+    fn dial_suspects(&self) {
+        for (endpoint, liveness) in self.endpoints.iter().filter(|(_, it)| it.is_dial_due) {
+            let (shared, endpoint) = (self.shared.clone(), *endpoint);
+            let (limit, answered) = (
+                dial_timeout(liveness.round_trip),
+                self.answered_dials.0.clone(),
+            );
             tokio::spawn(async move {
-                let answered = match timeout(limit, shared.net.connect(endpoint.addr())).await {
-                    Ok(Ok(_)) => Some(true),
-                    Ok(Err(error)) => shows_answer(&error),
-                    Err(_) => Some(false),
-                };
-                // If the channel is full, the result is dropped, and the next dial replaces it.
-                let _ = results.try_send(DialResult {
-                    endpoint,
-                    started: now,
-                    answered,
-                });
+                let dialled = timeout(limit, shared.net.connect(endpoint.addr())).await;
+                if dialled.is_ok_and(|result| result.err().is_none_or(|it| !shows_silence(&it))) {
+                    let _ = answered.send(endpoint).await;
+                }
             });
         }
     }
@@ -192,22 +157,29 @@ impl EndpointLiveness {
             .last_suspect
             .is_some_and(|last| now.since(last) <= LIVENESS_SAMPLE_INTERVAL);
         let mut quietest: Option<&Arc<ConnectionStats>> = None;
-        let mut any_silent = false;
-        self.round_trip = Duration::ZERO;
+        let (mut suspects, mut last_sent, mut has_waiting_client) = (Vec::new(), None, false);
         self.is_busy = checks_all;
         for connection in connections {
-            any_silent |= self.reset_if_silent(now, connection, &mut report);
+            suspects.extend(recent_acks(now, connection).filter(AckHistory::is_suspect));
+            last_sent = last_sent.max(Some(connection.last_to_upstream()));
             // The client has sent something, and an answer is overdue.
-            let is_waiting = connection
-                .unanswered_since()
-                .is_some_and(|since| now.since(since) >= LIVENESS_CHECK_AFTER);
+            let waited = now.since(connection.unanswered_since().unwrap_or(now));
+            let is_waiting = waited >= LIVENESS_CHECK_AFTER;
+            // Not all that a client sends needs an answer, so a long wait means little.
+            has_waiting_client |= is_waiting && waited < UNANSWERED_TIMEOUT;
             if is_waiting && connection.newly_unanswered(UNANSWERED_TIMEOUT) {
                 report(UpstreamEvent::Unanswered);
             }
             let is_unacknowledged =
                 connection.unanswered_since().is_some() && !connection.is_acknowledged();
-            self.is_busy |= is_unacknowledged;
-            if checks_all || is_waiting && is_unacknowledged {
+            let checked = connection.acks().map(|acks| acks.observed_at());
+            let is_overdue = now.since(
+                connection
+                    .last_from_upstream()
+                    .max(checked.unwrap_or_default()),
+            ) >= MAX_LIVENESS_CHECK_GAP;
+            self.is_busy |= is_unacknowledged || is_overdue;
+            if checks_all || is_overdue || is_waiting && is_unacknowledged {
                 connection.request_ack_check();
             } else if takes_sample
                 && quietest.is_none_or(|quiet| {
@@ -217,9 +189,17 @@ impl EndpointLiveness {
                 quietest = Some(connection);
             }
         }
-        self.silent_since = any_silent.then(|| self.silent_since.unwrap_or(now));
+        self.report_silence(now, &suspects, &mut report);
         if takes_sample {
             self.last_sample = Some(now);
+            // An apiserver without etcd still sends frames of HTTP/2, which look like answers.
+            let before = std::mem::replace(&mut self.last_sent, last_sent);
+            let sends_often = before.zip(last_sent).is_some_and(|(before, last)| {
+                before < last && last.since(before) <= MAX_LEADER_INTERVAL
+            });
+            if has_waiting_client || sends_often {
+                report(UpstreamEvent::ClientWaits);
+            }
         }
         self.sampled = quietest
             .inspect(|connection| connection.request_ack_check())
@@ -237,45 +217,54 @@ impl EndpointLiveness {
         is_healthy && !self.is_busy && self.last_suspect != Some(now)
     }
 
-    /// Returns whether the connection's upstream counts as silent, judged by its last check if that
-    /// is recent.
-    fn reset_if_silent(
+    /// Reports the longest silence of these connections, as soon as dials show whether the address
+    /// answers.
+    fn report_silence(
         &mut self,
         now: Moment,
-        connection: &ConnectionStats,
+        suspects: &[AckHistory],
         report: &mut impl FnMut(UpstreamEvent),
-    ) -> bool {
-        let is_recent =
-            |acks: &AckHistory| now.since(acks.observed_at()) <= 2 * LIVENESS_CHECK_INTERVAL;
-        let Some(acks) = connection.acks().filter(is_recent) else {
-            return false;
+    ) {
+        let Some(round_trip) = suspects.iter().map(AckHistory::round_trip).max() else {
+            self.is_dial_due = false;
+            // After a late tick no check is recent, although the silence may last.
+            if self
+                .last_suspect
+                .is_some_and(|last| now.since(last) > LIVENESS_SAMPLE_INTERVAL)
+            {
+                self.dials = DialHistory::default();
+            }
+            return;
         };
-        self.round_trip = self.round_trip.max(acks.round_trip());
-        if acks.is_suspect() {
-            self.last_suspect = Some(now);
+        (self.last_suspect, self.round_trip) = (Some(now), round_trip);
+        self.is_dial_due = self.dials.take_due_dial(now, round_trip);
+        let since = self.dials.is_reachable().and_then(|is_reachable| {
+            let each = suspects
+                .iter()
+                .filter_map(|acks| acks.silent_since(is_reachable));
+            each.min()
+        });
+        if let Some(since) = since {
+            let silence = self.dials.silence(now, since, round_trip);
+            report(UpstreamEvent::FellSilent(silence));
         }
-        let is_silent = acks.is_silent(&self.dials) && connection.reset_reason().is_none();
-        // Before the reset, the address gets one more dial and time to answer. The path may just
-        // have recovered.
-        if is_silent
-            && self
-                .silent_since
-                .is_some_and(|since| self.dials.was_redialled(since, now, acks.round_trip()))
-        {
-            connection.request_reset(Some(ResetReason::Silent));
-            report(UpstreamEvent::FellSilent);
-        }
-        is_silent
     }
 }
 
-/// Whether a failed dial shows that the address answers; [`None`] if this node could not dial.
-fn shows_answer(error: &std::io::Error) -> Option<bool> {
-    match ConnectionError::from(error) {
-        ConnectionError::Refused => Some(true),
-        ConnectionError::TimedOut | ConnectionError::Unreachable(_) => Some(false),
-        ConnectionError::Local(_) => None,
-    }
+/// The last check of a connection, unless that check is too old to say anything about now.
+pub(super) fn recent_acks(now: Moment, connection: &ConnectionStats) -> Option<AckHistory> {
+    connection
+        .acks()
+        .filter(|acks| now.since(acks.observed_at()) <= 2 * LIVENESS_CHECK_INTERVAL)
+}
+
+/// Whether a failed dial shows that the address does not answer. A lack of resources on this node
+/// shows nothing, and the connection gets the longer time of an address that answers.
+fn shows_silence(error: &std::io::Error) -> bool {
+    matches!(
+        ConnectionError::from(error),
+        ConnectionError::TimedOut | ConnectionError::Unreachable(_)
+    )
 }
 
 #[cfg(test)]

@@ -14,8 +14,8 @@
 //!    `loop_guard` detects connections that come back to this agent.
 //! 4. If no upstream is left, the client waits in `wait_queue` until an endpoint answers, and then
 //!    races again.
-//! 5. `forward` copies bytes in both directions. `liveness` resets connections whose upstream no
-//!    longer acknowledges.
+//! 5. `forward` copies bytes in both directions. `liveness` reports upstreams that no longer
+//!    acknowledge, and `reset` carries out the engine's orders to reset connections.
 //!
 //! The proxy never waits for the engine. Each new connection reads the newest [`Routing`], and
 //! `events` tells the engine what the proxy observes.
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -35,8 +35,8 @@ use self::replay_budget::ReplayBudget;
 use self::stats::Stats;
 pub(crate) use self::stats::{DialOutcome, ProxyStats, UpstreamCounts};
 use self::wait_queue::WaitQueue;
-use crate::engine::event::{ResetReason, UpstreamEvent};
-use crate::engine::{Endpoint, Event, Moment, Routing, policy};
+use crate::engine::event::{ResetOrder, UpstreamEvent};
+use crate::engine::{Endpoint, Event, Routing, policy};
 use crate::supervise::{Ended, Essential, Supervised};
 use crate::world::{Clock, Listener, Net, World};
 
@@ -52,6 +52,7 @@ mod loop_guard;
 mod race;
 mod replay_budget;
 mod replay_buffer;
+mod reset;
 mod session;
 mod stats;
 #[cfg(test)]
@@ -60,9 +61,6 @@ mod testing;
 mod tests;
 mod wait_queue;
 
-/// While connections to a hung endpoint are being reset, all of them are scanned for received data
-/// at most this often.
-const RECEIVED_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for connections to close after a reset was requested.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -157,50 +155,9 @@ impl Proxy {
         self.shared.wait_queue.release();
     }
 
-    /// Resets the established connections to an endpoint, spread evenly over `over`.
-    ///
-    /// With `silent_since`, resetting stops as soon as any connection to the endpoint has received
-    /// something after that moment: the endpoint then still serves established connections, even if
-    /// new connections get no answer.
-    pub(crate) fn reset(
-        &self,
-        endpoint: Endpoint,
-        reason: ResetReason,
-        silent_since: Option<Moment>,
-        over: Duration,
-    ) {
-        if reason == ResetReason::TrustWithdrawn {
-            self.shared.clients.distrust(endpoint);
-        }
-        let connections = self.shared.clients.connections_to(endpoint, reason);
-        let Ok(count) = u32::try_from(connections.len()) else {
-            return;
-        };
-        let shared = self.shared.clone();
-        tokio::spawn(async move {
-            let (begun, mut last_scan) = (Instant::now(), None);
-            for (turn, connection) in (0_u32..).zip(connections) {
-                sleep_until(begun + over.mul_f64(f64::from(turn) / f64::from(count))).await;
-                // With very many connections, a scan before each reset would take longer than the
-                // interval between resets.
-                let scan =
-                    last_scan.is_none_or(|last: Instant| last.elapsed() >= RECEIVED_SCAN_INTERVAL);
-                last_scan = if scan {
-                    Some(Instant::now())
-                } else {
-                    last_scan
-                };
-                let has_received = |since| {
-                    connection.last_from_upstream() > since
-                        || (scan && shared.clients.has_received_since(endpoint, since))
-                };
-                if silent_since.is_some_and(has_received) {
-                    tracing::info!(%endpoint, "stopped resetting connections: the endpoint still serves established ones");
-                    return;
-                }
-                connection.request_reset(Some(reason));
-            }
-        });
+    /// Carries out an order of the engine, and reports the result as [`Event::ResetFinished`].
+    pub(crate) fn reset(&self, order: ResetOrder) {
+        reset::start(&self.shared, order);
     }
 
     /// Stops the proxy in three steps:

@@ -8,6 +8,7 @@ use crate::sim::plan::{Cluster, Fault, Plan, named};
 use crate::sim::scenario::Scenario;
 
 pub(super) mod degraded;
+pub(super) mod established;
 
 /// One of several apiservers behaves like this for 8 to 20 s.
 fn one_of_several(setup: &Setup, mode: Mode) -> Plan {

@@ -64,8 +64,6 @@ enum ProbeState {
 struct FailureRun {
     /// When the first failed probe was sent.
     first_sent: Moment,
-    /// When the result of that probe arrived.
-    known_since: Moment,
     count: u32,
     failure_mode: FailureMode,
     /// How many of the latest probes in a row found that the process hangs.
@@ -162,7 +160,9 @@ impl Health {
                 Some(ApiserverState::Draining)
             }
             ProbeState::Answering(_) => Some(ApiserverState::Ready),
-            _ => (self.state() == HealthState::Down).then_some(ApiserverState::Down),
+            _ if self.state() == HealthState::Down => Some(ApiserverState::Down),
+            // Confirming a hang takes 3 s more. Other nodes need that time for their own probes.
+            _ => self.is_hung().then_some(ApiserverState::Draining),
         }
     }
 
@@ -416,12 +416,9 @@ impl Health {
         Some(first_answer + flaps.fold(RECOVERY_GAP, |gap, _| MAX_RECOVERY_GAP.min(2 * gap)))
     }
 
-    /// If the last probe found that the process hangs: since when this node knows that the endpoint
-    /// fails.
-    pub(crate) fn hung_since(&self) -> Option<Moment> {
-        self.failure_run()
-            .filter(|run| run.hung_probes > 0)
-            .map(|run| run.known_since)
+    /// Whether the last probe found that the process hangs.
+    pub(crate) fn is_hung(&self) -> bool {
+        self.failure_run().is_some_and(|run| run.hung_probes > 0)
     }
 
     /// Whether a load balancer may still choose this endpoint although it does not answer. A load
@@ -481,7 +478,6 @@ impl FailureRun {
         let is_silent = matches!(failure, Failure::Silent | Failure::Hung);
         let mut run = FailureRun {
             first_sent: earlier.map_or(sent, |run| run.first_sent),
-            known_since: earlier.map_or(now, |run| run.known_since),
             count: earlier.map_or(1, |run| run.count.saturating_add(1)),
             failure_mode: if is_silent {
                 FailureMode::Silent

@@ -1,6 +1,8 @@
 //! All that the engine knows about one endpoint: its sources, its health, its schedule of probes,
 //! and why it may have to be removed.
 
+mod etcd;
+mod fault;
 mod health;
 mod latency;
 mod probe_assessment;
@@ -9,7 +11,7 @@ mod suspicion;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::event::{Configured, HealthState, ProbeLimits, UpstreamEvent};
+use super::event::{Configured, HealthState, ProbeLimits, ResetReason, UpstreamEvent};
 use super::policy::{
     CACHED_ENDPOINT_LIFETIME, HUNG_HANDSHAKE_TIMEOUT, LONG_TIMEOUT_EVERY, MAX_PROBE_PHASE_TIMEOUT,
     MIN_PROBE_PHASE_TIMEOUT, PROBE_PHASE_TIMEOUT_ROUND_TRIPS, UNNAMED_ENDPOINT_TIMEOUT,
@@ -17,8 +19,10 @@ use super::policy::{
 use super::probing::{Pace, Schedule};
 use super::selection::{Candidate, Distance, Score, first_byte_timeout};
 use super::{Endpoint, EndpointTag, HealthReason, Moment, NodeId, RemovalReason, Source};
+use etcd::Etcd;
 use health::Health;
 
+pub(super) use fault::Fault;
 pub(super) use latency::Latency;
 pub(super) use probe_assessment::{Failure, ProbeAssessment, Readiness};
 
@@ -53,6 +57,16 @@ pub(super) struct KnownEndpoint {
     /// The algorithm that this build lacks to verify the endpoint's certificate.
     pub(super) unsupported_algorithm: Option<String>,
 
+    /// The address answers no dials, and a connection gets no acks.
+    pub(super) silence: Option<Fault>,
+    pub(super) hang: Option<Fault>,
+    pub(super) etcd: Etcd,
+    pub(super) claim_check: Option<ClaimCheck>,
+    /// When the proxy last reported [`UpstreamEvent::ClientWaits`].
+    pub(super) client_waited: Option<Moment>,
+    /// The answer to the last probe; [`None`] if that probe was not answered.
+    pub(super) last_answer: Option<LastAnswer>,
+
     /// The state and the certificate as the notices so far describe them.
     pub(super) logged_state: HealthState,
     pub(super) logged_expired: bool,
@@ -63,6 +77,20 @@ pub(super) struct KnownEndpoint {
     pub(super) slow_start_began: Option<Moment>,
     /// The score in the last ranking; [`None`] if the endpoint was not eligible.
     pub(super) last_score: Option<Score>,
+}
+
+/// The endpoint's node claims that its apiserver fails, and this node has not checked that yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClaimCheck {
+    pub(super) received: Moment,
+    pub(super) due: Moment,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastAnswer {
+    pub(super) sent: Moment,
+    pub(super) received: Moment,
+    pub(super) readiness: Readiness,
 }
 
 /// The phases of an endpoint's life. Only an active endpoint can receive new connections.
@@ -104,6 +132,13 @@ pub(super) enum DialError {
 }
 
 impl KnownEndpoint {
+    /// The reasons for which an endpoint can have a [`Fault`].
+    pub(super) const FAULTS: [ResetReason; 3] = [
+        ResetReason::Silent,
+        ResetReason::Hung,
+        ResetReason::EtcdLost,
+    ];
+
     pub(super) fn new(endpoint: Endpoint, now: Moment) -> KnownEndpoint {
         KnownEndpoint {
             endpoint,
@@ -122,6 +157,12 @@ impl KnownEndpoint {
             had_slow_handshake: false,
             overtaken_dials: 0,
             unsupported_algorithm: None,
+            silence: None,
+            hang: None,
+            etcd: Etcd::default(),
+            claim_check: None,
+            client_waited: None,
+            last_answer: None,
             logged_state: HealthState::Unverified,
             logged_expired: false,
             needs_slow_start: true,
@@ -202,6 +243,13 @@ impl KnownEndpoint {
         !self.may_be_load_balancer() || self.is_local() || !self.members.is_empty()
     }
 
+    /// Whether an answer of this endpoint shows that `failing` is at fault. If `failing` may be a
+    /// load balancer, another address of a load balancer shows nothing.
+    pub(super) fn is_independent_of(&self, failing: &KnownEndpoint) -> bool {
+        self.endpoint != failing.endpoint
+            && (!failing.may_be_load_balancer() || self.is_single_apiserver())
+    }
+
     /// The name that the certificate must cover, if it is not the cluster's usual name.
     pub(super) fn server_name(&self) -> Option<String> {
         self.last_configuration()
@@ -253,6 +301,41 @@ impl KnownEndpoint {
         ))
     }
 
+    pub(super) fn fault(&self, reason: ResetReason) -> Option<Fault> {
+        match reason {
+            ResetReason::Silent => self.silence,
+            ResetReason::Hung => self.hang,
+            _ => self.etcd.fault.filter(|_| !self.etcd.is_emptied),
+        }
+    }
+
+    pub(super) fn fault_mut(&mut self, reason: ResetReason) -> &mut Option<Fault> {
+        match reason {
+            ResetReason::Silent => &mut self.silence,
+            ResetReason::Hung => &mut self.hang,
+            _ => &mut self.etcd.fault,
+        }
+    }
+
+    /// Whether the engine has a fault of this endpoint to confirm, or a sign of a fault to check.
+    pub(super) fn may_have_fault(&self) -> bool {
+        self.next_fault_step().is_some()
+            || Self::FAULTS
+                .into_iter()
+                .any(|reason| self.fault(reason).is_some())
+    }
+
+    /// When the next probe is due that checks or confirms a fault.
+    pub(super) fn next_fault_step(&self) -> Option<Moment> {
+        let searches = Self::FAULTS
+            .into_iter()
+            .filter_map(|reason| self.fault(reason)?.search_due());
+        searches
+            .chain(self.claim_check.map(|check| check.due))
+            .chain(self.etcd.next_probe())
+            .min()
+    }
+
     /// When the next reset of connections is due because the process hangs.
     pub(super) fn reset_due(&self) -> Option<Moment> {
         self.health.reset_due(self.may_be_load_balancer())
@@ -296,12 +379,13 @@ impl KnownEndpoint {
             .saturating_mul(PROBE_PHASE_TIMEOUT_ROUND_TRIPS);
         let limits =
             ProbeLimits::of(by_round_trip.clamp(MIN_PROBE_PHASE_TIMEOUT, MAX_PROBE_PHASE_TIMEOUT));
-        match self.health.hung_since() {
-            Some(_) => ProbeLimits {
+        if self.health.is_hung() {
+            ProbeLimits {
                 handshake: limits.handshake.max(HUNG_HANDSHAKE_TIMEOUT),
                 ..limits
-            },
-            None => limits,
+            }
+        } else {
+            limits
         }
     }
 

@@ -7,12 +7,15 @@
 //! other endpoints decide: an unreachable endpoint has failed if another endpoint connects after
 //! the first error.
 
+use std::time::Duration;
+
 use crate::engine::event::{
     Notice, ProbeLimits, ProbeOutcome, ProbeResult, UnverifiedReason, UpstreamEvent,
 };
-use crate::engine::known_endpoint::{DialError, Failure, ProbeAssessment};
+use crate::engine::known_endpoint::{DialError, Failure, Fault, LastAnswer, ProbeAssessment};
 use crate::engine::policy::{
-    CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_TIMER_LATENESS, MIN_OVERTAKEN_DIALS,
+    CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_TIMER_LATENESS,
+    MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS,
 };
 use crate::engine::probing::interval_for_rate;
 use crate::engine::{Endpoint, Engine, HealthReason, Moment, hash, share};
@@ -23,11 +26,21 @@ impl Engine {
         let Some(known) = self.endpoints.get_mut(&endpoint) else {
             return;
         };
-        let Some(pending) = known.schedule.finish(probe.id) else {
-            return;
-        };
+        let pending = known.schedule.finish(probe.id);
+        // Behind a load balancer, the next probe may reach another apiserver.
+        if known.is_single_apiserver() {
+            known.etcd.record_probe(now, probe, pending.is_some());
+        }
         let mut assessment =
             ProbeAssessment::of(&probe.outcome, known.is_discovered(), probe.fresh);
+        let Some(pending) = pending else {
+            // The probes of an inquiry wait longer than others, so a 200 shows no readiness. A
+            // failure must count, or clients would return to the endpoint after their reset.
+            if probe.has_lost_etcd && known.health.is_answering() {
+                self.apply_assessment(probe, assessment);
+            }
+            return;
+        };
         let may_be_load_balancer = known.may_be_load_balancer();
         match &probe.outcome {
             ProbeOutcome::Unreachable(error) => {
@@ -54,14 +67,11 @@ impl Engine {
         }
         self.record_certificate(probe);
         self.apply_assessment(probe, assessment);
-        // A reset needs an answer of another endpoint that is newer than the hang. Without a
-        // control probe it could take an interval.
-        let known = &self.endpoints[&endpoint];
-        if known.connections > 0
-            && known.health.hung_since().is_some()
-            && !self.is_hang_corroborated(known)
-        {
-            self.probe_control_endpoint(endpoint);
+        let known = self.known(endpoint);
+        if !known.health.is_hung() {
+            known.hang = None;
+        } else if assessment == ProbeAssessment::Failed(Failure::Hung) {
+            known.hang.get_or_insert(Fault::new(now, now)).last_seen = now;
         }
     }
 
@@ -96,8 +106,16 @@ impl Engine {
     fn apply_assessment(&mut self, probe: &ProbeResult, assessment: ProbeAssessment) {
         let (now, clients_wait) = (self.now, self.waiting_clients > 0);
         let known = self.known(probe.endpoint);
+        if assessment != ProbeAssessment::NoEvidence {
+            known.last_answer = None;
+        }
         match assessment {
             ProbeAssessment::Answered(answer) => {
+                known.last_answer = Some(LastAnswer {
+                    sent: probe.sent,
+                    received: now,
+                    readiness: answer.readiness,
+                });
                 if let Some(rtt) = probe.rtt {
                     known.latency.add_sample(rtt);
                 }
@@ -145,10 +163,21 @@ impl Engine {
         {
             return;
         }
+        if let UpstreamEvent::FellSilent(silence) = event
+            && !(self.endpoints.contains_key(&endpoint) && self.handle_silence(endpoint, silence))
+        {
+            return;
+        }
         let Some(known) = self.endpoints.get_mut(&endpoint) else {
             return;
         };
         match event {
+            UpstreamEvent::ClientWaits => {
+                known.client_waited = Some(now);
+                if let Some(check) = &mut known.claim_check {
+                    check.due = check.due.min(now);
+                }
+            }
             UpstreamEvent::Connected(rtt) => {
                 known.overtaken_dials = 0;
                 known.latency.add_sample(rtt);
@@ -156,6 +185,7 @@ impl Engine {
             }
             UpstreamEvent::Answered { hello_bytes } => {
                 known.health.record_answered_hello(hello_bytes);
+                known.etcd.record_client(now);
                 self.has_new_answer = true;
             }
             UpstreamEvent::LocalError(error) => known.dial_error = Some(DialError::Local(error)),
@@ -222,17 +252,26 @@ impl Engine {
         has_failed
     }
 
-    /// Probes an endpoint soon because of evidence. The delay is random, because many nodes may
-    /// have the same evidence. If the endpoint fails already, the evidence is not new, and prompts
-    /// nothing.
-    pub(super) fn prompt_probe(&mut self, endpoint: Endpoint) {
-        let (now, size) = (self.now, self.cluster.size());
+    /// A random time until a probe that evidence prompts, because many nodes may have the same
+    /// evidence. The time grows with the cluster, unless a client of the endpoint waits.
+    pub(super) fn prompt_delay(&self, endpoint: Endpoint) -> Duration {
         let drawn = share(hash(&[
             self.settings.seed,
             endpoint.tag().0.into(),
-            now.as_nanos(),
+            self.now.as_nanos(),
         ]));
-        let delay = interval_for_rate(size, CONFIRMING_NODES_PER_SECOND).mul_f64(drawn);
+        let mut spread = interval_for_rate(self.cluster.size(), CONFIRMING_NODES_PER_SECOND);
+        let waited = self.endpoints[&endpoint].client_waited;
+        if waited.is_some_and(|then| self.now.since(then) < CLIENT_WAITS_FOR) {
+            spread = spread.min(MAX_URGENT_PROBE_DELAY);
+        }
+        spread.mul_f64(drawn)
+    }
+
+    /// Probes an endpoint soon because of evidence. If the endpoint fails already, the evidence is
+    /// not new, and prompts nothing.
+    pub(super) fn prompt_probe(&mut self, endpoint: Endpoint) {
+        let (now, size, delay) = (self.now, self.cluster.size(), self.prompt_delay(endpoint));
         let known = self.known(endpoint);
         if known.health.is_answering() {
             known

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::engine::event::{
     ApiserverState, CachedEndpoint, Configured, MemberRecord, Notice, Role,
 };
-use crate::engine::known_endpoint::{Dropped, KnownEndpoint, Life};
+use crate::engine::known_endpoint::{ClaimCheck, Dropped, KnownEndpoint, Life};
 use crate::engine::policy::{MAX_ENDPOINTS, MAX_ENDPOINTS_PER_MEMBER};
 use crate::engine::{
     Effect, Endpoint, EndpointTag, Engine, HealthReason, NodeId, RemovalReason, Source,
@@ -135,6 +135,10 @@ impl Engine {
             self.known(endpoint)
                 .health
                 .record_owner_claim(now, node, state);
+            let is_failing = matches!(state, ApiserverState::Draining | ApiserverState::Down);
+            let due = now + self.prompt_delay(endpoint);
+            self.known(endpoint).claim_check =
+                is_failing.then_some(ClaimCheck { received: now, due });
             self.check_news(endpoint, state != ApiserverState::Ready);
         }
     }

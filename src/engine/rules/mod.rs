@@ -5,11 +5,11 @@
 //! compares that with what the driver was told, and returns the difference as effects.
 
 mod evidence;
-mod hangs;
 mod membership;
 mod own_listeners;
 mod publishing;
 mod reconcile;
+mod resets;
 mod termination;
 mod trust;
 

@@ -18,10 +18,10 @@ impl Engine {
     pub(crate) fn reconcile(&mut self, is_routine: bool) {
         self.remove_disallowed_endpoints();
         self.remove_obsolete_endpoints();
+        self.pursue_faults();
         self.send_due_probes();
         self.log_health_changes();
         self.log_outage();
-        self.reset_hung_connections();
         self.defer_load_balancers();
         // Ranking is the most expensive step.
         if !is_routine || self.is_ranking_outdated() {

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use crate::engine::event::{HealthState, ResetReason, Reverification};
+use crate::engine::event::{
+    HealthState, ResetCondition, ResetOrder, ResetReason, ResetScope, Reverification,
+};
 use crate::engine::{Effect, Endpoint, Engine, HealthReason, RemovalReason};
 
 impl Engine {
@@ -79,10 +81,11 @@ impl Engine {
 }
 
 fn reset(endpoint: Endpoint) -> Effect {
-    Effect::Reset {
+    Effect::Reset(ResetOrder {
         endpoint,
         reason: ResetReason::TrustWithdrawn,
-        silent_since: None,
+        scope: ResetScope::All,
+        condition: ResetCondition::Always,
         spread: Duration::ZERO,
-    }
+    })
 }

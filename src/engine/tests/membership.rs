@@ -392,7 +392,7 @@ fn an_endpoint_that_no_record_names_gives_way_to_a_named_one() {
     );
     assert!(
         harness
-            .effects_since(since, |effect| matches!(effect, Effect::Reset { .. })
+            .effects_since(since, |effect| matches!(effect, Effect::Reset(_))
                 .then_some(()))
             .is_empty()
     );

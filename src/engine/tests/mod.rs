@@ -11,11 +11,14 @@ use super::endpoint::{Endpoint, NodeId, Source};
 use super::event::{
     AgentState, ApiserverState, CachedEndpoint, Configured, Effect, Event, HealthState,
     LocalHealth, MemberRecord, Notice, ProbeLimits, ProbeOutcome, ProbeRequest, ProbeResult,
-    ResetReason, Reverification, Role, UnverifiedReason, UpstreamEvent,
+    ResetCondition, ResetOrder, ResetReason, ResetScope, Reverification, Role, UnverifiedReason,
+    UpstreamEvent,
 };
+use super::liveness::Silence;
 use super::{Engine, EngineSettings, Explanation, Moment, policy};
 
 mod failing_elsewhere;
+mod faults;
 mod health;
 mod membership;
 mod own_listeners;
@@ -52,6 +55,8 @@ enum Server {
     ClosedKept,
     /// Answers 200 after this time.
     Slow(Duration),
+    /// Answers 500 after this time, and names a failed check of etcd.
+    WithoutEtcd(Duration),
     /// Every probe has this outcome after one round trip.
     Ends(ProbeOutcome),
 }
@@ -127,6 +132,17 @@ fn cached(endpoint: Endpoint, node: Option<NodeId>, age: Duration) -> CachedEndp
         node,
         age,
     }
+}
+
+/// The proxy reports a connection that has had no ack for 6 s, and a dial without an answer.
+fn fell_silent(now: Moment) -> UpstreamEvent {
+    UpstreamEvent::FellSilent(Silence {
+        since: now - secs(6),
+        seen: now,
+        unreachable_since: Some(now),
+        unreachable_for: Duration::ZERO,
+        round_trip: RTT,
+    })
 }
 
 /// The longest periodic interval of one node in a cluster of this size.
@@ -380,7 +396,9 @@ impl Harness {
         let (timed_out, timeout) = match server {
             _ if !fresh => (ProbeOutcome::AnswerTimedOut, limits.answer),
             Server::Silent => (ProbeOutcome::DialTimedOut, limits.dial),
-            Server::NoAnswer => (ProbeOutcome::AnswerTimedOut, limits.answer),
+            Server::NoAnswer | Server::WithoutEtcd(_) => {
+                (ProbeOutcome::AnswerTimedOut, limits.answer)
+            }
             _ => (
                 ProbeOutcome::HandshakeTimedOut { hung: true },
                 limits.handshake,
@@ -404,7 +422,11 @@ impl Harness {
             Server::ClosedKept if !fresh => ProbeOutcome::Stale,
             Server::ClosedKept => ok,
             Server::Slow(by) if when >= probe.sent + *by => ok,
-            Server::Slow(by) => {
+            Server::WithoutEtcd(by) if when >= probe.sent + *by => ProbeOutcome::Status {
+                code: 500,
+                expired: false,
+            },
+            Server::Slow(by) | Server::WithoutEtcd(by) => {
                 self.pending
                     .insert(((probe.sent + *by).min(deadline), id), probe);
                 return;
@@ -426,11 +448,15 @@ impl Harness {
     fn finish_probe(&mut self, when: Moment, id: u64, probe: &PendingProbe, outcome: ProbeOutcome) {
         let is_answered = matches!(outcome, ProbeOutcome::Status { .. });
         let took = when.since(probe.sent);
-        let slow = if let Some(Server::Slow(by)) = self.servers.get(&probe.request.endpoint) {
-            *by
-        } else {
-            Duration::ZERO
+        let server = self.servers.get(&probe.request.endpoint);
+        let (slow, etcd) = match server {
+            Some(Server::Slow(by)) => (*by, None),
+            Some(Server::WithoutEtcd(by)) => (Duration::ZERO, Some(*by)),
+            _ => (Duration::ZERO, None),
         };
+        let took = took
+            .saturating_sub(etcd.unwrap_or_default())
+            .max(took.min(RTT));
         self.handle(Event::ProbeFinished(ProbeResult {
             id,
             endpoint: probe.request.endpoint,
@@ -440,6 +466,7 @@ impl Harness {
             handshake: (is_answered && probe.request.fresh).then_some(took),
             hello_bytes: if probe.request.fresh { HELLO_BYTES } else { 0 },
             outcome,
+            has_lost_etcd: is_answered && etcd.is_some(),
         }));
     }
 
@@ -538,11 +565,10 @@ impl Harness {
     /// When connections to an endpoint were reset, and since when they had to be silent for that.
     fn resets(&self, of: Endpoint, since: Moment) -> Vec<(Moment, Moment)> {
         self.effects_since(since, |effect| match effect {
-            Effect::Reset {
-                endpoint,
-                silent_since,
-                ..
-            } if *endpoint == of => Some(silent_since.unwrap_or(self.now)),
+            Effect::Reset(order) if order.endpoint == of => Some(match order.condition {
+                ResetCondition::NothingReceivedSince(since) => since,
+                _ => self.now,
+            }),
             _ => None,
         })
     }
@@ -579,9 +605,7 @@ impl Harness {
     /// No connection was reset and no health state changed.
     fn assert_unchanged(&self, since: Moment) {
         let changes = self.effects_since(since, |effect| match effect {
-            Effect::Reset { .. } | Effect::Notice(Notice::HealthChanged { .. }) => {
-                Some(effect.clone())
-            }
+            Effect::Reset(_) | Effect::Notice(Notice::HealthChanged { .. }) => Some(effect.clone()),
             _ => None,
         });
         assert!(changes.is_empty(), "there are changes: {changes:?}");

@@ -212,6 +212,7 @@ fn the_result_of_an_unknown_probe_is_ignored() {
             handshake: None,
             hello_bytes: HELLO_BYTES,
             outcome: ProbeOutcome::Untrusted("another CA".into()),
+            has_lost_etcd: false,
         }));
     }
     harness.assert_unchanged(since);

@@ -73,6 +73,7 @@ fn a_hostile_record() -> impl Strategy<Value = Event> {
 fn an_outcome() -> impl Strategy<Value = ProbeOutcome> {
     prop_oneof![
         4 => Just(ProbeOutcome::Status { code: 200, expired: false }),
+        1 => Just(ProbeOutcome::Status { code: 500, expired: false }),
         1 => (any::<u16>(), any::<bool>()).prop_map(|(code, expired)| ProbeOutcome::Status { code, expired }),
         1 => prop::sample::select(vec![ProbeOutcome::NotHttp, ProbeOutcome::Refused, ProbeOutcome::NotTls, ProbeOutcome::Stale]),
         1 => prop::sample::select(vec![
@@ -106,7 +107,8 @@ fn traffic() -> impl Strategy<Value = Event> {
             deadline,
             hello_bytes
         }),
-        Just(UpstreamEvent::FellSilent),
+        a_silence().prop_map(UpstreamEvent::FellSilent),
+        Just(UpstreamEvent::ClientWaits),
         Just(UpstreamEvent::Unanswered),
         Just(UpstreamEvent::ClosedEarly {
             hello_bytes: HELLO_BYTES
@@ -126,6 +128,20 @@ fn configuration() -> impl Strategy<Value = Event> {
             ..configured(endpoint, source)
         });
     vec(one, 0..5).prop_map(Event::Configured)
+}
+
+fn a_silence() -> impl Strategy<Value = Silence> {
+    let moment = || (0..200_u64).prop_map(|seconds| at(secs(seconds)));
+    let unreachable = (prop::option::of(moment()), a_duration());
+    (moment(), moment(), unreachable, a_duration()).prop_map(
+        |(since, seen, (unreachable_since, unreachable_for), round_trip)| Silence {
+            since,
+            seen,
+            unreachable_since,
+            unreachable_for,
+            round_trip,
+        },
+    )
 }
 
 fn trust_changed() -> impl Strategy<Value = Event> {
@@ -278,41 +294,17 @@ impl Checker {
         };
         for effect in self.engine.handle(self.now, event) {
             match effect {
-                Effect::Reset {
-                    endpoint,
-                    reason: ResetReason::TrustWithdrawn,
-                    silent_since,
-                    ..
-                } => {
-                    assert!(
-                        rejected.contains(&endpoint) && silent_since.is_none(),
-                        "all connections are reset only for a rejected certificate"
-                    );
-                }
-                Effect::Probe(request) => {
+                // The results of an inquiry's probes change none of what is checked here.
+                Effect::Probe(request)
+                    if self.engine.endpoints[&request.endpoint]
+                        .schedule
+                        .is_pending(request.id) =>
+                {
                     self.pending
                         .retain(|(_, other)| other.endpoint != request.endpoint);
                     self.pending.push((self.now, request));
                 }
-                Effect::Reset {
-                    endpoint,
-                    reason,
-                    silent_since,
-                    ..
-                } => {
-                    assert_eq!(reason, ResetReason::Hung);
-                    let since = silent_since.expect("connections that received data are spared");
-                    assert!(
-                        self.now.since(since) >= policy::HUNG_RESET_DELAY,
-                        "the reset is too early"
-                    );
-                    assert_eq!(
-                        self.state(endpoint),
-                        Some(HealthState::Down),
-                        "only a `down` endpoint is reset"
-                    );
-                    assert!(self.hung.contains(&endpoint), "the last probe found a hang");
-                }
+                Effect::Reset(order) => self.check_order(order, &rejected),
                 Effect::Notice(Notice::EndpointRemoved { endpoint, .. }) => {
                     assert!(
                         !self.verified.remove(&endpoint) || !self.verified.is_empty(),
@@ -326,6 +318,33 @@ impl Checker {
             }
         }
         self.check(&before);
+    }
+
+    fn check_order(&self, order: ResetOrder, rejected: &BTreeSet<Endpoint>) {
+        let endpoint = order.endpoint;
+        match (order.reason, order.condition) {
+            (ResetReason::TrustWithdrawn, ResetCondition::Always) => assert!(
+                rejected.contains(&endpoint),
+                "all connections are reset only for a rejected certificate"
+            ),
+            (ResetReason::Hung, ResetCondition::NothingReceivedSince(since)) => {
+                assert!(
+                    self.now.since(since) >= policy::HUNG_RESET_DELAY,
+                    "the reset is too early"
+                );
+                assert_eq!(
+                    self.state(endpoint),
+                    Some(HealthState::Down),
+                    "only a `down` endpoint is reset"
+                );
+                assert!(self.hung.contains(&endpoint), "the last probe found a hang");
+            }
+            (ResetReason::EtcdLost, ResetCondition::Always) => {
+                assert_eq!(order.scope, ResetScope::Http2);
+            }
+            (ResetReason::Silent, ResetCondition::SilentSince { .. }) => {}
+            _ => panic!("the condition does not fit the reason: {order:?}"),
+        }
     }
 
     fn state(&self, endpoint: Endpoint) -> Option<HealthState> {
@@ -405,6 +424,7 @@ impl Checker {
             rtt,
             handshake: rtt,
             hello_bytes: if request.fresh { HELLO_BYTES } else { 0 },
+            has_lost_etcd: matches!(outcome, ProbeOutcome::Status { code: 500, .. }),
             outcome,
         };
         self.handle(Event::ProbeFinished(result));

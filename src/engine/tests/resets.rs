@@ -310,7 +310,7 @@ fn evidence_without_failed_probes_resets_nothing() {
                 hello_bytes: HELLO_BYTES,
             },
         );
-        harness.observe(apiserver(1), UpstreamEvent::FellSilent);
+        harness.observe(apiserver(1), fell_silent(harness.now));
         harness.failing_elsewhere(if round % 2 == 0 { &failing } else { &[] });
         harness.owner_claims(1, ApiserverState::Down);
         harness.run_for(ms(50));

@@ -16,7 +16,7 @@ fn failures() -> Vec<UpstreamEvent> {
         UpstreamEvent::ClosedEarly {
             hello_bytes: HELLO_BYTES,
         },
-        UpstreamEvent::FellSilent,
+        fell_silent(deadline),
         UpstreamEvent::Unanswered,
     ]
 }

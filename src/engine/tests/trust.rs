@@ -14,12 +14,13 @@ impl Harness {
     /// The endpoints for which all connections were reset at once because trust was withdrawn.
     fn resets_for_trust(&self, since: Moment) -> Vec<(Moment, Endpoint)> {
         self.effects_since(since, |effect| match effect {
-            Effect::Reset {
+            Effect::Reset(ResetOrder {
                 endpoint,
                 reason: ResetReason::TrustWithdrawn,
-                silent_since: None,
+                scope: ResetScope::All,
+                condition: ResetCondition::Always,
                 spread: Duration::ZERO,
-            } => Some(*endpoint),
+            }) => Some(*endpoint),
             _ => None,
         })
     }
@@ -98,6 +99,7 @@ fn a_probe_that_was_sent_before_the_ca_changed_verifies_nothing() {
         rtt: Some(ms(200)),
         handshake: None,
         hello_bytes: 0,
+        has_lost_etcd: false,
         outcome: ProbeOutcome::Status {
             code: 200,
             expired: false,

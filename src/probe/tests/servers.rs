@@ -686,3 +686,29 @@ async fn a_lack_of_file_descriptors_is_a_local_error() {
     let (outcome, ..) = dialled([ScriptedDial::Fails(Duration::ZERO, Errno::MFILE)]).await;
     assert!(matches!(outcome, ProbeOutcome::LocalError(_)));
 }
+
+#[tokio::test]
+async fn lost_etcd_is_read_from_the_body_unless_the_apiserver_shuts_down() {
+    const ETCD: &str = "[+]ping ok\n[-]etcd failed: reason withheld\n";
+    let ca = TestCa::new();
+    let fixture = Fixture::with_ca(&ca);
+    for (code, body, has_lost_etcd) in [
+        (500, format!("{ETCD}[+]shutdown ok\n"), true),
+        (500, "[+]etcd ok\n[-]etcd-readiness failed\n".into(), true),
+        (500, format!("{ETCD}[-]shutdown failed\n"), false),
+        (500, "[+]etcd ok\n[-]informer-sync failed\n".into(), false),
+        (500, "[-]etcd-override-0 failed\n".into(), false),
+        (429, ETCD.into(), false),
+    ] {
+        let length = body.len();
+        let answer = format!("HTTP/1.1 {code} No\r\nContent-Length: {length}\r\n\r\n{body}");
+        let tls = ca.server(&["kubernetes"], VALID).tls();
+        let server = Server::tls(tls, Behaviour::Answers(answer)).await;
+        let probed = fixture.prober().await.probe(request(server.endpoint)).await;
+        assert_eq!(
+            (probed.outcome, probed.has_lost_etcd),
+            (answered(code), has_lost_etcd),
+            "{body}"
+        );
+    }
+}

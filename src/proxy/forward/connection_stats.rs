@@ -94,6 +94,11 @@ impl ConnectionStats {
         Moment::from_nanos(self.last_from_upstream.load(Ordering::Relaxed))
     }
 
+    /// When the client last sent something.
+    pub(crate) fn last_to_upstream(&self) -> Moment {
+        Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed))
+    }
+
     /// Since when the client has been waiting for an answer; [`None`] if the upstream was the last
     /// to send.
     pub(crate) fn unanswered_since(&self) -> Option<Moment> {
@@ -105,7 +110,7 @@ impl ConnectionStats {
     /// Whether the upstream's kernel has acked all bytes of the client, according to a check that
     /// was made after the last write.
     pub(crate) fn is_acknowledged(&self) -> bool {
-        let last_sent = Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed));
+        let last_sent = self.last_to_upstream();
         self.acks()
             .is_some_and(|acks| acks.observed_at() > last_sent && acks.has_acknowledged_all())
     }
@@ -113,7 +118,7 @@ impl ConnectionStats {
     /// Whether the client has continued to send for at least `after` without an answer. Returns
     /// true only once for each such silence.
     pub(crate) fn newly_unanswered(&self, after: Duration) -> bool {
-        let last = Moment::from_nanos(self.last_to_upstream.load(Ordering::Relaxed));
+        let last = self.last_to_upstream();
         self.unanswered_since()
             .is_some_and(|since| last.since(since) >= after)
             && !self.is_unanswered_reported.swap(true, Ordering::Relaxed)

@@ -8,8 +8,33 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Behaviour::{Answers, AnswersAfter, AnswersOnce};
 use super::*;
-use crate::engine::Moment;
-use crate::engine::event::{ResetReason, UpstreamEvent};
+use crate::engine::event::{
+    ResetCondition, ResetOrder, ResetReason, ResetResult, ResetScope, UpstreamEvent,
+};
+use crate::engine::{Endpoint, Event, Moment};
+
+fn hung(endpoint: Endpoint, since: Moment) -> ResetOrder {
+    ResetOrder {
+        endpoint,
+        reason: ResetReason::Hung,
+        scope: ResetScope::All,
+        condition: ResetCondition::NothingReceivedSince(since),
+        spread: ms(1_000),
+    }
+}
+
+/// The results of orders that the engine has received since the last call.
+fn results(fixture: &mut Fixture) -> Vec<(u32, u32)> {
+    let counts = |event| match event {
+        Event::ResetFinished(ResetResult { reset, spared, .. }) => Some((reset, spared)),
+        _ => None,
+    };
+    fixture
+        .all_events()
+        .into_iter()
+        .filter_map(counts)
+        .collect()
+}
 
 #[tokio::test(start_paused = true)]
 async fn if_a_hung_endpoint_sends_nothing_all_connections_are_reset() {
@@ -19,18 +44,8 @@ async fn if_a_hung_endpoint_sends_nothing_all_connections_are_reset() {
     sleep(ms(1_000)).await;
     let failed_probe = fixture.clock.now();
     sleep(ms(10)).await;
-    fixture.proxy.reset(
-        endpoint(2),
-        ResetReason::Hung,
-        Some(failed_probe),
-        ms(1_000),
-    );
-    fixture.proxy.reset(
-        endpoint(1),
-        ResetReason::Hung,
-        Some(failed_probe),
-        ms(1_000),
-    );
+    fixture.proxy.reset(hung(endpoint(2), failed_probe));
+    fixture.proxy.reset(hung(endpoint(1), failed_probe));
     assert_eq!(read_to_close(&mut first).await, (vec![], StreamEnd::Reset));
     assert_eq!(read_to_close(&mut second).await, (vec![], StreamEnd::Reset));
     assert_eq!(
@@ -62,12 +77,7 @@ async fn silent_and_lively_client(fixture: &Fixture) -> (MemStream, MemStream, M
 async fn no_connection_is_reset_for_a_hang_while_one_still_receives() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let (mut silent, mut lively, failed_probe) = silent_and_lively_client(&fixture).await;
-    fixture.proxy.reset(
-        endpoint(1),
-        ResetReason::Hung,
-        Some(failed_probe),
-        ms(1_000),
-    );
+    fixture.proxy.reset(hung(endpoint(1), failed_probe));
     sleep(ms(5_000)).await;
     for client in [&mut silent, &mut lively] {
         client.write_all(b"alive").await.expect("still forwarded");
@@ -90,12 +100,7 @@ async fn no_connection_is_reset_for_a_hang_if_a_closed_one_has_received() {
     drop(lively);
     sleep(ms(10)).await;
     assert_eq!(fixture.connections(), [(endpoint(1), 1)].into());
-    fixture.proxy.reset(
-        endpoint(1),
-        ResetReason::Hung,
-        Some(failed_probe),
-        ms(1_000),
-    );
+    fixture.proxy.reset(hung(endpoint(1), failed_probe));
     sleep(ms(5_000)).await;
     silent.write_all(b"alive").await.expect("still forwarded");
     silent
@@ -107,12 +112,7 @@ async fn no_connection_is_reset_for_a_hang_if_a_closed_one_has_received() {
             .resets
             .is_empty()
     );
-    fixture.proxy.reset(
-        endpoint(1),
-        ResetReason::Hung,
-        Some(fixture.clock.now()),
-        ms(1_000),
-    );
+    fixture.proxy.reset(hung(endpoint(1), fixture.clock.now()));
     assert_eq!(
         read_to_close(&mut silent).await,
         (vec![], StreamEnd::Reset),
@@ -126,9 +126,7 @@ async fn withdrawn_trust_resets_connections_that_still_receive() {
     let mut lively = fixture.served_client().await.0;
     lively.write_all(b"alive").await.expect("written");
     lively.read_exact(&mut [0; 5]).await.expect("read");
-    fixture
-        .proxy
-        .reset(endpoint(1), ResetReason::TrustWithdrawn, None, ms(0));
+    withdraw(&fixture, 1);
     assert_eq!(read_to_close(&mut lively).await, (vec![], StreamEnd::Reset));
     assert_eq!(
         fixture.proxy.stats().upstreams[&endpoint(1)].resets,
@@ -145,7 +143,9 @@ async fn an_unanswered_client_is_reported_once_and_not_reset() {
         asks.write_all(b"alive?").await.expect("written");
         sleep(ms(5_000)).await;
     }
-    assert_eq!(fixture.events(), [(1, UpstreamEvent::Unanswered)]);
+    let mut events = fixture.events();
+    events.retain(|(_, event)| *event != UpstreamEvent::ClientWaits);
+    assert_eq!(events, [(1, UpstreamEvent::Unanswered)]);
     assert_eq!(fixture.connections(), [(endpoint(1), 1)].into());
 }
 
@@ -158,12 +158,7 @@ async fn resets_are_spread_and_end_when_a_connection_receives() {
     }
     sleep(ms(5)).await;
     let begun = Instant::now();
-    fixture.proxy.reset(
-        endpoint(1),
-        ResetReason::Hung,
-        Some(fixture.clock.now()),
-        ms(1_000),
-    );
+    fixture.proxy.reset(hung(endpoint(1), fixture.clock.now()));
     let (mut last, mut one_but_last) = (clients.pop().expect("ten"), clients.pop().expect("nine"));
     for (turn, client) in (0_u64..).zip(&mut clients) {
         assert_eq!(read_to_close(client).await, (vec![], StreamEnd::Reset));
@@ -185,12 +180,13 @@ async fn resets_are_spread_and_end_when_a_connection_receives() {
 }
 
 fn withdraw(fixture: &Fixture, upstream: u16) {
-    fixture.proxy.reset(
-        endpoint(upstream),
-        ResetReason::TrustWithdrawn,
-        None,
-        Duration::ZERO,
-    );
+    fixture.proxy.reset(ResetOrder {
+        endpoint: endpoint(upstream),
+        reason: ResetReason::TrustWithdrawn,
+        scope: ResetScope::All,
+        condition: ResetCondition::Always,
+        spread: Duration::ZERO,
+    });
 }
 
 #[tokio::test(start_paused = true)]
@@ -226,4 +222,58 @@ async fn an_answer_after_trust_was_withdrawn_does_not_win_the_client() {
         timeout(ms(500), read_to_close(&mut again)).await.is_err(),
         "the connection continues"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_sends_as_often_as_a_leader_is_reported_as_waiting() {
+    for (interval, is_reported) in [(2_000, true), (10_000, false)] {
+        let mut fixture = Fixture::new(&[(1, Answers)]);
+        let mut client = fixture.served_client().await.0;
+        sleep(ms(20_000)).await;
+        fixture.events();
+        for _ in 0..3 {
+            client.write_all(b"renew").await.expect("written");
+            client.read_exact(&mut [0; 5]).await.expect("read");
+            sleep(ms(interval)).await;
+        }
+        let events = fixture.events();
+        assert_eq!(
+            events.contains(&(1, UpstreamEvent::ClientWaits)),
+            is_reported
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_client_that_sent_last_is_reset_first() {
+    let mut fixture = Fixture::new(&[(1, AnswersOnce)]);
+    let _idle = fixture.served_client().await.0;
+    let mut leader = fixture.served_client().await.0;
+    sleep(ms(10)).await;
+    leader.write_all(b"renew").await.expect("written");
+    sleep(ms(10)).await;
+    let begun = Instant::now();
+    fixture.proxy.reset(hung(endpoint(1), fixture.clock.now()));
+    assert_eq!(read_to_close(&mut leader).await.1, StreamEnd::Reset);
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+    sleep(ms(1_000)).await;
+    assert_eq!(results(&mut fixture), [(2, 0)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_order_for_silence_spares_a_connection_that_is_acknowledged() {
+    let mut fixture = Fixture::new(&[(1, Answers)]);
+    let _client = fixture.served_client().await.0;
+    sleep(ms(10_000)).await;
+    let since = fixture.clock.now();
+    fixture.proxy.reset(ResetOrder {
+        reason: ResetReason::Silent,
+        condition: ResetCondition::SilentSince {
+            since,
+            is_reachable: false,
+        },
+        ..hung(endpoint(1), since)
+    });
+    sleep(ms(1_000)).await;
+    assert_eq!(results(&mut fixture), [(0, 1)]);
 }

@@ -2,11 +2,14 @@
 //! what must.
 
 use lab::apiserver::Options;
+use lab::fault::Fault;
 use lab::network::Blackhole;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep_until;
 
-use crate::support::raw_client::{RawClient, check_all_kept, check_no_resets, connect_nine};
+use crate::support::raw_client::{
+    RawClient, check_all_kept, check_connections, check_no_resets, connect_nine,
+};
 use crate::support::*;
 
 /// How long connections stay quiet. Every needless reset that was ever found came earlier.
@@ -29,6 +32,22 @@ async fn start_with_fallback(
         .start_ready(&[11, 12])
         .await?;
     Ok((env, apiservers, agent))
+}
+
+/// Starts an agent that knows two apiservers, of which only the one on host 11 runs yet. All
+/// clients therefore use that one, however busy the machine is.
+async fn start_before_fallback(env: &TestEnv) -> Result<(Process, Agent)> {
+    let apiserver = env.start_apiserver(11).await?;
+    let agent = env.agent().endpoints(&[11, 12]).start_ready(&[11]).await?;
+    Ok((apiserver, agent))
+}
+
+async fn start_fallback(env: &TestEnv, agent: &Agent) -> Result<Process> {
+    let apiserver = env.start_apiserver(12).await?;
+    agent
+        .wait_for_state(env.endpoint(12), "ready", START_TIMEOUT)
+        .await?;
+    Ok(apiserver)
 }
 
 /// Checks that quiet connections survive these delays of `/readyz` on two apiservers, in
@@ -117,10 +136,9 @@ async fn an_upload_that_is_not_read_for_17_s_arrives_completely() -> Result<()> 
 fn connections_to_an_unreachable_peer_are_reset_within_6_s() -> Result<()> {
     in_namespace(async {
         let env = TestEnv::new().await?;
-        // It is the only apiserver, so only the connections themselves can show that it is
-        // unreachable.
-        let (_apiserver, agent) = env.start_agent_with_apiservers(&[11]).await?;
+        let (_apiserver, agent) = start_before_fallback(&env).await?;
         let mut clients = connect_nine(&env, &agent).await?;
+        let _other = start_fallback(&env, &agent).await?;
         let blackhole = Blackhole::start(env.endpoint(11).ip())?;
         let begin = Instant::now();
         let (idle, with_data) = clients.split_at_mut(5);
@@ -142,6 +160,31 @@ fn connections_to_an_unreachable_peer_are_reset_within_6_s() -> Result<()> {
             .await?;
         drop(blackhole);
         agent.check_no_panic().await
+    })
+}
+
+/// The kernel retransmits the requests 51 s after it first sent them.
+#[test]
+#[ignore = "slow: a minute"]
+fn a_gap_of_the_whole_network_for_30_s_resets_no_connection() -> Result<()> {
+    in_namespace(async {
+        let (env, _apiservers, agent) = TestEnv::start(&[11, 12]).await?;
+        let mut clients = connect_nine(&env, &agent).await?;
+        let end = Instant::now() + secs(30);
+        let gap = [11, 12].map(|host| Blackhole::start(env.endpoint(host).ip()));
+        let gap = gap.into_iter().collect::<Result<Vec<_>>>()?;
+        let (with_data, _) = clients.split_at_mut(4);
+        for client in with_data.iter_mut() {
+            client.send_get("/").await?;
+        }
+        sleep_until(end).await;
+        drop(gap);
+        for client in with_data {
+            timeout(allowed(secs(40)), client.read_response())
+                .await
+                .context("no response after the gap")??;
+        }
+        check_all_kept(&mut clients, &agent).await
     })
 }
 
@@ -232,6 +275,27 @@ async fn a_3_s_suspension_resets_no_connection_and_a_hang_does_within_10_s() -> 
             resets > 0.0
         })
         .await?;
+    agent.check_no_panic().await
+}
+
+#[tokio::test]
+async fn lost_etcd_resets_the_connections_that_offer_http_2_and_no_others() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (mut apiserver, agent) = start_before_fallback(&env).await?;
+    let mut like_exec = [RawClient::connect(&env, &agent).await?];
+    let mut http2 = env.client(&agent, "/")?.offering_http2().connect().await?;
+    let _other = start_fallback(&env, &agent).await?;
+    apiserver.write_line(&serde_json::to_string(&(Fault::EtcdLost, true))?)?;
+    let end = timeout(allowed(secs(8)), http2.read_to_end(&mut Vec::new())).await;
+    ensure!(matches!(end, Ok(Err(_))), "{end:?}\n{}", agent.log());
+    let series = format!(
+        "prismesh_upstream_resets_total{{endpoint=\"{}\",source=\"static\",reason=\"etcd_lost\"}}",
+        env.endpoint(11)
+    );
+    agent
+        .wait_for_metric(&series, TIMEOUT, |resets| resets == 1.0)
+        .await?;
+    check_connections(&mut like_exec).await?;
     agent.check_no_panic().await
 }
 

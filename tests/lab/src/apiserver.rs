@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_rustls::LazyConfigAcceptor;
 
-use super::behaviour::{self, Behaviour};
+use super::behaviour::{self, Behaviour, EtcdCheck};
 use super::ca::{Ca, CertificateFiles};
 use super::time::whole_ms;
 
@@ -136,6 +136,7 @@ impl ReloadingTls {
 struct Apiserver {
     options: Options,
     draining: AtomicBool,
+    etcd_check: EtcdCheck,
     behaviour: watch::Receiver<Behaviour>,
 }
 
@@ -153,6 +154,7 @@ pub(crate) async fn serve(options: Options) -> Result<()> {
     let server = Arc::new(Apiserver {
         options,
         draining: AtomicBool::new(false),
+        etcd_check: EtcdCheck::default(),
         behaviour: behaviour.clone(),
     });
     loop {
@@ -264,6 +266,22 @@ impl Apiserver {
         };
     }
 
+    async fn readyz(&self) -> Response<ResponseBody> {
+        let has_lost_etcd = self.etcd_check.fails(self.behaviour.clone()).await;
+        let (code, text) = match self.options.readyz_status {
+            _ if self.draining.load(Ordering::Relaxed) => {
+                (500, "[-]shutdown failed: reason withheld")
+            }
+            _ if has_lost_etcd => (500, "[-]etcd failed: reason withheld\n[+]shutdown ok"),
+            200 => (200, "ok"),
+            code => (code, "[-]shutdown failed: reason withheld"),
+        };
+        full(
+            StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+            Bytes::from(text),
+        )
+    }
+
     async fn respond(&self, request: Request<Incoming>) -> Response<ResponseBody> {
         if self.options.log_requests {
             let authorization = request
@@ -282,20 +300,7 @@ impl Apiserver {
         match request.uri().path() {
             "/readyz" => {
                 sleep(Duration::from_millis(behaviour.readyz_delay_ms)).await;
-                let code = if self.draining.load(Ordering::Relaxed) {
-                    500
-                } else {
-                    self.options.readyz_status
-                };
-                let text = if code == 200 {
-                    "ok"
-                } else {
-                    "[-]shutdown failed: reason withheld"
-                };
-                full(
-                    StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
-                    Bytes::from(text),
-                )
+                self.readyz().await
             }
             "/slow" => {
                 sleep(Duration::from_millis(query_number(&request, "ms="))).await;

@@ -2,6 +2,8 @@
 //! a line of JSON on the apiserver's standard input, which works even while the server's packets
 //! are dropped.
 
+use std::time::Duration;
+
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -11,8 +13,8 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::server::TlsStream;
 
 use crate::fault::Fault;
@@ -31,6 +33,7 @@ pub(super) struct Behaviour {
     pub(super) response_delay_ms: u64,
     pub(super) stop_reading: bool,
     pub(super) port_closed: bool,
+    pub(super) etcd_lost: bool,
 }
 
 /// The behaviour after all faults that standard input gave. The process exits when standard input
@@ -48,12 +51,37 @@ pub(super) fn from_stdin(initial: Behaviour) -> watch::Receiver<Behaviour> {
             Fault::SlowResponses(delay) => {
                 behaviour.response_delay_ms = if begins { whole_ms(delay) } else { 0 }
             }
+            Fault::EtcdLost => behaviour.etcd_lost = begins,
             Fault::PortClosed => behaviour.port_closed = begins,
             Fault::NotReading => behaviour.stop_reading = begins,
             _ => {}
         });
     });
     receiver
+}
+
+/// kube-apiserver's check of etcd. One request a second asks etcd, and waits up to 2 s for it. All
+/// other requests get the last finished result.
+#[derive(Default)]
+pub(super) struct EtcdCheck {
+    /// When the last check began, and whether the last finished check has failed.
+    last: Mutex<(Option<Instant>, bool)>,
+}
+
+impl EtcdCheck {
+    pub(super) async fn fails(&self, mut behaviour: watch::Receiver<Behaviour>) -> bool {
+        {
+            let (began, has_failed) = &mut *self.last.lock().await;
+            if began.is_some_and(|began| began.elapsed() < Duration::from_secs(1)) {
+                return *has_failed;
+            }
+            *began = Some(Instant::now());
+        }
+        let answers = behaviour.wait_for(|behaviour| !behaviour.etcd_lost);
+        let has_failed = timeout(Duration::from_secs(2), answers).await.is_err();
+        self.last.lock().await.1 = has_failed;
+        has_failed
+    }
 }
 
 /// Reads a request's body, except while [`Behaviour::stop_reading`] is set, and returns its length.

@@ -122,6 +122,16 @@ impl Client {
         }
     }
 
+    /// A client whose ClientHello offers only `h2`. Use it with [`Client::connect`].
+    pub fn offering_http2(&self) -> Client {
+        let mut config = ClientConfig::clone(self.tls.config());
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        Client {
+            tls: TlsConnector::from(Arc::new(config)),
+            ..self.clone()
+        }
+    }
+
     pub fn with_path(&self, path: &str) -> Client {
         Client {
             path: path.to_owned(),

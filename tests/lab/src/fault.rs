@@ -20,7 +20,7 @@ pub enum Target {
     Node(usize),
 }
 
-/// A fault. It lasts until it is ended. The last four need one of the lab's own apiservers.
+/// A fault. It lasts until it is ended. The last five need one of the lab's own apiservers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Fault {
     /// SIGSTOP: the process hangs, while its kernel still accepts connections.
@@ -37,6 +37,8 @@ pub enum Fault {
     SlowReadyz(Duration),
     /// All other requests are answered after this delay.
     SlowResponses(Duration),
+    /// The check of etcd in `/readyz` fails, with the delays and the cache of kube-apiserver.
+    EtcdLost,
     /// The port is closed. Open connections are served.
     PortClosed,
     /// The server does not read request bodies and streams, so their receive windows close. TLS

@@ -156,6 +156,8 @@ pub(crate) enum ClientKind {
     Exec,
     /// Ends its connection, or lets the apiserver end it, while bytes wait for the other end.
     Pausing,
+    /// Renews a lease every 2 s on one connection.
+    Leader,
 }
 
 impl ClientKind {

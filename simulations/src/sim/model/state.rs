@@ -210,9 +210,8 @@ pub(crate) const HELLO_DURATION: Ms = 2;
 /// Time to answer a small request, in ms.
 pub(crate) const REQUEST_DURATION: Ms = 1;
 
-/// Without etcd, `/readyz` fails after a delay in this range in ms, as measured with real
-/// apiservers.
-pub(crate) const READYZ_WITHOUT_ETCD: (Ms, Ms) = (500, 4_100);
+/// Without etcd, `/readyz` takes up to this long in ms, as measured with real apiservers.
+const MAX_READYZ_WITHOUT_ETCD: Ms = 4_100;
 
 impl Server {
     /// Changes the mode. A server that returns after a crash is a new process.
@@ -259,7 +258,7 @@ impl Mode {
     pub(crate) fn readyz_delay(self) -> u64 {
         match self {
             Mode::LateReadyz(_, max) => max.into(),
-            Mode::EtcdFrozen => READYZ_WITHOUT_ETCD.1,
+            Mode::EtcdFrozen => MAX_READYZ_WITHOUT_ETCD,
             other => other.delay(),
         }
     }

@@ -94,6 +94,9 @@ pub(crate) fn shown(content: &[u8]) -> Option<ServerIdentity> {
     })
 }
 
+/// In place of a status: 500, with a body that names a failed check of etcd.
+pub(crate) const ETCD_FAILED: u16 = 599;
+
 /// A request or response on an HTTP/2 stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {

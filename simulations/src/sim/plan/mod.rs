@@ -51,6 +51,8 @@ pub(crate) struct Cluster {
     #[serde(with = "span")]
     pub(crate) fresh_every: Ms,
     pub(crate) kubelets: bool,
+    /// Each of the first so many nodes has a client that renews a leader's lease every 2 s.
+    pub(crate) leaders: usize,
     /// Connections that the clients of each worker keep open; a tenth of them is renewed per
     /// minute.
     pub(crate) steady: usize,
@@ -84,6 +86,7 @@ impl Default for Cluster {
             seeds: 3,
             fresh_every: 500,
             kubelets: true,
+            leaders: 0,
             steady: 0,
             lasting: 0,
             execs: 0,

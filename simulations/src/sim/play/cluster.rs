@@ -23,7 +23,9 @@ use crate::sim::model::addresses::{
 };
 use crate::sim::model::draw::Draw;
 use crate::sim::model::log::ClientKind;
-use crate::sim::model::programs::{client, exchange, kubelet, kubeprism, load_balancer, pausing};
+use crate::sim::model::programs::{
+    client, exchange, kubelet, kubeprism, leader, load_balancer, pausing,
+};
 use crate::sim::model::state::{
     DnsAnswer, Machine, MachineId, Mode, Ms, ProcessState, Server, State, Zones,
 };
@@ -282,6 +284,10 @@ impl LiveCluster {
         if cluster.kubelets {
             let rng = draw.stream(&format!("kubelet of {name}"));
             self.clients.spawn(kubelet::kubelet(host.clone(), to, rng));
+        }
+        if machine < cluster.leaders {
+            let rng = draw.stream(&format!("leader of {name}"));
+            self.clients.spawn(leader::leader(host.clone(), to, rng));
         }
         if !cluster.nodes[machine].control_plane {
             for (label, kind, count) in [

@@ -276,6 +276,28 @@ impl Expectations<'_> {
         self
     }
 
+    /// There are leaders on the fault's endpoints when the fault begins, and their connections end
+    /// within this time. Those of machines that lose power are not counted.
+    pub(crate) fn leaders_leave_within(&self, within: Ms, fault: &PlayedStep) -> &Self {
+        let machines = &self.history.at(fault.from).machines;
+        let leaders = self.log.clients.iter().filter(|client| {
+            client.kind == ClientKind::Leader
+                && machines[client.node].up
+                && client.first_byte.is_some_and(|at| at <= fault.from)
+                && self
+                    .upstream(client)
+                    .is_some_and(|it| fault.endpoints.contains(&it.to))
+        });
+        let ends = leaders.map(|client| client.ended.map_or(self.ended, |(at, _)| at));
+        match ends.filter_map(|end| end.checked_sub(fault.from)).max() {
+            Some(last) => {
+                self.figure("leader_left_last_ms", last as f64, within as f64);
+            }
+            None => self.fail("no leader used the apiserver".to_owned()),
+        }
+        self
+    }
+
     /// No agent ends an established connection by itself.
     pub(crate) fn no_resets(&self, period: impl Into<Period>) -> &Self {
         let period = self.in_run(period);

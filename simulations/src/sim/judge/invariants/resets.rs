@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use super::InvariantTally;
 use super::conditions::{Conditions, MAX_LOSS, ServerBehaviour, probe_interval};
 use crate::sim::model::log::{ClientConn, ClientKind, UpstreamConn};
-use crate::sim::model::state::{MachineId, Ms, State, Traffic};
+use crate::sim::model::state::{MachineId, Mode, Ms, State, Traffic};
 use crate::sim::play::run::RunResult;
 
 /// A reset is justified if the peer was silent, or its process hung, for at least this long, in ms.
@@ -24,6 +24,16 @@ const SILENT_LIMIT: Ms = 6_000;
 const INBOUND_DROPPED_LIMIT: Ms = 16_500;
 /// A connection to a hung process is gone after this time.
 const HUNG_LIMIT: Ms = 10_000;
+/// The connection of a leader is gone after this time, whatever the fault and the cluster's size.
+const LEADER_LIMIT: Ms = 8_000;
+/// Other connections to an apiserver without etcd get this much longer for each node of the
+/// cluster, and [`RESET_WITHIN`].
+const LIMIT_PER_NODE: Ms = 10;
+/// While no other endpoint answers, a silence justifies a reset after this time: 45 s after the
+/// last ack, which can be 2 s older than the silence.
+const MIN_LONE_SILENCE: Ms = 43_000;
+/// A connection to a silent peer is gone after this time, even if no other endpoint answers.
+const LONE_SILENT_LIMIT: Ms = 47_000;
 /// Longest probe interval for which [`HUNG_LIMIT`] holds unchanged: that of 200 nodes.
 const MAX_PROBE_INTERVAL: Ms = 12_000;
 
@@ -39,6 +49,7 @@ pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
         // A connection stays for as long as its client pauses before the last bytes (invariant 17).
         if client.kind != ClientKind::Pausing {
             check_lingering(result, &conditions, client, upstream, &mut lingering);
+            check_without_etcd(result, client, upstream, &mut lingering);
         }
     }
     [resets, lingering]
@@ -93,15 +104,77 @@ fn check_reset(
         .swallowed
         .get(&conn)
         .is_some_and(|since| *since + MIN_SILENCE <= at);
-    if trusted && !swallowed && !server_was_silent(result, conditions, client, upstream, at) {
-        tally.violation(at, || {
-            format!(
-                "{} reset a connection to {}, whose peer was neither silent nor hung",
-                result.names[n],
-                result.name_of(upstream.to)
-            )
-        });
+    if !trusted || swallowed || client.kind.is_http2() && alone_lost_etcd(result, upstream.to, at) {
+        return;
     }
+    let fault = if !server_was_silent(result, conditions, client, upstream, at) {
+        "whose peer was neither silent nor hung"
+    } else if had_nowhere_to_go(result, conditions, upstream, at) {
+        "although no other endpoint answered"
+    } else {
+        return;
+    };
+    tally.violation(at, || {
+        format!(
+            "{} reset a connection to {}, {fault}",
+            result.names[n],
+            result.name_of(upstream.to)
+        )
+    });
+}
+
+/// Whether no other endpoint has answered the node during the outage of this connection's endpoint,
+/// which is still shorter than [`MIN_LONE_SILENCE`].
+fn had_nowhere_to_go(
+    result: &RunResult,
+    conditions: &Conditions<'_>,
+    upstream: &UpstreamConn,
+    at: Ms,
+) -> bool {
+    let n = upstream.by.0;
+    let outages = outages(&conditions.of(n, upstream.to));
+    let Some(outage) = outages
+        .iter()
+        .rfind(|outage| outage.from + MIN_SILENCE <= at)
+    else {
+        return false;
+    };
+    let to = outage.to.unwrap_or(at).min(at);
+    let answered = |other: &SocketAddr| {
+        let changes = conditions.of(n, *other);
+        let first = changes.partition_point(|(from, _)| *from <= outage.from);
+        let mut during = changes[first.saturating_sub(1)..]
+            .iter()
+            .take_while(|(from, _)| *from < to);
+        // A kept connection of a probe is still served in most of the other behaviours.
+        during.any(|(_, behaviour)| limit_of(*behaviour).is_none())
+    };
+    let mut others = result.history.at(at).servers.keys();
+    to + RESET_WITHIN >= at
+        && at < outage.from + MIN_LONE_SILENCE
+        && !others.any(|other| *other != upstream.to && answered(other))
+}
+
+fn has_lost_etcd(state: &State, e: SocketAddr) -> bool {
+    state
+        .servers
+        .get(&e)
+        .is_some_and(|server| server.mode == Mode::EtcdFrozen)
+}
+
+/// Whether an apiserver was without etcd for [`MIN_SILENCE`] until a moment ago, and another
+/// apiserver had etcd for some of that time.
+pub(crate) fn alone_lost_etcd(result: &RunResult, e: SocketAddr, at: Ms) -> bool {
+    // The last failed check may be a second older than the order.
+    let until = at.saturating_sub(RESET_WITHIN + 1_000);
+    let is_alone = |state: &State| {
+        let mut others = state.servers.iter();
+        has_lost_etcd(state, e)
+            && others.any(|(_, other)| other.backends.is_none() && other.mode == Mode::Ready)
+    };
+    let since = result.history.since(until, |state| has_lost_etcd(state, e));
+    since.is_some_and(|since| since + MIN_SILENCE <= at)
+        && result.history.during(until, at).any(is_alone)
 }
 
 /// Whether the server that a connection reached was silent or hung: the endpoint, or the apiserver
@@ -193,15 +266,7 @@ fn check_lingering(
     tally: &mut InvariantTally,
 ) {
     let (n, run) = upstream.by;
-    let opened = client.first_byte.unwrap_or(client.opened);
-    let open_until = [
-        client.ended.map(|(at, _)| at),
-        upstream.ended.map(|(at, _)| at),
-    ]
-    .into_iter()
-    .flatten()
-    .min()
-    .unwrap_or(result.ended);
+    let (opened, open_until) = lifetime(result, client, upstream);
     for dead in outages(&conditions.of(n, upstream.to)) {
         if dead.from < opened || dead.from > open_until {
             continue;
@@ -209,6 +274,12 @@ fn check_lingering(
         let bound = match dead.bound {
             KILLED_LIMIT if reset_arrives(result, n, upstream.to, dead.from) => KILLED_LIMIT,
             KILLED_LIMIT => SILENT_LIMIT,
+            HUNG_LIMIT
+                if client.kind == ClientKind::Leader
+                    && hears_claims(result, n, upstream.to, dead.from) =>
+            {
+                LEADER_LIMIT
+            }
             // The agent notices a silent peer on the connection itself, at any cluster size. Only
             // probes find a hang, so this limit grows with the probe interval, plus a fifth for
             // jitter.
@@ -219,7 +290,20 @@ fn check_lingering(
             }
             bound => bound,
         };
+        // The window of an upload may be closed, and is then probed only every two minutes.
+        let alone = Some(dead.from + LONE_SILENT_LIMIT).filter(|by| {
+            dead.behaviour == ServerBehaviour::Silent
+                && dead.bound == SILENT_LIMIT
+                && client.kind != ClientKind::Exchange
+                && *by <= result.ended
+                && result
+                    .history
+                    .throughout(dead.from, *by, |state| state.machines[n].agent.runs())
+        });
         let Some(by) = deadline(result, n, upstream.to, dead.from, bound)
+            .into_iter()
+            .chain(alone)
+            .min()
             .filter(|by| dead.to.is_none_or(|to| *by < to))
         else {
             continue;
@@ -233,6 +317,76 @@ fn check_lingering(
                     result.name_of(upstream.to),
                     dead.behaviour,
                     dead.from
+                )
+            });
+        }
+    }
+}
+
+/// When a connection was established, and until when it was open.
+fn lifetime(result: &RunResult, client: &ClientConn, upstream: &UpstreamConn) -> (Ms, Ms) {
+    let ends = [
+        client.ended.map(|(at, _)| at),
+        upstream.ended.map(|(at, _)| at),
+    ];
+    let end = ends.into_iter().flatten().min().unwrap_or(result.ended);
+    (client.first_byte.unwrap_or(client.opened), end)
+}
+
+/// Whether `e` is an apiserver that `n` reaches directly and nearby, and whose node `n` hears for
+/// [`LEADER_LIMIT`] from `at` on.
+fn hears_claims(result: &RunResult, n: MachineId, e: SocketAddr, at: Ms) -> bool {
+    result.history.throughout(at, at + LEADER_LIMIT, |state| {
+        state.servers.get(&e).is_some_and(|server| {
+            server.backends.is_none()
+                && state.gossips(n, server.machine)
+                && state.both_directions(n, server.machine, Traffic::Api, 0.0)
+                && state.round_trip(n, server.machine) < 100
+        })
+    })
+}
+
+/// Checks that an HTTP/2 connection leaves the only apiserver that has lost etcd.
+fn check_without_etcd(
+    result: &RunResult,
+    client: &ClientConn,
+    upstream: &UpstreamConn,
+    tally: &mut InvariantTally,
+) {
+    let (n, e) = (upstream.by.0, upstream.to);
+    let (opened, open_until) = lifetime(result, client, upstream);
+    let is_the_only_one = |state: &State| {
+        let mut others = state.servers.iter();
+        has_lost_etcd(state, e)
+            && others.all(|(_, other)| {
+                other.mode != Mode::EtcdFrozen || other.machine == state.servers[&e].machine
+            })
+    };
+    let changes = result.history.changes();
+    for from in changes.filter(|at| (opened..=open_until).contains(at)) {
+        if result.history.since(from, is_the_only_one) != Some(from) {
+            continue;
+        }
+        let by = from
+            + match client.kind {
+                ClientKind::Leader => LEADER_LIMIT,
+                _ => LEADER_LIMIT + LIMIT_PER_NODE * result.names.len() as Ms + RESET_WITHIN,
+            };
+        if by > result.ended
+            || !client.kind.is_http2()
+            || !result.history.throughout(from, by, is_the_only_one)
+            || !hears_claims(result, n, e, from)
+            || result.history.all_usable(n, (from, by), 0.0).is_empty()
+        {
+            continue;
+        }
+        tally.check();
+        if open_until > by {
+            tally.violation(by, || {
+                format!(
+                    "{} still had a connection to {}, without etcd since {from} ms, at {by} ms; it ended at {open_until} ms",
+                    result.names[n],
+                    result.name_of(e),
                 )
             });
         }
@@ -257,16 +411,21 @@ struct Outage {
     bound: Ms,
 }
 
+/// How long a connection may outlive the beginning of this behaviour; [`None`] if it may stay.
+fn limit_of(behaviour: ServerBehaviour) -> Option<Ms> {
+    match behaviour {
+        ServerBehaviour::Dead => Some(KILLED_LIMIT),
+        ServerBehaviour::Silent => Some(SILENT_LIMIT),
+        ServerBehaviour::InboundDropped => Some(INBOUND_DROPPED_LIMIT),
+        ServerBehaviour::Hung => Some(HUNG_LIMIT),
+        _ => None,
+    }
+}
+
 fn outages(changes: &[(Ms, ServerBehaviour)]) -> Vec<Outage> {
     let mut outages: Vec<Outage> = Vec::new();
     for (at, behaviour) in changes {
-        let bound = match behaviour {
-            ServerBehaviour::Dead => Some(KILLED_LIMIT),
-            ServerBehaviour::Silent => Some(SILENT_LIMIT),
-            ServerBehaviour::InboundDropped => Some(INBOUND_DROPPED_LIMIT),
-            ServerBehaviour::Hung => Some(HUNG_LIMIT),
-            _ => None,
-        };
+        let bound = limit_of(*behaviour);
         let under_way = outages.last_mut().filter(|outage| outage.to.is_none());
         match (bound, under_way) {
             (Some(bound), Some(outage)) => outage.bound = outage.bound.max(bound),

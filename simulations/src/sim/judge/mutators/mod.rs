@@ -17,7 +17,7 @@ use prismesh::internal::engine::{Effect, Endpoint, Event, Moment, Routing, Sourc
 use crate::sim::model::world::tcp::SocketDefect;
 use crate::sim::play::node::mutation::{Mutation, MutationKind, Mutator};
 use inaccurate::{ConstantRoundTrips, OneAddressPerName, UnstableRoundTrips};
-use resets::{ResetsAtRandom, ResetsReceiving, ResetsSuspects};
+use resets::{ResetsAtRandom, ResetsReceiving, ResetsSuspects, ResetsUnconfirmed};
 
 mod gossip;
 mod inaccurate;
@@ -211,11 +211,46 @@ pub(crate) const ALL: &[Mutation] = &[
         || Box::new(Events(trusting::rejects_verified)),
     ),
     engine_mutation(
+        "resets-at-first-etcd-failure",
+        4,
+        ("etcd-stalls-repeatedly", 1),
+        "one failed check of etcd resets the connections, whatever the other apiservers say",
+        ResetsUnconfirmed::for_etcd,
+    ),
+    engine_mutation(
+        "resets-exec-without-etcd",
+        4,
+        ("apiserver-loses-etcd", 1),
+        "lost etcd resets even the connections without HTTP/2",
+        || Box::new(resets::ResetsAllProtocols),
+    ),
+    engine_mutation(
+        "resets-without-control",
+        4,
+        ("node-without-network", 1),
+        "silent connections are reset after 5 s although no other apiserver answers",
+        ResetsUnconfirmed::for_silence,
+    ),
+    engine_mutation(
+        "ignores-lost-etcd",
+        5,
+        ("apiserver-loses-etcd", 1),
+        "the body of a failing /readyz is not read",
+        || Box::new(Events(resets::ignores_lost_etcd)),
+    ),
+    engine_mutation(
+        "ignores-waiting-clients",
+        5,
+        ("apiserver-hangs-under-leaders", 1),
+        "the size of the cluster delays the probes of a node whose client waits",
+        || Box::new(Events(resets::ignores_waiting_clients)),
+    ),
+    engine_mutation(
         "never-resets",
         5,
         ("apiserver-hangs", 1),
         "connections to a hung endpoint are not reset",
-        || Box::new(Effects(|effect| !matches!(effect, Effect::Reset { .. }))),
+        || Box::new(Effects(|effect| !matches!(effect, Effect::Reset(_)))),
     ),
     engine_mutation(
         "late-probe-results",
@@ -391,7 +426,7 @@ pub(crate) const ALL: &[Mutation] = &[
         11,
         ("apiserver-hangs-for-a-minute", 1),
         "connections are never reset, so a kubelet waits for its own timeout",
-        || Box::new(Effects(|effect| !matches!(effect, Effect::Reset { .. }))),
+        || Box::new(Effects(|effect| !matches!(effect, Effect::Reset(_)))),
     ),
     engine_mutation(
         "resets-suspects-differential",

@@ -11,6 +11,7 @@ pub(crate) mod client;
 pub(crate) mod exchange;
 pub(crate) mod kubelet;
 pub(crate) mod kubeprism;
+pub(crate) mod leader;
 pub(crate) mod load_balancer;
 pub(crate) mod pausing;
 pub(crate) mod prober;

@@ -147,10 +147,13 @@ impl SimProber {
         drop(dropped);
         let fresh = kept.is_none();
         let mut measured = Measurements::default();
+        let mut has_lost_etcd = false;
         let (outcome, shown) = match self.ask(&order, kept, &mut measured).await {
             Err(outcome) => (outcome, None),
             Ok((kept, status)) => {
                 let shown = kept.shown;
+                has_lost_etcd = status == wire::ETCD_FAILED;
+                let status = if has_lost_etcd { 500 } else { status };
                 if order.keep {
                     self.keep(order.endpoint, kept, changes);
                 }
@@ -179,6 +182,7 @@ impl SimProber {
             handshake: measured.handshake,
             hello_bytes: measured.hello_bytes,
             outcome,
+            has_lost_etcd,
         }
     }
 

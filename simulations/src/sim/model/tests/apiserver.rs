@@ -91,6 +91,18 @@ fn without_etcd_only_pings_are_answered() {
 }
 
 #[test]
+fn without_etcd_only_the_request_that_starts_a_check_waits_for_it() {
+    in_virtual_time(with_server(), async |sim| {
+        let mut session = connected(&sim).await;
+        assert_eq!(takes(&mut session, Verb::Readyz).await, ms(3));
+        set_mode(&sim, Mode::EtcdFrozen);
+        assert_eq!(takes(&mut session, Verb::Readyz).await, ms(3), "cached");
+        tokio::time::sleep(ms(1_000)).await;
+        assert_eq!(takes(&mut session, Verb::Readyz).await, ms(4_003));
+    });
+}
+
+#[test]
 fn a_closed_port_or_full_queue_leaves_open_connections_alone() {
     for (mode, refused) in [
         (Mode::Closed, io::ErrorKind::ConnectionRefused),

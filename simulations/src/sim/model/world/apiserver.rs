@@ -8,16 +8,12 @@ use std::net::SocketAddr;
 
 use rand::RngExt;
 
+use super::etcd_checks::{EtcdChecks, Readyz};
 use super::tcp::{Owner, Piece};
 use super::{Core, WorldEvent};
-use crate::sim::model::state::{
-    ConnId, HELLO_DURATION, Mode, Ms, READYZ_WITHOUT_ETCD, REQUEST_DURATION, State,
-};
+use crate::sim::model::state::{ConnId, HELLO_DURATION, Mode, Ms, REQUEST_DURATION, State};
 use crate::sim::model::wire::{self, Frame, ServerIdentity, Verb};
 
-/// Without etcd, this share of the answers to `/readyz` takes the maximum time: two checks of 2 s
-/// each.
-const READYZ_WITHOUT_ETCD_LATEST_SHARE: f64 = 0.5;
 /// Share of the answers of [`Mode::LateReadyz`] that are 500.
 const LATE_NOT_READY_SHARE: f64 = 0.3;
 /// Interval of events on a watch, in ms.
@@ -33,6 +29,7 @@ pub(crate) struct Apiservers {
     watch_events_scheduled: bool,
     /// Answers postponed until the process, or its etcd, continues.
     postponed: Vec<Answer>,
+    pub(super) etcd: EtcdChecks,
 }
 
 #[derive(Debug)]
@@ -207,6 +204,21 @@ impl Core {
     }
 
     fn request(&mut self, conn: ConnId, frame: Frame, mode: Mode) {
+        if frame.verb == Verb::Readyz
+            && matches!(mode, Mode::Ready | Mode::EtcdFrozen)
+            && let Some(served) = self.apiservers.served.get(&conn)
+        {
+            self.check_etcd(Readyz {
+                server: served.server,
+                conn,
+                answer: Frame {
+                    status: 200,
+                    ..frame
+                },
+                check: 0,
+            });
+            return;
+        }
         let (status, later) = if frame.verb == Verb::Readyz {
             self.readyz(mode)
         } else {
@@ -251,18 +263,6 @@ impl Core {
         match mode {
             Mode::Draining => (500, mode.delay()),
             Mode::Overloaded => (429, mode.delay()),
-            Mode::EtcdFrozen => {
-                let (min, max) = READYZ_WITHOUT_ETCD;
-                let latest = self.chance.random_bool(READYZ_WITHOUT_ETCD_LATEST_SHARE);
-                (
-                    500,
-                    if latest {
-                        max
-                    } else {
-                        self.chance.random_range(min..=max)
-                    },
-                )
-            }
             Mode::LateReadyz(min, max) => {
                 let status = if self.chance.random_bool(LATE_NOT_READY_SHARE) {
                     500
@@ -275,7 +275,7 @@ impl Core {
         }
     }
 
-    fn prepare(&mut self, conn: ConnId, takes: Ms, bytes: Vec<u8>) {
+    pub(super) fn prepare(&mut self, conn: ConnId, takes: Ms, bytes: Vec<u8>) {
         if let Some(answer) = self.answer(conn, bytes) {
             self.at(self.now + takes, WorldEvent::Answer(answer));
         }
@@ -390,6 +390,7 @@ impl Core {
     }
 
     fn resume(&mut self, server: SocketAddr) {
+        self.resume_etcd_checks(server);
         let (late, others): (Vec<Answer>, Vec<Answer>) =
             std::mem::take(&mut self.apiservers.postponed)
                 .into_iter()

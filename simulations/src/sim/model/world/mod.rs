@@ -26,6 +26,7 @@ use udp::{Packet, Udp};
 
 pub(crate) mod apiserver;
 pub(crate) mod disk;
+mod etcd_checks;
 pub(crate) mod host;
 pub(crate) mod tcp;
 pub(crate) mod udp;
@@ -116,6 +117,8 @@ pub(crate) enum WorldEvent {
         conn: ConnId,
     },
     Answer(apiserver::Answer),
+    /// The check of etcd with this number fails, unless etcd has answered.
+    EtcdTimeout(u64),
     /// Apiservers send events on their watches.
     Watches,
 }
@@ -223,7 +226,9 @@ impl Core {
     /// exist.
     pub(crate) fn waiting(&self) -> usize {
         let counts = |due: &WorldEvent| match due {
-            WorldEvent::Watches | WorldEvent::Keepalive { .. } => false,
+            WorldEvent::Watches | WorldEvent::Keepalive { .. } | WorldEvent::EtcdTimeout(_) => {
+                false
+            }
             WorldEvent::Answer(answer) => self.tcp.conns.contains_key(&answer.conn()),
             WorldEvent::Syn { conn, .. }
             | WorldEvent::Retry { conn, .. }
@@ -253,6 +258,7 @@ impl Core {
                 WorldEvent::Check { conn } => self.check_broken(conn),
                 WorldEvent::Keepalive { conn } => self.keepalive(conn),
                 WorldEvent::Answer(answer) => self.answer_due(answer),
+                WorldEvent::EtcdTimeout(number) => self.finish_etcd_check(number, true),
                 WorldEvent::Watches => self.send_watch_events(),
             }
         }

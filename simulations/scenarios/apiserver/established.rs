@@ -1,0 +1,136 @@
+//! Faults that established connections must leave in time, and similar faults that they must
+//! survive.
+
+use crate::sim::model::state::Mode;
+use crate::sim::plan::setup::Setup;
+use crate::sim::plan::{Cluster, Fault, NodeNames, Plan, named};
+use crate::sim::scenario::Scenario;
+
+/// A cluster with a leader on each node, and with connections like those of `kubectl exec`.
+fn with_leaders(setup: &Setup, planes: &[usize]) -> Cluster {
+    let cluster = setup.cluster(planes);
+    Cluster {
+        leaders: cluster.nodes.len(),
+        execs: 2,
+        ..cluster
+    }
+}
+
+fn without_etcd(of: NodeNames) -> Fault {
+    Fault::Apiserver {
+        of,
+        mode: Mode::EtcdFrozen,
+    }
+}
+
+pub(in super::super) const LOSES_ETCD: Scenario = Scenario {
+    name: "apiserver-loses-etcd",
+    description: "The etcd of one control plane is stopped, as by an upgrade, while the other apiservers are ready. The \
+                  apiserver accepts requests and answers none. Leaders leave it within 8 s, and keep their leases. \
+                  Connections without HTTP/2 stay.",
+    plan: |setup| {
+        let cluster = with_leaders(setup, &[3, 5]);
+        let of = named(setup.control_plane(&cluster, "who"));
+        let at = setup.moment("when", 12_000, 15_000);
+        Plan::new(cluster, 50_000).fault(at, 20_000, without_etcd(of))
+    },
+    expect: |run| {
+        let fault = run.step(0);
+        run.leaders_leave_within(8_000, &fault)
+            .no_failures()
+            .leases_renewed_within(20_000)
+            .ready_everywhere(&fault.endpoints, fault.to + 10_000);
+    },
+    ..Scenario::QUICK
+};
+
+pub(in super::super) const ETCD_LEADER_LOST: Scenario = Scenario {
+    name: "etcd-loses-its-leader",
+    description: "The etcd of one control plane dies, and was the leader of etcd. The other apiservers have no etcd either \
+                  until the election is over. Only the first apiserver loses its connections.",
+    plan: |setup| {
+        let cluster = with_leaders(setup, &[3]);
+        let at = setup.moment("when", 12_000, 15_000);
+        let election = setup.moment("the election takes", 1_000, 6_000);
+        let others = vec!["cp-1".to_owned(), "cp-3".to_owned()].into();
+        Plan::new(cluster, 50_000)
+            .fault(at, 25_000, without_etcd(named("cp-2")))
+            .fault(at, election, without_etcd(others))
+    },
+    expect: |run| {
+        let election = run.step(1);
+        run.leaders_leave_within(8_000 + election.to - election.from, &run.step(0))
+            .no_failures();
+    },
+    ..Scenario::QUICK
+};
+
+pub(in super::super) const ETCD_STALLS: Scenario = Scenario {
+    name: "etcd-stalls-repeatedly",
+    description: "etcd stalls for all apiservers four times, for 1 to 9 s, as during elections. The apiservers give cached \
+                  results of their checks, and therefore disagree when a stall begins and ends. No connection is reset.",
+    plan: |setup| {
+        let mut plan = Plan::new(with_leaders(setup, &[3, 5]), 80_000);
+        for stall in 0..4 {
+            let at = 12_000 + 15_000 * stall + setup.moment(&format!("when {stall}"), 0, 2_000);
+            let lasts = 1_000 + 2_000 * stall + setup.moment(&format!("lasts {stall}"), 0, 2_000);
+            plan = plan.fault(at, lasts, without_etcd(named("cp-*")));
+        }
+        plan
+    },
+    expect: |run| {
+        run.no_failures().no_resets(..);
+    },
+    ..Scenario::QUICK
+};
+
+pub(in super::super) const HANGS_UNDER_LEADERS: Scenario = Scenario {
+    name: "apiserver-hangs-under-leaders",
+    description: "One apiserver pauses for 3 s, which resets nothing. Later it hangs, and leaders leave it within 8 s.",
+    plan: |setup| {
+        let cluster = with_leaders(setup, &[2, 3, 5]);
+        let of = named(setup.control_plane(&cluster, "who"));
+        let pause = setup.moment("it pauses at", 12_000, 15_000);
+        let hang = setup.moment("it hangs at", 28_000, 31_000);
+        let hangs = || Fault::Apiserver {
+            of: of.clone(),
+            mode: Mode::Hung,
+        };
+        Plan::new(cluster, 55_000)
+            .fault(pause, 3_000, hangs())
+            .fault(hang, 15_000, hangs())
+    },
+    expect: |run| {
+        let hang = run.step(1);
+        run.leaders_leave_within(8_000, &hang)
+            .no_resets(0..hang.from);
+    },
+    ..Scenario::QUICK
+};
+
+pub(in super::super) const NETWORK_GAP: Scenario = Scenario {
+    name: "node-without-network",
+    description: "Some workers have no network for 6 to 30 s, so no apiserver answers them. Their clients have nowhere better \
+                  to go, and keep all their connections, even those whose next retransmission comes much later.",
+    plan: |setup| {
+        let cluster = Cluster {
+            direct_clients: true,
+            ..setup.cluster_with_exchanges(&[3, 1, 5])
+        };
+        let gap = Fault::Partition {
+            from: setup.workers(&cluster, "who", 0.5),
+            to: NodeNames::default(),
+            both: true,
+            class: None,
+        };
+        let at = setup.moment("when", 12_000, 15_000);
+        let lasts = setup
+            .draw
+            .choose("for how long", &[6_000, 8_000, 14_000, 27_000, 30_000]);
+        Plan::new(cluster, 85_000).fault(at, lasts, gap)
+    },
+    expect: |run| {
+        run.no_resets(..);
+    },
+    ..Scenario::QUICK
+};

@@ -1,0 +1,115 @@
+//! Finds out whether an apiserver has lost its etcd.
+//!
+//! The answer of `/readyz` names the checks that failed, but ordinary probes often miss that
+//! answer. An apiserver starts one check of etcd a second. The request that starts a check waits 2
+//! to 4 s for it, and all other requests get the last finished result, which may be a 200 from
+//! before the fault. An *inquiry* therefore sends additional probes for a few seconds. These probes
+//! wait longer, and overlap: waiting for each answer in turn would take up to 10 s.
+
+use std::ops::Range;
+
+use super::fault::Fault;
+use crate::engine::Moment;
+use crate::engine::event::{ProbeOutcome, ProbeResult};
+use crate::engine::policy::{
+    CONTROL_GAP, ETCD_CHECK_TIMEOUT, FAULT_PROBE_INTERVAL, INQUIRY_TIME, MAX_ETCD_FAILURE_GAP,
+    MIN_INQUIRY_GAP,
+};
+
+#[derive(Debug, Default)]
+pub(crate) struct Etcd {
+    pub(crate) fault: Option<Fault>,
+    /// The connections were reset for this fault, and no client has connected since.
+    pub(crate) is_emptied: bool,
+    /// From the next probe of the inquiry to its end; empty if there is no inquiry.
+    inquiry: Range<Moment>,
+    /// The answer 200 to an earlier probe may be older than the reason for the inquiry.
+    stale_until: Moment,
+    /// When a late `/readyz` last began an inquiry, unless the apiserver has been on time since.
+    late_since: Option<Moment>,
+}
+
+impl Etcd {
+    /// Begins an inquiry at `from`, because of a sign of trouble that this node had at `sign`.
+    pub(crate) fn inquire(&mut self, sign: Moment, from: Moment) {
+        self.stale_until = sign + ETCD_CHECK_TIMEOUT;
+        self.probe_from(from);
+    }
+
+    /// Schedules the probes of an inquiry. An inquiry that is under way continues until then.
+    pub(crate) fn probe_from(&mut self, from: Moment) {
+        self.inquiry = self.next_probe().map_or(from, |next| next.min(from))..from + INQUIRY_TIME;
+    }
+
+    pub(crate) fn next_probe(&self) -> Option<Moment> {
+        (!self.inquiry.is_empty()).then_some(self.inquiry.start)
+    }
+
+    /// Whether a probe is due now. If so, the next probe is scheduled.
+    pub(crate) fn take_due_probe(&mut self, now: Moment) -> bool {
+        let is_due = self.next_probe().is_some_and(|due| due <= now);
+        if is_due {
+            self.inquiry.start = now + FAULT_PROBE_INTERVAL;
+        }
+        is_due && !self.is_emptied
+    }
+
+    /// Applies the result of an ordinary probe, or of a probe of the inquiry.
+    pub(crate) fn record_probe(&mut self, now: Moment, probe: &ProbeResult, is_ordinary: bool) {
+        match probe.outcome {
+            ProbeOutcome::Status { .. } if probe.has_lost_etcd => self.record_failure(now, probe),
+            ProbeOutcome::Stale | ProbeOutcome::LocalError(_) => {}
+            ProbeOutcome::AnswerTimedOut => {
+                let is_news = self
+                    .late_since
+                    .is_none_or(|since| now.since(since) >= MIN_INQUIRY_GAP);
+                if is_ordinary && is_news {
+                    self.late_since = Some(now);
+                    self.inquire(now, now);
+                }
+            }
+            // Any other result shows that etcd works, or that the apiserver has another problem.
+            ref outcome => {
+                self.fault = None;
+                self.is_emptied = false;
+                self.late_since.take_if(|_| is_ordinary);
+                let may_be_stale = matches!(outcome, ProbeOutcome::Status { code: 200, .. })
+                    && probe.sent < self.stale_until;
+                if may_be_stale {
+                    self.inquiry.start = self.inquiry.start.max(now + CONTROL_GAP);
+                } else {
+                    self.inquiry = Range::default();
+                }
+            }
+        }
+    }
+
+    fn record_failure(&mut self, now: Moment, probe: &ProbeResult) {
+        // A 200 can be 3 s old, and a check fails after 2 s. The control endpoint is probed
+        // 1 s later, when its answer can no longer date from before a stall of all of etcd.
+        let control_from = now + CONTROL_GAP;
+        let fault = self.fault.get_or_insert(Fault::new(now, control_from));
+        // Two failures that are far apart may belong to two stalls.
+        if now.since(fault.last_seen) > MAX_ETCD_FAILURE_GAP {
+            fault.restart(control_from);
+        }
+        fault.last_seen = now;
+        let (is_first, confirmable_from) =
+            (fault.control_from == control_from, fault.confirmable_from());
+        if now.since(probe.sent) <= FAULT_PROBE_INTERVAL {
+            // The next answer will probably be quick too, so no probe is needed until it counts.
+            self.inquiry = confirmable_from.map_or(now..now, |from| from..from + INQUIRY_TIME);
+        } else if is_first {
+            self.probe_from(now);
+        }
+    }
+
+    /// A client has connected. If the fault lasts, it has to be confirmed again for this client.
+    pub(crate) fn record_client(&mut self, now: Moment) {
+        if std::mem::take(&mut self.is_emptied)
+            && let Some(fault) = &mut self.fault
+        {
+            fault.restart(now);
+        }
+    }
+}

@@ -1,0 +1,340 @@
+//! The sequence that confirms silence, a hang and lost etcd, and its time in large clusters.
+
+use super::*;
+
+/// A leader loses its lease if its connection is reset later than this after the fault.
+const LEADER_LIMIT: Duration = Duration::from_secs(8);
+
+impl Harness {
+    /// The orders for an endpoint, with their times.
+    fn orders(&self, of: Endpoint, since: Moment) -> Vec<(Moment, ResetOrder)> {
+        self.effects_since(since, |effect| match effect {
+            Effect::Reset(order) if order.endpoint == of => Some(*order),
+            _ => None,
+        })
+    }
+
+    /// For this time, the proxy reports that the first apiserver has been silent since `since`,
+    /// and has answered no dial from 2 s later on.
+    fn report_silence(&mut self, since: Moment, duration: Duration) {
+        let end = self.now + duration;
+        while self.now < end {
+            self.run_for(ms(250));
+            if self.now > since + secs(2) {
+                let silence = Silence {
+                    since,
+                    seen: self.now - ms(250),
+                    unreachable_since: Some(since + secs(2)),
+                    unreachable_for: self.now.since(since + secs(2)),
+                    round_trip: RTT,
+                };
+                self.observe(apiserver(1), UpstreamEvent::FellSilent(silence));
+            }
+        }
+    }
+
+    /// The first apiserver fails while a leader uses it, and its node says so after 2.3 s. Returns
+    /// the time until the last connection is reset.
+    fn time_to_move_leader(&mut self, server: Server) -> Duration {
+        let fault = self.now;
+        self.observe(apiserver(1), UpstreamEvent::ClientWaits);
+        self.set_server(apiserver(1), server);
+        self.run_for(ms(2_300));
+        self.owner_claims(1, ApiserverState::Draining);
+        self.run_for(secs(20));
+        let (when, order) = self.orders(apiserver(1), fault)[0];
+        when.since(fault) + order.spread
+    }
+}
+
+#[test]
+fn silence_is_reset_after_5_s_at_any_size_if_another_apiserver_answers() {
+    for nodes in [5, 200, 5_000] {
+        let (mut harness, fault) = Harness::with_silent_apiserver(nodes, 1);
+        harness.report_silence(fault, secs(6));
+        let (when, order) = harness.orders(apiserver(1), fault)[0];
+        assert_eq!(when.since(fault), ms(5_500), "{nodes} nodes");
+        let ResetCondition::SilentSince { since, .. } = order.condition else {
+            panic!("{order:?}");
+        };
+        assert!(since >= fault && when.since(since) >= policy::SILENCE_TIMEOUT);
+        assert_ne!(harness.state(apiserver(1)), HealthState::Ready);
+    }
+}
+
+#[test]
+fn silence_is_reset_after_45_s_if_no_other_apiserver_answers() {
+    let mut harness = Harness::with_connections(3, 1);
+    let fault = harness.now;
+    harness.is_cut_off = true;
+    harness.report_silence(fault, secs(50));
+    let (when, _) = harness.orders(apiserver(1), fault)[0];
+    assert_eq!(when.since(fault), ms(45_250));
+}
+
+#[test]
+fn an_address_that_returns_just_after_another_one_keeps_its_connections() {
+    for gap in (6_000..30_000).step_by(700) {
+        let (mut harness, fault) = Harness::with_silent_apiserver(5, 1);
+        harness.is_cut_off = true;
+        harness.report_silence(fault, ms(gap));
+        harness.is_cut_off = false;
+        harness.report_silence(fault, secs(1));
+        assert_eq!(harness.orders(apiserver(1), fault), [], "{gap} ms");
+    }
+}
+
+#[test]
+fn the_control_endpoint_of_an_earlier_silence_does_not_count() {
+    let (mut harness, first) = Harness::with_silent_apiserver(5, 1);
+    harness.report_silence(first, secs(4));
+    let second = harness.now;
+    harness.is_cut_off = true;
+    harness.report_silence(second, secs(20));
+    assert_eq!(harness.orders(apiserver(1), first), []);
+}
+
+#[test]
+fn the_own_apiserver_is_no_control_endpoint_unless_it_is_ready() {
+    for (code, is_reset) in [(200, true), (500, false)] {
+        let mut harness = Harness::with_connections(1, 1);
+        let local = address([127, 0, 0, 1]);
+        harness.set_server(local, Server::Status(code));
+        harness.configure(&[(local, Source::Local)]);
+        harness.run_for(secs(5));
+        let fault = harness.now;
+        harness.set_server(apiserver(1), Server::Silent);
+        harness.report_silence(fault, secs(10));
+        assert_eq!(!harness.orders(apiserver(1), fault).is_empty(), is_reset);
+    }
+}
+
+#[test]
+fn apiservers_that_hang_and_continue_together_keep_their_connections() {
+    for phase in (0..3_000).step_by(100) {
+        let mut harness = Harness::with_connections(2, 1);
+        let fault = harness.now;
+        let end = fault + secs(15) + ms(phase);
+        harness.set_server(apiserver(1), Server::PausedUntil(end + ms(500)));
+        harness.set_server(apiserver(2), Server::PausedUntil(end));
+        harness.run_for(secs(30));
+        assert_eq!(harness.orders(apiserver(1), fault), [], "{phase} ms");
+    }
+}
+
+/// A stolen keyring can make a cluster look as large as the last of these.
+#[test]
+fn a_waiting_client_leaves_within_8_s_at_any_size() {
+    let faults = [
+        Server::Hung,
+        Server::WithoutEtcd(Duration::ZERO),
+        Server::WithoutEtcd(ms(1_900)),
+        Server::WithoutEtcd(secs(2)),
+    ];
+    for server in faults {
+        for nodes in [5, 200, 1_000, 5_000, 16_384] {
+            for seed in 0..5 {
+                let mut harness = Harness::in_cluster_of(nodes, seed);
+                let took = harness.time_to_move_leader(server.clone());
+                assert!(
+                    took <= LEADER_LIMIT,
+                    "{server:?}, {nodes} nodes, seed {seed}: {took:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_claim_is_checked_at_once_only_when_a_client_waits() {
+    let mut checked_early = 0;
+    for seed in 0..20 {
+        let mut harness = Harness::in_cluster_of(5_000, seed);
+        let since = harness.now;
+        harness.set_server(apiserver(1), Server::Hung);
+        harness.owner_claims(1, ApiserverState::Draining);
+        harness.run_for(secs(2));
+        checked_early += usize::from(!harness.probes(apiserver(1), since).is_empty());
+        harness.observe(apiserver(1), UpstreamEvent::ClientWaits);
+        assert!(!harness.probes(apiserver(1), since).is_empty());
+    }
+    assert!(checked_early <= 4, "{checked_early} of 20 nodes");
+}
+
+#[test]
+fn a_node_says_that_its_apiserver_hangs_before_it_has_confirmed_that() {
+    let mut harness = Harness::worker(1);
+    let local = address([127, 0, 0, 1]);
+    harness.set_server(local, Server::Status(200));
+    harness.configure(&[(local, Source::Local)]);
+    harness.run_for(secs(10));
+    let fault = harness.now;
+    harness.set_server(local, Server::Hung);
+    harness.run_for(secs(10));
+    let (when, state) = harness.published_apiserver_states(fault)[0];
+    assert_eq!(state, ApiserverState::Draining);
+    assert!(when.since(fault) <= ms(2_300));
+}
+
+#[test]
+fn lost_etcd_resets_http_2_once_and_again_after_a_new_client() {
+    let mut harness = Harness::with_connections(3, 1);
+    let fault = harness.now;
+    harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
+    harness.run_for(secs(30));
+    let [(when, order)] = harness.orders(apiserver(1), fault)[..] else {
+        panic!("one order is expected");
+    };
+    assert_eq!(
+        (order.reason, order.scope),
+        (ResetReason::EtcdLost, ResetScope::Http2)
+    );
+    assert!(when.since(fault) >= 2 * policy::CONTROL_GAP);
+    let answered = UpstreamEvent::Answered {
+        hello_bytes: HELLO_BYTES,
+    };
+    harness.observe(apiserver(1), answered);
+    harness.run_for(secs(30));
+    assert_eq!(harness.orders(apiserver(1), fault).len(), 2);
+}
+
+#[test]
+fn a_200_from_before_the_loss_of_etcd_does_not_end_the_inquiry() {
+    let mut harness = Harness::in_cluster_of(5_000, 1);
+    let since = harness.now;
+    harness.observe(apiserver(1), UpstreamEvent::ClientWaits);
+    harness.owner_claims(1, ApiserverState::Draining);
+    harness.run_for(ms(1_900));
+    harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
+    harness.run_for(secs(4));
+    assert_eq!(harness.orders(apiserver(1), since).len(), 1);
+    assert_eq!(harness.state(apiserver(1)), HealthState::Draining);
+}
+
+/// Each apiserver shows the failure 2 to 3 s after the stall begins, and up to 1 s after its end.
+#[test]
+fn a_stall_of_all_of_etcd_resets_nothing_although_apiservers_disagree() {
+    for seed in 0..5 {
+        for stall in (0..12_000).step_by(350) {
+            let mut harness = Harness::with_connections(3, seed);
+            let fault = harness.now;
+            harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
+            harness.run_for(ms(990));
+            for n in [2, 3] {
+                harness.set_server(apiserver(n), Server::WithoutEtcd(Duration::ZERO));
+            }
+            harness.run_for(ms(stall));
+            harness.set_server(apiserver(2), Server::Status(200));
+            harness.run_for(ms(990));
+            for n in [1, 3] {
+                harness.set_server(apiserver(n), Server::Status(200));
+            }
+            harness.run_for(secs(10));
+            for n in 1..=3 {
+                assert_eq!(harness.orders(apiserver(n), fault), [], "{stall} ms");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_apiserver_that_stays_without_etcd_after_a_stall_is_emptied() {
+    for delay in [Duration::ZERO, secs(2)] {
+        let mut harness = Harness::with_connections(3, 1);
+        for n in 1..=3 {
+            harness.set_server(apiserver(n), Server::WithoutEtcd(delay));
+        }
+        harness.run_for(secs(25));
+        let back = harness.now;
+        for n in [1, 2] {
+            harness.set_server(apiserver(n), Server::Status(200));
+        }
+        harness.run_for(LEADER_LIMIT);
+        assert_eq!(harness.orders(apiserver(3), back).len(), 1, "{delay:?}");
+    }
+}
+
+#[test]
+fn while_one_apiserver_is_out_for_etcd_no_second_one_is_emptied() {
+    for later in [Duration::ZERO, secs(20)] {
+        let mut harness = Harness::with_connections(5, 1);
+        let fault = harness.now;
+        harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
+        harness.run_for(later);
+        harness.set_server(apiserver(2), Server::WithoutEtcd(Duration::ZERO));
+        harness.run_for(secs(30));
+        let is_emptied = |harness: &Harness, n| !harness.orders(apiserver(n), fault).is_empty();
+        assert_ne!(is_emptied(&harness, 1), is_emptied(&harness, 2));
+        let (first, second) = if is_emptied(&harness, 1) {
+            (1, 2)
+        } else {
+            (2, 1)
+        };
+        harness.set_server(apiserver(first), Server::Status(200));
+        harness.run_for(LEADER_LIMIT);
+        assert!(is_emptied(&harness, second));
+    }
+}
+
+#[test]
+fn both_addresses_of_an_apiserver_without_etcd_are_emptied() {
+    let mut harness = Harness::with_connections(3, 1);
+    harness.set_server(apiserver(11), Server::Status(200));
+    harness.record(1, &[apiserver(1), apiserver(11)]);
+    harness.set_connections(apiserver(11), 10);
+    harness.run_for(secs(5));
+    let fault = harness.now;
+    for n in [1, 11] {
+        harness.set_server(apiserver(n), Server::WithoutEtcd(Duration::ZERO));
+    }
+    harness.run_for(LEADER_LIMIT);
+    for n in [1, 11] {
+        assert_eq!(harness.orders(apiserver(n), fault).len(), 1);
+    }
+}
+
+#[test]
+fn lost_etcd_resets_nothing_unless_another_apiserver_answers_200() {
+    for other in [403, 429, 500] {
+        let mut harness = Harness::with_connections(2, 1);
+        let fault = harness.now;
+        harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
+        harness.set_server(apiserver(2), Server::Status(other));
+        harness.run_for(secs(60));
+        assert_eq!(harness.orders(apiserver(1), fault), [], "{other}");
+    }
+}
+
+#[test]
+fn a_failed_check_of_etcd_through_a_load_balancer_resets_nothing() {
+    let (mut harness, load_balancer) = Harness::with_connections(3, 1).with_load_balancer();
+    let fault = harness.now;
+    harness.set_server(load_balancer, Server::WithoutEtcd(Duration::ZERO));
+    harness.run_for(secs(60));
+    assert_eq!(harness.orders(load_balancer, fault), []);
+}
+
+#[test]
+fn a_claim_resets_nothing_if_the_apiserver_is_only_slow_or_not_ready() {
+    for (server, max_probes) in [
+        (Server::Status(500), 1),
+        (Server::Status(429), 1),
+        (Server::Status(200), 4),
+        (Server::NoAnswer, 10),
+    ] {
+        let mut harness = Harness::in_cluster_of(5_000, 1);
+        let since = harness.now;
+        harness.run_until(secs(60), |harness| {
+            !harness.probes(apiserver(1), since).is_empty()
+        });
+        harness.run_for(secs(1));
+        let fault = harness.now;
+        harness.set_server(apiserver(1), server.clone());
+        harness.observe(apiserver(1), UpstreamEvent::ClientWaits);
+        harness.owner_claims(1, ApiserverState::Draining);
+        harness.run_for(secs(30));
+        assert_eq!(harness.orders(apiserver(1), fault), [], "{server:?}");
+        let probes = harness.probes(apiserver(1), fault).len();
+        assert!(probes <= max_probes, "{server:?}: {probes} probes");
+    }
+}
