@@ -258,8 +258,9 @@ pub(crate) const CONTROL_GAP: Duration = Duration::from_secs(1);
 /// Time for which a node sends additional probes to find a control endpoint. This covers several
 /// elections of etcd's leader.
 pub(crate) const CONTROL_SEARCH_TIME: Duration = Duration::from_secs(15);
-/// Time between two additional probes for a control endpoint, or of an inquiry about etcd.
-pub(crate) const FAULT_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Time between two additional probes for a control endpoint, or of an inquiry about etcd. Five
+/// of these cover two steps of [`CONTROL_GAP`] and the control endpoint's answer.
+pub(crate) const FAULT_PROBE_INTERVAL: Duration = Duration::from_millis(450);
 /// Time after which kube-apiserver's check of etcd fails, by default.
 pub(crate) const ETCD_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which an inquiry about etcd sends probes, unless an answer ends it.
@@ -276,6 +277,8 @@ pub(crate) const CLIENT_WAITS_FOR: Duration = Duration::from_secs(5);
 pub(crate) const MAX_URGENT_PROBE_DELAY: Duration = Duration::from_millis(500);
 /// Period over which resets are spread, so that the clients do not reconnect all at once.
 pub(crate) const RESET_SPREAD: Duration = Duration::from_secs(1);
+/// [`RESET_SPREAD`] for lost etcd, whose confirmation leaves a leader less time.
+pub(crate) const ETCD_RESET_SPREAD: Duration = Duration::from_millis(200);
 /// Lifetime of a suspicion that no probe can refute, because the client's ClientHello was larger
 /// than a probe's.
 pub(crate) const TRAFFIC_SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);

@@ -272,7 +272,7 @@ fn draw_fault(random: &mut StdRng, servers: ApiserverKind) -> PlannedFault {
         Fault::PacketLoss(_) | Fault::Unreachable => {
             mostly_short(random, 200..=3_000, 3_000..=12_000)
         }
-        Fault::Killed => millis(random, 100..=6_000),
+        Fault::Killed | Fault::EtcdLost => millis(random, 100..=6_000),
         Fault::NotReading | Fault::Suspended => millis(random, 1_000..=20_000),
         Fault::SlowReadyz(_) | Fault::SlowResponses(_) | Fault::PortClosed | Fault::Terminated => {
             millis(random, 2_000..=15_000)

@@ -15,8 +15,8 @@ use crate::engine::event::{
 use crate::engine::known_endpoint::{Fault, KnownEndpoint, Readiness};
 use crate::engine::liveness::Silence;
 use crate::engine::policy::{
-    CONFIRM_DELAY, FAULT_PROBE_INTERVAL, MAX_PROBE_PHASE_TIMEOUT, MAX_SILENCE_REPORT_GAP,
-    RESET_SPREAD,
+    CONFIRM_DELAY, ETCD_RESET_SPREAD, FAULT_PROBE_INTERVAL, MAX_PROBE_PHASE_TIMEOUT,
+    MAX_SILENCE_REPORT_GAP, RESET_SPREAD,
 };
 use crate::engine::{Effect, Endpoint, Engine};
 
@@ -103,7 +103,7 @@ impl Engine {
                 reason: ResetReason::EtcdLost,
                 scope: ResetScope::Http2,
                 condition: ResetCondition::Always,
-                spread: RESET_SPREAD,
+                spread: ETCD_RESET_SPREAD,
             }));
         }
     }

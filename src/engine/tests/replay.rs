@@ -171,6 +171,12 @@ fn finish_oldest_probe(harness: &mut Harness, result: ProbeResult) {
         .pending
         .iter()
         .filter(|(_, it)| it.request.endpoint == result.endpoint)
+        // The log has no results for the probes of an inquiry about etcd.
+        .filter(|((_, id), _)| {
+            harness.engine.endpoints[&result.endpoint]
+                .schedule
+                .is_pending(*id)
+        })
         .map(|(key, _)| *key)
         .collect();
     waiting.sort_unstable_by_key(|(_, id)| *id);

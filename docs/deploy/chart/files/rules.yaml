@@ -124,7 +124,7 @@ groups:
         expr: increase(prismesh_upstream_resets_total[5m]) > 0
         labels: {severity: info}
         annotations:
-          summary: Connections to a dead or hung apiserver were reset
+          summary: Connections to a failing apiserver were reset
           description: "The label `reason` says why."
       - alert: PrismeshAdminRejections
         expr: increase(prismesh_admin_rejections_total[5m]) > 0

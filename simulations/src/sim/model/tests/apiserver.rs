@@ -97,7 +97,7 @@ fn without_etcd_only_the_request_that_starts_a_check_waits_for_it() {
         assert_eq!(takes(&mut session, Verb::Readyz).await, ms(3));
         set_mode(&sim, Mode::EtcdFrozen);
         assert_eq!(takes(&mut session, Verb::Readyz).await, ms(3), "cached");
-        tokio::time::sleep(ms(1_000)).await;
+        sleep(ms(1_000)).await;
         assert_eq!(takes(&mut session, Verb::Readyz).await, ms(4_003));
     });
 }
