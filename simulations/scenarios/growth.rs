@@ -142,12 +142,12 @@ fn with_leaders(mut plan: Plan) -> Plan {
 
 fn leaders_lose_etcd(plan: Plan) -> Plan {
     let (of, mode) = (named("cp-2"), Mode::EtcdFrozen);
-    with_leaders(plan).step(EVENT_AT, Fault::Apiserver { of, mode })
+    with_leaders(plan).fault(EVENT_AT, 29_000, Fault::Apiserver { of, mode })
 }
 
 fn leaders_hang(plan: Plan) -> Plan {
     let (of, mode) = (named("cp-2"), Mode::Hung);
-    with_leaders(plan).step(EVENT_AT, Fault::Apiserver { of, mode })
+    with_leaders(plan).fault(EVENT_AT, 29_000, Fault::Apiserver { of, mode })
 }
 
 fn leaders_lose_machine(plan: Plan) -> Plan {

@@ -160,14 +160,16 @@ impl EndpointLiveness {
         let (mut suspects, mut last_sent, mut has_waiting_client) = (Vec::new(), None, false);
         self.is_busy = checks_all;
         for connection in connections {
-            suspects.extend(recent_acks(now, connection).filter(AckHistory::is_suspect));
+            let suspect = recent_acks(now, connection).filter(AckHistory::is_suspect);
+            suspects.extend(suspect);
             last_sent = last_sent.max(Some(connection.last_to_upstream()));
             // The client has sent something, and an answer is overdue.
             let waited = now.since(connection.unanswered_since().unwrap_or(now));
             let is_waiting = waited >= LIVENESS_CHECK_AFTER;
             // Not all that a client sends needs an answer, so a long wait means little.
             has_waiting_client |= is_waiting && waited < UNANSWERED_TIMEOUT;
-            if is_waiting && connection.newly_unanswered(UNANSWERED_TIMEOUT) {
+            // Data that waits for a retransmission has not reached the upstream.
+            if is_waiting && suspect.is_none() && connection.newly_unanswered(UNANSWERED_TIMEOUT) {
                 report(UpstreamEvent::Unanswered);
             }
             let is_unacknowledged =
