@@ -96,7 +96,11 @@ fn compare_with(
             proxied.at.as_secs_f64()
         ))
     };
-    match exemption(outages, apiserver, pair.connected, proxied.at) {
+    // Only an established connection has to outlast a gap of the whole network. The gap may end a
+    // handshake that was about to fail over, so the other apiservers do not matter for a handshake.
+    let mut relevant = outages.to_vec();
+    relevant.retain(|outage| proxied.local.is_some() || outage.apiserver == apiserver);
+    match exemption(&relevant, apiserver, pair.connected, proxied.at) {
         None => difference(),
         Some(Exemption::Dead) if direct.result.is_err() => Comparison::BothFailed,
         Some(Exemption::Dead) => {

@@ -1,13 +1,18 @@
 //! Resets that clients want: of connections to an apiserver that was unreachable or suspended for
-//! longer than prismesh promises to tolerate. An exemption depends only on when the faults really
-//! began and ended, and on when the client was reset.
+//! longer than prismesh promises to tolerate, while another apiserver answered. An exemption
+//! depends only on when the faults really began and ended, and on when the client was reset.
 
 use std::time::Duration;
 
 use serde::Serialize;
 
+use super::trial::APISERVERS;
+
 /// prismesh must not reset a connection that was unreachable for at most this time.
 const TOLERATED_SILENCE: Duration = Duration::from_secs(3);
+/// The same while no other apiserver answers. prismesh resets 45 s after the last ack, which can be
+/// some seconds older than the loss.
+const TOLERATED_GAP: Duration = Duration::from_secs(40);
 /// prismesh must not reset connections to a process that was suspended for at most this time.
 const TOLERATED_SUSPENSION: Duration = Duration::from_secs(3);
 /// A client may see a reset this much later than the end of the fault that caused it.
@@ -72,17 +77,36 @@ pub(crate) fn exemption(
     // silence as the silence was. A shorter gap between two silences may have passed without a
     // packet.
     let silences = merge(of(OutageKind::PacketLoss), |silence, gap| gap < silence);
-    if silences
-        .into_iter()
-        .any(|span| span.justifies_reset(reset, TOLERATED_SILENCE))
-    {
+    let has_alternative =
+        |span: &Span| another_answered(outages, apiserver, span.from, span.end_by(reset));
+    if silences.iter().any(|span| {
+        let tolerated = if has_alternative(span) {
+            TOLERATED_SILENCE
+        } else {
+            TOLERATED_GAP
+        };
+        span.justifies_reset(reset, tolerated)
+    }) {
         return Some(Exemption::Silent);
     }
     let suspensions = merge(of(OutageKind::Suspended), |_, gap| gap < MIN_RUNNING_TIME);
     suspensions
         .into_iter()
-        .any(|span| span.justifies_reset(reset, TOLERATED_SUSPENSION))
+        .any(|span| span.justifies_reset(reset, TOLERATED_SUSPENSION) && has_alternative(&span))
         .then_some(Exemption::Hung)
+}
+
+/// Whether an apiserver other than `failing` had no outage at some moment from `from` to just before
+/// `to`.
+fn another_answered(outages: &[Outage], failing: usize, from: Duration, to: Duration) -> bool {
+    (0..APISERVERS)
+        .filter(|other| *other != failing)
+        .any(|other| {
+            let own = outages.iter().filter(|outage| outage.apiserver == other);
+            !merge(own, |_, _| false)
+                .iter()
+                .any(|span| span.from <= from && span.end_by(to) == to)
+        })
 }
 
 /// When the process exited that accepted a connection at the time `connected`.
@@ -106,13 +130,15 @@ struct Span {
 }
 
 impl Span {
+    /// The end of the span, or `now` if that is earlier.
+    fn end_by(&self, now: Duration) -> Duration {
+        self.to.map_or(now, |to| to.min(now))
+    }
+
     /// Whether it had lasted longer than tolerated at the time of the reset, or by its end shortly
     /// before.
     fn justifies_reset(&self, reset: Duration, tolerated: Duration) -> bool {
-        let duration = self
-            .to
-            .map_or(reset, |to| to.min(reset))
-            .saturating_sub(self.from);
+        let duration = self.end_by(reset).saturating_sub(self.from);
         duration > tolerated && self.to.is_none_or(|to| reset <= to + RESET_DELAY)
     }
 }
@@ -182,6 +208,23 @@ mod tests {
         );
         assert_eq!(at(1, 18.1), None);
         assert_eq!(at(0, 15.0), None);
+    }
+
+    #[test]
+    fn nothing_is_exempt_for_40_s_while_no_other_apiserver_answers() {
+        let at = |own: Outage, others_end: f64, reset: f64| {
+            let other = |apiserver| Outage {
+                apiserver,
+                ..loss(10.0, others_end)
+            };
+            exemption(&[other(0), own, other(2)], 1, secs(0.0), secs(reset))
+        };
+        assert_eq!(at(loss(10.0, 40.0), 40.0, 20.0), None);
+        assert_eq!(at(loss(10.0, 40.0), 40.0, 41.0), None, "all return at once");
+        assert_eq!(at(suspension(12.0, 30.0), 40.0, 20.0), None);
+        assert_eq!(at(loss(10.0, 40.0), 15.0, 20.0), Some(Exemption::Silent));
+        assert_eq!(at(loss(8.0, 40.0), 40.0, 14.0), Some(Exemption::Silent));
+        assert_eq!(at(loss(10.0, 60.0), 60.0, 55.0), Some(Exemption::Silent));
     }
 
     #[test]

@@ -81,14 +81,12 @@ pub(crate) async fn inject(
             injector.check_terminated()?;
         }
         let fault = &faults[index];
-        for target in &fault.targets {
-            let result = if begins {
-                injector.begin(*target, fault.kind)
-            } else {
-                injector.end(*target, fault.kind)
-            };
-            result.with_context(|| format!("{fault}"))?;
-        }
+        let result = if begins {
+            injector.begin(fault)
+        } else {
+            injector.end(fault)
+        };
+        result.with_context(|| format!("{fault}"))?;
     }
     while !injector.terminated.is_empty() && timeout(POLL_INTERVAL, done.cancelled()).await.is_err()
     {
@@ -135,8 +133,28 @@ impl FaultInjector<'_> {
         Ok(())
     }
 
-    fn begin(&mut self, target: Target, fault: Fault) -> Result<()> {
+    /// The outages of all targets get the same beginning and the same end. Otherwise an apiserver
+    /// would seem to answer during a gap of the whole network.
+    fn begin(&mut self, fault: &PlannedFault) -> Result<()> {
         let now = self.began.elapsed();
+        let mut targets = fault.targets.iter();
+        targets.try_for_each(|target| self.begin_at(*target, fault.kind, now))
+    }
+
+    fn end(&mut self, fault: &PlannedFault) -> Result<()> {
+        for target in &fault.targets {
+            self.end_at(*target, fault.kind)?;
+        }
+        let now = self.began.elapsed();
+        for target in &fault.targets {
+            if let (Target::Apiserver(apiserver), Some(kind)) = (target, outage_kind(fault.kind)) {
+                self.log.end(*apiserver, kind, now);
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_at(&mut self, target: Target, fault: Fault, now: Duration) -> Result<()> {
         let result = self.cluster.begin(target, fault);
         let Target::Apiserver(apiserver) = target else {
             return result;
@@ -159,7 +177,7 @@ impl FaultInjector<'_> {
         Ok(())
     }
 
-    fn end(&mut self, target: Target, fault: Fault) -> Result<()> {
+    fn end_at(&mut self, target: Target, fault: Fault) -> Result<()> {
         let Target::Apiserver(apiserver) = target else {
             return self.cluster.end(target, fault);
         };
@@ -174,7 +192,6 @@ impl FaultInjector<'_> {
             Fault::Suspended => drop(self.cluster.end(target, fault)),
             _ => self.cluster.end(target, fault)?,
         }
-        outage_kind(fault).inspect(|kind| self.log.end(apiserver, *kind, self.began.elapsed()));
         Ok(())
     }
 }

@@ -25,6 +25,9 @@ const LATE_PAIR_RATIO: u32 = 4;
 /// connection.
 const LONG_PAUSE_RATIO: u32 = 8;
 const LONG_PAUSE: Duration = Duration::from_secs(95);
+/// One trial in this many has a gap: the node reaches no apiserver for a time in this range.
+const GAP_RATIO: u32 = 4;
+const GAP_MS: RangeInclusive<u64> = 3_000..=30_000;
 /// Attempts to draw a fault that is compatible with those that were drawn before.
 const FAULT_ATTEMPTS: usize = 20;
 
@@ -189,6 +192,15 @@ impl Trial {
             pairs: draw_pairs(&mut random, apiservers),
             faults: Vec::new(),
         };
+        let gap = PlannedFault {
+            kind: Fault::Unreachable,
+            targets: (0..APISERVERS).map(Target::Apiserver).collect(),
+            start: millis(&mut random, FAULT_START_MS),
+            duration: millis(&mut random, GAP_MS),
+        };
+        if random.random_ratio(1, GAP_RATIO) && trial.allows(&gap, capabilities) {
+            trial.faults.push(gap);
+        }
         for _ in 0..random.random_range(FAULTS_PER_TRIAL) {
             let mut attempts = (0..FAULT_ATTEMPTS).map(|_| draw_fault(&mut random, apiservers));
             let fault = attempts.find(|fault| trial.allows(fault, capabilities));
@@ -344,6 +356,9 @@ mod tests {
             .map(|fault| (fault.group(), fault.targets == [Target::Etcd]))
             .collect();
         assert_eq!(groups.len(), 9, "{groups:?}");
+        let is_gap =
+            |fault: &PlannedFault| fault.drops_packets() && fault.targets.len() == APISERVERS;
+        assert!(trials.iter().flat_map(|trial| &trial.faults).any(is_gap));
         assert!(
             trials
                 .iter()
