@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use prismesh::internal::engine::liveness::RemoteEnd;
 use prismesh::internal::proxy::forward::{ConnectionStats, ForwardResult, forward};
 use prismesh::internal::world::{Clock, Listener, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -75,6 +76,7 @@ super::holds_everywhere! {
     dropping_an_end_with_unread_data_resets
     reset_on_drop_resets
     data_before_a_reset_can_still_be_read
+    an_end_is_known_before_the_data_is_read
     a_reset_is_reported_once
     writing_to_a_closed_peer_eventually_fails
     a_writer_waits_for_the_reader_and_no_data_is_lost
@@ -339,6 +341,31 @@ async fn a_cancelled_accept_loses_no_connection(ground: Fixture) {
         sends(&mut dialled.expect("connects"), &text).await;
         receives(&mut accepted, &text).await;
     }
+}
+
+async fn an_end_is_known_before_the_data_is_read(ground: Fixture) {
+    let (mut dialled, mut accepted) = connected(&ground).await;
+    let next_after = async |stream: &dyn Stream, known| loop {
+        let remote_end = stream.ack_state().expect("a kernel").remote_end;
+        if remote_end != known {
+            return remote_end;
+        }
+        sleep(SOON).await;
+    };
+    sends(&mut accepted, "last words").await;
+    accepted.shutdown().await.expect("ended");
+    assert_eq!(
+        next_after(&*dialled, RemoteEnd::Open).await,
+        RemoteEnd::Closed
+    );
+    accepted.reset_on_drop();
+    drop(accepted);
+    assert_eq!(
+        next_after(&*dialled, RemoteEnd::Closed).await,
+        RemoteEnd::Gone
+    );
+    receives(&mut dialled, "last words").await;
+    assert!(ended(&mut dialled).await);
 }
 
 async fn connections_are_accepted_in_order_with_their_data(ground: Fixture) {
