@@ -179,7 +179,7 @@ impl Clients {
     }
 
     /// Whether any connection, open or closed, has received something from an upstream after that
-    /// moment.
+    /// moment. Bytes that have waited for a slow client do not count.
     pub(super) fn has_received_since(&self, endpoint: Endpoint, since: Moment) -> bool {
         self.table
             .lock()
@@ -248,7 +248,7 @@ impl EndpointTraffic {
     fn last_received(&self) -> Option<Moment> {
         self.open
             .values()
-            .map(|connection| connection.last_from_upstream())
+            .map(|connection| connection.last_sign_of_life())
             .max()
             .max(self.closed_last_received)
     }
@@ -334,7 +334,7 @@ impl Drop for ForwardingGuard<'_> {
             traffic.closed.to_client += connection.to_client();
             traffic.closed_last_received = traffic
                 .closed_last_received
-                .max(Some(connection.last_from_upstream()));
+                .max(Some(connection.last_sign_of_life()));
             self.permit
                 .clients
                 .update_connections(self.endpoint, traffic);

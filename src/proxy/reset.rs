@@ -47,12 +47,13 @@ async fn run(shared: Arc<ProxyState>, order: ResetOrder, connections: Vec<Arc<Co
                 if scans {
                     next_scan = Instant::now() + RECEIVED_SCAN_INTERVAL;
                 }
-                if connection.last_from_upstream() > since
+                if connection.last_sign_of_life() > since
                     || scans && shared.clients.has_received_since(order.endpoint, since)
                 {
                     break;
                 }
-                true
+                // A slow client that still gets bytes keeps only its own connection.
+                connection.last_from_upstream() <= since
             }
             ResetCondition::SilentSince {
                 since,

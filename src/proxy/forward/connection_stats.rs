@@ -24,6 +24,9 @@ pub struct ConnectionStats {
     to_upstream: AtomicU64,
     to_client: AtomicU64,
     last_from_upstream: AtomicU64,
+    last_sign_of_life: AtomicU64,
+    /// At the last check, bytes of the upstream waited for the client to read.
+    has_backlog: AtomicBool,
     last_to_upstream: AtomicU64,
     /// When the oldest unanswered bytes of the client were forwarded; 0 if the upstream has sent
     /// something since.
@@ -47,6 +50,8 @@ impl ConnectionStats {
             to_upstream: AtomicU64::new(0),
             to_client: AtomicU64::new(0),
             last_from_upstream: AtomicU64::new(clock.now().as_nanos()),
+            last_sign_of_life: AtomicU64::new(clock.now().as_nanos()),
+            has_backlog: AtomicBool::new(false),
             last_to_upstream: AtomicU64::new(0),
             unanswered_since: AtomicU64::new(0),
             is_unanswered_reported: AtomicBool::new(false),
@@ -71,12 +76,11 @@ impl ConnectionStats {
     /// Counts bytes that were read from the upstream's socket just now.
     pub(crate) fn count_to_client(&self, bytes: usize) {
         self.to_client.fetch_add(bytes as u64, Ordering::Relaxed);
-        // These bytes have waited for the client, and are no sign that the upstream lives.
-        if self.has_upstream_closed() {
-            return;
+        let now = self.clock.now().as_nanos();
+        self.last_from_upstream.store(now, Ordering::Relaxed);
+        if !self.has_backlog.load(Ordering::Relaxed) {
+            self.last_sign_of_life.store(now, Ordering::Relaxed);
         }
-        self.last_from_upstream
-            .store(self.clock.now().as_nanos(), Ordering::Relaxed);
         self.unanswered_since.store(0, Ordering::Relaxed);
         self.is_unanswered_reported.store(false, Ordering::Relaxed);
     }
@@ -92,6 +96,16 @@ impl ConnectionStats {
     /// When the upstream last sent something.
     pub fn last_from_upstream(&self) -> Moment {
         Moment::from_nanos(self.last_from_upstream.load(Ordering::Relaxed))
+    }
+
+    /// As [`ConnectionStats::last_from_upstream`], but without bytes that have waited for a slow
+    /// client. The kernels hold megabytes of those, which the upstream may have sent minutes ago.
+    pub(crate) fn last_sign_of_life(&self) -> Moment {
+        Moment::from_nanos(self.last_sign_of_life.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn record_backlog(&self, has_backlog: bool) {
+        self.has_backlog.store(has_backlog, Ordering::Relaxed);
     }
 
     /// When the client last sent something.

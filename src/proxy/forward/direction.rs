@@ -87,6 +87,11 @@ impl Direction {
         matches!(self.state, State::Reading)
     }
 
+    /// Whether the direction waits for its sink.
+    pub(super) fn is_blocked(&self) -> bool {
+        matches!(self.state, State::Writing(_) | State::Splicing(_))
+    }
+
     /// After a failed write, reads and drops what the source sends. A remote end that reads only
     /// after its last write would otherwise block, and never take the bytes that it is owed.
     pub(super) fn discard_if_undeliverable(&self, cx: &mut Context<'_>, source: &mut dyn Stream) {

@@ -52,6 +52,7 @@ impl Ending {
         let checks = self.0.get_or_insert_with(Checks::new);
         let ends = (to_upstream.end(), to_client.end());
         while checks.is_due(cx, ends) {
+            stats.record_backlog(to_client.is_blocked());
             if is_idle {
                 self.0 = None;
                 break;

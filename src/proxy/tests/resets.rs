@@ -94,6 +94,25 @@ async fn no_connection_is_reset_for_a_hang_while_one_still_receives() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn bytes_that_waited_for_a_slow_client_keep_only_its_connection() {
+    let mut fixture = Fixture::new(&[(1, Answers)]);
+    let mut silent = fixture.served_client().await.0;
+    let mut slow = fixture.served_client().await.0;
+    // The upstream echoes these bytes, and the client's own buffer takes only half of them.
+    slow.write_all(&[7; 128 * 1024]).await.expect("written");
+    sleep(ms(2_000)).await;
+    let failed_probe = fixture.clock.now();
+    sleep(ms(10)).await;
+    slow.read_exact(&mut [0; 32 * 1024]).await.expect("read");
+    sleep(ms(10)).await;
+    fixture.proxy.reset(hung(endpoint(1), failed_probe));
+    sleep(ms(2_000)).await;
+    assert_eq!(results(&mut fixture), [(1, 1)]);
+    assert_eq!(read_to_close(&mut silent).await, (vec![], StreamEnd::Reset));
+    slow.read_exact(&mut [0; 96 * 1024]).await.expect("read");
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_connection_is_reset_for_a_hang_if_a_closed_one_has_received() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let (mut silent, lively, failed_probe) = silent_and_lively_client(&fixture).await;
