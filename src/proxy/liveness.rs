@@ -367,6 +367,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_lost_connection_that_is_never_the_sample_is_found_after_20_s() {
+        let clock = Clock::start();
+        let connection = |state| {
+            let stats = Arc::new(ConnectionStats::new(clock));
+            (stats, FakeStream(state, AtomicU32::new(0)))
+        };
+        // Of equally quiet connections, the first one is the sample.
+        let connections = [Unacknowledged::Nothing, Unacknowledged::Keepalives].map(connection);
+        let mut liveness = EndpointLiveness::default();
+        while liveness.last_suspect.is_none() {
+            assert!(clock.now().since(Moment::START) <= Duration::from_millis(20_250));
+            let mut all = connections.iter().map(|(stats, _)| stats);
+            liveness.check(clock.now(), &mut all, |_| {});
+            for (stats, stream) in &connections {
+                stats.check_acks_if_requested(stream);
+            }
+            tokio::time::sleep(LIVENESS_CHECK_INTERVAL).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_client_that_spoke_last_is_checked_until_it_is_acknowledged() {
         for (state, expected, is_quiet) in [
             (Unacknowledged::Nothing, 5 + 1, true),

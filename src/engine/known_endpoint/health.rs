@@ -160,9 +160,9 @@ impl Health {
                 Some(ApiserverState::Draining)
             }
             ProbeState::Answering(_) => Some(ApiserverState::Ready),
-            _ if self.state() == HealthState::Down => Some(ApiserverState::Down),
             // Confirming a hang takes 3 s more. Other nodes need that time for their own probes.
-            _ => self.is_hung().then_some(ApiserverState::Draining),
+            _ => (self.state() == HealthState::Down || self.is_hung())
+                .then_some(ApiserverState::Down),
         }
     }
 

@@ -163,17 +163,19 @@ fn a_claim_is_checked_at_once_only_when_a_client_waits() {
 
 #[test]
 fn a_node_says_that_its_apiserver_hangs_before_it_has_confirmed_that() {
-    let mut harness = Harness::worker(1);
-    let local = address([127, 0, 0, 1]);
-    harness.set_server(local, Server::Status(200));
-    harness.configure(&[(local, Source::Local)]);
-    harness.run_for(secs(10));
-    let fault = harness.now;
-    harness.set_server(local, Server::Hung);
-    harness.run_for(secs(10));
-    let (when, state) = harness.published_apiserver_states(fault)[0];
-    assert_eq!(state, ApiserverState::Draining);
-    assert!(when.since(fault) <= ms(2_300));
+    for before in [200, 429] {
+        let mut harness = Harness::worker(1);
+        let local = address([127, 0, 0, 1]);
+        harness.set_server(local, Server::Status(before));
+        harness.configure(&[(local, Source::Local)]);
+        harness.run_for(secs(10));
+        let fault = harness.now;
+        harness.set_server(local, Server::Hung);
+        harness.run_for(secs(10));
+        let (when, state) = harness.published_apiserver_states(fault)[0];
+        assert_eq!(state, ApiserverState::Down);
+        assert!(when.since(fault) <= ms(2_300), "after {before}");
+    }
 }
 
 #[test]
