@@ -275,8 +275,9 @@ pub(crate) const MAX_ETCD_FAILURE_GAP: Duration = Duration::from_millis(6_500);
 pub(crate) const CLIENT_WAITS_FOR: Duration = Duration::from_secs(5);
 /// Longest delay of a prompted probe while a client of the endpoint waits, at any cluster size.
 pub(crate) const MAX_URGENT_PROBE_DELAY: Duration = Duration::from_millis(500);
-/// Period over which resets are spread, so that the clients do not reconnect all at once.
-pub(crate) const RESET_SPREAD: Duration = Duration::from_secs(1);
+/// Period over which resets are spread, so that the clients do not reconnect all at once. A
+/// leader has this much time left after a hang is confirmed.
+pub(crate) const RESET_SPREAD: Duration = Duration::from_millis(500);
 /// [`RESET_SPREAD`] for lost etcd, whose confirmation leaves a leader less time.
 pub(crate) const ETCD_RESET_SPREAD: Duration = Duration::from_millis(200);
 /// Lifetime of a suspicion that no probe can refute, because the client's ClientHello was larger

@@ -169,7 +169,7 @@ impl EndpointLiveness {
             // Not all that a client sends needs an answer, so a long wait means little.
             has_waiting_client |= is_waiting && waited < UNANSWERED_TIMEOUT;
             // Data that waits for a retransmission has not reached the upstream.
-            if is_waiting && suspect.is_none() && connection.newly_unanswered(UNANSWERED_TIMEOUT) {
+            if is_waiting && connection.newly_unanswered(UNANSWERED_TIMEOUT) && suspect.is_none() {
                 report(UpstreamEvent::Unanswered);
             }
             let is_unacknowledged =

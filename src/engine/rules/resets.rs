@@ -16,7 +16,7 @@ use crate::engine::known_endpoint::{Fault, KnownEndpoint, Readiness};
 use crate::engine::liveness::Silence;
 use crate::engine::policy::{
     CONFIRM_DELAY, ETCD_RESET_SPREAD, FAULT_PROBE_INTERVAL, MAX_PROBE_PHASE_TIMEOUT,
-    MAX_SILENCE_REPORT_GAP, RESET_SPREAD,
+    MAX_SILENCE_REPORT_GAP, MIN_PROBE_INTERVAL, RESET_SPREAD,
 };
 use crate::engine::{Effect, Endpoint, Engine};
 
@@ -188,13 +188,20 @@ impl Engine {
             .or_else(|| answers().min_by_key(|(_, received)| *received));
         let is_due = fault.take_due_search(now) && failing.connections > 0;
         // The own apiserver is probed often enough. In a stall of all of etcd, the claims keep
-        // a large cluster from probing apiservers that cannot be ready.
+        // a large cluster from probing apiservers that cannot be ready; a load balancer has none.
         let next = self
             .controls(failing, reason)
             .filter(|_| is_due)
             .filter(|other| other.health.is_answering() && other.schedule.is_idle())
             .filter(|other| !other.is_local() && is_ahead(other) == must_wait)
-            .filter(|other| !is_etcd || !self.cluster.claims_failure(&other.members))
+            .filter(|other| {
+                !is_etcd
+                    || other.is_single_apiserver() && !self.cluster.claims_failure(&other.members)
+            })
+            .filter(|other| {
+                let sent = other.schedule.last_sent().unwrap_or_default();
+                sent < fault.control_from || now.since(sent) >= MIN_PROBE_INTERVAL
+            })
             .max_by_key(|other| other.health.last_answer())
             .map(|other| other.endpoint);
         if let Some(next) = next {

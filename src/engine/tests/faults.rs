@@ -340,3 +340,20 @@ fn a_claim_resets_nothing_if_the_apiserver_is_only_slow_or_not_ready() {
         assert!(probes <= max_probes, "{server:?}: {probes} probes");
     }
 }
+
+#[test]
+fn a_stall_of_all_of_etcd_causes_few_probes_in_a_large_cluster() {
+    let (mut harness, load_balancer) = Harness::in_cluster_of(5_000, 1).with_load_balancer();
+    let stall = harness.now;
+    harness.set_server(load_balancer, Server::WithoutEtcd(Duration::ZERO));
+    for n in 1..=3 {
+        harness.set_server(apiserver(n), Server::WithoutEtcd(Duration::ZERO));
+        harness.observe(apiserver(n), UpstreamEvent::ClientWaits);
+        harness.owner_claims(n, ApiserverState::Draining);
+    }
+    harness.run_for(secs(20));
+    for endpoint in [apiserver(1), apiserver(2), apiserver(3), load_balancer] {
+        let probes = harness.probes(endpoint, stall).len();
+        assert!(probes <= 2, "{endpoint}: {probes} probes");
+    }
+}
