@@ -1,8 +1,12 @@
-//! The dials of one race that are in flight.
+//! The dials of one client that are in flight.
+//!
+//! A dial that passes its timeout is *late*. The race no longer waits for a late dial, but the dial
+//! continues until another dial connects or the client is gone. If the round trip has grown beyond
+//! the timeout, no other dial could connect either.
 
 use std::future::poll_fn;
 use std::io;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -53,6 +57,8 @@ impl Dial<'_> {
 pub(super) struct Dials<'n> {
     net: &'n dyn Net,
     in_flight: Vec<Dial<'n>>,
+    /// At most one for each endpoint: the oldest.
+    late: Vec<Dial<'n>>,
     next_start: Instant,
 }
 
@@ -61,6 +67,7 @@ impl<'n> Dials<'n> {
         Dials {
             net,
             in_flight: Vec::new(),
+            late: Vec::new(),
             next_start: Instant::now(),
         }
     }
@@ -75,6 +82,7 @@ impl<'n> Dials<'n> {
         });
     }
 
+    /// Late dials do not count.
     pub(super) fn is_empty(&self) -> bool {
         self.in_flight.is_empty()
     }
@@ -104,6 +112,7 @@ impl<'n> Dials<'n> {
     /// Never completes while no dial is in flight. Cancel-safe.
     pub(super) async fn finished(&mut self) -> (Dial<'n>, io::Result<Box<dyn Stream>>) {
         poll_fn(|cx| {
+            let _ = self.poll_late(cx);
             for index in 0..self.in_flight.len() {
                 if let Poll::Ready(connected) = self.in_flight[index].connecting.as_mut().poll(cx) {
                     // The attempt delay waits only for the newest dial (RFC 8305, section 5).
@@ -118,8 +127,45 @@ impl<'n> Dials<'n> {
         .await
     }
 
-    /// Removes and returns the dials for which `keep` is false.
+    /// Ready when a late dial has connected. That dial is then in flight again, and
+    /// [`Dials::finished`] returns it. A late dial that fails was already reported as timed out, and
+    /// is dropped.
+    pub(super) fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        for index in (0..self.late.len()).rev() {
+            let Poll::Ready(connected) = self.late[index].connecting.as_mut().poll(cx) else {
+                continue;
+            };
+            let mut dial = self.late.remove(index);
+            if connected.is_ok() {
+                dial.connecting = Box::pin(std::future::ready(connected));
+                self.next_start = Instant::now() + dial.candidate.attempt_delay;
+                self.in_flight.insert(0, dial);
+                return Poll::Ready(());
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Makes the dials late whose timeout has passed. Returns their endpoints and deadlines.
+    pub(super) fn expire(&mut self, now: Instant) -> Vec<(Endpoint, Instant)> {
+        let mut expired = Vec::new();
+        for dial in self.in_flight.extract_if(.., |dial| dial.deadline() <= now) {
+            let endpoint = dial.candidate.endpoint;
+            expired.push((endpoint, dial.deadline()));
+            if self
+                .late
+                .iter()
+                .all(|late| late.candidate.endpoint != endpoint)
+            {
+                self.late.push(dial);
+            }
+        }
+        expired
+    }
+
+    /// Removes the dials for which `keep` is false, and returns those that were not late.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Dial<'n>) -> bool) -> Vec<Dial<'n>> {
+        self.late.retain(&mut keep);
         self.in_flight.extract_if(.., |dial| !keep(dial)).collect()
     }
 }

@@ -1,6 +1,6 @@
 //! The race of one client's connection attempts, in the manner of Happy Eyeballs (RFC 8305).
 //!
-//! Each upstream passes two stages. A *dial* is in flight until it connects, fails or times out.
+//! Each upstream passes two stages. The race waits for a *dial* until it connects, fails or is late.
 //! The first dial to connect ends the others. The connected upstream becomes an [`Attempt`]: the
 //! proxy sends it the client's bytes, and the attempt wins when the upstream answers with a TLS
 //! handshake record. A connection alone proves nothing, because the kernel of a hung apiserver
@@ -11,8 +11,7 @@
 //! | the upstream | then |
 //! |---|---|
 //! | refuses, closes, resets, or answers with something else than a TLS handshake | at once: it no longer works on the ClientHello |
-//! | becomes `down` | at once, if there is an untried upstream that is not `down` |
-//! | was `down` already when it was dialled | as above, but the attempt continues beside the new attempt: the upstream may be recovering |
+//! | is or becomes `down` | at once, if there is an untried upstream that is not `down`. The attempt continues beside the new attempt: the upstream may be recovering, or farther away than probes wait |
 //! | is silent for the first-byte timeout | if the replay budget allows: one more TLS handshake is load for the control plane |
 //!
 //! A load balancer that refused or closed is dialled again after all others
@@ -69,7 +68,7 @@ pub(super) struct ClientContext<'a> {
     pub(super) loop_entry: Option<LoopEntry>,
 }
 
-pub(super) struct Race<'a, 'c> {
+pub(super) struct Race<'a, 'c, 'n> {
     shared: &'a ProxyState,
     routing: watch::Receiver<Arc<Routing>>,
     context: &'a mut ClientContext<'c>,
@@ -79,7 +78,7 @@ pub(super) struct Race<'a, 'c> {
     /// state since they were dialled.
     tried: Vec<(Endpoint, HealthState)>,
     redials: u32,
-    dials: Dials<'a>,
+    dials: &'a mut Dials<'n>,
     /// In the order in which they connected.
     attempts: Vec<Attempt>,
     /// The race dials further candidates until a dial connects.
@@ -98,9 +97,14 @@ enum RaceEvent<'n> {
     DeadlinePassed,
 }
 
-impl<'a, 'c> Race<'a, 'c> {
-    /// A race over the upstreams of the newest routing.
-    pub(super) fn new(shared: &'a ProxyState, context: &'a mut ClientContext<'c>) -> Race<'a, 'c> {
+impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
+    /// A race over the upstreams of the newest routing. `dials` has the late dials of the client's
+    /// earlier races.
+    pub(super) fn new(
+        shared: &'a ProxyState,
+        context: &'a mut ClientContext<'c>,
+        dials: &'a mut Dials<'n>,
+    ) -> Self {
         let mut race = Race {
             shared,
             routing: shared.routing.clone(),
@@ -108,12 +112,12 @@ impl<'a, 'c> Race<'a, 'c> {
             candidates: VecDeque::new(),
             tried: Vec::new(),
             redials: 0,
-            dials: Dials::new(&*shared.net),
+            dials,
             attempts: Vec::new(),
             wants_connection: true,
             next_budget_check: None,
         };
-        race.rank_candidates();
+        race.handle_routing_change();
         race
     }
 
@@ -132,8 +136,7 @@ impl<'a, 'c> Race<'a, 'c> {
     }
 
     /// Lists the upstreams that were not tried, in the order of the routing.
-    fn rank_candidates(&mut self) {
-        let routing = self.routing.borrow_and_update().clone();
+    fn rank_candidates(&mut self, routing: &Routing) {
         let order = routing.order(|below| rand::random_range(0..below.max(1)));
         let mut candidates: Vec<DialTarget> = order.into_iter().map(DialTarget::from).collect();
         candidates.retain(|next| !self.has_tried(next.endpoint));
@@ -186,7 +189,7 @@ impl<'a, 'c> Race<'a, 'c> {
 
     /// Handles finished dials first and deadlines last: after a pause of the whole process, answers
     /// that have arrived meanwhile count before timeouts.
-    async fn next_event(&mut self) -> RaceEvent<'a> {
+    async fn next_event(&mut self) -> RaceEvent<'n> {
         let deadline = self.next_deadline();
         let Race {
             routing,
@@ -228,7 +231,7 @@ impl<'a, 'c> Race<'a, 'c> {
             .min()
     }
 
-    fn handle(&mut self, event: RaceEvent<'a>) -> Option<RaceOutcome> {
+    fn handle(&mut self, event: RaceEvent<'n>) -> Option<RaceOutcome> {
         match event {
             RaceEvent::Dialled(dial, Ok(stream)) => self.handle_connected(&dial, stream),
             RaceEvent::Dialled(dial, Err(error)) => self.handle_dial_error(&dial, &error),
@@ -272,8 +275,17 @@ impl<'a, 'c> Race<'a, 'c> {
                 .dial_finished(loser.candidate.endpoint, outcome, event);
             self.requeue(loser.candidate);
         }
+        // A late dial may be from an earlier race, or may have won against a second dial to its
+        // upstream.
+        let DialTarget {
+            endpoint, state, ..
+        } = dial.candidate;
+        self.candidates.retain(|next| next.endpoint != endpoint);
+        if !self.has_tried(endpoint) {
+            self.tried.push((endpoint, state));
+        }
         if let Some(entry) = &mut self.context.loop_entry {
-            entry.record_forwarded(dial.candidate.endpoint);
+            entry.record_forwarded(endpoint);
         }
         self.attempts.push(Attempt::new(dial.candidate, stream));
         self.wants_connection = false;
@@ -408,10 +420,10 @@ impl<'a, 'c> Race<'a, 'c> {
 
     fn handle_deadlines(&mut self) {
         let (now, shared) = (Instant::now(), self.shared);
-        for dial in self.dials.retain(|dial| now < dial.deadline()) {
-            let deadline = shared.clock.moment(dial.deadline());
+        for (endpoint, deadline) in self.dials.expire(now) {
+            let deadline = shared.clock.moment(deadline);
             let event = UpstreamEvent::DialTimedOut { deadline };
-            shared.dial_finished(dial.candidate.endpoint, DialOutcome::TimedOut, Some(event));
+            shared.dial_finished(endpoint, DialOutcome::TimedOut, Some(event));
         }
         for attempt in &mut self.attempts {
             let Some(deadline) = attempt
@@ -476,8 +488,8 @@ impl<'a, 'c> Race<'a, 'c> {
         let routing = self.routing.borrow_and_update().clone();
         self.drop_dials(|dial| routing.state(dial.candidate.endpoint).is_some());
         self.allow_recovered(&routing);
-        self.abandon_down_upstreams(&routing);
-        self.rank_candidates();
+        self.pass_down_upstreams(&routing);
+        self.rank_candidates(&routing);
         self.replay_if_late();
     }
 
@@ -503,9 +515,9 @@ impl<'a, 'c> Race<'a, 'c> {
     }
 
     /// Moves on from upstreams that are `down`, if a better upstream is still untried. An attempt
-    /// is abandoned if its upstream became `down` after the dial. The attempt continues if the
-    /// upstream was `down` already, because the upstream may be recovering.
-    fn abandon_down_upstreams(&mut self, routing: &Routing) {
+    /// is abandoned only if its upstream has left the routing, or if it would only keep the
+    /// alert of another upstream from the client.
+    fn pass_down_upstreams(&mut self, routing: &Routing) {
         let mut others = routing
             .upstreams
             .iter()
@@ -518,12 +530,12 @@ impl<'a, 'c> Race<'a, 'c> {
         let state = |attempt: &Attempt| routing.state(attempt.candidate.endpoint);
         let is_down =
             |attempt: &Attempt| state(attempt).is_none_or(|state| state == HealthState::Down);
-        let was_down = |attempt: &Attempt| {
-            attempt.candidate.state == HealthState::Down && state(attempt).is_some()
-        };
         let before = self.attempts.len();
+        let has_alert = !self.attempts.iter().all(Attempt::is_pending);
+        let is_abandoned =
+            |attempt: &Attempt| state(attempt).is_none() || has_alert && is_down(attempt);
         self.attempts
-            .retain(|attempt| !attempt.is_pending() || !is_down(attempt) || was_down(attempt));
+            .retain(|attempt| !attempt.is_pending() || !is_abandoned(attempt));
         let all_are_down = self
             .attempts
             .iter()
@@ -532,7 +544,7 @@ impl<'a, 'c> Race<'a, 'c> {
         self.wants_connection |= all_are_down && before > 0;
     }
 
-    fn drop_dials(&mut self, keep: impl FnMut(&Dial<'a>) -> bool) {
+    fn drop_dials(&mut self, keep: impl FnMut(&Dial<'n>) -> bool) {
         for dial in self.dials.retain(keep) {
             self.shared
                 .dial_finished(dial.candidate.endpoint, DialOutcome::Dropped, None);

@@ -1,5 +1,6 @@
 //! One client, from its accepted connection to its end.
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use super::ProxyState;
 use super::attempt::Attempt;
 use super::clients::{ConnectionPermit, ForwardingGuard};
+use super::dial::Dials;
 use super::forward::{ConnectionStats, ForwardResult, forward};
 use super::loop_guard::LoopEntry;
 use super::race::{ClientContext, Race, RaceOutcome};
@@ -169,12 +171,12 @@ async fn find_upstream(
 
 /// Races until an upstream answers. After each failed race the client waits in the queue.
 async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>) -> Found {
-    let mut slot = None;
+    let (mut slot, mut dials) = (None, Dials::new(&*shared.net));
     loop {
         // Read before the race, so that a release during the race is not missed.
         let releases = shared.wait_queue.releases();
         context.loop_entry = enter_loop_guard(shared, &mut context).await?;
-        match Race::new(shared, &mut context).run().await {
+        match Race::new(shared, &mut context, &mut dials).run().await {
             RaceOutcome::Won(winner) => return Ok((winner, context.buffer)),
             RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return Err(Hangup::Close),
             RaceOutcome::UpstreamReset => return Err(Hangup::Reset),
@@ -195,6 +197,7 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
             biased;
             () = closed_by_client(&mut context) => return Err(Hangup::Close),
             () = tokio::time::sleep_until(deadline) => return reject(shared, RejectReason::QueueTimeout),
+            () = poll_fn(|cx| dials.poll_late(cx)) => {}
             () = slot.wait(releases) => {}
         }
     }

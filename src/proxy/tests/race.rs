@@ -232,3 +232,30 @@ async fn a_client_that_closes_ends_its_race_and_blames_no_upstream() {
     assert_eq!(fixture.net.dials()[0].end, Some(StreamEnd::Closed));
     assert_eq!(fixture.events(), [(1, UpstreamEvent::Connected(ms(0)))]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_dial_that_has_timed_out_still_serves_its_client() {
+    let late = ConnectsAfter(ms(2_400));
+    for (upstreams, winner, dials) in [
+        (&[(1, late)][..], 1, 1),
+        (&[(1, late), (2, late), (3, late)], 1, 3),
+        (&[(1, DropsPackets), (2, late), (3, Refuses)], 2, 3),
+    ] {
+        let mut fixture = Fixture::new(upstreams);
+        assert_eq!(fixture.served_client().await.1, winner);
+        assert_eq!(fixture.net.dialled_ports().len(), dials);
+        let sample = (winner, UpstreamEvent::Connected(ms(2_400)));
+        assert!(fixture.events().contains(&sample), "{upstreams:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_from_the_wait_queue_does_not_end_a_late_dial() {
+    let fixture = Fixture::new(&[(1, ConnectsAfter(ms(4_500)))]);
+    let (begun, mut client) = (Instant::now(), fixture.client_with_hello().await);
+    sleep(ms(2_100)).await;
+    fixture.proxy.release_clients();
+    assert_eq!(read_answer(&mut client).await.expect("an answer"), 1);
+    assert_eq!(begun.elapsed(), ms(4_500));
+    assert_eq!(fixture.net.dialled_ports(), [1, 1]);
+}

@@ -131,3 +131,26 @@ async fn a_race_follows_changes_of_the_routing() {
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 2);
     assert_eq!(begun.elapsed(), ms(0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_late_dial_to_an_upstream_that_left_the_routing_gets_no_data() {
+    let fixture = Fixture::new(&[(1, ConnectsAfter(ms(2_400)))]);
+    let mut client = fixture.client_with_hello().await;
+    sleep(ms(2_200)).await;
+    fixture.net.set_behaviour(2, Answers);
+    fixture.routing.send_replace(ready(&[2]));
+    assert_eq!(read_answer(&mut client).await.expect("an answer"), 2);
+    assert!(fixture.net.dials_to(1)[0].received.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upstream_that_becomes_down_continues_beside_a_new_one() {
+    let fixture = Fixture::new(&[(1, AnswersAfter(ms(400))), (2, DropsPackets)]);
+    let mut client = fixture.client_with_hello().await;
+    sleep(ms(100)).await;
+    fixture
+        .routing
+        .send_replace(ranked(&[(2, HealthState::Suspect), (1, HealthState::Down)]));
+    assert_eq!(read_answer(&mut client).await.expect("an answer"), 1);
+    assert_eq!(fixture.net.dialled_ports(), [1, 2]);
+}
