@@ -741,8 +741,11 @@ impl Exchange {
             self.reporter.learn_addresses(&update.sample);
             self.raise_floor(update.generation_floor);
         }
+        // A seed that is a core member has just sent the record that names its address.
+        if report.node.is_some() || self.catalog.names_address(report.to) {
+            self.summarizer.add_priors(&update.priors);
+        }
         self.reporter.learn_addresses(&[from]);
-        self.summarizer.add_priors(&update.priors);
     }
 
     fn next_report(&self) -> Option<Instant> {

@@ -333,7 +333,7 @@ fn is_failing(observation: &Observation) -> bool {
 }
 
 /// The median round trip by endpoint that a few other nodes report, those in the same network as
-/// `near` first.
+/// `near` first. Each address has one vote, however many nodes or observations it reports.
 pub(super) fn priors<'a>(
     observed: impl Iterator<Item = Observed<'a>>,
     near: IpAddr,
@@ -342,17 +342,18 @@ pub(super) fn priors<'a>(
     let others = observed.filter(|(addr, _)| *addr != near);
     let (same, different): (Vec<_>, Vec<_>) =
         others.partition(|(addr, _)| same_network(*addr, near));
-    let mut reports: BTreeMap<EndpointTag, Vec<Duration>> = BTreeMap::new();
-    for (_, observation) in same.into_iter().chain(different) {
+    let mut reports: BTreeMap<EndpointTag, BTreeMap<IpAddr, Duration>> = BTreeMap::new();
+    for (addr, observation) in same.into_iter().chain(different) {
         let (Some(rtt), true) = (observation.rtt, filter.admits(observation.endpoint)) else {
             continue;
         };
         let reports = reports.entry(observation.endpoint).or_default();
         if reports.len() < MAX_NODES_PER_PRIOR {
-            reports.push(rtt);
+            reports.entry(addr).or_insert(rtt);
         }
     }
-    let median = |mut rtts: Vec<Duration>| {
+    let median = |votes: BTreeMap<IpAddr, Duration>| {
+        let mut rtts: Vec<Duration> = votes.into_values().collect();
         rtts.sort_unstable();
         rtts[(rtts.len() - 1) / 2]
     };

@@ -734,6 +734,25 @@ mod tests {
     }
 
     #[test]
+    fn an_address_has_one_vote_for_a_prior() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        let lie = [observation(7, HealthState::Ready, 1); 5];
+        workers.record(now, addr(10, 1), &report("liar", 1, 1, &lie), KEY);
+        for host in [1, 2] {
+            let seen = [observation(7, HealthState::Ready, 40)];
+            workers.record(
+                now,
+                addr(host, 1),
+                &report(&format!("w-{host}"), 1, 1, &seen),
+                KEY,
+            );
+        }
+        let near = addr(9, 1).ip();
+        let prior = priors(workers.observations_near(near, 10), near, all())[&EndpointTag(7)];
+        assert!(prior > Duration::from_millis(35), "{prior:?}");
+    }
+
+    #[test]
     fn a_prior_is_the_median_of_nodes_in_the_same_network_first() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         for host in 1..=5 {

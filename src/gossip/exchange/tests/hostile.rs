@@ -4,7 +4,7 @@ use super::*;
 use crate::engine::event::HealthState;
 use crate::gossip::crypto::{DatagramCipher, DatagramKind};
 use crate::gossip::stats::DropReason;
-use crate::gossip::wire::{Item, Record, View};
+use crate::gossip::wire::{Item, Record, RoundTrip, View};
 use crate::gossip::wire::{Report, UNSET, Update};
 
 fn forged_update(items: Vec<Vec<u8>>, view: Vec<u8>) -> Update {
@@ -424,4 +424,25 @@ fn a_generation_that_cannot_be_genuine_does_not_end_a_core_member() {
     let exchange = &mut net.nodes.get_mut(&1).unwrap().exchange;
     exchange.merge(now, &forged.bytes).unwrap();
     assert!(exchange.me.generation_floor < u64::MAX);
+}
+
+#[test]
+fn round_trips_in_the_answer_of_a_reader_keyring_are_ignored() {
+    let mut net = Net::new();
+    net.captured = Some(Vec::new());
+    net.start_worker(4, 1, &[9]);
+    net.run(ms(1_000));
+    let cipher = DatagramCipher::new(&net.reader, CLUSTER);
+    let asked = net.captured.take().unwrap().pop().unwrap();
+    let asked = Report::decode(&cipher.open(&asked.bytes).unwrap().plaintext).unwrap();
+    let answer = Update {
+        echo: asked.echo,
+        priors: vec![RoundTrip::new(endpoint(1).tag(), ms(5_000))],
+        ..Update::new(node(9), true, addr(4))
+    };
+    let sealed = cipher.seal(DatagramKind::Update, &answer.encode().unwrap());
+    net.inject(addr(9), addr(4), sealed.unwrap());
+    net.run(ms(10));
+    assert_eq!(net.nodes[&4].stats.dropped(DropReason::Replayed), 0);
+    assert!(net.exchange(4).summarizer.summary().priors.is_empty());
 }
