@@ -121,6 +121,7 @@ fn state(peer: &PeerStatus) -> String {
         Some(ApiserverState::Ready) => "ready".to_owned(),
         Some(ApiserverState::Draining) => "draining".to_owned(),
         Some(ApiserverState::Down) => "down".to_owned(),
+        Some(ApiserverState::ReadinessUnknown) => "readiness-unknown".to_owned(),
         None => "live".to_owned(),
     }
 }

@@ -160,6 +160,15 @@ pub enum ApiserverState {
     /// The apiserver answers that it is not ready, for example because it is about to stop.
     Draining,
     Down,
+    /// The apiserver answers 401 or 403. Without this state, its node would have nothing to announce
+    /// when an apiserver that starts goes from 403 to 200.
+    ReadinessUnknown,
+}
+
+impl ApiserverState {
+    pub(super) fn is_failing(self) -> bool {
+        matches!(self, Self::Draining | Self::Down)
+    }
 }
 
 /// What one node observes of one endpoint.

@@ -220,6 +220,7 @@ impl Display for HealthReason {
             Self::NotProbed => "not probed yet",
             Self::Unverifiable(reason) => return reason.fmt(f),
             Self::Recovering => "answers again, to be confirmed by a second probe",
+            Self::Damped => "answers again, and is ready if it continues to for a few seconds",
             Self::KeptProbeTimedOut => "a probe on a kept connection timed out",
             Self::SlowHandshake => {
                 "its TLS handshake takes longer than a client waits for its first byte"
@@ -264,6 +265,7 @@ impl Display for RemovalReason {
 impl Display for Score {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
         let failure_mode = match self.failure_mode {
+            FailureMode::Responds if self.is_readiness_unknown => " (readiness unknown)",
             FailureMode::Responds => "",
             FailureMode::Refuses => " (refuses)",
             FailureMode::Silent => " (silent)",

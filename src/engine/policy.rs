@@ -26,10 +26,10 @@ pub(crate) const CONNECTIONS_PER_REPLAY_TOKEN: u32 = 10;
 
 // New connections: dials.
 
-/// Minimum time before a dial is abandoned. The kernel repeats a lost SYN after 1 s, so one lost
-/// packet does not end a dial.
+/// Minimum time before a dial counts as failed; the dial continues while its client waits. The
+/// kernel repeats a lost SYN after 1 s, so one lost packet is no failure.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Round trips before a dial is abandoned, if that is longer than [`DIAL_TIMEOUT`].
+/// Round trips before a dial counts as failed, if that is longer than [`DIAL_TIMEOUT`].
 pub(crate) const DIAL_TIMEOUT_ROUND_TRIPS: u32 = 4;
 /// Attempt delay in round trips: if a dial has not connected by then, the proxy dials the next
 /// upstream as well.
@@ -202,10 +202,17 @@ pub(crate) const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const MAX_UNVERIFIED_PROBE_INTERVAL: Duration = Duration::from_secs(300);
 /// Time between the two successful probes that end `down`.
 pub(crate) const RECOVERY_GAP: Duration = Duration::from_millis(200);
-/// Period in which each return to `down` doubles [`RECOVERY_GAP`].
-pub(crate) const FLAP_WINDOW: Duration = Duration::from_secs(300);
-/// Maximum of the doubled [`RECOVERY_GAP`].
-pub(crate) const MAX_RECOVERY_GAP: Duration = Duration::from_millis(3200);
+/// Time for which an endpoint that was `draining` must answer before it is `ready` again. An
+/// apiserver that is ready only for shorter times gets no new connections.
+pub(crate) const MIN_DAMPING: Duration = Duration::from_secs(2);
+/// An endpoint flaps if it becomes `draining` or `down` within this time after it recovered. Each
+/// flap doubles its damping.
+pub(crate) const FLAP_WINDOW: Duration = Duration::from_secs(30);
+/// Maximum of the doubled [`MIN_DAMPING`].
+pub(crate) const MAX_DAMPING: Duration = Duration::from_secs(8);
+/// Longest time over which all nodes spread their probes after a node claims that its apiserver has
+/// recovered. With the push and the probe, each node uses the apiserver within 10 s.
+pub(crate) const MAX_RECOVERY_SPREAD: Duration = Duration::from_secs(7);
 /// A timeout that the engine receives more than this late is no evidence, because this agent must
 /// have been stalled.
 pub(crate) const MAX_TIMER_LATENESS: Duration = Duration::from_millis(500);

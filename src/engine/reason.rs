@@ -18,6 +18,8 @@ pub enum HealthReason {
     Unverifiable(UnverifiedReason),
     /// The endpoint is `down`, and has answered the first of the two probes that end this state.
     Recovering,
+    /// The endpoint answers that it is ready, but has not done so for long enough since it failed.
+    Damped,
     KeptProbeTimedOut,
     /// Two consecutive TLS handshakes took longer than the first-byte timeout.
     SlowHandshake,

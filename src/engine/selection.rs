@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::endpoint::{Endpoint, HealthState, Source};
+use super::endpoint::{Endpoint, HealthState, NodeId, Source};
 use super::policy;
 
 /// The ranked upstreams. The proxy reads this for each new connection.
@@ -32,7 +32,7 @@ pub struct Upstream {
     pub rtt: Option<Duration>,
     /// If a dial has not connected after this time, the proxy dials the next upstream as well.
     pub attempt_delay: Duration,
-    /// A dial is abandoned after this time.
+    /// A dial counts as failed after this time.
     pub dial_timeout: Duration,
     /// If the upstream sends nothing for this time after it received a complete ClientHello, the
     /// proxy replays the ClientHello.
@@ -119,6 +119,7 @@ impl Upstream {
 /// | field | prefers | reason |
 /// |---|---|---|
 /// | `state` | endpoints that answer | A client gets no answer from the others. |
+/// | `is_readiness_unknown` | 200 to 401 and 403 | An apiserver that starts answers 403 until it has loaded RBAC, and forbids clients too. |
 /// | `failure_mode` | refusal to silence | A refusal costs the client nothing, silence costs it a timeout. |
 /// | `locality` | the apiserver on this machine | No network failure can separate this node from it. |
 /// | `path` | direct connections | The load balancer adds a hop, and hides which apiserver answers. |
@@ -126,6 +127,7 @@ impl Upstream {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Score {
     pub(super) state: HealthState,
+    pub(super) is_readiness_unknown: bool,
     pub(super) failure_mode: FailureMode,
     pub(super) locality: Locality,
     pub(super) path: Path,
@@ -183,10 +185,17 @@ pub(crate) enum Distance {
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     pub(super) endpoint: Endpoint,
+    /// The node that runs the apiserver, if a record or the cache names it.
+    pub(super) node: Option<NodeId>,
     pub(super) state: HealthState,
+    /// The endpoint is `ready`, but answers probes with 401 or 403.
+    pub(super) is_readiness_unknown: bool,
     pub(super) failure_mode: FailureMode,
     pub(super) sources: Vec<Source>,
     pub(super) rtt: Option<Duration>,
+    /// The round trip from this node's own samples alone. Only this one sets the timeouts of
+    /// clients, because other nodes may report any value.
+    pub(super) own_rtt: Option<Duration>,
     /// The connections of the whole cluster if gossip knows them, else this node's own.
     pub(super) connections: u32,
     /// Time since slow start began; [`None`] if the endpoint has never answered.
@@ -200,7 +209,7 @@ pub(super) struct Candidate {
 impl Candidate {
     /// All of the score but the distance. Only endpoints of the same class are compared by
     /// distance.
-    fn class(&self) -> (HealthState, FailureMode, Locality, Path) {
+    fn class(&self) -> (HealthState, bool, FailureMode, Locality, Path) {
         let failure_mode = match self.state {
             HealthState::Suspect | HealthState::Down => self.failure_mode,
             HealthState::Ready | HealthState::Draining | HealthState::Unverified => {
@@ -212,7 +221,18 @@ impl Candidate {
         } else {
             Locality::Remote
         };
-        (self.state, failure_mode, locality, Path::of(&self.sources))
+        (
+            self.state,
+            self.is_readiness_unknown,
+            failure_mode,
+            locality,
+            Path::of(&self.sources),
+        )
+    }
+
+    /// Whether both are addresses of one apiserver, as far as this node knows.
+    fn is_same_apiserver(&self, other: &Candidate) -> bool {
+        self.endpoint == other.endpoint || self.node.is_some() && self.node == other.node
     }
 }
 
@@ -226,17 +246,10 @@ pub(super) fn rank(candidates: &[Candidate]) -> (Routing, Vec<Score>) {
     scored.sort_by_key(|(score, candidate)| (*score, candidate.endpoint));
     let mut routing = Routing::default();
     for (group, members) in (0..).zip(scored.chunk_by(|(one, _), (next, _)| one == next)) {
-        let connections = members
-            .iter()
-            .map(|(_, candidate)| f64::from(candidate.connections));
-        let mean = connections.sum::<f64>() / members.len() as f64;
-        let first = routing.upstreams.len();
-        routing.upstreams.extend(
-            members
-                .iter()
-                .map(|(_, candidate)| upstream(candidate, group, mean)),
-        );
-        cap_shares(&mut routing.upstreams[first..]);
+        let members: Vec<&Candidate> = members.iter().map(|(_, member)| *member).collect();
+        for (member, weight) in members.iter().zip(weights(&members, candidates)) {
+            routing.upstreams.push(upstream(member, group, weight));
+        }
     }
     (
         routing,
@@ -261,9 +274,10 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
         (Some(rtt), _) => Distance::Far(rtt),
         (None, _) => Distance::Unmeasured,
     };
-    let (state, failure_mode, locality, path) = candidate.class();
+    let (state, is_readiness_unknown, failure_mode, locality, path) = candidate.class();
     Score {
         state,
+        is_readiness_unknown,
         failure_mode,
         locality,
         path,
@@ -323,32 +337,57 @@ fn attempt_delay(rtt: Option<Duration>) -> Duration {
         .clamp(policy::MIN_ATTEMPT_DELAY, max)
 }
 
-fn upstream(candidate: &Candidate, group: u32, mean_connections: f64) -> Upstream {
+fn upstream(candidate: &Candidate, group: u32, weight: u32) -> Upstream {
     Upstream {
         endpoint: candidate.endpoint,
         state: candidate.state,
         group,
-        weight: weight(candidate, mean_connections),
+        weight,
         rtt: candidate.rtt,
-        attempt_delay: attempt_delay(candidate.rtt),
+        attempt_delay: attempt_delay(candidate.own_rtt),
         dial_timeout: policy::DIAL_TIMEOUT.max(
             candidate
-                .rtt
+                .own_rtt
                 .unwrap_or_default()
                 .saturating_mul(policy::DIAL_TIMEOUT_ROUND_TRIPS),
         ),
         first_byte_timeout: candidate
-            .rtt
+            .own_rtt
             .map_or(policy::MAX_FIRST_BYTE_TIMEOUT, first_byte_timeout),
         sources: candidate.sources.clone(),
     }
 }
 
+/// The weights of the members of a group. Each apiserver has one weight, which its addresses share.
+fn weights(members: &[&Candidate], all: &[Candidate]) -> Vec<u32> {
+    let connections = |member: &Candidate| -> f64 {
+        let addresses = all.iter().filter(|other| other.is_same_apiserver(member));
+        addresses.map(|other| f64::from(other.connections)).sum()
+    };
+    // The first address of an apiserver stands for all of them.
+    let mut apiservers: Vec<&Candidate> = Vec::new();
+    for member in members {
+        if !apiservers.iter().any(|one| one.is_same_apiserver(member)) {
+            apiservers.push(member);
+        }
+    }
+    let mean = apiservers.iter().map(|one| connections(one)).sum::<f64>() / apiservers.len() as f64;
+    let whole = |member: &Candidate| weight(member, connections(member), mean);
+    let cap = weight_cap(apiservers.iter().map(|one| whole(one)).collect());
+    let shared = |member: &&Candidate| {
+        let addresses = members
+            .iter()
+            .map(|other| u32::from(other.is_same_apiserver(member)));
+        (whole(member).min(cap) / addresses.sum::<u32>()).max(1)
+    };
+    members.iter().map(shared).collect()
+}
+
 /// The weight by number of connections, times the share that slow start allows. The counts are
 /// seconds old, and the same on all nodes. If the counts alone decided, all nodes would choose the
 /// same upstream at once, so the weight is bounded.
-fn weight(candidate: &Candidate, mean_connections: f64) -> u32 {
-    let by_connections = (mean_connections + 1.0) / (f64::from(candidate.connections) + 1.0);
+fn weight(candidate: &Candidate, connections: f64, mean_connections: f64) -> u32 {
+    let by_connections = (mean_connections + 1.0) / (connections + 1.0);
     let weight = by_connections.clamp(policy::MIN_WEIGHT, policy::MAX_WEIGHT)
         * slow_start_share(candidate.slow_start_elapsed);
     #[expect(
@@ -357,7 +396,7 @@ fn weight(candidate: &Candidate, mean_connections: f64) -> u32 {
         reason = "at most 1000 times MAX_WEIGHT"
     )]
     let thousandths = (weight * 1000.0).round() as u32;
-    thousandths.max(1)
+    thousandths
 }
 
 fn slow_start_share(elapsed: Option<Duration>) -> f64 {
@@ -366,15 +405,14 @@ fn slow_start_share(elapsed: Option<Duration>) -> f64 {
     policy::SLOW_START_MIN_WEIGHT + (1.0 - policy::SLOW_START_MIN_WEIGHT) * progress
 }
 
-/// Caps the weights of a group so that no upstream gets more than [`policy::MAX_SHARE`] fair
+/// The largest weight in a group with which no apiserver gets more than [`policy::MAX_SHARE`] fair
 /// shares. Otherwise, if most of a group is in slow start, as during a rolling upgrade, the rest
 /// would get nearly all connections. A group of two is not capped.
-fn cap_shares(group: &mut [Upstream]) {
-    if group.len() < 3 {
-        return;
+fn weight_cap(mut weights: Vec<u32>) -> u32 {
+    if weights.len() < 3 {
+        return u32::MAX;
     }
-    let max_share = policy::MAX_SHARE / group.len() as f64;
-    let mut weights: Vec<u32> = group.iter().map(|upstream| upstream.weight).collect();
+    let max_share = policy::MAX_SHARE / weights.len() as f64;
     weights.sort_unstable_by(|one, other| other.cmp(one));
     let mut rest: f64 = weights.iter().map(|weight| f64::from(*weight)).sum();
     for (capped, weight) in weights.iter().enumerate() {
@@ -386,14 +424,11 @@ fn cap_shares(group: &mut [Upstream]) {
                 clippy::cast_sign_loss,
                 reason = "at most the sum of the weights"
             )]
-            let cap = (cap.floor() as u32).max(1);
-            for upstream in group {
-                upstream.weight = upstream.weight.min(cap);
-            }
-            return;
+            return cap.floor() as u32;
         }
         rest -= f64::from(*weight);
     }
+    u32::MAX
 }
 
 #[cfg(test)]
@@ -403,10 +438,13 @@ mod tests {
     fn candidate(last: u8, rtt_ms: Option<f64>) -> Candidate {
         Candidate {
             endpoint: std::net::SocketAddr::from(([10, 0, 0, last], 6443)).into(),
+            node: None,
             state: HealthState::Ready,
+            is_readiness_unknown: false,
             failure_mode: FailureMode::Responds,
             sources: vec![Source::Gossip],
             rtt: rtt_ms.map(|ms| Duration::from_secs_f64(ms / 1e3)),
+            own_rtt: None,
             connections: 0,
             slow_start_elapsed: None,
             was_ranked: true,

@@ -13,12 +13,13 @@
 
 use std::collections::VecDeque;
 
+use super::damping::Damping;
 use super::probe_assessment::{Answer, Failure, Readiness};
 use super::suspicion::{Evidence, Suspicion};
 use crate::engine::event::{ApiserverState, HealthState, ProbeOutcome, ProbeResult};
 use crate::engine::policy::{
-    CONFIRM_DELAY, FLAP_WINDOW, HUNG_RESET_DELAY, LOAD_BALANCER_DETECTION_TIME, MAX_RECOVERY_GAP,
-    MIN_HUNG_PROBES, MIN_HUNG_PROBES_LOAD_BALANCER, RECOVERY_GAP, TRAFFIC_SUSPICION_TIMEOUT,
+    CONFIRM_DELAY, HUNG_RESET_DELAY, LOAD_BALANCER_DETECTION_TIME, MIN_HUNG_PROBES,
+    MIN_HUNG_PROBES_LOAD_BALANCER, RECOVERY_GAP, TRAFFIC_SUSPICION_TIMEOUT,
 };
 use crate::engine::selection::FailureMode;
 use crate::engine::{HealthReason, Moment, NodeId};
@@ -32,8 +33,7 @@ pub(crate) struct Health {
     was_verified: bool,
     suspicion: Option<Suspicion>,
     owner_claim: Option<OwnerClaim>,
-    /// When the endpoint became `down`, within [`FLAP_WINDOW`].
-    down_times: Vec<Moment>,
+    damping: Damping,
     last_answer: Option<Moment>,
 }
 
@@ -105,12 +105,42 @@ impl Health {
             was_verified: false,
             suspicion: None,
             owner_claim: None,
-            down_times: Vec::new(),
+            damping: Damping::default(),
             last_answer: None,
         }
     }
 
     pub(crate) fn state(&self) -> HealthState {
+        if self.is_damped() {
+            HealthState::Draining
+        } else {
+            self.undamped_state()
+        }
+    }
+
+    /// Whether only the [`Damping`] keeps the endpoint from being `ready`.
+    pub(crate) fn is_damped(&self) -> bool {
+        self.damping.is_active() && self.undamped_state() == HealthState::Ready
+    }
+
+    /// Must be called after each event.
+    pub(crate) fn update_damping(&mut self, now: Moment) {
+        self.damping
+            .update(now, self.undamped_state(), self.last_answer);
+    }
+
+    /// One answer is enough to end the endpoint's current failure, unless a probe finds the failure
+    /// again first.
+    pub(crate) fn waive_damping(&mut self) {
+        self.damping.set_waived(true);
+    }
+
+    /// Whether the last probe was answered with 401 or 403.
+    pub(crate) fn is_readiness_unknown(&self) -> bool {
+        matches!(self.probes, ProbeState::Answering(answer) if answer.readiness == Readiness::Unknown)
+    }
+
+    fn undamped_state(&self) -> HealthState {
         match self.probes {
             ProbeState::Failing {
                 was_answering: true,
@@ -138,6 +168,7 @@ impl Health {
             (Some(suspicion), _) if self.is_answering() => suspicion.reason.clone(),
             (_, Some(claim)) if self.is_answering() && claim.is_down => HealthReason::ClaimedDown,
             (_, Some(_)) if self.is_answering() => HealthReason::ClaimedDraining,
+            _ if self.is_damped() => HealthReason::Damped,
             _ => self.reason.clone(),
         }
     }
@@ -156,10 +187,12 @@ impl Health {
     /// not conclusive.
     pub(crate) fn apiserver_state(&self) -> Option<ApiserverState> {
         match self.probes {
-            ProbeState::Answering(answer) if answer.readiness == Readiness::NotReady => {
-                Some(ApiserverState::Draining)
-            }
-            ProbeState::Answering(_) => Some(ApiserverState::Ready),
+            _ if self.is_damped() => Some(ApiserverState::Draining),
+            ProbeState::Answering(answer) => Some(match answer.readiness {
+                Readiness::Ready => ApiserverState::Ready,
+                Readiness::Unknown => ApiserverState::ReadinessUnknown,
+                Readiness::NotReady => ApiserverState::Draining,
+            }),
             // Confirming a hang takes 3 s more. Other nodes need that time for their own probes.
             _ => (self.state() == HealthState::Down || self.is_hung())
                 .then_some(ApiserverState::Down),
@@ -229,7 +262,7 @@ impl Health {
     }
 
     /// `is_slow`: the TLS handshake took longer than the first-byte timeout. While `clients_wait`,
-    /// one answer is enough to end `down`.
+    /// or if the damping is waived, one answer is enough to end `down`.
     pub(crate) fn record_answer(
         &mut self,
         now: Moment,
@@ -248,6 +281,9 @@ impl Health {
         self.suspicion
             .take_if(|suspicion| suspicion.is_refuted_by(probe, is_slow));
         self.last_answer = Some(now);
+        if answer.readiness == Readiness::NotReady {
+            self.damping.set_waived(false);
+        }
         if let ProbeState::Down(run) = &self.probes {
             // Only consecutive probes can confirm a hang.
             let run = FailureRun {
@@ -260,7 +296,8 @@ impl Health {
                 run,
             };
         }
-        if !clients_wait && self.recovery_due().is_some_and(|due| probe.sent < due) {
+        let is_one_enough = clients_wait || self.damping.is_waived();
+        if !is_one_enough && self.recovery_due().is_some_and(|due| probe.sent < due) {
             self.reason = HealthReason::Recovering;
             return;
         }
@@ -278,6 +315,7 @@ impl Health {
     }
 
     pub(crate) fn record_failure(&mut self, now: Moment, probe: &ProbeResult, failure: Failure) {
+        self.damping.set_waived(false);
         self.reason = match &probe.outcome {
             ProbeOutcome::Unverified { reason, .. } if failure == Failure::Unverifiable => {
                 self.suspicion = None;
@@ -299,12 +337,7 @@ impl Health {
             _ if failure == Failure::Unverifiable => ProbeState::Unverifiable(run),
             ProbeState::Down(_) | ProbeState::Recovering { .. } => ProbeState::Down(run),
             // A rejection needs no second probe.
-            _ if is_confirmed || failure == Failure::Rejected => {
-                self.down_times
-                    .retain(|then| now.since(*then) < FLAP_WINDOW);
-                self.down_times.push(now);
-                ProbeState::Down(run)
-            }
+            _ if is_confirmed || failure == Failure::Rejected => ProbeState::Down(run),
             ProbeState::Failing { was_answering, .. } => ProbeState::Failing { was_answering, run },
             _ => ProbeState::Failing {
                 was_answering: self.is_answering(),
@@ -371,7 +404,9 @@ impl Health {
     /// The endpoint's node has published a new state. That also ends the claim of a node that had
     /// the address before.
     pub(crate) fn record_owner_claim(&mut self, now: Moment, node: NodeId, state: ApiserverState) {
-        if state != ApiserverState::Ready {
+        // The node probes its apiserver most often, and has damped its claim already.
+        self.damping.set_waived(!state.is_failing());
+        if state.is_failing() {
             let is_down = state == ApiserverState::Down;
             self.owner_claim = Some(OwnerClaim {
                 node,
@@ -406,14 +441,12 @@ impl Health {
         }
     }
 
-    /// When to send the probe whose answer ends `down`. The gap doubles with each flap (exponential
-    /// backoff).
+    /// When to send the probe whose answer ends `down`.
     fn recovery_due(&self) -> Option<Moment> {
         let ProbeState::Recovering { first_answer, .. } = self.probes else {
             return None;
         };
-        let flaps = self.down_times.iter().skip(1);
-        Some(first_answer + flaps.fold(RECOVERY_GAP, |gap, _| MAX_RECOVERY_GAP.min(2 * gap)))
+        Some(first_answer + RECOVERY_GAP)
     }
 
     /// Whether the last probe found that the process hangs.

@@ -20,6 +20,9 @@ use crate::engine::policy::{FRESH_PROBE_EVERY, MAX_ROUND_TRIP};
 const STEP_FACTOR: f64 = 1.4;
 /// Weight of the prior, in samples.
 const PRIOR_WEIGHT: f64 = 2.0;
+/// Beside an own estimate, the prior counts as at least this share of it, and at most as much: noise
+/// only ever lengthens a sample. A false prior thus shortens the estimate by at most a third.
+const MIN_PRIOR_SHARE: f64 = 0.5;
 /// With this many own samples, the prior is ignored.
 const SETTLED_SAMPLES: u32 = 8;
 
@@ -86,7 +89,8 @@ impl Latency {
         match (self.own_estimate(), self.prior()) {
             (Some(own), Some(prior)) => {
                 let weight = f64::from(self.samples) / (f64::from(self.samples) + PRIOR_WEIGHT);
-                Some(own.mul_f64(weight) + prior.mul_f64(1.0 - weight))
+                let prior = prior.max(own.mul_f64(MIN_PRIOR_SHARE));
+                Some(own.saturating_sub(own.saturating_sub(prior).mul_f64(1.0 - weight)))
             }
             (own, prior) => own.or(prior),
         }
@@ -124,16 +128,16 @@ mod tests {
         let mut latency = Latency::default();
         latency.set_prior(Some(millis(30)));
         assert_eq!(latency.estimate(), Some(millis(30)));
-        latency.add_sample(millis(10));
+        latency.add_sample(millis(40));
         let blended = latency.estimate().unwrap();
         assert!(
-            blended > millis(20) && blended < millis(30),
+            blended > millis(30) && blended < millis(35),
             "one sample weighs less than the prior: {blended:?}"
         );
         for _ in 0..SETTLED_SAMPLES {
-            latency.add_sample(millis(10));
+            latency.add_sample(millis(40));
         }
-        assert_eq!(latency.estimate(), Some(millis(10)));
+        assert_eq!(latency.estimate(), Some(millis(40)));
     }
 
     #[test]

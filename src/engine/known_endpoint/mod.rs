@@ -1,6 +1,7 @@
 //! All that the engine knows about one endpoint: its sources, its health, its schedule of probes,
 //! and why it may have to be removed.
 
+mod damping;
 mod etcd;
 mod fault;
 mod health;
@@ -71,8 +72,7 @@ pub(super) struct KnownEndpoint {
     pub(super) logged_state: HealthState,
     pub(super) logged_expired: bool,
 
-    /// The endpoint has not answered since it became known or failed. The next answer begins a slow
-    /// start.
+    /// The endpoint has not been `ready` since it became known or failed.
     needs_slow_start: bool,
     pub(super) slow_start_began: Option<Moment>,
     /// The score in the last ranking; [`None`] if the endpoint was not eligible.
@@ -297,7 +297,7 @@ impl KnownEndpoint {
     /// Whether a TLS handshake or a request took longer than a client waits for its first byte.
     pub(super) fn is_slow(&self, took: Option<Duration>) -> bool {
         took > Some(first_byte_timeout(
-            self.latency.estimate().unwrap_or_default(),
+            self.latency.own_estimate().unwrap_or_default(),
         ))
     }
 
@@ -365,9 +365,8 @@ impl KnownEndpoint {
     pub(super) fn probe_limits(&self, some_endpoint_answers: bool) -> ProbeLimits {
         let failures = self.health.failures();
         let own = self.latency.own_estimate();
-        // The prior is about the paths of other nodes: it may lengthen the timeouts, and never
-        // shortens them.
-        let rtt = own.max(self.latency.estimate());
+        // The prior is about the paths of other nodes, and counts only until there is a sample.
+        let rtt = own.or(self.latency.prior());
         let is_first_contact = own.is_none() && !some_endpoint_answers;
         // The path may be longer than this node knows. Without a long timeout now and then, the
         // endpoint would never answer in time.
@@ -389,17 +388,17 @@ impl KnownEndpoint {
         }
     }
 
-    /// Records the new health state. An endpoint that starts to answer enters slow start.
+    /// Records the new health state. An endpoint that becomes `ready` enters slow start.
     pub(super) fn set_logged_state(&mut self, now: Moment, state: HealthState) {
         self.logged_state = state;
         match state {
-            HealthState::Unverified | HealthState::Down => self.needs_slow_start = true,
+            HealthState::Draining | HealthState::Unverified | HealthState::Down => {
+                self.needs_slow_start = true;
+            }
             // A probe failed. The endpoint may have lost its connections, even if it recovers
             // before it is `down`.
             HealthState::Suspect if self.health.failures() > 0 => self.needs_slow_start = true,
-            HealthState::Ready | HealthState::Draining
-                if std::mem::take(&mut self.needs_slow_start) =>
-            {
+            HealthState::Ready if std::mem::take(&mut self.needs_slow_start) => {
                 self.slow_start_began = Some(now);
             }
             _ => {}
@@ -438,15 +437,22 @@ impl KnownEndpoint {
     pub(super) fn candidate(&self, now: Moment, connections: u32) -> Candidate {
         // The band has no hysteresis across a change of state, nor while the prior influences the
         // round trip.
-        let last = self
-            .last_score
-            .filter(|last| last.state == self.health.state() && self.latency.is_settled());
+        let state = self.health.state();
+        let is_readiness_unknown =
+            state == HealthState::Ready && self.health.is_readiness_unknown();
+        let last = self.last_score.filter(|last| {
+            (last.state, last.is_readiness_unknown) == (state, is_readiness_unknown)
+                && self.latency.is_settled()
+        });
         Candidate {
             endpoint: self.endpoint,
-            state: self.health.state(),
+            node: self.members.first().copied().or(self.node),
+            state,
+            is_readiness_unknown,
             failure_mode: self.health.failure_mode(),
             sources: self.sources(),
             rtt: self.latency.estimate(),
+            own_rtt: self.latency.own_estimate(),
             connections,
             slow_start_elapsed: self.slow_start_began.map(|began| now.since(began)),
             was_ranked: last.is_some_and(|last| last.distance != Distance::Unmeasured),

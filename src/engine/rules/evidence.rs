@@ -12,7 +12,9 @@ use std::time::Duration;
 use crate::engine::event::{
     Notice, ProbeLimits, ProbeOutcome, ProbeResult, UnverifiedReason, UpstreamEvent,
 };
-use crate::engine::known_endpoint::{DialError, Failure, Fault, LastAnswer, ProbeAssessment};
+use crate::engine::known_endpoint::{
+    DialError, Failure, Fault, LastAnswer, ProbeAssessment, Readiness,
+};
 use crate::engine::policy::{
     CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_TIMER_LATENESS,
     MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS,
@@ -125,6 +127,10 @@ impl Engine {
                 } else {
                     probe.rtt
                 });
+                // An apiserver that starts goes from 403 to 200 without a change of its state.
+                if known.health.is_readiness_unknown() && answer.readiness == Readiness::Ready {
+                    known.slow_start_began = Some(now);
+                }
                 known
                     .health
                     .record_answer(now, probe, answer, is_slow, clients_wait);

@@ -7,12 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::engine::event::{
-    ApiserverState, CachedEndpoint, Configured, MemberRecord, Notice, Role,
+    ApiserverState, CachedEndpoint, Configured, HealthState, MemberRecord, Notice, Role,
 };
 use crate::engine::known_endpoint::{ClaimCheck, Dropped, KnownEndpoint, Life};
-use crate::engine::policy::{MAX_ENDPOINTS, MAX_ENDPOINTS_PER_MEMBER};
+use crate::engine::policy::{
+    MAX_ENDPOINTS, MAX_ENDPOINTS_PER_MEMBER, MAX_RECOVERY_SPREAD, MIN_PROBE_INTERVAL,
+};
 use crate::engine::{
-    Effect, Endpoint, EndpointTag, Engine, HealthReason, NodeId, RemovalReason, Source,
+    Effect, Endpoint, EndpointTag, Engine, HealthReason, NodeId, RemovalReason, Source, hash, share,
 };
 
 impl Engine {
@@ -135,11 +137,33 @@ impl Engine {
             self.known(endpoint)
                 .health
                 .record_owner_claim(now, node, state);
-            let is_failing = matches!(state, ApiserverState::Draining | ApiserverState::Down);
+            let is_failing = state.is_failing();
             let due = now + self.prompt_delay(endpoint);
             self.known(endpoint).claim_check =
                 is_failing.then_some(ClaimCheck { received: now, due });
-            self.check_news(endpoint, state != ApiserverState::Ready);
+            self.check_news(endpoint, is_failing);
+            if !is_failing {
+                self.confirm_recovery(endpoint, state);
+            }
+        }
+    }
+
+    /// Probes an endpoint within [`MAX_RECOVERY_SPREAD`] at any size of the cluster, unless this node
+    /// finds already what the endpoint's node claims.
+    fn confirm_recovery(&mut self, endpoint: Endpoint, claim: ApiserverState) {
+        let drawn = share(hash(&[self.settings.seed, endpoint.tag().0.into(), 0]));
+        let deadline = self.now
+            + self
+                .probe_interval()
+                .min(MAX_RECOVERY_SPREAD)
+                .mul_f64(drawn);
+        let KnownEndpoint {
+            health, schedule, ..
+        } = self.known(endpoint);
+        if health.state() != HealthState::Ready || health.apiserver_state() != Some(claim) {
+            // A flood of claims causes no flood of probes.
+            let earliest = schedule.last_sent().unwrap_or_default() + MIN_PROBE_INTERVAL;
+            schedule.request(deadline.max(earliest));
         }
     }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use crate::engine::event::{HealthState, Notice, ProbeRequest};
 use crate::engine::known_endpoint::{KnownEndpoint, Life};
 use crate::engine::policy::{
-    CLIENT_WAIT_TIMEOUT, LOAD_BALANCER_START_DELAY, MAX_KEPT_PROBE_INTERVAL, MAX_PROBE_GAP_IN_USE,
-    MIN_PROBE_INTERVAL_WHILE_WAITING, PROBING_NODES_PER_SECOND_WHILE_WAITING, SLOW_START,
-    SLOW_START_STEP,
+    CLIENT_WAIT_TIMEOUT, CONFIRM_DELAY, LOAD_BALANCER_START_DELAY, MAX_KEPT_PROBE_INTERVAL,
+    MAX_PROBE_GAP_IN_USE, MIN_PROBE_INTERVAL_WHILE_WAITING, PROBING_NODES_PER_SECOND_WHILE_WAITING,
+    SLOW_START, SLOW_START_STEP,
 };
 use crate::engine::probing::{PendingProbe, interval_for_rate};
 use crate::engine::selection::rank;
@@ -16,6 +16,7 @@ use crate::engine::{Effect, Endpoint, Engine, Moment, Routing, hash, share};
 
 impl Engine {
     pub(crate) fn reconcile(&mut self, is_routine: bool) {
+        self.damp_recoveries();
         self.remove_disallowed_endpoints();
         self.remove_obsolete_endpoints();
         self.pursue_faults();
@@ -32,6 +33,39 @@ impl Engine {
         }
         self.publish_health();
         self.save_endpoints();
+    }
+
+    /// Damping holds an apiserver back only in favour of another one that is ready. If none is ready,
+    /// the damping of all is waived, so that the first one to recover does not get all connections.
+    fn damp_recoveries(&mut self) {
+        let now = self.now;
+        for known in self.endpoints.values_mut() {
+            known.health.update_damping(now);
+        }
+        let is_ready = |known: &&KnownEndpoint| {
+            known.health.state() == HealthState::Ready
+                && known.is_eligible()
+                && !known.is_load_balancer()
+        };
+        let ready = || self.endpoints.values().filter(is_ready);
+        let none_is_ready = ready().next().is_none();
+        let none_answers_200 = ready().all(|known| known.health.is_readiness_unknown());
+        for known in self.endpoints.values_mut() {
+            let health = &mut known.health;
+            if none_is_ready
+                || none_answers_200 && health.is_damped() && !health.is_readiness_unknown()
+            {
+                health.waive_damping();
+                health.update_damping(now);
+            }
+            // Two answers that are far apart do not show that the endpoint was ready in between.
+            if health.is_damped()
+                && known.schedule.is_idle()
+                && let Some(last) = health.last_answer().max(known.schedule.last_sent())
+            {
+                known.schedule.request(last + CONFIRM_DELAY);
+            }
+        }
     }
 
     fn send_due_probes(&mut self) {

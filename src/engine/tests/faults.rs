@@ -321,7 +321,8 @@ fn a_claim_resets_nothing_if_the_apiserver_is_only_slow_or_not_ready() {
     for (server, max_probes) in [
         (Server::Status(500), 1),
         (Server::Status(429), 1),
-        (Server::Status(200), 4),
+        // Three of these end the damping.
+        (Server::Status(200), 5),
         (Server::NoAnswer, 10),
     ] {
         let mut harness = Harness::in_cluster_of(5_000, 1);

@@ -442,7 +442,7 @@ fn a_failure_between_the_two_successes_restarts_the_recovery() {
     assert_eq!(harness.probes(apiserver(1), over).len(), 2);
 }
 
-/// Makes the apiserver `down` and ready again. Returns the time between the two successes.
+/// Makes the apiserver `down` and ready again. Returns the time from the first success to the last.
 fn fail_and_recover(harness: &mut Harness) -> Duration {
     harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
     harness.run_until(secs(5), |harness| {
@@ -450,7 +450,7 @@ fn fail_and_recover(harness: &mut Harness) -> Duration {
     });
     let since = harness.now;
     harness.set_server(apiserver(1), Server::Status(200));
-    harness.run_until(secs(10), |harness| {
+    harness.run_until(secs(12), |harness| {
         harness.state(apiserver(1)) == HealthState::Ready
     });
     let probes = harness.probes(apiserver(1), since);
@@ -458,17 +458,23 @@ fn fail_and_recover(harness: &mut Harness) -> Duration {
 }
 
 #[test]
-fn each_return_to_down_within_5_min_doubles_the_recovery_gap() {
+fn each_return_to_down_within_30_s_doubles_the_damping() {
     let mut harness = Harness::with_apiservers(2, 1);
-    let gaps: Vec<u128> = (0..7)
-        .map(|_| fail_and_recover(&mut harness).as_millis() / 100)
-        .collect();
-    assert_eq!(gaps, [2, 4, 8, 16, 32, 32, 32], "in tenths of a second");
-    harness.run_for(secs(301));
+    for seconds in [0, 2, 4, 8, 8] {
+        let (took, least) = (
+            fail_and_recover(&mut harness),
+            policy::RECOVERY_GAP + secs(seconds),
+        );
+        assert!(
+            least <= took && took <= least + ms(1_010),
+            "{took:?} for {seconds} s"
+        );
+    }
+    harness.run_for(policy::FLAP_WINDOW);
     assert_eq!(
         fail_and_recover(&mut harness).as_millis() / 100,
         2,
-        "after five minutes without a failure"
+        "after 30 s without a failure"
     );
 }
 

@@ -28,6 +28,7 @@ mod properties;
 mod publishing;
 mod ranking;
 mod reachability;
+mod recovery;
 mod removal;
 mod replay;
 mod resets;
@@ -148,6 +149,25 @@ fn fell_silent(now: Moment) -> UpstreamEvent {
 /// The longest periodic interval of one node in a cluster of this size.
 fn longest_interval(nodes: u32) -> Duration {
     super::probing::periodic_interval(nodes).mul_f64(1.0 + policy::PROBE_JITTER)
+}
+
+/// A control-plane node with its own apiserver at the returned address, and two others.
+fn control_plane_node() -> (Harness, Endpoint) {
+    let mut harness = Harness::node(EngineSettings {
+        name: "cp-1".into(),
+        advertised: vec![apiserver(1)],
+        has_gossip: false,
+        seed: 1,
+    });
+    let local = address([127, 0, 0, 1]);
+    harness.set_server(local, Server::Status(200));
+    harness.configure(&[(local, Source::Local)]);
+    for n in [2, 3] {
+        harness.set_server(apiserver(n), Server::Status(200));
+        harness.record(n, &[apiserver(n)]);
+    }
+    harness.run_for(secs(40));
+    (harness, local)
 }
 
 impl Harness {

@@ -16,7 +16,7 @@ fn a_draining_report_applies_until_a_later_probe_answers_200() {
     harness.run_for(secs(20));
     assert_eq!(harness.state(apiserver(1)), HealthState::Draining);
     harness.set_server(apiserver(1), Server::Status(200));
-    harness.run_for(longest_interval(1) + RTT);
+    harness.run_for(2 * longest_interval(1) + policy::MIN_DAMPING);
     assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
 }
 
@@ -73,7 +73,7 @@ fn without_readable_readiness_draining_ends_with_the_record() {
     harness.owner_claims(1, ApiserverState::Draining);
     harness.run_for(secs(10));
     harness.handle(Event::RecordExpired(control_plane(1)));
-    harness.run_for(longest_interval(1) + RTT);
+    harness.run_for(2 * longest_interval(1) + policy::MIN_DAMPING);
     assert_eq!(
         harness.state(apiserver(1)),
         HealthState::Ready,

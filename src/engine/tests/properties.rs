@@ -38,6 +38,7 @@ fn a_hostile_record() -> impl Strategy<Value = Event> {
         ApiserverState::Ready,
         ApiserverState::Draining,
         ApiserverState::Down,
+        ApiserverState::ReadinessUnknown,
     ]);
     let header = (
         a_node(),

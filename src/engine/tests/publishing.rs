@@ -2,25 +2,6 @@
 
 use super::*;
 
-/// A control-plane node with its own apiserver at the returned address, and two others.
-fn control_plane_node() -> (Harness, Endpoint) {
-    let mut harness = Harness::node(EngineSettings {
-        name: "cp-1".into(),
-        advertised: vec![apiserver(1)],
-        has_gossip: false,
-        seed: 1,
-    });
-    let local = address([127, 0, 0, 1]);
-    harness.set_server(local, Server::Status(200));
-    harness.configure(&[(local, Source::Local)]);
-    for n in [2, 3] {
-        harness.set_server(apiserver(n), Server::Status(200));
-        harness.record(n, &[apiserver(n)]);
-    }
-    harness.run_for(secs(40));
-    (harness, local)
-}
-
 #[test]
 fn with_noise_alone_a_report_is_published_at_most_every_10_s() {
     let mut harness = Harness::with_apiservers(3, 1);
@@ -68,6 +49,16 @@ fn a_change_of_the_own_apiserver_is_published_at_once() {
     let (mut harness, local) = control_plane_node();
     for (server, state, max) in [
         (Server::Status(500), ApiserverState::Draining, ms(310)),
+        (
+            Server::Status(200),
+            ApiserverState::Ready,
+            policy::MIN_DAMPING + ms(620),
+        ),
+        (
+            Server::Status(403),
+            ApiserverState::ReadinessUnknown,
+            ms(310),
+        ),
         (Server::Status(200), ApiserverState::Ready, ms(310)),
         (
             Server::Ends(ProbeOutcome::Refused),
@@ -91,6 +82,11 @@ fn a_change_of_the_own_apiserver_is_published_at_once() {
 #[test]
 fn a_flapping_own_apiserver_is_published_at_most_once_a_second() {
     let (mut harness, local) = control_plane_node();
+    // Nothing is damped while no other apiserver is ready.
+    for n in [2, 3] {
+        harness.set_server(apiserver(n), Server::Status(500));
+    }
+    harness.run_for(secs(2));
     let since = harness.now;
     for flip in 0..200 {
         harness.set_server(local, Server::Status(if flip % 2 == 0 { 500 } else { 200 }));

@@ -79,8 +79,8 @@ fn the_local_apiserver_is_best_whenever_it_is_ready() {
     harness.run_for(ms(400));
     assert_eq!(harness.best(), [apiserver(2)]);
     harness.set_server(local, Server::Status(200));
-    harness.run_for(ms(400));
-    assert_eq!(harness.best(), [local], "at once");
+    harness.run_for(policy::MIN_DAMPING + ms(700));
+    assert_eq!(harness.best(), [local]);
 }
 
 #[test]
@@ -370,7 +370,8 @@ fn a_change_of_the_best_upstreams_is_reported_once() {
 
 #[test]
 fn of_all_down_endpoints_a_recovering_one_is_first_a_silent_one_last() {
-    let mut harness = Harness::with_apiservers(3, 1);
+    // The fourth stays ready. Otherwise one answer would end `down`.
+    let mut harness = Harness::with_apiservers(4, 1);
     for (n, server) in [
         (1, Server::Silent),
         (2, Server::Ends(ProbeOutcome::Refused)),
@@ -386,7 +387,7 @@ fn of_all_down_endpoints_a_recovering_one_is_first_a_silent_one_last() {
         "it costs a client a timeout"
     );
     harness.set_server(apiserver(3), Server::Status(200));
-    harness.run_until(secs(3), |harness| harness.ranked()[0] == apiserver(3));
+    harness.run_until(secs(3), |harness| harness.ranked()[1] == apiserver(3));
     assert_eq!(
         harness.state(apiserver(3)),
         HealthState::Down,
@@ -406,4 +407,121 @@ fn a_suspect_that_refuses_ranks_before_one_that_is_silent() {
     );
     harness.observe(apiserver(2), UpstreamEvent::Refused);
     assert_eq!(harness.ranked(), [apiserver(2), apiserver(1)]);
+}
+
+#[test]
+fn an_answer_of_401_or_403_ranks_between_200_and_draining() {
+    for code in [401, 403] {
+        let (mut harness, local) = control_plane_node();
+        harness.set_connections(local, 10);
+        let since = harness.now;
+        harness.set_server(local, Server::Status(code));
+        harness.set_server(apiserver(2), Server::Status(500));
+        harness.set_round_trip(apiserver(3), ms(80));
+        harness.run_for(secs(60));
+        assert_eq!(harness.ranked(), [apiserver(3), local, apiserver(2)]);
+        assert!(harness.resets(local, since).is_empty());
+    }
+}
+
+#[test]
+fn if_none_answers_200_an_answer_of_401_changes_no_rank() {
+    let (mut harness, local) = control_plane_node();
+    let before = harness.engine.routing().clone();
+    for endpoint in [local, apiserver(2), apiserver(3)] {
+        harness.set_server(endpoint, Server::Status(401));
+    }
+    harness.run_for(secs(60));
+    assert_eq!(*harness.engine.routing(), before);
+}
+
+#[test]
+fn slow_start_begins_when_an_apiserver_is_known_to_be_ready() {
+    for code in [500, 403] {
+        let mut harness = Harness::with_apiservers(2, 1);
+        for (server, duration) in [
+            (Server::Ends(ProbeOutcome::Refused), secs(5)),
+            (Server::Status(code), secs(32)),
+        ] {
+            harness.set_server(apiserver(1), server);
+            harness.run_for(duration);
+        }
+        harness.set_server(apiserver(1), Server::Status(200));
+        harness.run_until(secs(5), |harness| harness.best().len() == 2);
+        assert_eq!(harness.weight(apiserver(1)), 100, "after {code}");
+    }
+}
+
+#[test]
+fn the_addresses_of_a_node_share_one_weight() {
+    let mut harness = Harness::with_apiservers(3, 1);
+    let second = address([10, 1, 0, 1]);
+    harness.set_server(second, Server::Status(200));
+    harness.record(1, &[apiserver(1), second]);
+    harness.run_for(secs(40));
+    let weights = |harness: &Harness| {
+        [apiserver(1), second, apiserver(2), apiserver(3)].map(|one| harness.weight(one))
+    };
+    assert_eq!(weights(&harness), [500, 500, 1000, 1000]);
+    for (endpoint, open) in [
+        (apiserver(1), 50),
+        (second, 50),
+        (apiserver(2), 100),
+        (apiserver(3), 100),
+    ] {
+        harness.set_connections(endpoint, open);
+    }
+    assert_eq!(
+        weights(&harness),
+        [500, 500, 1000, 1000],
+        "their connections are added"
+    );
+    harness.set_server(second, Server::Silent);
+    harness.run_for(secs(5));
+    assert_eq!(
+        harness.weight(apiserver(1)),
+        1000,
+        "the address that is left"
+    );
+}
+
+#[test]
+fn false_priors_do_not_outweigh_one_own_sample() {
+    let mut harness = Harness::worker(1);
+    for (n, rtt) in [(1, ms(1)), (2, ms(40))] {
+        harness.set_server(apiserver(n), Server::Status(200));
+        harness.set_round_trip(apiserver(n), rtt);
+        harness.record(n, &[apiserver(n)]);
+    }
+    harness.handle(Event::Priors(
+        [
+            (apiserver(1).tag(), secs(5)),
+            (apiserver(2).tag(), Duration::ZERO),
+        ]
+        .into(),
+    ));
+    harness.run_for(ms(50));
+    assert_eq!(harness.ranked(), [apiserver(1), apiserver(2)]);
+    assert_eq!(harness.best(), [apiserver(1)]);
+}
+
+#[test]
+fn a_prior_changes_no_timeout_of_a_client() {
+    let timeouts = |prior: Option<Duration>, after| {
+        let mut harness = Harness::worker(1);
+        harness.set_server(apiserver(1), Server::Status(200));
+        harness.handle(Event::Priors(
+            prior
+                .map(|rtt| (apiserver(1).tag(), rtt))
+                .into_iter()
+                .collect(),
+        ));
+        harness.configure(&[(apiserver(1), Source::Static)]);
+        harness.run_for(after);
+        let one = &harness.engine.routing().upstreams[0];
+        (one.attempt_delay, one.dial_timeout, one.first_byte_timeout)
+    };
+    for after in [Duration::ZERO, ms(10)] {
+        assert_eq!(timeouts(Some(secs(5)), after), timeouts(None, after));
+    }
 }

@@ -71,7 +71,7 @@ fn an_apiserver_whose_readyz_times_out_is_draining_and_never_down() {
             .contains(&HealthState::Down)
     );
     harness.set_server(apiserver(1), Server::Status(200));
-    harness.run_for(secs(3));
+    harness.run_for(secs(3) + policy::MIN_DAMPING);
     assert_eq!(harness.state(apiserver(1)), HealthState::Ready);
 }
 
