@@ -34,11 +34,12 @@ macro_rules! sizes {
 
 /// With 5,000 nodes each run takes minutes, so only the events that burden gossip most have that
 /// size, and the faults that leaders must survive.
-pub(super) const BY_EVENT: [&[Scenario]; 10] = [
+pub(super) const BY_EVENT: [&[Scenario]; 11] = [
     sizes!(5 50 200 1000: "workers-join", "One worker in ten joins, all at the same moment.", workers_join, invariants_only),
     sizes!(5 50 200 1000: "apiserver-dies", "The process of an apiserver dies.", apiserver_dies, invariants_only),
     sizes!(5 50 200 1000: "machine-lost", "A control plane loses power.", machine_lost, invariants_only),
     sizes!(5 50 200 1000: "apiserver-drains", "An apiserver drains and closes.", apiserver_drains, draining_known),
+    sizes!(5 50 200 1000 5000: "apiserver-returns", "An apiserver restarts, and answers 403 at first.", apiserver_returns, return_known),
     sizes!(5 50 200 1000 5000: "control-plane-joins", "A fourth control plane joins.", control_plane_joins, newcomer_known),
     sizes!(5 50 200 1000 5000: "core-restarts", "A core member restarts, then its apiserver drains.", core_restarts, restart_known),
     sizes!(5 50 200 1000 5000: "workers-restart", "The agents of all workers restart at once.", workers_restart, workers_answered),
@@ -107,6 +108,15 @@ fn machine_lost(plan: Plan) -> Plan {
 
 fn apiserver_drains(plan: Plan) -> Plan {
     plan.step(EVENT_AT, Fault::Drain { of: named("cp-2") })
+}
+
+fn apiserver_returns(plan: Plan) -> Plan {
+    let apiserver = |mode| Fault::Apiserver {
+        of: named("cp-2"),
+        mode,
+    };
+    plan.fault(EVENT_AT, 5_000, apiserver(Mode::Refusing))
+        .fault(EVENT_AT + 5_000, 10_000, apiserver(Mode::DeniesReadyz(403)))
 }
 
 fn control_plane_joins(mut plan: Plan) -> Plan {
@@ -229,6 +239,27 @@ fn draining_known(run: &Expectations<'_>) {
         last - slowest(run, &machines, from, is_known),
         None,
     );
+}
+
+/// Only the nodes in the apiserver's zone have it in their best group for certain.
+fn return_known(run: &Expectations<'_>) {
+    let PlayedStep {
+        to,
+        machines,
+        endpoints,
+        ..
+    } = run.last();
+    let zone = |node: &MachineId| run.plan.cluster.nodes[*node].zone;
+    let mut near = run.named("worker-*");
+    near.retain(|node| machines.iter().any(|owner| zone(owner) == zone(node)));
+    let last = slowest(run, &near, to, |routing| {
+        let mut best = routing
+            .upstreams
+            .iter()
+            .filter(|upstream| upstream.group == 0);
+        best.any(|upstream| endpoints.contains(&upstream.endpoint.addr()))
+    });
+    run.figure("return_known_last_ms", last, 10_000.0);
 }
 
 fn newcomer_known(run: &Expectations<'_>) {

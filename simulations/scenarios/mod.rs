@@ -15,6 +15,7 @@ mod load;
 mod load_balancer;
 mod network;
 mod nodes;
+mod ranking;
 mod startup;
 mod trust;
 mod zones;
@@ -114,6 +115,12 @@ const ALL: &[Scenario] = &[
     control_plane::REPLACED_UNSEEN,
     control_plane::REPLACED_UNSEEN_LONG,
     control_plane::REPLACED_WHILE_IDLE,
+    ranking::STARTS_SLOWLY,
+    ranking::ANONYMOUS_ACCESS_ENDS,
+    ranking::READINESS_FLAPS,
+    ranking::TWO_ADDRESSES,
+    ranking::ROUND_TRIP_JUMPS,
+    ranking::FALSE_ROUND_TRIPS,
     zones::NEAREST_CHANGES,
     zones::FROM_10_TO_30_MS,
     zones::NEW_NODE,

@@ -166,6 +166,9 @@ pub(crate) enum Mode {
     Ready,
     /// Serves requests and answers `/readyz` with 500.
     Draining,
+    /// Serves requests and answers `/readyz` with this status: 403 while it has not loaded RBAC, 401
+    /// if anonymous access is off.
+    DeniesReadyz(u16),
     /// The kernel accepts connections and the process does not answer.
     Hung,
     /// The port is closed.
@@ -269,7 +272,12 @@ impl Mode {
         let late = matches!(self, Mode::LateReadyz(..) | Mode::EtcdFrozen);
         late || matches!(
             self,
-            Mode::Ready | Mode::Draining | Mode::Overloaded | Mode::Slow(_) | Mode::NotReading
+            Mode::Ready
+                | Mode::Draining
+                | Mode::DeniesReadyz(_)
+                | Mode::Overloaded
+                | Mode::Slow(_)
+                | Mode::NotReading
         )
     }
 }

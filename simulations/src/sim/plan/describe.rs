@@ -185,6 +185,7 @@ fn describe_mode(mode: Mode) -> String {
     match mode {
         Mode::Ready => "serves".to_owned(),
         Mode::Draining => "reports that it is not ready".to_owned(),
+        Mode::DeniesReadyz(status) => format!("answers /readyz with {status}"),
         Mode::Hung => "hangs".to_owned(),
         Mode::Refusing => "refuses connections".to_owned(),
         Mode::Dropping => "drops all packets".to_owned(),

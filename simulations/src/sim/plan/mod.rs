@@ -326,6 +326,9 @@ pub(crate) enum Fault {
 pub(crate) enum Hostility {
     ForgedEndpoint,
     ForgedReports,
+    /// The attacker reports, several times in each Report, that the apiservers of its own zone are
+    /// far away and all others near.
+    FalseRoundTrips,
     RecordStorm,
     Oversize,
     /// The attacker has only a worker's keyring, and cannot sign.

@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use super::cluster::LiveCluster;
 use super::stolen_keyring::KeyringThief;
 use crate::sim::model::addresses::{API_PORT, CLUSTER, GOSSIP_PORT, new_server};
-use crate::sim::model::state::{MachineId, Mode, ProcessState, Server};
+use crate::sim::model::state::{MachineId, Mode, ProcessState, Server, State};
 use crate::sim::model::wire::UNKNOWN_CA;
 use crate::sim::model::world::host::Host;
 use crate::sim::plan::Hostility;
@@ -88,6 +88,10 @@ pub(crate) fn begin(live: &mut LiveCluster, node: &str, act: &Hostility) -> anyh
                         .join_and_stay(member, all_down(&attacker.apiservers)),
                 );
             }
+        }
+        Hostility::FalseRoundTrips => {
+            let lies = false_round_trips(&live.sim.core().state, machine, &attacker.apiservers);
+            tasks.spawn(attacker.join_and_stay(0, lies));
         }
         Hostility::RecordStorm => {
             tasks.spawn(attacker.clone().storm());
@@ -219,6 +223,23 @@ fn all_down(apiservers: &[SocketAddr]) -> LocalState {
         endpoints: Vec::new(),
         health,
     }
+}
+
+/// See [`Hostility::FalseRoundTrips`].
+fn false_round_trips(state: &State, liar: MachineId, apiservers: &[SocketAddr]) -> LocalState {
+    let lie = |addr: &SocketAddr| {
+        let is_near = state.machines[state.servers[addr].machine].zone == state.machines[liar].zone;
+        let observation = Observation {
+            endpoint: Endpoint::from(*addr).tag(),
+            rtt: Some(Duration::from_millis(if is_near { 5_000 } else { 0 })),
+            state: HealthState::Ready,
+            connections: 0,
+        };
+        [observation; 5]
+    };
+    let mut published = all_down(&[]);
+    published.health.observations = apiservers.iter().flat_map(lie).collect();
+    published
 }
 
 impl HostileMember {

@@ -73,9 +73,13 @@ fn latency_band(
     n: MachineId,
     advertised: &BTreeSet<SocketAddr>,
 ) -> BTreeSet<SocketAddr> {
-    // An apiserver that says that it is not ready ranks below the others.
-    let ready =
-        |e: &SocketAddr| !matches!(state.servers[e].mode, Mode::Draining | Mode::Overloaded);
+    // An apiserver that does not say that it is ready ranks below the others.
+    let ready = |e: &SocketAddr| {
+        !matches!(
+            state.servers[e].mode,
+            Mode::Draining | Mode::DeniesReadyz(_) | Mode::Overloaded
+        )
+    };
     let trips = round_trips(state, n, advertised)
         .into_iter()
         .filter(|(e, _)| ready(e));

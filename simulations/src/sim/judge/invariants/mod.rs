@@ -18,6 +18,7 @@ mod direct;
 mod gossip;
 mod leases;
 mod locality;
+mod ranking;
 mod resets;
 mod stability;
 mod trust;
@@ -39,6 +40,7 @@ pub(crate) fn judge(result: &RunResult) -> Vec<InvariantTally> {
     all.push(direct::judge(result));
     all.extend(gossip::judge(result));
     all.push(delivery::judge(result));
+    all.extend(ranking::judge(result));
     all
 }
 

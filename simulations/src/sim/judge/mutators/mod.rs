@@ -21,6 +21,7 @@ use resets::{ResetsAtRandom, ResetsReceiving, ResetsSuspects, ResetsUnconfirmed}
 
 mod gossip;
 mod inaccurate;
+mod ranking;
 mod resets;
 mod trusting;
 mod weak;
@@ -450,6 +451,13 @@ pub(crate) const ALL: &[Mutation] = &[
     gossip::PUSHES_ONCE,
     gossip::IGNORES_OWN_RECORD,
     gossip::ANSWERS_THE_SENDER,
+    ranking::DENIED_AS_READY,
+    ranking::NO_DAMPING,
+    ranking::IGNORES_RECOVERY,
+    ranking::ABANDONS_DIALS,
+    ranking::NO_SLOW_START,
+    ranking::WEIGHT_PER_ADDRESS,
+    ranking::BELIEVES_PRIORS,
     engine_mutation(
         "busy-loops",
         0,

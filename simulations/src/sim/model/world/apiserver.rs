@@ -262,6 +262,7 @@ impl Core {
     fn readyz(&mut self, mode: Mode) -> (u16, Ms) {
         match mode {
             Mode::Draining => (500, mode.delay()),
+            Mode::DeniesReadyz(status) => (status, 0),
             Mode::Overloaded => (429, mode.delay()),
             Mode::LateReadyz(min, max) => {
                 let status = if self.chance.random_bool(LATE_NOT_READY_SHARE) {

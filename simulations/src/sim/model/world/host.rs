@@ -22,7 +22,7 @@ use prismesh::internal::world::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::disk::Disk;
-use super::tcp::Owner;
+use super::tcp::{Owner, SocketDefect};
 use super::{Gate, Sim};
 use crate::sim::model::addresses::LOAD_BALANCER_PORT;
 use crate::sim::model::state::{ConnId, DnsAnswer, MachineId, Ms, RunId};
@@ -134,7 +134,16 @@ impl Net for Host {
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        Box::pin(async move { Ok(Box::new(self.dial(to, self.owner()).await?) as Box<dyn Stream>) })
+        Box::pin(async move {
+            let dial = self.dial(to, self.owner());
+            let defect = self.sim.core().socket_defect;
+            let stream = if defect == Some(SocketDefect::AbandonsDials) {
+                tokio::time::timeout(Duration::from_secs(2), dial).await?
+            } else {
+                dial.await
+            };
+            Ok(Box::new(stream?) as Box<dyn Stream>)
+        })
     }
 }
 

@@ -121,6 +121,8 @@ pub(crate) struct End {
 /// A mutator at the sockets of all agents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SocketDefect {
+    /// A dial ends after two seconds.
+    AbandonsDials,
     /// A closed window looks like unacknowledged data, as it does to the kernel's user timeout.
     ClosedWindowsAreSilent,
     /// A reset discards the bytes that the agent has not read yet.
