@@ -97,7 +97,7 @@ impl Cluster {
         nodes
             .iter()
             .filter_map(|node| self.records.get(node)?.apiserver)
-            .any(|state| matches!(state, ApiserverState::Draining | ApiserverState::Down))
+            .any(ApiserverState::is_failing)
     }
 
     pub(super) fn remove_record(&mut self, node: NodeId) {

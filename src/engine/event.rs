@@ -159,6 +159,8 @@ pub enum ApiserverState {
     Ready,
     /// The apiserver answers that it is not ready, for example because it is about to stop.
     Draining,
+    /// The apiserver is not ready, and has named a failed check of etcd.
+    WithoutEtcd,
     Down,
     /// The apiserver answers 401 or 403. Without this state, its node would have nothing to announce
     /// when an apiserver that starts goes from 403 to 200.
@@ -167,7 +169,7 @@ pub enum ApiserverState {
 
 impl ApiserverState {
     pub(super) fn is_failing(self) -> bool {
-        matches!(self, Self::Draining | Self::Down)
+        matches!(self, Self::Draining | Self::WithoutEtcd | Self::Down)
     }
 }
 

@@ -123,6 +123,9 @@ pub(crate) const LIVENESS_CHECK_AFTER: Duration = Duration::from_secs(1);
 /// Of the other connections to an endpoint, the proxy samples the quietest at this interval. If
 /// that connection has unacked data, the proxy checks all connections to the endpoint.
 pub(crate) const LIVENESS_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Consecutive checks of all connections to an endpoint that must find none suspect to end a
+/// silence.
+pub(crate) const LIVENESS_SUSPECT_CHECKS: u32 = 4;
 /// A connection that has neither received anything nor been checked for this long is checked, in
 /// case the network loses only this connection.
 pub(crate) const MAX_LIVENESS_CHECK_GAP: Duration = Duration::from_secs(20);
@@ -282,6 +285,13 @@ pub(crate) const MAX_ETCD_FAILURE_GAP: Duration = Duration::from_millis(6_500);
 pub(crate) const CLIENT_WAITS_FOR: Duration = Duration::from_secs(5);
 /// Longest delay of a prompted probe while a client of the endpoint waits, at any cluster size.
 pub(crate) const MAX_URGENT_PROBE_DELAY: Duration = Duration::from_millis(500);
+/// Capacity of the token bucket that limits the checks of one endpoint's claims. The bucket gains a
+/// token in each periodic probe interval, at least every [`MAX_PROBE_GAP_IN_USE`], and a reset
+/// fills the bucket.
+pub(crate) const MAX_CLAIM_CHECKS: u32 = 4;
+/// The part of [`MAX_CLAIM_CHECKS`] that claims of `draining` may use. An overloaded apiserver makes
+/// many such claims, and must leave tokens for a hang and for lost etcd.
+pub(crate) const MAX_DRAINING_CLAIM_CHECKS: u32 = 2;
 /// Period over which resets are spread, so that the clients do not reconnect all at once. A
 /// leader has this much time left after a hang is confirmed.
 pub(crate) const RESET_SPREAD: Duration = Duration::from_millis(500);

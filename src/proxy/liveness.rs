@@ -28,8 +28,8 @@ use super::forward::ConnectionStats;
 use crate::engine::event::UpstreamEvent;
 use crate::engine::liveness::{AckHistory, DialHistory, dial_timeout};
 use crate::engine::policy::{
-    LIVENESS_CHECK_AFTER, LIVENESS_CHECK_INTERVAL, LIVENESS_SAMPLE_INTERVAL, MAX_LEADER_INTERVAL,
-    MAX_LIVENESS_CHECK_GAP, UNANSWERED_TIMEOUT,
+    LIVENESS_CHECK_AFTER, LIVENESS_CHECK_INTERVAL, LIVENESS_SAMPLE_INTERVAL,
+    LIVENESS_SUSPECT_CHECKS, MAX_LEADER_INTERVAL, MAX_LIVENESS_CHECK_GAP, UNANSWERED_TIMEOUT,
 };
 use crate::engine::{Endpoint, Moment};
 use crate::world::connection_error::ConnectionError;
@@ -37,8 +37,9 @@ use crate::world::connection_error::ConnectionError;
 /// What is known of all connections to one endpoint.
 #[derive(Default)]
 struct EndpointLiveness {
-    /// When one of the connections was last suspect.
-    last_suspect: Option<Moment>,
+    /// For how many more ticks all connections are checked, because one was suspect. This is not a
+    /// time, because a stall of this agent must not look like the end of a silence.
+    suspect_ticks: u32,
     /// When one of the quiet connections was last checked.
     last_sample: Option<Moment>,
     /// When a client last sent something, as of that sample.
@@ -153,9 +154,7 @@ impl EndpointLiveness {
         let takes_sample = self
             .last_sample
             .is_none_or(|last| now.since(last) >= LIVENESS_SAMPLE_INTERVAL);
-        let checks_all = self
-            .last_suspect
-            .is_some_and(|last| now.since(last) <= LIVENESS_SAMPLE_INTERVAL);
+        let checks_all = self.suspect_ticks > 0;
         let mut quietest: Option<&Arc<ConnectionStats>> = None;
         let (mut suspects, mut last_sent, mut has_waiting_client) = (Vec::new(), None, false);
         self.is_busy = checks_all;
@@ -216,7 +215,7 @@ impl EndpointLiveness {
             .as_ref()
             .and_then(|connection| connection.acks());
         let is_healthy = sample.is_some_and(|acks| acks.observed_at() >= now && !acks.is_suspect());
-        is_healthy && !self.is_busy && self.last_suspect != Some(now)
+        is_healthy && !self.is_busy && self.suspect_ticks == 0
     }
 
     /// Reports the longest silence of these connections, as soon as dials show whether the address
@@ -230,15 +229,13 @@ impl EndpointLiveness {
         let Some(round_trip) = suspects.iter().map(AckHistory::round_trip).max() else {
             self.is_dial_due = false;
             // After a late tick no check is recent, although the silence may last.
-            if self
-                .last_suspect
-                .is_some_and(|last| now.since(last) > LIVENESS_SAMPLE_INTERVAL)
-            {
+            self.suspect_ticks = self.suspect_ticks.saturating_sub(1);
+            if self.suspect_ticks == 0 {
                 self.dials = DialHistory::default();
             }
             return;
         };
-        (self.last_suspect, self.round_trip) = (Some(now), round_trip);
+        (self.suspect_ticks, self.round_trip) = (LIVENESS_SUSPECT_CHECKS, round_trip);
         self.is_dial_due = self.dials.take_due_dial(now, round_trip);
         let since = self.dials.is_reachable().and_then(|is_reachable| {
             let each = suspects
@@ -376,7 +373,7 @@ mod tests {
         // Of equally quiet connections, the first one is the sample.
         let connections = [Unacknowledged::Nothing, Unacknowledged::Keepalives].map(connection);
         let mut liveness = EndpointLiveness::default();
-        while liveness.last_suspect.is_none() {
+        while liveness.suspect_ticks == 0 {
             assert!(clock.now().since(Moment::START) <= Duration::from_millis(20_250));
             let mut all = connections.iter().map(|(stats, _)| stats);
             liveness.check(clock.now(), &mut all, |_| {});
@@ -385,6 +382,25 @@ mod tests {
             }
             tokio::time::sleep(LIVENESS_CHECK_INTERVAL).await;
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stall_of_the_agent_does_not_erase_the_time_without_answers() {
+        let clock = Clock::start();
+        let connections = [Arc::new(ConnectionStats::new(clock))];
+        let stream = FakeStream(Unacknowledged::Data, AtomicU32::new(0));
+        let (mut liveness, mut reported) = (EndpointLiveness::default(), Vec::new());
+        for tick in 0..30 {
+            liveness.check(clock.now(), &mut connections.iter(), |event| {
+                if let UpstreamEvent::FellSilent(silence) = event {
+                    reported.push(silence.unreachable_for);
+                }
+            });
+            connections[0].check_acks_if_requested(&stream);
+            let ticks = if tick == 20 { 8 } else { 1 };
+            tokio::time::sleep(ticks * LIVENESS_CHECK_INTERVAL).await;
+        }
+        assert!(reported.len() > 20 && reported.is_sorted(), "{reported:?}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,6 +9,7 @@
 use std::ops::Range;
 
 use super::fault::Fault;
+use super::probe_assessment::Readiness;
 use crate::engine::Moment;
 use crate::engine::event::{ProbeOutcome, ProbeResult};
 use crate::engine::policy::{
@@ -19,6 +20,8 @@ use crate::engine::policy::{
 #[derive(Debug, Default)]
 pub(crate) struct Etcd {
     pub(crate) fault: Option<Fault>,
+    /// Since when the apiserver's node claims that etcd is lost.
+    pub(crate) claimed: Option<Moment>,
     /// The connections were reset for this fault, and no client has connected since.
     pub(crate) is_emptied: bool,
     /// From the next probe of the inquiry to its end; empty if there is no inquiry.
@@ -30,6 +33,12 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
+    /// When this node first learnt that etcd is lost, from a probe or from a claim.
+    pub(crate) fn lost_since(&self) -> Option<Moment> {
+        let seen = self.fault.map(|fault| fault.since);
+        seen.into_iter().chain(self.claimed).min()
+    }
+
     /// Begins an inquiry at `from`, because of a sign of trouble that this node had at `sign`.
     pub(crate) fn inquire(&mut self, sign: Moment, from: Moment) {
         self.stale_until = sign + ETCD_CHECK_TIMEOUT;
@@ -58,7 +67,6 @@ impl Etcd {
     pub(crate) fn record_probe(&mut self, now: Moment, probe: &ProbeResult, is_ordinary: bool) {
         match probe.outcome {
             ProbeOutcome::Status { .. } if probe.has_lost_etcd => self.record_failure(now, probe),
-            ProbeOutcome::Stale | ProbeOutcome::LocalError(_) => {}
             ProbeOutcome::AnswerTimedOut => {
                 let is_news = self
                     .late_since
@@ -68,19 +76,23 @@ impl Etcd {
                     self.inquire(now, now);
                 }
             }
-            // Any other result shows that etcd works, or that the apiserver has another problem.
-            ref outcome => {
+            ProbeOutcome::Status { code, .. } | ProbeOutcome::Unverified { code, .. } => {
+                // A 429, or a 500 without its body, may hide a failed check of etcd.
+                if Readiness::of(code) == Some(Readiness::NotReady) && self.lost_since().is_some() {
+                    return;
+                }
                 self.fault = None;
                 self.is_emptied = false;
+                self.claimed.take_if(|since| *since <= probe.sent);
                 self.late_since.take_if(|_| is_ordinary);
-                let may_be_stale = matches!(outcome, ProbeOutcome::Status { code: 200, .. })
-                    && probe.sent < self.stale_until;
-                if may_be_stale {
+                if code == 200 && probe.sent < self.stale_until {
                     self.inquiry.start = self.inquiry.start.max(now + CONTROL_GAP);
                 } else {
                     self.inquiry = Range::default();
                 }
             }
+            // A probe without an answer says nothing about etcd.
+            _ => {}
         }
     }
 

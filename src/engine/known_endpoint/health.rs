@@ -183,8 +183,8 @@ impl Health {
         }
     }
 
-    /// The state that this node publishes about its own apiserver; [`None`] while the probes are
-    /// not conclusive.
+    /// The state of the apiserver by this node's probes alone; [`None`] while the probes are not
+    /// conclusive.
     pub(crate) fn apiserver_state(&self) -> Option<ApiserverState> {
         match self.probes {
             _ if self.is_damped() => Some(ApiserverState::Draining),

@@ -12,7 +12,9 @@ mod suspicion;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::event::{Configured, HealthState, ProbeLimits, ResetReason, UpstreamEvent};
+use super::event::{
+    ApiserverState, Configured, HealthState, ProbeLimits, ResetReason, UpstreamEvent,
+};
 use super::policy::{
     CACHED_ENDPOINT_LIFETIME, HUNG_HANDSHAKE_TIMEOUT, LONG_TIMEOUT_EVERY, MAX_PROBE_PHASE_TIMEOUT,
     MIN_PROBE_PHASE_TIMEOUT, PROBE_PHASE_TIMEOUT_ROUND_TRIPS, UNNAMED_ENDPOINT_TIMEOUT,
@@ -63,6 +65,8 @@ pub(super) struct KnownEndpoint {
     pub(super) hang: Option<Fault>,
     pub(super) etcd: Etcd,
     pub(super) claim_check: Option<ClaimCheck>,
+    /// A token bucket for the checks of claims: the time at which the bucket is full again.
+    pub(super) claim_checks_refilled: Moment,
     /// When the proxy last reported [`UpstreamEvent::ClientWaits`].
     pub(super) client_waited: Option<Moment>,
     /// The answer to the last probe; [`None`] if that probe was not answered.
@@ -82,6 +86,7 @@ pub(super) struct KnownEndpoint {
 /// The endpoint's node claims that its apiserver fails, and this node has not checked that yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClaimCheck {
+    pub(super) state: ApiserverState,
     pub(super) received: Moment,
     pub(super) due: Moment,
 }
@@ -161,6 +166,7 @@ impl KnownEndpoint {
             hang: None,
             etcd: Etcd::default(),
             claim_check: None,
+            claim_checks_refilled: now,
             client_waited: None,
             last_answer: None,
             logged_state: HealthState::Unverified,
@@ -315,6 +321,23 @@ impl KnownEndpoint {
             ResetReason::Hung => &mut self.hang,
             _ => &mut self.etcd.fault,
         }
+    }
+
+    /// Forgets lost etcd if probes can no longer show the end of that fault. Otherwise the fault
+    /// would hold back the resets for other apiservers for ever.
+    pub(super) fn forget_obsolete_etcd_fault(&mut self) {
+        if !self.is_single_apiserver() || self.health.state() == HealthState::Down {
+            self.etcd = Etcd::default();
+        }
+    }
+
+    /// The state that this node publishes about its own apiserver; [`None`] while the probes are
+    /// not conclusive.
+    pub(super) fn claim(&self) -> Option<ApiserverState> {
+        self.health.apiserver_state().map(|state| match state {
+            ApiserverState::Draining if self.etcd.fault.is_some() => ApiserverState::WithoutEtcd,
+            _ => state,
+        })
     }
 
     /// Whether the engine has a fault of this endpoint to confirm, or a sign of a fault to check.

@@ -11,7 +11,8 @@ use crate::engine::event::{
 };
 use crate::engine::known_endpoint::{ClaimCheck, Dropped, KnownEndpoint, Life};
 use crate::engine::policy::{
-    MAX_ENDPOINTS, MAX_ENDPOINTS_PER_MEMBER, MAX_RECOVERY_SPREAD, MIN_PROBE_INTERVAL,
+    ETCD_CHECK_TIMEOUT, MAX_ENDPOINTS, MAX_ENDPOINTS_PER_MEMBER, MAX_RECOVERY_SPREAD,
+    MIN_PROBE_INTERVAL,
 };
 use crate::engine::{
     Effect, Endpoint, EndpointTag, Engine, HealthReason, NodeId, RemovalReason, Source, hash, share,
@@ -139,8 +140,19 @@ impl Engine {
                 .record_owner_claim(now, node, state);
             let is_failing = state.is_failing();
             let due = now + self.prompt_delay(endpoint);
-            self.known(endpoint).claim_check =
-                is_failing.then_some(ClaimCheck { received: now, due });
+            let known = self.known(endpoint);
+            let etcd = &mut known.etcd;
+            etcd.claimed = (state == ApiserverState::WithoutEtcd).then_some(now);
+            // A claim of lost etcd often follows a claim of `draining` whose check has found that.
+            let is_seen = etcd.claimed.is_some()
+                && etcd
+                    .fault
+                    .is_some_and(|it| now.since(it.last_seen) <= ETCD_CHECK_TIMEOUT);
+            known.claim_check = (is_failing && !is_seen).then_some(ClaimCheck {
+                state,
+                received: now,
+                due,
+            });
             self.check_news(endpoint, is_failing);
             if !is_failing {
                 self.confirm_recovery(endpoint, state);

@@ -87,7 +87,7 @@ impl Engine {
         let local = self.endpoints.values().find(|known| known.is_local());
         LocalHealth {
             apiserver: local
-                .and_then(|known| known.health.apiserver_state())
+                .and_then(KnownEndpoint::claim)
                 .or(self.published.health.apiserver),
             observations: observations.collect(),
         }

@@ -7,22 +7,28 @@
 //! | hang | probes | answer | all connections, unless one still receives data |
 //! | lost etcd | probes | be ready | HTTP/2 connections; the others need no etcd |
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use crate::engine::event::{
-    ProbeLimits, ProbeRequest, ResetCondition, ResetOrder, ResetReason, ResetScope,
+    ApiserverState, HealthState, ProbeLimits, ProbeRequest, ResetCondition, ResetOrder,
+    ResetReason, ResetScope,
 };
 use crate::engine::known_endpoint::{Fault, KnownEndpoint, Readiness};
 use crate::engine::liveness::Silence;
 use crate::engine::policy::{
-    CONFIRM_DELAY, ETCD_RESET_SPREAD, FAULT_PROBE_INTERVAL, MAX_PROBE_PHASE_TIMEOUT,
+    CONFIRM_DELAY, ETCD_RESET_SPREAD, FAULT_PROBE_INTERVAL, MAX_CLAIM_CHECKS,
+    MAX_DRAINING_CLAIM_CHECKS, MAX_ETCD_FAILURE_GAP, MAX_PROBE_GAP_IN_USE, MAX_PROBE_PHASE_TIMEOUT,
     MAX_SILENCE_REPORT_GAP, MIN_PROBE_INTERVAL, RESET_SPREAD,
 };
-use crate::engine::{Effect, Endpoint, Engine};
+use crate::engine::{Effect, Endpoint, Engine, Moment};
 
 impl Engine {
     /// Takes the next step for each fault.
     pub(super) fn pursue_faults(&mut self) {
+        for known in self.endpoints.values_mut() {
+            known.forget_obsolete_etcd_fault();
+        }
         for endpoint in self.select(KnownEndpoint::may_have_fault) {
             self.check_claim(endpoint);
             // The proxy does not report the end of a silence.
@@ -84,6 +90,7 @@ impl Engine {
             .health
             .take_due_reset(now, known.may_be_load_balancer())
         {
+            known.claim_checks_refilled = Moment::START;
             self.effects.push(Effect::Reset(ResetOrder {
                 endpoint,
                 reason: ResetReason::Hung,
@@ -95,9 +102,11 @@ impl Engine {
     }
 
     fn reset_if_etcd_lost(&mut self, endpoint: Endpoint) {
-        let etcd = &mut self.known(endpoint).etcd;
+        let known = self.known(endpoint);
+        let etcd = &mut known.etcd;
         if !etcd.is_emptied && etcd.fault.is_some_and(|fault| fault.is_confirmed()) {
             etcd.is_emptied = true;
+            known.claim_checks_refilled = Moment::START;
             self.effects.push(Effect::Reset(ResetOrder {
                 endpoint,
                 reason: ResetReason::EtcdLost,
@@ -110,12 +119,21 @@ impl Engine {
 
     /// Probes an endpoint with connections when the time has come to check its node's claim.
     fn check_claim(&mut self, endpoint: Endpoint) {
-        let now = self.now;
+        let (now, refill) = (self.now, self.probe_interval().min(MAX_PROBE_GAP_IN_USE));
         let known = self.known(endpoint);
         if let Some(check) = known.claim_check.take_if(|check| check.due <= now)
             && known.connections > 0
             && known.health.is_answering()
         {
+            let tokens = match check.state {
+                ApiserverState::Draining => MAX_DRAINING_CLAIM_CHECKS,
+                _ => MAX_CLAIM_CHECKS,
+            };
+            let refilled = known.claim_checks_refilled.max(now) + refill;
+            if refilled > now + tokens * refill {
+                return;
+            }
+            known.claim_checks_refilled = refilled;
             known.schedule.request_fresh(now);
             known
                 .etcd
@@ -128,7 +146,7 @@ impl Engine {
         let now = self.now;
         let known = self.known(endpoint);
         if !(known.etcd.take_due_probe(now)
-            && known.connections > 0
+            && (known.connections > 0 || known.is_local())
             && known.health.is_answering()
             && known.is_single_apiserver())
         {
@@ -156,26 +174,18 @@ impl Engine {
         let Some(mut fault) = failing.fault(reason) else {
             return;
         };
-        let (is_etcd, since) = (reason == ResetReason::EtcdLost, fault.since);
-        // If several apiservers have lost etcd, only the first one is emptied: the rest of etcd
-        // may be about to fail too, and the remaining apiservers must bear all clients.
-        let is_ahead = |other: &KnownEndpoint| {
-            is_etcd
-                && (other.node.is_none() || other.node != failing.node)
-                && other
-                    .etcd
-                    .fault
-                    .is_some_and(|earlier| (earlier.since, other.endpoint) < (since, endpoint))
-        };
+        let is_etcd = reason == ResetReason::EtcdLost;
+        let is_ahead = |other: &KnownEndpoint| is_etcd && lost_etcd_first(other, failing);
         let must_wait = self.endpoints.values().any(is_ahead);
         let answers = || {
             self.controls(failing, reason).filter_map(|control| {
                 let answer = control.last_answer?;
-                let is_good = match answer.readiness {
-                    Readiness::Ready => true,
-                    // This node's own apiserver answers even if the node has no network.
-                    Readiness::NotReady => !is_etcd && !control.is_local(),
-                    _ => !is_etcd,
+                let is_ready = answer.readiness == Readiness::Ready;
+                let is_good = if is_etcd {
+                    // The failing endpoint is `draining`. Clients would prefer it to a worse state.
+                    is_ready && control.health.state() == HealthState::Ready
+                } else {
+                    is_ready || !self.may_be_own_apiserver(control)
                 };
                 (is_good && answer.sent >= fault.control_from && !must_wait)
                     .then_some((control.endpoint, answer.received))
@@ -202,8 +212,13 @@ impl Engine {
                 let sent = other.schedule.last_sent().unwrap_or_default();
                 sent < fault.control_from || now.since(sent) >= MIN_PROBE_INTERVAL
             })
-            .max_by_key(|other| other.health.last_answer())
+            .max_by_key(|other| (Reverse(other.health.state()), other.health.last_answer()))
             .map(|other| other.endpoint);
+        if failing.connections > 0 {
+            for first in self.select(is_ahead) {
+                self.watch_first_without_etcd(first, fault.since);
+            }
+        }
         if let Some(next) = next {
             self.known(next).schedule.request(now);
         }
@@ -215,6 +230,28 @@ impl Engine {
         {
             known.etcd.probe_from(from.max(now));
         }
+    }
+
+    /// Probes an apiserver that holds back the resets for a fault that began at `since`. Its machine
+    /// may have been deleted, and then its claim never ends.
+    fn watch_first_without_etcd(&mut self, first: Endpoint, since: Moment) {
+        let now = self.now;
+        let schedule = &mut self.known(first).schedule;
+        match schedule.last_sent() {
+            Some(sent) if since.since(sent) <= MAX_ETCD_FAILURE_GAP => {
+                schedule.request(sent + MAX_PROBE_GAP_IN_USE);
+            }
+            _ => schedule.request(now),
+        }
+    }
+
+    /// Whether the endpoint may lead to this node's own apiserver, which answers even if the node
+    /// has no network. The address of a load balancer may be a virtual address that this node holds.
+    fn may_be_own_apiserver(&self, known: &KnownEndpoint) -> bool {
+        let own_answers = |own: &KnownEndpoint| own.is_local() && own.health.is_answering();
+        known.is_local()
+            || self.settings.advertised.contains(&known.endpoint)
+            || !known.is_single_apiserver() && self.endpoints.values().any(own_answers)
     }
 
     /// Probes the control endpoint that answered last, unless it has a pending probe.
@@ -262,4 +299,13 @@ impl Engine {
                     && known.health.may_still_be_chosen(self.now)
             })
     }
+}
+
+/// Whether `other` is another apiserver that has lost etcd before `failing`. Only the first one is
+/// emptied: the rest of etcd may be about to fail too, and the remaining apiservers must bear all
+/// clients.
+fn lost_etcd_first(other: &KnownEndpoint, failing: &KnownEndpoint) -> bool {
+    let place = |known: &KnownEndpoint| Some((known.etcd.lost_since()?, known.endpoint));
+    (other.node.is_none() || other.node != failing.node)
+        && place(other).is_some_and(|earlier| Some(earlier) < place(failing))
 }

@@ -33,14 +33,30 @@ impl Harness {
         }
     }
 
-    /// The first apiserver fails while a leader uses it, and its node says so after 2.3 s. Returns
-    /// the time until the last connection is reset.
-    fn time_to_move_leader(&mut self, server: Server) -> Duration {
+    /// Apiserver `n` loses etcd, and its node says so at once.
+    fn lose_etcd(&mut self, n: u8) {
+        self.set_server(apiserver(n), Server::WithoutEtcd(Duration::ZERO));
+        self.observe(apiserver(n), UpstreamEvent::ClientWaits);
+        self.owner_claims(n, ApiserverState::WithoutEtcd);
+    }
+
+    /// The node of the first apiserver claims each state for 1 s, while a client waits.
+    fn flap(&mut self, states: [ApiserverState; 2]) {
+        for state in states {
+            self.observe(apiserver(1), UpstreamEvent::ClientWaits);
+            self.owner_claims(1, state);
+            self.run_for(secs(1));
+        }
+    }
+
+    /// The first apiserver fails while a leader uses it, and its node claims `state` after 2.3 s.
+    /// Returns the time until the last connection is reset.
+    fn time_to_move_leader(&mut self, server: Server, state: ApiserverState) -> Duration {
         let fault = self.now;
         self.observe(apiserver(1), UpstreamEvent::ClientWaits);
         self.set_server(apiserver(1), server);
         self.run_for(ms(2_300));
-        self.owner_claims(1, ApiserverState::Draining);
+        self.owner_claims(1, state);
         self.run_for(secs(20));
         let (when, order) = self.orders(apiserver(1), fault)[0];
         when.since(fault) + order.spread
@@ -94,18 +110,37 @@ fn the_control_endpoint_of_an_earlier_silence_does_not_count() {
     assert_eq!(harness.orders(apiserver(1), first), []);
 }
 
+/// A control-plane node reaches its own apiserver without a network: at the local address, at the
+/// advertised address, and at a virtual address that the node holds.
 #[test]
 fn the_own_apiserver_is_no_control_endpoint_unless_it_is_ready() {
-    for (code, is_reset) in [(200, true), (500, false)] {
-        let mut harness = Harness::with_connections(1, 1);
-        let local = address([127, 0, 0, 1]);
-        harness.set_server(local, Server::Status(code));
-        harness.configure(&[(local, Source::Local)]);
-        harness.run_for(secs(5));
-        let fault = harness.now;
-        harness.set_server(apiserver(1), Server::Silent);
-        harness.report_silence(fault, secs(10));
-        assert_eq!(!harness.orders(apiserver(1), fault).is_empty(), is_reset);
+    let (local, advertised) = (address([127, 0, 0, 1]), apiserver(7));
+    for (second, source, is_own) in [
+        (local, Source::Local, true),
+        (advertised, Source::Static, true),
+        (apiserver(9), Source::LoadBalancer, true),
+        (apiserver(2), Source::Static, false),
+    ] {
+        for code in [200, 401, 500] {
+            let mut harness = Harness::node(EngineSettings {
+                name: "cp-7".into(),
+                advertised: vec![advertised],
+                has_gossip: false,
+                seed: 1,
+            });
+            for endpoint in [local, second, apiserver(1)] {
+                harness.set_server(endpoint, Server::Status(code));
+            }
+            let remote = (apiserver(1), Source::Static);
+            harness.configure(&[(local, Source::Local), (second, source), remote]);
+            harness.set_connections(apiserver(1), 10);
+            harness.run_for(secs(5));
+            let fault = harness.now;
+            harness.set_server(apiserver(1), Server::Silent);
+            harness.report_silence(fault, secs(10));
+            let is_reset = !harness.orders(apiserver(1), fault).is_empty();
+            assert_eq!(is_reset, code == 200 || !is_own, "{code} from {second}");
+        }
     }
 }
 
@@ -135,7 +170,7 @@ fn a_waiting_client_leaves_within_8_s_at_any_size() {
         for nodes in [5, 200, 1_000, 5_000, 16_384] {
             for seed in 0..5 {
                 let mut harness = Harness::in_cluster_of(nodes, seed);
-                let took = harness.time_to_move_leader(server.clone());
+                let took = harness.time_to_move_leader(server.clone(), ApiserverState::Draining);
                 assert!(
                     took <= LEADER_LIMIT,
                     "{server:?}, {nodes} nodes, seed {seed}: {took:?}"
@@ -356,5 +391,165 @@ fn a_stall_of_all_of_etcd_causes_few_probes_in_a_large_cluster() {
     for endpoint in [apiserver(1), apiserver(2), apiserver(3), load_balancer] {
         let probes = harness.probes(endpoint, stall).len();
         assert!(probes <= 2, "{endpoint}: {probes} probes");
+    }
+}
+
+#[test]
+fn lost_etcd_resets_nothing_if_clients_would_return() {
+    let mut harness = Harness::with_connections(2, 1);
+    let fault = harness.now;
+    harness.set_server(apiserver(2), Server::Slow(ms(700)));
+    harness.run_for(secs(10));
+    harness.lose_etcd(1);
+    harness.run_for(secs(20));
+    assert_eq!(harness.best(), [apiserver(1)]);
+    assert_eq!(harness.orders(apiserver(1), fault), []);
+}
+
+fn inconclusive_servers() -> [Server; 4] {
+    [
+        Server::Status(429),
+        Server::Status(500),
+        Server::Ends(ProbeOutcome::DialTimedOut),
+        Server::Ends(ProbeOutcome::HandshakeTimedOut { hung: false }),
+    ]
+}
+
+#[test]
+fn an_inconclusive_probe_does_not_end_the_inquiry() {
+    for server in inconclusive_servers() {
+        for good_probes in 0..2 {
+            let mut harness = Harness::in_cluster_of(5_000, 1);
+            let fault = harness.now;
+            let await_probes = |harness: &mut Harness, count| {
+                harness.run_until(secs(5), |it| it.probes(apiserver(1), fault).len() >= count);
+                harness.run_for(ms(5));
+            };
+            harness.lose_etcd(1);
+            if good_probes > 0 {
+                await_probes(&mut harness, good_probes);
+            }
+            harness.set_server(apiserver(1), server.clone());
+            await_probes(&mut harness, good_probes + 1);
+            harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
+            harness.run_for(secs(3));
+            let orders = harness.orders(apiserver(1), fault);
+            assert_eq!(orders.len(), 1, "{server:?} after {good_probes} probes");
+        }
+    }
+}
+
+#[test]
+fn an_emptied_apiserver_stays_the_first_after_an_inconclusive_probe() {
+    for server in inconclusive_servers() {
+        let mut harness = Harness::with_connections(3, 1);
+        for n in [1, 2] {
+            harness.set_server(apiserver(n), Server::WithoutEtcd(Duration::ZERO));
+            harness.run_for(secs(10));
+        }
+        let since = harness.now;
+        harness.set_server(apiserver(1), server.clone());
+        harness.run_until(secs(2), |it| !it.probes(apiserver(1), since).is_empty());
+        harness.run_for(ms(5));
+        harness.set_server(apiserver(1), Server::WithoutEtcd(Duration::ZERO));
+        harness.run_for(secs(20));
+        assert_eq!(harness.orders(apiserver(2), since), [], "{server:?}");
+    }
+}
+
+#[test]
+fn a_node_without_connections_to_the_first_apiserver_empties_no_second_one() {
+    for seed in 0..5 {
+        let mut harness = Harness::in_cluster_of(1_000, seed);
+        let fault = harness.now;
+        harness.set_connections(apiserver(1), 0);
+        for n in [1, 2] {
+            harness.lose_etcd(n);
+            harness.run_for(secs(10));
+        }
+        assert_eq!(harness.orders(apiserver(2), fault), [], "seed {seed}");
+    }
+}
+
+#[test]
+fn an_emptied_apiserver_that_was_deleted_holds_back_no_other_one() {
+    for (is_deleted_first, limit) in [(true, secs(6)), (false, secs(66))] {
+        let mut harness = Harness::in_cluster_of(5_000, 1);
+        harness.lose_etcd(1);
+        harness.run_for(secs(5));
+        harness.set_connections(apiserver(1), 0);
+        harness.run_for(secs(65));
+        let fault = harness.now;
+        harness.lose_etcd(2);
+        if !is_deleted_first {
+            harness.run_for(secs(5));
+        }
+        harness.set_server(apiserver(1), Server::Silent);
+        harness.run_until(limit, |it| !it.orders(apiserver(2), fault).is_empty());
+    }
+}
+
+#[test]
+fn lost_etcd_behind_a_name_is_forgotten_when_the_record_expires() {
+    let mut harness = Harness::with_connections(3, 1);
+    harness.handle(Event::Configured(vec![Configured {
+        by_name: true,
+        ..configured(apiserver(1), Source::Static)
+    }]));
+    harness.lose_etcd(1);
+    harness.run_for(secs(10));
+    harness.handle(Event::RecordExpired(control_plane(1)));
+    harness.set_server(apiserver(1), Server::Status(200));
+    let fault = harness.now;
+    harness.lose_etcd(2);
+    harness.run_for(LEADER_LIMIT);
+    assert_eq!(harness.orders(apiserver(2), fault).len(), 1);
+}
+
+#[test]
+fn a_node_says_that_etcd_is_lost_even_if_its_apiserver_was_draining() {
+    for delay in [Duration::ZERO, secs(2)] {
+        let mut harness = Harness::worker(1);
+        let local = address([127, 0, 0, 1]);
+        harness.set_server(local, Server::Status(429));
+        harness.configure(&[(local, Source::Local)]);
+        harness.run_for(secs(10));
+        let fault = harness.now;
+        harness.set_server(local, Server::WithoutEtcd(delay));
+        harness.run_for(secs(60));
+        let [(when, state)] = harness.published_apiserver_states(fault)[..] else {
+            panic!("one claim is expected");
+        };
+        assert_eq!(state, ApiserverState::WithoutEtcd);
+        assert!(when.since(fault) <= delay + ms(1_300), "{delay:?}");
+    }
+}
+
+#[test]
+fn claims_that_flap_cause_few_probes_in_a_large_cluster() {
+    let mut harness = Harness::in_cluster_of(5_000, 1);
+    harness.set_server(apiserver(1), Server::Status(429));
+    let since = harness.now;
+    for _ in 0..60 {
+        harness.flap([ApiserverState::Draining, ApiserverState::Down]);
+    }
+    let probes = harness.probes(apiserver(1), since).len();
+    assert!(probes <= 10, "{probes} probes");
+}
+
+#[test]
+fn a_waiting_client_leaves_within_8_s_after_false_alarms() {
+    let without_etcd = Server::WithoutEtcd(secs(2));
+    for (alarms, server, state) in [
+        (1, without_etcd.clone(), ApiserverState::Draining),
+        (60, without_etcd, ApiserverState::WithoutEtcd),
+        (60, Server::Hung, ApiserverState::Down),
+    ] {
+        let mut harness = Harness::in_cluster_of(5_000, 1);
+        for _ in 0..alarms {
+            harness.flap([ApiserverState::Draining, ApiserverState::Ready]);
+        }
+        let took = harness.time_to_move_leader(server, state);
+        assert!(took <= LEADER_LIMIT, "{state:?}: {took:?}");
     }
 }

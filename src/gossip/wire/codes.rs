@@ -32,7 +32,7 @@ macro_rules! codes {
 
 codes!(Role { ControlPlane = 1, Worker = 2 });
 codes!(AgentState { Running = 1, Leaving = 2 });
-codes!(ApiserverState { Ready = 1, Draining = 2, Down = 3, ReadinessUnknown = 4 });
+codes!(ApiserverState { Ready = 1, Draining = 2, Down = 3, ReadinessUnknown = 4, WithoutEtcd = 5 });
 codes!(HealthState { Ready = 1, Draining = 2, Unverified = 3, Suspect = 4, Down = 5 });
 
 impl Code for Option<ApiserverState> {
