@@ -72,7 +72,7 @@ pub mod gossip {
 
     pub mod wire {
         pub use crate::gossip::wire::{
-            AgentInfo, Cookie, CoreMessage, EncodedObservation, FORMAT, Item, ItemError,
+            AgentInfo, Cookie, CoreMessage, Drain, EncodedObservation, FORMAT, Item, ItemError,
             MAX_SAMPLE, Record, Removal, Report, SignedItem, UNSET, Update, View, decode_item,
         };
     }

@@ -13,6 +13,7 @@ mod gossip;
 mod growth;
 mod load;
 mod load_balancer;
+mod moves;
 mod network;
 mod nodes;
 mod ranking;
@@ -29,6 +30,12 @@ const ALL: &[Scenario] = &[
     load::BUSY,
     zones::HOUR_OF_NOISE,
     load::EVEN_AGAIN,
+    moves::DRAINED_AND_RESTARTED,
+    moves::DRAIN_EXPIRES,
+    moves::DRAINED_IS_THE_LAST,
+    moves::ROLLING_RESTART,
+    moves::FROM_AFAR,
+    moves::NO_REASON,
     apiserver::CRASHES,
     startup::CLUSTER_REBOOTS,
     startup::SEEDS_DEAD,

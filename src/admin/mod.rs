@@ -6,7 +6,7 @@
 //! | `/readyz` | whether an apiserver answers. For people and alerts: a restart of the agent does not help here |
 //! | `/metrics` | metrics for Prometheus |
 //! | `/status` | JSON, for the command line |
-//! | `POST /forget` | takes the signed removal of a node, the only request that changes something |
+//! | `POST /forget`, `POST /drain` | take the signed removal or drain of a node. No other request changes anything |
 //!
 //! The port shares a process with the data path, so its costs are bounded: the number of
 //! connections, their lifetime, the time for a request's head and the size of a request. A liveness
@@ -36,15 +36,15 @@ use crate::supervise::Supervised;
 use crate::world::{BoxFuture, Listener, Stream};
 
 mod connections;
-mod forget;
 mod host;
+mod signed_item;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
 use crate::metrics::{Format, Metrics};
 use connections::{Connections, Permit};
-pub(crate) use forget::RemovalError;
+pub(crate) use signed_item::PostError;
 pub(crate) use status::{PeerStatus, Status};
 
 /// Maximum number of connections. A further connection evicts an old connection.
@@ -93,7 +93,10 @@ pub(crate) trait Backend: Send + Sync {
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>>;
 
     /// Takes a signed removal. Returns what was done, as a sentence.
-    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, RemovalError>>;
+    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, PostError>>;
+
+    /// Takes a signed drain. Returns what was done, as a sentence.
+    fn drain(&self, drain: &[u8]) -> Result<String, PostError>;
 
     fn node_name(&self) -> String;
 
@@ -107,7 +110,7 @@ pub(crate) struct Rejections {
     evicted: AtomicU64,
     full: AtomicU64,
     wrong_host: AtomicU64,
-    removal: AtomicU64,
+    signed_item: AtomicU64,
 }
 
 impl Rejections {
@@ -116,7 +119,7 @@ impl Rejections {
             ("evicted", &self.evicted),
             ("full", &self.full),
             ("wrong_host", &self.wrong_host),
-            ("removal", &self.removal),
+            ("signed_item", &self.signed_item),
         ]
         .map(|(reason, count)| (reason, count.load(Ordering::Relaxed)))
     }
@@ -219,15 +222,15 @@ impl Server {
 }
 
 const HELP: &str = "prismesh: /healthz (the agent works), /readyz (an apiserver answers), /metrics (Prometheus), \
-    /status (JSON); POST /forget takes a signed removal\n";
+    /status (JSON); POST /forget and /drain take signed items\n";
 
 const WRONG_HOST: &str = "the request's Host does not name this agent: use an address of this machine, localhost or the node's name\n";
 
 async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
     let backend = &*server.backend;
     let path = request.uri().path();
-    if path == "/forget" {
-        return forget::answer(request, server).await;
+    if matches!(path, "/forget" | "/drain") {
+        return signed_item::answer(request, server).await;
     }
     if !matches!(path, "/" | "/healthz" | "/readyz" | "/metrics" | "/status") {
         return text(StatusCode::NOT_FOUND, HELP);

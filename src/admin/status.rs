@@ -38,6 +38,9 @@ pub(crate) struct Status {
     pub upstreams: Vec<UpstreamStatus>,
     /// The other nodes. Only a core member lists workers.
     pub peers: Vec<PeerStatus>,
+    /// The last drain of each node, ended or not.
+    #[serde(default)]
+    pub drains: Vec<DrainStatus>,
     /// Problems that an operator should know of, a sentence each.
     pub notes: Vec<String>,
 }
@@ -80,6 +83,9 @@ pub(crate) struct UpstreamStatus {
     pub best: bool,
     /// Whether the endpoint may receive connections at all.
     pub eligible: bool,
+    /// Whether an administrator has drained the endpoint's node.
+    #[serde(default)]
+    pub drained: bool,
     /// The evidence for state and rank, a sentence each.
     pub reasons: Vec<String>,
 }
@@ -88,6 +94,18 @@ impl UpstreamStatus {
     pub(crate) fn can_serve(&self) -> bool {
         self.eligible && !self.unreachable && self.state != HealthState::Down
     }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct DrainStatus {
+    /// The name of the drained node.
+    pub name: String,
+    /// 0 if the drain has ended.
+    pub seconds_left: u32,
+    /// The connections of all nodes to the node's apiserver, as the nodes report them.
+    pub connections: u32,
+    /// The signed drain in base64, which a command can verify.
+    pub item: String,
 }
 
 /// Another node.

@@ -7,6 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
@@ -16,12 +18,12 @@ use super::cache::PeerCache;
 use super::counters::Counters;
 use super::driver::{Command, EngineStatus};
 use super::retrying_store::RetryingStore;
-use crate::admin::status::{PeerStatus, Status, UpstreamStatus};
-use crate::admin::{self, RemovalError, Unavailable};
+use crate::admin::status::{DrainStatus, PeerStatus, Status, UpstreamStatus};
+use crate::admin::{self, PostError, Unavailable};
 use crate::config::Config;
 use crate::engine::event::HealthState;
 use crate::engine::{Explanation, Moment, Routing};
-use crate::gossip::{AcceptedRemoval, ForgetError, Gossip, MemberStatus};
+use crate::gossip::{AcceptedRemoval, Gossip, KnownDrain, MemberStatus, SubmitError};
 use crate::log;
 use crate::metrics::Metrics;
 use crate::mutex::Mutex;
@@ -238,6 +240,13 @@ impl admin::Backend for AdminBackend {
                     .flat_map(Gossip::members)
                     .map(peer_status)
                     .collect(),
+                drains: self
+                    .gossip
+                    .get()
+                    .into_iter()
+                    .flat_map(Gossip::drains)
+                    .map(drain_status)
+                    .collect(),
                 notes,
             })
         })
@@ -256,25 +265,26 @@ impl admin::Backend for AdminBackend {
         })
     }
 
-    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, RemovalError>> {
+    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, PostError>> {
         Box::pin(async move {
-            let gossip = self
-                .gossip
-                .get()
-                .ok_or_else(|| RemovalError::Unavailable(ForgetError::NotRunning.to_string()))?;
-            match gossip.forget(&removal) {
-                Ok(AcceptedRemoval {
+            let gossip = self.gossip.get().ok_or(SubmitError::NotRunning)?;
+            Ok(match gossip.forget(&removal)? {
+                AcceptedRemoval {
                     name,
                     generation,
                     is_new: true,
-                }) => Ok(format!("{name} is removed up to generation {generation}")),
-                Ok(AcceptedRemoval { name, .. }) => Ok(format!("{name} was removed already")),
-                Err(error @ ForgetError::NotRunning) => {
-                    Err(RemovalError::Unavailable(error.to_string()))
-                }
-                Err(error) => Err(RemovalError::Rejected(error.to_string())),
-            }
+                } => format!("{name} is removed up to generation {generation}"),
+                AcceptedRemoval { name, .. } => format!("{name} was removed already"),
+            })
         })
+    }
+
+    fn drain(&self, drain: &[u8]) -> Result<String, PostError> {
+        self.gossip
+            .get()
+            .ok_or(SubmitError::NotRunning)?
+            .drain(drain)?;
+        Ok("accepted".to_owned())
     }
 
     fn node_name(&self) -> String {
@@ -288,6 +298,24 @@ impl admin::Backend for AdminBackend {
             .datagram
             .source_address_for(SocketAddr::new(ip, 9))
             .is_ok_and(|source| source == ip)
+    }
+}
+
+impl From<SubmitError> for PostError {
+    fn from(error: SubmitError) -> PostError {
+        match error {
+            SubmitError::NotRunning => PostError::Unavailable(error.to_string()),
+            _ => PostError::Rejected(error.to_string()),
+        }
+    }
+}
+
+fn drain_status(drain: KnownDrain) -> DrainStatus {
+    DrainStatus {
+        name: drain.name,
+        seconds_left: drain.seconds_left,
+        connections: drain.connections,
+        item: STANDARD.encode(drain.item),
     }
 }
 
@@ -309,6 +337,7 @@ fn upstream_status(mut upstream: Explanation, prober: &dyn Prober) -> UpstreamSt
         connections: upstream.connections,
         best: upstream.best,
         eligible: upstream.eligible,
+        drained: upstream.drained,
         reasons: upstream.reasons,
     }
 }

@@ -91,6 +91,9 @@ impl Driver {
         if !self.config.allow_cidrs.is_empty() {
             self.dispatch(Event::AllowedNetworks(self.config.allow_cidrs.clone()));
         }
+        if self.config.rebalance {
+            self.dispatch(Event::Rebalance(true));
+        }
         self.inputs.resolved.mark_unchanged();
         self.configure_endpoints();
         loop {
@@ -147,6 +150,9 @@ impl Driver {
             Command::Configure(config, keyring) => {
                 if config.allow_cidrs != self.config.allow_cidrs {
                     self.dispatch(Event::AllowedNetworks(config.allow_cidrs.clone()));
+                }
+                if config.rebalance != self.config.rebalance {
+                    self.dispatch(Event::Rebalance(config.rebalance));
                 }
                 if config.node != self.config.node {
                     self.dispatch(Event::NodeNamed(config.node.clone()));
@@ -383,7 +389,9 @@ fn log(notice: &Notice, prober: &dyn Prober) {
         }
         Notice::ConnectionsReset(result) => {
             let (endpoint, reason) = (result.endpoint, result.reason.as_str());
-            if result.reset > 0 {
+            if result.reason.is_move() {
+                info!(%endpoint, reason, left = result.spared, "connection moved");
+            } else if result.reset > 0 {
                 warn!(%endpoint, reason, reset = result.reset, spared = result.spared, "connections reset");
             } else {
                 info!(%endpoint, reason, spared = result.spared, "no connection reset: the endpoint still serves established ones");

@@ -217,6 +217,17 @@ fn add_upstream_gauges(
     let help =
         "1 for each endpoint of the best-ranked group, which gets the new connections, else 0";
     metrics.add(Kind::Gauge, "prismesh_upstream_best", help, LABELS, best);
+    let drained = upstreams
+        .iter()
+        .map(|upstream| (labels(upstream), upstream.drained));
+    let help = "1 while an administrator has drained the endpoint's node, else 0";
+    metrics.add(
+        Kind::Gauge,
+        "prismesh_upstream_drained",
+        help,
+        LABELS,
+        drained,
+    );
     let open = upstreams
         .iter()
         .map(|upstream| (labels(upstream), u64::from(counts(upstream).open)));
@@ -641,6 +652,7 @@ pub(super) mod tests {
     fn the_series_of_an_upstream_show_what_was_counted() {
         let endpoint = Endpoint::from(SocketAddr::from(([10, 0, 0, 1], 6443)));
         let upstream = Explanation {
+            drained: false,
             endpoint,
             state: HealthState::Draining,
             sources: vec![Source::Static, Source::Gossip],

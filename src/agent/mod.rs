@@ -231,8 +231,16 @@ impl Agent {
     ///
     /// # Errors
     /// The removal is invalid, or gossip does not run.
-    pub async fn forget(&self, removal: Vec<u8>) -> Result<String, admin::RemovalError> {
+    pub async fn forget(&self, removal: Vec<u8>) -> Result<String, admin::PostError> {
         self.backend.forget(removal).await
+    }
+
+    /// Takes a drain that an administrator has signed, as `POST /drain` does.
+    ///
+    /// # Errors
+    /// The drain is invalid or outdated, or gossip does not run.
+    pub fn drain(&self, drain: &[u8]) -> Result<String, admin::PostError> {
+        self.backend.drain(drain)
     }
 
     /// Starts gossip that could not start with the agent, because its keys or this node's name were

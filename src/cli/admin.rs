@@ -105,13 +105,14 @@ impl AdminClient {
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
-    /// Hands the agent a signed removal.
-    pub(super) async fn forget(&self, removal: &[u8]) -> Result<(), Failure> {
-        let request = Request::post("/forget").header(CONTENT_TYPE, "application/octet-stream");
+    /// Hands the agent a signed item. `command` is `forget` or `drain`.
+    pub(super) async fn post(&self, command: &str, item: &[u8]) -> Result<(), Failure> {
+        let request =
+            Request::post(format!("/{command}")).header(CONTENT_TYPE, "application/octet-stream");
         let request = request
-            .body(Full::from(removal.to_vec()))
+            .body(Full::from(item.to_vec()))
             .context("cannot build the request")?;
-        self.send(request, "rejected the removal").await?;
+        self.send(request, "rejected the request").await?;
         Ok(())
     }
 
@@ -207,8 +208,10 @@ pub(super) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 
 #[cfg(test)]
 pub(super) mod testing {
+    use crate::admin::status::UpstreamStatus;
     use crate::admin::{PeerStatus, Status};
-    use crate::engine::event::{AgentState, Role};
+    use crate::engine::Endpoint;
+    use crate::engine::event::{AgentState, HealthState, Role};
 
     /// A live node without further details.
     pub(in crate::cli) fn peer(name: &str, role: Role) -> PeerStatus {
@@ -233,6 +236,24 @@ pub(super) mod testing {
         }
     }
 
+    /// An eligible endpoint without further details.
+    pub(in crate::cli) fn upstream(endpoint: Endpoint, state: HealthState) -> UpstreamStatus {
+        UpstreamStatus {
+            endpoint,
+            state,
+            sources: Vec::new(),
+            rtt_ms: None,
+            cluster_connections: None,
+            connections: 0,
+            best: false,
+            eligible: true,
+            drained: false,
+            reason: String::new(),
+            unreachable: false,
+            reasons: Vec::new(),
+        }
+    }
+
     /// The status of a worker that knows these nodes.
     pub(in crate::cli) fn status(peers: Vec<PeerStatus>) -> Status {
         Status {
@@ -252,6 +273,7 @@ pub(super) mod testing {
             started_s_ago: 1.0,
             upstreams: Vec::new(),
             peers,
+            drains: Vec::new(),
             notes: Vec::new(),
         }
     }

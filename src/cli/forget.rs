@@ -3,20 +3,15 @@
 //! The removal is signed here with the full keyring and handed to the local agent, which
 //! distributes the removal.
 
-use std::path::{Path, PathBuf};
-
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use clap::Args;
 
-use super::admin::{AgentOptions, runtime};
+use super::admin::runtime;
 use super::output::{Failure, print, printable};
+use super::signing::SigningOptions;
 use crate::admin::{PeerStatus, Status};
-use crate::config::{MAX_FILE_BYTES, Setting};
 use crate::engine::NodeId;
-use crate::gossip::crypto::Keyring;
 use crate::gossip::wire::{Item, Removal};
-use crate::world::Store as _;
-use crate::world::real;
 
 #[derive(Debug, Args)]
 pub(super) struct Forget {
@@ -27,26 +22,21 @@ pub(super) struct Forget {
     #[arg(long)]
     force: bool,
 
-    /// The full keyring [default: as configured]
-    #[arg(long, value_name = "FILE")]
-    keyring: Option<PathBuf>,
-
     #[command(flatten)]
-    agent: AgentOptions,
+    signing: SigningOptions,
 }
 
 impl Forget {
     pub(super) fn execute(self) -> Result<(), Failure> {
         runtime()?.block_on(async {
-            let (file, cluster) = self.configured().await?;
-            let keyring = read_full_keyring(&file).await?;
-            let status = self.agent.client().status().await?.parsed;
-            let removal = removal(&status, &self.node, cluster.as_deref(), self.force)?;
+            let (signer, client) = (self.signing.signer().await?, self.signing.agent.client());
+            let status = client.status().await?.parsed;
+            let removal = removal(&status, &self.node, signer.cluster.as_deref(), self.force)?;
             let name = removal.name.clone();
             let signed = Item::Removal(removal)
-                .sign(&keyring, &status.cluster)
+                .sign(&signer.keyring, &status.cluster)
                 .context("cannot sign the removal")?;
-            self.agent.client().forget(&signed.bytes).await?;
+            client.post("forget", &signed.bytes).await?;
             print(&format!(
                 "{name} is removed. Every other node drops its endpoints within seconds, unless\n\
                  another control-plane node announces them too. A node that is away does so when\n\
@@ -55,36 +45,6 @@ impl Forget {
             ))
         })
     }
-
-    /// The file of the keyring, and the cluster's ID if it was set explicitly.
-    async fn configured(&self) -> Result<(PathBuf, Option<String>), Failure> {
-        let (layer, _) = self.agent.client().0.merge(&real::Files).await?;
-        let file = self
-            .keyring
-            .clone()
-            .or_else(|| layer.text(Setting::Keyring).map(PathBuf::from));
-        let file = file.ok_or_else(|| {
-            anyhow!("no keyring is configured: give the full keyring with --keyring FILE")
-        })?;
-        Ok((file, layer.text(Setting::Cluster).map(str::to_owned)))
-    }
-}
-
-async fn read_full_keyring(path: &Path) -> anyhow::Result<Keyring> {
-    let text = real::Files
-        .read(path, MAX_FILE_BYTES)
-        .await
-        .with_context(|| format!("cannot read the keyring {}", path.display()))?;
-    let keyring =
-        Keyring::parse(&text).with_context(|| format!("{} is not a keyring", path.display()))?;
-    if !keyring.is_full() {
-        bail!(
-            "{} is a reader keyring, which cannot sign; run this on a control-plane node, which has the full keyring, or give its \
-             file with --keyring",
-            path.display()
-        );
-    }
-    Ok(keyring)
 }
 
 /// The removal of a control-plane node that the agent knows; fails if the node must not be removed,
@@ -153,7 +113,6 @@ mod tests {
 
     use super::super::admin::testing;
     use super::*;
-    use crate::admin::status::UpstreamStatus;
     use crate::engine::event::{HealthState, Role};
 
     fn status(state: HealthState) -> Status {
@@ -167,21 +126,8 @@ mod tests {
             alive: false,
             ..testing::peer("w", Role::Worker)
         };
-        let upstream = UpstreamStatus {
-            endpoint,
-            state,
-            sources: Vec::new(),
-            rtt_ms: None,
-            cluster_connections: None,
-            connections: 0,
-            best: false,
-            eligible: true,
-            reason: String::new(),
-            unreachable: false,
-            reasons: Vec::new(),
-        };
         Status {
-            upstreams: vec![upstream],
+            upstreams: vec![testing::upstream(endpoint, state)],
             ..testing::status(vec![
                 testing::peer("cp-1", Role::ControlPlane),
                 gone,

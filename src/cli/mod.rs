@@ -15,6 +15,7 @@ mod bundle;
 mod completions;
 mod config_check;
 mod doctor;
+mod drain;
 pub(crate) mod explain;
 mod forget;
 mod key;
@@ -29,6 +30,7 @@ mod resolve;
 mod run;
 mod service_user;
 mod settings;
+mod signing;
 mod status;
 mod table;
 
@@ -78,6 +80,15 @@ enum CliCommand {
     Manifest(manifest::Manifest),
     /// Collect what a bug report needs in one file, without secrets.
     Bundle(Box<bundle::Bundle>),
+    /// Move the connections of all nodes off an apiserver, for example before an upgrade.
+    ///
+    /// All nodes stop choosing the apiserver of NODE, and reset their HTTP/2 connections to it, each
+    /// when its client waits for no answer or after 30 s. A node that finds no other apiserver ready
+    /// keeps using the drained apiserver. Needs the full keyring. Exits with 0 when no connection is
+    /// left, and also after --timeout.
+    Drain(drain::Drain),
+    /// End the drain of an apiserver.
+    Undrain(drain::Target),
     /// Make all nodes forget a control-plane node that is gone for good.
     Forget(forget::Forget),
     /// Make a new full keyring for gossip.
@@ -132,6 +143,8 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
         CliCommand::Man { directory } => {
             Ok(clap_mangen::generate_to(Cli::command(), directory).map_err(anyhow::Error::from)?)
         }
+        CliCommand::Drain(drain) => drain.execute(),
+        CliCommand::Undrain(target) => target.undrain(),
         CliCommand::Forget(forget) => forget.execute(),
         CliCommand::Keygen(keygen) => keygen.execute(),
         CliCommand::Key(key) => key.execute(),

@@ -90,6 +90,14 @@ fn text(status: &admin::Status) -> String {
         ("admin", status.admin.to_string()),
         ("gossip", gossip),
     ];
+    let drains = status.drains.iter().filter(|drain| drain.seconds_left > 0);
+    head.extend(drains.map(|drain| {
+        let (name, seconds, left) = (&drain.name, drain.seconds_left, drain.connections);
+        (
+            "drained",
+            format!("{name}, for another {seconds} s; connections left in the cluster: {left}"),
+        )
+    }));
     head.extend(status.notes.iter().map(|note| ("note", note.clone())));
     let head: String = head
         .iter()
@@ -112,7 +120,8 @@ fn text(status: &admin::Status) -> String {
                 optional(upstream.cluster_connections),
                 optional(
                     (upstream.state != HealthState::Ready || upstream.unreachable)
-                        .then_some(&upstream.reason),
+                        .then_some(&*upstream.reason)
+                        .or(upstream.drained.then_some("drained by an administrator")),
                 ),
             ]
         })

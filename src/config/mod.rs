@@ -65,6 +65,8 @@ pub struct Config {
     pub load_balancers: Vec<ConfiguredEndpoint>,
     /// Apiservers that are used without having been discovered.
     pub static_endpoints: Vec<ConfiguredEndpoint>,
+    /// Whether established HTTP/2 connections are moved to the best endpoints.
+    pub rebalance: bool,
     /// The cluster's CA, PEM. Without a CA no certificate can be verified.
     pub ca: Option<PathBuf>,
     /// The name that apiserver certificates must cover.

@@ -43,6 +43,7 @@ impl Config {
             gossip,
             load_balancers: new.load_balancers,
             static_endpoints: new.static_endpoints,
+            rebalance: new.rebalance,
             ca: new.ca.or_else(|| self.ca.clone()),
             server_name: new.server_name,
             probe_credentials: new.probe_credentials,

@@ -169,6 +169,9 @@ settings! {
         LoadBalancers = list("load-balancers", "load-balancer", "HOST:PORT[,server-name=NAME]").reloadable();
         /// A kube-apiserver that is used without having been discovered by gossip.
         StaticEndpoints = list("static-endpoints", "static-endpoint", "HOST:PORT[,server-name=NAME]").reloadable();
+        /// Move established HTTP/2 connections when an apiserver returns. A write that is under
+        /// way can fail once.
+        Rebalance = one("rebalance", "true|false").default(&["false"]).reloadable();
     }
     "TLS and probes" {
         /// The cluster's CA certificates, PEM. An endpoint with a certificate that they did not

@@ -30,6 +30,7 @@ pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, Con
         local_apiserver: local_apiserver(given, &listen, &apiservers)?,
         load_balancers: given.list(Setting::LoadBalancers, endpoint)?,
         static_endpoints: given.list(Setting::StaticEndpoints, endpoint)?,
+        rebalance: given.required(Setting::Rebalance, parse::boolean)?,
         ca: given.optional(Setting::Ca, parse::path)?,
         server_name: given.required(Setting::ServerName, parse::server_name)?,
         probe_credentials: probe_credentials(given)?,

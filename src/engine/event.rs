@@ -50,6 +50,10 @@ pub enum Event {
     NodeRemoved {
         node: NodeId,
     },
+    /// The nodes that an administrator has drained, this node included. Replaces the previous set.
+    Drained(BTreeSet<NodeId>),
+    /// The setting `rebalance`, which is off until this event.
+    Rebalance(bool),
     /// What other nodes observe of the health of endpoints. Replaces the previous set.
     FailingElsewhere {
         /// Endpoints that at least [`MIN_REPORTING_NODES`](super::policy::MIN_REPORTING_NODES)

@@ -31,6 +31,8 @@ pub struct Explanation {
     pub eligible: bool,
     /// Whether the endpoint is in the best group of the routing.
     pub best: bool,
+    /// Whether an administrator has drained the endpoint's node, whether this node obeys or not.
+    pub drained: bool,
     /// The reasons for the state and the rank, in one sentence each.
     pub reasons: Vec<String>,
 }
@@ -61,9 +63,19 @@ impl Engine {
                 connections: known.connections,
                 eligible: score.is_some(),
                 best: score.is_some() && score == scores.first(),
+                drained: self.is_drained(known),
                 reasons: score
                     .map(Score::to_string)
                     .into_iter()
+                    .chain(self.is_drained(known).then(|| {
+                        if self.obeys_drain(known) {
+                            "drained by an administrator: its HTTP/2 connections are moved"
+                                .to_owned()
+                        } else {
+                            "drained by an administrator, but in use: no other apiserver is ready"
+                                .to_owned()
+                        }
+                    }))
                     .chain(evidence(known, now.max(self.now)))
                     .collect(),
             }

@@ -52,7 +52,7 @@ pub use time::Moment;
 
 use cluster::Cluster;
 use known_endpoint::{KnownEndpoint, Life};
-use rules::{OwnListeners, Published};
+use rules::{Moves, OwnListeners, Published};
 
 /// What the engine needs to know about its own node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -94,6 +94,7 @@ pub struct Engine {
     routing: Routing,
     ranked_at: Moment,
     published: Published,
+    moves: Moves,
     /// The effects of the current event. Empty between two calls of [`Engine::handle`].
     effects: Vec<Effect>,
 }
@@ -118,6 +119,7 @@ impl Engine {
             routing: Routing::default(),
             ranked_at: Moment::START,
             published: Published::default(),
+            moves: Moves::default(),
             effects: Vec::new(),
         }
     }
@@ -150,6 +152,8 @@ impl Engine {
             Event::Record(record) => self.handle_record(record),
             Event::RecordExpired(node) => self.expire_record(node),
             Event::NodeRemoved { node } => self.remove_node(node),
+            Event::Drained(nodes) => self.moves.drained = nodes,
+            Event::Rebalance(is_on) => self.moves.is_rebalancing = is_on,
             Event::FailingElsewhere { failing } => self.set_failing_elsewhere(failing),
             Event::Priors(priors) => self.set_priors(priors),
             Event::ClusterConnections(connections) => self.cluster_connections = Some(connections),
@@ -160,6 +164,7 @@ impl Engine {
             }
             Event::ProbeFinished(probe) => self.handle_probe_result(&probe),
             Event::Traffic { endpoint, event } => self.handle_upstream_event(endpoint, event),
+            Event::ResetFinished(result) if result.reason.is_move() => self.record_move(result),
             Event::ResetFinished(result) if result.reset == 0 && result.spared == 0 => {}
             Event::ResetFinished(result) => self.log(event::Notice::ConnectionsReset(result)),
             Event::ClientsWaiting(clients) => self.waiting_clients = clients,
@@ -193,7 +198,11 @@ impl Engine {
             ]
         });
         per_endpoint
-            .chain([self.slow_start_step_due(), self.published.next_due])
+            .chain([
+                self.slow_start_step_due(),
+                self.published.next_due,
+                self.moves.next_deadline(),
+            ])
             .flatten()
             .min()
     }
@@ -257,9 +266,16 @@ impl Engine {
 
     fn candidates(&self) -> Vec<selection::Candidate> {
         let eligible = self.endpoints.values().filter(|known| known.is_eligible());
-        eligible
-            .map(|known| known.candidate(self.now, self.known_connections(known)))
-            .collect()
+        let candidate = |known| {
+            // Reported loads lag behind the moves, and would send too many of them to one endpoint.
+            let connections = if self.moves.is_rebalancing {
+                self.moves.staying(known)
+            } else {
+                self.known_connections(known)
+            };
+            known.candidate(self.now, connections, self.obeys_drain(known))
+        };
+        eligible.map(candidate).collect()
     }
 
     fn assert_invariants(&self) {

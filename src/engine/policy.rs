@@ -301,6 +301,31 @@ pub(crate) const ETCD_RESET_SPREAD: Duration = Duration::from_millis(200);
 /// than a probe's.
 pub(crate) const TRAFFIC_SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);
 
+// Moves: resets of connections that work, for a drain or to rebalance.
+
+/// Minimum time between two moves off one endpoint, and how often the proxy looks for a client that
+/// waits for no answer.
+pub(crate) const MOVE_INTERVAL: Duration = Duration::from_millis(50);
+/// A client waits for no answer if it has been answered, and has sent nothing for this long. A
+/// leader renews its lease every 2 s. client-go lists anew if a watch ends within its first second.
+pub(crate) const MOVE_CLIENT_PAUSE: Duration = Duration::from_secs(1);
+/// The upstream must have paused for that time divided by this, or a long answer may be under way.
+pub(crate) const MOVE_UPSTREAM_PAUSE_DIVISOR: u32 = 10;
+/// This long after its turn, a connection is moved even if its client waits for an answer.
+pub(crate) const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause after a move has found no more connections, although some without HTTP/2 may remain.
+pub(crate) const MOVE_REPEAT_DELAY: Duration = Duration::from_secs(2);
+/// Nodes that begin to obey a drain within one second. Larger clusters take longer.
+pub(crate) const DRAINING_NODES_PER_SECOND: u32 = 100;
+/// A shorter change of the best group, as after a lost probe or a pause of 3 s, causes no
+/// rebalancing.
+pub(crate) const MIN_GROUP_CHANGE: Duration = Duration::from_secs(5);
+/// Rebalancing begins when the best group has been stable for this long: after [`SLOW_START`], and
+/// usually not between the steps of a rolling restart.
+pub(crate) const REBALANCE_DELAY: Duration = Duration::from_secs(60);
+/// Period over which rebalancing spreads its moves.
+pub(crate) const REBALANCE_SPREAD: Duration = Duration::from_secs(240);
+
 // Known endpoints.
 
 /// An endpoint that no record names is removed after its probes have failed for this time.

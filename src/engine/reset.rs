@@ -26,6 +26,11 @@ pub enum ResetScope {
     All,
     /// Connections whose ClientHello offered `h2`.
     Http2,
+    /// Of the HTTP/2 connections that were established by this moment, the first for which the
+    /// condition holds. The others count as spared.
+    OneHttp2 {
+        older_than: Moment,
+    },
 }
 
 /// What must still be true when the turn of a connection comes.
@@ -35,6 +40,12 @@ pub enum ResetCondition {
     /// No connection to the endpoint has received anything since this moment. Otherwise the
     /// endpoint still serves established connections, even if new connections get no answer.
     NothingReceivedSince(Moment),
+    /// The client waits for no answer, as far as the proxy can tell: the upstream was the last to
+    /// send, and both have paused for these times.
+    Paused {
+        client: Duration,
+        upstream: Duration,
+    },
     /// The connection's upstream has been silent since this moment or longer.
     SilentSince {
         since: Moment,
@@ -66,16 +77,27 @@ pub enum ResetReason {
     EtcdLost,
     /// The configuration no longer trusts the endpoint.
     TrustWithdrawn,
+    /// An administrator has drained the apiserver.
+    Drain,
+    /// The setting `rebalance` moves the connection to the best group.
+    Rebalance,
 }
 
 impl ResetReason {
     /// All variants, for metrics.
-    pub const ALL: [ResetReason; 4] = [
+    pub const ALL: [ResetReason; 6] = [
         ResetReason::Silent,
         ResetReason::Hung,
         ResetReason::EtcdLost,
         ResetReason::TrustWithdrawn,
+        ResetReason::Drain,
+        ResetReason::Rebalance,
     ];
+
+    /// Whether the connection works, and is reset only so that its client uses another apiserver.
+    pub fn is_move(self) -> bool {
+        matches!(self, ResetReason::Drain | ResetReason::Rebalance)
+    }
 
     /// The name in logs and metrics.
     pub fn as_str(self) -> &'static str {
@@ -84,6 +106,8 @@ impl ResetReason {
             ResetReason::Hung => "hung",
             ResetReason::EtcdLost => "etcd_lost",
             ResetReason::TrustWithdrawn => "trust_withdrawn",
+            ResetReason::Drain => "drain",
+            ResetReason::Rebalance => "rebalance",
         }
     }
 }

@@ -120,6 +120,7 @@ impl Upstream {
 /// |---|---|---|
 /// | `state` | endpoints that answer | A client gets no answer from the others. |
 /// | `is_readiness_unknown` | 200 to 401 and 403 | An apiserver that starts answers 403 until it has loaded RBAC, and forbids clients too. |
+/// | `is_drained` | endpoints that are not drained | An administrator is about to stop the others. |
 /// | `failure_mode` | refusal to silence | A refusal costs the client nothing, silence costs it a timeout. |
 /// | `locality` | the apiserver on this machine | No network failure can separate this node from it. |
 /// | `path` | direct connections | The load balancer adds a hop, and hides which apiserver answers. |
@@ -128,6 +129,7 @@ impl Upstream {
 pub struct Score {
     pub(super) state: HealthState,
     pub(super) is_readiness_unknown: bool,
+    pub(super) is_drained: bool,
     pub(super) failure_mode: FailureMode,
     pub(super) locality: Locality,
     pub(super) path: Path,
@@ -190,6 +192,8 @@ pub(super) struct Candidate {
     pub(super) state: HealthState,
     /// The endpoint is `ready`, but answers probes with 401 or 403.
     pub(super) is_readiness_unknown: bool,
+    /// The endpoint is drained, and this node has another apiserver that is ready.
+    pub(super) is_drained: bool,
     pub(super) failure_mode: FailureMode,
     pub(super) sources: Vec<Source>,
     pub(super) rtt: Option<Duration>,
@@ -258,9 +262,9 @@ pub(super) fn rank(candidates: &[Candidate]) -> (Routing, Vec<Score>) {
 }
 
 fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
-    let same_class = all
-        .iter()
-        .filter(|other| other.class() == candidate.class());
+    let same_class = all.iter().filter(|other| {
+        (other.class(), other.is_drained) == (candidate.class(), candidate.is_drained)
+    });
     let measured = same_class.filter_map(|other| Some((other.rtt?, other.was_ranked)));
     let lowest = measured.min_by_key(|(rtt, was_ranked)| (*rtt, !was_ranked));
     let distance = match (candidate.rtt, lowest) {
@@ -278,6 +282,7 @@ fn score(candidate: &Candidate, all: &[Candidate]) -> Score {
     Score {
         state,
         is_readiness_unknown,
+        is_drained: candidate.is_drained,
         failure_mode,
         locality,
         path,
@@ -441,6 +446,7 @@ mod tests {
             node: None,
             state: HealthState::Ready,
             is_readiness_unknown: false,
+            is_drained: false,
             failure_mode: FailureMode::Responds,
             sources: vec![Source::Gossip],
             rtt: rtt_ms.map(|ms| Duration::from_secs_f64(ms / 1e3)),

@@ -166,14 +166,26 @@ pub struct AcceptedRemoval {
     pub is_new: bool,
 }
 
-/// Why a removal is rejected. Nothing has changed.
+/// The last drain of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KnownDrain {
+    pub name: String,
+    /// 0 if the drain has ended.
+    pub seconds_left: u32,
+    /// The connections of all nodes to the endpoints in the node's record.
+    pub connections: u32,
+    /// The signed drain.
+    pub item: Vec<u8>,
+}
+
+/// Why a removal or a drain is rejected. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ForgetError {
-    /// The removal is not signed with the full keyring of this cluster.
+pub enum SubmitError {
+    /// The item is not signed with the full keyring of this cluster.
     #[error("{0}")]
     Item(#[from] ItemError),
-    #[error("expected a removal, got a record or a view")]
-    NotARemoval,
+    #[error("the signed item is of another kind")]
+    WrongKind,
     #[error(
         "this is the node that would be removed; stop its agent instead, and ask another node's agent"
     )]
@@ -182,8 +194,10 @@ pub enum ForgetError {
         "the node has started again, or another machine has its name; stop that agent and try again"
     )]
     Outdated,
+    #[error("the agent holds a later drain of this node, or its end")]
+    OutdatedDrain,
     #[error(
-        "the maximum number of removals is reached; rotate the key, which drops those that the old key has signed"
+        "the maximum number of removals or drains is reached; rotate the key, which drops those that the old key has signed"
     )]
     Full,
     #[error("gossip does not run on this node now")]
@@ -288,14 +302,28 @@ impl Gossip {
     }
 
     /// Takes a removal that an administrator has signed, and spreads it.
-    pub fn forget(&self, item: &[u8]) -> Result<AcceptedRemoval, ForgetError> {
+    pub fn forget(&self, item: &[u8]) -> Result<AcceptedRemoval, SubmitError> {
         if self.signals.is_closed() {
-            return Err(ForgetError::NotRunning);
+            return Err(SubmitError::NotRunning);
         }
         self.state
             .exchange()
             .forget(Instant::now(), item)
             .inspect(|_| self.signal(TaskSignal::Changed))
+    }
+
+    /// Takes a drain that an administrator has signed, and spreads it.
+    pub fn drain(&self, item: &[u8]) -> Result<(), SubmitError> {
+        if self.signals.is_closed() {
+            return Err(SubmitError::NotRunning);
+        }
+        self.state.exchange().drain(Instant::now(), item)?;
+        self.signal(TaskSignal::Changed);
+        Ok(())
+    }
+
+    pub fn drains(&self) -> Vec<KnownDrain> {
+        self.state.exchange().drains(Instant::now())
     }
 
     /// Publishes that this agent leaves, waits two intervals so that the other nodes hear it, and

@@ -27,6 +27,9 @@ pub(super) fn start(shared: &Arc<ProxyState>, order: ResetOrder) {
             && match order.scope {
                 ResetScope::All => true,
                 ResetScope::Http2 => connection.is_http2,
+                ResetScope::OneHttp2 { older_than } => {
+                    connection.is_http2 && connection.established <= older_than
+                }
             }
     });
     // A client that has just sent something may be a leader whose lease is running out.
@@ -55,6 +58,12 @@ async fn run(shared: Arc<ProxyState>, order: ResetOrder, connections: Vec<Arc<Co
                 // A slow client that still gets bytes keeps only its own connection.
                 connection.last_from_upstream() <= since
             }
+            ResetCondition::Paused { client, upstream } => {
+                let now = shared.clock.now();
+                connection.unanswered_since().is_none()
+                    && now.since(connection.last_to_upstream()) >= client
+                    && now.since(connection.last_from_upstream()) >= upstream
+            }
             ResetCondition::SilentSince {
                 since,
                 is_reachable,
@@ -65,6 +74,9 @@ async fn run(shared: Arc<ProxyState>, order: ResetOrder, connections: Vec<Arc<Co
         if holds {
             connection.request_reset(Some(order.reason));
             reset += 1;
+            if matches!(order.scope, ResetScope::OneHttp2 { .. }) {
+                break;
+            }
         }
     }
     let result = ResetResult {

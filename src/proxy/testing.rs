@@ -299,16 +299,25 @@ pub(super) async fn read_to_close(stream: &mut MemStream) -> (Vec<u8>, StreamEnd
 
 /// A ClientHello with these extensions.
 pub(super) fn hello_with(extensions: &[u16]) -> Vec<u8> {
+    let encoded = extensions
+        .iter()
+        .map(|kind| [&kind.to_be_bytes()[..], &[0, 1, 9]].concat());
+    hello_ending_in(&encoded.collect::<Vec<_>>().concat())
+}
+
+/// With padding, because a fake upstream waits for as many bytes as [`hello`] has.
+pub(super) fn hello_offering_http2() -> Vec<u8> {
+    hello_ending_in(b"\0\x10\0\x05\0\x03\x02h2\0\x15\0\0")
+}
+
+fn hello_ending_in(extensions: &[u8]) -> Vec<u8> {
     let mut body = vec![3, 3];
     body.extend([7; 32]);
     body.push(0);
     body.extend([0, 2, 0x13, 0x01, 1, 0]);
-    let length = u16::try_from(extensions.len() * 5).expect("few");
+    let length = u16::try_from(extensions.len()).expect("few");
     body.extend(length.to_be_bytes());
-    for extension in extensions {
-        body.extend(extension.to_be_bytes());
-        body.extend([0, 1, 9]);
-    }
+    body.extend(extensions);
     let length = u16::try_from(body.len()).expect("short");
     let mut record = vec![22, 3, 1];
     record.extend((length + 4).to_be_bytes());

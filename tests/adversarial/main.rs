@@ -30,6 +30,7 @@ mod network {
 }
 
 mod gossip {
+    mod drain;
     mod forgeries;
     mod forget;
     mod intruders;

@@ -66,8 +66,19 @@ is_healthy() { within 120 prints 'Errors: 0. Warnings: 0.' output_of "$1" new-cl
 
 clients_use_prismesh() { within 60 uses_prismesh "$1" kubelet && within 90 uses_prismesh "$1" kube-proxy; }
 
+# while_drained NODE COMMAND...: runs a command while the node's apiserver is drained, if the node has an apiserver.
+while_drained() {
+    [[ $1 == cp-* ]] || { "${@:2}"; return; }
+    wait_for_apiservers "$1"
+    prints 'No connection of prismesh is left' output_of "$1" maintenance#drain-the-apiserver
+    "${@:2}"
+    prints 'no longer drained' output_of "$1" maintenance#end-the-drain
+}
+
+confirm_upgrade() { follow cp-1 new-cluster#upgrade-kubernetes <<<y; }
+
 # upgrade_kubernetes "NODE...": cp-1, and then these nodes.
 upgrade_kubernetes() {
-    follow cp-1 new-cluster#upgrade-kubernetes <<<y
-    for node in $1; do quietly on "$node" kubeadm upgrade node --etcd-upgrade=false; done
+    while_drained cp-1 confirm_upgrade
+    for node in $1; do while_drained "$node" quietly on "$node" kubeadm upgrade node --etcd-upgrade=false; done
 }

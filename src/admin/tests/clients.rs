@@ -120,7 +120,7 @@ async fn a_new_client_is_reset_while_all_others_are_liveness_checks() {
             ("evicted", 0),
             ("full", 1),
             ("wrong_host", 0),
-            ("removal", 0)
+            ("signed_item", 0)
         ]
     );
     for mut client in asking {

@@ -15,7 +15,7 @@ async fn forget(head: &str, body: &[u8]) -> (u16, String) {
     let answer = String::from_utf8(answer).unwrap();
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     let code = head.split(' ').nth(1).unwrap().parse().unwrap();
-    assert_eq!(count(&rejections, "removal"), u64::from(code == 403));
+    assert_eq!(count(&rejections, "signed_item"), u64::from(code == 403));
     (code, body.to_owned())
 }
 

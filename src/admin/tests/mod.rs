@@ -67,12 +67,16 @@ impl Backend for FakeBackend {
         Box::pin(async { Ok(some_metrics()) })
     }
 
-    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, RemovalError>> {
+    fn drain(&self, _: &[u8]) -> Result<String, PostError> {
+        Err(PostError::Rejected("not signed".to_owned()))
+    }
+
+    fn forget(&self, removal: Vec<u8>) -> BoxFuture<'_, Result<String, PostError>> {
         Box::pin(async move {
             match removal.as_slice() {
                 b"signed" => Ok("cp-3 is removed up to generation 7".to_owned()),
-                b"" => Err(RemovalError::Unavailable("gossip does not run".to_owned())),
-                _ => Err(RemovalError::Rejected(
+                b"" => Err(PostError::Unavailable("gossip does not run".to_owned())),
+                _ => Err(PostError::Rejected(
                     "the signature does not verify".to_owned(),
                 )),
             }
@@ -127,10 +131,12 @@ fn a_status() -> Status {
             connections: 2,
             best: true,
             eligible: true,
+            drained: false,
             reason: String::new(),
             unreachable: false,
             reasons: vec!["answers its probes".to_owned()],
         }],
+        drains: Vec::new(),
         peers: vec![PeerStatus {
             core: true,
             node: NodeId::of("control-1").to_string(),
@@ -305,7 +311,7 @@ async fn the_status_is_json_with_the_documented_fields() {
         *upstream,
         serde_json::json!({"endpoint": "10.0.0.1:6443", "state": "ready", "sources": ["gossip"], "rtt_ms": 0.4,
             "reason": "", "unreachable": false,
-            "cluster_connections": null, "connections": 2, "best": true, "eligible": true, "reasons": ["answers its probes"]})
+            "cluster_connections": null, "connections": 2, "best": true, "eligible": true, "drained": false, "reasons": ["answers its probes"]})
     );
     let mut fields: Vec<&str> = value
         .as_object()
@@ -319,6 +325,7 @@ async fn the_status_is_json_with_the_documented_fields() {
         "cluster",
         "cluster_size",
         "core",
+        "drains",
         "gossip",
         "isolated",
         "keys",

@@ -601,6 +601,7 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
         "--apiserver 10.0.0.9:9 --local-apiserver 10.0.0.1:1",
         "--load-balancer x:1",
         "--static-endpoint x:1",
+        "--rebalance true",
         "--ca /cert",
         "--server-name x",
         "--probe-cert /cert --probe-key /key",

@@ -457,7 +457,7 @@ impl KnownEndpoint {
         }
     }
 
-    pub(super) fn candidate(&self, now: Moment, connections: u32) -> Candidate {
+    pub(super) fn candidate(&self, now: Moment, connections: u32, is_drained: bool) -> Candidate {
         // The band has no hysteresis across a change of state, nor while the prior influences the
         // round trip.
         let state = self.health.state();
@@ -472,6 +472,7 @@ impl KnownEndpoint {
             node: self.members.first().copied().or(self.node),
             state,
             is_readiness_unknown,
+            is_drained,
             failure_mode: self.health.failure_mode(),
             sources: self.sources(),
             rtt: self.latency.estimate(),

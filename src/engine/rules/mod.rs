@@ -6,6 +6,7 @@
 
 mod evidence;
 mod membership;
+mod moves;
 mod own_listeners;
 mod publishing;
 mod reconcile;
@@ -13,5 +14,6 @@ mod resets;
 mod termination;
 mod trust;
 
+pub(super) use moves::Moves;
 pub(super) use own_listeners::OwnListeners;
 pub(super) use publishing::Published;

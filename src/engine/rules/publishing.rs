@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | the state of this node's own apiserver | [`MIN_APISERVER_CHANGE_INTERVAL`] after the last such change | each change is a signed record, which is pushed to all nodes |
 //! | the health state of an endpoint | at once | gossip limits the rate of Reports and pushes |
+//! | the number of connections to a drained endpoint | at once | an administrator waits for it to become 0 |
 //! | a round trip or a number of connections, considerably | [`PUBLISH_INTERVAL`] after the last publication | these numbers change all the time |
 
 use std::collections::BTreeSet;
@@ -42,15 +43,31 @@ type CacheContent = (BTreeSet<(Endpoint, Option<NodeId>)>, u32);
 impl Engine {
     pub(super) fn publish_health(&mut self) {
         let health = self.local_health();
+        let is_drain_progress = self
+            .endpoints
+            .values()
+            .filter(|known| self.is_drained(known))
+            .any(|known| {
+                let (tag, mut last) = (
+                    self.public_tag(known),
+                    self.published.health.observations.iter(),
+                );
+                let mut new = health.observations.iter();
+                let connections =
+                    |seen: &Observation| (seen.endpoint == tag).then_some(seen.connections);
+                last.find_map(connections) != new.find_map(connections)
+            });
         let published = &mut self.published;
         let is_new_apiserver_state = published.health.apiserver != health.apiserver;
         published.next_due = if is_new_apiserver_state {
             Some(published.apiserver_due)
-        } else if has_state_change(
-            &published.health,
-            &health,
-            self.endpoints.len() <= MAX_OBSERVATIONS,
-        ) {
+        } else if is_drain_progress
+            || has_state_change(
+                &published.health,
+                &health,
+                self.endpoints.len() <= MAX_OBSERVATIONS,
+            )
+        {
             Some(self.now)
         } else {
             has_considerable_change(&published.health, &health).then_some(published.numbers_due)

@@ -28,6 +28,7 @@ impl Engine {
         if !is_routine || self.is_ranking_outdated() {
             self.update_routing();
         }
+        self.move_connections();
         if std::mem::take(&mut self.has_new_answer) && self.waiting_clients > 0 {
             self.effects.push(Effect::ReleaseClients);
         }

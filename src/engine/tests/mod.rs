@@ -21,6 +21,7 @@ mod failing_elsewhere;
 mod faults;
 mod health;
 mod membership;
+mod moves;
 mod own_listeners;
 mod owner_claims;
 mod probing;

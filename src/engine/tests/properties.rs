@@ -163,6 +163,8 @@ fn gossip(max_size: u32) -> impl Strategy<Value = Event> {
         6 => a_hostile_record(),
         1 => (0..max_size).prop_map(Event::ClusterSize),
         1 => a_node().prop_map(Event::RecordExpired),
+        1 => vec(a_node(), 0..3).prop_map(|nodes| Event::Drained(nodes.into_iter().collect())),
+        1 => any::<bool>().prop_map(Event::Rebalance),
         1 => a_node().prop_map(|node| Event::NodeRemoved { node }),
         2 => vec(an_endpoint(), 0..6)
             .prop_map(|failing| Event::FailingElsewhere { failing: failing.iter().map(|endpoint| endpoint.tag()).collect() }),
@@ -324,6 +326,14 @@ impl Checker {
     fn check_order(&self, order: ResetOrder, rejected: &BTreeSet<Endpoint>) {
         let endpoint = order.endpoint;
         match (order.reason, order.condition) {
+            (ResetReason::Drain | ResetReason::Rebalance, _) => {
+                assert!(
+                    self.engine.routing().upstreams.iter().any(
+                        |other| other.endpoint != endpoint && other.state == HealthState::Ready
+                    ),
+                    "a connection is moved only if another endpoint is ready"
+                );
+            }
             (ResetReason::TrustWithdrawn, ResetCondition::Always) => assert!(
                 rejected.contains(&endpoint),
                 "all connections are reset only for a rejected certificate"

@@ -89,8 +89,8 @@ pub(crate) enum Output {
 pub(crate) struct Published {
     pub(crate) node: NodeId,
     pub(crate) member: CoreMember,
-    /// The member's record and the removals that it holds: the node, the generation, and the signed
-    /// item.
+    /// The member's record and the removals and drains that it holds: the node, the generation, and
+    /// the signed item.
     pub(crate) items: Vec<(NodeId, u64, Vec<u8>)>,
 }
 
@@ -231,7 +231,7 @@ impl Drop for ChitchatInstance {
 }
 
 /// What this core member publishes: its observations, what it tells about its agent, its record,
-/// and the removals that it holds.
+/// and the removals and drains that it holds.
 pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String> {
     let observations: Vec<EncodedObservation> = exchange
         .me()
@@ -245,7 +245,7 @@ pub(crate) fn values_to_publish(exchange: &Exchange) -> BTreeMap<String, String>
         (OBSERVATIONS.to_owned(), encode(&observations)),
         (INFO.to_owned(), encode(&exchange.info())),
     ];
-    let items = exchange.catalog().own_record_and_removals();
+    let items = exchange.catalog().items_to_publish();
     items
         .map(|(node, generation, item)| {
             (

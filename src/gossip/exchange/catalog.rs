@@ -1,5 +1,5 @@
-//! The signed items that this node holds: records, views and removals. All items are merged here,
-//! whether chitchat, a Report, an Update, a push or the peer cache delivered them.
+//! The signed items that this node holds: records, views, removals and drains. All items are merged
+//! here, whether chitchat, a Report, an Update, a push or the peer cache delivered them.
 //!
 //! Of each node one record or removal is held, the newest. A removal is newer than the records up
 //! to its generation, and older than those after it.
@@ -11,7 +11,7 @@
 //! | the same version with other content | the item with the greater hash stays, so that all nodes keep the same |
 //! | a record with this node's name | is never held: only this node signs its record |
 //!
-//! An item is dropped when the key that signed it leaves the keyring.
+//! [`Drains`] has the order of drains. An item is dropped when the key that signed it leaves the keyring.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -20,13 +20,14 @@ use std::net::SocketAddr;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Duration, Instant};
 
+use super::drains::Drains;
 use crate::engine::endpoint::NodeId;
 use crate::gossip::crypto::{KeyId, Keyring};
 use crate::gossip::wire::{Echo, Item, ItemError, ItemTag, MAX_TAGS, Record, SignedItem, View};
 
-/// Maximum number of records, of removals and of views. Only holders of the full keyring can make
-/// any.
-const MAX_ITEMS_OF_KIND: usize = 256;
+/// Maximum number of records, of removals, of drains and of views. Only holders of the full keyring
+/// can make any.
+pub(super) const MAX_ITEMS_OF_KIND: usize = 256;
 /// A view is valid for two intervals between Reports and this slack, but at least for the minimum.
 const VIEW_LIFETIME_SLACK: Duration = Duration::from_secs(6);
 const MIN_VIEW_LIFETIME: Duration = Duration::from_secs(14);
@@ -46,6 +47,11 @@ pub(crate) enum Merged {
     Removal {
         node: NodeId,
         dropped: Option<String>,
+    },
+    /// The drain of this node is new. `is_countdown`: only its seconds are fewer, and not 0.
+    Drain {
+        node: NodeId,
+        is_countdown: bool,
     },
     Unchanged,
     /// The held item is newer: it is returned, for the sender.
@@ -78,6 +84,7 @@ pub(crate) struct Catalog {
     /// By author.
     views: BTreeMap<NodeId, StoredView>,
     view_lifetime: Duration,
+    pub(crate) drains: Drains,
 }
 
 /// The order of the items about one node.
@@ -86,6 +93,8 @@ fn revision(item: &Item) -> (u64, u64) {
         Item::Record(record) => (record.generation, record.version),
         Item::View(view) => (view.generation, view.number),
         Item::Removal(removal) => (removal.generation, u64::MAX),
+        // A drain applies to all generations of its node.
+        Item::Drain(_) => (u64::MAX, 0),
     }
 }
 
@@ -98,6 +107,7 @@ impl Catalog {
             items: BTreeMap::new(),
             views: BTreeMap::new(),
             view_lifetime: MIN_VIEW_LIFETIME,
+            drains: Drains::default(),
         }
     }
 
@@ -116,6 +126,7 @@ impl Catalog {
                 bytes: new.bytes,
                 received: now,
             }),
+            Item::Drain(ref drain) => self.drains.merge(now, drain.clone(), new),
             _ if new.item.node() == self.own => self.merge_own(new),
             _ => self.merge_item(new),
         })
@@ -247,12 +258,10 @@ impl Catalog {
 
     /// The items that this core member publishes by chitchat, each with its node and its
     /// generation.
-    pub(crate) fn own_record_and_removals(&self) -> impl Iterator<Item = (NodeId, u64, &Vec<u8>)> {
-        let items = self
-            .items
-            .iter()
-            .filter(|(node, held)| **node == self.own || held.item.as_record().is_none());
-        items.map(|(node, held)| (*node, revision(&held.item).0, &held.bytes))
+    pub(crate) fn items_to_publish(&self) -> impl Iterator<Item = (NodeId, u64, &Vec<u8>)> {
+        self.held()
+            .filter(|held| held.item.as_record().is_none() || held.item.node() == self.own)
+            .map(|held| (held.item.node(), revision(&held.item).0, &held.bytes))
     }
 
     /// Whether this generation of a node was removed, or a higher generation has a record.
@@ -268,16 +277,28 @@ impl Catalog {
     }
 
     /// The record or the removal of a node, as it is sent.
-    pub(crate) fn signed(&self, node: NodeId) -> Option<&Vec<u8>> {
+    pub(super) fn signed(&self, node: NodeId) -> Option<&Vec<u8>> {
         self.items.get(&node).map(|held| &held.bytes)
     }
 
-    /// All records and removals, as they are sent.
-    pub(crate) fn items(&self) -> impl Iterator<Item = &Vec<u8>> {
-        self.items.values().map(|held| &held.bytes)
+    /// The record or the removal of a node and its drain, as they are sent.
+    pub(super) fn items_about(&self, node: NodeId) -> impl Iterator<Item = &Vec<u8>> {
+        let drain = self.drains.get(node).map(|held| &held.signed.bytes);
+        self.signed(node).into_iter().chain(drain)
     }
 
-    /// The tags of all records and removals, in order. If there are too many for a Report, its
+    /// All items but the views, as they are sent.
+    pub(crate) fn items(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.held().map(|held| &held.bytes)
+    }
+
+    fn held(&self) -> impl Iterator<Item = &SignedItem> {
+        self.items
+            .values()
+            .chain(self.drains.iter().map(|held| &held.signed))
+    }
+
+    /// The tags of all items but the views, in order. If there are too many for a Report, its
     /// random echo selects a window, which may wrap around.
     pub(crate) fn tags(&self, echo: Echo) -> Vec<ItemTag> {
         let mut tags: Vec<ItemTag> = self.sorted_tags().into_iter().collect();
@@ -290,10 +311,10 @@ impl Catalog {
     }
 
     fn sorted_tags(&self) -> BTreeSet<ItemTag> {
-        self.items.values().map(|held| held.tag).collect()
+        self.held().map(|held| held.tag).collect()
     }
 
-    /// A hash of all records and removals, equal for nodes that hold the same.
+    /// A hash of all items but the views, equal for nodes that hold the same.
     pub(crate) fn digest(&self) -> u64 {
         let hash = self.sorted_tags().iter().fold(Sha256::new(), |hash, tag| {
             hash.chain_update(tag.subject).chain_update(tag.content)
@@ -316,15 +337,14 @@ impl Catalog {
             _ => true,
         };
         let missing = self
-            .items
-            .values()
+            .held()
             .filter(|held| is_covered(&held.tag) && !theirs.contains(&held.tag));
         missing.map(|held| &held.bytes).collect()
     }
 
     /// The subjects of which this node holds no item.
     pub(crate) fn unknown_subjects(&self, theirs: &[ItemTag]) -> Vec<[u8; 4]> {
-        let held: BTreeSet<[u8; 4]> = self.items.values().map(|held| held.tag.subject).collect();
+        let held: BTreeSet<[u8; 4]> = self.held().map(|held| held.tag.subject).collect();
         theirs
             .iter()
             .map(|tag| tag.subject)
@@ -334,8 +354,7 @@ impl Catalog {
 
     /// The items of these subjects.
     pub(crate) fn of_subjects(&self, subjects: &[[u8; 4]]) -> impl Iterator<Item = &Vec<u8>> {
-        self.items
-            .values()
+        self.held()
             .filter(|held| subjects.contains(&held.tag.subject))
             .map(|held| &held.bytes)
     }
@@ -346,6 +365,7 @@ impl Catalog {
         let ids = keyring.key_ids();
         self.keyring = keyring;
         self.views.retain(|_, held| ids.contains(&held.key));
+        self.drains.retain_keys(&ids);
         let before: Vec<NodeId> = self.other_records().map(|(node, _)| node).collect();
         // This node signs its own record again.
         let own = self.own;

@@ -19,6 +19,7 @@
 
 mod catalog;
 mod core_table;
+mod drains;
 mod limiter;
 mod members;
 mod name_watch;
@@ -58,7 +59,7 @@ use super::wire::{
     AgentInfo, Item, ItemError, MAX_PRIORS, Record, Report, RoundTrip, SignedItem, UNSET, Update,
     View, low_bits,
 };
-use super::{AcceptedRemoval, DropReason, ForgetError, LocalState, SavedState, Stats};
+use super::{AcceptedRemoval, DropReason, KnownDrain, LocalState, SavedState, Stats, SubmitError};
 use crate::engine::event::{AgentState, HealthState, LocalHealth};
 use crate::engine::{Endpoint, Event, NodeId, policy};
 
@@ -187,7 +188,11 @@ impl Exchange {
                 .collect()
         };
         let before = &self.me.state.health;
-        if before.apiserver != health.apiserver || states(before) != states(&health) {
+        // During a drain, an administrator waits for the numbers of connections.
+        if before.apiserver != health.apiserver
+            || states(before) != states(&health)
+            || !self.catalog.drains.drained().is_empty()
+        {
             self.reporter.report_change(now);
         }
         self.me.state.health = health;
@@ -228,6 +233,7 @@ impl Exchange {
         for node in self.catalog.set_keyring(keyring) {
             self.outbox.put(Event::RecordExpired(node));
         }
+        self.update_drained(now);
         self.reporter.reintroduce(now);
         self.catalog_changed(now);
         self.update_record(now, true);
@@ -265,37 +271,73 @@ impl Exchange {
         &mut self,
         now: Instant,
         bytes: &[u8],
-    ) -> Result<AcceptedRemoval, ForgetError> {
+    ) -> Result<AcceptedRemoval, SubmitError> {
         if self.me.is_removed {
-            return Err(ForgetError::NotRunning);
+            return Err(SubmitError::NotRunning);
         }
         let signed = SignedItem::verify(bytes, self.catalog.keyring(), &self.me.config.cluster)?;
         let Item::Removal(removal) = signed.item else {
-            return Err(ForgetError::NotARemoval);
+            return Err(SubmitError::WrongKind);
         };
         let node = NodeId::of(&removal.name);
         if node == self.me.node {
-            return Err(ForgetError::OwnNode);
+            return Err(SubmitError::OwnNode);
         }
         if self
             .catalog
             .record(node)
             .is_some_and(|record| record.generation > removal.generation)
         {
-            return Err(ForgetError::Outdated);
+            return Err(SubmitError::Outdated);
         }
         let is_new = match self.merge(now, bytes)? {
-            Merged::Full => return Err(ForgetError::Full),
+            Merged::Full => return Err(SubmitError::Full),
             merged => matches!(merged, Merged::Removal { .. }),
         };
         if is_new {
-            self.spread_removal(now, node, bytes);
+            self.spread(now, node, bytes);
         }
         Ok(AcceptedRemoval {
             name: removal.name,
             generation: removal.generation,
             is_new,
         })
+    }
+
+    /// Takes a drain that an administrator has signed, and spreads it.
+    pub(crate) fn drain(&mut self, now: Instant, bytes: &[u8]) -> Result<(), SubmitError> {
+        if self.me.is_removed {
+            return Err(SubmitError::NotRunning);
+        }
+        let signed = SignedItem::verify(bytes, self.catalog.keyring(), &self.me.config.cluster)?;
+        if !matches!(signed.item, Item::Drain(_)) {
+            return Err(SubmitError::WrongKind);
+        }
+        match self.merge(now, bytes)? {
+            Merged::Full => return Err(SubmitError::Full),
+            Merged::Outdated(_) => return Err(SubmitError::OutdatedDrain),
+            Merged::Drain { node, .. } => self.spread(now, node, bytes),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// The last drain of each node, ended or not.
+    pub(crate) fn drains(&self, now: Instant) -> Vec<KnownDrain> {
+        let sums = &self.summarizer.summary().connections;
+        let drains = self.catalog.drains.iter().map(|held| {
+            let record = self.catalog.record(held.signed.item.node());
+            let endpoints = record.into_iter().flat_map(|record| &record.endpoints);
+            KnownDrain {
+                name: held.drain.name.clone(),
+                seconds_left: held.seconds_left(now),
+                connections: endpoints
+                    .filter_map(|endpoint| sums.get(&endpoint.tag()).copied())
+                    .fold(0, u32::saturating_add),
+                item: held.signed.bytes.clone(),
+            }
+        });
+        drains.collect()
     }
 
     /// Handles a Report or an Update. Returns the answer for the sender, if there is one.
@@ -320,6 +362,16 @@ impl Exchange {
         if self.summarizer.due().is_some_and(|due| now >= due) {
             self.summarize(now);
         }
+        for (drain, key) in self.catalog.drains.take_countdowns(now) {
+            let ExchangeConfig { core, cluster, .. } = &self.me.config;
+            if *core
+                && let Some(signed) =
+                    Item::Drain(drain).sign_with(key, self.catalog.keyring(), cluster)
+            {
+                let _ = self.merge(now, &signed.bytes);
+            }
+        }
+        self.update_drained(now);
         let mut transmits = self.due_pushes(now);
         if self.next_report().is_some_and(|next| now >= next) {
             let mut reports = self.reporter.due(now, &self.known_addresses());
@@ -336,6 +388,7 @@ impl Exchange {
             self.pushes.next(),
             self.summarizer.due(),
             self.workers.next_expiry(),
+            self.catalog.drains.next(),
         ]
         .into_iter()
         .flatten()
@@ -402,6 +455,10 @@ impl Exchange {
                 }
                 self.outbox.put(Event::NodeRemoved { node: *node });
                 self.catalog_changed(now);
+            }
+            Merged::Drain { .. } => {
+                self.update_drained(now);
+                self.save_due = now;
             }
             // The record has this node's name and another address. Either another machine has
             // signed it, or this machine did before it moved. Only a Report to that address can
@@ -607,10 +664,16 @@ impl Exchange {
             match self.merge(now, item) {
                 // This may be the only core member that the worker tells of a removal. If no record
                 // was dropped, the removal is probably known everywhere else.
-                Ok(Merged::Removal {
-                    node,
-                    dropped: Some(_),
-                }) => self.spread_removal(now, node, item),
+                Ok(
+                    Merged::Removal {
+                        node,
+                        dropped: Some(_),
+                    }
+                    | Merged::Drain {
+                        node,
+                        is_countdown: false,
+                    },
+                ) => self.spread(now, node, item),
                 Err(ItemError::Forged) => return,
                 _ => {}
             }
@@ -689,7 +752,9 @@ impl Exchange {
         let (mut newer, mut has_news) = (Vec::new(), false);
         for item in update.items.iter().chain(view) {
             match self.merge(now, item) {
-                Ok(Merged::Record(_) | Merged::Removal { .. }) => has_news = true,
+                Ok(Merged::Record(_) | Merged::Removal { .. } | Merged::Drain { .. }) => {
+                    has_news = true;
+                }
                 Ok(Merged::Outdated(held)) => newer.push(held),
                 Ok(Merged::View { author, before }) => {
                     // A push with a newer view is no replay. Its sender repeats it until it gets an
@@ -907,14 +972,25 @@ impl Exchange {
         self.pushes.begin(now, self.me.node, Audience::Everyone);
     }
 
-    /// A core member pushes a new removal to all nodes. A worker delivers it to one core member.
-    /// Nodes that miss it learn of it later: core members by chitchat, workers by the digest in
+    /// A core member pushes a new removal or drain to all nodes. A worker delivers it to one core
+    /// member. Nodes that miss it learn of it later: core members by chitchat, workers by the digest in
     /// their next Report.
-    fn spread_removal(&mut self, now: Instant, node: NodeId, removal: &[u8]) {
+    fn spread(&mut self, now: Instant, node: NodeId, item: &[u8]) {
         if self.me.config.core {
             self.pushes.begin(now, node, Audience::Everyone);
         } else {
-            self.reporter.deliver(now, removal);
+            self.reporter.deliver(now, item);
+        }
+    }
+
+    /// Tells the engine and the log if other nodes are drained now than before.
+    fn update_drained(&mut self, now: Instant) {
+        let drains = &mut self.catalog.drains;
+        if drains.update(now) {
+            let running = drains.iter().filter(|held| held.seconds_left(now) > 0);
+            let names: Vec<&str> = running.map(|held| &*held.drain.name).collect();
+            info!(drained = ?names, "the drained nodes have changed");
+            self.outbox.put(Event::Drained(drains.drained().clone()));
         }
     }
 

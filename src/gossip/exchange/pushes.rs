@@ -1,5 +1,5 @@
-//! Pushes: Updates that a core member sends unasked, because its record is new, a removal is new,
-//! another core member went or came, or an endpoint begins to fail. It also pushes the record of a
+//! Pushes: Updates that a core member sends unasked, because its record is new, a removal or a
+//! drain is new, another core member went or came, or an endpoint begins to fail. It also pushes the record of a
 //! core member to workers that do not reach that member.
 //!
 //! A push is repeated until a Report shows that it has arrived: nine times 200 ms apart, then after
@@ -68,7 +68,7 @@ pub(super) struct Pushes {
 
 /// One push to many nodes, with its repetitions.
 struct Round {
-    /// The nodes whose records or removals are pushed. Each push also contains this node's view.
+    /// The nodes whose items are pushed. Each push also contains this node's view.
     nodes: BTreeSet<NodeId>,
     audience: Audience,
     /// The receivers that this repetition has not reached yet.
@@ -126,7 +126,7 @@ impl Pushes {
             .min()
     }
 
-    /// Returns the next batch if it is due: the receivers, and the records and removals to push.
+    /// Returns the next batch if it is due: the receivers, and the items to push.
     /// The caller adds this node's view to each push.
     pub(super) fn due(
         &mut self,
@@ -169,7 +169,7 @@ impl Pushes {
         let items = round
             .nodes
             .iter()
-            .filter_map(|node| catalog.signed(*node).cloned())
+            .flat_map(|node| catalog.items_about(*node).cloned())
             .collect();
         round.next = now + BATCH_INTERVAL;
         if round.pending.is_empty() {

@@ -7,7 +7,7 @@ use super::super::testing::{CLUSTER, Lan, Machine, Node, at};
 use crate::engine::Event;
 use crate::engine::endpoint::NodeId;
 use crate::engine::event::Role;
-use crate::gossip::ForgetError;
+use crate::gossip::SubmitError;
 use crate::gossip::crypto::Keyring;
 use crate::gossip::wire::{Item, Removal};
 
@@ -164,7 +164,7 @@ async fn a_restarted_node_returns_after_its_removal() {
         removed
             .gossip
             .forget(&removal(&keyring, "node-1", generation(&nodes[0]))),
-        Err(ForgetError::NotRunning)
+        Err(SubmitError::NotRunning)
     );
     drop(removed);
     // Its clock went back, and the file with its generation is lost.
@@ -188,7 +188,7 @@ async fn a_restarted_node_returns_after_its_removal() {
     assert!(worker.record("node-3").is_some());
     assert_eq!(
         nodes[0].gossip.forget(&removal(&keyring, "node-3", up_to)),
-        Err(ForgetError::Outdated)
+        Err(SubmitError::Outdated)
     );
     nodes[0].idle(30 * SECOND).await;
     assert!(

@@ -99,6 +99,7 @@ fn describe(datagram: &[u8], keyring: &Keyring) -> Vec<String> {
         }
         Item::View(view) => format!("view of {} nodes", view.cluster_size),
         Item::Removal(removal) => format!("removal of {}", removal.name),
+        Item::Drain(drain) => format!("drain of {}", drain.name),
     };
     items
         .iter()

@@ -13,7 +13,7 @@ pub use self::core_message::CoreMessage;
 pub use self::message::{AgentInfo, MAX_SAMPLE, Report, Update};
 pub(crate) use self::message::{Echo, ItemTag, MAX_PRIORS, MAX_TAGS};
 pub use self::signed_item::{
-    FORMAT, Item, ItemError, Record, Removal, SignedItem, View, decode_item,
+    Drain, FORMAT, Item, ItemError, Record, Removal, SignedItem, View, decode_item,
 };
 pub(crate) use self::signed_item::{MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, is_name};
 use super::codec;

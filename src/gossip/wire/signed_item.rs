@@ -1,4 +1,4 @@
-//! What core members sign: records, views and removals.
+//! What holders of the full keyring sign: records, views, removals and drains.
 //!
 //! An item is forwarded and stored as the bytes that its author made, and those bytes are verified,
 //! never a new encoding of them.
@@ -96,6 +96,16 @@ pub struct Removal {
     pub generation: u64,
 }
 
+/// An administrator's order to move all connections off the apiserver of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drain {
+    pub name: String,
+    /// Higher than the number of each earlier drain of that name.
+    pub number: u64,
+    /// The time that was left when this item was signed; 0 if the drain has ended.
+    pub seconds: u32,
+}
+
 /// What can be signed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
@@ -105,6 +115,8 @@ pub enum Item {
     View(View),
     /// Of an administrator about a node.
     Removal(Removal),
+    /// Of an administrator about a node, and signed again by core members as its time passes.
+    Drain(Drain),
 }
 
 /// An item with its signature.
@@ -147,8 +159,8 @@ impl ItemError {
     }
 }
 
-/// The names of the kinds, which have the codes 1 to 3.
-const KINDS: [&str; 3] = ["record", "view", "removal"];
+/// The names of the kinds, which have the codes 1 to 4.
+const KINDS: [&str; 4] = ["record", "view", "removal", "drain"];
 
 impl Item {
     /// The code of its kind.
@@ -157,22 +169,36 @@ impl Item {
             Item::Record(_) => 1,
             Item::View(_) => 2,
             Item::Removal(_) => 3,
+            Item::Drain(_) => 4,
         }
     }
 
-    /// The node that the item is about: its author, except for a removal.
+    /// The node that the item is about: its author, except for a removal and a drain.
     pub fn node(&self) -> NodeId {
         match self {
             Item::Record(record) => NodeId::of(&record.name),
             Item::View(view) => view.author,
-            Item::Removal(removal) => NodeId::of(&removal.name),
+            Item::Removal(Removal { name, .. }) | Item::Drain(Drain { name, .. }) => {
+                NodeId::of(name)
+            }
         }
     }
 
     /// Signs with the primary key. Lists are cut to what receivers accept, and a view is cut until
     /// it fits. [`None`] with a reader keyring, and if the item is too large.
-    pub fn sign(mut self, keyring: &Keyring, cluster: &str) -> Option<SignedItem> {
-        let key = keyring.primary();
+    pub fn sign(self, keyring: &Keyring, cluster: &str) -> Option<SignedItem> {
+        self.sign_with(keyring.primary().id(), keyring, cluster)
+    }
+
+    /// As [`Item::sign`], with any key of the keyring. All items of one drain have the same key, so
+    /// that neither the drain nor its end outlives that key.
+    pub(crate) fn sign_with(
+        mut self,
+        key: KeyId,
+        keyring: &Keyring,
+        cluster: &str,
+    ) -> Option<SignedItem> {
+        let key = keyring.keys().iter().find(|held| held.id() == key)?;
         let body = match &mut self {
             Item::Record(record) => {
                 record.endpoints.truncate(policy::MAX_ENDPOINTS_PER_MEMBER);
@@ -194,6 +220,7 @@ impl Item {
                 codec::encode(view)
             }
             Item::Removal(removal) => codec::encode(removal),
+            Item::Drain(drain) => codec::encode(drain),
         }?;
         let signature = key
             .signing()?
@@ -243,7 +270,7 @@ impl Item {
                     && lists.iter().all(|len| *len <= MAX_VIEW_ENDPOINTS)
                     && u64::from(*cluster_size) <= most_nodes
             }
-            Item::Removal(removal) => is_name(&removal.name),
+            Item::Removal(Removal { name, .. }) | Item::Drain(Drain { name, .. }) => is_name(name),
         }
     }
 }
@@ -257,7 +284,7 @@ impl View {
 impl SignedItem {
     fn new(item: Item, key: KeyId, bytes: Vec<u8>) -> SignedItem {
         let front = |hash: Sha256| hash.finalize().first_chunk().copied().unwrap_or_default();
-        // In tags the kinds have the codes 0 to 2.
+        // In tags the kinds have the codes 0 to 3.
         let subject = Sha256::new()
             .chain_update([item.kind() - 1])
             .chain_update(item.node().as_str());
@@ -333,6 +360,7 @@ pub fn decode_item(kind: u8, body: &[u8]) -> Option<Item> {
         1 => Item::Record(codec::decode(body)?),
         2 => Item::View(codec::decode(body)?),
         3 => Item::Removal(codec::decode(body)?),
+        4 => Item::Drain(codec::decode(body)?),
         _ => return None,
     };
     Some(item).filter(Item::is_valid)
@@ -545,7 +573,7 @@ mod tests {
         #![proptest_config(crate::proptest_config())]
 
         #[test]
-        fn decoding_arbitrary_items_does_not_panic(kind in 1..=3_u8, body in proptest::collection::vec(any::<u8>(), 0..1000)) {
+        fn decoding_arbitrary_items_does_not_panic(kind in 1..=4_u8, body in proptest::collection::vec(any::<u8>(), 0..1000)) {
             let _ = decode_item(kind, &body);
         }
     }

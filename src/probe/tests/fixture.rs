@@ -444,6 +444,7 @@ impl Fixture {
             is_explicit: true,
         };
         let config = Config {
+            rebalance: false,
             cluster: "test".to_owned(),
             node: "here".to_owned(),
             listen: vec![loopback],

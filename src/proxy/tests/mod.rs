@@ -5,6 +5,7 @@ use super::testing::*;
 mod events;
 mod limits;
 mod loops;
+mod moves;
 mod race;
 mod replay;
 mod resets;

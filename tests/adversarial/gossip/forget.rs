@@ -180,7 +180,7 @@ async fn a_forgotten_control_plane_disappears_and_can_join_again() -> Result<()>
     ensure!(post_forget(worker.admin, b"forget second").await? == "403");
     ensure!(
         worker
-            .metric("prismesh_admin_rejections_total{reason=\"removal\"")
+            .metric("prismesh_admin_rejections_total{reason=\"signed_item\"")
             .await?
             >= 2.0
     );

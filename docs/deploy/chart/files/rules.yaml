@@ -121,7 +121,7 @@ groups:
           summary: The agent has a bug
           description: "Please report it with the file that `prismesh bundle` writes."
       - alert: PrismeshConnectionsReset
-        expr: increase(prismesh_upstream_resets_total[5m]) > 0
+        expr: increase(prismesh_upstream_resets_total{reason!~"drain|rebalance"}[5m]) > 0
         labels: {severity: info}
         annotations:
           summary: Connections to a failing apiserver were reset

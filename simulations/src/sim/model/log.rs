@@ -86,6 +86,8 @@ pub(crate) struct ClientConn {
     /// The agent's connection to the upstream that answered.
     pub(crate) upstream: Option<ConnId>,
     pub(crate) ended: Option<(Ms, ClientEnd)>,
+    /// A request is under way, or was when the connection ended.
+    pub(crate) awaits_answer: bool,
     /// When the agent closed the connection, and whether the client had closed it first.
     pub(crate) agent_ended: Option<(Ms, bool)>,
     pub(crate) transfer: Option<Transfer>,
@@ -270,6 +272,7 @@ impl Log {
             first_byte: None,
             upstream: None,
             ended: None,
+            awaits_answer: false,
             agent_ended: None,
             transfer: None,
         });

@@ -105,6 +105,7 @@ mod tests {
     #[test]
     fn the_hash_covers_the_course_of_client_connections() {
         let client = ClientConn {
+            awaits_answer: false,
             node: 1,
             kind: ClientKind::Fresh,
             opened: 5,

@@ -161,6 +161,9 @@ fn of_state(fault: &Fault) -> String {
             "an administrator removes {} from the cluster, at {at}",
             names(of)
         ),
+        Fault::AdminDrain { of, at, .. } => {
+            format!("an administrator drains {}, at {at}", names(of))
+        }
         Fault::Keyring { of, step } => format!("key rotation at {}: {step}", names(of)),
         Fault::Hostile { node, act } => format!("{node} attacks: {}", as_written(act)),
         Fault::Expired { of } => {

@@ -307,6 +307,13 @@ pub(crate) enum Fault {
     Keyring { of: NodeNames, step: String },
     /// An administrator removes control planes from the cluster, at the agent of node `at`.
     RemoveMember { of: NodeNames, at: String },
+    /// An administrator drains apiservers for this many seconds, at the agent of node `at`, and
+    /// undrains them if the step ends earlier.
+    AdminDrain {
+        of: NodeNames,
+        at: String,
+        seconds: u32,
+    },
     /// A machine with the gossip key attacks the cluster.
     Hostile { node: String, act: Hostility },
     /// Certificates of apiservers are outside their validity period. Connections that were verified

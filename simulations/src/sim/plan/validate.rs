@@ -180,6 +180,9 @@ impl Plan {
             Fault::GracefulStop { serves_on, .. } if step.lasts.is_none_or(|lasts| lasts <= *serves_on) => {
                 Some("`lasts` has to be longer than `serves-on`".to_owned())
             }
+            Fault::AdminDrain { seconds, .. } if step.lasts.is_none_or(|lasts| lasts > Ms::from(*seconds) * 1_000) => {
+                Some("`lasts` has to be given, and not longer than `seconds`".to_owned())
+            }
             Fault::Keyring { step, .. } if !["add", "promote", "remove"].contains(&step.as_str()) => {
                 Some(format!("a key rotation has no step {step:?}: add, promote, remove"))
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use prismesh::internal::gossip::Keyring;
-use prismesh::internal::gossip::wire::{Item, Removal};
+use prismesh::internal::gossip::wire::{Drain, Item, Removal};
 
 use super::cluster::LiveCluster;
 use super::node::AgentCommand;
@@ -236,16 +236,7 @@ impl LiveCluster {
 
     /// A control plane signs the removal of these nodes, and the agent of node `at` receives it.
     pub(crate) fn remove_member(&mut self, of: &NodeNames, at: &str) -> anyhow::Result<()> {
-        let signer = self
-            .plan
-            .cluster
-            .nodes
-            .iter()
-            .position(|node| node.control_plane)
-            .context("only a control plane can sign")?;
-        let keyring = Keyring::parse(
-            &self.disks[signer].read(std::path::Path::new("/etc/prismesh/keyring"), usize::MAX)?,
-        )?;
+        let (signer, keyring) = self.signer()?;
         for machine in self.machines(of)? {
             // A generation is the time at which it began.
             let now = self
@@ -264,6 +255,44 @@ impl LiveCluster {
         }
         self.count_fault(0);
         Ok(())
+    }
+
+    /// A control plane signs a drain of these nodes, and the agent of node `at` receives it.
+    pub(crate) fn drain(
+        &mut self,
+        of: &NodeNames,
+        at: &str,
+        number: u64,
+        seconds: u32,
+    ) -> anyhow::Result<()> {
+        let (_, keyring) = self.signer()?;
+        for machine in self.machines(of)? {
+            let name = self.names[machine].clone();
+            let signed = Item::Drain(Drain {
+                name,
+                number,
+                seconds,
+            })
+            .sign(&keyring, CLUSTER)
+            .context("only a full keyring can sign")?;
+            self.command_agents(&[at.to_owned()], &AgentCommand::Drain(signed.bytes))?;
+        }
+        Ok(())
+    }
+
+    /// The first control plane, and its full keyring.
+    fn signer(&self) -> anyhow::Result<(MachineId, Keyring)> {
+        let signer = self
+            .plan
+            .cluster
+            .nodes
+            .iter()
+            .position(|node| node.control_plane)
+            .context("only a control plane can sign")?;
+        let keyring = Keyring::parse(
+            &self.disks[signer].read(std::path::Path::new("/etc/prismesh/keyring"), usize::MAX)?,
+        )?;
+        Ok((signer, keyring))
     }
 
     fn new_key(&mut self) -> String {

@@ -277,6 +277,10 @@ impl LiveCluster {
             }
             Fault::Keyring { of, step } => self.rotate_keys(of, step)?,
             Fault::RemoveMember { of, at } => self.remove_member(of, at)?,
+            Fault::AdminDrain { of, at, seconds } => {
+                self.count_fault(delta);
+                self.drain(of, at, step.at, *seconds)?;
+            }
             Fault::Hostile { node, act } => super::hostile::begin(self, node, act)?,
             Fault::Expired { of } => self.expire(&self.servers(of)?, true, delta),
             Fault::BalancerMoves => self.move_balancer(),
@@ -440,6 +444,12 @@ impl LiveCluster {
                 }
                 self.count_fault(-1);
                 self.command_agents(of, &AgentCommand::Reload)?;
+            }
+            Fault::AdminDrain { of, at, seconds } => {
+                self.count_fault(-1);
+                if step.lasts < Some(Ms::from(*seconds) * 1_000) {
+                    self.drain(of, at, step.at, 0)?;
+                }
             }
             Fault::Hostile { node, .. } => super::hostile::end(self, node)?,
             Fault::Expired { of } => self.expire(&self.servers(of)?, false, -1),

@@ -1,6 +1,7 @@
 //! Tests of many nodes that exchange Reports and Updates, with a simulated network and clock.
 
 mod convergence;
+mod drains;
 mod hostile;
 mod members;
 mod names;

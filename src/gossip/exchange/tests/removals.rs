@@ -1,6 +1,6 @@
 //! Removals: which are taken, and how fast they spread.
 
-use super::super::ForgetError;
+use super::super::SubmitError;
 use super::*;
 use crate::gossip::wire::{Item, ItemError, Removal, View};
 
@@ -19,7 +19,7 @@ fn forget(
     net: &mut Net,
     at: usize,
     item: &[u8],
-) -> Result<super::super::AcceptedRemoval, ForgetError> {
+) -> Result<super::super::AcceptedRemoval, SubmitError> {
     let now = net.now;
     net.nodes.get_mut(&at).unwrap().exchange.forget(now, item)
 }
@@ -92,7 +92,7 @@ fn a_restarted_node_stays_when_its_removal_arrives_late() {
     net.chitchat();
     net.run(ms(3_000));
     let late = removal(&net, 2, 1);
-    assert_eq!(forget(&mut net, 4, &late), Err(ForgetError::Outdated));
+    assert_eq!(forget(&mut net, 4, &late), Err(SubmitError::Outdated));
     net.nodes
         .get_mut(&4)
         .unwrap()
@@ -149,18 +149,18 @@ fn only_signed_removals_of_other_nodes_are_taken() {
     *bent.last_mut().unwrap() ^= 1;
     let own = removal(&net, 3, u64::MAX);
     let cases = [
-        (&b""[..], ForgetError::Item(ItemError::Malformed)),
+        (&b""[..], SubmitError::Item(ItemError::Malformed)),
         (
             &[0xff; 4_096],
-            ForgetError::Item(ItemError::UnsupportedVersion),
+            SubmitError::Item(ItemError::UnsupportedVersion),
         ),
-        (&good[6..], ForgetError::Item(ItemError::UnsupportedVersion)),
-        (&strange, ForgetError::Item(ItemError::UnknownKey)),
-        (&elsewhere, ForgetError::Item(ItemError::Forged)),
-        (&bent, ForgetError::Item(ItemError::Forged)),
-        (&record, ForgetError::NotARemoval),
-        (&view, ForgetError::NotARemoval),
-        (&own, ForgetError::OwnNode),
+        (&good[6..], SubmitError::Item(ItemError::UnsupportedVersion)),
+        (&strange, SubmitError::Item(ItemError::UnknownKey)),
+        (&elsewhere, SubmitError::Item(ItemError::Forged)),
+        (&bent, SubmitError::Item(ItemError::Forged)),
+        (&record, SubmitError::WrongKind),
+        (&view, SubmitError::WrongKind),
+        (&own, SubmitError::OwnNode),
     ];
     for (item, error) in cases {
         assert_eq!(
@@ -168,15 +168,7 @@ fn only_signed_removals_of_other_nodes_are_taken() {
             Err(error)
         );
     }
-    assert!(
-        net.knows(3, 2)
-            && net
-                .exchange(3)
-                .catalog
-                .own_record_and_removals()
-                .next()
-                .is_none()
-    );
+    assert!(net.knows(3, 2) && net.exchange(3).catalog.items_to_publish().next().is_none());
 }
 
 #[test]
@@ -209,6 +201,6 @@ fn the_maximum_number_of_removals_reaches_a_new_worker() {
     assert!(
         took.is_some(),
         "{}",
-        net.exchange(9).catalog.own_record_and_removals().count()
+        net.exchange(9).catalog.items_to_publish().count()
     );
 }

@@ -204,6 +204,7 @@ fn concerned(fault: &Fault) -> Option<&[String]> {
     match fault {
         Fault::Apiserver { of, .. }
         | Fault::Drain { of }
+        | Fault::AdminDrain { of, .. }
         | Fault::GracefulStop { of, .. }
         | Fault::Flap { of, .. }
         | Fault::Expired { of }

@@ -68,7 +68,7 @@ fn groups_by_band(
 
 /// The endpoints in the latency band. The result is empty if jitter could move an endpoint into or
 /// out of the band.
-fn latency_band(
+pub(super) fn latency_band(
     state: &State,
     n: MachineId,
     advertised: &BTreeSet<SocketAddr>,

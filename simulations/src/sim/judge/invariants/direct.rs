@@ -5,6 +5,7 @@
 
 use super::InvariantTally;
 use super::conditions::{Conditions, ServerBehaviour};
+use super::moves::may_move;
 use super::resets::{EXCUSED_FOR, alone_lost_etcd, loss_is_low, server_was_silent, trusts};
 use crate::sim::model::log::{ClientConn, ClientEnd, ClientPair, UpstreamConn};
 use crate::sim::model::state::{Ms, ProcessState, State};
@@ -98,6 +99,7 @@ fn is_excused(
         || !result.history.throughout(looked_back, at, |state| {
             loss_is_low(state, n, e) && trusts(state, n, e)
         })
+        || may_move(result, proxied, upstream, at)
         || alone_lost_etcd(result, e, at)
         || server_was_silent(result, conditions, proxied, upstream, at)
 }

@@ -18,6 +18,7 @@ mod direct;
 mod gossip;
 mod leases;
 mod locality;
+mod moves;
 mod ranking;
 mod resets;
 mod stability;
@@ -41,6 +42,7 @@ pub(crate) fn judge(result: &RunResult) -> Vec<InvariantTally> {
     all.extend(gossip::judge(result));
     all.push(delivery::judge(result));
     all.extend(ranking::judge(result));
+    all.extend(moves::judge(result));
     all
 }
 

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use super::InvariantTally;
 use super::conditions::{Conditions, MAX_LOSS, ServerBehaviour, probe_interval};
+use super::moves::may_move;
 use crate::sim::model::log::{ClientConn, ClientKind, UpstreamConn};
 use crate::sim::model::state::{MachineId, Mode, Ms, State, Traffic};
 use crate::sim::play::run::RunResult;
@@ -104,7 +105,11 @@ fn check_reset(
         .swallowed
         .get(&conn)
         .is_some_and(|since| *since + MIN_SILENCE <= at);
-    if !trusted || swallowed || client.kind.is_http2() && alone_lost_etcd(result, upstream.to, at) {
+    if !trusted
+        || swallowed
+        || may_move(result, client, upstream, at)
+        || client.kind.is_http2() && alone_lost_etcd(result, upstream.to, at)
+    {
         return;
     }
     let fault = if !server_was_silent(result, conditions, client, upstream, at) {

@@ -158,7 +158,7 @@ impl<R: ItemReplacer> GossipMutator for Replaces<R> {
 fn record(item: &[u8], keyring: &Keyring) -> Option<Record> {
     match SignedItem::verify(item, keyring, CLUSTER).ok()?.item {
         Item::Record(record) => Some(record),
-        Item::View(_) | Item::Removal(_) => None,
+        Item::View(_) | Item::Removal(_) | Item::Drain(_) => None,
     }
 }
 
@@ -244,7 +244,7 @@ impl ItemReplacer for ForgetsRemovals {
                     ..record
                 }))
             }
-            Item::View(_) => None,
+            Item::View(_) | Item::Drain(_) => None,
         }
     }
 }

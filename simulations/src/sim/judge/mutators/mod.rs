@@ -21,6 +21,7 @@ use resets::{ResetsAtRandom, ResetsReceiving, ResetsSuspects, ResetsUnconfirmed}
 
 mod gossip;
 mod inaccurate;
+mod moves;
 mod ranking;
 mod resets;
 mod trusting;
@@ -443,6 +444,10 @@ pub(crate) const ALL: &[Mutation] = &[
         "a refused probe counts as a hang",
         || Box::new(Events(weak::refused_as_hung)),
     ),
+    moves::IGNORES_DRAINS,
+    moves::MOVES_WAITING_CLIENTS,
+    moves::MOVES_ALL_PROTOCOLS,
+    moves::NEVER_REBALANCES,
     gossip::ACCEPTS_FORGERIES,
     gossip::IGNORES_VERSIONS,
     gossip::FORGETS_REMOVALS,

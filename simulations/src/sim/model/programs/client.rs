@@ -13,6 +13,7 @@ use super::next_record;
 use crate::sim::model::log::{ClientEnd, ClientKind};
 use crate::sim::model::state::Ms;
 use crate::sim::model::wire::{self, Frame, Verb};
+use crate::sim::model::world::Sim;
 use crate::sim::model::world::host::{Host, SimStream};
 use crate::sim::model::world::tcp::Owner;
 
@@ -28,6 +29,7 @@ pub(crate) struct Session {
     pub(crate) read: Vec<u8>,
     /// Index in the log.
     pub(crate) number: usize,
+    sim: Sim,
 }
 
 /// Connects and completes the handshake. The log has the result; [`None`] if it failed.
@@ -82,6 +84,7 @@ async fn handshake(host: &Host, to: SocketAddr, number: usize) -> Result<Session
         stream,
         read,
         number,
+        sim: host.sim.clone(),
     })
 }
 
@@ -113,13 +116,17 @@ pub(crate) fn ended(host: &Host, number: usize, end: ClientEnd) {
 
 impl Session {
     pub(crate) async fn ask(&mut self, verb: Verb, stream: u32) -> io::Result<()> {
+        self.sim.core().log.clients[self.number].awaits_answer = true;
         self.stream
             .write_all(&Frame::ask(verb, stream).encode())
             .await?;
         loop {
             let (_, content) = next_record(&mut self.stream, &mut self.read).await?;
             match Frame::decode(&content) {
-                Some(frame) if (frame.verb, frame.stream) == (verb, stream) => return Ok(()),
+                Some(frame) if (frame.verb, frame.stream) == (verb, stream) => {
+                    self.sim.core().log.clients[self.number].awaits_answer = false;
+                    return Ok(());
+                }
                 Some(frame) if frame.verb == Verb::GoAway => {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }

@@ -78,6 +78,8 @@ pub(crate) enum AgentCommand {
     Keys(String),
     /// Delivers a removal that an administrator has signed.
     RemoveMember(Vec<u8>),
+    /// Delivers a drain that an administrator has signed.
+    Drain(Vec<u8>),
 }
 
 /// How long an agent goes on serving after the command to stop.
@@ -195,6 +197,16 @@ impl SimNode {
             AgentCommand::Keys(keyring) => {
                 self.keys(&keyring)?;
                 self.reload().await
+            }
+            AgentCommand::Drain(drain) => {
+                let running = self
+                    .running
+                    .as_ref()
+                    .context("only a running agent can receive a drain")?;
+                let result = running.agent.drain(&drain);
+                result
+                    .map(drop)
+                    .map_err(|error| anyhow::anyhow!("the agent rejected the drain: {error:?}"))
             }
             AgentCommand::RemoveMember(removal) => {
                 let running = self

@@ -58,6 +58,7 @@ impl Server {
             is_explicit: true,
         };
         let config = Config {
+            rebalance: false,
             cluster: "test".to_owned(),
             node: "here".to_owned(),
             listen: vec![anywhere],

@@ -1,6 +1,7 @@
-//! `POST /forget`: takes the removal of a node, signed with the cluster's signing key.
+//! `POST /forget` and `POST /drain`: take the removal or the drain of a node, signed with the full
+//! keyring.
 //!
-//! The signature authorises the request, and gossip verifies the signature. Sending a removal again
+//! The signature authorises the request, and gossip verifies the signature. Sending an item again
 //! changes nothing. The content type is required because a web page in a browser cannot send this
 //! content type to another site without that site's consent.
 
@@ -15,17 +16,17 @@ use tokio::time::timeout;
 
 use super::{Answer, Server, method_not_allowed, text};
 
-/// Maximum size of the body in bytes. A removal has at most a quarter of this.
+/// Maximum size of the body in bytes. An item has at most a quarter of this.
 const MAX_BODY: usize = 4 << 10;
-/// Time limit for the body to arrive, and again for the removal to be processed.
+/// Time limit for the body to arrive, and again for the item to be processed.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a removal was not accepted. The text is the answer to the client.
+/// Why an item was not accepted. The text is the answer to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RemovalError {
-    /// The removal is invalid, for example because its signature does not verify.
+pub enum PostError {
+    /// The item is invalid, for example because its signature does not verify.
     Rejected(String),
-    /// Gossip cannot take the removal now. The client may try again.
+    /// Gossip cannot take the item now. The client may try again.
     Unavailable(String),
 }
 
@@ -49,7 +50,8 @@ pub(super) async fn answer(request: Request<Incoming>, server: &Server) -> Answe
     if request.body().size_hint().lower() > MAX_BODY as u64 {
         return too_large();
     }
-    let removal = match timeout(
+    let is_drain = request.uri().path() == "/drain";
+    let item = match timeout(
         TIMEOUT,
         Limited::new(request.into_body(), MAX_BODY).collect(),
     )
@@ -67,18 +69,23 @@ pub(super) async fn answer(request: Request<Incoming>, server: &Server) -> Answe
     };
     // The semaphore is never closed.
     let _permit = server.expensive_requests.acquire().await;
-    let result = timeout(TIMEOUT, server.backend.forget(removal.to_vec())).await;
-    match result.unwrap_or_else(|_| {
-        Err(RemovalError::Unavailable(
-            "gossip does not answer".to_owned(),
-        ))
-    }) {
+    let result = if is_drain {
+        Ok(server.backend.drain(&item))
+    } else {
+        timeout(TIMEOUT, server.backend.forget(item.to_vec())).await
+    };
+    match result
+        .unwrap_or_else(|_| Err(PostError::Unavailable("gossip does not answer".to_owned())))
+    {
         Ok(done) => text(StatusCode::OK, format!("{done}\n")),
-        Err(RemovalError::Rejected(reason)) => {
-            server.rejections.removal.fetch_add(1, Ordering::Relaxed);
+        Err(PostError::Rejected(reason)) => {
+            server
+                .rejections
+                .signed_item
+                .fetch_add(1, Ordering::Relaxed);
             text(StatusCode::FORBIDDEN, format!("{reason}\n"))
         }
-        Err(RemovalError::Unavailable(reason)) => {
+        Err(PostError::Unavailable(reason)) => {
             text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"))
         }
     }

@@ -1,0 +1,94 @@
+//! Orders that move one HTTP/2 connection.
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::sleep;
+
+use super::Behaviour::{Answers, AnswersOnce};
+use super::*;
+use crate::engine::event::{ResetCondition, ResetOrder, ResetReason, ResetScope};
+use crate::engine::{Event, Moment};
+use crate::proxy::testing::hello_offering_http2;
+
+async fn http2_client(fixture: &Fixture) -> MemStream {
+    let mut client = fixture.client();
+    client
+        .write_all(&hello_offering_http2())
+        .await
+        .expect("written");
+    read_answer(&mut client).await.expect("an answer");
+    client
+}
+
+fn paused(client: u64, upstream: u64) -> ResetCondition {
+    ResetCondition::Paused {
+        client: ms(client),
+        upstream: ms(upstream),
+    }
+}
+
+/// Gives an order, and returns how many connections it has reset and spared.
+async fn order(fixture: &mut Fixture, older_than: Moment, condition: ResetCondition) -> (u32, u32) {
+    fixture.proxy.reset(ResetOrder {
+        endpoint: endpoint(1),
+        reason: ResetReason::Drain,
+        scope: ResetScope::OneHttp2 { older_than },
+        condition,
+        spread: ms(0),
+    });
+    sleep(ms(10)).await;
+    let result = fixture
+        .all_events()
+        .into_iter()
+        .find_map(|event| match event {
+            Event::ResetFinished(result) => Some((result.reset, result.spared)),
+            _ => None,
+        });
+    result.expect("a result")
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_order_moves_one_of_the_older_http2_connections() {
+    let mut fixture = Fixture::new(&[(1, Answers)]);
+    let _old = [
+        http2_client(&fixture).await,
+        http2_client(&fixture).await,
+        fixture.served_client().await.0,
+    ];
+    let then = fixture.clock.now();
+    sleep(ms(10)).await;
+    let _new = http2_client(&fixture).await;
+    for expected in [(1, 1), (1, 0), (0, 0)] {
+        assert_eq!(
+            order(&mut fixture, then, ResetCondition::Always).await,
+            expected
+        );
+    }
+    assert_eq!(fixture.connections(), [(endpoint(1), 2)].into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_is_moved_only_after_both_sides_have_paused() {
+    let mut fixture = Fixture::new(&[(1, Answers)]);
+    let mut client = http2_client(&fixture).await;
+    client.write_all(b"request").await.expect("written");
+    client.read_exact(&mut [0; 7]).await.expect("an answer");
+    sleep(ms(500)).await;
+    let now = fixture.clock.now();
+    assert_eq!(order(&mut fixture, now, paused(1_000, 0)).await, (0, 1));
+    assert_eq!(order(&mut fixture, now, paused(0, 1_000)).await, (0, 1));
+    assert_eq!(order(&mut fixture, now, paused(500, 500)).await, (1, 0));
+    assert_eq!(read_to_close(&mut client).await, (vec![], StreamEnd::Reset));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_waits_for_an_answer_is_passed_over() {
+    let mut fixture = Fixture::new(&[(1, AnswersOnce)]);
+    let (mut waiting, mut idle) = (http2_client(&fixture).await, http2_client(&fixture).await);
+    sleep(ms(10)).await;
+    waiting.write_all(b"request").await.expect("written");
+    sleep(ms(3_000)).await;
+    let now = fixture.clock.now();
+    assert_eq!(order(&mut fixture, now, paused(1_000, 100)).await, (1, 1));
+    assert_eq!(read_to_close(&mut idle).await, (vec![], StreamEnd::Reset));
+    assert_eq!(order(&mut fixture, now, paused(1_000, 100)).await, (0, 1));
+}

@@ -1,0 +1,120 @@
+//! `prismesh drain` and `undrain`, on running agents.
+
+use tokio::io::AsyncReadExt as _;
+
+use crate::support::attacker::CLUSTER;
+use crate::support::gossip_cluster::{GossipCluster, control_plane_agent};
+use crate::support::raw_client::RawClient;
+use crate::support::*;
+
+/// Longer than a move can take, even if its client seems to wait for an answer.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(90);
+
+#[tokio::test]
+async fn a_drain_moves_only_http2_connections_and_an_undrain_ends_it() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let (env, worker) = (&cluster.env, &cluster.worker);
+    let (full, reader, other) = (env.keyring(), env.path("reader"), env.path("other"));
+    std::fs::write(
+        &reader,
+        run_prismesh(&["key", "public", &full.display().to_string()])?.1,
+    )?;
+    env.create_keyring_at(&other)?;
+    let run = |command: &[&str], keyring: &std::path::Path| {
+        let (admin, keyring) = (worker.admin.to_string(), keyring.display().to_string());
+        run_prismesh(
+            &[
+                command,
+                &[
+                    "--admin",
+                    &admin,
+                    "--keyring",
+                    &keyring,
+                    "--cluster",
+                    CLUSTER,
+                ],
+            ]
+            .concat(),
+        )
+    };
+    let check_refused = |command: &[&str], keyring: &std::path::Path, reason: &str| {
+        let (succeeded, text) = run(command, keyring)?;
+        ensure!(!succeeded && text.contains(reason), "{text}");
+        Ok(())
+    };
+    // A busy machine can make an apiserver `suspect` for a moment, and the command then refuses.
+    let wait_for_output = async |command: &[&str], keyring: &std::path::Path, wanted: &str| {
+        let prints = async || run(command, keyring).is_ok_and(|(_, text)| text.contains(wanted));
+        wait_until(wanted, START_TIMEOUT, prints).await
+    };
+    check_refused(&["drain", "first"], &full, "no other apiserver")?;
+    check_refused(&["drain", "worker"], &full, "no control-plane node")?;
+    check_refused(&["drain", "first"], &reader, "reader keyring")?;
+
+    let mut http1 = RawClient::connect(env, worker).await?;
+    let mut http2 = env.client(worker, "/")?.offering_http2().connect().await?;
+    let _apiserver = env.start_apiserver(12).await?;
+    let second = control_plane_agent(env, "second", 43, 12)
+        .start_ready(&[11, 12])
+        .await?;
+    wait_for_output(&["drain", "first"], &other, "not in the keyring").await?;
+    wait_for_output(
+        &["drain", "first", "--timeout", "0s"],
+        &full,
+        "load balancer",
+    )
+    .await?;
+
+    let ended = timeout(MOVE_TIMEOUT, http2.read_to_end(&mut Vec::new())).await;
+    ensure!(ended.context("the connection was not moved")?.is_err());
+    worker
+        .wait_for_metric("prismesh_upstream_resets_total", TIMEOUT, |resets| {
+            resets >= 1.0
+        })
+        .await?;
+    ensure!(
+        worker
+            .metric_with("prismesh_upstream_resets_total", "reason=\"drain\"")
+            .await?
+            == 1.0
+    );
+    http1.get("/still-there").await?;
+    let agents = [worker, &cluster.control_plane, &second];
+    for agent in agents {
+        agent
+            .wait_for_metric("prismesh_upstream_drained", START_TIMEOUT, |drained| {
+                drained == 1.0
+            })
+            .await?;
+        let text = agent.run_subcommand("status")?;
+        ensure!(text.contains("drained  first, for another "), "{text}");
+        let is_moved = async || {
+            env.serving_apiserver(agent)
+                .await
+                .is_ok_and(|name| name == "api-12")
+        };
+        wait_until("the other apiserver serves", START_TIMEOUT, is_moved).await?;
+    }
+    check_refused(&["drain", "second"], &full, "no other apiserver")?;
+    drop(http1);
+    wait_for_output(
+        &["drain", "first", "--timeout", "90s"],
+        &full,
+        "No connection of prismesh is left",
+    )
+    .await?;
+
+    let (succeeded, text) = run(&["undrain", "first"], &full)?;
+    ensure!(succeeded && text.contains("no longer drained"), "{text}");
+    for agent in agents {
+        agent
+            .wait_for_metric("prismesh_upstream_drained", START_TIMEOUT, |drained| {
+                drained == 0.0
+            })
+            .await?;
+        agent.check_no_panic().await?;
+    }
+    let (succeeded, text) = run(&["undrain", "first"], &full)?;
+    ensure!(succeeded && text.contains("is not drained"), "{text}");
+    Ok(())
+}
