@@ -32,8 +32,9 @@ struct Checks {
     timer: Pin<Box<Sleep>>,
     interval: Duration,
     ends: DirectionEnds,
-    /// The bytes that the upstream has acknowledged, and when that number was first seen.
-    progress: (Option<u64>, Instant),
+    /// Once the client has gone: the bytes that the upstream has acknowledged, and when that number
+    /// was first seen.
+    progress: Option<(Option<u64>, Instant)>,
 }
 
 impl Ending {
@@ -75,7 +76,7 @@ impl Checks {
             timer: Box::pin(sleep(MAX_END_CHECK_INTERVAL)),
             interval: MAX_END_CHECK_INTERVAL,
             ends: (None, None),
-            progress: (None, Instant::now()),
+            progress: None,
         })
     }
 
@@ -100,10 +101,6 @@ impl Checks {
         upstream: Option<AckState>,
         client: Option<AckState>,
     ) -> Option<ForwardResult> {
-        let acknowledged = upstream.map(|acks| acks.acknowledged_bytes);
-        if self.progress.0 != acknowledged {
-            self.progress = (acknowledged, Instant::now());
-        }
         let (to_upstream, to_client) = self.ends;
         let has_failed = |from, to| from == Some(ReadFailed) || matches!(to, Some(WriteFailed(_)));
         let is_delivered = |end: Option<DirectionEnd>, acks: Option<AckState>| {
@@ -117,8 +114,14 @@ impl Checks {
         } else if has_upstream_failed {
             Some(ForwardResult::UpstreamFailed)
         } else if !is_delivered(to_upstream, upstream) {
-            (is_client_gone && self.progress.1.elapsed() >= GONE_CLIENT_TIMEOUT)
-                .then_some(ForwardResult::Abandoned)
+            let acknowledged = upstream.map(|acks| acks.acknowledged_bytes);
+            self.progress = self
+                .progress
+                .filter(|(before, _)| *before == acknowledged)
+                .or_else(|| is_client_gone.then(|| (acknowledged, Instant::now())));
+            self.progress
+                .filter(|(_, since)| since.elapsed() >= GONE_CLIENT_TIMEOUT)
+                .map(|_| ForwardResult::Abandoned)
         } else if self.ends == (Some(Complete), Some(Complete)) {
             Some(ForwardResult::Closed)
         } else {

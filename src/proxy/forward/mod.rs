@@ -15,6 +15,10 @@
 //! that was received. If *writing* fails, the other direction still delivers everything: a server
 //! may answer and close without reading the whole request. `ending` decides when the connection is
 //! over. Bytes are lost only in the cases [`ForwardResult::Reset`] and [`ForwardResult::Abandoned`].
+//!
+//! One race remains. A `splice` that has moved some bytes discards the error of a reset that
+//! arrives during the call, and so does a write before forwarding begins. That reset is passed on
+//! as a close, also after the last byte.
 
 use std::pin::pin;
 use std::sync::Arc;

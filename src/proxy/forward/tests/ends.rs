@@ -186,6 +186,28 @@ async fn a_stuck_upstream_is_reset_60_s_after_its_client_has_gone() {
 }
 
 #[tokio::test]
+async fn a_pause_before_the_client_has_gone_does_not_count() {
+    let Forwarding {
+        mut client,
+        mut upstream,
+        ..
+    } = start_forwarding(pool(0)).await;
+    // The blocked direction makes the proxy check the connection during the pause.
+    while timeout(Duration::from_millis(100), client.write(&[0; 65_536]))
+        .await
+        .is_ok()
+    {}
+    pause_for(2 * GONE_CLIENT_TIMEOUT).await;
+    let acknowledged = ack_state(&client).expect("a socket").acknowledged_bytes;
+    client.set_zero_linger().expect("set");
+    drop(client);
+    pause_for(GONE_CLIENT_TIMEOUT / 2).await;
+    // The kernel counts the SYN as a byte.
+    let received = read_slowly(&mut upstream, false).await.0.len() as u64;
+    assert!(received + 1 >= acknowledged, "{received} of {acknowledged}");
+}
+
+#[tokio::test]
 async fn a_client_that_has_half_closed_waits_for_a_stuck_upstream() {
     let Forwarding {
         mut client,
