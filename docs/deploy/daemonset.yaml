@@ -82,11 +82,8 @@ spec:
             - {name: admin, containerPort: 7446}
           livenessProbe:
             httpGet: {host: "127.0.0.1", port: admin, path: /healthz}
-            # Ends a frozen agent after about 10 s, and tolerates a pause of 3 s.
-            initialDelaySeconds: 20
-            periodSeconds: 2
-            timeoutSeconds: 3
-            failureThreshold: 2
+            timeoutSeconds: 5
+            # A frozen process does not react to SIGTERM.
             terminationGracePeriodSeconds: 1
           readinessProbe:
             httpGet: {host: "127.0.0.1", port: admin, path: /readyz}
@@ -171,11 +168,8 @@ spec:
             - {name: admin, containerPort: 7446}
           livenessProbe:
             httpGet: {host: "127.0.0.1", port: admin, path: /healthz}
-            # Ends a frozen agent after about 10 s, and tolerates a pause of 3 s.
-            initialDelaySeconds: 20
-            periodSeconds: 2
-            timeoutSeconds: 3
-            failureThreshold: 2
+            timeoutSeconds: 5
+            # A frozen process does not react to SIGTERM.
             terminationGracePeriodSeconds: 1
           readinessProbe:
             httpGet: {host: "127.0.0.1", port: admin, path: /readyz}

@@ -25,11 +25,8 @@ spec:
         - {name: admin, containerPort: 7446}
       livenessProbe:
         httpGet: {host: 127.0.0.1, port: admin, path: /healthz}
-        # Ends a frozen agent after about 10 s, and tolerates a pause of 3 s.
-        initialDelaySeconds: 20
-        periodSeconds: 2
-        timeoutSeconds: 3
-        failureThreshold: 2
+        timeoutSeconds: 5
+        # A frozen process does not react to SIGTERM.
         terminationGracePeriodSeconds: 1
       resources:
         requests: {cpu: 25m, memory: 64Mi}

@@ -72,11 +72,8 @@ spec:
             - {name: admin, containerPort: {{ $.Values.adminPort }}}
           livenessProbe:
             httpGet: {host: "{{ $probeHost }}", port: admin, path: /healthz}
-            # Ends a frozen agent after about 10 s, and tolerates a pause of 3 s.
-            initialDelaySeconds: 20
-            periodSeconds: 2
-            timeoutSeconds: 3
-            failureThreshold: 2
+            timeoutSeconds: 5
+            # A frozen process does not react to SIGTERM.
             terminationGracePeriodSeconds: 1
           readinessProbe:
             httpGet: {host: "{{ $probeHost }}", port: admin, path: /readyz}
