@@ -86,6 +86,9 @@ pub(crate) struct UpstreamStatus {
     /// Whether an administrator has drained the endpoint's node.
     #[serde(default)]
     pub drained: bool,
+    /// Whether the last probe was answered with 401 or 403, as by an apiserver that is starting.
+    #[serde(default)]
+    pub readiness_unknown: bool,
     /// The evidence for state and rank, a sentence each.
     pub reasons: Vec<String>,
 }

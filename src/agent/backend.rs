@@ -338,6 +338,7 @@ fn upstream_status(mut upstream: Explanation, prober: &dyn Prober) -> UpstreamSt
         best: upstream.best,
         eligible: upstream.eligible,
         drained: upstream.drained,
+        readiness_unknown: upstream.readiness_unknown,
         reasons: upstream.reasons,
     }
 }

@@ -652,6 +652,7 @@ pub(super) mod tests {
     fn the_series_of_an_upstream_show_what_was_counted() {
         let endpoint = Endpoint::from(SocketAddr::from(([10, 0, 0, 1], 6443)));
         let upstream = Explanation {
+            readiness_unknown: false,
             drained: false,
             endpoint,
             state: HealthState::Draining,

@@ -248,6 +248,7 @@ pub(super) mod testing {
             best: false,
             eligible: true,
             drained: false,
+            readiness_unknown: false,
             reason: String::new(),
             unreachable: false,
             reasons: Vec::new(),

@@ -222,10 +222,17 @@ fn check_node(status: &Status, name: &str) -> anyhow::Result<()> {
 /// Fails if a drain of the node would not reach the other nodes, or leave them no apiserver.
 fn check_drain(status: &Status, name: &str) -> anyhow::Result<()> {
     check_node(status, name)?;
-    let remains = |upstream: &UpstreamStatus| {
+    let is_target = |upstream: &UpstreamStatus| {
         let mut peers = status.peers.iter().filter(|peer| peer.name == name);
-        let is_target = name == status.node && upstream.sources.contains(&Source::Local)
-            || peers.any(|peer| peer.endpoints.contains(&upstream.endpoint));
+        name == status.node && upstream.sources.contains(&Source::Local)
+            || peers.any(|peer| peer.endpoints.contains(&upstream.endpoint))
+    };
+    // An apiserver that answers 403 may still be starting. Without anonymous access all answer 401.
+    let needs_200 = status
+        .upstreams
+        .iter()
+        .any(|upstream| is_target(upstream) && upstream.can_serve() && !upstream.readiness_unknown);
+    let remains = |upstream: &UpstreamStatus| {
         // A load balancer may lead to the drained apiserver.
         let is_direct = upstream
             .sources
@@ -235,7 +242,8 @@ fn check_drain(status: &Status, name: &str) -> anyhow::Result<()> {
             && upstream.can_serve()
             && is_direct
             && !upstream.drained
-            && !is_target
+            && !is_target(upstream)
+            && !(needs_200 && upstream.readiness_unknown)
     };
     if !status.upstreams.iter().any(remains) {
         bail!(
@@ -304,7 +312,8 @@ mod tests {
     fn the_last_ready_apiserver_is_not_drained() {
         for (name, other) in [("me", 1), ("cp-2", 0)] {
             check_drain(&status(), name).unwrap();
-            let changes: [fn(&mut UpstreamStatus); 3] = [
+            let changes: [fn(&mut UpstreamStatus); 4] = [
+                |other| other.readiness_unknown = true,
                 |other| other.state = HealthState::Draining,
                 |other| other.drained = true,
                 |other| other.eligible = false,

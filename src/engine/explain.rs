@@ -33,6 +33,8 @@ pub struct Explanation {
     pub best: bool,
     /// Whether an administrator has drained the endpoint's node, whether this node obeys or not.
     pub drained: bool,
+    /// Whether the last probe was answered with 401 or 403.
+    pub readiness_unknown: bool,
     /// The reasons for the state and the rank, in one sentence each.
     pub reasons: Vec<String>,
 }
@@ -64,6 +66,7 @@ impl Engine {
                 eligible: score.is_some(),
                 best: score.is_some() && score == scores.first(),
                 drained: self.is_drained(known),
+                readiness_unknown: known.health.is_readiness_unknown(),
                 reasons: score
                     .map(Score::to_string)
                     .into_iter()

@@ -61,6 +61,7 @@ async fn run(shared: Arc<ProxyState>, order: ResetOrder, connections: Vec<Arc<Co
             ResetCondition::Paused { client, upstream } => {
                 let now = shared.clock.now();
                 connection.unanswered_since().is_none()
+                    && !connection.has_backlog()
                     && now.since(connection.last_to_upstream()) >= client
                     && now.since(connection.last_from_upstream()) >= upstream
             }

@@ -132,6 +132,7 @@ fn a_status() -> Status {
             best: true,
             eligible: true,
             drained: false,
+            readiness_unknown: false,
             reason: String::new(),
             unreachable: false,
             reasons: vec!["answers its probes".to_owned()],
@@ -311,7 +312,8 @@ async fn the_status_is_json_with_the_documented_fields() {
         *upstream,
         serde_json::json!({"endpoint": "10.0.0.1:6443", "state": "ready", "sources": ["gossip"], "rtt_ms": 0.4,
             "reason": "", "unreachable": false,
-            "cluster_connections": null, "connections": 2, "best": true, "eligible": true, "drained": false, "reasons": ["answers its probes"]})
+            "cluster_connections": null, "connections": 2, "best": true, "eligible": true, "drained": false,
+            "readiness_unknown": false, "reasons": ["answers its probes"]})
     );
     let mut fields: Vec<&str> = value
         .as_object()

@@ -86,11 +86,10 @@ impl Engine {
     /// Whether the endpoint is drained, and this node has another apiserver to use.
     pub(in crate::engine) fn obeys_drain(&self, known: &KnownEndpoint) -> bool {
         // An apiserver that answers 403 may still be starting, and then forbids clients too.
-        let answers_200 = |one: &KnownEndpoint| {
-            one.health.state() == HealthState::Ready && !one.health.is_readiness_unknown()
+        let can_replace = |other: &KnownEndpoint| {
+            self.can_take_moves(other)
+                && (!other.health.is_readiness_unknown() || known.health.is_readiness_unknown())
         };
-        let can_replace =
-            |other| self.can_take_moves(other) && (answers_200(other) || !answers_200(known));
         self.is_drained(known) && self.endpoints.values().any(can_replace)
     }
 
@@ -225,7 +224,9 @@ impl Engine {
         if group.members.iter().any(is_hearsay) {
             group.current_since = now;
         }
-        if group.current != group.members && now.since(group.current_since) >= MIN_GROUP_CHANGE {
+        // While no apiserver is ready, no connection goes elsewhere, so the members stay.
+        let has_changed = !group.current.is_empty() && group.current != group.members;
+        if has_changed && now.since(group.current_since) >= MIN_GROUP_CHANGE {
             if group.current.iter().any(|one| !group.members.contains(one)) {
                 group.gained = group.current_since;
                 group.rebalanced.clear();

@@ -338,6 +338,29 @@ fn a_worse_health_state_a_401_or_a_403_alone_moves_nothing() {
 }
 
 #[test]
+fn a_stall_of_all_apiservers_causes_no_rebalancing() {
+    let mut node = Node::rebalancing(&[10, 10, 10], 1);
+    for (code, lasts) in [(500, secs(20)), (200, secs(600))] {
+        for n in 1..=3 {
+            node.harness.set_server(apiserver(n), Server::Status(code));
+        }
+        node.run_for(lasts);
+    }
+    assert_eq!(node.moved.len(), 0);
+}
+
+#[test]
+fn a_drain_moves_nothing_from_an_unready_apiserver_to_a_starting_one() {
+    let mut node = Node::with(&[5, 0], 1);
+    node.harness.set_server(apiserver(1), Server::Status(429));
+    node.harness.set_server(apiserver(2), Server::Status(403));
+    node.run_for(secs(5));
+    node.drain(&[1]);
+    node.run_for(secs(60));
+    assert_eq!(node.moved.len(), 0);
+}
+
+#[test]
 fn a_pause_of_an_apiserver_causes_no_rebalancing() {
     let mut node = Node::rebalancing(&[10, 10, 10], 1);
     node.harness.set_server(

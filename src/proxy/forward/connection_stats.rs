@@ -80,7 +80,7 @@ impl ConnectionStats {
         self.to_client.fetch_add(bytes as u64, Ordering::Relaxed);
         let now = self.clock.now().as_nanos();
         self.last_from_upstream.store(now, Ordering::Relaxed);
-        if !self.has_backlog.load(Ordering::Relaxed) {
+        if !self.has_backlog() {
             self.last_sign_of_life.store(now, Ordering::Relaxed);
         }
         self.unanswered_since.store(0, Ordering::Relaxed);
@@ -104,6 +104,10 @@ impl ConnectionStats {
     /// client. The kernels hold megabytes of those, which the upstream may have sent minutes ago.
     pub(crate) fn last_sign_of_life(&self) -> Moment {
         Moment::from_nanos(self.last_sign_of_life.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.has_backlog.load(Ordering::Relaxed)
     }
 
     pub(super) fn record_backlog(&self, has_backlog: bool) {

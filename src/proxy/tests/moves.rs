@@ -92,3 +92,14 @@ async fn a_client_that_waits_for_an_answer_is_passed_over() {
     assert_eq!(read_to_close(&mut idle).await, (vec![], StreamEnd::Reset));
     assert_eq!(order(&mut fixture, now, paused(1_000, 100)).await, (0, 1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_has_not_read_its_answer_is_passed_over() {
+    let mut fixture = Fixture::new(&[(1, Answers)]);
+    let mut slow = http2_client(&fixture).await;
+    // The upstream echoes these bytes, and the client's own buffer takes only half of them.
+    slow.write_all(&[7; 128 * 1024]).await.expect("written");
+    sleep(ms(3_000)).await;
+    let now = fixture.clock.now();
+    assert_eq!(order(&mut fixture, now, paused(1_000, 100)).await, (0, 1));
+}
