@@ -32,7 +32,7 @@ struct Checks {
     timer: Pin<Box<Sleep>>,
     interval: Duration,
     ends: DirectionEnds,
-    /// Once the client has gone: the bytes that the upstream has acknowledged, and when that number
+    /// Once the client has ended: the bytes that the upstream has acknowledged, and when that number
     /// was first seen.
     progress: Option<(Option<u64>, Instant)>,
 }
@@ -109,18 +109,21 @@ impl Checks {
         let has_upstream_failed = has_failed(to_client, to_upstream);
         let is_client_gone = has_failed(to_upstream, to_client)
             || client.is_some_and(|acks| acks.remote_end == RemoteEnd::Gone);
+        // A client that has closed looks half-closed until a keepalive, so its FIN starts the time.
+        let has_client_ended =
+            is_client_gone || client.is_some_and(|acks| acks.remote_end != RemoteEnd::Open);
+        let acknowledged = upstream.map(|acks| acks.acknowledged_bytes);
+        self.progress = self
+            .progress
+            .filter(|(before, _)| *before == acknowledged)
+            .or_else(|| has_client_ended.then(|| (acknowledged, Instant::now())));
         if !is_client_gone && !is_delivered(to_client, client) {
             None
         } else if has_upstream_failed {
             Some(ForwardResult::UpstreamFailed)
         } else if !is_delivered(to_upstream, upstream) {
-            let acknowledged = upstream.map(|acks| acks.acknowledged_bytes);
-            self.progress = self
-                .progress
-                .filter(|(before, _)| *before == acknowledged)
-                .or_else(|| is_client_gone.then(|| (acknowledged, Instant::now())));
             self.progress
-                .filter(|(_, since)| since.elapsed() >= GONE_CLIENT_TIMEOUT)
+                .filter(|(_, since)| is_client_gone && since.elapsed() >= GONE_CLIENT_TIMEOUT)
                 .map(|_| ForwardResult::Abandoned)
         } else if self.ends == (Some(Complete), Some(Complete)) {
             Some(ForwardResult::Closed)
