@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use lab::netns;
 use lab::time::is_strict;
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The time for a strict or for an ordinary run.
 pub(crate) fn strict_or_ordinary(strict: Duration, ordinary: Duration) -> Duration {
@@ -49,12 +49,18 @@ impl fmt::Display for Checks {
     }
 }
 
-/// In a strict run, waits for this test's turn, whatever `--test-threads` says. Each test loads a
-/// whole cluster and measures delays, so on two cores tests that run side by side would measure
-/// each other.
-fn lock_machine() -> Option<MutexGuard<'static, ()>> {
-    static MACHINE: Mutex<()> = Mutex::const_new(());
-    is_strict().then(|| MACHINE.blocking_lock())
+/// Waits for this test's turn, whatever `--test-threads` says. Each test loads a whole cluster. In a
+/// strict run, tests side by side would measure each other. In an ordinary run on a busy machine,
+/// eight clusters make TLS handshakes so slow that apiservers stay suspect.
+fn lock_machine() -> SemaphorePermit<'static> {
+    const MAX_CLUSTERS: u32 = 2;
+    static MACHINE: Semaphore = Semaphore::const_new(MAX_CLUSTERS as usize);
+    let permits = if is_strict() { MAX_CLUSTERS } else { 1 };
+    tokio::runtime::Builder::new_current_thread()
+        .build()
+        .expect("a runtime")
+        .block_on(MACHINE.acquire_many(permits))
+        .expect("the semaphore is never closed")
 }
 
 /// As [`check_guarantee`], in a network namespace.
