@@ -248,7 +248,10 @@ fn known_state(
     control_plane: MachineId,
     by: Ms,
 ) -> Option<ApiserverState> {
-    let node = NodeId::of(&result.names[control_plane]);
+    // The configuration can give the node another name than its machine has.
+    let mut config = result.plan.cluster.nodes[control_plane].config.lines();
+    let name = config.find_map(|line| line.strip_prefix("node: "));
+    let node = NodeId::of(name.unwrap_or(&result.names[control_plane]));
     let inputs = result.log.gossip_inputs.get(&run).into_iter().flatten();
     let states = inputs
         .take_while(|(at, _)| *at <= by)
