@@ -64,9 +64,9 @@ etcd-stopped() {
     begin_round "etcd is stopped on one node for 20 s"
     on "$victim" mv /etc/kubernetes/{manifests/etcd.yaml,}
     sleep 20
-    # Without the restart, kubelet first tries for a minute to delete the mirror pod, through the apiserver that has no etcd.
-    on "$victim" 'mv /etc/kubernetes/{etcd.yaml,manifests}; systemctl restart kubelet'
     end_round worker-2 $control_planes
+    # kubelet would wait for minutes for its mirror pods, from the apiserver that has no etcd, before it starts etcd.
+    on "$victim" 'systemctl stop kubelet; pkill -KILL -x kube-apiserver; mv /etc/kubernetes/{etcd.yaml,manifests}; systemctl start kubelet'
 }
 
 drain() {
