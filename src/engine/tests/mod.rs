@@ -152,8 +152,9 @@ fn longest_interval(nodes: u32) -> Duration {
     super::probing::periodic_interval(nodes).mul_f64(1.0 + policy::PROBE_JITTER)
 }
 
-/// A control-plane node with its own apiserver at the returned address, and two others.
-fn control_plane_node() -> (Harness, Endpoint) {
+/// A control-plane node that has just started, and knows only its own apiserver at the returned
+/// address.
+fn lone_control_plane_node() -> (Harness, Endpoint) {
     let mut harness = Harness::node(EngineSettings {
         name: "cp-1".into(),
         advertised: vec![apiserver(1)],
@@ -163,6 +164,12 @@ fn control_plane_node() -> (Harness, Endpoint) {
     let local = address([127, 0, 0, 1]);
     harness.set_server(local, Server::Status(200));
     harness.configure(&[(local, Source::Local)]);
+    (harness, local)
+}
+
+/// A control-plane node with its own apiserver at the returned address, and two others.
+fn control_plane_node() -> (Harness, Endpoint) {
+    let (mut harness, local) = lone_control_plane_node();
     for n in [2, 3] {
         harness.set_server(apiserver(n), Server::Status(200));
         harness.record(n, &[apiserver(n)]);

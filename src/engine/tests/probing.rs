@@ -156,15 +156,7 @@ fn two_nodes_do_not_probe_in_step() {
 
 #[test]
 fn the_own_apiserver_is_probed_every_250_ms_at_any_cluster_size() {
-    let mut harness = Harness::node(EngineSettings {
-        name: "cp-1".into(),
-        advertised: vec![apiserver(1)],
-        has_gossip: false,
-        seed: 1,
-    });
-    let local = address([127, 0, 0, 1]);
-    harness.set_server(local, Server::Status(200));
-    harness.configure(&[(local, Source::Local)]);
+    let (mut harness, local) = lone_control_plane_node();
     harness.handle(Event::ClusterSize(5000));
     harness.run_for(secs(60));
     let probes = harness.probes(local, at(secs(10))).len();

@@ -61,17 +61,9 @@ fn the_routing_is_sorted_by_health_state() {
 
 #[test]
 fn the_local_apiserver_is_best_whenever_it_is_ready() {
-    let mut harness = Harness::node(EngineSettings {
-        name: "cp-1".into(),
-        advertised: vec![apiserver(1)],
-        has_gossip: false,
-        seed: 1,
-    });
-    let local = address([127, 0, 0, 1]);
-    harness.set_server(local, Server::Status(200));
+    let (mut harness, local) = lone_control_plane_node();
     harness.set_server(apiserver(2), Server::Status(200));
     harness.set_round_trip(local, ms(8));
-    harness.configure(&[(local, Source::Local)]);
     harness.record(2, &[apiserver(2)]);
     harness.run_for(secs(10));
     assert_eq!(harness.best(), [local], "although another one is nearer");

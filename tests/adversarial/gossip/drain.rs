@@ -14,12 +14,7 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(90);
 async fn a_drain_moves_only_http2_connections_and_an_undrain_ends_it() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let (env, worker) = (&cluster.env, &cluster.worker);
-    let (full, reader, other) = (env.keyring(), env.path("reader"), env.path("other"));
-    std::fs::write(
-        &reader,
-        run_prismesh(&["key", "public", &full.display().to_string()])?.1,
-    )?;
-    env.create_keyring_at(&other)?;
+    let [full, reader, other] = cluster.keyrings()?;
     let run = |command: &[&str], keyring: &std::path::Path| {
         let (admin, keyring) = (worker.admin.to_string(), keyring.display().to_string());
         run_prismesh(

@@ -112,12 +112,7 @@ async fn a_control_plane_lists_all_nodes_and_a_worker_refers_to_it() -> Result<(
 async fn a_forgotten_control_plane_disappears_and_can_join_again() -> Result<()> {
     let cluster = GossipCluster::start().await?;
     let (env, worker) = (&cluster.env, &cluster.worker);
-    let (full, reader, other) = (env.keyring(), env.path("reader"), env.path("other"));
-    std::fs::write(
-        &reader,
-        run_prismesh(&["key", "public", &full.display().to_string()])?.1,
-    )?;
-    env.create_keyring_at(&other)?;
+    let [full, reader, other] = cluster.keyrings()?;
     let mut apiserver = env.start_apiserver(12).await?;
     let mut second = control_plane_agent(env, "second", 43, 12)
         .start_ready(&[11, 12])

@@ -1,5 +1,7 @@
 //! Agents that gossip with each other.
 
+use std::path::PathBuf;
+
 use prismesh::internal::engine::{Endpoint, NodeId};
 use prismesh::internal::gossip::crypto::open_file;
 
@@ -59,6 +61,16 @@ impl GossipCluster {
             control_plane,
             worker,
         })
+    }
+
+    /// Files with the cluster's full keyring, its reader keyring, and another cluster's keyring.
+    pub(crate) fn keyrings(&self) -> Result<[PathBuf; 3]> {
+        let env = &self.env;
+        let (full, reader, other) = (env.keyring(), env.path("reader"), env.path("other"));
+        let (_, public) = run_prismesh(&["key", "public", &full.display().to_string()])?;
+        std::fs::write(&reader, public)?;
+        env.create_keyring_at(&other)?;
+        Ok([full, reader, other])
     }
 
     /// Checks that the worker serves its clients.
