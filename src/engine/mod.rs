@@ -164,9 +164,7 @@ impl Engine {
             }
             Event::ProbeFinished(probe) => self.handle_probe_result(&probe),
             Event::Traffic { endpoint, event } => self.handle_upstream_event(endpoint, event),
-            Event::ResetFinished(result) if result.reason.is_move() => self.record_move(result),
-            Event::ResetFinished(result) if result.reset == 0 && result.spared == 0 => {}
-            Event::ResetFinished(result) => self.log(event::Notice::ConnectionsReset(result)),
+            Event::ResetFinished(result) => self.record_reset(result),
             Event::ClientsWaiting(clients) => self.waiting_clients = clients,
             Event::TrustChanged(certificates) => self.handle_trust_change(&certificates),
             Event::AllowedNetworks(networks) => self.set_allowed_networks(networks),

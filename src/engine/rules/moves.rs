@@ -128,13 +128,19 @@ impl Engine {
         }
     }
 
-    /// The proxy has carried out an order of a move.
-    pub(crate) fn record_move(&mut self, result: ResetResult) {
+    /// The proxy has carried out an order, for a move or for a fault.
+    pub(crate) fn record_reset(&mut self, result: ResetResult) {
         let (endpoint, has_moved, left) = (result.endpoint, result.reset > 0, result.spared);
-        if has_moved {
+        let is_move = result.reason.is_move();
+        if has_moved || !is_move && left > 0 {
             self.log(Notice::ConnectionsReset(result));
         }
-        let Some(running) = self.moves.running.get_mut(&endpoint) else {
+        // The clients have gone to other apiservers, however soon this endpoint is back.
+        let group = &mut self.moves.group;
+        if has_moved && !group.current.contains(&endpoint) {
+            group.members.retain(|member| *member != endpoint);
+        }
+        let Some(running) = self.moves.running.get_mut(&endpoint).filter(|_| is_move) else {
             return;
         };
         running.left = left;

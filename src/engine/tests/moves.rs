@@ -303,13 +303,16 @@ fn without_the_setting_a_restart_moves_nothing() {
 }
 
 #[test]
-fn connections_return_after_an_undrain() {
-    let mut node = Node::rebalancing(&[20, 20], 1);
-    node.drain(&[1]);
-    node.run_for(secs(30));
-    node.drain(&[]);
-    node.run_for(secs(400));
-    assert!((14..=26).contains(&node.count(apiserver(1))));
+fn connections_return_after_a_drain_of_any_length() {
+    for lasts in [secs(30), secs(2)] {
+        let mut node = Node::rebalancing(&[20, 20], 1);
+        node.drain(&[1]);
+        node.run_for(lasts);
+        assert_eq!(node.count(apiserver(1)), 0);
+        node.drain(&[]);
+        node.run_for(secs(400));
+        assert!((14..=26).contains(&node.count(apiserver(1))), "{lasts:?}");
+    }
 }
 
 #[test]
