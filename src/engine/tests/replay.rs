@@ -1,6 +1,7 @@
 //! The same events give the same effects, so a log of a production agent can be replayed as a test.
 
 use super::*;
+use crate::engine::event::ResetResult;
 
 /// Some of every kind of event.
 fn scenario(seed: u64) -> Harness {
@@ -57,7 +58,46 @@ fn scenario(seed: u64) -> Harness {
     harness.record(3, &[apiserver(33)]);
     harness.set_server(apiserver(33), Server::Expired);
     harness.run_for(secs(70));
+    provoke_resets(&mut harness);
     harness
+}
+
+/// Four more apiservers with connections fall silent, lose etcd, hang, and are drained.
+fn provoke_resets(harness: &mut Harness) {
+    for n in 6..=9 {
+        harness.set_server(apiserver(n), Server::Status(200));
+        harness.record(n, &[apiserver(n)]);
+    }
+    harness.handle(Event::Rebalance(true));
+    harness.run_for(secs(10));
+    for n in 6..=9 {
+        harness.set_connections(apiserver(n), 2);
+    }
+    harness.set_server(apiserver(6), Server::Silent);
+    harness.set_server(apiserver(7), Server::WithoutEtcd(secs(2)));
+    harness.owner_claims(7, ApiserverState::WithoutEtcd);
+    harness.observe(apiserver(7), UpstreamEvent::ClientWaits);
+    harness.set_server(apiserver(8), Server::Hung);
+    harness.handle(Event::Drained([control_plane(9)].into()));
+    let began = harness.now;
+    for _ in 0..24 {
+        harness.run_for(ms(500));
+        let silence = Silence {
+            since: began,
+            seen: harness.now,
+            unreachable_since: Some(began),
+            unreachable_for: harness.now.since(began),
+            round_trip: RTT,
+        };
+        harness.observe(apiserver(6), UpstreamEvent::FellSilent(silence));
+    }
+    harness.handle(Event::ResetFinished(ResetResult {
+        endpoint: apiserver(9),
+        reason: ResetReason::Drain,
+        reset: 1,
+        spared: 1,
+    }));
+    harness.run_for(secs(2));
 }
 
 /// The events as a log, one in each line.
@@ -96,6 +136,20 @@ fn a_log_of_events_replays_to_the_same_effects_byte_for_byte() {
         .map(|line| serde_json::to_string(line).unwrap() + "\n")
         .collect();
     assert!(harness.effects.len() > 500, "the scenario is long enough");
+    let reasons = harness
+        .effects
+        .iter()
+        .filter_map(|(_, effect)| match effect {
+            Effect::Reset(order) => Some(order.reason),
+            _ => None,
+        });
+    let all = [
+        ResetReason::Silent,
+        ResetReason::Hung,
+        ResetReason::EtcdLost,
+        ResetReason::Drain,
+    ];
+    assert!(reasons.collect::<BTreeSet<_>>().is_superset(&all.into()));
     assert_eq!(effects_of(&log, 7), effects);
 }
 
