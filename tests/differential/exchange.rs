@@ -47,6 +47,9 @@ pub(crate) async fn run(
     if kind.is_last_answer() {
         return last_answer::run(kind, connection, duration).await;
     }
+    if kind == ClientKind::Http2Pings {
+        return http2_pings(connection, duration).await;
+    }
     let mut builder = http1::Builder::new();
     if kind == ClientKind::SlowList {
         builder.max_buf_size(SMALL_RECEIVE_BUFFER as usize);
@@ -91,9 +94,7 @@ async fn with_lab(kind: ClientKind, sender: &mut Sender, duration: Duration) -> 
         }
         ClientKind::Exec => exec(sender, duration).await,
         ClientKind::ShortRequests => short_requests(sender, "/short", duration).await,
-        ClientKind::ClosedAnswer | ClientKind::PingedAnswer | ClientKind::ResetAnswer => {
-            bail!("not an exchange of HTTP")
-        }
+        _ => bail!("not an exchange of HTTP/1.1"),
     }
 }
 
@@ -121,13 +122,10 @@ async fn with_kubernetes(
             read_whole(post(sender, &dry_run, KUBERNETES_UPLOAD_BYTES, duration / 2).await?).await
         }
         ClientKind::SlowList => read_slowly(get(sender, WIDGETS).await?, duration).await,
-        ClientKind::Exec
-        | ClientKind::ClosedAnswer
-        | ClientKind::PingedAnswer
-        | ClientKind::ResetAnswer => bail!("needs the lab's apiservers"),
         ClientKind::ShortRequests => {
             short_requests(sender, &format!("{WIDGETS}/{CHANGING_WIDGET}"), duration).await
         }
+        _ => bail!("needs the lab's apiservers"),
     }
 }
 
@@ -266,6 +264,34 @@ async fn exec(sender: &mut Sender, duration: Duration) -> Result<String> {
         "more was returned than was sent"
     );
     Ok(format!("{lines} lines"))
+}
+
+/// Sends one PING after the other, and waits for each ack (RFC 9113, section 6.7). A request would
+/// depend on etcd.
+async fn http2_pings(mut connection: Connection, duration: Duration) -> Result<String> {
+    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0prismesh";
+    const PING_ACK: [u8; 2] = [6, 1];
+    connection.write_all(PREFACE_AND_SETTINGS).await?;
+    let (begin, mut acks) = (Instant::now(), 0_u64);
+    while begin.elapsed() < duration {
+        let ping = async {
+            connection.write_all(PING).await?;
+            connection.flush().await?;
+            // A frame's header has its length in three bytes, then its type and its flags.
+            let mut header = [0; 9];
+            while header[3..5] != PING_ACK {
+                connection.read_exact(&mut header).await?;
+                let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
+                connection.read_exact(&mut vec![0; length as usize]).await?;
+            }
+            anyhow::Ok(())
+        };
+        ping.await.with_context(|| format!("ping {acks}"))?;
+        acks += 1;
+        sleep(PAUSE).await;
+    }
+    Ok(format!("{acks} pings"))
 }
 
 async fn short_requests(sender: &mut Sender, path: &str, duration: Duration) -> Result<String> {

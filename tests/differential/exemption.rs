@@ -1,12 +1,13 @@
-//! Resets that clients want: of connections to an apiserver that was unreachable or suspended for
-//! longer than prismesh promises to tolerate, while another apiserver answered. An exemption
-//! depends only on when the faults really began and ended, and on when the client was reset.
+//! Resets that clients want: of connections to an apiserver that was unreachable, suspended or
+//! without etcd for longer than prismesh promises to tolerate, while another apiserver answered.
+//! An exemption depends only on when the faults really began and ended, and on when the client was
+//! reset.
 
 use std::time::Duration;
 
 use serde::Serialize;
 
-use super::trial::APISERVERS;
+use super::trial::{APISERVERS, ClientKind};
 
 /// prismesh must not reset a connection that was unreachable for at most this time.
 const TOLERATED_SILENCE: Duration = Duration::from_secs(3);
@@ -15,6 +16,9 @@ const TOLERATED_SILENCE: Duration = Duration::from_secs(3);
 const TOLERATED_GAP: Duration = Duration::from_secs(40);
 /// prismesh must not reset connections to a process that was suspended for at most this time.
 const TOLERATED_SUSPENSION: Duration = Duration::from_secs(3);
+/// The same for an apiserver without etcd. Two losses that are closer together count as one loss,
+/// because the apiserver repeats the result of its last check.
+const TOLERATED_WITHOUT_ETCD: Duration = Duration::from_secs(3);
 /// A client may see a reset this much later than the end of the fault that caused it.
 const RESET_DELAY: Duration = Duration::from_secs(2);
 /// A process that runs for less than this time between two suspensions may not have answered any
@@ -39,6 +43,7 @@ pub(crate) enum OutageKind {
     /// Packets are lost in one or both directions.
     PacketLoss,
     Suspended,
+    WithoutEtcd,
     /// The process has exited, and all its connections are gone.
     Exited,
 }
@@ -51,6 +56,8 @@ pub(crate) enum Exemption {
     Silent,
     /// The process was suspended for longer than tolerated.
     Hung,
+    /// The client uses HTTP/2, and the apiserver was without etcd for longer than tolerated.
+    Etcd,
     /// The process had exited.
     Dead,
 }
@@ -59,6 +66,7 @@ pub(crate) enum Exemption {
 /// `reset`, if there is one.
 pub(crate) fn exemption(
     outages: &[Outage],
+    client: ClientKind,
     apiserver: usize,
     connected: Duration,
     reset: Duration,
@@ -77,8 +85,11 @@ pub(crate) fn exemption(
     // silence as the silence was. A shorter gap between two silences may have passed without a
     // packet.
     let silences = merge(of(OutageKind::PacketLoss), |silence, gap| gap < silence);
+    // An apiserver without etcd still answers, but only a ready one can replace another for etcd.
+    let mut unanswered = outages.to_vec();
+    unanswered.retain(|outage| outage.kind != OutageKind::WithoutEtcd);
     let has_alternative =
-        |span: &Span| another_answered(outages, apiserver, span.from, span.end_by(reset));
+        |span: &Span| another_answered(&unanswered, apiserver, span.from, span.end_by(reset));
     if silences.iter().any(|span| {
         let tolerated = if has_alternative(span) {
             TOLERATED_SILENCE
@@ -88,6 +99,17 @@ pub(crate) fn exemption(
         span.justifies_reset(reset, tolerated)
     }) {
         return Some(Exemption::Silent);
+    }
+    let losses = merge(of(OutageKind::WithoutEtcd), |_, gap| {
+        gap < TOLERATED_WITHOUT_ETCD
+    });
+    if client == ClientKind::Http2Pings
+        && losses.iter().any(|span| {
+            span.justifies_reset(reset, TOLERATED_WITHOUT_ETCD)
+                && another_answered(outages, apiserver, span.from, span.end_by(reset))
+        })
+    {
+        return Some(Exemption::Etcd);
     }
     let suspensions = merge(of(OutageKind::Suspended), |_, gap| gap < MIN_RUNNING_TIME);
     suspensions
@@ -174,6 +196,15 @@ fn merge<'o>(
 mod tests {
     use super::*;
 
+    fn exemption(
+        outages: &[Outage],
+        apiserver: usize,
+        connected: Duration,
+        reset: Duration,
+    ) -> Option<Exemption> {
+        super::exemption(outages, ClientKind::Exec, apiserver, connected, reset)
+    }
+
     fn secs(seconds: f64) -> Duration {
         Duration::from_secs_f64(seconds)
     }
@@ -237,6 +268,21 @@ mod tests {
             exemption(&[suspension(5.0, 8.2)], 1, secs(0.0), secs(8.5)),
             Some(Exemption::Hung)
         );
+    }
+
+    #[test]
+    fn lost_etcd_exempts_only_http2_while_another_apiserver_has_etcd() {
+        let outages = [1, 0, 2].map(|apiserver| Outage {
+            apiserver,
+            ..outage(OutageKind::WithoutEtcd, 5.0, 15.0)
+        });
+        let of = |outages, client| super::exemption(outages, client, 1, secs(0.0), secs(11.0));
+        assert_eq!(
+            of(&outages[..1], ClientKind::Http2Pings),
+            Some(Exemption::Etcd)
+        );
+        assert_eq!(of(&outages[..1], ClientKind::Exec), None);
+        assert_eq!(of(&outages, ClientKind::Http2Pings), None);
     }
 
     #[test]

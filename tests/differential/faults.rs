@@ -203,6 +203,7 @@ fn outage_kind(fault: Fault) -> Option<OutageKind> {
         Fault::PacketLoss(_) | Fault::Unreachable => Some(OutageKind::PacketLoss),
         Fault::Suspended => Some(OutageKind::Suspended),
         Fault::Killed => Some(OutageKind::Exited),
+        Fault::EtcdLost => Some(OutageKind::WithoutEtcd),
         _ => None,
     }
 }

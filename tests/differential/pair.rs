@@ -94,8 +94,16 @@ pub(crate) async fn run(pair: Pair, context: TrialContext) -> PairResult {
     };
     let proxied = async {
         let result = context.exchange(pair, Ok(proxied)).await;
-        let is_exempt =
-            || exemption(&context.outages.outages(), chosen, connected, result.at).is_some();
+        let is_exempt = || {
+            exemption(
+                &context.outages.outages(),
+                pair.kind,
+                chosen,
+                connected,
+                result.at,
+            )
+            .is_some()
+        };
         let diagnostics = if result.result.is_err() && !is_exempt() {
             Some(context.diagnostics(chosen).await)
         } else {
@@ -154,6 +162,9 @@ async fn join(task: JoinHandle<Result<Connection>>) -> Result<Connection> {
 }
 
 async fn connect(mut client: Client, kind: ClientKind) -> Result<Connection> {
+    if kind == ClientKind::Http2Pings {
+        client = client.offering_http2();
+    }
     client.receive_buffer = (kind == ClientKind::SlowList).then_some(SMALL_RECEIVE_BUFFER);
     let connection = timeout(CONNECT_TIMEOUT, client.connect()).await;
     connection.with_context(|| format!("no handshake within {CONNECT_TIMEOUT:?}"))?

@@ -37,7 +37,7 @@ pub(crate) struct Results {
     trials: BTreeMap<ApiserverKind, u64>,
     /// Number of trials that were not, because this machine was stalled.
     not_evaluated: u64,
-    /// Number of trials in which a pair was exempt as `silent` or `hung`.
+    /// Number of trials in which a pair was exempt as `silent`, `hung` or `etcd`.
     trials_with_exemptions: u64,
     kinds: BTreeMap<ClientKind, Counts>,
     /// One line for each pair.
@@ -103,7 +103,7 @@ impl Results {
         let exempt = |(_, comparison): &(PairResult, Comparison)| {
             matches!(
                 comparison,
-                Comparison::Exempt(Exemption::Silent | Exemption::Hung)
+                Comparison::Exempt(Exemption::Silent | Exemption::Hung | Exemption::Etcd)
             )
         };
         self.trials_with_exemptions += u64::from(result.pairs.iter().any(exempt));
@@ -193,7 +193,7 @@ impl Results {
             self.not_evaluated
         );
         text += "               pairs     both   both direct prismesh exempt:\n";
-        text += "                     survived failed failed   failed  silent  hung  dead\n";
+        text += "                     survived failed failed   failed  silent  hung  etcd  dead\n";
         for (kind, counts) in &self.kinds {
             let Counts {
                 pairs,
@@ -203,11 +203,16 @@ impl Results {
                 prismesh_failed_alone: prismesh,
                 exempt,
             } = counts;
-            let [silent, hung, dead] = [Exemption::Silent, Exemption::Hung, Exemption::Dead]
-                .map(|kind| exempt.get(&kind).unwrap_or(&0));
+            let [silent, hung, etcd, dead] = [
+                Exemption::Silent,
+                Exemption::Hung,
+                Exemption::Etcd,
+                Exemption::Dead,
+            ]
+            .map(|kind| exempt.get(&kind).unwrap_or(&0));
             let _ = writeln!(
                 text,
-                "{:<14} {pairs:>5} {both_survived:>8} {both_failed:>6} {direct:>6} {prismesh:>8} {silent:>7} {hung:>5} {dead:>5}",
+                "{:<14} {pairs:>5} {both_survived:>8} {both_failed:>6} {direct:>6} {prismesh:>8} {silent:>7} {hung:>5} {etcd:>5} {dead:>5}",
                 format!("{kind:?}")
             );
         }

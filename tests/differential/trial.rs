@@ -59,6 +59,8 @@ pub(crate) enum ClientKind {
     Exec,
     /// Short requests, one after another, on one connection.
     ShortRequests,
+    /// Pings on an HTTP/2 connection. Only this kind may be reset for lost etcd.
+    Http2Pings,
     /// The apiserver answers and closes the connection. The client pauses, and then reads slowly.
     ClosedAnswer,
     /// The same, but the client keeps sending pings.
@@ -68,7 +70,7 @@ pub(crate) enum ClientKind {
 }
 
 impl ClientKind {
-    const ALL: [ClientKind; 10] = [
+    const ALL: [ClientKind; 11] = [
         ClientKind::QuietWatch,
         ClientKind::EventWatch,
         ClientKind::LongRequest,
@@ -76,6 +78,7 @@ impl ClientKind {
         ClientKind::SlowList,
         ClientKind::Exec,
         ClientKind::ShortRequests,
+        ClientKind::Http2Pings,
         ClientKind::ClosedAnswer,
         ClientKind::PingedAnswer,
         ClientKind::ResetAnswer,
@@ -123,7 +126,7 @@ impl PlannedFault {
     /// Two faults of the same group cannot overlap on one target.
     fn group(&self) -> Fault {
         match self.kind {
-            Fault::Killed | Fault::Terminated => Fault::Suspended,
+            Fault::Killed | Fault::Terminated | Fault::EtcdLost => Fault::Suspended,
             Fault::SlowReadyz(_) => Fault::SlowReadyz(Duration::ZERO),
             Fault::SlowResponses(_) => Fault::SlowResponses(Duration::ZERO),
             other => other,
@@ -264,7 +267,7 @@ fn draw_pairs(random: &mut StdRng, apiservers: ApiserverKind) -> Vec<Pair> {
 
 fn draw_fault(random: &mut StdRng, servers: ApiserverKind) -> PlannedFault {
     let is_lab = servers == ApiserverKind::Lab;
-    let number = random.random_range(0..if is_lab { 10 } else { 9 });
+    let number = random.random_range(0..if is_lab { 12 } else { 9 });
     let hits_etcd = !is_lab && number > 6;
     let kind = match number {
         _ if hits_etcd => Fault::Suspended,
@@ -277,20 +280,23 @@ fn draw_fault(random: &mut StdRng, servers: ApiserverKind) -> PlannedFault {
         6 => Fault::SlowReadyz(millis(random, 500..=60_000)),
         7 => Fault::SlowResponses(millis(random, 100..=5_000)),
         8 => Fault::PortClosed,
-        _ => Fault::NotReading,
+        9 => Fault::NotReading,
+        _ => Fault::EtcdLost,
     };
     let duration = match kind {
         Fault::Suspended if !hits_etcd => mostly_short(random, 200..=2_900, 3_100..=12_000),
         Fault::PacketLoss(_) | Fault::Unreachable => {
             mostly_short(random, 200..=3_000, 3_000..=12_000)
         }
-        Fault::Killed | Fault::EtcdLost => millis(random, 100..=6_000),
+        Fault::Killed => millis(random, 100..=6_000),
+        Fault::EtcdLost => millis(random, 500..=12_000),
         Fault::NotReading | Fault::Suspended => millis(random, 1_000..=20_000),
         Fault::SlowReadyz(_) | Fault::SlowResponses(_) | Fault::PortClosed | Fault::Terminated => {
             millis(random, 2_000..=15_000)
         }
     };
-    let hits_all = matches!(kind, Fault::SlowReadyz(_)) && random.random_ratio(1, 3);
+    let hits_all =
+        matches!(kind, Fault::SlowReadyz(_) | Fault::EtcdLost) && random.random_ratio(1, 3);
     let count = if random.random_ratio(1, 4) { 2 } else { 1 };
     let mut targets: Vec<Target> = if hits_etcd {
         vec![Target::Etcd]
