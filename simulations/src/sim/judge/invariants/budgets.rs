@@ -29,6 +29,9 @@ const STARTUP: Ms = 15_000;
 const AT_STARTUP: usize = 6;
 /// Additional probes are sent this soon after their cause.
 const PROMPT: Ms = 5_000;
+/// A silent connection prompts the probe of a control endpoint up to this long before the first
+/// probe of the silent endpoint fails.
+const SILENCE_LEAD: Ms = 1_500;
 /// Additional gossip bytes for each agent that has just joined: a fixed part, and one per member.
 const GOSSIP_PER_JOIN: (f64, f64) = (3_000.0, 64.0);
 /// Size of an Update with a view and a record, in bytes.
@@ -197,13 +200,13 @@ fn credits(
         .map(|(at, _)| *at)
         .filter(first)
         .map(|at| (at, AFTER_REPORT));
-    // After an endpoint fails, the agent probes another endpoint as a control endpoint.
+    // When an endpoint fails, the agent probes another endpoint as a control endpoint.
     let elsewhere = result
         .log
         .health_changes
         .iter()
         .filter(|change| change.machine == n && change.endpoint.addr() != e);
-    let control = elsewhere.map(|change| (change.at, AFTER_REPORT));
+    let control = elsewhere.map(|change| (change.at.saturating_sub(SILENCE_LEAD), AFTER_REPORT));
     let mut credits: Vec<Credit> = new
         .chain(control)
         .chain(own)
