@@ -104,6 +104,7 @@ const ALL: &[Scenario] = &[
     apiserver::degraded::ETCD_FROZEN,
     apiserver::established::LOSES_ETCD,
     apiserver::established::ETCD_LEADER_LOST,
+    apiserver::established::TWO_LOSE_ETCD,
     apiserver::established::ETCD_STALLS,
     apiserver::established::HANGS_UNDER_LEADERS,
     apiserver::established::NETWORK_GAP,

@@ -65,6 +65,24 @@ pub(in super::super) const ETCD_LEADER_LOST: Scenario = Scenario {
     ..Scenario::QUICK
 };
 
+pub(in super::super) const TWO_LOSE_ETCD: Scenario = Scenario {
+    name: "two-apiservers-lose-etcd",
+    description: "A second apiserver loses its etcd while the first is still without it. Only the first apiserver loses its \
+                  connections, because the rest of etcd may be about to fail.",
+    plan: |setup| {
+        let first = setup.moment("when", 12_000, 15_000);
+        let second = first + setup.moment("the second follows after", 10_000, 14_000);
+        Plan::new(with_leaders(setup, &[3, 5]), 55_000)
+            .fault(first, 35_000, without_etcd(named("cp-1")))
+            .fault(second, 15_000, without_etcd(named("cp-2")))
+    },
+    expect: |run| {
+        run.leaders_leave_within(8_000, &run.step(0))
+            .no_resets(run.step(1).from..);
+    },
+    ..Scenario::QUICK
+};
+
 pub(in super::super) const ETCD_STALLS: Scenario = Scenario {
     name: "etcd-stalls-repeatedly",
     description: "etcd stalls for all apiservers four times, for 1 to 9 s, as during elections. The apiservers give cached \

@@ -13,7 +13,7 @@ const FAULTS: (Ms, Ms) = (10_000, 75_000);
 pub(in super::super) const DIFFERENTIAL: Scenario = Scenario {
     name: "differential",
     description: "Watches, uploads, long requests and kept connections exist twice: through prismesh, and directly to the \
-                  endpoint that prismesh chose. Two to six faults of apiservers and paths happen, also at the same time. \
+                  endpoint that prismesh chose. Two to six faults of apiservers and paths, or drains, happen, also at the same time. \
                   The client of prismesh survives each fault that the direct client survives.",
     plan: |setup| {
         let mut cluster = setup.cluster_with_exchanges(&[1, 2, 3, 5]);
@@ -98,7 +98,7 @@ fn fault(
         both: false,
         class: Some(Traffic::Api),
     };
-    let what = match setup.draw.number(&name("what"), 0, 12) {
+    let what = match setup.draw.number(&name("what"), 0, 13) {
         0 => partition(named(of), NodeNames::default()),
         1 => partition(others(), named(of)),
         2 => Fault::SegmentHole {
@@ -136,6 +136,11 @@ fn fault(
                 mode: Mode::EtcdFrozen,
             }
         }
+        7 if taken.insert(format!("drain of {of}")) => Fault::AdminDrain {
+            of: named(&of),
+            at: of,
+            seconds: 3_600,
+        },
         _ if taken.insert(of.clone()) => Fault::Apiserver {
             of: named(of),
             mode: setup.draw.choose(&name("mode"), MODES),
@@ -160,4 +165,6 @@ const MODES: &[Mode] = &[
     Mode::LateReadyz(60_000, 60_000),
     Mode::NotReading,
     Mode::QueueFull,
+    Mode::EtcdFrozen,
+    Mode::DeniesReadyz(403),
 ];

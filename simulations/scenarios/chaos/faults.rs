@@ -110,6 +110,8 @@ const MODES: &[Mode] = &[
     Mode::Slow(700),
     Mode::Draining,
     Mode::Overloaded,
+    Mode::EtcdFrozen,
+    Mode::DeniesReadyz(403),
 ];
 
 impl DrawnFault<'_> {

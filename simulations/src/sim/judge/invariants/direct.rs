@@ -100,7 +100,7 @@ fn is_excused(
             loss_is_low(state, n, e) && trusts(state, n, e)
         })
         || may_move(result, proxied, upstream, at)
-        || alone_lost_etcd(result, e, at)
+        || proxied.kind.is_http2() && alone_lost_etcd(result, n, e, at)
         || server_was_silent(result, conditions, proxied, upstream, at)
 }
 

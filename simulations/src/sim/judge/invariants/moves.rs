@@ -20,7 +20,7 @@ const NOTICED: Ms = 5_000;
 /// [`MIN_MOVE_INTERVAL`] for each other connection.
 const MOVED: Ms = 5_000;
 const MIN_MOVE_INTERVAL: Ms = 50;
-/// A drain may end this much later if all core members have restarted.
+/// A drain may end this much later if agents have restarted.
 const PROLONGED: Ms = 15_000;
 /// Time after the last change until connections are balanced, and none moves any more.
 const SETTLED: Ms = 600_000;
@@ -49,7 +49,13 @@ pub(super) fn may_move(
     let is_patient = |since: Ms| !client.awaits_answer || at >= since + PATIENCE;
     let recently = || result.history.during(at.saturating_sub(NOTICED), at);
     let for_drain = drains(result).any(|(endpoints, (from, to))| {
-        endpoints.contains(&upstream.to) && (from..to + PROLONGED).contains(&at) && is_patient(from)
+        let all_run = |state: &State| state.machines.iter().all(|machine| machine.agent.runs());
+        let late = if result.history.throughout(from, to, all_run) {
+            NOTICED
+        } else {
+            PROLONGED
+        };
+        endpoints.contains(&upstream.to) && (from..to + late).contains(&at) && is_patient(from)
     });
     let is_healthy = |state: &State| {
         state

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use prismesh::internal::engine::liveness::RemoteEnd;
+
 use super::InvariantTally;
 use super::conditions::{Conditions, MAX_LOSS, ServerBehaviour, probe_interval};
 use super::moves::may_move;
-use crate::sim::model::log::{ClientConn, ClientKind, UpstreamConn};
+use crate::sim::model::log::{ClientConn, ClientKind, Transfer, UpstreamConn};
 use crate::sim::model::state::{MachineId, Mode, Ms, State, Traffic};
 use crate::sim::play::run::RunResult;
 
@@ -27,9 +29,10 @@ const INBOUND_DROPPED_LIMIT: Ms = 16_500;
 const HUNG_LIMIT: Ms = 10_000;
 /// The connection of a leader is gone after this time, whatever the fault and the cluster's size.
 const LEADER_LIMIT: Ms = 8_000;
-/// Other connections to an apiserver without etcd get this much longer for each node of the
-/// cluster, and [`RESET_WITHIN`].
-const LIMIT_PER_NODE: Ms = 10;
+/// Other connections may stay longer by this share of the probe interval: N / 100 s for N nodes.
+const PROBE_INTERVAL_DIVISOR: Ms = 5;
+/// All nodes agree which apiserver lost etcd first if the next one loses it this much later.
+const CLEAR_ORDER: Ms = 5_000;
 /// While no other endpoint answers, a silence justifies a reset after this time: 45 s after the
 /// last ack, which can be 2 s older than the silence.
 const MIN_LONE_SILENCE: Ms = 43_000;
@@ -47,8 +50,10 @@ pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 2] {
             continue;
         };
         check_reset(result, &conditions, client, upstream, &mut resets);
-        // A connection stays for as long as its client pauses before the last bytes (invariant 17).
-        if client.kind != ClientKind::Pausing {
+        // After the server has ended a connection, its client may pause for as long as it likes
+        // (invariant 17).
+        let is_open = |transfer: Transfer| transfer.remote_end == RemoteEnd::Open;
+        if client.kind != ClientKind::Pausing || upstream.transfer.is_some_and(is_open) {
             check_lingering(result, &conditions, client, upstream, &mut lingering);
             check_without_etcd(result, client, upstream, &mut lingering);
         }
@@ -108,7 +113,7 @@ fn check_reset(
     if !trusted
         || swallowed
         || may_move(result, client, upstream, at)
-        || client.kind.is_http2() && alone_lost_etcd(result, upstream.to, at)
+        || client.kind.is_http2() && alone_lost_etcd(result, n, upstream.to, at)
     {
         return;
     }
@@ -168,8 +173,9 @@ fn has_lost_etcd(state: &State, e: SocketAddr) -> bool {
 }
 
 /// Whether an apiserver was without etcd for [`MIN_SILENCE`] until a moment ago, and another
-/// apiserver had etcd for some of that time.
-pub(crate) fn alone_lost_etcd(result: &RunResult, e: SocketAddr, at: Ms) -> bool {
+/// apiserver had etcd for some of that time. An apiserver does not count while `n` knows of another
+/// that lost etcd clearly before it.
+pub(crate) fn alone_lost_etcd(result: &RunResult, n: MachineId, e: SocketAddr, at: Ms) -> bool {
     // The last failed check may be a second older than the order.
     let until = at.saturating_sub(RESET_WITHIN + 1_000);
     let is_alone = |state: &State| {
@@ -178,7 +184,22 @@ pub(crate) fn alone_lost_etcd(result: &RunResult, e: SocketAddr, at: Ms) -> bool
             && others.any(|(_, other)| other.backends.is_none() && other.mode == Mode::Ready)
     };
     let since = result.history.since(until, |state| has_lost_etcd(state, e));
-    since.is_some_and(|since| since + MIN_SILENCE <= at)
+    let is_second = |since: Ms| {
+        let servers = &result.history.at(at).servers;
+        let is_first = |other: SocketAddr| {
+            let from = since.saturating_sub(CLEAR_ORDER);
+            result.history.throughout(from, at, |state| {
+                has_lost_etcd(state, other) && hears_claims(state, n, other)
+            })
+        };
+        servers.iter().any(|(other, server)| {
+            servers
+                .get(&e)
+                .is_some_and(|own| own.machine != server.machine)
+                && is_first(*other)
+        })
+    };
+    since.is_some_and(|since| since + MIN_SILENCE <= at && !is_second(since))
         && result.history.during(until, at).any(is_alone)
 }
 
@@ -279,20 +300,14 @@ fn check_lingering(
         let bound = match dead.bound {
             KILLED_LIMIT if reset_arrives(result, n, upstream.to, dead.from) => KILLED_LIMIT,
             KILLED_LIMIT => SILENT_LIMIT,
-            HUNG_LIMIT
-                if client.kind == ClientKind::Leader
-                    && hears_claims(result, n, upstream.to, dead.from) =>
-            {
-                LEADER_LIMIT
-            }
-            // The agent notices a silent peer on the connection itself, at any cluster size. Only
-            // probes find a hang, so this limit grows with the probe interval, plus a fifth for
-            // jitter.
-            HUNG_LIMIT => {
+            // The agent notices a silent peer on the connection itself, at any cluster size. Without
+            // a claim, only periodic probes find a hang, so this limit grows with their interval,
+            // plus a fifth for jitter.
+            HUNG_LIMIT => limit_with_claims(result, client, upstream, dead.from).unwrap_or(
                 HUNG_LIMIT
                     + 2 * (probe_interval(result, run, dead.from) * 6 / 5)
-                        .saturating_sub(MAX_PROBE_INTERVAL)
-            }
+                        .saturating_sub(MAX_PROBE_INTERVAL),
+            ),
             bound => bound,
         };
         // The window of an upload may be closed, and is then probed only every two minutes.
@@ -338,17 +353,34 @@ fn lifetime(result: &RunResult, client: &ClientConn, upstream: &UpstreamConn) ->
     (client.first_byte.unwrap_or(client.opened), end)
 }
 
-/// Whether `e` is an apiserver that `n` reaches directly and nearby, and whose node `n` hears for
-/// [`LEADER_LIMIT`] from `at` on.
-fn hears_claims(result: &RunResult, n: MachineId, e: SocketAddr, at: Ms) -> bool {
-    result.history.throughout(at, at + LEADER_LIMIT, |state| {
-        state.servers.get(&e).is_some_and(|server| {
-            server.backends.is_none()
-                && state.gossips(n, server.machine)
-                && state.both_directions(n, server.machine, Traffic::Api, 0.0)
-                && state.round_trip(n, server.machine) < 100
-        })
+/// Whether `e` is an apiserver that `n` reaches directly and nearby, and whose node `n` hears.
+fn hears_claims(state: &State, n: MachineId, e: SocketAddr) -> bool {
+    state.servers.get(&e).is_some_and(|server| {
+        server.backends.is_none()
+            && state.gossips(n, server.machine)
+            && state.both_directions(n, server.machine, Traffic::Api, 0.0)
+            && state.round_trip(n, server.machine) < 100
     })
+}
+
+/// How long a connection may outlive a hang or a loss of etcd that begins at `from`; [`None`] if its
+/// node does not hear the claims of the apiserver's node for that long.
+fn limit_with_claims(
+    result: &RunResult,
+    client: &ClientConn,
+    upstream: &UpstreamConn,
+    from: Ms,
+) -> Option<Ms> {
+    let (n, run) = upstream.by;
+    let limit = match client.kind {
+        ClientKind::Leader => LEADER_LIMIT,
+        _ => LEADER_LIMIT + probe_interval(result, run, from) / PROBE_INTERVAL_DIVISOR,
+    };
+    let hears = |state: &State| hears_claims(state, n, upstream.to);
+    result
+        .history
+        .throughout(from, from + limit, hears)
+        .then_some(limit)
 }
 
 /// Checks that an HTTP/2 connection leaves the only apiserver that has lost etcd.
@@ -372,15 +404,13 @@ fn check_without_etcd(
         if result.history.since(from, is_the_only_one) != Some(from) {
             continue;
         }
-        let by = from
-            + match client.kind {
-                ClientKind::Leader => LEADER_LIMIT,
-                _ => LEADER_LIMIT + LIMIT_PER_NODE * result.names.len() as Ms + RESET_WITHIN,
-            };
+        let Some(by) = limit_with_claims(result, client, upstream, from).map(|limit| from + limit)
+        else {
+            continue;
+        };
         if by > result.ended
             || !client.kind.is_http2()
             || !result.history.throughout(from, by, is_the_only_one)
-            || !hears_claims(result, n, e, from)
             || result.history.all_usable(n, (from, by), 0.0).is_empty()
         {
             continue;

@@ -227,6 +227,13 @@ pub(crate) const ALL: &[Mutation] = &[
         || Box::new(resets::ResetsAllProtocols),
     ),
     engine_mutation(
+        "empties-a-second-apiserver",
+        4,
+        ("two-apiservers-lose-etcd", 1),
+        "the engine forgets that an apiserver has no etcd once it has emptied that apiserver",
+        || Box::new(resets::ForgetsEmptied::default()),
+    ),
+    engine_mutation(
         "resets-without-control",
         4,
         ("node-without-network", 1),

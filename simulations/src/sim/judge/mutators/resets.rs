@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use prismesh::internal::engine::event::{
-    HealthState, Notice, ResetCondition, ResetOrder, ResetReason, ResetScope, UpstreamEvent,
+    HealthState, Notice, ProbeOutcome, ResetCondition, ResetOrder, ResetReason, ResetScope,
+    UpstreamEvent,
 };
 use prismesh::internal::engine::{Effect, Endpoint, Event, Moment};
 
@@ -132,6 +133,25 @@ impl Mutator for ResetsUnconfirmed {
     fn effects(&mut self, now: Moment, mut effects: Vec<Effect>) -> Vec<Effect> {
         effects.extend(self.failing.take().map(|endpoint| reset(endpoint, now)));
         effects
+    }
+}
+
+/// Makes an apiserver seem to refuse probes once its connections were reset for lost etcd.
+#[derive(Default)]
+pub(crate) struct ForgetsEmptied(Option<Endpoint>);
+
+impl Mutator for ForgetsEmptied {
+    fn event(&mut self, _: Moment, mut event: Event) -> Vec<Event> {
+        match &mut event {
+            Event::ResetFinished(result) if result.reason == ResetReason::EtcdLost => {
+                self.0.get_or_insert(result.endpoint);
+            }
+            Event::ProbeFinished(probe) if Some(probe.endpoint) == self.0 => {
+                (probe.has_lost_etcd, probe.outcome) = (false, ProbeOutcome::Refused);
+            }
+            _ => {}
+        }
+        vec![event]
     }
 }
 
