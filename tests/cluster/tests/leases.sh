@@ -30,6 +30,14 @@ begin_round() {
     began=$EPOCHREALTIME
 }
 
+# A node becomes NotReady only after 50 s, so this checks that worker-2's kubelet renews its lease during the fault.
+outlast_fault() {
+    sleep 20
+    local renewed
+    renewed=$(on worker-2 'kubectl --kubeconfig /shared/leader.conf -n kube-node-lease get lease worker-2 -o jsonpath={.spec.renewTime}')
+    (($(date +%s -d "$renewed") > ${began%.*} + 1))
+}
+
 # end_round MACHINE...: no leader on these machines has lost its lease.
 end_round() {
     local machine lost=0
@@ -46,7 +54,7 @@ end_round() {
 power-loss() {
     begin_round "A control-plane machine is gone for 20 s"
     links "$victim" all down
-    sleep 20
+    outlast_fault
     links "$victim" all
     end_round worker-2 ${control_planes/$victim/}
 }
@@ -54,7 +62,7 @@ power-loss() {
 hang() {
     begin_round "An apiserver hangs for 20 s"
     on "$victim" pkill -STOP -x kube-apiserver
-    sleep 20
+    outlast_fault
     on "$victim" pkill -CONT -x kube-apiserver
     end_round worker-2 $control_planes
 }
@@ -63,7 +71,7 @@ hang() {
 etcd-stopped() {
     begin_round "etcd is stopped on one node for 20 s"
     on "$victim" mv /etc/kubernetes/{manifests/etcd.yaml,}
-    sleep 20
+    outlast_fault
     end_round worker-2 $control_planes
     # kubelet would wait for minutes for its mirror pods, from the apiserver that has no etcd, before it starts etcd.
     on "$victim" 'systemctl stop kubelet; pkill -KILL -x kube-apiserver; mv /etc/kubernetes/{etcd.yaml,manifests}; systemctl start kubelet'
