@@ -95,7 +95,8 @@ async fn a_connection_busy_in_both_directions_takes_at_most_32_kib() -> Result<(
     ));
     ensure!(each <= MAX_KIB_PER_CONNECTION, "{each:.1} KiB each");
     drop(clients);
-    agent.wait_until_idle(TIMEOUT).await?;
+    // The upstream never accepts the last bytes of the clients, so the agent gives up after 60 s.
+    agent.wait_until_idle(secs(60) + TIMEOUT).await?;
     agent.check_no_panic().await
 }
 

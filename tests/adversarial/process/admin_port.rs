@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::support::*;
@@ -106,6 +107,15 @@ async fn liveness_checks_succeed_while_others_open_many_connections() -> Result<
     agent.check_no_panic().await
 }
 
+/// Blocks, because kubelet is a process of its own. In the runtime of a flood, the check would send
+/// its request only when all clients of the flood have had their turn.
+fn check_liveness(admin: SocketAddr) -> std::io::Result<String> {
+    let mut stream = std::net::TcpStream::connect(admin)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    std::io::Write::write_all(&mut stream, b"GET /healthz HTTP/1.0\r\n\r\n")?;
+    std::io::read_to_string(stream)
+}
+
 /// The clients request the most expensive page without reading the responses, on more connections
 /// than the agent allows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -135,8 +145,8 @@ async fn liveness_checks_succeed_while_others_send_requests_without_end() -> Res
     sleep(secs(1)).await;
     let mut failed = Vec::new();
     for number in 0..LIVENESS_CHECKS {
-        match timeout(secs(1), get(admin, "/healthz", "10.1.2.3:7446")).await {
-            Ok(Ok(200)) => {}
+        match timeout(secs(1), spawn_blocking(move || check_liveness(admin))).await {
+            Ok(Ok(Ok(response))) if response.starts_with("HTTP/1.0 200") => {}
             other => failed.push((number, other)),
         }
     }
