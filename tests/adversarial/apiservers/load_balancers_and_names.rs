@@ -42,6 +42,15 @@ struct Setup {
 impl Setup {
     /// Starts everything. `change` can modify the options of each apiserver.
     async fn start(access: Access, change: impl Fn(&mut Options)) -> Result<Setup> {
+        Setup::start_with_endpoints(access, change, &[]).await
+    }
+
+    /// As [`Setup::start`], and the agent also has static endpoints on these hosts.
+    async fn start_with_endpoints(
+        access: Access,
+        change: impl Fn(&mut Options),
+        hosts: &[u8],
+    ) -> Result<Setup> {
         let env = TestEnv::new().await?;
         let mut apiservers = Vec::new();
         for host in [11, 12] {
@@ -73,7 +82,7 @@ impl Setup {
                 )
             }
         };
-        let agent = agent.start().await?;
+        let agent = agent.endpoints(hosts).start().await?;
         Ok(Setup {
             env,
             apiservers,
@@ -164,8 +173,15 @@ fn a_late_read_upload_arrives_behind_a_load_balancer_or_name() -> Result<()> {
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn an_unreachable_load_balancer_or_name_address_resets_within_6_s() -> Result<()> {
     with_both(async |access| {
-        let setup = Setup::start_ready(access, |_| ()).await?;
+        let setup = Setup::start_with_endpoints(access, |_| (), &[13]).await?;
+        setup.wait_for_state("ready").await?;
         let mut clients = connect_nine(&setup.env, &setup.agent).await?;
+        // Without another apiserver that answers, the clients would have nowhere better to go.
+        let _other = setup.env.start_apiserver(13).await?;
+        setup
+            .agent
+            .wait_for_state(setup.env.endpoint(13), "ready", START_TIMEOUT)
+            .await?;
         let blackholes: Vec<Blackhole> = setup
             .endpoints
             .iter()
