@@ -315,9 +315,8 @@ pub(super) const REPLACED_UNSEEN: Scenario = Scenario {
 
 pub(super) const REPLACED_UNSEEN_LONG: Scenario = Scenario {
     name: "control-planes-replaced-unseen-for-long",
-    description: "The control planes are replaced over an hour or two while one worker is cut off. When it returns, gossip has \
-                  forgotten the first replaced ones and the worker, and the worker has forgotten all others. It still finds the \
-                  new control planes.",
+    description: "The control planes are replaced over an hour or two while one worker is cut off. When it returns, the core has \
+                  forgotten the worker, and no core member that the worker knows is left. It still finds the new control planes.",
     plan: |setup| {
         let mut plan = replaced_unseen(setup, 18 * 60_000);
         plan.cluster.fresh_every = 5_000;

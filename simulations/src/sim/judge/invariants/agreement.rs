@@ -19,8 +19,6 @@ const SETTLED: Ms = 5_000;
 const MAX_UNVERIFIED_INTERVAL: Ms = 300_000;
 /// Maximum duration of a probe that finds a foreign server.
 const MAX_PROBE_TIME: Ms = 1_000;
-/// Gossip forgets a member that left after a quarter of an hour.
-const FORGOTTEN: Ms = 960_000;
 
 pub(crate) fn judge(result: &RunResult) -> InvariantTally {
     let mut tally = InvariantTally::new(6, "agreement");
@@ -38,9 +36,6 @@ pub(crate) fn judge(result: &RunResult) -> InvariantTally {
             for at in check_times(result, *run, routings, stretch) {
                 check_known(result, *run, (at, stretch.0), &verified, &mut tally);
             }
-        }
-        for at in removal_check_times(result, *run) {
-            check_forgotten(result, *run, at, &mut tally);
         }
     }
     tally
@@ -79,24 +74,6 @@ fn check_times(
             && result.history.at(*at).machines[seen.machine].agent == ProcessState::Running
     });
     check_times
-}
-
-/// When to check that departed members are forgotten: before each change of the world, and at the
-/// end.
-fn removal_check_times(result: &RunResult, run: RunId) -> Vec<Ms> {
-    let Some(seen) = result.log.runs.get(&run) else {
-        return Vec::new();
-    };
-    let span = seen.from + FORGOTTEN..seen.to.unwrap_or(result.ended).min(result.ended);
-    let changes = result
-        .history
-        .changes()
-        .chain(seen.to)
-        .chain([result.ended]);
-    changes
-        .filter_map(|at| at.checked_sub(1))
-        .filter(|at| span.contains(at))
-        .collect()
 }
 
 /// A routing may become empty only if every endpoint in it presented a certificate of an unknown
@@ -220,43 +197,5 @@ fn check_known(
                 result.name_of(*e)
             )
         });
-    }
-}
-
-fn check_forgotten(result: &RunResult, run: RunId, at: Ms, tally: &mut InvariantTally) {
-    let n = result.log.runs[&run].machine;
-    let Some(routing) = result.routing_of(run, at) else {
-        return;
-    };
-    let Some(from) = at.checked_sub(FORGOTTEN + 2 * probe_interval(result, run, at)) else {
-        return;
-    };
-    let ready = routing
-        .upstreams
-        .iter()
-        .filter(|upstream| upstream.state == HealthState::Ready)
-        .count();
-    for upstream in routing
-        .upstreams
-        .iter()
-        .filter(|upstream| upstream.sources.contains(&Source::Gossip))
-    {
-        tally.check();
-        let e = upstream.endpoint.addr();
-        let advertised = result.history.during(from, at).any(|state| {
-            state
-                .machines
-                .iter()
-                .any(|machine| machine.advertises.contains(&e))
-        });
-        if !advertised && (ready > 1 || upstream.state != HealthState::Ready) {
-            tally.violation(at, || {
-                format!(
-                    "{} still has {} from a member that left",
-                    result.names[n],
-                    result.name_of(e)
-                )
-            });
-        }
     }
 }
