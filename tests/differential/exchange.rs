@@ -267,11 +267,12 @@ async fn exec(sender: &mut Sender, duration: Duration) -> Result<String> {
 }
 
 /// Sends one PING after the other, and waits for each ack (RFC 9113, section 6.7). A request would
-/// depend on etcd.
+/// depend on etcd. An apiserver that shuts down ends the exchange in order, with GOAWAY.
 async fn http2_pings(mut connection: Connection, duration: Duration) -> Result<String> {
     const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0prismesh";
     const PING_ACK: [u8; 2] = [6, 1];
+    const GOAWAY: [u8; 2] = [7, 0];
     connection.write_all(PREFACE_AND_SETTINGS).await?;
     let (begin, mut acks) = (Instant::now(), 0_u64);
     while begin.elapsed() < duration {
@@ -280,14 +281,16 @@ async fn http2_pings(mut connection: Connection, duration: Duration) -> Result<S
             connection.flush().await?;
             // A frame's header has its length in three bytes, then its type and its flags.
             let mut header = [0; 9];
-            while header[3..5] != PING_ACK {
+            while header[3..5] != PING_ACK && header[3..5] != GOAWAY {
                 connection.read_exact(&mut header).await?;
                 let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
                 connection.read_exact(&mut vec![0; length as usize]).await?;
             }
-            anyhow::Ok(())
+            anyhow::Ok(header[3..5] == GOAWAY)
         };
-        ping.await.with_context(|| format!("ping {acks}"))?;
+        if ping.await.with_context(|| format!("ping {acks}"))? {
+            return Ok(format!("GOAWAY after {acks} pings"));
+        }
         acks += 1;
         sleep(PAUSE).await;
     }
