@@ -40,11 +40,15 @@ outlast_fault() {
 
 # end_round MACHINE...: no leader on these machines has lost its lease.
 end_round() {
-    local machine lost=0
+    local machine failed unit lost=0
     for machine in "$@"; do
         on "$machine" "journalctl --quiet --unit prismesh --since @$began --output short-unix" |
             awk -v began="$began" -v machine="$machine" '/reset/ && !seen++ { printf "        %s: first reset after %.1f s\n", machine, $1 - began }'
-        lost=$((lost + $(on "$machine" "systemctl --no-legend --state failed list-units 'leader-$round-*' | wc -l")))
+        failed=$(on "$machine" "systemctl --plain --no-legend --state failed list-units 'leader-$round-*' | cut -d' ' -f1")
+        for unit in $failed; do
+            lost=$((lost + 1))
+            on "$machine" "journalctl --quiet --unit prismesh --unit $unit --since @$began --output short-precise"
+        done
     done
     echo "        leases lost: $lost"
     all_lost=$((${all_lost-0} + lost))
