@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::InvariantTally;
 use crate::sim::judge::limits;
-use crate::sim::model::state::{Impairment, MachineId, Ms, ProcessState, State};
+use crate::sim::model::state::{Impairment, MachineId, Mode, Ms, ProcessState, State};
 use crate::sim::plan::{Fault, Step};
 use crate::sim::play::run::RunResult;
 
@@ -32,6 +32,8 @@ const PROMPT: Ms = 5_000;
 /// A silent connection prompts the probe of a control endpoint up to this long before the first
 /// probe of the silent endpoint fails.
 const SILENCE_LEAD: Ms = 1_500;
+/// All nodes confirm the claim of a recovery within this time.
+const RECOVERY_KNOWN: Ms = 10_000;
 /// Additional gossip bytes for each agent that has just joined: a fixed part, and one per member.
 const GOSSIP_PER_JOIN: (f64, f64) = (3_000.0, 64.0);
 /// Size of an Update with a view and a record, in bytes.
@@ -221,6 +223,24 @@ fn credits(
     credits.extend(waiting_periods(result, n).into_iter().map(|(from, to)| {
         let probes = usize::try_from((to - from) / 500.max(nodes * 10) + 1).unwrap_or(usize::MAX);
         Credit { from, to, probes }
+    }));
+    // The step from 403 to 200 changes no health state, but is a new claim that each node confirms.
+    let mode = |at: Ms| {
+        result
+            .history
+            .at(at)
+            .servers
+            .get(&e)
+            .map(|server| server.mode)
+    };
+    let is_step = |at: &Ms| {
+        matches!(mode(at.saturating_sub(1)), Some(Mode::DeniesReadyz(_)))
+            && mode(*at) == Some(Mode::Ready)
+    };
+    credits.extend(result.history.changes().filter(is_step).map(|from| Credit {
+        from,
+        to: from + RECOVERY_KNOWN,
+        probes: AFTER_REPORT,
     }));
     credits.extend(began.map(|from| Credit {
         from,
