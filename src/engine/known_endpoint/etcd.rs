@@ -26,7 +26,7 @@ pub(crate) struct Etcd {
     pub(crate) is_emptied: bool,
     /// From the next probe of the inquiry to its end; empty if there is no inquiry.
     inquiry: Range<Moment>,
-    /// The answer 200 to an earlier probe may be older than the reason for the inquiry.
+    /// The answer 200 to an earlier probe may be older than the last sign of trouble.
     stale_until: Moment,
     /// When a late `/readyz` last began an inquiry, unless the apiserver has been on time since.
     late_since: Option<Moment>,
@@ -39,9 +39,15 @@ impl Etcd {
         seen.into_iter().chain(self.claimed).min()
     }
 
+    /// Whether a probe that was sent at this moment may have got the result of an earlier check,
+    /// while a check that will fail was still under way.
+    pub(crate) fn may_be_stale(&self, sent: Moment) -> bool {
+        sent < self.stale_until
+    }
+
     /// Begins an inquiry at `from`, because of a sign of trouble that this node had at `sign`.
     pub(crate) fn inquire(&mut self, sign: Moment, from: Moment) {
-        self.stale_until = sign + ETCD_CHECK_TIMEOUT;
+        self.stale_until = self.stale_until.max(sign + ETCD_CHECK_TIMEOUT);
         self.probe_from(from);
     }
 
@@ -68,6 +74,7 @@ impl Etcd {
         match probe.outcome {
             ProbeOutcome::Status { .. } if probe.has_lost_etcd => self.record_failure(now, probe),
             ProbeOutcome::AnswerTimedOut => {
+                self.stale_until = now + ETCD_CHECK_TIMEOUT;
                 let is_news = self
                     .late_since
                     .is_none_or(|since| now.since(since) >= MIN_INQUIRY_GAP);
@@ -85,7 +92,7 @@ impl Etcd {
                 self.is_emptied = false;
                 self.claimed.take_if(|since| *since <= probe.sent);
                 self.late_since.take_if(|_| is_ordinary);
-                if code == 200 && probe.sent < self.stale_until {
+                if code == 200 && self.may_be_stale(probe.sent) {
                     self.inquiry.start = self.inquiry.start.max(now + CONTROL_GAP);
                 } else {
                     self.inquiry = Range::default();

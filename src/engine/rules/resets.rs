@@ -183,7 +183,9 @@ impl Engine {
                 let is_ready = answer.readiness == Readiness::Ready;
                 let is_good = if is_etcd {
                     // The failing endpoint is `draining`. Clients would prefer it to a worse state.
-                    is_ready && control.health.state() == HealthState::Ready
+                    is_ready
+                        && control.health.state() == HealthState::Ready
+                        && !control.etcd.may_be_stale(answer.sent)
                 } else {
                     is_ready || !self.may_be_own_apiserver(control)
                 };

@@ -274,6 +274,29 @@ fn a_stall_of_all_of_etcd_resets_nothing_although_apiservers_disagree() {
     }
 }
 
+/// No client has asked the second apiserver since before the stall. The first request starts a
+/// check, and later requests get the old 200 until that check has failed.
+#[test]
+fn a_200_during_a_pending_check_of_etcd_is_no_control_answer() {
+    for seed in 0..10 {
+        let mut harness = Harness::with_connections(2, seed);
+        let fault = harness.now;
+        harness.set_server(apiserver(2), Server::Ends(ProbeOutcome::Refused));
+        harness.run_for(secs(3));
+        harness.lose_etcd(1);
+        harness.run_for(secs(3));
+        harness.set_server(apiserver(2), Server::NoAnswer);
+        harness.run_until(secs(15), |harness| {
+            harness.state(apiserver(2)) == HealthState::Draining
+        });
+        harness.set_server(apiserver(2), Server::Status(200));
+        harness.run_for(secs(1));
+        harness.set_server(apiserver(2), Server::WithoutEtcd(secs(2)));
+        harness.run_for(secs(10));
+        assert_eq!(harness.orders(apiserver(1), fault), [], "seed {seed}");
+    }
+}
+
 #[test]
 fn an_apiserver_that_stays_without_etcd_after_a_stall_is_emptied() {
     for delay in [Duration::ZERO, secs(2)] {
