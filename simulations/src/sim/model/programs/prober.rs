@@ -265,7 +265,7 @@ impl SimProber {
             }
         );
         let byte = answered
-            || *outcome == ProbeOutcome::AnswerTimedOut
+            || *outcome == ProbeOutcome::AnswerTimedOut && order.fresh
             || matches!(
                 outcome,
                 ProbeOutcome::NotTls
