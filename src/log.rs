@@ -8,7 +8,7 @@
 //! to the stream that may be stalled, and because it does not count lines that could not be
 //! written.
 
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -65,7 +65,7 @@ enum Message {
 }
 
 #[derive(Clone)]
-pub struct Log {
+pub(crate) struct Log {
     queue: SyncSender<Message>,
     state: Arc<State>,
 }
@@ -112,7 +112,7 @@ impl Log {
 
     /// Queues one line, which must end with a line break. Never waits: if the queue is full, the
     /// line is dropped and counted.
-    pub fn line(&self, line: &[u8]) {
+    pub(crate) fn line(&self, line: &[u8]) {
         let mut line = line.to_vec();
         if line.len() > MAX_LINE {
             line.truncate(MAX_LINE - 1);
@@ -125,25 +125,13 @@ impl Log {
 
     /// Waits until the queued lines are written, at most half a second. Returns at once if the log
     /// cannot be written.
-    pub fn finish(&self) {
+    pub(crate) fn finish(&self) {
         let (flushed, written) = sync_channel(0);
         if self.state.problem().is_none() && self.queue.try_send(Message::Flush(flushed)).is_ok() {
             // Always an error: the time is over, or the sender was dropped because everything is
             // written.
             let _ = written.recv_timeout(FINISH_TIMEOUT);
         }
-    }
-}
-
-/// `tracing-subscriber` writes each event with one call.
-impl Write for &Log {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.line(line);
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 

@@ -57,6 +57,13 @@ pub(crate) fn status(text: &str) {
     notify(STATUS, &[NotifyState::Status(&text.replace('\n', " "))]);
 }
 
+/// Whether standard error leads to the journal. The variable alone does not show that, because a
+/// process whose output is redirected inherits it too.
+pub(crate) fn is_logging_to_journal() -> bool {
+    let stream = rustix::fs::fstat(io::stderr()).map(|it| format!("{}:{}", it.st_dev, it.st_ino));
+    stream.is_ok_and(|stream| env::var("JOURNAL_STREAM") == Ok(stream))
+}
+
 /// Repeats notifications that could not be sent. Never completes.
 pub(crate) async fn retry_notifications() {
     loop {

@@ -103,7 +103,7 @@ async fn journal() -> Result<String, Failure> {
     let arguments = [
         "--unit=prismesh.service",
         "--lines=2000",
-        "--output=cat",
+        "--output=short-iso-precise",
         "--no-pager",
     ];
     let output = timeout(

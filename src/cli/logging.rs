@@ -1,13 +1,21 @@
 //! Sets up the log, which goes to standard error through a thread of its own.
+//!
+//! The journal adds its own time to each line, and reads the line's priority from a prefix such as
+//! `<3>`. Lines for the journal therefore have that prefix and no time.
 
+use std::fmt::Display;
 use std::io::{self, IsTerminal};
 
 use anyhow::Context as _;
-use tracing::subscriber::DefaultGuard;
+use tracing::dispatcher::{self, DefaultGuard};
+use tracing::{Dispatch, Level, Metadata};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::config::{Config, LogFormat, Setting, Sources};
 use crate::log::Log;
+use crate::service;
 use crate::world::real;
 
 /// Starts logging as configured. A subscriber that is already installed, as in a test, stays.
@@ -15,21 +23,8 @@ pub(super) fn start(config: &Config, log: &'static Log) -> anyhow::Result<()> {
     let filter = EnvFilter::builder()
         .parse(with_quiet_libraries(&config.log_level))
         .context("the log filter")?;
-    // Internal errors would go to standard error directly and could block the caller.
-    let lines = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .log_internal_errors(false)
-        .with_writer(move || log);
     // An error means that a subscriber is installed already.
-    let _ = match config.log_format {
-        LogFormat::Human => lines.with_ansi(io::stderr().is_terminal()).try_init(),
-        LogFormat::Json => lines
-            .json()
-            .flatten_event(true)
-            .with_current_span(false)
-            .with_span_list(false)
-            .try_init(),
-    };
+    let _ = subscriber(filter, config.log_format == LogFormat::Json, log).try_init();
     Ok(())
 }
 
@@ -40,18 +35,92 @@ pub(super) async fn start_early(sources: &Sources, log: &'static Log) -> Default
         file: None,
         ..sources.clone()
     };
-    let json = match without_file.merge(&real::Files).await {
+    let is_json = match without_file.merge(&real::Files).await {
         Ok((layer, _)) => layer.text(Setting::LogFormat) == Some("json"),
         Err(_) => false,
     };
+    dispatcher::set_default(&subscriber(EnvFilter::new("info"), is_json, log))
+}
+
+/// Writes the reason why the agent exits, whether or not logging has started.
+pub(super) fn fatal(log: &'static Log, reason: &impl Display) {
+    let Line(_, prefix) = Lines::new(log).at(Level::ERROR);
+    log.line(format!("{prefix}prismesh: {reason}\n").as_bytes());
+}
+
+fn subscriber(filter: EnvFilter, is_json: bool, log: &'static Log) -> Dispatch {
+    let writer = Lines::new(log);
+    // Internal errors would go to standard error directly and could block the caller.
     let lines = tracing_subscriber::fmt()
+        .with_env_filter(filter)
         .log_internal_errors(false)
-        .with_ansi(false)
-        .with_writer(move || log);
-    if json {
-        tracing::subscriber::set_default(lines.json().flatten_event(true).finish())
+        .with_ansi(!is_json && io::stderr().is_terminal())
+        .with_writer(writer);
+    if is_json {
+        let lines = lines
+            .json()
+            .flatten_event(true)
+            .with_current_span(false)
+            .with_span_list(false);
+        if writer.is_journal {
+            lines.without_time().into()
+        } else {
+            lines.into()
+        }
+    } else if writer.is_journal {
+        lines.without_time().into()
     } else {
-        tracing::subscriber::set_default(lines.finish())
+        lines.into()
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Lines {
+    log: &'static Log,
+    is_journal: bool,
+}
+
+impl Lines {
+    fn new(log: &'static Log) -> Lines {
+        let is_journal = service::is_logging_to_journal();
+        Lines { log, is_journal }
+    }
+
+    fn at(self, level: Level) -> Line {
+        let prefix = match level {
+            _ if !self.is_journal => "",
+            Level::ERROR => "<3>",
+            Level::WARN => "<4>",
+            Level::INFO => "<6>",
+            _ => "<7>",
+        };
+        Line(self.log, prefix)
+    }
+}
+
+impl MakeWriter<'_> for Lines {
+    type Writer = Line;
+
+    fn make_writer(&self) -> Line {
+        self.at(Level::INFO)
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Line {
+        self.at(*event.level())
+    }
+}
+
+/// Writes to the log with a prefix. `tracing-subscriber` writes each event with one call.
+struct Line(&'static Log, &'static str);
+
+impl io::Write for Line {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.line(&[self.1.as_bytes(), line].concat());
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

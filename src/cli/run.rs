@@ -56,7 +56,7 @@ pub(super) fn run(run: Run) -> Result<(), Failure> {
         ended
     });
     let ended = ended.map_err(|failure| {
-        log.line(format!("prismesh: {failure}\n").as_bytes());
+        logging::fatal(log, &failure);
         Failure::Reported(failure.exit_code())
     });
     log.finish();

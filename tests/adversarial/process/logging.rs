@@ -213,3 +213,35 @@ async fn a_failed_start_has_its_exit_code_even_without_a_log() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn lines_for_the_journal_have_a_priority_and_no_time() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let journal = "export JOURNAL_STREAM=$(stat -L -c %d:%i /proc/$$/fd/2)";
+    for (number, (shell, format, start)) in [
+        (journal, "human", "<3>ERROR "),
+        (journal, "json", r#"<3>{"level":"ERROR""#),
+        // The variable was meant for another stream. The line begins with the year.
+        ("export JOURNAL_STREAM=1:1", "human", "2"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let agent = env
+            .agent()
+            .node(&format!("agent-{number}"), 31 + u8::try_from(number)?);
+        let agent = agent.after_shell(shell).set_flag("--log-format", format);
+        let agent = agent.set_flag("--ca", env.path("missing.crt")).spawn()?;
+        let line = agent
+            .wait_for_log(&["ERROR", "missing.crt"], START_TIMEOUT)
+            .await?;
+        ensure!(line.starts_with(start), "{line}");
+    }
+    let wrong = env
+        .agent()
+        .after_shell(journal)
+        .flag("--max-connections", "none");
+    let log = wrong.check_exits_with(2).await?;
+    ensure!(log.starts_with("<3>prismesh: "), "{log}");
+    Ok(())
+}
