@@ -359,11 +359,12 @@ fn a_test_on_real_kubernetes_runs_each_shell_block_of_the_guides() {
 
 #[test]
 fn settings_metrics_and_constants_in_the_documentation_exist() {
-    let steps = fs::read_to_string(".ci/run").unwrap();
+    let scripts = [".ci/run", "docs/deploy/packaging/preremove"]
+        .map(|path| fs::read_to_string(path).unwrap());
     let texts = SOURCES
         .iter()
         .map(|source| source.text.as_str())
-        .chain([steps.as_str()]);
+        .chain(scripts.iter().map(String::as_str));
     let variables = Setting::ALL.map(Setting::variable);
     let known: HashSet<&str> = texts
         .flat_map(|text| words(text, "_"))

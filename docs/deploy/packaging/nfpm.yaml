@@ -17,8 +17,8 @@ umask: 0o022
 contents:
   - {src: root/prismesh, dst: /usr/bin/prismesh}
   - {dst: /etc/prismesh, type: dir, file_info: {mode: 0755}}
-  - {src: root/systemd/prismesh.*, dst: /lib/systemd/system/, packager: deb}
-  - {src: root/systemd/prismesh.*, dst: /usr/lib/systemd/system/, packager: rpm}
+  - {src: root/systemd/prismesh*, dst: /lib/systemd/system/, packager: deb}
+  - {src: root/systemd/prismesh*, dst: /usr/lib/systemd/system/, packager: rpm}
   - {src: root/systemd/sysusers.conf, dst: /usr/lib/sysusers.d/prismesh.conf}
   - {src: root/bash, dst: /usr/share/bash-completion/completions/prismesh}
   - {src: root/fish, dst: /usr/share/fish/vendor_completions.d/prismesh.fish}
@@ -36,3 +36,5 @@ scripts:
   postremove: root/postremove
 rpm:
   buildhost: localhost
+  scripts:
+    posttrans: root/posttrans
