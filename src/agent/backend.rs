@@ -20,7 +20,7 @@ use super::driver::{Command, EngineStatus};
 use super::retrying_store::RetryingStore;
 use crate::admin::status::{DrainStatus, PeerStatus, Status, UpstreamStatus};
 use crate::admin::{self, PostError, Unavailable};
-use crate::config::Config;
+use crate::config::{Config, Listen};
 use crate::engine::event::HealthState;
 use crate::engine::{Explanation, Moment, Routing};
 use crate::gossip::{AcceptedRemoval, Gossip, KnownDrain, MemberStatus, SubmitError};
@@ -49,7 +49,7 @@ pub(super) struct Addresses {
 pub(super) struct Conditions {
     pub(super) ca: CaStatus,
     pub(super) reload_failures: u64,
-    /// Why the last reload failed; [`None`] if it succeeded.
+    /// Why the configuration was rejected, at the start or by the last reload.
     pub(super) reload_error: Option<String>,
     /// What the agent waits for, each with a sentence for the operator.
     pub(super) waiting: BTreeMap<WaitingFor, String>,
@@ -68,6 +68,14 @@ impl Conditions {
             reload_error: None,
             waiting: BTreeMap::new(),
         }
+    }
+
+    /// A sentence for a rejected configuration, and for each thing that the agent waits for.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let rejected = self.reload_error.iter().map(|error| {
+            format!("the configuration was rejected, and the last good configuration is in force, except for a valid new CA: {error}")
+        });
+        rejected.chain(self.waiting.values().cloned()).collect()
     }
 }
 
@@ -106,13 +114,20 @@ impl AdminBackend {
     }
 
     /// A sentence for each address that this machine does not have now.
-    fn missing_addresses(&self) -> impl Iterator<Item = String> {
+    pub(super) fn missing_addresses(&self) -> impl Iterator<Item = String> {
         let Addresses {
             proxy,
             admin,
             gossip,
         } = &self.addresses;
-        let all = proxy.iter().chain([admin]).chain(gossip);
+        // The socket unit binds `::1` also on a machine whose IPv6 is turned off. That is a problem
+        // only if the configuration asks for the address.
+        let config = self.config.load_full();
+        let proxy = proxy.iter().filter(move |addr| {
+            let is_asked_for = |listen: &Listen| listen.is_explicit && listen.addr == **addr;
+            !addr.ip().is_loopback() || config.listen.iter().any(is_asked_for)
+        });
+        let all = proxy.chain([admin]).chain(gossip);
         // The loopback interface answers at all of 127.0.0.0/8, although the source address is
         // always 127.0.0.1.
         let has = |ip: IpAddr| {
@@ -145,10 +160,7 @@ impl AdminBackend {
         let mut notes: Vec<String> = self.supervised().filter_map(Supervised::note).collect();
         notes.extend(log::problem());
         let conditions = self.conditions.lock();
-        notes.extend(conditions.reload_error.iter().map(|error| {
-            format!("the last reload failed, and the configuration before it stays in force, except for a valid new CA: {error}")
-        }));
-        notes.extend(conditions.waiting.values().cloned());
+        notes.extend(conditions.notes());
         notes.extend(self.missing_addresses());
         notes.extend(self.store.notes());
         notes.extend(self.gossip.get().into_iter().flat_map(Gossip::notes));

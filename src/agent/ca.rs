@@ -1,8 +1,9 @@
-//! The state of the cluster's CA, and a marker on disk that a CA was in force.
+//! The state of the cluster's CA, and its last good copy on disk.
 //!
 //! Without a CA an agent trusts every server that speaks TLS. So the agent must not mistake an
-//! unreadable CA file for a CA that was never configured, not even after a restart. The marker in
-//! the state directory tells the two apart. To run without a CA again, delete the marker.
+//! unreadable CA file for a CA that was never configured, not even after a restart. The copy in the
+//! state directory tells the two apart, and verifies endpoints until the file can be read again. To
+//! run without a CA again, delete the copy.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -10,16 +11,15 @@ use std::time::Duration;
 
 use tracing::{error, info, warn};
 
+use super::last_good;
 use crate::config::Config;
-use crate::probe::{PreviousCa, Trust};
+use crate::probe::Trust;
 use crate::world::Store;
 
 /// How often a missing CA file is looked for.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The marker's name in the state directory.
-const MARKER: &str = "ca-in-force";
-/// Maximum size of the marker in bytes.
-const MAX_MARKER: usize = 4096;
+/// The copy's name in the state directory.
+const FILE: &str = "ca-in-force";
 
 /// The state of the cluster's CA.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,35 +71,27 @@ impl CaStatus {
     }
 }
 
-/// Whether a CA was in force in an earlier run. If that is unknown, the safe answer is yes.
-pub(super) async fn previous(store: &dyn Store, config: &Config) -> PreviousCa<'static> {
-    let path = marker(config);
-    match store.read(&path, MAX_MARKER).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => PreviousCa::Never,
-        Ok(_) => PreviousCa::EarlierRun,
+/// The CA of an earlier run; [`None`] if there was none. If that is unknown, the safe answer is an
+/// empty copy, which verifies nothing.
+pub(super) async fn previous(store: &dyn Store, config: &Config) -> Option<Vec<u8>> {
+    let path = copy_path(config);
+    match last_good::read(store, &path).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        Ok(pem) => Some(pem),
         Err(error) => {
             warn!(path = %path.display(), %error, "cannot read whether a CA was in force before; prismesh assumes that one was");
-            PreviousCa::EarlierRun
+            Some(Vec::new())
         }
     }
 }
 
-/// Writes the marker once a CA is in force.
+/// Writes the copy if a CA is in force.
 pub(super) async fn remember(store: &dyn Store, config: &Config, trust: &Trust) {
-    let path = marker(config);
-    if !trust.has_ca() || store.read(&path, MAX_MARKER).await.is_ok() {
-        return;
-    }
-    let text = "A CA was in force here. While this file exists, an agent that cannot read its CA trusts configured endpoints only.\n";
-    if let Err(error) = store.write(&path, text.as_bytes()).await {
-        warn!(
-            path = %path.display(), %error,
-            "cannot record that a CA is in force: after a restart without the CA file, prismesh would trust every server"
-        );
+    if let Some(pem) = trust.ca_pem() {
+        last_good::write(store, &copy_path(config), pem.as_bytes()).await;
     }
 }
 
-/// The file that says that a CA was in force.
-pub(crate) fn marker(config: &Config) -> PathBuf {
-    config.state_dir.join(MARKER)
+pub(crate) fn copy_path(config: &Config) -> PathBuf {
+    config.state_dir.join(FILE)
 }

@@ -4,7 +4,11 @@
 //! The engine contributes the verified endpoints and the size of the cluster, and gossip its
 //! [`SavedState`]. A task of its own reads and writes the file, so a slow disk delays nothing else.
 //! A cache that cannot be read is logged and treated as empty. The cause may be a wrong keyring, so
-//! such a file stays until there is something to store, and is read again with each new keyring.
+//! such a file stays until gossip has something to store, and is read again with each new keyring.
+//!
+//! The endpoints are also kept in a second file that is not sealed, because clients must be served
+//! without a keyring too. They are no secret, and get no connections before a probe has verified
+//! them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,6 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use super::last_good;
 use crate::engine::event::CachedEndpoint;
 use crate::engine::{Endpoint, Event, NodeId};
 use crate::gossip::crypto::{open_file, seal_file};
@@ -26,9 +31,13 @@ use crate::world::{Store, WallClock};
 
 /// The file, in the state directory.
 const FILE: &str = "peers";
+/// The copy of the endpoints: JSON with the name of the cluster, its size, and the endpoints.
+const UNSEALED_FILE: &str = "endpoints";
 const MAX_FILE: usize = 1024 * 1024;
 /// Minimum time between two writes, unless the keys or the set of endpoints have changed.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum time between two writes of the unsealed endpoints.
+const UNSEALED_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long gossip waits for the file at the start, and the agent for the last write.
 pub(super) const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -64,6 +73,8 @@ pub(super) struct PeerCache {
     /// Shared with gossip, which waits until the file has been read.
     pub(super) gossip: watch::Sender<Option<SavedState>>,
     closed: CancellationToken,
+    /// Cancelled if the sealed file gave no endpoints.
+    is_empty: CancellationToken,
     pub(super) task: Supervised,
 }
 
@@ -82,6 +93,7 @@ impl PeerCache {
             inputs: watch::Sender::default(),
             gossip: watch::Sender::default(),
             closed: CancellationToken::new(),
+            is_empty: CancellationToken::new(),
             task: Supervised::new("cache"),
         }
     }
@@ -142,6 +154,43 @@ impl PeerCache {
         self.task.run(work).await;
     }
 
+    /// Passes the unsealed endpoints to the engine, unless gossip runs and the sealed file has
+    /// endpoints.
+    pub(super) async fn read_unsealed(&self, has_gossip: bool, events: &mpsc::Sender<Event>) {
+        if has_gossip {
+            self.is_empty.cancelled().await;
+        }
+        let file = last_good::read(&*self.store, &self.file.with_file_name(UNSEALED_FILE)).await;
+        let mut content = Content::default();
+        if let Ok((cluster, size, endpoints)) =
+            serde_json::from_slice::<(String, _, _)>(&file.unwrap_or_default())
+            && cluster == self.cluster
+        {
+            (content.endpoints, content.gossip.cluster_size) = (endpoints, size);
+            // Fails only after the driver has ended.
+            let _ = events.send(self.event(&content)).await;
+        }
+    }
+
+    /// Keeps the unsealed endpoints up to date. Never completes.
+    pub(super) async fn write_unsealed(&self) {
+        let (mut inputs, file) = (
+            self.inputs.subscribe(),
+            self.file.with_file_name(UNSEALED_FILE),
+        );
+        loop {
+            let latest = inputs.borrow_and_update().clone();
+            if let Some((size, endpoints)) = latest.cluster_size.zip(latest.endpoints)
+                && let Ok(json) = serde_json::to_vec(&(&self.cluster, size, endpoints))
+            {
+                last_good::write(&*self.store, &file, &json).await;
+            }
+            tokio::time::sleep(UNSEALED_WRITE_INTERVAL).await;
+            // Cannot fail: `self` holds the sender.
+            let _ = inputs.changed().await;
+        }
+    }
+
     /// Passes the content of the file to the engine and to gossip. Returns that content and its
     /// keyring as soon as the file may be overwritten.
     async fn load(&self, events: &mpsc::Sender<Event>) -> Option<(Content, Keyring)> {
@@ -156,6 +205,9 @@ impl PeerCache {
                 .clone()?;
             let read = self.read(&keyring).await;
             let (is_readable, content) = (read.is_some(), read.unwrap_or_default());
+            if content.endpoints.is_empty() {
+                self.is_empty.cancel();
+            }
             if is_first_run {
                 // Fails only after the driver has ended.
                 let _ = events.send(self.event(&content)).await;
@@ -167,12 +219,12 @@ impl PeerCache {
                     .as_ref()
                     .is_some_and(|new| new.key_ids() != keyring.key_ids())
             };
-            // An unreadable file is kept until there are endpoints or signed items to store. A new
-            // keyring repeats the loop.
+            // An unreadable file is kept until there are signed items to store. Endpoints do not
+            // count: they may come from the unsealed file. A new keyring repeats the loop.
             let may_replace = is_readable
                 || tokio::select! {
                     biased;
-                    new = inputs.wait_for(|new| new.endpoints.is_some() || has_other_keys(new)) => new.ok()?.endpoints.is_some(),
+                    _ = inputs.wait_for(has_other_keys) => false,
                     _ = gossip.wait_for(|saved| saved.as_ref().is_some_and(|saved| !saved.items.is_empty())) => true,
                 };
             if may_replace {
@@ -456,12 +508,16 @@ mod tests {
             wall: machine.wall.clone(),
         };
         let (cache, ..) = wrong.start().await;
-        cache.save_endpoints(&[], 1);
+        cache.save_endpoints(&[endpoint(3)], 1);
         sleep(10 * SECOND).await;
         assert_eq!(
             machine.on_disk(&machine.keyring).unwrap().endpoints.len(),
             1
         );
+        cache.gossip.send_replace(Some(SavedState {
+            items: vec![b"signed".to_vec()],
+            ..SavedState::default()
+        }));
         assert_eq!(wrong.save(&cache, 2).await, 2);
     }
 

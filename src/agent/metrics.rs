@@ -87,10 +87,11 @@ impl AdminBackend {
             conditions.ca.problem.is_some(),
         );
         let waiting = WaitingFor::ALL.map(|what| {
-            (
-                [what.as_str().to_owned()],
-                conditions.waiting.contains_key(&what),
-            )
+            let is_waiting = match what {
+                WaitingFor::Address => self.missing_addresses().next().is_some(),
+                _ => conditions.waiting.contains_key(&what),
+            };
+            ([what.as_str().to_owned()], is_waiting)
         });
         metrics.add(
             Kind::Gauge,
@@ -98,6 +99,11 @@ impl AdminBackend {
             "1 for each thing that the agent waits for while it serves, else 0",
             ["for"],
             waiting,
+        );
+        metrics.gauge(
+            "prismesh_configuration_rejected",
+            "1 if the configuration or a file that it names is wrong, and the last good configuration is in force, else 0",
+            conditions.reload_error.is_some(),
         );
         let help = "Reloads of the configuration that failed";
         metrics.counter(
@@ -522,7 +528,7 @@ pub(super) mod tests {
         let gossip: Box<dyn DatagramSocket> = Box::new(IdleSocket);
         let sockets = Sockets {
             proxy: vec![Box::new(IdleSocket)],
-            admin: Box::new(IdleSocket),
+            admin: Some(Box::new(IdleSocket)),
             gossip: Some((gossip, keyring)),
         };
         Agent::start(config, &world, sockets, 10, |engine| Box::new(engine)).unwrap()
@@ -632,6 +638,7 @@ pub(super) mod tests {
             "prismesh_ready 0",
             "prismesh_ca_missing 1",
             "prismesh_ca_unreadable 1",
+            "prismesh_configuration_rejected 1",
             "prismesh_reload_failures_total 1",
             "prismesh_waiting{for=\"keyring\"} 0",
             "prismesh_waiting{for=\"node_name\"} 1",

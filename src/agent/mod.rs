@@ -18,7 +18,7 @@ use tracing::{error, info};
 use crate::admin::{self, Backend as _};
 use crate::config::{Config, HostPort};
 use crate::engine::event::{AgentState, LocalHealth, Reverification, Role};
-use crate::engine::{Endpoint, Engine, EngineSettings, Routing, policy};
+use crate::engine::{Endpoint, Engine, EngineSettings, Event, Routing, policy};
 use crate::gossip::crypto::Keyring;
 use crate::gossip::{self, LocalState};
 use crate::metrics::label_values;
@@ -34,6 +34,7 @@ mod cache;
 mod counters;
 mod driver;
 mod endpoints;
+pub(crate) mod last_good;
 mod metrics;
 mod own_listeners;
 pub(crate) mod policy_engine;
@@ -46,7 +47,7 @@ mod tests;
 
 use backend::{Addresses, AdminBackend, Conditions};
 pub use ca::CaStatus;
-pub(crate) use ca::marker as ca_marker;
+pub(crate) use ca::copy_path as ca_copy_path;
 use cache::PeerCache;
 use counters::Counters;
 use driver::{Command, Driver, Inputs};
@@ -67,15 +68,20 @@ pub struct Agent {
     backend: Arc<AdminBackend>,
     driver_ended: Ended,
     cache_task: AbortOnDropHandle<()>,
-    _names: Names,
-    _tasks: [AbortOnDropHandle<()>; 3],
+    /// Empty until the admin port is bound.
+    admin_task: OnceLock<AbortOnDropHandle<()>>,
+    /// Leads to the engine.
+    events: mpsc::Sender<Event>,
+    names: Names,
+    _tasks: [AbortOnDropHandle<()>; 2],
 }
 
 /// The sockets that an agent serves. The sockets are already bound, so that no address can fail
 /// after the start.
 pub struct Sockets {
     pub proxy: Vec<Box<dyn Listener>>,
-    pub admin: Box<dyn Listener>,
+    /// [`None`] while the port cannot be bound.
+    pub admin: Option<Box<dyn Listener>>,
     /// The socket and the keys of gossip; [`None`] when gossip is off, or cannot start yet.
     pub gossip: Option<(Box<dyn DatagramSocket>, Keyring)>,
 }
@@ -83,6 +89,9 @@ pub struct Sockets {
 label_values! {
     /// Something that an agent can serve without, and waits for.
     enum WaitingFor {
+        Address = "address",
+        AdminPort = "admin_port",
+        GossipPort = "gossip_port",
         Keyring = "keyring",
         NodeName = "node_name",
         ProbeCredentials = "probe_credentials",
@@ -110,7 +119,7 @@ impl Agent {
             .iter()
             .map(|listener| BoundListener::of(&**listener))
             .collect::<Result<Vec<_>, _>>()?;
-        let addresses = addresses(&sockets, &listeners)?;
+        let addresses = addresses(&config, &sockets, &listeners)?;
         let store = Arc::new(RetryingStore::new(world.store.clone()));
         let world = &World {
             store: store.clone(),
@@ -159,7 +168,7 @@ impl Agent {
             routing,
             proxy: proxy.clone(),
             gossip: gossip.clone(),
-            gossip_events: gossip_events_in,
+            gossip_events: gossip_events_in.clone(),
             cache: cache.clone(),
             counters: counters.clone(),
             published: first_publication(&config),
@@ -190,15 +199,26 @@ impl Agent {
             names_task: names.task.clone(),
             admin_task: Arc::new(Supervised::new("admin")),
         });
-        let _tasks = [serve_admin(sockets.admin, &backend), driver, retrying];
-        Ok(Agent {
+        let agent = Agent {
             resolved_hosts,
             backend,
             driver_ended,
             cache_task,
-            _names: names,
-            _tasks,
-        })
+            admin_task: OnceLock::new(),
+            events: gossip_events_in,
+            names,
+            _tasks: [driver, retrying],
+        };
+        if let Some(listener) = sockets.admin {
+            agent.start_admin(listener);
+        }
+        Ok(agent)
+    }
+
+    /// Serves the admin port, unless it is served already.
+    fn start_admin(&self, listener: Box<dyn Listener>) {
+        self.admin_task
+            .get_or_init(|| serve_admin(listener, &self.backend));
     }
 
     /// Applies a new configuration, except for settings that need a restart. Established
@@ -243,8 +263,8 @@ impl Agent {
         self.backend.drain(drain)
     }
 
-    /// Starts gossip that could not start with the agent, because its keys or this node's name were
-    /// missing.
+    /// Starts gossip that could not start with the agent, because its keys, its port or this node's
+    /// name were missing.
     async fn start_gossip(&self, socket: Box<dyn DatagramSocket>, keyring: Keyring) {
         self.command(Command::StartGossip(socket.into(), keyring))
             .await;
@@ -323,10 +343,15 @@ impl Drop for Agent {
     }
 }
 
-fn addresses(sockets: &Sockets, listeners: &[BoundListener]) -> std::io::Result<Addresses> {
+fn addresses(
+    config: &Config,
+    sockets: &Sockets,
+    listeners: &[BoundListener],
+) -> std::io::Result<Addresses> {
+    let admin = sockets.admin.as_ref();
     Ok(Addresses {
         proxy: listeners.iter().map(|listener| listener.addr).collect(),
-        admin: sockets.admin.local_addr()?,
+        admin: admin.map_or(Ok(config.admin.addr), |admin| admin.local_addr())?,
         gossip: sockets
             .gossip
             .as_ref()

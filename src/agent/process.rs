@@ -18,8 +18,10 @@ use super::ca::{self, CaStatus};
 use super::policy_engine::PolicyEngine;
 use super::secrets::{LoadError, Secrets};
 use super::sockets::SocketError;
-use super::{Agent, Sockets, WaitingFor, sockets};
-use crate::config::{Config, Layer, Loaded, MissingFile, Reload, Setting, Snapshot, Sources};
+use super::{Agent, Sockets, WaitingFor, last_good, sockets};
+use crate::config::{
+    Config, Layer, Loaded, MissingFile, Reload, Setting, Snapshot, Sources, Start,
+};
 use crate::engine::Engine;
 use crate::gossip::crypto::Keyring;
 use crate::log::list;
@@ -84,7 +86,10 @@ pub async fn run(
     let wall: Arc<dyn WallClock> = Arc::new(real::SystemClock);
     let net: Arc<dyn Net> = Arc::new(real::RealNet);
     let clock = Clock::start();
-    let previous_ca = ca::previous(&*store, &loaded.config).await;
+    let ca_copy = ca::previous(&*store, &loaded.config).await;
+    let previous_ca = ca_copy
+        .as_deref()
+        .map_or(PreviousCa::Never, PreviousCa::EarlierRun);
     let secrets = Secrets::load(&loaded, files.clone(), wall.clone(), previous_ca).await?;
     for warning in loaded
         .warnings
@@ -99,10 +104,13 @@ pub async fn run(
             config,
             missing,
             effective: settings,
+            start,
             ..
         },
     ) = (secrets, loaded);
-    let key_ids = describe(keyring.as_ref());
+    let copy = last_good::copy_of(&config, &files).await;
+    // The fingerprint covers the files as they are, so that their repair causes a reload.
+    files.remove_substitutes().await;
     let fingerprint = config.fingerprint(&*files).await;
     files.release().await;
     let prober = Arc::new(TlsProber::new(net.clone(), clock, trust));
@@ -115,16 +123,27 @@ pub async fn run(
         wall,
         clock,
     };
-    let (sockets, gossip) = bind(&config, keyring, &mut inherited)?;
+    let (sockets, late) = bind(&config, keyring.clone(), &mut inherited)?;
+    let has_gossip = sockets.gossip.is_some();
     for socket in inherited.take_rest() {
         warn!(%socket, "closed an inherited socket: no setting names it. Set its FileDescriptorName=, or configure its address");
     }
     PIPES.set_limit(max_pipes(descriptors));
     let max_connections = max_connections(config.max_connections, descriptors);
     let agent = Agent::start(config, &world, sockets, max_connections, wrap_engine)?;
-    agent
-        .trust_changed(CaStatus::of(&prober.trust()), None)
-        .await;
+    let ca = CaStatus::of(&prober.trust());
+    if let Start::WithLastGood(reason) = &start {
+        // The wrong file may be the CA, whose problem must not become a second ERROR.
+        error!(
+            reason,
+            ca = ca.problem,
+            "the configuration is rejected: prismesh starts with the last good configuration, and tries again"
+        );
+        let mut conditions = agent.backend.conditions.lock();
+        (conditions.ca, conditions.reload_error) = (ca, Some(reason.clone()));
+    } else {
+        agent.trust_changed(ca, None).await;
+    }
     service::ready();
     let process = Process {
         agent: &agent,
@@ -132,17 +151,19 @@ pub async fn run(
         prober: &prober,
         reload_requested: Notify::new(),
     };
-    let files = FileState {
+    let mut files = FileState {
         sources,
         settings,
-        key_ids,
+        keyring,
         fingerprint,
         missing,
-        gossip,
+        late,
+        copy,
+        status: String::new(),
     };
-    process.report_missing(&files);
+    process.report(&mut files, start == Start::Again);
     process
-        .serve(&mut signals, files)
+        .serve(&mut signals, files, has_gossip)
         .await
         .inspect_err(|reason| error!(%reason, "prismesh ends and should be restarted"))?;
     stop(agent, signals).await;
@@ -180,16 +201,28 @@ struct Process<'a> {
 struct FileState {
     sources: Sources,
     settings: Layer,
-    key_ids: String,
+    keyring: Option<Keyring>,
     fingerprint: [u8; 32],
     /// Files that have been missing since the start.
     missing: Vec<MissingFile>,
+    late: LateSockets,
+    /// The configuration file that was accepted last, for the next start.
+    copy: Vec<u8>,
+    /// The text that `systemctl status` shows.
+    status: String,
+}
+
+/// The sockets that are not served yet.
+#[derive(Default)]
+struct LateSockets {
     /// The socket of gossip, while gossip waits for its keys or for this node's name.
     gossip: Option<Box<dyn DatagramSocket>>,
+    /// The ports that could not be bound, each with a sentence for the operator.
+    unbound: BTreeMap<WaitingFor, String>,
 }
 
 impl FileState {
-    /// Stores the settings and key IDs that a reload has read. Logs each change, and returns the
+    /// Stores the settings and keys that a reload has read. Logs each change, and returns the
     /// names of the changed settings.
     fn log_changes(&mut self, settings: Layer, keyring: Option<&Keyring>) -> Vec<&'static str> {
         let mut changed = Vec::new();
@@ -197,12 +230,12 @@ impl FileState {
             info!(setting = setting.key(), from, to, "setting changed");
             changed.push(setting.key());
         }
-        let key_ids = describe(keyring);
-        if key_ids != self.key_ids {
-            info!(from = self.key_ids, to = key_ids, "gossip keys changed");
+        let (from, to) = (describe(self.keyring.as_ref()), describe(keyring));
+        if from != to {
+            info!(from, to, "gossip keys changed");
             changed.push("gossip keys");
         }
-        (self.settings, self.key_ids) = (settings, key_ids);
+        (self.settings, self.keyring) = (settings, keyring.cloned());
         changed
     }
 }
@@ -222,8 +255,14 @@ fn describe(keyring: Option<&Keyring>) -> String {
 impl Process<'_> {
     /// Serves until a signal asks to stop, or a task without which the agent is of no use has
     /// ended.
-    async fn serve(&self, signals: &mut Signals, files: FileState) -> Result<(), StartError> {
+    async fn serve(
+        &self,
+        signals: &mut Signals,
+        files: FileState,
+        has_gossip: bool,
+    ) -> Result<(), StartError> {
         tokio::select! {
+            () = self.follow_endpoints(has_gossip) => Ok(()),
             () = self.follow_signals(signals) => Ok(()),
             () = self.follow_files(files) => Ok(()),
             () = self.feed_watchdog() => Ok(()),
@@ -237,6 +276,23 @@ impl Process<'_> {
         while signals.next().await != Request::Stop {
             self.reload_requested.notify_one();
         }
+    }
+
+    /// Lets the agent know its endpoints even if gossip or DNS does not work from the start, and
+    /// keeps them for the next start. Never completes.
+    async fn follow_endpoints(&self, has_gossip: bool) {
+        let cache = &self.agent.backend.cache;
+        let read = async {
+            if self.agent.config().gossip.is_some() {
+                cache.read_unsealed(has_gossip, &self.agent.events).await;
+            }
+        };
+        tokio::join!(
+            read,
+            cache.write_unsealed(),
+            last_good::follow_names(self.agent)
+        );
+        std::future::pending::<()>().await;
     }
 
     /// Notifies the watchdog unless the agent is stuck. Never completes.
@@ -267,7 +323,7 @@ impl Process<'_> {
 
     /// Reloads when a file has changed or SIGHUP asks for it. Never completes.
     async fn follow_files(&self, mut state: FileState) {
-        self.remember_ca().await;
+        self.remember(&state).await;
         loop {
             let is_waiting = !self.agent.backend.conditions.lock().waiting.is_empty();
             let pause = if is_waiting {
@@ -294,9 +350,35 @@ impl Process<'_> {
             if changed || has_failed {
                 state.fingerprint = self.reload(&mut state, &files, changed).await;
             }
+            self.start_late(&mut state).await;
+            self.report(&mut state, false);
             if requested {
                 service::ready();
             }
+        }
+    }
+
+    /// Starts the admin port and gossip as soon as they have what they lacked at the start.
+    async fn start_late(&self, state: &mut FileState) {
+        let (config, late) = (self.agent.config(), &mut state.late);
+        let none = &mut Inherited::default();
+        if late.unbound.contains_key(&WaitingFor::AdminPort)
+            && let Ok(listener) = sockets::admin(config.admin.addr, none)
+        {
+            late.unbound.remove(&WaitingFor::AdminPort);
+            self.agent.start_admin(listener);
+        }
+        if late.unbound.contains_key(&WaitingFor::GossipPort)
+            && let Some(gossip) = &config.gossip
+            && let Ok(socket) = sockets::gossip(gossip.listen, none)
+        {
+            late.unbound.remove(&WaitingFor::GossipPort);
+            late.gossip = Some(socket);
+        }
+        if let Some(keyring) = state.keyring.as_ref().filter(|_| !config.is_unnamed())
+            && let Some(socket) = late.gossip.take()
+        {
+            self.agent.start_gossip(socket, keyring.clone()).await;
         }
     }
 
@@ -328,13 +410,13 @@ impl Process<'_> {
                 // The fingerprint comes from the snapshot, so that a file that changed during the
                 // load causes another reload.
                 let fingerprint = reload.config.fingerprint(&**files).await;
+                state.copy = last_good::copy_of(&reload.config, files).await;
                 files.release().await;
-                let named = !reload.config.is_unnamed();
                 let (ca, reverified) = (CaStatus::of(&trust), self.prober.replace(trust).await);
                 changed.extend(reverified.is_some().then_some("trusted certificates"));
-                self.agent.reload(reload.config, keyring.clone()).await;
+                self.agent.reload(reload.config, keyring).await;
                 self.agent.trust_changed(ca, reverified).await;
-                self.remember_ca().await;
+                self.remember(state).await;
                 info!(
                     changed = if changed.is_empty() {
                         "no setting".into()
@@ -343,13 +425,7 @@ impl Process<'_> {
                     },
                     "configuration reloaded"
                 );
-                if let Some(keyring) = keyring.filter(|_| named)
-                    && let Some(socket) = state.gossip.take()
-                {
-                    self.agent.start_gossip(socket, keyring).await;
-                }
                 state.missing = missing;
-                self.report_missing(state);
                 fingerprint
             }
             Err(error) => {
@@ -382,6 +458,13 @@ impl Process<'_> {
         }
         let reverified = self.prober.replace(trust).await;
         self.agent.trust_changed(ca, reverified).await;
+        self.remember_ca().await;
+    }
+
+    /// Keeps the configuration and the CA that are in force for the next start.
+    async fn remember(&self, state: &FileState) {
+        let store = &*self.agent.backend.store;
+        last_good::remember(store, &self.agent.config(), &state.copy).await;
         self.remember_ca().await;
     }
 
@@ -428,10 +511,11 @@ impl Process<'_> {
         Ok((reload, loaded, secrets))
     }
 
-    /// Reports what the agent waits for: once in the log, and in `status` and the metrics for as
-    /// long as the wait lasts.
-    fn report_missing(&self, state: &FileState) {
-        let mut waiting = BTreeMap::new();
+    /// Reports what the agent waits for: once in the log, and in `status`, the metrics and
+    /// `systemctl status` for as long as the wait lasts. A missing file is normal before the first
+    /// start, and an error if the agent `has_run_before`.
+    fn report(&self, state: &mut FileState, has_run_before: bool) {
+        let mut waiting = state.late.unbound.clone();
         for MissingFile { setting, error } in &state.missing {
             match setting {
                 Setting::Keyring => waiting.insert(
@@ -444,54 +528,65 @@ impl Process<'_> {
                 ),
             };
         }
-        if state.gossip.is_some() && self.agent.config().is_unnamed() {
+        if state.late.gossip.is_some() && self.agent.config().is_unnamed() {
             let name = &self.agent.config().node;
             let note = format!(
                 "gossip waits for this node's name: the hostname is still {name:?}. Set the hostname, or give --node"
             );
             waiting.insert(WaitingFor::NodeName, note);
         }
-        let before = std::mem::replace(
-            &mut self.agent.backend.conditions.lock().waiting,
-            waiting.clone(),
-        );
-        if waiting == before {
-            return;
-        }
-        for note in waiting
-            .iter()
-            .filter(|(what, _)| !before.contains_key(what))
-            .map(|(_, note)| note)
-        {
-            warn!("{note}");
-        }
+        let mut conditions = self.agent.backend.conditions.lock();
+        let before = std::mem::replace(&mut conditions.waiting, waiting.clone());
         for what in before.keys().filter(|what| !waiting.contains_key(what)) {
             info!(what = what.as_str(), "no longer waiting");
         }
-        let notes: Vec<&str> = waiting.values().map(String::as_str).collect();
-        service::status(&notes.join("; "));
+        waiting.retain(|what, _| !before.contains_key(what));
+        for (what, note) in waiting {
+            match what {
+                WaitingFor::AdminPort | WaitingFor::GossipPort => error!("{note}"),
+                WaitingFor::Keyring | WaitingFor::ProbeCredentials if has_run_before => {
+                    error!("{note}");
+                }
+                _ => warn!("{note}"),
+            }
+        }
+        let status = conditions.notes().join("; ");
+        if status != state.status {
+            service::status(&status);
+            state.status = status;
+        }
     }
 }
 
-/// Binds all sockets. The socket of gossip is returned separately if gossip has to wait for its
-/// keys or for this node's name.
+/// Binds all sockets. Only those of the proxy are required: any local user can take the other
+/// ports, and clients do not need them.
 fn bind(
     config: &Config,
     keyring: Option<Keyring>,
     inherited: &mut Inherited,
-) -> Result<(Sockets, Option<Box<dyn DatagramSocket>>), SocketError> {
-    let mut gossip = config
-        .gossip
-        .as_ref()
-        .map(|gossip| sockets::gossip(gossip.listen, inherited))
-        .transpose()?;
+) -> Result<(Sockets, LateSockets), SocketError> {
+    let proxy = sockets::proxy(config, inherited)?;
+    let mut late = LateSockets::default();
+    let admin = sockets::admin(config.admin.addr, inherited).map_err(|error| {
+        let note = format!("the admin port is missing, and prismesh tries again: {error}");
+        late.unbound.insert(WaitingFor::AdminPort, note);
+    });
+    if let Some(gossip) = &config.gossip {
+        match sockets::gossip(gossip.listen, inherited) {
+            Ok(socket) => late.gossip = Some(socket),
+            Err(error) => {
+                let note = format!("gossip waits for its port: {error}");
+                late.unbound.insert(WaitingFor::GossipPort, note);
+            }
+        }
+    }
     let keyring = keyring.filter(|_| !config.is_unnamed());
     let sockets = Sockets {
-        proxy: sockets::proxy(config, inherited)?,
-        admin: sockets::admin(config.admin.addr, inherited)?,
-        gossip: gossip.take_if(|_| keyring.is_some()).zip(keyring),
+        proxy,
+        admin: admin.ok(),
+        gossip: late.gossip.take_if(|_| keyring.is_some()).zip(keyring),
     };
-    Ok((sockets, gossip))
+    Ok((sockets, late))
 }
 
 /// Connections matter more than pipes, so pipes get only a 32nd of the file descriptors beyond the

@@ -1,8 +1,8 @@
 //! The sockets of a real agent: inherited from the service manager, else bound.
 //!
 //! Inherited sockets are matched by name, else by address. A configured address that this machine
-//! does not have yet is bound all the same, and served once the machine has the address. A default
-//! address whose family this machine lacks is skipped.
+//! does not have yet is bound all the same, and served once the machine has the address. An
+//! address of the proxy whose family this machine lacks is skipped.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -88,14 +88,17 @@ pub(super) fn proxy(
             RealListener::bind(addr)
         };
         match bound {
-            Err(reason) if !is_explicit && lacks_family(&reason) => {
+            Err(reason) if is_explicit && lacks_family(&reason) => {
+                tracing::warn!(%addr, %reason, "listen address skipped: this machine lacks its family");
+            }
+            Err(reason) if lacks_family(&reason) => {
                 tracing::info!(%addr, %reason, "default listen address skipped: this machine lacks its family");
             }
             bound => listeners.push(listener(bound, addr, PROXY)?),
         }
     }
     if listeners.is_empty() {
-        // All default addresses were skipped, so the first one is treated as if it were configured.
+        // All addresses were skipped, so the first one is treated as if it were configured.
         listeners.push(listener(
             bind_even_if_missing(configured[0], PROXY, RealListener::bind_with),
             configured[0],
@@ -116,7 +119,7 @@ pub(super) fn admin(
     listener(bound, addr, ADMIN)
 }
 
-/// The default address falls back to IPv4 on a machine without IPv6.
+/// The wildcard address falls back to IPv4 on a machine without IPv6.
 pub(super) fn gossip(
     listen: Listen,
     inherited: &mut Inherited,
@@ -129,7 +132,7 @@ pub(super) fn gossip(
         }
         None => RealDatagramSocket::bind(addr),
     };
-    if !listen.is_explicit && bound.as_ref().is_err_and(lacks_family) {
+    if addr.ip().is_unspecified() && bound.as_ref().is_err_and(lacks_family) {
         addr = SocketAddr::from(([0, 0, 0, 0], addr.port()));
         tracing::info!(%addr, "this machine has no IPv6: gossip uses IPv4 only");
         bound = RealDatagramSocket::bind(addr);

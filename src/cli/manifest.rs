@@ -1,11 +1,15 @@
 //! `prismesh manifest`: the files of `docs/deploy`, which the packages install too.
 
+use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::output::{Failure, print};
 
 /// The image as the files name it.
 const IMAGE: &str = concat!("localhost/prismesh:", env!("CARGO_PKG_VERSION"));
+
+/// The program as the unit names it.
+const PROGRAM: &str = "/usr/bin/prismesh";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Manifest {
@@ -29,10 +33,14 @@ pub(super) enum Manifest {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum SystemdFile {
-    /// /etc/systemd/system/prismesh.service
+    /// /etc/systemd/system/prismesh.service, which starts this program from its present path
     Service,
     /// /etc/systemd/system/prismesh.socket
     Socket,
+    /// /etc/systemd/system/prismesh-ca.service
+    CaService,
+    /// /etc/systemd/system/prismesh-ca.path
+    CaPath,
     /// /etc/sysusers.d/prismesh.conf
     Sysusers,
 }
@@ -49,7 +57,14 @@ impl Manifest {
         let text = match self {
             Manifest::Systemd {
                 file: SystemdFile::Service,
-            } => include_str!("../../docs/deploy/systemd/prismesh.service"),
+            } => &include_str!("../../docs/deploy/systemd/prismesh.service")
+                .replace(PROGRAM, &own_path()?),
+            Manifest::Systemd {
+                file: SystemdFile::CaService,
+            } => include_str!("../../docs/deploy/systemd/prismesh-ca.service"),
+            Manifest::Systemd {
+                file: SystemdFile::CaPath,
+            } => include_str!("../../docs/deploy/systemd/prismesh-ca.path"),
             Manifest::Systemd {
                 file: SystemdFile::Socket,
             } => include_str!("../../docs/deploy/systemd/prismesh.socket"),
@@ -68,4 +83,15 @@ impl Manifest {
         };
         print(text)
     }
+}
+
+/// The path of this program, as one word of a unit's command line.
+fn own_path() -> anyhow::Result<String> {
+    let path = std::env::current_exe().context("cannot find the path of this program")?;
+    let path = path.display().to_string().replace('%', "%%");
+    Ok(if path.contains(' ') {
+        format!("\"{path}\"")
+    } else {
+        path
+    })
 }

@@ -14,9 +14,10 @@ use super::logging;
 use super::output::Failure;
 use super::record::Recording;
 use super::settings::Settings;
+use crate::agent::last_good;
 use crate::agent::policy_engine::{PolicyEngine, RecordingEngine};
 use crate::agent::process::{self, Signals, StartError};
-use crate::config::{Config, Loaded, Setting, Snapshot, Sources};
+use crate::config::{Config, Loaded, Setting, Snapshot, Sources, Start};
 use crate::log::{self, Log};
 use crate::service::{self, Inherited};
 use crate::supervise::{self, catch_panic};
@@ -84,7 +85,13 @@ async fn serve(
         tracing::warn!("{warning}");
     }
     let recording = match record {
-        Some(path) => Some(Recording::create(path).await?),
+        Some(path) => match Recording::create(path).await {
+            Err(error) if loaded.start != Start::First => {
+                tracing::error!(%error, "nothing is recorded");
+                None
+            }
+            created => Some(created?),
+        },
         None => None,
     };
     let wrap = |engine| -> Box<dyn PolicyEngine> {
@@ -98,8 +105,8 @@ async fn serve(
     Ok(process::run(loaded, files, sources, inherited, signals, wrap).await?)
 }
 
-/// Loads the configuration, and waits for a file that is missing or cannot be read at the moment.
-/// Other errors are returned.
+/// Loads the configuration, or the last good configuration. Without either, waits for a file that
+/// is missing or cannot be read at the moment, and returns other errors.
 async fn wait_for_configuration(
     sources: &mut Sources,
     log: &'static Log,
@@ -109,7 +116,7 @@ async fn wait_for_configuration(
     let mut is_reported = false;
     loop {
         let files = Arc::new(Snapshot::new(Arc::new(real::Files)));
-        match Config::load(sources, &*files).await {
+        match last_good::load(sources, &files).await {
             Err(error) if error.is_missing_file => {
                 if !std::mem::replace(&mut is_reported, true) {
                     let _early = logging::start_early(sources, log).await;

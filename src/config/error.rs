@@ -3,6 +3,8 @@
 use std::fmt;
 use std::io;
 
+use super::setting::Setting;
+
 /// A configuration that cannot be used.
 ///
 /// The error is shown as one line: the place, the problem, and how to fix it.
@@ -15,6 +17,8 @@ pub struct ConfigError {
     pub fix: String,
     /// A file is missing or cannot be read at the moment, so loading again later may succeed.
     pub is_missing_file: bool,
+    /// The setting whose value, or whose file, is wrong.
+    pub setting: Option<Setting>,
 }
 
 impl ConfigError {
@@ -28,6 +32,7 @@ impl ConfigError {
             problem: one_line(&problem.into()),
             fix: one_line(&fix.into()),
             is_missing_file: false,
+            setting: None,
         }
     }
 

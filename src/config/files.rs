@@ -11,8 +11,28 @@ use super::bundle::holds_a_certificate;
 use super::error::ConfigError;
 use super::layer::Layer;
 use super::setting::Setting;
-use super::{Config, MAX_FILE_BYTES, MissingFile, ProbeCredentials};
+use super::{Config, DEFAULT_CA, MAX_FILE_BYTES, MissingFile, ProbeCredentials};
 use crate::world::Store;
+
+/// Where `prismesh-ca.service`, which runs as root, keeps the certificates of [`DEFAULT_CA`]. The
+/// file is empty while there are none.
+const CA_FROM_ROOT: &str = "/run/prismesh-ca/ca.crt";
+
+/// Reads a file that may be the CA. If this user may not read the default CA, root's copy stands in
+/// for it.
+pub(crate) async fn read_ca(store: &dyn Store, path: &Path) -> io::Result<Vec<u8>> {
+    match store.read(path, MAX_FILE_BYTES).await {
+        Err(error)
+            if error.kind() == io::ErrorKind::PermissionDenied && path == Path::new(DEFAULT_CA) =>
+        {
+            match store.read(Path::new(CA_FROM_ROOT), MAX_FILE_BYTES).await {
+                Ok(copy) if copy.is_empty() => Err(io::ErrorKind::NotFound.into()),
+                copy => copy.or(Err(error)),
+            }
+        }
+        read => read,
+    }
+}
 
 /// Why a file cannot be read, and how to fix it.
 pub(super) fn reason(error: &io::Error) -> (String, &'static str) {
@@ -139,7 +159,7 @@ impl Files<'_> {
     /// A CA that cannot be read is no error: the agent keeps looking for the file, and trusts only
     /// configured endpoints until then.
     async fn check_ca(&mut self, path: &Path) -> Result<(), ConfigError> {
-        match self.store.read(path, MAX_FILE_BYTES).await {
+        match read_ca(self.store, path).await {
             Ok(bytes) if !holds_a_certificate(&bytes) => Err(self.error(
                 Setting::Ca,
                 path,

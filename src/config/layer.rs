@@ -34,7 +34,10 @@ impl Origin {
             Origin::Default | Origin::File { .. } => format!("{self}: {setting}"),
             Origin::Environment(_) | Origin::Flag(_) => self.to_string(),
         };
-        ConfigError::new(place, invalid.problem, invalid.fix)
+        ConfigError {
+            setting: Some(setting),
+            ..ConfigError::new(place, invalid.problem, invalid.fix)
+        }
     }
 }
 

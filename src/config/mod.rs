@@ -32,6 +32,7 @@ mod yaml;
 pub(crate) use bundle::Bundle;
 pub use error::ConfigError;
 pub(crate) use error::InvalidValue;
+pub(crate) use files::read_ca;
 pub(crate) use layer::{Layer, Origin};
 pub(crate) use reload::Reload;
 pub(crate) use setting::DefaultValue;
@@ -95,6 +96,18 @@ pub struct Loaded {
     pub warnings: Vec<String>,
     /// Files that the configuration names and that are missing or cannot be read at the moment.
     pub missing: Vec<MissingFile>,
+    pub start: Start,
+}
+
+/// How a start relates to earlier runs of the agent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// No earlier run is known.
+    First,
+    /// The agent has run before, and its configuration is valid.
+    Again,
+    /// The configuration was rejected for this reason, and the last good configuration is used.
+    WithLastGood(String),
 }
 
 /// A file that is missing or cannot be read at the moment.
@@ -126,6 +139,7 @@ impl Config {
             effective,
             warnings,
             missing,
+            start: Start::First,
         })
     }
 
@@ -166,8 +180,8 @@ impl Config {
 pub struct Listen {
     /// Port 0 takes a free port.
     pub addr: SocketAddr,
-    /// The address was configured, so failing to bind it is an error. A default address is skipped
-    /// if the machine lacks its family.
+    /// The address was configured, so the agent waits for it. A default address is skipped if the
+    /// machine lacks it.
     pub is_explicit: bool,
 }
 

@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 
 use super::setting::Setting;
 use super::sources::default_ca_exists;
-use super::{Config, DEFAULT_CA, GossipConfig, MAX_FILE_BYTES, ProbeCredentials};
+use super::{Config, DEFAULT_CA, GossipConfig, ProbeCredentials, read_ca};
 use crate::world::Store;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl Config {
     pub(crate) async fn fingerprint(&self, store: &dyn Store) -> [u8; 32] {
         let mut hash = Sha256::new();
         for path in self.watched_files() {
-            let content = store.read(&path, MAX_FILE_BYTES).await.ok();
+            let content = read_ca(store, &path).await.ok();
             hash.update(path.as_os_str().as_encoded_bytes());
             hash.update([0, u8::from(content.is_some())]);
             hash.update(Sha256::digest(content.unwrap_or_default()));

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -37,6 +37,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The sorted addresses of each host. Hosts without a known address are left out.
 pub(crate) type Resolved = BTreeMap<HostPort, Vec<SocketAddr>>;
 
+/// The addresses that each `NAME:PORT` had in an earlier run.
+type Earlier = Arc<OnceLock<BTreeMap<String, Vec<SocketAddr>>>>;
+
 /// Names that cannot be resolved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Unresolved {
@@ -51,6 +54,8 @@ pub(crate) struct Unresolved {
 pub(crate) struct Names {
     pub resolved: watch::Receiver<Resolved>,
     pub unresolved: watch::Receiver<Unresolved>,
+    /// Used for a name until a look-up has brought an address.
+    pub earlier: Earlier,
     pub task: Arc<Supervised>,
     _running: AbortOnDropHandle<()>,
 }
@@ -68,11 +73,13 @@ impl Names {
             refresher.resolved.subscribe(),
             refresher.unresolved.subscribe(),
         );
+        let earlier = refresher.earlier.clone();
         let task = Arc::new(Supervised::new("names"));
         let running = tokio::spawn(keep_running(refresher, Arc::clone(&task)));
         Names {
             resolved,
             unresolved,
+            earlier,
             task,
             _running: AbortOnDropHandle::new(running),
         }
@@ -106,6 +113,7 @@ struct Refresher {
     resolver: Arc<dyn Resolver>,
     targets: watch::Receiver<Vec<HostPort>>,
     names: BTreeMap<String, NameState>,
+    earlier: Earlier,
     lookups: JoinSet<LookupEnd>,
     /// Look-ups are numbered, so that a late answer of an earlier look-up can be ignored.
     last_lookup: u64,
@@ -123,6 +131,7 @@ impl Refresher {
             resolver,
             targets,
             names: BTreeMap::new(),
+            earlier: Earlier::default(),
             lookups: JoinSet::new(),
             last_lookup: 0,
             answers_in,
@@ -254,12 +263,11 @@ impl Refresher {
             Host::Ip(ip) => Some(vec![SocketAddr::new(ip.to_canonical(), target.port)]),
             Host::Name(name) => {
                 let addrs = self.names.get(name)?.addrs();
-                (!addrs.is_empty()).then(|| {
-                    addrs
-                        .iter()
-                        .map(|ip: &IpAddr| SocketAddr::new(*ip, target.port))
-                        .collect()
-                })
+                if addrs.is_empty() {
+                    return self.earlier.get()?.get(&target.to_string()).cloned();
+                }
+                let with_port = |ip: &IpAddr| SocketAddr::new(*ip, target.port);
+                Some(addrs.iter().map(with_port).collect())
             }
         }
     }

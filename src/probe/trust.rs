@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use hyper::header::HeaderValue;
 use rustls::client::{ClientConfig, Resumption, WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
@@ -21,7 +23,7 @@ use super::verify::{
     CaBundle, CaState, Chain, ChainStatus, ObservedCertificate, Verifier, describe_invalidity,
     not_after, verify_chain,
 };
-use crate::config::{Bundle, Config, MAX_FILE_BYTES, ProbeCredentials};
+use crate::config::{Bundle, Config, MAX_FILE_BYTES, ProbeCredentials, read_ca};
 use crate::engine::event::ProbeOutcome;
 use crate::mutex::Mutex;
 use crate::world::{Store, WallClock};
@@ -51,8 +53,9 @@ pub struct Trust {
 pub enum PreviousCa<'t> {
     /// As far as is known, there never was a CA.
     Never,
-    /// A CA was in use in an earlier run of the agent.
-    EarlierRun,
+    /// A CA was in use in an earlier run of the agent, which left this PEM. The copy may be empty
+    /// or damaged.
+    EarlierRun(&'t [u8]),
     /// This trust is in use. If the CA file can no longer be read, the loaded CA stays in use.
     Loaded(&'t Trust),
 }
@@ -195,6 +198,19 @@ impl Trust {
         matches!(self.ca, CaState::Loaded(_))
     }
 
+    /// The certificates of the CA, for [`PreviousCa::EarlierRun`]. Whatever else the file holds,
+    /// such as a key, is left out.
+    pub(crate) fn ca_pem(&self) -> Option<String> {
+        let CaState::Loaded(ca) = &self.ca else {
+            return None;
+        };
+        let block = |der| {
+            let text = STANDARD.encode(der);
+            format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
+        };
+        Some(ca.certificates.iter().map(block).collect())
+    }
+
     /// Why the CA that is or was configured could not be read. A CA that was loaded before stays in
     /// use.
     pub fn problem(&self) -> Option<&str> {
@@ -293,7 +309,7 @@ impl Trust {
             (CaState::NeverConfigured, CaState::NeverConfigured)
             | (CaState::Unavailable(_), CaState::Unavailable(_)) => true,
             (CaState::Loaded(one), CaState::Loaded(another)) => {
-                one.certificates == another.certificates
+                one.certificates == another.certificates && one.is_copy == another.is_copy
             }
             _ => false,
         };
@@ -399,7 +415,7 @@ async fn load_ca(
     previous: PreviousCa<'_>,
 ) -> Result<(CaState, Option<String>), TrustError> {
     let problem = match &config.ca {
-        Some(path) => match store.read(path, MAX_FILE_BYTES).await {
+        Some(path) => match read_ca(store, path).await {
             Ok(pem) => {
                 return Ok((
                     CaState::Loaded(Arc::new(parse_ca(path, &pem, provider)?)),
@@ -431,6 +447,10 @@ async fn load_ca(
             ca: known @ CaState::Loaded(_),
             ..
         }) => known.clone(),
+        PreviousCa::EarlierRun(pem) if let Ok(ca) = parse_ca(Path::new(""), pem, provider) => {
+            let is_copy = true;
+            CaState::Loaded(Arc::new(CaBundle { is_copy, ..ca }))
+        }
         _ => CaState::Unavailable(problem.clone()),
     };
     Ok((ca, Some(problem)))
@@ -456,6 +476,7 @@ fn parse_ca(
         verifier,
         certificates,
         provider: provider.clone(),
+        is_copy: false,
     })
 }
 

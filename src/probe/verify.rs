@@ -26,6 +26,8 @@ use crate::mutex::Mutex;
 /// or one.
 const MAX_INTERMEDIATES: usize = 4;
 
+const COPY_FAILS: &str = "the CA file cannot be read, and its last good copy does not fit";
+
 /// What is known of the cluster's CA.
 #[derive(Clone, Debug)]
 pub(super) enum CaState {
@@ -43,6 +45,9 @@ pub(super) struct CaBundle {
     pub(super) verifier: Arc<WebPkiServerVerifier>,
     pub(super) certificates: Vec<CertificateDer<'static>>,
     pub(super) provider: Arc<CryptoProvider>,
+    /// The certificates are the copy of an earlier run. The cluster may have another CA by now, so
+    /// the copy can verify a server, and cannot reject a server.
+    pub(super) is_copy: bool,
 }
 
 impl CaBundle {
@@ -253,7 +258,13 @@ pub(super) fn verify_chain(
         .or_else(|error| {
             let presented = std::iter::once(end_entity).chain(intermediates);
             algorithms::unsupported(&error, presented, &bundle.certificates)
-                .map(|name| ChainStatus::Unverified(UnverifiedReason::Algorithm(name)))
+                .map(UnverifiedReason::Algorithm)
+                .or_else(|| {
+                    bundle
+                        .is_copy
+                        .then(|| UnverifiedReason::Ca(COPY_FAILS.to_owned()))
+                })
+                .map(ChainStatus::Unverified)
                 .ok_or(error)
         })
 }

@@ -47,7 +47,7 @@ mod trust {
 }
 
 mod commands {
-    mod doctor;
+    pub(crate) mod doctor;
     mod kubeconfig;
     mod messages;
 }
@@ -60,6 +60,7 @@ mod process {
     mod kernel;
     mod listening;
     mod logging;
+    mod next_start;
     mod panics;
     mod reload;
     mod signals;

@@ -145,10 +145,10 @@ uses_prismesh() { prints "\"$2\"" on "$1" ss -tnp dport 7445 && fails prints "\"
 start_agent() {
     on "$1" "ln -s /shared/prismesh /usr/bin/prismesh
         systemd-sysusers /shared/systemd/sysusers.conf 2>/dev/null
-        cp /shared/systemd/prismesh.* /etc/systemd/system
+        cp /shared/systemd/prismesh* /etc/systemd/system
         install -D -m 0640 -g prismesh /shared/keyring.${1%-*} /etc/prismesh/keyring
         cat >/etc/prismesh/config.yaml
-        systemctl --quiet enable --now prismesh.socket prismesh.service" <<-EOF
+        systemctl --quiet enable --now prismesh" <<-EOF
 		cluster: test
 		keyring: /etc/prismesh/keyring
 		seeds: ["10.99.0.11:7447", "10.99.0.12:7447", "10.99.0.13:7447"]

@@ -16,7 +16,7 @@ tests:
       - {series: 'prismesh_client_hello_replays_total', values: 0+5x30}
       - {series: 'prismesh_client_rejections_total{reason="evicted"}', values: 0+5x30}
       - {series: 'prismesh_waiting', values: 1+0x30}
-      - {series: 'prismesh_reload_failures_total', values: 0+5x30}
+      - {series: 'prismesh_configuration_rejected', values: 1+0x30}
       - {series: 'prismesh_state_write_failing', values: 1+0x30}
       - {series: 'prismesh_names_unresolved', values: 1+0x30}
       - {series: 'prismesh_gossip_name_conflict', values: 1+0x30}
@@ -66,7 +66,7 @@ tests:
       - {series: 'prismesh_client_hello_replays_total', values: 7+0x30}
       - {series: 'prismesh_client_rejections_total{reason="evicted"}', values: 7+0x30}
       - {series: 'prismesh_waiting', values: 0+0x30}
-      - {series: 'prismesh_reload_failures_total', values: 7+0x30}
+      - {series: 'prismesh_configuration_rejected', values: 0+0x30}
       - {series: 'prismesh_state_write_failing', values: 0+0x30}
       - {series: 'prismesh_names_unresolved', values: 0+0x30}
       - {series: 'prismesh_gossip_name_conflict', values: 0+0x30}

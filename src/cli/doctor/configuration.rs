@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::Facts;
 use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
-use crate::agent::ca_marker;
+use crate::agent::ca_copy_path;
 use crate::cli::kubeconfig::APISERVER_MANIFEST;
 use crate::cli::service_user::ServiceUser;
 use crate::config::{Config, MAX_FILE_BYTES, Setting, Sources, access};
@@ -195,8 +195,8 @@ fn keyring_kind(facts: &Facts) -> Finding {
 
 async fn ca_file(facts: &mut Facts) -> Finding {
     let config = facts.config()?.clone();
-    let previous = if ca_marker(&config).exists() {
-        PreviousCa::EarlierRun
+    let previous = if ca_copy_path(&config).exists() {
+        PreviousCa::EarlierRun(&[])
     } else {
         PreviousCa::Never
     };

@@ -182,7 +182,10 @@ async fn with_a_missing_ca_nothing_is_verified_and_no_token_is_sent() {
             .problem()
             .is_none()
     );
-    let gone = fixture.trust_after(PreviousCa::EarlierRun).await.unwrap();
+    let gone = fixture
+        .trust_after(PreviousCa::EarlierRun(b""))
+        .await
+        .unwrap();
     assert!(
         !gone.has_ca() && gone.problem().is_some(),
         "there was one in an earlier run"

@@ -32,11 +32,11 @@ impl fmt::Display for Holder {
     }
 }
 
-/// The processes that listen at an address; [`None`] if no socket does. Only root sees the
-/// processes of other users.
+/// The processes whose sockets have an address, for listening or for an outgoing connection;
+/// [`None`] if no socket has it. Only root sees the processes of other users.
 pub(crate) fn listeners(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSet<Holder>> {
-    let found = sockets(protocol, |local, remote| {
-        remote.port() == 0 && (covers(local, addr) || covers(addr, local))
+    let found = sockets(protocol, |local, _| {
+        covers(local, addr) || covers(addr, local)
     });
     (!found.is_empty()).then(|| holders(&found))
 }
@@ -68,7 +68,9 @@ fn sockets(
         else {
             return None;
         };
-        is_wanted(address(local)?, address(remote)?).then(|| format!("socket:[{inode}]").into())
+        // A connection that its process has closed has the inode 0.
+        (inode != "0" && is_wanted(address(local)?, address(remote)?))
+            .then(|| format!("socket:[{inode}]").into())
     };
     text.lines().filter_map(wanted).collect()
 }

@@ -24,9 +24,11 @@ fn run(command: &[&str], agent: &AgentBuilder) -> Result<(bool, String)> {
     )
 }
 
-fn checks(flags: &[&str], agent: &AgentBuilder) -> Result<Vec<Value>> {
+pub(crate) fn checks(flags: &[&str], agent: &AgentBuilder) -> Result<Vec<Value>> {
     let (succeeded, text) = run(&[&["doctor", "-o", "json"], flags].concat(), agent)?;
-    let report: Value = serde_json::from_str(&text).context(text)?;
+    // Warnings on standard error may follow the JSON.
+    let report = serde_json::Deserializer::from_str(&text).into_iter().next();
+    let report: Value = report.context("no output")?.context(text)?;
     let categories = report["categories"]
         .as_array()
         .context("categories")?
@@ -44,7 +46,7 @@ fn checks(flags: &[&str], agent: &AgentBuilder) -> Result<Vec<Value>> {
     Ok(checks)
 }
 
-fn expect(checks: &[Value], id: &str, result: &str, detail: &str) -> Result<()> {
+pub(crate) fn expect(checks: &[Value], id: &str, result: &str, detail: &str) -> Result<()> {
     let check = checks
         .iter()
         .find(|check| check["id"] == id)

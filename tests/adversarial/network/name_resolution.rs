@@ -63,8 +63,9 @@ impl Setup {
         Reply::Addresses(vec![self.ipv4()], ttl)
     }
 
-    /// Starts an agent whose only endpoint is a name.
+    /// Starts an agent whose only endpoint is a name, and that knows no address of an earlier run.
     async fn start_agent(&self, name: &str) -> Result<Agent> {
+        let _ = std::fs::remove_file(self.env.path("agent-state/names"));
         self.env
             .agent()
             .flag("--static-endpoint", format!("{name}:6443"))

@@ -1,47 +1,24 @@
 //! The addresses that an agent listens on.
 
-use std::net::{TcpListener, UdpSocket};
+use std::net::TcpListener;
 
 use crate::support::*;
 
 #[tokio::test]
-async fn a_port_in_use_ends_the_start_and_the_error_names_its_setting() -> Result<()> {
+async fn only_the_port_of_the_proxy_ends_the_start_if_it_is_in_use() -> Result<()> {
     let env = TestEnv::new().await?;
-    env.create_keyring()?;
-    let agent = env.agent().gossip(env.keyring());
-    // The agent binds in the opposite order, so it does no harm if a starting child of another test
-    // still holds a closed socket.
-    for (addr, setting) in [
-        (agent.admin, "--admin (PRISMESH_ADMIN"),
-        (agent.proxy, "--listen (PRISMESH_LISTEN"),
-    ] {
-        let _in_use = TcpListener::bind(addr)?;
-        check_start_fails(agent.clone(), &addr.to_string(), setting).await?;
-    }
-    let gossip = env.gossip_addr(31);
-    let _in_use = UdpSocket::bind(gossip)?;
-    check_start_fails(
-        agent,
-        &gossip.to_string(),
-        "--gossip-listen (PRISMESH_GOSSIP_LISTEN",
-    )
-    .await
-}
-
-async fn check_start_fails(agent: AgentBuilder, addr: &str, setting: &str) -> Result<()> {
-    let output = agent
-        .name(setting.split(' ').next().unwrap_or_default())
-        .check_exits_with(1)
-        .await?;
-    let errors: Vec<&str> = output
+    let agent = env.agent();
+    let _admin = TcpListener::bind(agent.admin)?;
+    let words = ["ERROR", &agent.admin.to_string(), "--admin (PRISMESH_ADMIN"];
+    agent.spawn()?.wait_for_log(&words, START_TIMEOUT).await?;
+    let agent = agent.node("second", 32);
+    let _proxy = TcpListener::bind(agent.proxy)?;
+    let output = agent.check_exits_with(1).await?;
+    let (addr, setting) = (agent.proxy.to_string(), "--listen (PRISMESH_LISTEN");
+    let errors = output
         .lines()
-        .filter(|line| line.contains(addr) && line.contains(setting))
-        .collect();
-    assert_eq!(
-        errors.len(),
-        1,
-        "one line with {addr} and {setting}:\n{output}"
-    );
+        .filter(|line| line.contains(&addr) && line.contains(setting));
+    assert_eq!(errors.count(), 1, "{output}");
     Ok(())
 }
 

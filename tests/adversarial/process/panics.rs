@@ -172,7 +172,9 @@ impl Setup {
                         keyring,
                     )
                 });
-            let admin = Box::new(Panicking(sockets.admin, switches.admin.clone()));
+            let admin = sockets.admin.map(|admin| -> Box<dyn Listener> {
+                Box::new(Panicking(admin, switches.admin.clone()))
+            });
             let sockets = Sockets {
                 proxy: proxy.collect(),
                 admin,

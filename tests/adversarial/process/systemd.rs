@@ -8,7 +8,7 @@ use crate::support::*;
 
 /// A socket that receives notifications as systemd does, and the shell command that tells the agent
 /// of it.
-fn notify_socket(env: &TestEnv) -> Result<(UnixDatagram, String)> {
+pub(super) fn notify_socket(env: &TestEnv) -> Result<(UnixDatagram, String)> {
     let path = env.path("notify");
     let socket = UnixDatagram::bind(&path)?;
     Ok((
@@ -18,7 +18,7 @@ fn notify_socket(env: &TestEnv) -> Result<(UnixDatagram, String)> {
 }
 
 /// The next notification.
-async fn receive(socket: &UnixDatagram) -> Result<String> {
+pub(super) async fn receive(socket: &UnixDatagram) -> Result<String> {
     let mut buffer = [0; 256];
     let length = timeout(TIMEOUT, socket.recv(&mut buffer))
         .await

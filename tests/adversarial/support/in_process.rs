@@ -80,7 +80,7 @@ impl InProcessAgent {
             .addr;
         let sockets = Sockets {
             proxy: vec![Box::new(RealListener::bind(proxy)?)],
-            admin: Box::new(RealListener::bind(admin)?),
+            admin: Some(Box::new(RealListener::bind(admin)?)),
             gossip: Some((Box::new(RealDatagramSocket::bind(gossip)?), keyring)),
         };
         let (world, sockets) = replace(world, sockets);

@@ -50,7 +50,8 @@ finds kubelet 'sed -i s/api.cluster.internal/127.0.0.1/ /etc/kubernetes/kubelet.
 finds udp 'iptables -I INPUT -p udp --sport 7447 -j DROP'
 on worker-1 iptables -D INPUT -p udp --sport 7447 -j DROP
 finds state-directory 'chmod 500 /var/lib/prismesh'
-finds ca-file 'chmod 700 /etc/kubernetes/pki'
+on worker-1 'chmod 700 /etc/kubernetes/pki'
+finds ca-file 'rm /run/prismesh-ca/ca.crt'
 finds keyring-file 'chgrp root /etc/prismesh/keyring'
 
 follow worker-1 uninstall#remove-an-agent-without-a-package

@@ -8,7 +8,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The agent cannot be scraped
-          description: "If the node is up, run `systemctl status prismesh` there. Its kubelet may have no API."
+          description: "If the node is up, run `systemctl status prismesh` there. Either the admin port is missing, or its kubelet may have no API."
       - alert: PrismeshNoApiserver
         expr: prismesh_ready == 0
         for: 1m
@@ -61,7 +61,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The CA file cannot be read
-          description: "Repair the file before the agent restarts."
+          description: "Repair the file. Until then the agent misses a rotation of the CA."
       - alert: PrismeshSlowApiserver
         expr: increase(prismesh_client_hello_replays_total[5m]) > 10
         labels: {severity: warning}
@@ -79,14 +79,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The agent waits for a file or a hostname
+          summary: The agent waits for a file, a port, an address or a hostname
           description: "`prismesh status` says for what."
       - alert: PrismeshReloadFailed
-        expr: increase(prismesh_reload_failures_total[5m]) > 0
+        expr: prismesh_configuration_rejected == 1
+        for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A new configuration was rejected
-          description: "Correct it before the agent restarts. The log names the file and the line."
+          summary: The configuration was rejected, and the last good one is in force
+          description: "`prismesh status` names the file and the line."
       - alert: PrismeshStateNotWritable
         expr: prismesh_state_write_failing == 1
         for: 1m

@@ -485,7 +485,7 @@ async fn sockets(
     };
     Ok(Sockets {
         proxy,
-        admin,
+        admin: Some(admin),
         gossip,
     })
 }

@@ -1,0 +1,444 @@
+//! What a running agent survives, its next start survives too. Each test breaks one file, port or
+//! address at a time, and starts a worker again that knows its apiserver only from gossip.
+
+use std::fs::{self, Permissions};
+use std::net::{TcpListener, UdpSocket};
+use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
+use std::path::Path;
+
+use lab::netns::run;
+use rustix::process::Signal;
+use tokio::net::TcpSocket;
+
+use super::systemd::{notify_socket, receive};
+use crate::commands::doctor::{checks, expect};
+use crate::support::gossip_cluster::{CONTROL_PLANE, WORKER, control_plane_agent};
+use crate::support::name_server::Etc;
+use crate::support::*;
+
+const REJECTED: &str = "prismesh_configuration_rejected";
+const TOKEN: &str = "a.secret.token";
+
+struct Setup {
+    env: TestEnv,
+    apiserver: Process,
+    control_plane: Agent,
+    worker: AgentBuilder,
+}
+
+impl Setup {
+    /// Lets the worker serve once, with files of its own and these further settings.
+    async fn start(settings: impl FnOnce(&TestEnv) -> Result<String>) -> Result<Setup> {
+        let env = TestEnv::new().await?;
+        env.create_keyring()?;
+        let apiserver = env.start_apiserver(11).await?;
+        let control_plane = control_plane_agent(&env, "first", CONTROL_PLANE, 11);
+        let control_plane = control_plane.start_ready(&[11]).await?;
+        fs::copy(env.ca.cert_file(), env.path("trusted.crt"))?;
+        let reader = run_prismesh(&["key", "public", &env.keyring().to_string_lossy()])?.1;
+        set_mode(&env.write("reader", reader)?, 0o600)?;
+        let config = format!("cluster: {}\n{}", lab::agent::CLUSTER, settings(&env)?);
+        let worker = env.agent().node("worker", WORKER).seed(CONTROL_PLANE);
+        let worker = worker
+            .gossip(env.path("reader"))
+            .set_flag("--ca", env.path("trusted.crt"))
+            .without_flag("--cluster")
+            .flag("--config", env.write("config.yaml", config)?);
+        let setup = Setup {
+            env,
+            apiserver,
+            control_plane,
+            worker,
+        };
+        let mut agent = setup.worker.start_ready(&[11]).await?;
+        setup.env.check_serves(&agent).await?;
+        let is_stored = async || {
+            let state = |name| setup.env.path("worker-state").join(name).exists();
+            ["ca-in-force", "endpoints", "peers"].into_iter().all(state)
+        };
+        agent
+            .wait_until("the state is stored", TIMEOUT, is_stored)
+            .await?;
+        agent.stop().await?;
+        Ok(setup)
+    }
+
+    /// Starts the worker with a log of its own, and checks that it serves.
+    async fn restart(&self, worker: &AgentBuilder) -> Result<Agent> {
+        let _ = fs::remove_file(self.env.path("worker.err"));
+        let agent = worker.spawn()?;
+        agent
+            .wait_for_log(&["prismesh started"], START_TIMEOUT)
+            .await?;
+        agent
+            .wait_for_log(&["best upstream changed"], TIMEOUT)
+            .await?;
+        self.env.check_serves(&agent).await?;
+        Ok(agent)
+    }
+
+    /// Checks that the log, `status`, this gauge and this check of `doctor` name the problem.
+    async fn check_reported(&self, agent: &Agent, text: &str, gauge: &str, id: &str) -> Result<()> {
+        check_one_error(agent, text).await?;
+        agent.check_note(text).await?;
+        ensure!(agent.metric(gauge).await? == 1.0, "{gauge} is not 1");
+        expect(&checks(&[], &self.worker)?, id, "error", "")
+    }
+
+    /// Damages a file, and repairs it while the restarted worker runs.
+    async fn check_file(&self, name: &str, damage: Damage, gauge: &str, id: &str) -> Result<()> {
+        let (path, kept) = (self.env.path(name), self.env.path("kept"));
+        fs::copy(&path, &kept)?;
+        damage(&path)?;
+        let check = async {
+            let mut agent = self.restart(&self.worker).await?;
+            let text = if id == "configuration" {
+                "last good"
+            } else {
+                name
+            };
+            self.check_reported(&agent, text, gauge, id).await?;
+            let _ = fs::remove_dir(&path);
+            fs::rename(&kept, &path)?;
+            agent.process.signal(Signal::HUP)?;
+            check_recovers(&agent).await
+        };
+        check.await.with_context(|| format!("with a broken {name}"))
+    }
+}
+
+async fn check_one_error(agent: &Agent, text: &str) -> Result<()> {
+    agent.wait_for_log(&["ERROR", text], TIMEOUT).await?;
+    let mut errors = agent.log_lines(&["ERROR"]);
+    // On a busy machine the first probe can be late.
+    errors.retain(|line| !line.contains("no apiserver can be reached"));
+    ensure!(errors.len() == 1, "{}", agent.log());
+    Ok(())
+}
+
+async fn check_recovers(agent: &Agent) -> Result<()> {
+    agent.wait_for_log(&["gossip started"], TIMEOUT).await?;
+    let is_well = async || agent.notes().await == "[]";
+    agent
+        .wait_until("no note is left", TIMEOUT, is_well)
+        .await?;
+    ensure!(agent.metric(REJECTED).await? + agent.metric("prismesh_waiting").await? == 0.0);
+    agent.check_no_panic().await
+}
+
+fn no_settings(_: &TestEnv) -> Result<String> {
+    Ok(String::new())
+}
+
+fn set_mode(path: &Path, mode: u32) -> std::io::Result<()> {
+    fs::set_permissions(path, Permissions::from_mode(mode))
+}
+
+type Damage = fn(&Path) -> std::io::Result<()>;
+const DELETE: Damage = |path| fs::remove_file(path);
+/// Not even root can read a link to itself.
+const MAKE_UNREADABLE: Damage = |path| DELETE(path).and_then(|()| symlink(path, path));
+const EMPTY: Damage = |path| fs::write(path, "");
+const GARBLE: Damage = |path| fs::write(path, b"[ \xff\n");
+const MAKE_DIRECTORY: Damage = |path| DELETE(path).and_then(|()| fs::create_dir(path));
+const DOUBLE: Damage = |path| fs::write(path, fs::read(path)?.repeat(2));
+const OPEN: Damage = |path| set_mode(path, 0o644);
+
+#[tokio::test]
+async fn a_wrong_configuration_is_replaced_by_the_last_good_one() -> Result<()> {
+    let setup = Setup::start(no_settings).await?;
+    for damage in [
+        DOUBLE,
+        DELETE,
+        MAKE_UNREADABLE,
+        EMPTY,
+        GARBLE,
+        MAKE_DIRECTORY,
+    ] {
+        setup
+            .check_file("config.yaml", damage, REJECTED, "configuration")
+            .await?;
+    }
+    DOUBLE(&setup.env.path("config.yaml"))?;
+    fs::remove_dir_all(setup.env.path("worker-state"))?;
+    setup.worker.check_exits_with(2).await.map(drop)
+}
+
+#[tokio::test]
+async fn the_last_good_configuration_is_that_of_the_last_reload() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    // Only the wrong file says where its copy is.
+    let state = format!("state-dir: {}\n", env.path("state").display());
+    let file = env.write("config.yaml", &state)?;
+    let builder = env
+        .agent()
+        .without_flag("--state-dir")
+        .flag("--config", &file);
+    let mut agent = builder.start().await?;
+    fs::write(
+        &file,
+        format!("{state}static-endpoints: [{}]\n", env.endpoint(11)),
+    )?;
+    agent.reload("configuration reloaded").await?;
+    fs::write(&file, format!("static-endpoints: [\n{state}"))?;
+    agent.reload("reload failed").await?;
+    agent.stop().await?;
+    env.check_serves(&builder.start_ready(&[11]).await?).await
+}
+
+#[tokio::test]
+async fn the_last_good_ca_verifies_endpoints_while_the_file_is_broken() -> Result<()> {
+    let setup = Setup::start(no_settings).await?;
+    for damage in [DELETE, MAKE_UNREADABLE, MAKE_DIRECTORY, EMPTY, GARBLE] {
+        setup
+            .check_file("trusted.crt", damage, "prismesh_ca_unreadable", "ca-file")
+            .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_last_good_ca_rejects_nothing_and_a_valid_file_wins() -> Result<()> {
+    let mut setup = Setup::start(no_settings).await?;
+    let (env, file) = (&setup.env, setup.env.path("trusted.crt"));
+    // The cluster is set up anew.
+    setup.apiserver.kill();
+    let (new_ca, _apiserver) = env.start_foreign_apiserver(12).await?;
+    DELETE(&file)?;
+    let mut agent = setup.worker.clone().endpoint(12).start().await?;
+    let has_answered = async || {
+        let upstream = agent.upstream(env.endpoint(12)).await.ok().flatten();
+        upstream.is_some_and(|upstream| upstream["rtt_ms"].is_number())
+    };
+    agent
+        .wait_until("a probe has ended", TIMEOUT, has_answered)
+        .await?;
+    let client = lab::client::Client::new(agent.proxy, "/", &new_ca.cert_file(), None)?;
+    client.get(TIMEOUT).await.with_context(|| agent.log())?;
+    // The same certificates as in the copy do reject when they come from the file.
+    for (ca, state) in [(&env.ca, "down"), (&new_ca, "ready")] {
+        fs::copy(ca.cert_file(), &file)?;
+        agent.reload("configuration reloaded").await?;
+        agent
+            .wait_for_state(env.endpoint(12), state, TIMEOUT)
+            .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_cached_endpoints_are_used_without_the_keyring() -> Result<()> {
+    let mut setup = Setup::start(no_settings).await?;
+    let waiting = "prismesh_waiting{for=\"keyring\"}";
+    for damage in [DELETE, MAKE_UNREADABLE, MAKE_DIRECTORY, EMPTY, GARBLE, OPEN] {
+        setup
+            .check_file("reader", damage, waiting, "keyring-file")
+            .await?;
+    }
+    // A keyring of another cluster does not open the peer cache.
+    setup.control_plane.process.kill();
+    DELETE(&setup.env.path("reader"))?;
+    setup.env.create_keyring_at(&setup.env.path("reader"))?;
+    setup.restart(&setup.worker).await.map(drop)
+}
+
+#[tokio::test]
+async fn probes_do_without_broken_credentials() -> Result<()> {
+    let waiting = "prismesh_waiting{for=\"probe_credentials\"}";
+    let with_certificate = |env: &TestEnv| {
+        let files = env.ca.server_certificate("probe", &[])?;
+        let (cert, key) = (env.path("client.crt"), env.path("client.key"));
+        fs::copy(files.cert, &cert)?;
+        fs::copy(files.key, &key)?;
+        Ok(format!(
+            "probe-cert: {}\nprobe-key: {}\n",
+            cert.display(),
+            key.display()
+        ))
+    };
+    let setup = Setup::start(with_certificate).await?;
+    for (name, damage) in [
+        ("client.crt", EMPTY),
+        ("client.key", GARBLE),
+        ("client.key", DELETE),
+    ] {
+        setup.check_file(name, damage, waiting, "ca-file").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_state_directory_holds_no_secret() -> Result<()> {
+    let with_token = |env: &TestEnv| {
+        Ok(format!(
+            "probe-token-file: {}\n",
+            env.write("token", TOKEN)?.display()
+        ))
+    };
+    let setup = Setup::start(with_token).await?;
+    setup
+        .check_file("token", GARBLE, REJECTED, "ca-file")
+        .await?;
+    let keyring = fs::read_to_string(setup.env.path("reader"))?;
+    let key = keyring.trim().rsplit(':').next().context("a key")?;
+    for file in fs::read_dir(setup.env.path("worker-state"))? {
+        let path = file?.path();
+        let content = String::from_utf8_lossy(&fs::read(&path)?).into_owned();
+        ensure!(
+            !content.contains(key) && !content.contains(TOKEN),
+            "{path:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_single_file_of_the_state_directory_is_needed() -> Result<()> {
+    let mut setup = Setup::start(no_settings).await?;
+    setup.control_plane.process.kill();
+    let (state, kept) = (setup.env.path("worker-state"), setup.env.path("kept"));
+    for name in [
+        "last-good-config",
+        "ca-in-force",
+        "peers",
+        "endpoints",
+        "generation",
+    ] {
+        for damage in [DELETE, GARBLE] {
+            let path = state.join(name);
+            fs::copy(&path, &kept)?;
+            damage(&path)?;
+            setup.restart(&setup.worker).await.context(name)?;
+            fs::rename(&kept, &path)?;
+        }
+    }
+    set_mode(&state, 0o777)?;
+    let agent = setup.restart(&setup.worker).await?;
+    setup
+        .check_reported(&agent, "written by others", REJECTED, "state-directory")
+        .await
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn a_last_good_configuration_of_another_user_is_not_used() -> Result<()> {
+    let setup = Setup::start(no_settings).await?;
+    chown(
+        setup.env.path("worker-state/last-good-config"),
+        Some(64_991),
+        None,
+    )?;
+    DOUBLE(&setup.env.path("config.yaml"))?;
+    setup.worker.check_exits_with(2).await.map(drop)
+}
+
+#[tokio::test]
+async fn an_event_log_that_cannot_be_written_ends_only_a_first_start() -> Result<()> {
+    let setup = Setup::start(no_settings).await?;
+    let worker = setup
+        .worker
+        .clone()
+        .flag("--record", setup.env.path("gone/events"));
+    check_one_error(&setup.restart(&worker).await?, "nothing is recorded").await
+}
+
+#[tokio::test]
+async fn the_gossip_port_is_bound_when_it_becomes_free() -> Result<()> {
+    let setup = Setup::start(no_settings).await?;
+    let taken = UdpSocket::bind(setup.env.gossip_addr(WORKER))?;
+    let agent = setup.restart(&setup.worker).await?;
+    let waiting = "prismesh_waiting{for=\"gossip_port\"}";
+    setup
+        .check_reported(&agent, "--gossip-listen", waiting, "ports")
+        .await?;
+    drop(taken);
+    check_recovers(&agent).await
+}
+
+#[tokio::test]
+async fn the_admin_port_is_bound_when_it_becomes_free() -> Result<()> {
+    let setup = Setup::start(no_settings).await?;
+    // An outgoing connection has the port.
+    let worker = setup.worker.clone().node("worker", WORKER + 1);
+    let (server, client) = (
+        TcpListener::bind(setup.env.endpoint(99))?,
+        TcpSocket::new_v4()?,
+    );
+    client.bind(worker.admin)?;
+    let taken = client.connect(server.local_addr()?).await?;
+    let (service_manager, environment) = notify_socket(&setup.env)?;
+    let agent = setup
+        .restart(&worker.clone().after_shell(&environment))
+        .await?;
+    check_one_error(&agent, "the admin port is missing").await?;
+    while !receive(&service_manager)
+        .await?
+        .starts_with("STATUS=the admin port is missing")
+    {}
+    expect(
+        &checks(&[], &worker)?,
+        "ports",
+        "error",
+        &worker.admin.to_string(),
+    )?;
+    // The reset frees the port at once.
+    drop(server);
+    drop(taken);
+    while receive(&service_manager).await? != "STATUS=" {}
+    check_recovers(&agent).await
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn an_address_that_the_machine_has_lost_is_waited_for() -> Result<()> {
+    in_namespace(async {
+        let setup = Setup::start(no_settings).await?;
+        let worker = setup
+            .worker
+            .clone()
+            .set_flag("--gossip-listen", "10.123.0.9:7447");
+        let agent = setup.restart(&worker).await?;
+        let waiting = "prismesh_waiting{for=\"address\"}";
+        ensure!(agent.metric(waiting).await? == 1.0);
+        expect(&checks(&[], &worker)?, "addresses", "error", "10.123.0.9")?;
+        run("ip addr add 10.123.0.9/32 dev lo")?;
+        ensure!(agent.metric(waiting).await? == 0.0);
+        Ok(())
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn the_last_addresses_of_a_name_are_used_until_it_resolves_again() -> Result<()> {
+    in_namespace(async {
+        let env = TestEnv::new().await?;
+        let etc = Etc::mount(env.dir())?;
+        let _apiservers = (
+            env.start_apiserver(11).await?,
+            env.start_apiserver(12).await?,
+        );
+        let set_address =
+            |host| etc.write("hosts", format!("{} api.example\n", env.subnet.ip(host)));
+        let builder = env.agent().flag("--static-endpoint", "api.example:6443");
+        set_address(11)?;
+        let agent = builder.start_ready(&[11]).await?;
+        let is_stored = async || env.path("agent-state/names").exists();
+        agent
+            .wait_until("the address is stored", TIMEOUT, is_stored)
+            .await?;
+        drop(agent);
+        etc.write("hosts", "")?;
+        let agent = builder.start_ready(&[11]).await?;
+        env.check_serves(&agent).await?;
+        agent
+            .wait_for_note("api.example cannot be resolved")
+            .await?;
+        set_address(12)?;
+        agent
+            .wait_for_state(env.endpoint(12), "ready", TIMEOUT)
+            .await?;
+        ensure!(env.serving_apiserver(&agent).await? == "api-12");
+        Ok(())
+    })
+}
