@@ -228,7 +228,7 @@ impl Driver {
     }
 
     /// A sentence for each endpoint that was left out because it is one of this agent's own
-    /// listeners.
+    /// listeners, and a sentence about the endpoints without room.
     fn ignored_endpoints(&self) -> Vec<String> {
         let resolved = self.inputs.resolved.borrow();
         let explain = |(endpoint, source): (Endpoint, Source)| match endpoints::name_of(
@@ -244,11 +244,16 @@ impl Driver {
                 source.as_str()
             ),
         };
+        let without_room = self.engine.inner().endpoints_without_room();
+        let is_full = (without_room > 0).then(|| {
+            format!("{without_room} endpoints are left out until others fail: too many are known")
+        });
         self.engine
             .inner()
             .ignored_listeners()
             .into_iter()
             .map(explain)
+            .chain(is_full)
             .collect()
     }
 
@@ -399,6 +404,9 @@ fn log(notice: &Notice, prober: &dyn Prober) {
         }
         Notice::EndpointNotAllowed(endpoint) => {
             warn!(%endpoint, "endpoint left out: gossip names it, but it is outside allow-cidrs");
+        }
+        Notice::NoRoom(endpoint) => {
+            warn!(%endpoint, "endpoint left out until another one fails: too many are known");
         }
         Notice::OwnListenerIgnored { endpoint, source } => {
             warn!(%endpoint, source = source.as_str(), "endpoint left out: it is this agent's own listener");

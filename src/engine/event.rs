@@ -44,7 +44,7 @@ pub enum Event {
     Record(MemberRecord),
     /// The record of this core member has expired.
     RecordExpired(NodeId),
-    /// An administrator has removed this node from the cluster. The endpoints that only this node
+    /// This node is gone, or an administrator has removed it. The endpoints that only this node
     /// named get no new connections; established connections remain. The last verified endpoint
     /// remains in use.
     NodeRemoved {
@@ -358,7 +358,7 @@ pub enum Effect {
 pub struct LocalHealth {
     /// The state of this node's own apiserver; [`None`] on workers, and before the first probe.
     pub apiserver: Option<ApiserverState>,
-    /// The nearest endpoint first.
+    /// The nearest endpoint first, and those that are `down` last.
     pub observations: Vec<Observation>,
 }
 
@@ -396,6 +396,9 @@ pub enum Notice {
     CertificateExpired(Endpoint),
     /// A record names an endpoint outside the allowed networks.
     EndpointNotAllowed(Endpoint),
+    /// A record names this endpoint, and no known endpoint can give way yet. Not repeated while
+    /// other endpoints wait for room.
+    NoRoom(Endpoint),
     /// An endpoint was ignored because it is this agent's own listener.
     OwnListenerIgnored {
         endpoint: Endpoint,

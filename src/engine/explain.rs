@@ -266,9 +266,9 @@ impl Display for RemovalReason {
         f.write_str(match self {
             Self::Unconfigured => "the configuration no longer names it",
             Self::Moved => "its node now names other addresses",
-            Self::NodeRemoved => "its node was removed from the cluster",
+            Self::NodeRemoved => "its node was removed from the cluster, or is gone",
             Self::Abandoned => "no record names it, and it does not answer",
-            Self::CacheExpired => "only the cache names it, and it was not verified for 7 days",
+            Self::CacheExpired => "only the cache names it, and it was not verified for a day",
             Self::Superseded => "no record names it, and an endpoint that a record names is ready",
             Self::Evicted => "replaced by another endpoint, because too many are known",
             Self::Disallowed => "it is outside the allowed networks",

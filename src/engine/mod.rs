@@ -52,7 +52,7 @@ pub use time::Moment;
 
 use cluster::Cluster;
 use known_endpoint::{KnownEndpoint, Life};
-use rules::{Moves, OwnListeners, Published};
+use rules::{LeftOut, Moves, OwnListeners, Published};
 
 /// What the engine needs to know about its own node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -74,6 +74,7 @@ pub struct Engine {
     now: Moment,
     cluster: Cluster,
     endpoints: BTreeMap<Endpoint, KnownEndpoint>,
+    left_out: LeftOut,
     own_listeners: OwnListeners,
     /// Connections of all nodes by endpoint; [`None`] if gossip is off.
     cluster_connections: Option<BTreeMap<EndpointTag, u32>>,
@@ -107,6 +108,7 @@ impl Engine {
             settings,
             now: Moment::START,
             endpoints: BTreeMap::new(),
+            left_out: LeftOut::default(),
             own_listeners: OwnListeners::default(),
             cluster_connections: None,
             allowed_networks: Vec::new(),

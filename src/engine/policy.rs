@@ -330,8 +330,14 @@ pub(crate) const REBALANCE_SPREAD: Duration = Duration::from_secs(240);
 
 /// An endpoint that no record names is removed after its probes have failed for this time.
 pub(crate) const UNNAMED_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time since the last verification after which a cached endpoint is removed.
-pub(crate) const CACHED_ENDPOINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+/// A core member is gone if neither its agent nor its apiserver has answered for this time, and so
+/// is an endpoint that only the cache names. Reboots and most repairs take less.
+pub(crate) const GONE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// If more core members than this are silent, the others are gone before [`GONE_TIMEOUT`]. Every
+/// node probes each silent member, and reports to it.
+pub(crate) const MAX_SILENT_MEMBERS: usize = 8;
+/// A core member counts for [`MAX_SILENT_MEMBERS`] after this time. A live member is heard sooner.
+pub(crate) const MIN_MEMBER_SILENCE: Duration = Duration::from_secs(5);
 /// Minimum time for which a terminating endpoint stays known. A dial that has already begun
 /// ([`DIAL_TIMEOUT`], [`MAX_FIRST_BYTE_TIMEOUT`]) may still become a connection, which the proxy
 /// reports within a second.

@@ -16,7 +16,7 @@ use super::event::{
     ApiserverState, Configured, HealthState, ProbeLimits, ResetReason, UpstreamEvent,
 };
 use super::policy::{
-    CACHED_ENDPOINT_LIFETIME, HUNG_HANDSHAKE_TIMEOUT, LONG_TIMEOUT_EVERY, MAX_PROBE_PHASE_TIMEOUT,
+    GONE_TIMEOUT, HUNG_HANDSHAKE_TIMEOUT, LONG_TIMEOUT_EVERY, MAX_PROBE_PHASE_TIMEOUT,
     MIN_PROBE_PHASE_TIMEOUT, PROBE_PHASE_TIMEOUT_ROUND_TRIPS, UNNAMED_ENDPOINT_TIMEOUT,
 };
 use super::probing::{Pace, Schedule};
@@ -123,7 +123,7 @@ pub(super) enum Dropped {
     Unconfigured(Vec<Configured>),
     /// The endpoint's node names other addresses now.
     Moved,
-    /// An administrator removed the endpoint's node from the cluster.
+    /// The endpoint's node is gone, or an administrator has removed it.
     NodeRemoved,
 }
 
@@ -438,10 +438,14 @@ impl KnownEndpoint {
         }
     }
 
+    /// Time since the first of the consecutive failed probes; zero if there is none.
+    pub(super) fn failing_for(&self, now: Moment) -> Duration {
+        now.since(self.health.failing_since().unwrap_or(now))
+    }
+
     /// Why the endpoint has to be removed, whatever other endpoints there are; [`None`] if it
     /// remains.
     pub(super) fn removal_reason(&self, now: Moment) -> Option<RemovalReason> {
-        let failing_for = now.since(self.health.failing_since().unwrap_or(now));
         match self.dropped {
             _ if !self.is_unnamed() => None,
             Some(Dropped::Unconfigured(_)) => Some(RemovalReason::Unconfigured),
@@ -450,10 +454,11 @@ impl KnownEndpoint {
             Some(Dropped::Moved) if !self.health.is_answering() && self.connections == 0 => {
                 Some(RemovalReason::Moved)
             }
-            _ if self.cached_age.is_some() => (self.verification_age(now)?
-                >= CACHED_ENDPOINT_LIFETIME)
-                .then_some(RemovalReason::CacheExpired),
-            _ => (failing_for >= UNNAMED_ENDPOINT_TIMEOUT).then_some(RemovalReason::Abandoned),
+            _ if self.failing_for(now) < UNNAMED_ENDPOINT_TIMEOUT => None,
+            _ if self.cached_age.is_some() => {
+                (self.verification_age(now)? >= GONE_TIMEOUT).then_some(RemovalReason::CacheExpired)
+            }
+            _ => Some(RemovalReason::Abandoned),
         }
     }
 

@@ -11,8 +11,7 @@ use crate::engine::event::{
 };
 use crate::engine::known_endpoint::{ClaimCheck, Dropped, KnownEndpoint, Life};
 use crate::engine::policy::{
-    ETCD_CHECK_TIMEOUT, MAX_ENDPOINTS, MAX_ENDPOINTS_PER_MEMBER, MAX_RECOVERY_SPREAD,
-    MIN_PROBE_INTERVAL,
+    ETCD_CHECK_TIMEOUT, MAX_ENDPOINTS_PER_MEMBER, MAX_RECOVERY_SPREAD, MIN_PROBE_INTERVAL,
 };
 use crate::engine::{
     Effect, Endpoint, EndpointTag, Engine, HealthReason, NodeId, RemovalReason, Source, hash, share,
@@ -87,11 +86,9 @@ impl Engine {
         for endpoint in self.withdraw_unnamed(record.node, &named) {
             self.prompt_probe(endpoint);
         }
+        self.left_out.forget(record.node);
         for endpoint in named {
-            if let Some(known) = self.admit(endpoint, Source::Gossip) {
-                known.members.insert(record.node);
-                known.node.get_or_insert(record.node);
-            }
+            self.admit_named(record.node, endpoint);
         }
     }
 
@@ -224,6 +221,7 @@ impl Engine {
 
     pub(crate) fn expire_record(&mut self, node: NodeId) {
         self.cluster.remove_record(node);
+        self.left_out.forget(node);
         for known in self.endpoints.values_mut() {
             known.members.remove(&node);
             known.health.retract_owner_claim(node);
@@ -249,37 +247,17 @@ impl Engine {
 
     /// Returns the endpoint that `source` names, and adds it if it is new; [`None`] if the endpoint
     /// is not acceptable or there is no room.
-    fn admit(&mut self, endpoint: Endpoint, source: Source) -> Option<&mut KnownEndpoint> {
-        let is_configured = source.is_configured();
-        // This node reaches its own apiserver at the configured address, and not at an advertised
-        // address.
-        let is_excluded = !is_configured
-            && (!self.is_allowed(endpoint) || self.settings.advertised.contains(&endpoint));
-        if is_excluded || self.is_own_listener(endpoint, source) {
+    pub(super) fn admit(
+        &mut self,
+        endpoint: Endpoint,
+        source: Source,
+    ) -> Option<&mut KnownEndpoint> {
+        if self.is_excluded(endpoint, source) {
             return None;
         }
         if !self.endpoints.contains_key(&endpoint) {
-            if self
-                .endpoints
-                .values()
-                .filter(|known| !known.is_terminating())
-                .count()
-                >= MAX_ENDPOINTS
-            {
-                // Evict the unverified endpoint with the most failures. A configured endpoint is
-                // added even if there is none.
-                let discovered = self
-                    .endpoints
-                    .values()
-                    .filter(|known| known.is_discovered() && known.connections == 0);
-                let worst = discovered
-                    .filter(|known| !known.health.is_verified())
-                    .max_by_key(|known| known.health.failures());
-                match worst.filter(|worst| is_configured || worst.health.failures() > 0) {
-                    Some(worst) => self.remove(worst.endpoint, RemovalReason::Evicted),
-                    None if is_configured => {}
-                    None => return None,
-                }
+            if !self.make_room(source.is_configured()) {
+                return None;
             }
             let mut known = KnownEndpoint::new(endpoint, self.now);
             known
@@ -294,6 +272,14 @@ impl Engine {
             known.life = Life::Active;
         }
         Some(known)
+    }
+
+    pub(super) fn is_excluded(&mut self, endpoint: Endpoint, source: Source) -> bool {
+        // This node reaches its own apiserver at the configured address, and not at an advertised
+        // address.
+        let is_unwanted =
+            !self.is_allowed(endpoint) || self.settings.advertised.contains(&endpoint);
+        is_unwanted && !source.is_configured() || self.is_own_listener(endpoint, source)
     }
 
     pub(super) fn remove(&mut self, endpoint: Endpoint, reason: RemovalReason) {

@@ -4,6 +4,7 @@
 //! An event changes what the engine knows. [`Engine::reconcile`](super::Engine::reconcile) then
 //! compares that with what the driver was told, and returns the difference as effects.
 
+mod capacity;
 mod evidence;
 mod membership;
 mod moves;
@@ -14,6 +15,7 @@ mod resets;
 mod termination;
 mod trust;
 
+pub(super) use capacity::LeftOut;
 pub(super) use moves::Moves;
 pub(super) use own_listeners::OwnListeners;
 pub(super) use publishing::Published;

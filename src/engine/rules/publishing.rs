@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::engine::event::{CachedEndpoint, LocalHealth, Observation};
+use crate::engine::event::{CachedEndpoint, HealthState, LocalHealth, Observation};
 use crate::engine::known_endpoint::{Dropped, KnownEndpoint};
 use crate::engine::policy::{MAX_OBSERVATIONS, MIN_APISERVER_CHANGE_INTERVAL, PUBLISH_INTERVAL};
 use crate::engine::{Effect, Endpoint, Engine, Moment, NodeId};
@@ -85,7 +85,10 @@ impl Engine {
     fn local_health(&self) -> LocalHealth {
         let mut nearest: Vec<&KnownEndpoint> = self.endpoints.values().collect();
         nearest.sort_by_cached_key(|known| {
+            let is_down = known.health.state() == HealthState::Down;
             (
+                // Of the endpoints that are down, the latest failure is the news.
+                is_down.then(|| known.failing_for(self.now)),
                 known.latency.estimate().unwrap_or(Duration::MAX),
                 self.public_tag(known),
             )

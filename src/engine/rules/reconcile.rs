@@ -19,6 +19,7 @@ impl Engine {
         self.damp_recoveries();
         self.remove_disallowed_endpoints();
         self.remove_obsolete_endpoints();
+        self.admit_left_out();
         self.pursue_faults();
         self.send_due_probes();
         self.log_health_changes();

@@ -18,6 +18,8 @@ impl Engine {
             .endpoints
             .values()
             .any(|known| !known.members.is_empty() && known.health.state() == HealthState::Ready);
+        let mut all = self.endpoints.values();
+        let has_ready = all.any(|known| known.health.state() == HealthState::Ready);
         let mut obsolete = Vec::new();
         for known in self
             .endpoints
@@ -30,6 +32,8 @@ impl Engine {
                 has_named && (known.health.is_answering() || known.is_terminating());
             match known
                 .removal_reason(self.now)
+                // While no endpoint is ready, this node may be at fault.
+                .filter(|reason| has_ready || *reason != RemovalReason::CacheExpired)
                 .or(is_superseded.then_some(RemovalReason::Superseded))
             {
                 Some(reason) => obsolete.push((known.endpoint, reason)),
@@ -46,7 +50,7 @@ impl Engine {
     }
 
     /// Whether this is the last verified endpoint, or the last endpoint of all.
-    fn is_irreplaceable(&self, endpoint: Endpoint) -> bool {
+    pub(super) fn is_irreplaceable(&self, endpoint: Endpoint) -> bool {
         let is_verified = self.endpoints[&endpoint].health.is_verified();
         let mut others = self
             .endpoints

@@ -407,11 +407,11 @@ fn with_a_record_an_endpoint_stays_however_long_it_fails() {
 }
 
 #[test]
-fn a_cached_endpoint_is_removed_7_days_after_its_verification() {
+fn a_cached_endpoint_is_removed_a_day_after_its_verification() {
     let mut harness = Harness::worker(1);
     harness.set_server(apiserver(2), Server::Status(200));
     harness.record(2, &[apiserver(2)]);
-    let age = secs(7 * 24 * 3600) - secs(3600);
+    let age = secs(24 * 3600) - secs(3600);
     harness.handle(Event::Cached {
         endpoints: vec![cached(apiserver(1), None, age)],
         cluster_size: 3,
@@ -420,6 +420,18 @@ fn a_cached_endpoint_is_removed_7_days_after_its_verification() {
     assert!(harness.is_known(apiserver(1)));
     harness.run_for(secs(500));
     assert!(!harness.is_known(apiserver(1)));
+}
+
+#[test]
+fn old_cached_endpoints_stay_while_no_apiserver_answers() {
+    let mut harness = Harness::worker(1);
+    let month = secs(30 * 24 * 3600);
+    harness.handle(Event::Cached {
+        endpoints: [1, 2, 3].map(|n| cached(apiserver(n), None, month)).into(),
+        cluster_size: 3,
+    });
+    harness.run_for(secs(600));
+    assert_eq!(harness.explain_all().len(), 3);
 }
 
 #[test]

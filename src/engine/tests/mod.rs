@@ -17,6 +17,7 @@ use super::event::{
 use super::liveness::Silence;
 use super::{Engine, EngineSettings, Explanation, Moment, policy};
 
+mod capacity;
 mod failing_elsewhere;
 mod faults;
 mod health;
