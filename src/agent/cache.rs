@@ -44,6 +44,7 @@ pub(super) const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Content {
     endpoints: Vec<StoredEndpoint>,
+    /// Must be the last field, because the files of earlier releases lack its end.
     gossip: SavedState,
 }
 

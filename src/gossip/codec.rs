@@ -4,11 +4,12 @@
 //! bincode.
 
 use bincode::config::{self, Configuration, Limit, LittleEndian, Varint};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
 
-/// Maximum size of a decoded message, whatever lengths the input claims.
-const MAX_MESSAGE: usize = 64 * 1024;
+/// Maximum size of a decoded message, whatever lengths the input claims. bincode counts each number
+/// with its size in memory, so this is above the longest message among core members.
+const MAX_MESSAGE: usize = 66 * 1024;
 /// Maximum size of a decoded file.
 const MAX_FILE: usize = 1024 * 1024;
 
@@ -21,7 +22,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Option<Vec<u8>> {
     bincode::serde::encode_to_vec(value, config::standard()).ok()
 }
 
-/// Decodes the front of a message, up to 64 KiB. The rest is ignored, so that a later build may
+/// Decodes the front of a message, up to 66 KiB. The rest is ignored, so that a later build may
 /// append fields.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     bincode::serde::decode_from_slice(bytes, limited::<MAX_MESSAGE>())
@@ -34,6 +35,14 @@ pub(crate) fn decode_file<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     bincode::serde::decode_from_slice(bytes, limited::<MAX_FILE>())
         .ok()
         .map(|(value, _)| value)
+}
+
+/// Decodes the last field of a file. The files of earlier releases end before that field.
+#[expect(clippy::unnecessary_wraps, reason = "the signature that serde calls")]
+pub(crate) fn appended<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 #[cfg(test)]

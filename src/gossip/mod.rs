@@ -128,6 +128,9 @@ pub struct SavedState {
     pub cookies: Vec<(SocketAddr, Cookie)>,
     /// The nodes that report to this core member, with the key that each uses.
     pub workers: Vec<(NodeId, SocketAddr, KeyId)>,
+    /// For how many seconds this core member has found other members silent.
+    #[serde(deserialize_with = "codec::appended")]
+    pub silences: Vec<(NodeId, u64)>,
 }
 
 /// Another node, as `prismesh peers` shows it.
@@ -197,7 +200,7 @@ pub enum SubmitError {
     #[error("the agent holds a later drain of this node, or its end")]
     OutdatedDrain,
     #[error(
-        "the maximum number of removals or drains is reached; rotate the key, which drops those that the old key has signed"
+        "the maximum number of later removals or of drains is reached; rotate the key, which drops those that the old key has signed"
     )]
     Full,
     #[error("gossip does not run on this node now")]

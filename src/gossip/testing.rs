@@ -70,11 +70,18 @@ impl Lan {
     }
 
     pub(super) fn bind(&self, addr: SocketAddr) -> LanSocket {
+        self.bind_all(vec![addr])
+    }
+
+    /// One socket for one address of each family.
+    fn bind_all(&self, addrs: Vec<SocketAddr>) -> LanSocket {
         let (sender, receiver) = mpsc::unbounded_channel();
-        self.0.lock().sockets.insert(addr, sender);
+        for addr in &addrs {
+            self.0.lock().sockets.insert(*addr, sender.clone());
+        }
         LanSocket {
             lan: self.clone(),
-            addr,
+            addrs,
             receiver: tokio::sync::Mutex::new(receiver),
         }
     }
@@ -82,19 +89,22 @@ impl Lan {
 
 pub(super) struct LanSocket {
     lan: Lan,
-    addr: SocketAddr,
+    addrs: Vec<SocketAddr>,
     receiver: tokio::sync::Mutex<mpsc::UnboundedReceiver<(SocketAddr, Vec<u8>)>>,
 }
 
 impl DatagramSocket for LanSocket {
     fn local_addr(&self) -> io::Result<SocketAddr> {
         // A wildcard address, as on a real machine.
-        Ok(SocketAddr::from(([0, 0, 0, 0], self.addr.port())))
+        Ok(SocketAddr::from(([0_u16; 8], self.addrs[0].port())))
     }
 
     fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
-        self.lan.inject(self.addr, to, bytes);
-        Box::pin(std::future::ready(Ok(())))
+        let from = self.addrs.iter().find(|own| own.is_ipv4() == to.is_ipv4());
+        let sent = from.map(|from| self.lan.inject(*from, to, bytes));
+        Box::pin(std::future::ready(
+            sent.ok_or(io::ErrorKind::NetworkUnreachable.into()),
+        ))
     }
 
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<Received>> {
@@ -113,6 +123,7 @@ impl DatagramSocket for LanSocket {
 struct Routes {
     lan: Lan,
     ip: Arc<Mutex<Option<IpAddr>>>,
+    second_ip: Option<IpAddr>,
 }
 
 impl Datagram for Routes {
@@ -123,9 +134,9 @@ impl Datagram for Routes {
         )))
     }
 
-    fn source_address_for(&self, _: SocketAddr) -> io::Result<IpAddr> {
-        self.ip
-            .lock()
+    fn source_address_for(&self, to: SocketAddr) -> io::Result<IpAddr> {
+        let mut own = self.ip.lock().into_iter().chain(self.second_ip);
+        own.find(|own| own.is_ipv4() == to.is_ipv4())
             .ok_or(io::ErrorKind::NetworkUnreachable.into())
     }
 }
@@ -135,6 +146,8 @@ pub(super) struct Machine {
     pub(super) lan: Lan,
     pub(super) name: String,
     pub(super) ip: Arc<Mutex<Option<IpAddr>>>,
+    /// An address of the other family.
+    pub(super) second_ip: Option<IpAddr>,
     pub(super) disk: Arc<Disk>,
     pub(super) wall: Arc<Wall>,
     saved: watch::Sender<Option<SavedState>>,
@@ -155,6 +168,7 @@ impl Machine {
             lan: lan.clone(),
             name: format!("node-{host}"),
             ip: Arc::new(Mutex::new(Some(ip(host)))),
+            second_ip: None,
             disk: Arc::default(),
             wall: Arc::default(),
             saved: watch::Sender::new(Some(SavedState::default())),
@@ -173,6 +187,12 @@ impl Machine {
 
     pub(super) fn endpoint(&self) -> SocketAddr {
         SocketAddr::new(self.ip(), 6443)
+    }
+
+    /// This port at each address of the machine.
+    pub(super) fn addrs(&self, port: u16) -> Vec<SocketAddr> {
+        let ips = [self.ip()].into_iter().chain(self.second_ip);
+        ips.map(|ip| SocketAddr::new(ip, port)).collect()
     }
 
     pub(super) fn state(&self) -> LocalState {
@@ -194,6 +214,7 @@ impl Machine {
             datagram: Arc::new(Routes {
                 lan: self.lan.clone(),
                 ip: Arc::clone(&self.ip),
+                second_ip: self.second_ip,
             }),
             net: Arc::new(Unused),
             prober: Arc::new(Unused),
@@ -209,7 +230,7 @@ impl Machine {
             cluster: CLUSTER.to_owned(),
             name: self.name.clone(),
             core: self.role == Role::ControlPlane,
-            socket: Arc::new(self.lan.bind(SocketAddr::new(self.ip(), PORT))),
+            socket: Arc::new(self.lan.bind_all(self.addrs(PORT))),
             advertise: None,
             apiservers: Vec::new(),
             keyring: keyring.clone(),

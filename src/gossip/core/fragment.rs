@@ -16,8 +16,9 @@ use tokio::time::Instant;
 use crate::gossip::crypto::MAX_PLAINTEXT;
 use crate::gossip::stats::{DropReason, Stats};
 
-/// Maximum bytes of a message, compressed or not. chitchat makes none of more than 65,510.
-const MAX_MESSAGE: usize = 64 * 1024;
+/// Maximum bytes of a message, compressed or not. chitchat makes none of more than 65,510, and
+/// the sender may add its record.
+const MAX_MESSAGE: usize = 65 * 1024;
 /// All fragments of a message must arrive within this time.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of incomplete messages. The oldest message gives way.

@@ -11,8 +11,11 @@
 //! | the same version with other content | the item with the greater hash stays, so that all nodes keep the same |
 //! | a record with this node's name | is never held: only this node signs its record |
 //!
+//! A [tombstone](super::gone) is a record with a very high version, so the same rules apply to it.
+//!
 //! [`Drains`] has the order of drains. An item is dropped when the key that signed it leaves the keyring.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 use std::net::SocketAddr;
@@ -23,11 +26,15 @@ use tokio::time::{Duration, Instant};
 use super::drains::Drains;
 use crate::engine::endpoint::NodeId;
 use crate::gossip::crypto::{KeyId, Keyring};
-use crate::gossip::wire::{Echo, Item, ItemError, ItemTag, MAX_TAGS, Record, SignedItem, View};
+use crate::gossip::wire::{
+    Echo, Item, ItemError, ItemTag, MAX_TAGS, Record, SignedItem, TOMBSTONE_VERSION, View,
+};
 
 /// Maximum number of records, of removals, of drains and of views. Only holders of the full keyring
 /// can make any.
 pub(super) const MAX_ITEMS_OF_KIND: usize = 256;
+/// Maximum number of tombstones. With the records of a usual core they fit the tags of one Report.
+const MAX_TOMBSTONES: usize = 16;
 /// A view is valid for two intervals between Reports and this slack, but at least for the minimum.
 const VIEW_LIFETIME_SLACK: Duration = Duration::from_secs(6);
 const MIN_VIEW_LIFETIME: Duration = Duration::from_secs(14);
@@ -42,8 +49,8 @@ pub(crate) enum Merged {
         author: NodeId,
         before: Option<View>,
     },
-    /// The removal of this node is new. `dropped` is the name in the record that it has ended, if
-    /// one was held.
+    /// The removal or the tombstone of this node is new. `dropped` is the name in the record that it
+    /// has ended, if one was held.
     Removal {
         node: NodeId,
         dropped: Option<String>,
@@ -64,6 +71,8 @@ pub(crate) enum Merged {
     },
     /// The removal of this node itself, up to this generation.
     OwnRemoval(u64),
+    /// The tombstone of this generation of this node itself.
+    OwnTombstone(u64),
     /// The maximum number of items is held.
     Full,
 }
@@ -98,6 +107,18 @@ fn revision(item: &Item) -> (u64, u64) {
     }
 }
 
+/// The order of the items of one kind about different nodes. It is the same on all nodes, so all
+/// keep the same items if there are too many.
+fn recency(item: &Item) -> (u64, NodeId) {
+    let number = match item {
+        Item::Drain(drain) => drain.number,
+        _ => item
+            .as_tombstone()
+            .map_or(revision(item).0, |tombstone| tombstone.version),
+    };
+    (number, item.node())
+}
+
 impl Catalog {
     pub(crate) fn new(own: NodeId, cluster: String, keyring: Keyring) -> Catalog {
         Catalog {
@@ -111,25 +132,72 @@ impl Catalog {
         }
     }
 
-    /// Verifies an item and merges it.
-    pub(crate) fn merge(&mut self, now: Instant, bytes: &[u8]) -> Result<Merged, ItemError> {
+    /// [`None`] for an item that is held already.
+    pub(super) fn verify(&self, bytes: &[u8]) -> Result<Option<SignedItem>, ItemError> {
         // A view that is repeated stays as old as it is: any node can send it again.
         let views = self.views.values().map(|held| &held.bytes);
         if self.items().chain(views).any(|held| held == bytes) {
-            return Ok(Merged::Unchanged);
+            return Ok(None);
         }
-        let new = SignedItem::verify(bytes, &self.keyring, &self.cluster)?;
-        Ok(match new.item {
+        SignedItem::verify(bytes, &self.keyring, &self.cluster).map(Some)
+    }
+
+    pub(super) fn insert(&mut self, now: Instant, new: SignedItem) -> Merged {
+        match new.item {
             Item::View(view) => self.merge_view(StoredView {
                 view,
                 key: new.key,
                 bytes: new.bytes,
                 received: now,
             }),
-            Item::Drain(ref drain) => self.drains.merge(now, drain.clone(), new),
-            _ if new.item.node() == self.own => self.merge_own(new),
+            Item::Drain(ref drain) => self.drains.merge(now, drain.clone(), new, |node| {
+                self.items
+                    .get(&node)
+                    .is_some_and(|held| held.item.as_record().is_some())
+            }),
+            _ if new.item.node() == self.own && new.item.as_tombstone().is_none() => {
+                self.merge_own(new)
+            }
             _ => self.merge_item(new),
-        })
+        }
+    }
+
+    /// If there is no room for this record, removal or tombstone: the nodes whose items may give
+    /// way to it, the oldest first.
+    pub(super) fn displaceable_by(&self, new: &SignedItem) -> Vec<NodeId> {
+        let rivals = self.rivals(new).filter(|_| self.newer_than(new).is_none());
+        let held = rivals.into_iter().flatten().map(|held| recency(&held.item));
+        let older: BTreeSet<_> = held.filter(|held| *held < recency(&new.item)).collect();
+        older.into_iter().map(|(_, node)| node).collect()
+    }
+
+    /// Drops the record, the removal or the tombstone of a node. Returns whether it was a record.
+    pub(super) fn remove(&mut self, node: NodeId) -> bool {
+        self.views.remove(&node);
+        let held = self.items.remove(&node);
+        held.is_some_and(|held| held.item.as_record().is_some())
+    }
+
+    /// The items of the same kind about other nodes, if their number is at its limit.
+    fn rivals(&self, new: &SignedItem) -> Option<Vec<&SignedItem>> {
+        let kind = |item: &Item| (discriminant(item), item.as_tombstone().is_some());
+        let node = new.item.node();
+        let others = self.items.iter().filter(|(other, _)| **other != node);
+        let rivals: Vec<_> = others
+            .map(|(_, held)| held)
+            .filter(|held| kind(&held.item) == kind(&new.item))
+            .collect();
+        let limit = new
+            .item
+            .as_tombstone()
+            .map_or(MAX_ITEMS_OF_KIND, |_| MAX_TOMBSTONES);
+        (rivals.len() >= limit).then_some(rivals)
+    }
+
+    fn newer_than(&self, new: &SignedItem) -> Option<&SignedItem> {
+        let order = |signed: &SignedItem| (revision(&signed.item), signed.tag.content);
+        let held = self.items.get(&new.item.node());
+        held.filter(|held| order(new) < order(held))
     }
 
     /// Holds this node's own record, which it has just signed.
@@ -137,35 +205,26 @@ impl Catalog {
         self.items.insert(self.own, record);
     }
 
-    /// Merges the record or the removal of another node.
+    /// Merges a tombstone, or the record or the removal of another node.
     fn merge_item(&mut self, new: SignedItem) -> Merged {
-        let (node, order) = (new.item.node(), |signed: &SignedItem| {
-            (revision(&signed.item), signed.tag.content)
-        });
-        if let Some(held) = self
-            .items
-            .get(&node)
-            .filter(|held| order(&new) < order(held))
-        {
+        if let Some(held) = self.newer_than(&new) {
             return Merged::Outdated(held.bytes.clone());
         }
-        let others = self.items.iter().filter(|(other, held)| {
-            **other != node && discriminant(&held.item) == discriminant(&new.item)
-        });
-        if others.count() >= MAX_ITEMS_OF_KIND {
+        if self.rivals(&new).is_some() {
             return Merged::Full;
         }
-        let merged = match &new.item {
-            Item::Removal(removal) => {
-                self.views.retain(|author, held| {
-                    *author != node || held.view.generation > removal.generation
-                });
-                Merged::Removal {
-                    node,
-                    dropped: self.record(node).map(|record| record.name.clone()),
-                }
+        let (node, generation) = (new.item.node(), revision(&new.item).0);
+        let merged = if new.item.as_record().is_some() {
+            Merged::Record(node)
+        } else if node == self.own {
+            Merged::OwnTombstone(generation)
+        } else {
+            self.views
+                .retain(|author, held| *author != node || held.view.generation > generation);
+            Merged::Removal {
+                node,
+                dropped: self.record(node).map(|record| record.name.clone()),
             }
-            _ => Merged::Record(node),
         };
         self.items.insert(node, new);
         merged
@@ -210,6 +269,10 @@ impl Catalog {
         if author == self.own || is_known || self.is_obsolete(author, generation) {
             return Merged::Unchanged;
         }
+        if self.views.len() >= MAX_ITEMS_OF_KIND {
+            self.views
+                .retain(|_, held| new.received < held.received + self.view_lifetime);
+        }
         if self.views.len() >= MAX_ITEMS_OF_KIND && !self.views.contains_key(&author) {
             return Merged::Full;
         }
@@ -245,6 +308,14 @@ impl Catalog {
         self.items.get(&node)?.item.as_record()
     }
 
+    /// The newest first.
+    pub(super) fn tombstones(&self) -> Vec<&Record> {
+        let held = self.items.values();
+        let mut tombstones: Vec<_> = held.filter_map(|held| held.item.as_tombstone()).collect();
+        tombstones.sort_by_key(|tombstone| Reverse(tombstone.version));
+        tombstones
+    }
+
     /// The addresses at which other core members have signed that they gossip.
     pub(crate) fn gossip_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.other_records()
@@ -257,18 +328,20 @@ impl Catalog {
     }
 
     /// The items that this core member publishes by chitchat, each with its node and its
-    /// generation.
+    /// generation. Tombstones are not among them, because chitchat would keep them with the state of
+    /// each dead member.
     pub(crate) fn items_to_publish(&self) -> impl Iterator<Item = (NodeId, u64, &Vec<u8>)> {
         self.held()
+            .filter(|held| held.item.as_tombstone().is_none())
             .filter(|held| held.item.as_record().is_none() || held.item.node() == self.own)
             .map(|held| (held.item.node(), revision(&held.item).0, &held.bytes))
     }
 
-    /// Whether this generation of a node was removed, or a higher generation has a record.
+    /// Whether this generation of a node was removed or is gone, or a higher generation has a record.
     pub(crate) fn is_obsolete(&self, node: NodeId, generation: u64) -> bool {
         self.items
             .get(&node)
-            .is_some_and(|held| revision(&held.item) >= (generation, u64::MAX))
+            .is_some_and(|held| revision(&held.item) >= (generation, TOMBSTONE_VERSION))
     }
 
     /// This node's own record, as it is sent.
@@ -290,6 +363,20 @@ impl Catalog {
     /// All items but the views, as they are sent.
     pub(crate) fn items(&self) -> impl Iterator<Item = &Vec<u8>> {
         self.held().map(|held| &held.bytes)
+    }
+
+    /// The items in the order in which a node should learn them: records first and tombstones last,
+    /// each beginning with the newest. The newest records are the likeliest to be of live nodes.
+    pub(super) fn by_urgency(&self) -> impl Iterator<Item = &SignedItem> {
+        let mut held: Vec<_> = self.held().collect();
+        held.sort_by_cached_key(|SignedItem { item, .. }| {
+            (
+                item.as_record().is_none(),
+                item.as_tombstone().is_some(),
+                Reverse(recency(item)),
+            )
+        });
+        held.into_iter()
     }
 
     fn held(&self) -> impl Iterator<Item = &SignedItem> {
@@ -337,7 +424,7 @@ impl Catalog {
             _ => true,
         };
         let missing = self
-            .held()
+            .by_urgency()
             .filter(|held| is_covered(&held.tag) && !theirs.contains(&held.tag));
         missing.map(|held| &held.bytes).collect()
     }
@@ -405,6 +492,13 @@ mod tests {
             apiserver: None,
             endpoints: Vec::new(),
             gossip: vec![addr(host)],
+        }
+    }
+
+    impl Catalog {
+        fn merge(&mut self, now: Instant, bytes: &[u8]) -> Result<Merged, ItemError> {
+            let new = self.verify(bytes)?;
+            Ok(new.map_or(Merged::Unchanged, |new| self.insert(now, new)))
         }
     }
 

@@ -6,7 +6,8 @@
 //! seconds, down to 0, and the fewest seconds win.
 //!
 //! A drain with 0 seconds stays, like a removal. A replayed drain is then older than the held
-//! drain, and changes nothing.
+//! drain, and changes nothing. Only in a full table does such a drain give way, and only if its node
+//! has no record.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,7 +49,13 @@ pub(crate) struct Drains {
 }
 
 impl Drains {
-    pub(super) fn merge(&mut self, now: Instant, drain: Drain, signed: SignedItem) -> Merged {
+    pub(super) fn merge(
+        &mut self,
+        now: Instant,
+        drain: Drain,
+        signed: SignedItem,
+        has_record: impl Fn(NodeId) -> bool,
+    ) -> Merged {
         let node = signed.item.node();
         let order = |drain: &Drain, signed: &SignedItem| {
             (drain.number, Reverse(drain.seconds), signed.tag.content)
@@ -63,7 +70,19 @@ impl Drains {
                 end = end.min(held.end);
                 is_countdown = drain.seconds > 0;
             }
-            None if self.held.len() >= MAX_ITEMS_OF_KIND => return Merged::Full,
+            None if self.held.len() >= MAX_ITEMS_OF_KIND => {
+                let rank = |node, drain: &Drain| {
+                    (drain.seconds > 0 || has_record(node), drain.number, node)
+                };
+                let ranks = self
+                    .held
+                    .iter()
+                    .map(|(node, held)| rank(*node, &held.drain));
+                match ranks.min().filter(|lowest| *lowest < rank(node, &drain)) {
+                    Some((false, _, obsolete)) => self.held.remove(&obsolete),
+                    _ => return Merged::Full,
+                };
+            }
             _ => {}
         }
         let step = (drain.seconds / 10).clamp(MIN_COUNTDOWN_STEP, MAX_COUNTDOWN_STEP);

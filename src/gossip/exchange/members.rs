@@ -72,6 +72,7 @@ fn core_status(
         apiserver: record.apiserver.filter(|_| alive),
         address: member
             .map(|member| member.addr)
+            .or(exchange.reporter.address_of(node))
             .or(record.gossip.first().copied())?,
         endpoints: record.endpoints.clone(),
         alive,

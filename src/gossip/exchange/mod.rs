@@ -14,12 +14,14 @@
 //! | [`WorkerTable`], [`CoreTable`] | the workers and the other core members, as this core member hears them |
 //! | [`Pushes`] | which push to repeat, and when |
 //! | [`Summarizer`] | what all nodes observe of endpoints, and this core member's signed view |
+//! | [`Silences`] | for how long core members have not answered |
 //! | [`NameWatch`] | whether another machine has this node's name |
 //! | [`Outbox`] | events that the engine has not received yet |
 
 mod catalog;
 mod core_table;
 mod drains;
+mod gone;
 mod limiter;
 mod members;
 mod name_watch;
@@ -46,6 +48,7 @@ use tracing::{error, info};
 use self::catalog::{Catalog, Merged};
 pub(crate) use self::core_table::CoreMember;
 use self::core_table::CoreTable;
+use self::gone::Silences;
 pub(crate) use self::members::{members, workers_with_full_keyring};
 use self::name_watch::{NameStep, NameWatch};
 use self::outbox::Outbox;
@@ -70,6 +73,8 @@ const MAX_GENERATION_LEAD: u64 = 1_000 * 366 * 24 * 3_600_000;
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// How soon the peer cache is updated after the summary has changed: workers may have joined.
 const SAVE_DELAY: Duration = Duration::from_secs(5);
+/// The addresses of so many gone core members are asked again.
+const RETRIED_TOMBSTONES: usize = 8;
 const REMOVED: &str = "this node was removed from the cluster by an administrator: it no longer announces itself; start it again to return";
 
 /// A sealed datagram and its destination.
@@ -99,6 +104,8 @@ pub(crate) struct LocalNode {
     pub(crate) is_removed: bool,
     /// The advertised gossip address.
     pub(crate) addr: Option<SocketAddr>,
+    /// A gossip address of the other family, for workers that have only that family.
+    second_addr: Option<SocketAddr>,
 }
 
 pub(crate) struct Exchange {
@@ -111,6 +118,7 @@ pub(crate) struct Exchange {
     core: CoreTable,
     pushes: Pushes,
     summarizer: Summarizer,
+    silences: Silences,
     names: NameWatch,
     outbox: Outbox,
     save_due: Instant,
@@ -139,6 +147,7 @@ impl Exchange {
                 generation_floor: 0,
                 is_removed: false,
                 addr: None,
+                second_addr: None,
             },
             reporter: Reporter::new(now, StdRng::from_rng(&mut rng)),
             responder: Responder::new(now, rng),
@@ -146,6 +155,7 @@ impl Exchange {
             core: CoreTable::default(),
             pushes: Pushes::default(),
             summarizer: Summarizer::default(),
+            silences: Silences::new(now, &[]),
             names: NameWatch::default(),
             outbox: Outbox::default(),
             save_due: now + SAVE_INTERVAL,
@@ -160,18 +170,27 @@ impl Exchange {
         }
         self.reporter.restore(now, saved);
         self.workers.restore(now, &saved.workers);
+        self.silences = Silences::new(now, &saved.silences);
     }
 
     /// Begins a generation at this address.
     pub(crate) fn begin(&mut self, now: Instant, generation: u64, addr: SocketAddr) {
         (self.me.generation, self.me.addr) = (generation, Some(addr));
+        self.update_links(now);
         self.reporter.begin_generation(now);
+        self.reporter.schedule_retry(now, self.me.config.core);
         // Which endpoints a record may name depends on this node's address.
         for (_, record) in self.catalog.other_records() {
             self.outbox.put_record(record, self.me.addr, &self.stats);
         }
         self.update_record(now, false);
         self.summarize(now);
+    }
+
+    pub(crate) fn set_second_address(&mut self, now: Instant, addr: Option<SocketAddr>) {
+        if std::mem::replace(&mut self.me.second_addr, addr) != addr {
+            self.update_record(now, false);
+        }
     }
 
     /// Sets the state of this node's apiserver and its observations. Core members get a Report soon
@@ -263,6 +282,9 @@ impl Exchange {
         );
         if live_before != live || !before.observations().eq(self.core.observations()) {
             self.summarize(now);
+        }
+        if !is_settling {
+            self.sign_tombstones(now);
         }
     }
 
@@ -376,7 +398,12 @@ impl Exchange {
         if self.next_report().is_some_and(|next| now >= next) {
             let mut reports = self.reporter.due(now, &self.known_addresses());
             reports.extend(self.watch_name(now));
-            transmits.extend(reports.into_iter().filter_map(|due| self.seal_report(due)));
+            reports.extend(self.retry(now));
+            transmits.extend(
+                reports
+                    .into_iter()
+                    .filter_map(|due| self.seal_report(now, due)),
+            );
         }
         transmits
     }
@@ -409,12 +436,17 @@ impl Exchange {
             self.save_due = now + SAVE_INTERVAL;
             SavedState {
                 cluster_size: self.summarizer.summary().cluster_size,
-                items: self.catalog.items().cloned().collect(),
+                items: self
+                    .catalog
+                    .by_urgency()
+                    .map(|held| held.bytes.clone())
+                    .collect(),
                 peer_addrs: self
                     .reporter
                     .addresses_to_save(self.workers.oldest_addresses()),
                 cookies: self.reporter.cookies(),
                 workers: self.workers.to_restore().collect(),
+                silences: self.silences.to_save(),
             }
         })
     }
@@ -429,14 +461,21 @@ impl Exchange {
 
     /// Merges a signed item, whichever way it came, and acts on the result.
     pub(crate) fn merge(&mut self, now: Instant, bytes: &[u8]) -> Result<Merged, ItemError> {
-        let merged = self
+        let verified = self
             .catalog
-            .merge(now, bytes)
+            .verify(bytes)
             .inspect_err(|error| self.stats.count_drop(error.reason()))?;
+        let Some(new) = verified.filter(|new| !self.rejects_tombstone(now, new)) else {
+            return Ok(Merged::Unchanged);
+        };
+        let is_tombstone = new.item.as_tombstone().is_some();
+        self.make_room(now, &new);
+        let merged = self.catalog.insert(now, new);
         match &merged {
             Merged::Unchanged | Merged::Outdated(_) | Merged::View { .. } => {}
             Merged::Full => self.stats.count_drop(DropReason::TableFull),
             Merged::Record(node) => {
+                self.silences.end(*node);
                 if let Some(record) = self.catalog.record(*node) {
                     self.outbox.put_record(record, self.me.addr, &self.stats);
                 }
@@ -451,7 +490,12 @@ impl Exchange {
             }
             Merged::Removal { node, dropped } => {
                 if let Some(name) = dropped {
-                    info!(node = %name, "a node was removed from the cluster by an administrator: its endpoints go, unless another node advertises them");
+                    let cause = if is_tombstone {
+                        "is gone, because neither its agent nor its apiserver answers"
+                    } else {
+                        "was removed from the cluster by an administrator"
+                    };
+                    info!(node = %name, "a node {cause}: its endpoints go, unless another node advertises them");
                 }
                 self.outbox.put(Event::NodeRemoved { node: *node });
                 self.catalog_changed(now);
@@ -478,6 +522,7 @@ impl Exchange {
                 is_ahead: true,
             } => self.raise_floor(record.generation),
             Merged::OwnRecord { .. } => {}
+            Merged::OwnTombstone(generation) => self.raise_floor(*generation),
             Merged::OwnRemoval(generation) => {
                 self.raise_floor(*generation);
                 // The removal of a higher generation was meant for another machine with this name.
@@ -564,6 +609,61 @@ impl Exchange {
         self.name_conflict()
             .into_iter()
             .chain(self.me.is_removed.then(|| REMOVED.to_owned()))
+    }
+
+    /// Rejects the tombstone of a member that answers this node, and passes it on to that member.
+    fn rejects_tombstone(&mut self, now: Instant, new: &SignedItem) -> bool {
+        let is_wrong = new.item.as_tombstone().is_some_and(|tombstone| {
+            let node = new.item.node();
+            node != self.me.node
+                && !self.catalog.is_obsolete(node, tombstone.generation)
+                && gone::answers(self, now, node)
+        });
+        if is_wrong {
+            self.reporter.enclose(new.item.node(), &new.bytes);
+        }
+        is_wrong
+    }
+
+    /// If the catalog is full, drops the oldest item of the same kind whose node does not answer.
+    fn make_room(&mut self, now: Instant, new: &SignedItem) {
+        let mut older = self.catalog.displaceable_by(new).into_iter();
+        let is_own_record = |node| node == self.me.node && self.catalog.own().is_some();
+        if let Some(node) =
+            older.find(|node| !is_own_record(*node) && !gone::answers(self, now, *node))
+            && self.catalog.remove(node)
+        {
+            self.outbox.put(Event::RecordExpired(node));
+        }
+    }
+
+    fn sign_tombstones(&mut self, now: Instant) {
+        for tombstone in gone::due_tombstones(self, now) {
+            let signed =
+                Item::Record(tombstone).sign(self.catalog.keyring(), &self.me.config.cluster);
+            if let Some(signed) = signed
+                && let Ok(Merged::Removal { node, .. }) = self.merge(now, &signed.bytes)
+            {
+                self.spread(now, node, &signed.bytes);
+            }
+        }
+    }
+
+    /// The Reports that are due to seeds, to other core members and to the last gone members. The
+    /// answers heal a partition in which each side has taken the other for gone.
+    fn retry(&mut self, now: Instant) -> Vec<DueReport> {
+        if self.reporter.next_retry().is_none_or(|due| now < due) {
+            return Vec::new();
+        }
+        let gone = self
+            .catalog
+            .tombstones()
+            .into_iter()
+            .take(RETRIED_TOMBSTONES);
+        let addrs = gone
+            .flat_map(|tombstone| tombstone.gossip.iter().copied())
+            .chain(self.catalog.gossip_addresses());
+        self.reporter.retry(now, addrs.collect(), &self.me)
     }
 
     fn handle_report(
@@ -818,11 +918,12 @@ impl Exchange {
             .next()
             .into_iter()
             .chain(self.names.next())
+            .chain(self.reporter.next_retry())
             .min()
             .filter(|_| self.me.generation > 0)
     }
 
-    fn seal_report(&self, due: DueReport) -> Option<Transmit> {
+    fn seal_report(&self, now: Instant, due: DueReport) -> Option<Transmit> {
         let digest = self.catalog.digest();
         let mut report = Report {
             core: self.me.config.core,
@@ -858,6 +959,10 @@ impl Exchange {
             acknowledges: due.acknowledges,
             ..Report::new(self.me.node, self.me.generation, due.sequence)
         };
+        // The list may be cut. The receiver needs to know only the members that are live.
+        report.unreachable.sort_by_cached_key(|node| {
+            !self.catalog.valid_views(now).any(|view| view.lists(*node))
+        });
         // A core member reports only to find other members or a namesake. The receiver learns of it
         // by its record.
         report.items.extend(self.catalog.own().cloned());
@@ -912,6 +1017,7 @@ impl Exchange {
             state,
             generation,
             addr,
+            second_addr,
             ..
         } = &self.me;
         let Some(addr) = addr.filter(|_| config.core && *generation > 0) else {
@@ -934,7 +1040,7 @@ impl Exchange {
                 .copied()
                 .map(Endpoint::from)
                 .collect(),
-            gossip: vec![addr],
+            gossip: [addr].into_iter().chain(*second_addr).collect(),
         };
         // Other nodes hold one record for each name. While two machines have this name, each record
         // names the addresses of both.
@@ -997,12 +1103,22 @@ impl Exchange {
     /// The records or removals of other nodes have changed.
     fn catalog_changed(&mut self, now: Instant) {
         self.save_due = now;
-        // A worker reports to every core member. Core members hear each other by chitchat.
+        self.update_links(now);
+    }
+
+    /// A worker reports to every core member, if possible in the family of its own address. Core
+    /// members hear each other by chitchat.
+    fn update_links(&mut self, now: Instant) {
         if !self.me.config.core {
-            let core = self
-                .catalog
-                .other_records()
-                .filter_map(|(node, record)| Some((node, *record.gossip.first()?)));
+            let core = self.catalog.other_records().map(|(node, record)| {
+                let mut addrs = record.gossip.clone();
+                addrs.sort_by_key(|addr| {
+                    self.me
+                        .addr
+                        .is_some_and(|own| own.is_ipv4() != addr.is_ipv4())
+                });
+                (node, addrs)
+            });
             self.reporter.set_core(now, &core.collect());
         }
     }

@@ -17,10 +17,13 @@ use super::worker_table::Worker;
 use super::{Catalog, CoreTable, NodeId, WorkerTable, low_bits};
 use crate::engine::EndpointTag;
 use crate::gossip::KeyId;
+use crate::gossip::wire::MAX_TAGS;
 
 /// Pushes in a batch, and the time between two batches: 25,000 pushes a second.
 const BATCH: usize = 64;
 const BATCH_INTERVAL: Duration = Duration::from_micros(2_560);
+/// Maximum number of nodes whose items are pushed together. No more would fit a datagram.
+const MAX_NODES: usize = 16;
 const MAX_REPETITIONS: u32 = 12;
 /// So many repetitions have this interval; after those it doubles.
 const EQUAL_REPETITIONS: u32 = 9;
@@ -68,8 +71,8 @@ pub(super) struct Pushes {
 
 /// One push to many nodes, with its repetitions.
 struct Round {
-    /// The nodes whose items are pushed. Each push also contains this node's view.
-    nodes: BTreeSet<NodeId>,
+    /// The nodes whose items are pushed, the latest first. Each push also contains this node's view.
+    nodes: Vec<NodeId>,
     audience: Audience,
     /// The receivers that this repetition has not reached yet.
     pending: Vec<Receiver>,
@@ -88,7 +91,9 @@ impl Pushes {
             .take()
             .map(|round| (round.nodes, round.audience))
             .unwrap_or_default();
-        nodes.insert(node);
+        nodes.retain(|other| *other != node);
+        nodes.insert(0, node);
+        nodes.truncate(MAX_NODES);
         let audience = audience.max(before);
         self.round = Some(Round {
             nodes,
@@ -137,6 +142,20 @@ impl Pushes {
         workers: &mut WorkerTable,
     ) -> Option<(Vec<Receiver>, Vec<Vec<u8>>)> {
         if self.view_due.take_if(|due| now >= *due).is_some() {
+            // The tags of a Report show only a part of a large catalog, so a worker might need
+            // many Reports to find the record of a new member.
+            let members = self
+                .recent
+                .iter()
+                .filter_map(|(change, (at, _))| match change {
+                    ViewChange::Member(node) => core.get(*node)?.live.then_some((*at, *node)),
+                    ViewChange::Endpoint(_) => None,
+                });
+            if catalog.items().count() >= MAX_TAGS {
+                for (_, node) in members.collect::<BTreeSet<_>>() {
+                    self.begin(now, node, Audience::Workers);
+                }
+            }
             self.begin(now, own, Audience::Workers);
         }
         let mut round = self.round.take_if(|round| now >= round.next)?;

@@ -10,6 +10,7 @@
 //! | an answer that calls for another Report | one at once if the answer had news, else at most three a second |
 //! | an answer with a new cookie | one within N / 10,000 s: the core member has recorded nothing of this node yet |
 //! | no core member answers | two to other known addresses, with a backoff from 0.2 s to N / 200 s, which is at least 1 and at most 5 s |
+//! | time passes | a *retry* of seeds and of live, silent and gone core members: a core member asks all every 30 s, a worker two that do not answer it every 5 minutes |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -20,7 +21,7 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use tokio::time::Instant;
 
-use super::{NodeId, SavedState};
+use super::{LocalNode, NodeId, SavedState};
 use crate::gossip::wire::{Cookie, Echo, UNSET, Update};
 
 /// Minimum and maximum interval between two regular Reports to one core member.
@@ -55,8 +56,13 @@ const SEARCH_PAUSE: (Duration, Duration, Duration) = (
     Duration::from_secs(1),
     Duration::from_secs(5),
 );
-/// Maximum number of unanswered Reports, and of cookies.
-const MAX_PENDING: usize = 256;
+/// The interval between two retries, and the maximum number of addresses in a retry.
+const CORE_RETRY: (Duration, usize) = (Duration::from_secs(30), 32);
+const WORKER_RETRY: (Duration, usize) = (Duration::from_secs(300), 2);
+/// Maximum number of unanswered Reports. The repetitions to dead members must leave room for the
+/// Reports to live members.
+const MAX_PENDING: usize = 8 * super::catalog::MAX_ITEMS_OF_KIND;
+const MAX_COOKIES: usize = 256;
 /// Maximum number of known addresses of other nodes, beside seeds and those in records.
 const MAX_LEARNED_ADDRESSES: usize = 64;
 
@@ -97,6 +103,9 @@ enum LinkState {
 
 /// A core member as this worker reaches it.
 struct Link {
+    /// The addresses in the member's record, the preferred one first.
+    signed_addrs: Vec<SocketAddr>,
+    /// The one of them that is in use.
     addr: SocketAddr,
     state: LinkState,
     /// When the next Report is sent.
@@ -120,6 +129,7 @@ struct Link {
 impl Link {
     fn new(addr: SocketAddr, due: Instant) -> Link {
         Link {
+            signed_addrs: Vec::new(),
             addr,
             state: LinkState::Idle,
             due,
@@ -175,6 +185,8 @@ pub(super) struct Reporter {
     links: BTreeMap<NodeId, Link>,
     /// [`None`] on a core member that hears another member.
     search: Option<Search>,
+    /// [`None`] before the first generation.
+    next_retry: Option<Instant>,
     seeds: BTreeSet<SocketAddr>,
     /// Addresses to ask in a search, the oldest first. They come from [`Update::sample`], from the
     /// senders of answers, and from the peer cache.
@@ -201,6 +213,7 @@ impl Reporter {
                 due: now,
                 pause: SEARCH_PAUSE.0,
             }),
+            next_retry: None,
             seeds: BTreeSet::new(),
             learned: Vec::new(),
             pending: BTreeMap::new(),
@@ -219,7 +232,7 @@ impl Reporter {
     pub(super) fn restore(&mut self, now: Instant, saved: &SavedState) {
         self.cluster_size = saved.cluster_size;
         self.cookies
-            .extend(saved.cookies.iter().copied().take(MAX_PENDING));
+            .extend(saved.cookies.iter().copied().take(MAX_COOKIES));
         self.learn_addresses(&saved.peer_addrs);
         self.search = Some(Search {
             due: now + spread(self.cluster_size, 2_000, &mut self.rng),
@@ -242,17 +255,23 @@ impl Reporter {
         }
     }
 
-    /// Sets the core members and their signed gossip addresses.
-    pub(super) fn set_core(&mut self, now: Instant, core: &BTreeMap<NodeId, SocketAddr>) {
+    /// Sets the core members and their signed gossip addresses, the preferred one first.
+    pub(super) fn set_core(&mut self, now: Instant, core: &BTreeMap<NodeId, Vec<SocketAddr>>) {
         self.links.retain(|node, _| core.contains_key(node));
-        for (node, addr) in core {
+        for (node, addrs) in core {
+            let Some(addr) = addrs.first() else {
+                self.links.remove(node);
+                continue;
+            };
             let link = self
                 .links
                 .entry(*node)
                 .or_insert_with(|| Link::new(*addr, now));
-            if link.addr != *addr {
+            let has_moved = link.signed_addrs.first() != Some(addr) || !addrs.contains(&link.addr);
+            if has_moved && link.addr != *addr {
                 (link.addr, link.state, link.due) = (*addr, LinkState::Idle, now);
             }
+            link.signed_addrs.clone_from(addrs);
         }
     }
 
@@ -401,6 +420,47 @@ impl Reporter {
         }
     }
 
+    /// Adds an item to the next Report to this core member.
+    pub(super) fn enclose(&mut self, node: NodeId, item: &[u8]) {
+        if let Some(link) = self.links.get_mut(&node) {
+            link.items.insert(item.to_vec());
+        }
+    }
+
+    /// Returns the maximum number of addresses in a retry.
+    pub(super) fn schedule_retry(&mut self, now: Instant, is_core: bool) -> usize {
+        let (interval, width) = if is_core { CORE_RETRY } else { WORKER_RETRY };
+        self.next_retry = Some(now + jitter(interval, &mut self.rng));
+        width
+    }
+
+    /// When to call [`Reporter::retry`].
+    pub(super) fn next_retry(&self) -> Option<Instant> {
+        self.next_retry
+    }
+
+    /// Asks seeds and these addresses of core members, except members that answer anyway.
+    pub(super) fn retry(
+        &mut self,
+        now: Instant,
+        mut addrs: BTreeSet<SocketAddr>,
+        me: &LocalNode,
+    ) -> Vec<DueReport> {
+        let width = self.schedule_retry(now, me.config.core);
+        addrs.extend(&self.seeds);
+        self.cookies.retain(|addr, _| addrs.contains(addr));
+        let answering = self.links.values().filter(|link| link.answers());
+        for addr in answering
+            .flat_map(|link| &link.signed_addrs)
+            .chain(&me.addr)
+            .chain(&me.second_addr)
+        {
+            addrs.remove(addr);
+        }
+        let asked = addrs.into_iter().sample(&mut self.rng, width);
+        asked.into_iter().map(|addr| self.ask(now, addr)).collect()
+    }
+
     /// The Reports to send now. `known` are addresses of nodes that may know the core.
     pub(super) fn due(&mut self, now: Instant, known: &BTreeSet<SocketAddr>) -> Vec<DueReport> {
         self.pending
@@ -451,16 +511,19 @@ impl Reporter {
             .remove(&update.echo)
             .filter(|(sent, _)| now < *sent + ANSWER_TIMEOUT)?;
         self.last_answer = Some((now, report.to));
-        if self.cookies.len() >= MAX_PENDING {
+        if self.cookies.len() >= MAX_COOKIES {
             self.cookies
                 .retain(|addr, _| self.links.values().any(|link| link.addr == *addr));
         }
         self.cookies.insert(report.to, update.cookie);
         let interval = self.interval();
-        // A search may have reached a core member that counts as unreachable.
-        let link = by
-            .and_then(|by| self.links.get_mut(&by))
-            .filter(|link| report.node.is_some() || link.addr == report.to);
+        let link = by.and_then(|by| self.links.get_mut(&by)).and_then(|link| {
+            // A search may have reached an unreachable core member, also at its other address.
+            if link.state == LinkState::Unreachable && link.signed_addrs.contains(&report.to) {
+                link.addr = report.to;
+            }
+            (report.node.is_some() || link.addr == report.to).then_some(link)
+        });
         if let Some(link) = link {
             link.reported_gone.take_if(|reported| sent >= *reported);
             // Smoothed as TCP does (RFC 6298).
@@ -500,7 +563,9 @@ impl Reporter {
         } else {
             REPORT_INTERVAL.1
         };
-        report_interval(self.cluster_size, self.links.len()).min(longest)
+        let links = self.links.values();
+        let reachable = links.filter(|link| link.state != LinkState::Unreachable);
+        report_interval(self.cluster_size, reachable.count()).min(longest)
     }
 
     pub(super) fn is_behind_nat(&self) -> bool {
@@ -539,6 +604,11 @@ impl Reporter {
     /// When a core member last answered, and the smoothed round trip to it.
     pub(super) fn last_answer_of(&self, node: NodeId) -> Option<(Instant, Duration)> {
         self.links.get(&node)?.last_answer
+    }
+
+    /// The address at which this worker reports to a core member.
+    pub(super) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
+        self.links.get(&node).map(|link| link.addr)
     }
 
     /// Seeds and learned addresses.
@@ -685,8 +755,8 @@ mod tests {
         NodeId::of(&format!("cp-{host}"))
     }
 
-    fn core(hosts: std::ops::RangeInclusive<u8>) -> BTreeMap<NodeId, SocketAddr> {
-        hosts.map(|host| (node(host), addr(host))).collect()
+    fn core(hosts: std::ops::RangeInclusive<u8>) -> BTreeMap<NodeId, Vec<SocketAddr>> {
+        hosts.map(|host| (node(host), vec![addr(host)])).collect()
     }
 
     /// The answer of this core member, or of a worker.

@@ -93,11 +93,12 @@ impl Summarizer {
     }
 
     pub(super) fn add_priors(&mut self, priors: &[RoundTrip]) {
-        for (endpoint, rtt) in priors.iter().filter_map(|prior| prior.decode()) {
-            if self.priors.len() < policy::MAX_ENDPOINTS || self.priors.contains_key(&endpoint) {
-                self.priors.insert(endpoint, rtt);
-            }
+        // Most of a full table is about endpoints that are gone. Core members send the rest again.
+        if self.priors.len() >= policy::MAX_ENDPOINTS {
+            self.priors.clear();
         }
+        self.priors
+            .extend(priors.iter().filter_map(|prior| prior.decode()));
     }
 
     /// Returns the previous summary.
@@ -244,7 +245,9 @@ pub(super) fn priors_for(exchange: &Exchange, addr: SocketAddr) -> BTreeMap<Endp
     let observed = exchange
         .workers
         .observations_near(addr.ip(), 2 * MAX_NODES_PER_PRIOR)
-        .chain(exchange.core.observations());
+        .chain(exchange.core.observations())
+        // An Update has room for few round trips, and none is wasted on an endpoint that is down.
+        .filter(|(_, seen)| seen.state != HealthState::Down);
     priors(
         observed,
         addr.ip(),

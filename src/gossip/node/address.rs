@@ -103,6 +103,25 @@ pub(super) fn find(datagram: &dyn Datagram, hints: &Hints<'_>) -> Option<SocketA
         .or_else(to_any)
 }
 
+/// The address in the other family, if the socket receives there and this node's apiserver has an
+/// address in that family. Workers that have only that family report to it.
+pub(super) fn find_second(
+    datagram: &dyn Datagram,
+    hints: &Hints<'_>,
+    first: SocketAddr,
+) -> Option<SocketAddr> {
+    if hints.advertise.is_some() || hints.bound.ip() != Ipv6Addr::UNSPECIFIED {
+        return None;
+    }
+    let sources = hints
+        .apiservers
+        .iter()
+        .filter_map(|apiserver| datagram.source_address_for(*apiserver).ok());
+    sources
+        .map(|source| SocketAddr::new(source.to_canonical(), first.port()))
+        .find(|addr| addr.is_ipv4() != first.is_ipv4() && is_usable(addr.ip()))
+}
+
 fn is_usable(ip: IpAddr) -> bool {
     let is_link_local = match ip {
         IpAddr::V4(v4) => v4.is_link_local(),

@@ -142,6 +142,10 @@ impl CoreLink {
             items,
         } in others
         {
+            // chitchat hands dead members on to new ones. Their records may be forgotten already.
+            if !member.live && exchange.catalog().record(node).is_none() {
+                continue;
+            }
             for (subject, generation, item) in items {
                 // chitchat keeps dead generations for a while. Their signatures need not be checked
                 // in each round.
@@ -176,10 +180,12 @@ impl CoreLink {
             return;
         };
         let exchange = state.exchange();
-        let known = seeds
-            .iter()
-            .copied()
-            .chain(exchange.catalog().gossip_addresses());
+        // An address of the second family is only for workers.
+        let signed = exchange.catalog().other_records().flat_map(|(_, record)| {
+            let addrs = record.gossip.iter();
+            addrs.filter(|addr| addr.is_ipv4() == record.gossip[0].is_ipv4())
+        });
+        let known = seeds.iter().chain(signed).copied();
         let known = known
             .filter(|addr| Some(*addr) != exchange.me().addr)
             .collect();

@@ -260,7 +260,10 @@ impl Node<'_> {
         self.core.read_members(self.state).await;
         if self.generations.is_running() && self.address.is_due(now) {
             let (advertised, found) = (self.state.exchange().me().addr, self.find_address(&seeds));
-            if self.address.has_moved(now, advertised, found) {
+            if let Some((_, second)) = found.filter(|(first, _)| Some(*first) == advertised) {
+                self.state.exchange().set_second_address(now, second);
+            }
+            if self.address.has_moved(now, advertised, found.unzip().0) {
                 info!("restarting gossip: this node's address has changed");
                 self.end_generation(false);
             }
@@ -273,7 +276,7 @@ impl Node<'_> {
 
     /// Starts a generation, unless this node was removed or has no address yet.
     async fn start_generation(&mut self, now: Instant, seeds: &[SocketAddr]) {
-        let Some(addr) = self
+        let Some((addr, second)) = self
             .find_address(seeds)
             .filter(|_| !self.state.exchange().me().is_removed)
         else {
@@ -285,6 +288,7 @@ impl Node<'_> {
         );
         let generation = self.generations.start(now, self.world, floor).await;
         self.state.exchange().begin(now, generation, addr);
+        self.state.exchange().set_second_address(now, second);
         let node = NodeId::of(&self.settings.name);
         if self.settings.core {
             let id = chitchat::ChitchatId::new(node.as_str(), generation, addr);
@@ -311,7 +315,7 @@ impl Node<'_> {
             self.end_generation(false);
             if !me.is_removed {
                 info!(
-                    "restarting gossip: other nodes hold a newer state of this node than it has sent, as after a restored snapshot"
+                    "restarting gossip: other nodes hold a newer state of this node than it has sent, as after a restored snapshot, or have taken it for gone"
                 );
             }
         }
@@ -329,22 +333,25 @@ impl Node<'_> {
         self.generations.end(Instant::now(), has_failed);
     }
 
-    fn find_address(&self, seeds: &[SocketAddr]) -> Option<SocketAddr> {
+    /// The address to advertise, and a second address in the other family.
+    fn find_address(&self, seeds: &[SocketAddr]) -> Option<(SocketAddr, Option<SocketAddr>)> {
         let Settings {
             advertise,
             socket,
             apiservers,
             ..
         } = self.settings;
-        address::find(
-            &*self.world.datagram,
-            &Hints {
-                advertise: *advertise,
-                bound: socket.local_addr().ok()?,
-                apiservers,
-                seeds,
-            },
-        )
+        let hints = Hints {
+            advertise: *advertise,
+            bound: socket.local_addr().ok()?,
+            apiservers,
+            seeds,
+        };
+        let first = address::find(&*self.world.datagram, &hints)?;
+        Some((
+            first,
+            address::find_second(&*self.world.datagram, &hints, first),
+        ))
     }
 
     fn check_isolation(&mut self, now: Instant) {

@@ -8,7 +8,7 @@ use super::super::LocalState;
 use super::super::testing::DEAD_MEMBER_GRACE;
 use super::super::testing::{Lan, Machine, Node, at, ip};
 use crate::engine::Event;
-use crate::engine::endpoint::{Endpoint, EndpointTag};
+use crate::engine::endpoint::{Endpoint, EndpointTag, NodeId};
 use crate::engine::event::{AgentState, ApiserverState, HealthState, Observation, Role};
 use crate::gossip::crypto::Keyring;
 
@@ -604,4 +604,83 @@ async fn twenty_nodes_know_one_another_within_ten_seconds_and_idle_cheaply() {
     nodes[7].idle(10 * SECOND).await;
     let rate = (nodes[7].gossip.stats().bytes_out.get() - before) / 10;
     assert!(rate < 15_000, "{rate} bytes a second");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_partition_heals_after_both_sides_have_forgotten_each_other() {
+    let (lan, keyring) = (Lan::default(), Keyring::random());
+    let machines = [1, 2, 3, 4, 5].map(|host| Machine::new(&lan, host, Role::ControlPlane));
+    let mut nodes: Vec<Node> = machines
+        .iter()
+        .map(|machine| machine.start(&keyring, &[at(1)]))
+        .collect();
+    all_know(&mut nodes, &machines.each_ref()).await;
+    for (node, machine) in nodes.iter().zip(&machines) {
+        let own = Observation {
+            endpoint: Endpoint::from(machine.endpoint()).tag(),
+            rtt: None,
+            state: HealthState::Ready,
+            connections: 0,
+        };
+        node.gossip.publish(seeing(machine, own).health);
+    }
+    drop(nodes.remove(0));
+    lan.cut(&[ip(2), ip(3)], &[ip(4), ip(5)]);
+    nodes[0].idle(10 * SECOND).await;
+    // chitchat would make up for every round of a day that is skipped.
+    let a_day_later = crate::gossip::SavedState {
+        silences: machines
+            .iter()
+            .map(|machine| (NodeId::of(&machine.name), 24 * 3_600))
+            .collect(),
+        ..Default::default()
+    };
+    for node in &nodes {
+        node.gossip
+            .state
+            .exchange()
+            .restore(Instant::now(), &a_day_later);
+    }
+    for node in &mut nodes {
+        let has_forgotten = |node: &Node| node.gossip.members().len() == 1;
+        node.until(10 * SECOND, "the other side is gone", has_forgotten)
+            .await;
+    }
+    lan.heal();
+    for node in &mut nodes {
+        let has_healed = |node: &Node| node.cluster_size == 4 && node.records.len() == 3;
+        node.until(120 * SECOND, "the partition has healed", has_healed)
+            .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_without_ipv4_reports_to_dual_stack_control_planes() {
+    let (lan, keyring) = (Lan::default(), Keyring::random());
+    let ipv6 = |host: u16| std::net::IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, host]);
+    let mut machines = control_planes(&lan);
+    let mut nodes = Vec::new();
+    for (machine, host) in machines.iter_mut().zip(1..) {
+        machine.second_ip = Some(ipv6(host));
+        let mut settings = machine.settings(&keyring, &[at(1)]);
+        settings.apiservers = machine.addrs(6443);
+        nodes.push(machine.start_with(settings));
+    }
+    let worker = Machine::new(&lan, 9, Role::Worker);
+    *worker.ip.lock() = Some(ipv6(9));
+    let mut worker = worker.start(&keyring, &[(ipv6(1), 7447).into()]);
+    worker.idle(20 * SECOND).await;
+    assert_eq!(worker.gossip.notes(), [""; 0]);
+    assert_eq!(worker.cluster_size, 4);
+    let members = worker.gossip.members().into_iter();
+    let reached = members.filter(|member| member.alive && member.address.is_ipv6());
+    assert_eq!(reached.count(), 3);
+
+    let mut both = Machine::new(&lan, 8, Role::Worker);
+    both.second_ip = Some(ipv6(8));
+    let mut both = both.start(&keyring, &[at(1)]);
+    both.idle(SECOND).await;
+    lan.cut(&[ip(8)], &[ip(1), ip(2), ip(3)]);
+    both.idle(40 * SECOND).await;
+    assert_eq!(both.gossip.notes(), [""; 0], "it has lost IPv4");
 }

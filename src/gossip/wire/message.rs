@@ -143,10 +143,16 @@ impl Report {
         }
     }
 
-    /// Encodes; [`None`] if it does not fit a datagram. A Report without a cookie is padded,
-    /// because its answer is never longer than the Report.
+    /// Encodes; [`None`] if it does not fit a datagram. What receivers would reject is left out:
+    /// the end of a list that is too long, and an invalid [`AgentInfo`]. A Report without a cookie
+    /// is padded, because its answer is never longer than the Report.
     pub fn encode(&self) -> Option<Vec<u8>> {
-        let mut bytes = codec::encode(self).filter(|bytes| bytes.len() <= MAX_PLAINTEXT)?;
+        let mut cut = self.clone();
+        cut.tags.truncate(MAX_TAGS);
+        cut.observations.truncate(policy::MAX_OBSERVATIONS);
+        cut.unreachable.truncate(MAX_UNREACHABLE);
+        cut.info.take_if(|info| !info.is_valid());
+        let mut bytes = codec::encode(&cut).filter(|bytes| bytes.len() <= MAX_PLAINTEXT)?;
         let min = if self.cookie == UNSET {
             MAX_PLAINTEXT
         } else {
@@ -207,9 +213,13 @@ impl Update {
         }
     }
 
-    /// Encodes; [`None`] if it does not fit a datagram.
+    /// Encodes; [`None`] if it does not fit a datagram. Lists are cut to what receivers accept.
     pub fn encode(&self) -> Option<Vec<u8>> {
-        codec::encode(self).filter(|bytes| bytes.len() <= MAX_PLAINTEXT)
+        let mut cut = self.clone();
+        cut.sample.truncate(MAX_SAMPLE);
+        cut.priors.truncate(MAX_PRIORS);
+        cut.wanted.truncate(MAX_TAGS);
+        codec::encode(&cut).filter(|bytes| bytes.len() <= MAX_PLAINTEXT)
     }
 
     /// Encodes with as many of these items as fit into `limit` bytes of plaintext. `more` says that

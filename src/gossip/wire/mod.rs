@@ -5,6 +5,8 @@ mod codes;
 mod core_message;
 mod message;
 mod signed_item;
+#[cfg(test)]
+mod tests;
 
 pub use self::codes::EncodedObservation;
 pub(crate) use self::codes::RoundTrip;
@@ -15,6 +17,8 @@ pub(crate) use self::message::{Echo, ItemTag, MAX_PRIORS, MAX_TAGS};
 pub use self::signed_item::{
     Drain, FORMAT, Item, ItemError, Record, Removal, SignedItem, View, decode_item,
 };
-pub(crate) use self::signed_item::{MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, is_name};
+pub(crate) use self::signed_item::{
+    MAX_REPORTING_NODES, MAX_VIEW_ENDPOINTS, TOMBSTONE_VERSION, is_name,
+};
 use super::codec;
 pub use super::crypto::{Cookie, UNSET};

@@ -43,6 +43,10 @@ const MAX_LIVE: usize = 32;
 pub(crate) const MAX_VIEW_ENDPOINTS: usize = 32;
 /// Maximum number of nodes that can report to one core member.
 pub(crate) const MAX_REPORTING_NODES: u32 = 16_384;
+/// A record with this version or a higher one is a *tombstone*: another core member has signed it,
+/// because the node is gone. Version 0.1.0 takes it for a newer record without endpoints, so it
+/// needs no format of its own.
+pub(crate) const TOMBSTONE_VERSION: u64 = 1 << 63;
 
 /// What a core member says about itself. The order of the fields is the format; a later build
 /// appends.
@@ -185,7 +189,7 @@ impl Item {
     }
 
     /// Signs with the primary key. Lists are cut to what receivers accept, and a view is cut until
-    /// it fits. [`None`] with a reader keyring, and if the item is too large.
+    /// it fits. [`None`] with a reader keyring, and if receivers would reject the item.
     pub fn sign(self, keyring: &Keyring, cluster: &str) -> Option<SignedItem> {
         self.sign_with(keyring.primary().id(), keyring, cluster)
     }
@@ -207,6 +211,7 @@ impl Item {
             }
             Item::View(view) => {
                 view.live.truncate(MAX_LIVE);
+                view.cluster_size = view.cluster_size.min(view.max_cluster_size());
                 view.connections.truncate(MAX_VIEW_ENDPOINTS);
                 view.failing.truncate(MAX_VIEW_ENDPOINTS);
                 view.round_trips.truncate(MAX_VIEW_ENDPOINTS);
@@ -232,14 +237,21 @@ impl Item {
             &body,
         ]
         .concat();
-        (bytes.len() <= MAX_ITEM).then(|| SignedItem::new(self, key.id(), bytes))
+        (bytes.len() <= MAX_ITEM && self.is_valid()).then(|| SignedItem::new(self, key.id(), bytes))
     }
 
+    /// [`None`] for a tombstone too.
     pub(crate) fn as_record(&self) -> Option<&Record> {
-        if let Item::Record(record) = self {
-            Some(record)
-        } else {
-            None
+        match self {
+            Item::Record(record) if record.version < TOMBSTONE_VERSION => Some(record),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn as_tombstone(&self) -> Option<&Record> {
+        match self {
+            Item::Record(record) if record.version >= TOMBSTONE_VERSION => Some(record),
+            _ => None,
         }
     }
 
@@ -255,20 +267,15 @@ impl Item {
                     && endpoints.len() <= policy::MAX_ENDPOINTS_PER_MEMBER
                     && gossip.len() <= MAX_GOSSIP_ADDRESSES
             }
-            Item::View(View {
-                live,
-                cluster_size,
-                connections,
-                failing,
-                round_trips,
-                ..
-            }) => {
-                // Each core member counts itself and the nodes that report to it.
-                let most_nodes = live.len() as u64 * u64::from(1 + MAX_REPORTING_NODES);
-                let lists = [connections.len(), failing.len(), round_trips.len()];
-                live.len() <= MAX_LIVE
+            Item::View(view) => {
+                let lists = [
+                    view.connections.len(),
+                    view.failing.len(),
+                    view.round_trips.len(),
+                ];
+                view.live.len() <= MAX_LIVE
                     && lists.iter().all(|len| *len <= MAX_VIEW_ENDPOINTS)
-                    && u64::from(*cluster_size) <= most_nodes
+                    && view.cluster_size <= view.max_cluster_size()
             }
             Item::Removal(Removal { name, .. }) | Item::Drain(Drain { name, .. }) => is_name(name),
         }
@@ -276,6 +283,13 @@ impl Item {
 }
 
 impl View {
+    /// Each core member counts itself and the nodes that report to it.
+    fn max_cluster_size(&self) -> u32 {
+        u32::try_from(self.live.len())
+            .unwrap_or(u32::MAX)
+            .saturating_mul(1 + MAX_REPORTING_NODES)
+    }
+
     pub(crate) fn lists(&self, node: NodeId) -> bool {
         self.live.iter().any(|(live, _)| *live == node)
     }
@@ -478,20 +492,15 @@ mod tests {
 
     #[test]
     fn a_view_claims_no_more_nodes_than_its_core_members_can_count() {
-        let keyring = Keyring::random();
-        let verified = |cluster_size| {
-            let live = full_view().live[..2].to_vec();
-            let signed = Item::View(View {
-                live,
+        let is_accepted = |cluster_size| {
+            let view = View {
+                live: full_view().live[..2].to_vec(),
                 cluster_size,
                 ..full_view()
-            })
-            .sign(&keyring, "c")
-            .unwrap();
-            SignedItem::verify(&signed.bytes, &keyring, "c").map(|signed| signed.item.node())
+            };
+            decode_item(2, &codec::encode(&view).unwrap()).is_some()
         };
-        assert_eq!(verified(2 * 16_385), Ok(NodeId::of("cp-1")));
-        assert_eq!(verified(2 * 16_385 + 1), Err(ItemError::Malformed));
+        assert!(is_accepted(2 * 16_385) && !is_accepted(2 * 16_385 + 1));
     }
 
     #[test]

@@ -47,7 +47,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An endpoint is not ready for at least one node
-          description: "Check the apiserver and the network. If its node is gone for good, run `prismesh forget`."
+          description: "Check the apiserver and the network. If its node is gone for good, the alert ends after a day, or with `prismesh forget`."
       - alert: PrismeshIsolated
         expr: prismesh_gossip_isolated == 1
         for: 1m

@@ -233,7 +233,7 @@ fn the_longest_drain_and_too_many_drains_do_no_harm() {
         let drain = Drain {
             name: format!("cp-{n}"),
             number: u64::MAX,
-            seconds: if n == 0 { u32::MAX } else { 0 },
+            seconds: u32::MAX,
         };
         let item = Item::Drain(drain).sign(&net.full, CLUSTER).unwrap();
         assert_eq!(

@@ -1,12 +1,15 @@
 //! Tests of many nodes that exchange Reports and Updates, with a simulated network and clock.
 
+mod agents;
 mod convergence;
 mod drains;
+mod gone;
 mod hostile;
 mod members;
 mod names;
 mod pushes;
 mod removals;
+mod years;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};

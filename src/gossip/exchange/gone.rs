@@ -1,0 +1,126 @@
+//! Finds the core members that are gone for good.
+//!
+//! A core member counts for how long each other member has been *silent*: neither its agent nor its
+//! apiserver answers. After [`GONE_TIMEOUT`] it signs a *tombstone*, which replaces the member's
+//! record on all nodes. If each node dropped the record by its own timer instead, nodes that have
+//! started later would hand it back without end.
+//!
+//! Guarantees:
+//! - No clocks are compared. Only the time counts in which this agent runs and an apiserver is
+//!   ready. The sum is in the peer cache.
+//! - A tombstone needs the full keyring, and no Report can make a member silent.
+//! - A node that still hears the member rejects the tombstone. The member itself refutes it with a
+//!   new generation.
+//! - A tombstone has a higher version than all that its signer holds, and the oldest give way. A
+//!   record that returns after that is silent again, and gets a new tombstone.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Endpoint, Exchange, HealthState, NodeId, Record};
+use crate::engine::policy::{GONE_TIMEOUT, MAX_SILENT_MEMBERS, MIN_MEMBER_SILENCE};
+use crate::gossip::wire::TOMBSTONE_VERSION;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Only a few tombstones are held, and each must reach all nodes before it gives way.
+const MAX_TOMBSTONES_PER_CHECK: usize = 2;
+
+/// For how long each silent core member has been silent. Empty on a worker.
+pub(super) struct Silences {
+    checked: Instant,
+    silent: BTreeMap<NodeId, Duration>,
+}
+
+impl Silences {
+    /// Continues from what [`Silences::to_save`] has returned.
+    pub(super) fn new(now: Instant, saved: &[(NodeId, u64)]) -> Silences {
+        let seconds = |(node, seconds): &(NodeId, u64)| (*node, Duration::from_secs(*seconds));
+        Silences {
+            checked: now,
+            silent: saved.iter().map(seconds).collect(),
+        }
+    }
+
+    /// In seconds. They are rounded down to minutes, so that the peer cache changes less often.
+    pub(super) fn to_save(&self) -> Vec<(NodeId, u64)> {
+        let all = self.silent.iter();
+        all.map(|(node, silence)| (*node, silence.as_secs() / 60 * 60))
+            .collect()
+    }
+
+    /// The member has signed a new record, so it has run.
+    pub(super) fn end(&mut self, node: NodeId) {
+        self.silent.remove(&node);
+    }
+}
+
+/// Updates the silences, and returns the tombstones that this core member has to sign.
+pub(super) fn due_tombstones(exchange: &mut Exchange, now: Instant) -> Vec<Record> {
+    let mut elapsed = now.saturating_duration_since(exchange.silences.checked);
+    if elapsed < CHECK_INTERVAL {
+        return Vec::new();
+    }
+    let mut observations = exchange.me.state.health.observations.iter();
+    if !observations.any(|seen| seen.state == HealthState::Ready) {
+        elapsed = Duration::ZERO;
+    }
+    let (mut silent, mut candidates) = (BTreeMap::new(), Vec::new());
+    let records = exchange.catalog.other_records();
+    for (node, record) in records.filter(|(node, _)| !answers(exchange, now, *node)) {
+        let before = exchange.silences.silent.get(&node);
+        let silence = before.map_or(Duration::ZERO, |before| before.saturating_add(elapsed));
+        silent.insert(node, silence);
+        if silence >= MIN_MEMBER_SILENCE {
+            // Members that were never heard go first, because their records may be replays.
+            let heard = exchange.core.get(node).and_then(|member| member.heard);
+            candidates.push((silence < GONE_TIMEOUT, heard, record));
+        }
+    }
+    exchange.silences = Silences {
+        checked: now,
+        silent,
+    };
+    candidates.sort_by_key(|(is_early, heard, record)| (*is_early, *heard, record.generation));
+    let overdue = candidates.partition_point(|(is_early, ..)| !is_early);
+    let gone = overdue.max(candidates.len().saturating_sub(MAX_SILENT_MEMBERS));
+    let newest = exchange
+        .catalog
+        .tombstones()
+        .first()
+        .map(|newest| newest.version);
+    let tombstone = |(.., record): (_, _, &Record)| Record {
+        version: newest.map_or(TOMBSTONE_VERSION, |newest| newest.saturating_add(1)),
+        apiserver: None,
+        endpoints: Vec::new(),
+        ..record.clone()
+    };
+    let due = candidates
+        .into_iter()
+        .take(gone.min(MAX_TOMBSTONES_PER_CHECK));
+    due.map(tombstone).collect()
+}
+
+/// Whether a core member has a record, and its agent or its apiserver answers. An endpoint that a
+/// live member names too does not count: a new node may have got the address.
+pub(super) fn answers(exchange: &Exchange, now: Instant, node: NodeId) -> bool {
+    let Exchange { me, catalog, .. } = exchange;
+    let is_answering = |endpoint: &&Endpoint| {
+        let tag = endpoint.tag();
+        me.state.health.observations.iter().any(|seen| {
+            seen.endpoint == tag
+                && !matches!(seen.state, HealthState::Unverified | HealthState::Down)
+        })
+    };
+    let is_taken = |endpoint: &Endpoint| {
+        me.state.endpoints.contains(&endpoint.addr())
+            || catalog.other_records().any(|(other, record)| {
+                record.endpoints.contains(endpoint) && exchange.is_live(now, other)
+            })
+    };
+    catalog.record(node).is_some_and(|record| {
+        let mut answering = record.endpoints.iter().filter(is_answering);
+        exchange.is_live(now, node) || answering.any(|endpoint| !is_taken(endpoint))
+    })
+}
