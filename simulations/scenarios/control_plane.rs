@@ -271,6 +271,39 @@ pub(super) const REPLACED: Scenario = Scenario {
     ..Scenario::QUICK
 };
 
+/// More than a Report can list as unreachable.
+const MANY_REPLACEMENTS: usize = 36;
+
+pub(super) const REPLACED_OFTEN: Scenario = Scenario {
+    name: "control-planes-replaced-often",
+    description: "Three control planes are replaced by new ones at other addresses twelve times, and nobody removes the old ones. \
+                  No worker notices, and each knows each new apiserver within 3 s.",
+    plan: |setup| {
+        let mut plan = replaced(setup, &[3], REPLACEMENT_INTERVAL);
+        plan.cluster.fresh_every = 2_000;
+        for place in 4..=MANY_REPLACEMENTS {
+            let at = plan.steps[0].at + REPLACEMENT_INTERVAL * (place as Ms - 1);
+            let (new, old) = (format!("new-{place}"), format!("new-{}", place - 3));
+            plan.cluster.nodes.push(Node {
+                control_plane: true,
+                ..Node::joining(&new)
+            });
+            plan = plan
+                .step(at, Fault::Join { of: named(new) })
+                .step(at + TOGETHER, Fault::Drain { of: named(&old) })
+                .step(at + TOGETHER + CLOSED, Fault::Leave { of: named(old) });
+            plan.lasts += REPLACEMENT_INTERVAL;
+        }
+        plan
+    },
+    expect: |run| {
+        let workers = run.named("worker-*");
+        run.no_failures_while_running(&workers, 5_000..);
+        known_in_time(run, &workers);
+    },
+    ..Scenario::LONG
+};
+
 /// One worker is cut off from before the first replacement until after the last one.
 fn replaced_unseen(setup: &Setup, interval: Ms) -> Plan {
     let mut plan = replaced(setup, &[1, 2, 3, 5], interval);

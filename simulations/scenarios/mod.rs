@@ -120,6 +120,7 @@ const ALL: &[Scenario] = &[
     control_plane::ROLLING_UPGRADE,
     control_plane::STOPPED_IN_TURN,
     control_plane::REPLACED,
+    control_plane::REPLACED_OFTEN,
     control_plane::REPLACED_UNSEEN,
     control_plane::REPLACED_UNSEEN_LONG,
     control_plane::REPLACED_WHILE_IDLE,

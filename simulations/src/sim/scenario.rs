@@ -65,6 +65,7 @@ mod tests {
     const QUICK: u64 = 90_000;
     /// Scenarios that need more than [`MAX_NODES`] nodes, because many nodes fail or join.
     const LARGER: &[&str] = &[
+        "control-planes-replaced-often",
         "chaos",
         "chaos-for-minutes",
         "control-planes-replaced",
