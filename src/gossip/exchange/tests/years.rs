@@ -72,11 +72,7 @@ fn play_month(cluster: &mut Agents, month: usize) {
 
 fn rotate_keys(cluster: &mut Agents) {
     let (old, new) = (cluster.net.full.to_text(), Keyring::random().to_text());
-    for text in [
-        format!("{old}{new}"),
-        format!("{new}{old}"),
-        new.to_string(),
-    ] {
+    for text in [format!("{old}{new}"), format!("{new}{old}"), new] {
         let net = &mut cluster.net;
         net.full = Keyring::parse(text.as_bytes()).unwrap();
         net.reader = Keyring::parse(net.full.reader_text().as_bytes()).unwrap();
