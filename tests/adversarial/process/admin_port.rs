@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::support::*;
@@ -145,8 +144,9 @@ async fn liveness_checks_succeed_while_others_send_requests_without_end() -> Res
     sleep(secs(1)).await;
     let mut failed = Vec::new();
     for number in 0..LIVENESS_CHECKS {
-        match timeout(secs(1), spawn_blocking(move || check_liveness(admin))).await {
-            Ok(Ok(Ok(response))) if response.starts_with("HTTP/1.0 200") => {}
+        let begin = Instant::now();
+        match (check_liveness(admin), begin.elapsed()) {
+            (Ok(response), took) if response.starts_with("HTTP/1.0 200") && took <= secs(1) => {}
             other => failed.push((number, other)),
         }
     }
