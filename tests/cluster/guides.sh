@@ -66,9 +66,9 @@ is_healthy() { within 120 prints 'Errors: 0. Warnings: 0.' output_of "$1" new-cl
 
 clients_use_prismesh() { within 60 uses_prismesh "$1" kubelet && within 90 uses_prismesh "$1" kube-proxy; }
 
-# while_drained NODE COMMAND...: runs a command while the node's apiserver is drained, if the node has an apiserver.
+# while_drained NODE COMMAND...: runs a command while the node's apiserver is drained, if the node has one of several apiservers.
 while_drained() {
-    [[ $1 == cp-* ]] || { "${@:2}"; return; }
+    [[ $1 == cp-* && $control_planes != "$1" ]] || { "${@:2}"; return; }
     wait_for_apiservers "$1"
     prints 'No connection of prismesh is left' output_of "$1" maintenance#drain-the-apiserver
     "${@:2}"

@@ -6,6 +6,7 @@ install_package() {
     follow "$1" install#without-a-package
 }
 
+control_planes=cp-1
 each "cp-1 worker-1" start_machine
 install_agents cp-1 worker-1
 
