@@ -147,6 +147,11 @@ fn workers_restart(plan: Plan) -> Plan {
 
 fn with_leaders(mut plan: Plan) -> Plan {
     plan.cluster.leaders = LEADERS;
+    // A leader stays on the first apiserver that its node finds. A small cluster has one worker in
+    // the zone of the fault, so that apiserver must not start late.
+    if plan.cluster.nodes.len() < LEADERS {
+        plan.cluster.stagger = 0;
+    }
     plan
 }
 

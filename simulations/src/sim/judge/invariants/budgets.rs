@@ -224,7 +224,8 @@ fn credits(
         let probes = usize::try_from((to - from) / 500.max(nodes * 10) + 1).unwrap_or(usize::MAX);
         Credit { from, to, probes }
     }));
-    // The step from 403 to 200 changes no health state, but is a new claim that each node confirms.
+    // Damping probes a recovery before the health state changes. The step from 403 to 200 changes no
+    // health state at all, but is a new claim that each node confirms.
     let mode = |at: Ms| {
         result
             .history
@@ -233,10 +234,8 @@ fn credits(
             .get(&e)
             .map(|server| server.mode)
     };
-    let is_step = |at: &Ms| {
-        matches!(mode(at.saturating_sub(1)), Some(Mode::DeniesReadyz(_)))
-            && mode(*at) == Some(Mode::Ready)
-    };
+    let is_ready = |at: Ms| mode(at) == Some(Mode::Ready);
+    let is_step = |at: &Ms| !is_ready(at.saturating_sub(1)) && is_ready(*at);
     credits.extend(result.history.changes().filter(is_step).map(|from| Credit {
         from,
         to: from + RECOVERY_KNOWN,
