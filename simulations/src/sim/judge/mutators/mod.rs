@@ -447,7 +447,7 @@ pub(crate) const ALL: &[Mutation] = &[
     engine_mutation(
         "refused-as-hung-differential",
         12,
-        ("differential", 2),
+        ("differential", 63),
         "a refused probe counts as a hang",
         || Box::new(Events(weak::refused_as_hung)),
     ),
