@@ -4,6 +4,7 @@
 
 pub mod agent {
     pub use crate::agent::{Agent, CaStatus, Sockets};
+    pub use crate::proxy::handover::Handover;
 
     pub mod policy_engine {
         pub use crate::agent::policy_engine::{EventLogEntry, PolicyEngine, RecordingEngine};
@@ -98,7 +99,7 @@ pub mod proxy {
 }
 
 pub mod service {
-    pub use crate::service::{Inherited, raise_descriptor_limit};
+    pub use crate::service::{Inherited, StoredSocket, raise_descriptor_limit};
 }
 
 pub mod world {

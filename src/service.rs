@@ -1,24 +1,37 @@
 //! What the service manager and the kernel offer a service: notifications, watchdog, inherited
-//! sockets, file descriptors.
+//! sockets, the file descriptor store, and the limit of file descriptors.
 //!
 //! Without a service manager these functions do nothing.
 
 use std::env;
-use std::io;
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{self as unix, UnixDatagram};
 use std::time::Duration;
 
 use listenfd::ListenFd;
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
+use tokio::io::AsyncReadExt;
 
 use crate::mutex::Mutex;
 
 /// Maximum number of inherited sockets. An agent uses at most six: proxy, admin and gossip in both
 /// address families.
 const MAX_INHERITED_SOCKETS: usize = 64;
+
+/// Maximum number of file descriptors in one datagram (`SCM_MAX_FD` of Linux).
+pub(crate) const MAX_DESCRIPTORS: usize = 253;
+
+/// Messages about the one socket that the agent keeps in the file descriptor store.
+const STORE: &str = "FDSTORE=1\nFDNAME=handover\n";
+const REMOVE_STORED: &str = "FDSTOREREMOVE=1\nFDNAME=handover\n";
+/// How long the service manager may take to store a socket.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a notification that could not be sent is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -112,8 +125,42 @@ fn message(states: &[NotifyState<'_>]) -> String {
     states.iter().map(|state| format!("{state}\n")).collect()
 }
 
+/// Offers a socket to the file descriptor store, and waits until the service manager has either kept
+/// or closed the socket. The next process receives it as [`Inherited::stored`].
+pub(crate) async fn store(socket: UnixDatagram) -> io::Result<()> {
+    if env::var_os("NOTIFY_SOCKET").is_none() {
+        return Err(io::Error::other("systemd does not run this agent"));
+    }
+    let (mut closed, barrier) = tokio::net::UnixStream::pair()?;
+    let storing = async move {
+        // The store has room for one socket, and the removal of the last one may have been lost.
+        send_patiently(REMOVE_STORED, &[]).await?;
+        send_patiently(STORE, &[socket.as_fd()]).await?;
+        // The service manager closes this descriptor after it has handled all earlier messages.
+        send_patiently("BARRIER=1\n", &[barrier.as_fd()]).await?;
+        drop((socket, barrier));
+        closed.read(&mut [0]).await.map(drop)
+    };
+    tokio::time::timeout(STORE_TIMEOUT, storing).await?
+}
+
+/// Waits while the service manager's queue is full.
+async fn send_patiently(message: &str, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    loop {
+        match send_with(message, descriptors) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            sent => return sent,
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
 /// Sends without waiting. `sd_notify::notify` would wait for a service manager that does not read.
 fn send(message: &str) -> io::Result<()> {
+    send_with(message, &[])
+}
+
+fn send_with(message: &str, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
     let Some(path) = env::var_os("NOTIFY_SOCKET") else {
         return Ok(());
     };
@@ -123,7 +170,41 @@ fn send(message: &str) -> io::Result<()> {
         Some(name) => socket.connect_addr(&unix::SocketAddr::from_abstract_name(name)?)?,
         None => socket.connect(&path)?,
     }
-    socket.send(message.as_bytes()).map(drop)
+    send_descriptors(&socket, message.as_bytes(), descriptors)
+}
+
+/// Sends one datagram with up to [`MAX_DESCRIPTORS`] file descriptors.
+pub(crate) fn send_descriptors(
+    socket: &UnixDatagram,
+    bytes: &[u8],
+    descriptors: &[BorrowedFd<'_>],
+) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    sendmsg(
+        socket,
+        &[IoSlice::new(bytes)],
+        &mut control,
+        SendFlags::empty(),
+    )?;
+    Ok(())
+}
+
+/// The socket that the previous process has left in the file descriptor store.
+///
+/// The drop empties the socket, which closes the descriptors in it, and removes the socket from the
+/// store. Otherwise the connections in there would stay frozen while this process fails to start.
+#[derive(Debug)]
+pub struct StoredSocket(pub(crate) UnixDatagram);
+
+impl Drop for StoredSocket {
+    fn drop(&mut self) {
+        while self.0.recv(&mut []).is_ok() {}
+        let _ = send(REMOVE_STORED);
+    }
 }
 
 /// Sockets that the service manager has bound, each with its name from `LISTEN_FDNAMES` if it has
@@ -135,6 +216,7 @@ fn send(message: &str) -> io::Result<()> {
 pub struct Inherited {
     pub tcp: Vec<(Option<String>, TcpListener)>,
     pub udp: Vec<(Option<String>, UdpSocket)>,
+    pub stored: Option<StoredSocket>,
     /// Descriptors that cannot be used, a sentence each. To be logged once there is a log.
     pub warnings: Vec<String>,
 }
@@ -188,6 +270,11 @@ impl Inherited {
         if let Ok(Some(socket)) = passed.take_udp_socket(index) {
             socket.set_nonblocking(true)?;
             self.udp.push((name, socket));
+            return Ok(());
+        }
+        if let Ok(Some(socket)) = passed.take_unix_datagram(index) {
+            socket.set_nonblocking(true)?;
+            self.stored = Some(StoredSocket(socket));
             return Ok(());
         }
         let Some(listener) = passed.take_tcp_listener(index)? else {

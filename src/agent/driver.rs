@@ -17,8 +17,8 @@ use super::own_listeners::OwnListeners;
 use super::policy_engine::PolicyEngine;
 use crate::config::Config;
 use crate::engine::event::{
-    HealthState, LocalHealth, Notice, ProbeOutcome, ProbeRequest, ProbeResult, Reverification,
-    UpstreamEvent,
+    Configured, HealthState, LocalHealth, Notice, ProbeOutcome, ProbeRequest, ProbeResult,
+    Reverification, UpstreamEvent,
 };
 use crate::engine::policy;
 use crate::engine::{Effect, Endpoint, Event, Explanation, Routing, Source};
@@ -53,6 +53,7 @@ pub(super) struct EngineStatus {
     pub(super) cluster_size: u32,
     /// A sentence for each endpoint that was left out.
     pub(super) notes: Vec<String>,
+    pub(super) configured: Vec<Configured>,
 }
 
 /// The queues from which the driver receives.
@@ -144,6 +145,7 @@ impl Driver {
                     endpoints,
                     cluster_size,
                     notes,
+                    configured: self.engine.inner().last_configuration(),
                 });
             }
             Command::TrustChanged(reverified) => self.dispatch(Event::TrustChanged(reverified)),

@@ -70,6 +70,7 @@ pub(super) fn named_by(event: &Event) -> Vec<Endpoint> {
     match event {
         Event::Configured(all) => all.iter().map(|one| one.endpoint).collect(),
         Event::Cached { endpoints, .. } => endpoints.iter().map(|one| one.endpoint).collect(),
+        Event::Inherited { endpoints, .. } => endpoints.iter().copied().collect(),
         Event::Record(record) => record.endpoints.clone(),
         _ => Vec::new(),
     }

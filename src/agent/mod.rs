@@ -6,7 +6,7 @@
 //! engine. The driver feeds the engine events and carries out its effects. Nothing here makes
 //! policy decisions: those belong in `src/engine`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
@@ -25,6 +25,7 @@ use crate::metrics::label_values;
 use crate::mutex::Mutex;
 use crate::names::Names;
 use crate::proxy::Proxy;
+use crate::proxy::handover::{Connection, Handover};
 use crate::supervise::{Ended, Essential, Supervised};
 use crate::world::{DatagramSocket, Listener, World};
 
@@ -34,6 +35,7 @@ mod cache;
 mod counters;
 mod driver;
 mod endpoints;
+mod handover;
 pub(crate) mod last_good;
 mod metrics;
 mod own_listeners;
@@ -327,13 +329,51 @@ impl Agent {
                 .stop(policy::DRAIN_TIMEOUT, force.clone()),
             leave
         );
-        self.backend.cache.close();
-        force
-            .run_until_cancelled(tokio::time::timeout(
-                cache::DISK_TIMEOUT,
-                &mut self.cache_task,
-            ))
+        force.run_until_cancelled(self.close_cache()).await;
+    }
+
+    /// Stops without ending a connection. [`Agent::take_over`] of the next agent continues them.
+    pub async fn hand_over(mut self) -> Handover {
+        // Whatever takes time comes before the pause.
+        if let Some(gossip) = self.backend.gossip.get() {
+            gossip.leave().await;
+        }
+        self.close_cache().await;
+        let status = self.backend.engine_status().await;
+        Handover {
+            configured: status.map(|status| status.configured).unwrap_or_default(),
+            connections: self.backend.proxy.pause().await,
+            lost: 0,
+        }
+    }
+
+    /// Continues the connections of the previous agent. To be called right after the start.
+    pub async fn take_over(&self, handover: Handover) {
+        let Handover {
+            connections,
+            configured,
+            lost,
+        } = handover;
+        let routes = connections.iter().filter_map(Connection::route);
+        let endpoints: BTreeSet<Endpoint> = routes.map(|route| route.endpoint).collect();
+        info!(
+            connections = connections.len(),
+            "took over from the previous agent"
+        );
+        self.backend.proxy.resume(connections, lost);
+        // Fails only after the driver has ended, which ends the process.
+        let _ = self
+            .events
+            .send(Event::Inherited {
+                endpoints,
+                configured,
+            })
             .await;
+    }
+
+    async fn close_cache(&mut self) {
+        self.backend.cache.close();
+        let _ = tokio::time::timeout(cache::DISK_TIMEOUT, &mut self.cache_task).await;
     }
 }
 

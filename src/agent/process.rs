@@ -18,7 +18,7 @@ use super::ca::{self, CaStatus};
 use super::policy_engine::PolicyEngine;
 use super::secrets::{LoadError, Secrets};
 use super::sockets::SocketError;
-use super::{Agent, Sockets, WaitingFor, last_good, sockets};
+use super::{Agent, Sockets, WaitingFor, handover, last_good, sockets};
 use crate::config::{
     Config, Layer, Loaded, MissingFile, Reload, Setting, Snapshot, Sources, Start,
 };
@@ -64,7 +64,7 @@ pub enum StartError {
     Ended(String),
 }
 
-/// Runs an agent until SIGTERM or SIGINT.
+/// Runs an agent until SIGTERM or SIGINT stops it, or SIGUSR1 has it hand over its connections.
 ///
 /// `loaded` is the configuration, and `files` the snapshot through which it was loaded. `sources`
 /// are loaded again on SIGHUP and when a file has changed. `inherited` are sockets from the service
@@ -131,6 +131,10 @@ pub async fn run(
     PIPES.set_limit(max_pipes(descriptors));
     let max_connections = max_connections(config.max_connections, descriptors);
     let agent = Agent::start(config, &world, sockets, max_connections, wrap_engine)?;
+    if let Some(carrier) = inherited.stored.take() {
+        let handover = handover::receive(&carrier, allowed_connections(descriptors));
+        agent.take_over(handover).await;
+    }
     let ca = CaStatus::of(&prober.trust());
     if let Start::WithLastGood(reason) = &start {
         // The wrong file may be the CA, whose problem must not become a second ERROR.
@@ -162,17 +166,35 @@ pub async fn run(
         status: String::new(),
     };
     process.report(&mut files, start == Start::Again);
-    process
+    let stop = process
         .serve(&mut signals, files, has_gossip)
         .await
         .inspect_err(|reason| error!(%reason, "prismesh ends and should be restarted"))?;
-    stop(agent, signals).await;
+    service::stopping();
+    // Stopping can take longer than the watchdog allows.
+    tokio::select! {
+        () = end(agent, stop, signals) => {}
+        () = service::feed_watchdog() => {}
+    }
     Ok(())
 }
 
-/// Stops the agent. A second signal ends the drain at once.
-async fn stop(agent: Agent, mut signals: Signals) {
-    service::stopping();
+/// Hands over if that is asked for and possible, and drains otherwise. A second signal ends the
+/// drain at once.
+async fn end(agent: Agent, stop: Stop, mut signals: Signals) {
+    if stop == Stop::HandOver {
+        match handover::Sender::open().await {
+            Ok(sender) => {
+                let handover = agent.hand_over().await;
+                let connections = handover.connections.len();
+                return match sender.send(handover) {
+                    Ok(()) => info!(connections, "handed over to the next agent"),
+                    Err(error) => error!(%error, "the handover failed: connections are reset"),
+                };
+            }
+            Err(error) => warn!(%error, "cannot hand connections over to the next agent"),
+        }
+    }
     info!("stopping: serving until the drain ends");
     let force = CancellationToken::new();
     let second_signal = force.clone();
@@ -180,11 +202,7 @@ async fn stop(agent: Agent, mut signals: Signals) {
         signals.stop_requested().await;
         second_signal.cancel();
     }));
-    // The drain can take longer than the watchdog allows.
-    tokio::select! {
-        () = agent.stop(force) => {}
-        () = service::feed_watchdog() => {}
-    }
+    agent.stop(force).await;
     info!("stopped");
 }
 
@@ -260,21 +278,24 @@ impl Process<'_> {
         signals: &mut Signals,
         files: FileState,
         has_gossip: bool,
-    ) -> Result<(), StartError> {
+    ) -> Result<Stop, StartError> {
         tokio::select! {
-            () = self.follow_endpoints(has_gossip) => Ok(()),
-            () = self.follow_signals(signals) => Ok(()),
-            () = self.follow_files(files) => Ok(()),
-            () = self.feed_watchdog() => Ok(()),
-            () = service::retry_notifications() => Ok(()),
+            () = self.follow_endpoints(has_gossip) => Ok(Stop::Drain),
+            stop = self.follow_signals(signals) => Ok(stop),
+            () = self.follow_files(files) => Ok(Stop::Drain),
+            () = self.feed_watchdog() => Ok(Stop::Drain),
+            () = service::retry_notifications() => Ok(Stop::Drain),
             reason = self.agent.ended() => Err(StartError::Ended(reason)),
         }
     }
 
     /// Completes when a signal asks to stop.
-    async fn follow_signals(&self, signals: &mut Signals) {
-        while signals.next().await != Request::Stop {
-            self.reload_requested.notify_one();
+    async fn follow_signals(&self, signals: &mut Signals) -> Stop {
+        loop {
+            match signals.next().await {
+                Request::Stop(stop) => return stop,
+                Request::Reload => self.reload_requested.notify_one(),
+            }
         }
     }
 
@@ -595,13 +616,18 @@ fn max_pipes(descriptors: u64) -> u64 {
     (descriptors.saturating_sub(1024) / 64).min(MAX_PIPES)
 }
 
-/// The maximum number of connections: as configured, but no more than the limit of file descriptors
-/// allows. Probes and the admin port must still get descriptors when all connections are in use.
-fn max_connections(configured: Option<usize>, descriptors: u64) -> usize {
+/// The number of connections that the limit of file descriptors allows. Probes and the admin port
+/// must still get descriptors when all connections are in use.
+fn allowed_connections(descriptors: u64) -> usize {
     let reserved = RESERVED_DESCRIPTORS + 2 * max_pipes(descriptors);
-    let allowed = usize::try_from(descriptors.saturating_sub(reserved) / 2)
+    usize::try_from(descriptors.saturating_sub(reserved) / 2)
         .unwrap_or(usize::MAX)
-        .max(1);
+        .max(1)
+}
+
+/// The maximum number of connections: as configured, but no more than [`allowed_connections`].
+fn max_connections(configured: Option<usize>, descriptors: u64) -> usize {
+    let allowed = allowed_connections(descriptors);
     if let Some(configured) = configured.filter(|configured| *configured > allowed) {
         warn!(
             configured,
@@ -618,12 +644,19 @@ pub struct Signals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
+    restart: Signal,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Request {
-    Stop,
+    Stop(Stop),
     Reload,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stop {
+    Drain,
+    HandOver,
 }
 
 impl Signals {
@@ -633,18 +666,20 @@ impl Signals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hangup: signal(SignalKind::hangup())?,
+            restart: signal(SignalKind::user_defined1())?,
         })
     }
 
-    /// Completes at SIGTERM or SIGINT.
+    /// Completes at SIGTERM, SIGINT or SIGUSR1.
     pub(crate) async fn stop_requested(&mut self) {
-        while self.next().await != Request::Stop {}
+        while self.next().await == Request::Reload {}
     }
 
     async fn next(&mut self) -> Request {
         tokio::select! {
-            _ = self.terminate.recv() => Request::Stop,
-            _ = self.interrupt.recv() => Request::Stop,
+            _ = self.terminate.recv() => Request::Stop(Stop::Drain),
+            _ = self.interrupt.recv() => Request::Stop(Stop::Drain),
+            _ = self.restart.recv() => Request::Stop(Stop::HandOver),
             _ = self.hangup.recv() => Request::Reload,
         }
     }

@@ -122,6 +122,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let command = match Cli::try_parse_from(args) {
         Ok(cli) => cli.command,
         Err(error) => {
+            // A unit with a wrong flag must not leave the previous agent's connections frozen.
+            drop(crate::service::inherited());
             // Help, version or wrong usage. A closed output is ignored.
             let _ = error.print();
             return u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from);

@@ -66,7 +66,7 @@ pub(super) fn run(run: Run) -> Result<(), Failure> {
 
 async fn serve(
     mut sources: Sources,
-    inherited: Inherited,
+    mut inherited: Inherited,
     record: Option<&Path>,
     log: &'static Log,
 ) -> Result<(), Failure> {
@@ -77,7 +77,7 @@ async fn serve(
     // Before any wait: process 1 of a container receives only the signals that it handles.
     let mut signals = Signals::new().context("cannot handle signals")?;
     let (loaded, files) = tokio::select! {
-        loaded = wait_for_configuration(&mut sources, log) => loaded?,
+        loaded = wait_for_configuration(&mut sources, &mut inherited, log) => loaded?,
         () = signals.stop_requested() => return Ok(()),
     };
     logging::start(&loaded.config, log)?;
@@ -109,6 +109,7 @@ async fn serve(
 /// is missing or cannot be read at the moment, and returns other errors.
 async fn wait_for_configuration(
     sources: &mut Sources,
+    inherited: &mut Inherited,
     log: &'static Log,
 ) -> Result<(Loaded, Arc<Snapshot>), Failure> {
     // SIGHUP retries at once.
@@ -119,6 +120,8 @@ async fn wait_for_configuration(
         match last_good::load(sources, &files).await {
             Err(error) if error.is_missing_file => {
                 if !std::mem::replace(&mut is_reported, true) {
+                    // Clients of the previous agent would be frozen for as long as this wait lasts.
+                    inherited.stored = None;
                     let _early = logging::start_early(sources, log).await;
                     tracing::warn!("{error}; waiting for it, and serving nothing until then");
                     service::status(&format!("waiting: {error}"));

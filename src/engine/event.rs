@@ -37,6 +37,14 @@ pub enum Event {
         /// The cluster size that the earlier run saw last; 0 if unknown.
         cluster_size: u32,
     },
+    /// The previous agent has handed over established connections. Must follow the first
+    /// [`Event::Configured`], [`Event::AllowedNetworks`] and [`Event::Rebalance`].
+    Inherited {
+        /// The endpoints of these connections.
+        endpoints: BTreeSet<Endpoint>,
+        /// The entries of the previous agent's configuration.
+        configured: Vec<Configured>,
+    },
     /// Number of nodes that gossip counts as live, including this one. 1 means that this node is
     /// isolated.
     ClusterSize(u32),

@@ -264,7 +264,7 @@ impl Display for UnverifiedReason {
 impl Display for RemovalReason {
     fn fmt(&self, f: &mut Formatter) -> fmt::Result {
         f.write_str(match self {
-            Self::Unconfigured => "the configuration no longer names it",
+            Self::Unconfigured => "the configuration no longer names it, nor does a record",
             Self::Moved => "its node now names other addresses",
             Self::NodeRemoved => "its node was removed from the cluster, or is gone",
             Self::Abandoned => "no record names it, and it does not answer",

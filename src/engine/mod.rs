@@ -150,6 +150,10 @@ impl Engine {
                 endpoints,
                 cluster_size,
             } => self.load_cache(&endpoints, cluster_size),
+            Event::Inherited {
+                endpoints,
+                configured,
+            } => self.inherit(endpoints, &configured),
             Event::ClusterSize(nodes) => self.cluster.set_live(self.now, nodes),
             Event::Record(record) => self.handle_record(record),
             Event::RecordExpired(node) => self.expire_record(node),

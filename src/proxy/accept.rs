@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::clients::ConnectionPermit;
+use super::handover::Connection;
 use super::stats::RejectReason;
 use super::{ProxyState, session};
 use crate::supervise::catch_panic;
@@ -142,7 +143,8 @@ impl AcceptLoop {
 fn admit(shared: &Arc<ProxyState>, mut client: Box<dyn Stream>) {
     match shared.clients.admit() {
         Some(permit) => {
-            tokio::spawn(serve(shared.clone(), client, permit));
+            let connection = Connection::of_client(client, Vec::new());
+            tokio::spawn(serve(shared.clone(), connection.into(), permit));
         }
         None => {
             shared.stats.count_rejection(RejectReason::MaxConnections);
@@ -151,9 +153,13 @@ fn admit(shared: &Arc<ProxyState>, mut client: Box<dyn Stream>) {
     }
 }
 
-async fn serve(shared: Arc<ProxyState>, client: Box<dyn Stream>, permit: ConnectionPermit) {
+pub(super) async fn serve(
+    shared: Arc<ProxyState>,
+    connection: Box<Connection>,
+    permit: ConnectionPermit,
+) {
     let _panics = CountPanic(&shared);
-    session::serve(&shared, client, &permit).await;
+    session::serve(&shared, connection, &permit).await;
 }
 
 /// Counts a panic of the task that holds this guard.
@@ -180,7 +186,11 @@ mod tests {
     async fn the_task_of_a_connection_is_small() {
         let shared = Fixture::new(&[]).proxy.shared;
         let permit = shared.clients.admit().expect("there is room");
-        let task = serve(shared, Box::new(pair().0), permit);
+        let task = serve(
+            shared,
+            Connection::of_client(Box::new(pair().0), Vec::new()).into(),
+            permit,
+        );
         let size = size_of_val(&task);
         assert!(size <= MAX_TASK_BYTES, "it has {size} bytes");
     }

@@ -28,6 +28,8 @@ pub(super) struct Clients {
     pub(super) closing: CancellationToken,
     /// After `closing`: resets all connections, whatever their age.
     pub(super) reset_all: CancellationToken,
+    /// Each connection pauses, for the next agent.
+    pub(super) handover: CancellationToken,
 }
 
 #[derive(Debug, Default)]
@@ -77,6 +79,7 @@ impl Clients {
             connections: watch::Sender::default(),
             closing: CancellationToken::new(),
             reset_all: CancellationToken::new(),
+            handover: CancellationToken::new(),
         })
     }
 
@@ -90,16 +93,27 @@ impl Clients {
         } else {
             self.open.send_modify(|open| *open += 1);
         }
+        Some(self.issue_permit(&mut table))
+    }
+
+    /// Issues a permit for a connection of the previous agent, even beyond the limit.
+    pub(super) fn admit_inherited(self: &Arc<Clients>) -> ConnectionPermit {
+        let mut table = self.table.lock();
+        self.open.send_modify(|open| *open += 1);
+        self.issue_permit(&mut table)
+    }
+
+    fn issue_permit(self: &Arc<Clients>, table: &mut Table) -> ConnectionPermit {
         let id = table.next_id;
         table.next_id += 1;
         let evicted = CancellationToken::new();
         table.silent.insert(id, evicted.clone());
-        Some(ConnectionPermit {
+        ConnectionPermit {
             clients: self.clone(),
             id,
             accepted_at: Instant::now(),
             evicted,
-        })
+        }
     }
 
     /// The number of connected clients, whatever their phase.

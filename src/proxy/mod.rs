@@ -17,6 +17,9 @@
 //! 5. `forward` copies bytes in both directions. `liveness` reports upstreams that no longer
 //!    acknowledge, and `reset` carries out the engine's orders to reset connections.
 //!
+//! At a restart, each connection pauses in whichever step it is, and the next agent continues it
+//! (`handover`).
+//!
 //! The proxy never waits for the engine. Each new connection reads the newest [`Routing`], and
 //! `events` tells the engine what the proxy observes.
 
@@ -30,13 +33,15 @@ use tokio_util::task::TaskTracker;
 
 use self::accept::HealthPing;
 use self::clients::Clients;
+use self::handover::Connection;
 use self::loop_guard::LoopGuard;
 use self::replay_budget::ReplayBudget;
-use self::stats::Stats;
 pub(crate) use self::stats::{DialOutcome, ProxyStats, UpstreamCounts};
+use self::stats::{RejectReason, Stats};
 use self::wait_queue::WaitQueue;
 use crate::engine::event::{ResetOrder, UpstreamEvent};
 use crate::engine::{Endpoint, Event, Routing, policy};
+use crate::mutex::Mutex;
 use crate::supervise::{Ended, Essential, Supervised};
 use crate::world::{Clock, Listener, Net, World};
 
@@ -47,6 +52,7 @@ mod clients;
 mod dial;
 mod events;
 pub(crate) mod forward;
+pub(crate) mod handover;
 mod liveness;
 mod loop_guard;
 mod race;
@@ -87,6 +93,8 @@ struct ProxyState {
     replay_budget: ReplayBudget,
     clients: Arc<Clients>,
     loop_guard: Arc<LoopGuard>,
+    /// Filled by [`Proxy::pause`].
+    paused: Mutex<Vec<Connection>>,
 }
 
 impl Proxy {
@@ -110,6 +118,7 @@ impl Proxy {
             replay_budget: ReplayBudget::default(),
             clients: Clients::new(max_connections),
             loop_guard: Arc::default(),
+            paused: Mutex::default(),
         });
         shared.start_reporting();
         let (accept_loops, closing) = (TaskTracker::new(), CancellationToken::new());
@@ -187,6 +196,35 @@ impl Proxy {
         clients.reset_all.cancel();
         // Connections that are still open after this end with the process.
         let _ = timeout(CLOSE_TIMEOUT, clients.all_closed()).await;
+    }
+
+    /// Closes the listeners, and returns all connections as they are, without ending them.
+    pub(crate) async fn pause(&self) -> Vec<Connection> {
+        self.closing.cancel();
+        self.accept_loops.wait().await;
+        self.shared.clients.handover.cancel();
+        // No task waits for anything before it pauses its connection.
+        self.shared.clients.all_closed().await;
+        std::mem::take(&mut self.shared.paused.lock())
+    }
+
+    /// Continues the connections that another proxy has paused, and counts those that were `lost`
+    /// on the way.
+    pub(crate) fn resume(&self, connections: Vec<Connection>, lost: u32) {
+        for connection in connections {
+            let permit = self.shared.clients.admit_inherited();
+            if connection.upstream.is_some() {
+                permit.protect();
+            }
+            tokio::spawn(accept::serve(
+                self.shared.clone(),
+                connection.into(),
+                permit,
+            ));
+        }
+        self.shared.stats.count(|counts| {
+            *counts.rejections.entry(RejectReason::Handover).or_default() += u64::from(lost);
+        });
     }
 
     /// Closes the listeners and resets all connections, without waiting for either.

@@ -55,12 +55,14 @@ pub(super) enum RaceOutcome {
     UpstreamClosed,
     /// The only upstream that may have the client's bytes reset its connection.
     UpstreamReset,
+    /// The next agent has to find the upstream.
+    Handover,
 }
 
 /// What a client keeps from one race to the next.
 pub(super) struct ClientContext<'a> {
     pub(super) client: &'a mut Box<dyn Stream>,
-    pub(super) buffer: ReplayBuffer,
+    pub(super) buffer: &'a mut ReplayBuffer,
     pub(super) replays: u32,
     /// The client does not wait in the queue any longer than this.
     pub(super) wait_deadline: Instant,
@@ -93,6 +95,7 @@ enum RaceEvent<'n> {
     Attempt(usize, AttemptEvent),
     /// The client sent something, or closed its side (`false`).
     Client(io::Result<bool>),
+    Handover,
     RoutingChanged,
     DeadlinePassed,
 }
@@ -192,6 +195,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     async fn next_event(&mut self) -> RaceEvent<'n> {
         let deadline = self.next_deadline();
         let Race {
+            shared,
             routing,
             context,
             dials,
@@ -209,6 +213,7 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
         });
         tokio::select! {
             biased;
+            () = shared.clients.handover.cancelled() => RaceEvent::Handover,
             (dial, connected) = dials.finished() => RaceEvent::Dialled(dial, connected),
             event = streams => event,
             Ok(()) = routing.changed() => RaceEvent::RoutingChanged,
@@ -243,6 +248,16 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
                 return Some(RaceOutcome::ClientClosed);
             }
             RaceEvent::Client(Ok(_)) => self.keep_one_if_not_replayable(),
+            // The next agent can race again, unless an upstream has bytes that may not be replayed.
+            RaceEvent::Handover => {
+                let bound = self.attempts.iter().position(Attempt::is_pending);
+                return Some(
+                    match bound.filter(|_| !self.context.buffer.is_replayable()) {
+                        Some(index) => RaceOutcome::Won(self.attempts.remove(index)),
+                        None => RaceOutcome::Handover,
+                    },
+                );
+            }
             RaceEvent::RoutingChanged => self.handle_routing_change(),
             RaceEvent::DeadlinePassed => self.handle_deadlines(),
         }

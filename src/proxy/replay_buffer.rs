@@ -28,6 +28,17 @@ pub(super) struct ReplayBuffer {
 }
 
 impl ReplayBuffer {
+    /// The buffer of a client that has sent these bytes so far.
+    pub(super) fn new(bytes: Vec<u8>) -> ReplayBuffer {
+        let mut hello = HelloParser::default();
+        hello.feed(&bytes, bytes.len());
+        ReplayBuffer {
+            bytes,
+            hello,
+            ..ReplayBuffer::default()
+        }
+    }
+
     /// Reads more from the client. Returns false at the end of the stream.
     /// Never completes while the buffer is full, nor after the end. Cancel-safe.
     pub(super) async fn read_more(&mut self, client: &mut Box<dyn Stream>) -> io::Result<bool> {

@@ -1,132 +1,165 @@
 //! One client, from its accepted connection to its end.
 
 use std::future::poll_fn;
-use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::ProxyState;
 use super::attempt::Attempt;
-use super::clients::{ConnectionPermit, ForwardingGuard};
+use super::clients::ConnectionPermit;
 use super::dial::Dials;
-use super::forward::{ConnectionStats, ForwardResult, forward};
+use super::forward::{ConnectionStats, ForwardResult, PIPES, Pair};
+use super::handover::{Connection, Route, Side};
 use super::loop_guard::LoopEntry;
 use super::race::{ClientContext, Race, RaceOutcome};
 use super::replay_buffer::ReplayBuffer;
 use super::stats::RejectReason;
 use crate::engine::event::ResetReason;
 use crate::engine::{Endpoint, policy};
-use crate::world::{BoxFuture, Stream};
+use crate::world::Stream;
 
-/// The upstream that has won, and the bytes that the client has sent so far.
-type Found = Result<(Attempt, ReplayBuffer), Hangup>;
+/// The upstream that has won.
+type Found = Result<Attempt, Hangup>;
 
 /// How the connection of a client without an upstream ends.
 enum Hangup {
     /// With a FIN.
     Close,
     Reset,
+    /// The connection passes to the next agent.
+    Handover,
 }
 
 /// A connection whose bytes are only forwarded from now on.
-struct Established<'p> {
+struct Established {
     endpoint: Endpoint,
     stats: Arc<ConnectionStats>,
-    forwarding: BoxFuture<'static, ForwardResult>,
-    _listed: ForwardingGuard<'p>,
+    pair: Pair,
 }
 
+/// Serves a new client, or a connection of the previous agent, until it ends or is handed over.
 pub(super) async fn serve(
     shared: &Arc<ProxyState>,
-    client: Box<dyn Stream>,
+    connection: Box<Connection>,
     permit: &ConnectionPermit,
 ) {
     let mut reset_requested = pin!(permit.reset_requested().fuse());
     // Boxed, so that the memory of the search is freed before forwarding, which can last for days.
-    let Some(mut connection) =
-        Box::pin(establish(shared, client, permit, &mut reset_requested)).await
-    else {
-        return;
-    };
+    let (stats, mut forwarding) =
+        match Box::pin(establish(shared, *connection, permit, &mut reset_requested)).await {
+            Some(it) => (it.stats.clone(), Box::pin(it.forward(shared, permit))),
+            None => return,
+        };
     tokio::select! {
         biased;
-        result = &mut connection.forwarding => {
-            if result == ForwardResult::Abandoned {
-                shared.stats.count_rejection(RejectReason::Abandoned);
-            }
-            if let (ForwardResult::Reset, Some(Some(reason))) = (result, connection.stats.reset_reason()) {
-                shared.count_upstream(connection.endpoint, |counts| *counts.resets.entry(reason).or_default() += 1);
-            }
-        }
+        () = &mut forwarding => {}
         reason = reset_requested => {
             shared.stats.count_rejection(reason);
-            connection.stats.request_reset(None);
+            stats.request_reset(None);
             // `forward` owns the sockets, and must run once more to reset them.
-            connection.forwarding.await;
+            forwarding.await;
         }
     }
 }
 
-/// Finds an upstream, and passes on what was buffered until then. [`None`] if the client's
-/// connection has ended before an upstream answered.
-async fn establish<'p>(
+impl Established {
+    fn inherited(shared: &ProxyState, pair: Pair, route: Route) -> Established {
+        let mut stats = ConnectionStats::new(shared.clock);
+        stats.is_http2 = route.is_http2;
+        if route.is_unanswered {
+            stats.count_to_upstream(0);
+        }
+        Established {
+            endpoint: route.endpoint,
+            stats: Arc::new(stats),
+            pair,
+        }
+    }
+
+    async fn forward(mut self, shared: &ProxyState, permit: &ConnectionPermit) {
+        let (endpoint, stats) = (self.endpoint, &self.stats);
+        let _listed = permit.forwarding(endpoint, stats.clone());
+        if shared.is_distrusted(endpoint) {
+            stats.request_reset(Some(ResetReason::TrustWithdrawn));
+        }
+        let result = tokio::select! {
+            // First, so that a reset that was requested is not handed over.
+            biased;
+            result = self.pair.forward(&PIPES, stats) => Some(result),
+            () = shared.clients.handover.cancelled() => None,
+        };
+        match (result, stats.reset_reason()) {
+            (Some(ForwardResult::Abandoned), _) => {
+                shared.stats.count_rejection(RejectReason::Abandoned);
+            }
+            (Some(ForwardResult::Reset), Some(Some(reason))) => {
+                shared.count_upstream(endpoint, |counts| {
+                    *counts.resets.entry(reason).or_default() += 1
+                });
+            }
+            (Some(_), _) => {}
+            (None, _) => {
+                let [client, upstream] = self.pair.pause();
+                let route = Route {
+                    endpoint,
+                    is_http2: stats.is_http2,
+                    is_unanswered: stats.unanswered_since().is_some(),
+                };
+                let upstream = Some((upstream, route));
+                shared.paused.lock().push(Connection { client, upstream });
+            }
+        }
+    }
+}
+
+/// Finds an upstream, unless the previous agent has found one. [`None`] if the client's connection
+/// has ended, or was handed over, before an upstream answered.
+async fn establish(
     shared: &Arc<ProxyState>,
-    mut client: Box<dyn Stream>,
-    permit: &'p ConnectionPermit,
+    Connection { client, upstream }: Connection,
+    permit: &ConnectionPermit,
     reset_requested: &mut (impl Future<Output = RejectReason> + Unpin),
-) -> Option<Established<'p>> {
+) -> Option<Established> {
+    if let Some((upstream, route)) = upstream {
+        return Some(Established::inherited(
+            shared,
+            Pair::new(client, upstream),
+            route,
+        ));
+    }
+    let (mut buffer, mut client) = (ReplayBuffer::new(client.unsent), client.stream);
     let found = tokio::select! {
         biased;
-        reason = &mut *reset_requested => reject(shared, reason),
-        found = find_upstream(shared, &mut client, permit) => found,
+        reason = reset_requested => reject(shared, reason),
+        found = find_upstream(shared, &mut client, &mut buffer, permit) => found,
     };
-    let (
-        Attempt {
-            candidate,
-            mut stream,
-            answer,
-            forwarded,
-            ..
-        },
-        buffer,
-    ) = match found {
-        Ok(found) => found,
+    let winner = match found {
+        Ok(winner) => winner,
         Err(Hangup::Close) => return None,
         Err(Hangup::Reset) => {
             client.reset_on_drop();
             return None;
         }
+        Err(Hangup::Handover) => {
+            let connection = Connection::of_client(client, buffer.bytes_from(0).to_vec());
+            shared.paused.lock().push(connection);
+            return None;
+        }
     };
-    let (endpoint, first_bytes) = (candidate.endpoint, answer.unwrap_or_default());
     permit.protect();
+    let client = Side::new(client, buffer.bytes_from(winner.forwarded).to_vec());
+    let upstream = Side::new(winner.stream, winner.answer.unwrap_or_default());
     let mut stats = ConnectionStats::new(shared.clock);
     stats.is_http2 = buffer.offers_http2();
-    let stats = Arc::new(stats);
-    let listed = permit.forwarding(endpoint, stats.clone());
-    if shared.is_distrusted(endpoint) {
-        stats.request_reset(Some(ResetReason::TrustWithdrawn));
-    }
-    // Each branch falls through to `forward`, which carries out a requested reset.
-    tokio::select! {
-        biased;
-        () = stats.reset_requested() => {}
-        sent = send_buffered(&mut client, &mut stream, &stats, &first_bytes, (&buffer, forwarded)) => if sent.is_err() {
-            stats.request_reset(None);
-        },
-        reason = reset_requested => {
-            shared.stats.count_rejection(reason);
-            stats.request_reset(None);
-        }
-    }
+    stats.count_to_client(upstream.unsent.len());
+    stats.count_to_upstream(winner.forwarded);
     Some(Established {
-        endpoint,
-        forwarding: Box::pin(forward(client, stream, stats.clone())),
-        stats,
-        _listed: listed,
+        endpoint: winner.candidate.endpoint,
+        stats: Arc::new(stats),
+        pair: Pair::new(client, upstream),
     })
 }
 
@@ -134,15 +167,17 @@ async fn establish<'p>(
 async fn find_upstream(
     shared: &Arc<ProxyState>,
     client: &mut Box<dyn Stream>,
+    buffer: &mut ReplayBuffer,
     permit: &ConnectionPermit,
 ) -> Found {
     let hello_deadline = permit.accepted_at + policy::CLIENT_HELLO_TIMEOUT;
-    let mut buffer = ReplayBuffer::default();
     while buffer.is_partial_hello() {
-        match timeout_at(hello_deadline, buffer.read_more(client)).await {
-            Ok(Ok(true)) => {}
-            Ok(_) => return Err(Hangup::Close),
-            Err(_) => return reject(shared, RejectReason::Silent),
+        let read = timeout_at(hello_deadline, buffer.read_more(client));
+        match shared.clients.handover.run_until_cancelled(read).await {
+            Some(Ok(Ok(true))) => {}
+            Some(Ok(_)) => return Err(Hangup::Close),
+            Some(Err(_)) => return reject(shared, RejectReason::Silent),
+            None => return Err(Hangup::Handover),
         }
     }
     shared.replay_budget.refill();
@@ -177,9 +212,10 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
         let releases = shared.wait_queue.releases();
         context.loop_entry = enter_loop_guard(shared, &mut context).await?;
         match Race::new(shared, &mut context, &mut dials).run().await {
-            RaceOutcome::Won(winner) => return Ok((winner, context.buffer)),
+            RaceOutcome::Won(winner) => return Ok(winner),
             RaceOutcome::ClientClosed | RaceOutcome::UpstreamClosed => return Err(Hangup::Close),
             RaceOutcome::UpstreamReset => return Err(Hangup::Reset),
+            RaceOutcome::Handover => return Err(Hangup::Handover),
             RaceOutcome::NoUpstreamLeft => {}
         }
         context.loop_entry = None;
@@ -195,6 +231,7 @@ async fn race_and_wait(shared: &Arc<ProxyState>, mut context: ClientContext<'_>)
         let deadline = context.wait_deadline;
         tokio::select! {
             biased;
+            () = shared.clients.handover.cancelled() => return Err(Hangup::Handover),
             () = closed_by_client(&mut context) => return Err(Hangup::Close),
             () = tokio::time::sleep_until(deadline) => return reject(shared, RejectReason::QueueTimeout),
             () = poll_fn(|cx| dials.poll_late(cx)) => {}
@@ -221,6 +258,7 @@ async fn enter_loop_guard(
     tokio::select! {
         biased;
         () = entry.acquire() => Ok(Some(entry)),
+        () = shared.clients.handover.cancelled() => Err(Hangup::Handover),
         () = closed_by_client(context) => Err(Hangup::Close),
         () = tokio::time::sleep_until(deadline) => reject(shared, RejectReason::QueueTimeout),
     }
@@ -241,21 +279,4 @@ fn reject<T>(shared: &ProxyState, reason: RejectReason) -> Result<T, Hangup> {
     } else {
         Hangup::Reset
     })
-}
-
-/// Sends the upstream's first bytes to the client, and the rest of the client's bytes to the
-/// upstream.
-async fn send_buffered(
-    client: &mut Box<dyn Stream>,
-    upstream: &mut Box<dyn Stream>,
-    stats: &ConnectionStats,
-    first_bytes: &[u8],
-    (buffer, forwarded): (&ReplayBuffer, usize),
-) -> io::Result<()> {
-    let rest = buffer.bytes_from(forwarded);
-    stats.count_to_client(first_bytes.len());
-    stats.count_to_upstream(forwarded + rest.len());
-    // A failed write to the upstream is ignored: the upstream may have sent more data before it
-    // closed, and `forward` will notice the close.
-    tokio::join!(client.write_all(first_bytes), upstream.write_all(rest)).0
 }

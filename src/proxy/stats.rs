@@ -51,6 +51,9 @@ label_values! {
         Abandoned = "abandoned",
         /// The agent stopped. The connection was reset.
         Shutdown = "shutdown",
+        /// This agent could not take the connection over from the previous agent. The connection
+        /// was reset.
+        Handover = "handover",
     }
 }
 

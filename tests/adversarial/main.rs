@@ -56,6 +56,7 @@ mod process {
     mod admin_port;
     mod clock;
     mod event_log;
+    mod handover;
     mod hanging_files;
     mod kernel;
     mod listening;

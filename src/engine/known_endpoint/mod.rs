@@ -53,6 +53,8 @@ pub(super) struct KnownEndpoint {
     pub(super) dial_error: Option<DialError>,
     /// This node's own established connections.
     pub(super) connections: u32,
+    /// The previous agent has handed over connections, and no certificate was checked since.
+    pub(super) has_unverified_connections: bool,
     /// The last TLS handshake took longer than the first-byte timeout.
     pub(super) had_slow_handshake: bool,
     /// Consecutive dials that a later dial overtook.
@@ -119,7 +121,8 @@ pub(super) enum Life {
 /// can replace it.
 #[derive(Debug, PartialEq)]
 pub(super) enum Dropped {
-    /// The configuration had these entries. They still say how to probe the endpoint.
+    /// The configuration had these entries. They still say how to probe the endpoint. There are
+    /// none if the previous agent had discovered the endpoint.
     Unconfigured(Vec<Configured>),
     /// The endpoint's node names other addresses now.
     Moved,
@@ -159,6 +162,7 @@ impl KnownEndpoint {
             schedule: Schedule::new(now),
             dial_error: None,
             connections: 0,
+            has_unverified_connections: false,
             had_slow_handshake: false,
             overtaken_dials: 0,
             unsupported_algorithm: None,
@@ -230,7 +234,7 @@ impl KnownEndpoint {
         matches!(self.life, Life::Terminating { .. })
     }
 
-    fn last_configuration(&self) -> impl Iterator<Item = &Configured> {
+    pub(super) fn last_configuration(&self) -> impl Iterator<Item = &Configured> {
         match &self.dropped {
             Some(Dropped::Unconfigured(former)) => former.iter(),
             _ => self.configured.iter(),

@@ -68,6 +68,7 @@ impl Engine {
             assessment = ProbeAssessment::Failed(Failure::Silent);
         }
         self.record_certificate(probe);
+        self.check_inherited(probe);
         self.apply_assessment(probe, assessment);
         let known = self.known(endpoint);
         if !known.health.is_hung() {

@@ -6,6 +6,7 @@
 
 mod capacity;
 mod evidence;
+mod inheritance;
 mod membership;
 mod moves;
 mod own_listeners;

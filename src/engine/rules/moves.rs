@@ -59,9 +59,19 @@ struct BestGroup {
     gained: Moment,
     /// The members that have no connection from before `gained` any more.
     rebalanced: BTreeSet<Endpoint>,
+    /// These endpoints count as `rebalanced` in the first group.
+    spared: BTreeSet<Endpoint>,
 }
 
 impl Moves {
+    /// Keeps connections to these endpoints in place when the first group forms. Its members are
+    /// new only to this agent, and not to the clients that the previous agent has handed over.
+    pub(super) fn spare_once(&mut self, endpoints: BTreeSet<Endpoint>) {
+        if self.is_rebalancing {
+            self.group.spared = endpoints;
+        }
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
         self.running.values().map(|one| one.next_order).min()
     }
@@ -235,7 +245,7 @@ impl Engine {
         if has_changed && now.since(group.current_since) >= MIN_GROUP_CHANGE {
             if group.current.iter().any(|one| !group.members.contains(one)) {
                 group.gained = group.current_since;
-                group.rebalanced.clear();
+                group.rebalanced = std::mem::take(&mut group.spared);
             }
             (group.members, group.changed) = (group.current.clone(), group.current_since);
         }

@@ -72,7 +72,7 @@ impl Engine {
     pub(super) fn remove_disallowed_endpoints(&mut self) {
         // An address that has left the configuration, or the answers of DNS, terminates instead.
         for endpoint in self.select(|known| {
-            known.is_discovered() && !known.is_unconfigured() && !self.is_allowed(known.endpoint)
+            known.last_configuration().next().is_none() && !self.is_allowed(known.endpoint)
         }) {
             self.effects.push(reset(endpoint));
             self.remove(endpoint, RemovalReason::Disallowed);
@@ -80,7 +80,7 @@ impl Engine {
     }
 }
 
-fn reset(endpoint: Endpoint) -> Effect {
+pub(super) fn reset(endpoint: Endpoint) -> Effect {
     Effect::Reset(ResetOrder {
         endpoint,
         reason: ResetReason::TrustWithdrawn,

@@ -21,6 +21,7 @@ mod capacity;
 mod failing_elsewhere;
 mod faults;
 mod health;
+mod inheritance;
 mod membership;
 mod moves;
 mod own_listeners;

@@ -295,6 +295,24 @@ fn after_a_restart_each_connection_moves_once_and_the_shares_are_even() {
 }
 
 #[test]
+fn inherited_connections_move_only_after_a_real_change() {
+    let mut node = Node::of(Harness::worker(1));
+    node.harness.handle(Event::Rebalance(true));
+    node.harness.inherit(&[apiserver(1), apiserver(2)], &[]);
+    for n in 1..=3 {
+        node.harness.set_server(apiserver(n), Server::Status(200));
+        node.harness.record(n, &[apiserver(n)]);
+    }
+    node.connect(apiserver(1), 20);
+    node.connect(apiserver(2), 10);
+    node.run_for(secs(600));
+    assert_eq!(node.moved.len(), 0);
+    node.restart(3, secs(20));
+    node.run_for(secs(600));
+    assert_eq!(node.moved.len(), 30);
+}
+
+#[test]
 fn without_the_setting_a_restart_moves_nothing() {
     let mut node = Node::with(&[10, 10, 0], 1);
     node.restart(3, secs(20));

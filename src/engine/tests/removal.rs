@@ -105,7 +105,7 @@ fn an_endpoint_with_another_source_stays() {
     harness.run_for(secs(1));
     assert!(
         !harness.is_eligible(apiserver(1)),
-        "the configuration no longer names it"
+        "the configuration no longer names it, nor does a record"
     );
 }
 

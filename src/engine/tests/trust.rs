@@ -12,7 +12,7 @@ fn rejected() -> Reverification {
 
 impl Harness {
     /// The endpoints for which all connections were reset at once because trust was withdrawn.
-    fn resets_for_trust(&self, since: Moment) -> Vec<(Moment, Endpoint)> {
+    pub(super) fn resets_for_trust(&self, since: Moment) -> Vec<(Moment, Endpoint)> {
         self.effects_since(since, |effect| match effect {
             Effect::Reset(ResetOrder {
                 endpoint,

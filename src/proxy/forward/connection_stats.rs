@@ -180,12 +180,6 @@ impl ConnectionStats {
         self.reset.get().copied()
     }
 
-    pub(crate) async fn reset_requested(&self) {
-        while self.reset_reason().is_none() {
-            self.requests.notified().await;
-        }
-    }
-
     /// For [`forward`](super::forward): completes after each request.
     pub(crate) async fn next_request(&self) {
         self.requests.notified().await;

@@ -5,6 +5,7 @@ use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use serde::{Deserialize, Serialize};
 use tokio::io::ReadBuf;
 use tokio::task::coop::poll_proceed;
 
@@ -19,12 +20,14 @@ const SPLICE_THRESHOLD: usize = 256 * 1024;
 /// A read of fewer bytes is cheaper to copy than to splice.
 const SMALL_READ: usize = 4 * 1024;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DirectionEnd {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum DirectionEnd {
     /// The source's end of stream was forwarded.
     Complete,
     ReadFailed,
-    WriteFailed(io::ErrorKind),
+    WriteFailed {
+        is_broken_pipe: bool,
+    },
 }
 
 /// The two streams of a direction, and the callbacks that count its bytes.
@@ -61,6 +64,28 @@ pub(super) enum State {
 }
 
 impl Direction {
+    /// A direction that first writes `unsent`, unless it has ended.
+    pub(super) fn new(unsent: Vec<u8>, end: Option<DirectionEnd>) -> Direction {
+        Direction {
+            state: end.map_or(State::Writing(unsent), State::Ended),
+            bulk_bytes: 0,
+        }
+    }
+
+    /// The arguments with which [`Direction::new`] continues this direction.
+    pub(super) fn pause(self) -> (Vec<u8>, Option<DirectionEnd>) {
+        match self.state {
+            // The next read finds the end of stream again.
+            State::Reading | State::Closing => (Vec::new(), None),
+            State::Writing(bytes) => (bytes, None),
+            State::Splicing(pipe) => match pipe.into_bytes() {
+                Ok(bytes) => (bytes, None),
+                Err(_) => (Vec::new(), Some(DirectionEnd::ReadFailed)),
+            },
+            State::Ended(end) => (Vec::new(), Some(end)),
+        }
+    }
+
     /// Forwards until the direction has ended or has to wait. `reverse` says how the other
     /// direction has ended, if it has.
     pub(super) fn advance(
@@ -95,7 +120,7 @@ impl Direction {
     /// After a failed write, reads and drops what the source sends. A remote end that reads only
     /// after its last write would otherwise block, and never take the bytes that it is owed.
     pub(super) fn discard_if_undeliverable(&self, cx: &mut Context<'_>, source: &mut dyn Stream) {
-        while let Some(DirectionEnd::WriteFailed(_)) = self.end() {
+        while let Some(DirectionEnd::WriteFailed { .. }) = self.end() {
             let mut space = [const { MaybeUninit::uninit() }; CHUNK];
             let mut chunk = ReadBuf::uninit(&mut space);
             let _ = Pin::new(&mut *source).poll_read(cx, &mut chunk);
@@ -138,9 +163,9 @@ impl Direction {
                 // The kernel reports an error only once. If a write received the error, reads see
                 // an end of stream that was never sent. After a real end of stream, the error is a
                 // broken pipe.
-                Some(DirectionEnd::WriteFailed(error)) if error != io::ErrorKind::BrokenPipe => {
-                    DirectionEnd::ReadFailed
-                }
+                Some(DirectionEnd::WriteFailed {
+                    is_broken_pipe: false,
+                }) => DirectionEnd::ReadFailed,
                 _ => {
                     // An error means that the sink is gone. For this direction that is as good as
                     // closed.
@@ -220,12 +245,16 @@ impl Ends<'_> {
 
     fn count_written(&self, result: io::Result<usize>) -> Result<usize, DirectionEnd> {
         match result {
-            Ok(0) => Err(DirectionEnd::WriteFailed(io::ErrorKind::WriteZero)),
+            Ok(0) => Err(DirectionEnd::WriteFailed {
+                is_broken_pipe: false,
+            }),
             Ok(count) => {
                 (self.written)(count);
                 Ok(count)
             }
-            Err(error) => Err(DirectionEnd::WriteFailed(error.kind())),
+            Err(error) => Err(DirectionEnd::WriteFailed {
+                is_broken_pipe: error.kind() == io::ErrorKind::BrokenPipe,
+            }),
         }
     }
 }

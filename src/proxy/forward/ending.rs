@@ -102,7 +102,8 @@ impl Checks {
         client: Option<AckState>,
     ) -> Option<ForwardResult> {
         let (to_upstream, to_client) = self.ends;
-        let has_failed = |from, to| from == Some(ReadFailed) || matches!(to, Some(WriteFailed(_)));
+        let has_failed =
+            |from, to| from == Some(ReadFailed) || matches!(to, Some(WriteFailed { .. }));
         let is_delivered = |end: Option<DirectionEnd>, acks: Option<AckState>| {
             end.is_some() && acks.is_none_or(|acks| !acks.is_delivering())
         };

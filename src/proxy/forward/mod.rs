@@ -17,7 +17,7 @@
 //! over. Bytes are lost only in the cases [`ForwardResult::Reset`] and [`ForwardResult::Abandoned`].
 //!
 //! One race remains. A `splice` that has moved some bytes discards the error of a reset that
-//! arrives during the call, and so does a write before forwarding begins. That reset is passed on
+//! arrives during the call, and so does a write during the race. That reset is passed on
 //! as a close, also after the last byte.
 
 use std::pin::pin;
@@ -25,9 +25,11 @@ use std::sync::Arc;
 use std::task::Poll;
 
 pub use self::connection_stats::ConnectionStats;
-use self::direction::{Direction, DirectionEnd, Ends};
+pub(crate) use self::direction::DirectionEnd;
+use self::direction::{Direction, Ends};
 use self::ending::Ending;
 pub(crate) use self::pipes::{PIPES, PipePool, PipeStats};
+use super::handover::Side;
 use crate::world::Stream;
 
 mod connection_stats;
@@ -66,63 +68,112 @@ pub fn forward(
 
 async fn forward_with(
     pipes: &'static PipePool,
-    mut client: Box<dyn Stream>,
-    mut upstream: Box<dyn Stream>,
+    client: Box<dyn Stream>,
+    upstream: Box<dyn Stream>,
     stats: Arc<ConnectionStats>,
 ) -> ForwardResult {
-    let mut to_upstream = Direction::default();
-    let mut to_client = Direction::default();
-    let mut ending = Ending::default();
-    let mut request = pin!(stats.next_request());
-    let forwarding = std::future::poll_fn(|cx| {
-        // Poll the new future too, so that it registers the waker for the next request.
-        while request.as_mut().poll(cx).is_ready() {
-            stats.check_acks_if_requested(&*upstream);
-            request.set(stats.next_request());
+    let [client, upstream] = [client, upstream].map(|stream| Side::new(stream, Vec::new()));
+    Pair::new(client, upstream).forward(pipes, &stats).await
+}
+
+/// The two streams of an established connection, and the two directions between them.
+pub(super) struct Pair {
+    client: Box<dyn Stream>,
+    upstream: Box<dyn Stream>,
+    to_upstream: Direction,
+    to_client: Direction,
+}
+
+impl Pair {
+    pub(super) fn new(client: Side, upstream: Side) -> Pair {
+        Pair {
+            client: client.stream,
+            upstream: upstream.stream,
+            to_upstream: Direction::new(client.unsent, client.end),
+            to_client: Direction::new(upstream.unsent, upstream.end),
         }
-        if stats.reset_reason().is_some() {
-            // If both ends have closed, the kernel can deliver the rest without this task.
-            let ends = [to_upstream.end(), to_client.end()];
-            return Poll::Ready(if ends == [Some(DirectionEnd::Complete); 2] {
-                ForwardResult::Closed
-            } else {
-                ForwardResult::Reset
-            });
-        }
-        let (client, upstream) = (&mut *client, &mut *upstream);
-        let written = &|bytes| stats.count_to_upstream(bytes);
-        to_upstream.advance(
-            cx,
-            &mut Ends {
-                source: client,
-                sink: upstream,
-                pipes,
-                read: &|_| {},
-                written,
-            },
-            to_client.end(),
-        );
-        let read = &|bytes| stats.count_to_client(bytes);
-        to_client.advance(
-            cx,
-            &mut Ends {
-                source: upstream,
-                sink: client,
-                pipes,
-                read,
-                written: &|_| {},
-            },
-            to_upstream.end(),
-        );
-        // Last, so that discarded bytes cannot use up the task's budget before the others.
-        to_upstream.discard_if_undeliverable(cx, client);
-        to_client.discard_if_undeliverable(cx, upstream);
-        ending.poll(cx, [&to_upstream, &to_client], [upstream, client], &stats)
-    });
-    let result = forwarding.await;
-    if result != ForwardResult::Closed {
-        client.reset_on_drop();
-        upstream.reset_on_drop();
     }
-    result
+
+    /// The arguments with which [`Pair::new`] continues this connection.
+    pub(super) fn pause(self) -> [Side; 2] {
+        [
+            (self.client, self.to_upstream),
+            (self.upstream, self.to_client),
+        ]
+        .map(|(stream, direction)| {
+            let (unsent, end) = direction.pause();
+            Side {
+                stream,
+                unsent,
+                end,
+            }
+        })
+    }
+
+    /// As [`forward`]. Cancel-safe. The connection ends when the pair is dropped.
+    pub(super) async fn forward(
+        &mut self,
+        pipes: &'static PipePool,
+        stats: &ConnectionStats,
+    ) -> ForwardResult {
+        let Pair {
+            client,
+            upstream,
+            to_upstream,
+            to_client,
+        } = self;
+        let mut ending = Ending::default();
+        let mut request = pin!(stats.next_request());
+        let forwarding = std::future::poll_fn(|cx| {
+            // Poll the new future too, so that it registers the waker for the next request.
+            while request.as_mut().poll(cx).is_ready() {
+                stats.check_acks_if_requested(&**upstream);
+                request.set(stats.next_request());
+            }
+            if stats.reset_reason().is_some() {
+                // If both ends have closed, the kernel can deliver the rest without this task.
+                let ends = [to_upstream.end(), to_client.end()];
+                return Poll::Ready(if ends == [Some(DirectionEnd::Complete); 2] {
+                    ForwardResult::Closed
+                } else {
+                    ForwardResult::Reset
+                });
+            }
+            let (client, upstream) = (&mut **client, &mut **upstream);
+            let written = &|bytes| stats.count_to_upstream(bytes);
+            to_upstream.advance(
+                cx,
+                &mut Ends {
+                    source: client,
+                    sink: upstream,
+                    pipes,
+                    read: &|_| {},
+                    written,
+                },
+                to_client.end(),
+            );
+            let read = &|bytes| stats.count_to_client(bytes);
+            to_client.advance(
+                cx,
+                &mut Ends {
+                    source: upstream,
+                    sink: client,
+                    pipes,
+                    read,
+                    written: &|_| {},
+                },
+                to_upstream.end(),
+            );
+            // Last, so that discarded bytes cannot use up the task's budget before the others.
+            to_upstream.discard_if_undeliverable(cx, client);
+            to_client.discard_if_undeliverable(cx, upstream);
+            ending.poll(cx, [to_upstream, to_client], [upstream, client], stats)
+        });
+        let result = forwarding.await;
+        if result != ForwardResult::Closed {
+            client.reset_on_drop();
+            upstream.reset_on_drop();
+        }
+        result
+    }
 }

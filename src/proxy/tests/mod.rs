@@ -3,6 +3,7 @@
 use super::testing::*;
 
 mod events;
+mod handover;
 mod limits;
 mod loops;
 mod moves;

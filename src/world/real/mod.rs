@@ -10,8 +10,8 @@ mod tcp_info;
 mod wall;
 
 pub use datagram::{RealDatagram, RealDatagramSocket};
-pub(crate) use net::socket_of;
 pub use net::{RealListener, RealNet};
+pub(crate) use net::{socket_of, stream_of};
 pub(crate) use process::ProcessStats;
 pub use store::Files;
 pub(crate) use store::open_regular;

@@ -12,6 +12,7 @@
 use std::any::Any;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -171,6 +172,12 @@ pub(crate) fn socket_of(stream: &dyn Stream) -> Option<&TcpStream> {
     (stream as &dyn Any)
         .downcast_ref()
         .map(|RealStream(socket)| socket)
+}
+
+/// The stream of a connected socket that has its options already.
+pub(crate) fn stream_of(socket: OwnedFd) -> io::Result<Box<dyn Stream>> {
+    SockRef::from(&socket).set_nonblocking(true)?;
+    Ok(Box::new(RealStream(TcpStream::from_std(socket.into())?)))
 }
 
 #[derive(Debug)]

@@ -1,8 +1,8 @@
 //! Agents: `prismesh run` as a child process, observed through its admin port and its log.
 
 use std::ffi::OsString;
-use std::net::{SocketAddr, TcpListener};
-use std::os::fd::OwnedFd;
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -163,9 +163,9 @@ impl AgentBuilder {
         self.spawn_with_sockets(&[])
     }
 
-    /// As [`AgentBuilder::spawn`]. The agent inherits up to two listening sockets with their names,
+    /// As [`AgentBuilder::spawn`]. The agent inherits up to two sockets with their names,
     /// as from systemd.
-    pub fn spawn_with_sockets(&self, sockets: &[(&str, &TcpListener)]) -> Result<Agent> {
+    pub fn spawn_with_sockets(&self, sockets: &[(&str, &dyn AsFd)]) -> Result<Agent> {
         let names = sockets
             .iter()
             .map(|(name, _)| *name)
@@ -177,11 +177,13 @@ impl AgentBuilder {
         );
         // Safe Rust can pass only the three standard descriptors, so the shell moves the sockets to
         // 3 and 4.
-        let script = match sockets {
-            [] => self.shell_setup.clone(),
+        let inheritance = match sockets {
+            [] => None,
             [_] => Some(format!("exec 3<&0 </dev/null; {variables}")),
             _ => Some(format!("exec 3<&0 4>&1 </dev/null >/dev/null; {variables}")),
         };
+        let scripts = inheritance.into_iter().chain(self.shell_setup.clone());
+        let script = scripts.reduce(|first, second| format!("{first}; {second}"));
         let mut command = process::command(if script.is_some() {
             "sh".as_ref()
         } else {
@@ -196,7 +198,7 @@ impl AgentBuilder {
         command.arg("run").args(self.settings());
         let mut sockets = sockets
             .iter()
-            .map(|(_, socket)| socket.try_clone().map(OwnedFd::from));
+            .map(|(_, socket)| socket.as_fd().try_clone_to_owned());
         let process = Process::start_with(
             &self.name,
             &self.dir,

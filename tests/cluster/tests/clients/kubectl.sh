@@ -1,4 +1,5 @@
-# kubectl's long operations through prismesh stay whole while the load balancer dies. exec and port-forward also survive drains.
+# kubectl's long operations through prismesh stay whole while the load balancer dies. exec and port-forward also survive drains,
+# and all survive restarts of the agents.
 : "${TEST_BED:?run this with: simulations cluster}"
 
 through_agent() { nsenter --net=/run/netns/worker-2 kubectl --server https://127.0.0.1:7445 --tls-server-name kubernetes "$@"; }
@@ -48,6 +49,7 @@ for operation in watch_and_apply follow_logs "exec_in_pod "{true,false} "forward
     operations+=($!)
 done
 sleep 5
+for machine in $control_planes worker-2; do on "$machine" systemctl restart prismesh; done
 kill_load_balancer
 prints 'worker-2 +Ready' through_agent get nodes
 for job in "${operations[@]}"; do wait "$job"; done
@@ -69,4 +71,13 @@ for machine in $control_planes; do
 done
 prints '^4$' pgrep --count -x kubectl
 on worker-2 'curl -sS http://127.0.0.1:7446/metrics' | quietly grep '^prismesh_upstream_resets_total.*"drain".* [1-9]'
+
+step "They also stay while each agent restarts, and no node logs a warning"
+begin=$(date +%s)
+for machine in $control_planes worker-2; do on "$machine" systemctl restart prismesh; done
+sleep 15
+prints '^4$' pgrep --count -x kubectl
+for machine in $control_planes worker-2; do
+    on "$machine" "! journalctl --quiet --unit prismesh --since @$begin --priority warning | grep ."
+done
 pkill -x kubectl

@@ -1,0 +1,265 @@
+//! Carries a [`Handover`] across a restart, through systemd's file descriptor store.
+//!
+//! The store gets a single descriptor, the *carrier*: one end of a datagram socket pair. The sockets
+//! of all connections wait in the carrier's receive queue.
+//! docs/decisions/0014-handover.md has the reasons.
+//!
+//! | datagram | bytes | descriptors |
+//! |---|---|---|
+//! | the test of the store | none | none |
+//! | the header | [`VERSION`] and the number of connections, as big-endian `u32` | a memory file: [`State`] as a line of JSON, and then the unsent bytes of all sockets |
+//! | all others | none | up to [`MAX_DESCRIPTORS`] sockets, in the order of the state |
+//!
+//! The bytes of the header are the same in all versions, so that each version can count what it
+//! cannot read.
+//!
+//! From the pause until its successor serves it, each socket has `SO_LINGER` 0. Whatever goes wrong
+//! meanwhile, a client then gets a reset, and never takes a cut response for a complete one.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, IoSliceMut, Read, Seek, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixDatagram;
+use std::time::Duration;
+
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::net::sockopt::{set_socket_linger, set_socket_send_buffer_size};
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, recvmsg};
+use serde::{Deserialize, Serialize};
+use tracing::error;
+
+use crate::engine::event::Configured;
+use crate::proxy::forward::DirectionEnd;
+use crate::proxy::handover::{Connection, Handover, Route, Side};
+use crate::service::{self, MAX_DESCRIPTORS, StoredSocket};
+use crate::world::real::{socket_of, stream_of};
+
+/// Changes only if an earlier release would misread the state. That release ignores new fields.
+const VERSION: u32 = 1;
+
+#[derive(Serialize, Deserialize)]
+struct State {
+    configured: Vec<Configured>,
+    connections: Vec<ConnectionState>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ConnectionState {
+    client: SideState,
+    upstream: Option<(SideState, Route)>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SideState {
+    /// The number of bytes.
+    unsent: u64,
+    end: Option<DirectionEnd>,
+}
+
+/// The sending end of a carrier that systemd holds.
+pub(super) struct Sender {
+    socket: UnixDatagram,
+    state: File,
+}
+
+impl Sender {
+    /// Stores a new carrier. Connections are not affected.
+    ///
+    /// # Errors
+    /// No handover is possible.
+    pub(super) async fn open() -> io::Result<Sender> {
+        let state = File::from(memfd_create("handover", MemfdFlags::CLOEXEC)?);
+        let (socket, carrier) = UnixDatagram::pair()?;
+        socket.set_nonblocking(true)?;
+        // The kernel grants twice `net.core.wmem_max`. Its default is enough for 70,000 connections.
+        set_socket_send_buffer_size(&socket, 1 << 24)?;
+        service::store(carrier).await?;
+        // systemd does not answer, but closes a descriptor that it does not keep.
+        socket.send(&[]).map_err(|_| {
+            io::Error::other("the unit has no file descriptor store (FileDescriptorStoreMax=)")
+        })?;
+        Ok(Sender { socket, state })
+    }
+
+    /// # Errors
+    /// Some or all of the connections are reset.
+    pub(super) fn send(self, handover: Handover) -> io::Result<()> {
+        let connections = &handover.connections;
+        let sides = || connections.iter().flat_map(Connection::sides);
+        let sockets: Option<Vec<BorrowedFd<'_>>> = sides()
+            .map(|side| socket_of(&*side.stream).map(AsFd::as_fd))
+            .collect();
+        let sockets = sockets.ok_or(io::ErrorKind::Unsupported)?;
+        for socket in &sockets {
+            set_socket_linger(socket, Some(Duration::ZERO))?;
+        }
+        let count = u32::try_from(connections.len()).unwrap_or(u32::MAX);
+        let header = [VERSION, count].map(u32::to_be_bytes);
+        service::send_descriptors(&self.socket, header.as_flattened(), &[self.state.as_fd()])?;
+
+        let side_state = |side: &Side| SideState {
+            unsent: side.unsent.len() as u64,
+            end: side.end,
+        };
+        let connection_state = |Connection { client, upstream }: &Connection| ConnectionState {
+            client: side_state(client),
+            upstream: upstream.as_ref().map(|it| (side_state(&it.0), it.1)),
+        };
+        let state = State {
+            configured: handover.configured,
+            connections: connections.iter().map(connection_state).collect(),
+        };
+        let mut file = BufWriter::new(&self.state);
+        serde_json::to_writer(&mut file, &state)?;
+        file.write_all(b"\n")?;
+        sides().try_for_each(|side| file.write_all(&side.unsent))?;
+        file.flush()?;
+        sockets
+            .chunks(MAX_DESCRIPTORS)
+            .try_for_each(|sockets| service::send_descriptors(&self.socket, &[], sockets))
+    }
+}
+
+/// Takes up to `limit` connections out of the carrier, and removes the carrier from the store. Each
+/// other connection is reset.
+pub(super) fn receive(carrier: &StoredSocket, limit: usize) -> Handover {
+    let mut header = [[0; 4]; 2];
+    let descriptors = receive_descriptors(carrier, header.as_flattened_mut());
+    let [version, count] = header.map(u32::from_be_bytes);
+    let mut handover = Handover::default();
+    let result = if version == VERSION {
+        read(descriptors.into_iter(), limit, &mut handover)
+    } else {
+        Err(io::Error::other(format!("the unknown version {version}")))
+    };
+    let arrived = u32::try_from(handover.connections.len()).unwrap_or(u32::MAX);
+    handover.lost = count.saturating_sub(arrived);
+    if handover.lost > 0 {
+        let reason = result.map_or_else(|it| it.to_string(), |()| TOO_FEW_DESCRIPTORS.into());
+        error!(
+            reset = handover.lost,
+            reason, "cannot take over connections of the previous agent"
+        );
+    }
+    handover
+}
+
+const TOO_FEW_DESCRIPTORS: &str = "the limit of file descriptors is too low";
+
+/// Reads the queue up to its end, or up to the first descriptor for which this process has no room.
+fn receive_descriptors(carrier: &StoredSocket, header: &mut [u8]) -> Vec<OwnedFd> {
+    let mut descriptors = Vec::new();
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+    loop {
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        // A later version may send bytes after the header.
+        let length = if descriptors.is_empty() { 8 } else { 0 };
+        let bytes = &mut [IoSliceMut::new(&mut header[..length])];
+        let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
+        let Ok(received) = recvmsg(&carrier.0, bytes, &mut control, flags) else {
+            return descriptors;
+        };
+        for message in control.drain() {
+            if let RecvAncillaryMessage::ScmRights(rights) = message {
+                descriptors.extend(rights);
+            }
+        }
+        if received.flags.contains(ReturnFlags::CTRUNC) {
+            return descriptors;
+        }
+    }
+}
+
+/// Adds connections to `handover` up to the first error.
+fn read(
+    mut descriptors: impl Iterator<Item = OwnedFd>,
+    limit: usize,
+    handover: &mut Handover,
+) -> io::Result<()> {
+    let mut next = || {
+        let descriptor = descriptors.next();
+        descriptor.ok_or_else(|| io::Error::other("its sockets have not arrived"))
+    };
+    let (mut file, mut line) = (BufReader::new(File::from(next()?)), String::new());
+    file.rewind()?;
+    file.read_line(&mut line)?;
+    let state: State = serde_json::from_str(&line)?;
+    handover.configured = state.configured;
+    let mut side = |SideState { unsent, end }| {
+        let mut bytes = Vec::new();
+        if (&mut file).take(unsent).read_to_end(&mut bytes)? as u64 != unsent {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
+        }
+        Ok(Side {
+            stream: stream_of(next()?)?,
+            unsent: bytes,
+            end,
+        })
+    };
+    for ConnectionState { client, upstream } in state.connections.into_iter().take(limit) {
+        let connection = Connection {
+            client: side(client)?,
+            upstream: match upstream {
+                Some((upstream, route)) => Some((side(upstream)?, route)),
+                None => None,
+            },
+        };
+        for socket in connection.sides().filter_map(|it| socket_of(&*it.stream)) {
+            set_socket_linger(socket, None)?;
+        }
+        handover.connections.push(connection);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    /// The state as version 1 writes it. Each later release has to read this, or its upgrade resets
+    /// all connections.
+    const VERSION_1: &str = concat!(
+        r#"{"configured":[{"endpoint":"10.0.0.9:6443","source":"load_balancer","by_name":true,"server_name":"api"}],"#,
+        r#""connections":[{"client":{"unsent":5,"end":null},"upstream":null},"#,
+        r#"{"client":{"unsent":0,"end":{"WriteFailed":{"is_broken_pipe":true}}},"upstream":[{"unsent":3,"end":null},"#,
+        r#"{"endpoint":"10.0.0.9:6443","is_http2":true,"is_unanswered":false}]},"#,
+        r#"{"client":{"unsent":0,"end":"Complete"},"upstream":[{"unsent":0,"end":"ReadFailed"},"#,
+        r#"{"endpoint":"[fd00::1]:6443","is_http2":false,"is_unanswered":true}]}]}"#,
+        "\nhelloend"
+    );
+
+    fn read_state(text: &str, sockets: usize, limit: usize) -> Handover {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let connect = |_| TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let sockets = (0..sockets).map(connect).map(OwnedFd::from);
+        let mut handover = Handover::default();
+        let descriptors = std::iter::once(file.into()).chain(sockets);
+        let _ = read(descriptors, limit, &mut handover);
+        handover
+    }
+
+    #[tokio::test]
+    async fn the_state_of_version_1_is_read() {
+        let handover = read_state(VERSION_1, 5, 3);
+        let sides = handover.connections.iter().flat_map(Connection::sides);
+        let unsent: Vec<&[u8]> = sides.map(|side| &side.unsent[..]).collect();
+        assert_eq!(unsent, [&b"hello"[..], b"", b"end", b"", b""]);
+        assert_eq!(handover.configured[0].server_name.as_deref(), Some("api"));
+    }
+
+    #[tokio::test]
+    async fn only_complete_connections_are_taken_over() {
+        let count = |text, sockets, limit| read_state(text, sockets, limit).connections.len();
+        assert_eq!(count(VERSION_1, 4, 3), 2, "a socket is missing");
+        assert_eq!(count(VERSION_1, 5, 1), 1, "the limit");
+        assert_eq!(count(&VERSION_1[..VERSION_1.len() - 1], 5, 3), 1);
+        assert_eq!(count(&VERSION_1[..100], 5, 3), 0);
+        let later = VERSION_1.replace(r#""unsent""#, r#""new":1,"unsent""#);
+        assert_eq!(count(&later, 5, 3), 3, "fields of a later release");
+    }
+}

@@ -1,0 +1,75 @@
+//! Connections that pass from one agent to its successor.
+//!
+//! The proxy keeps no state of TLS, so a connection is its sockets and the few bytes that were read
+//! but not written yet. The kernel holds the rest, and neither remote end notices more than a pause.
+
+use serde::{Deserialize, Serialize};
+
+use super::forward::DirectionEnd;
+use crate::engine::Endpoint;
+use crate::engine::event::Configured;
+use crate::world::Stream;
+
+/// All that an agent leaves to its successor.
+#[derive(Default)]
+pub struct Handover {
+    pub(crate) connections: Vec<Connection>,
+    /// The entries of the configuration by which the agent knew its endpoints.
+    pub(crate) configured: Vec<Configured>,
+    /// The number of connections that have not arrived, and were therefore reset.
+    pub(crate) lost: u32,
+}
+
+/// A client's connection that no task serves.
+pub(crate) struct Connection {
+    pub(crate) client: Side,
+    /// [`None`] if the client still needs an upstream. The client's `unsent` bytes are then all that
+    /// it has sent.
+    pub(crate) upstream: Option<(Side, Route)>,
+}
+
+/// One socket of a connection, and the direction that reads from it.
+pub(crate) struct Side {
+    pub(crate) stream: Box<dyn Stream>,
+    /// Bytes that were read from this socket, and not written to the other socket.
+    pub(crate) unsent: Vec<u8>,
+    pub(crate) end: Option<DirectionEnd>,
+}
+
+/// What the rules for resets need to know about an established connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Route {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) is_http2: bool,
+    /// The client was the last to send.
+    pub(crate) is_unanswered: bool,
+}
+
+impl Connection {
+    /// A client without an upstream, which has sent these bytes so far.
+    pub(super) fn of_client(stream: Box<dyn Stream>, sent: Vec<u8>) -> Connection {
+        Connection {
+            client: Side::new(stream, sent),
+            upstream: None,
+        }
+    }
+
+    /// The client's side, and then the upstream's side if there is one.
+    pub(crate) fn sides(&self) -> impl Iterator<Item = &Side> {
+        std::iter::once(&self.client).chain(self.upstream.as_ref().map(|(side, _)| side))
+    }
+
+    pub(crate) fn route(&self) -> Option<Route> {
+        self.upstream.as_ref().map(|(_, route)| *route)
+    }
+}
+
+impl Side {
+    pub(super) fn new(stream: Box<dyn Stream>, unsent: Vec<u8>) -> Side {
+        Side {
+            stream,
+            unsent,
+            end: None,
+        }
+    }
+}
