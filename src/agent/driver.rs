@@ -405,7 +405,7 @@ fn log(notice: &Notice, prober: &dyn Prober) {
             }
         }
         Notice::EndpointNotAllowed(endpoint) => {
-            warn!(%endpoint, "endpoint left out: gossip names it, but it is outside allow-cidrs");
+            warn!(%endpoint, "endpoint left out: it was discovered, and is outside allow-cidrs");
         }
         Notice::NoRoom(endpoint) => {
             warn!(%endpoint, "endpoint left out until another one fails: too many are known");

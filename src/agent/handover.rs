@@ -37,6 +37,8 @@ use crate::world::real::{socket_of, stream_of};
 
 /// Changes only if an earlier release would misread the state. That release ignores new fields.
 const VERSION: u32 = 1;
+/// Time for systemd to close a carrier that it has refused. The agent still serves meanwhile.
+const CLOSE_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Serialize, Deserialize)]
 struct State {
@@ -75,7 +77,9 @@ impl Sender {
         // The kernel grants twice `net.core.wmem_max`. Its default is enough for 70,000 connections.
         set_socket_send_buffer_size(&socket, 1 << 24)?;
         service::store(carrier).await?;
-        // systemd does not answer, but closes a descriptor that it does not keep.
+        // systemd does not answer, but closes a descriptor that it does not keep. From version 254
+        // on, a child process does that a moment later.
+        tokio::time::sleep(CLOSE_DELAY).await;
         socket.send(&[]).map_err(|_| {
             io::Error::other("the unit has no file descriptor store (FileDescriptorStoreMax=)")
         })?;

@@ -654,7 +654,7 @@ enum Request {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stop {
+pub(crate) enum Stop {
     Drain,
     HandOver,
 }
@@ -671,8 +671,12 @@ impl Signals {
     }
 
     /// Completes at SIGTERM, SIGINT or SIGUSR1.
-    pub(crate) async fn stop_requested(&mut self) {
-        while self.next().await == Request::Reload {}
+    pub(crate) async fn stop_requested(&mut self) -> Stop {
+        loop {
+            if let Request::Stop(stop) = self.next().await {
+                return stop;
+            }
+        }
     }
 
     async fn next(&mut self) -> Request {

@@ -16,7 +16,7 @@ use super::record::Recording;
 use super::settings::Settings;
 use crate::agent::last_good;
 use crate::agent::policy_engine::{PolicyEngine, RecordingEngine};
-use crate::agent::process::{self, Signals, StartError};
+use crate::agent::process::{self, Signals, StartError, Stop};
 use crate::config::{Config, Loaded, Setting, Snapshot, Sources, Start};
 use crate::log::{self, Log};
 use crate::service::{self, Inherited};
@@ -78,7 +78,13 @@ async fn serve(
     let mut signals = Signals::new().context("cannot handle signals")?;
     let (loaded, files) = tokio::select! {
         loaded = wait_for_configuration(&mut sources, &mut inherited, log) => loaded?,
-        () = signals.stop_requested() => return Ok(()),
+        stop = signals.stop_requested() => {
+            if stop == Stop::HandOver {
+                // A second restart: the store stays as it is, for the next agent.
+                std::mem::forget(inherited.stored);
+            }
+            return Ok(());
+        }
     };
     logging::start(&loaded.config, log)?;
     for warning in &inherited.warnings {

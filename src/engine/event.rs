@@ -38,7 +38,7 @@ pub enum Event {
         cluster_size: u32,
     },
     /// The previous agent has handed over established connections. Must follow the first
-    /// [`Event::Configured`], [`Event::AllowedNetworks`] and [`Event::Rebalance`].
+    /// [`Event::Configured`] and [`Event::AllowedNetworks`].
     Inherited {
         /// The endpoints of these connections.
         endpoints: BTreeSet<Endpoint>,

@@ -1,7 +1,7 @@
 """restarts.py COMMAND...: runs these commands in turn, 20 in all, while 1,000 connections pass through the agent.
 
 Each command has to restart the agent, whose only endpoint is 127.0.0.1:6443. This program holds both ends of each connection. It
-fails if a connection breaks or a byte differs. With PRISMESH_BOUNDS=strict it also fails if a pause exceeds 0.5 s.
+fails if a connection breaks or a byte differs. With BOUNDS=strict it also fails if a pause exceeds 0.5 s.
 """
 
 import itertools
@@ -90,5 +90,5 @@ for number, command in zip(range(20), itertools.cycle(sys.argv[1:])):
 pauses = sorted(pauses[1:])
 print(f"   pauses: median {pauses[10]:.2f} s, longest {pauses[-1]:.2f} s; {spliced} pipes were handed over", flush=True)
 assert len(agents) == 20 and spliced > 0
-assert os.environ.get("PRISMESH_BOUNDS") != "strict" or pauses[-1] <= 0.5
+assert os.environ.get("BOUNDS") != "strict" or pauses[-1] <= 0.5
 os._exit(0)

@@ -171,6 +171,11 @@ fn unit(facts: &Facts) -> Finding {
             "it lacks Restart=always",
         ),
         (
+            value("RestartKillSignal").is_none_or(|signal| !signal.ends_with("USR1"))
+                || value("FileDescriptorStoreMax").is_none_or(|count| count == "0"),
+            "it lacks RestartKillSignal=SIGUSR1 or FileDescriptorStoreMax=1, so a restart ends all connections",
+        ),
+        (
             !is_enabled && !facts.is_before_start,
             "it is not enabled, so it does not start after a reboot",
         ),

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::trust::reset;
-use crate::engine::event::{Configured, ProbeOutcome, ProbeResult};
+use crate::engine::event::{Configured, Notice, ProbeOutcome, ProbeResult};
 use crate::engine::known_endpoint::Dropped;
 use crate::engine::{Endpoint, Engine, Source};
 
@@ -30,6 +30,7 @@ impl Engine {
                 if let Some(known) = self.admit(endpoint, source) {
                     known.dropped = Some(Dropped::Unconfigured(former));
                 } else if !source.is_configured() && !self.is_allowed(endpoint) {
+                    self.log(Notice::EndpointNotAllowed(endpoint));
                     self.effects.push(reset(endpoint));
                 }
             }
@@ -37,14 +38,14 @@ impl Engine {
                 known.has_unverified_connections = true;
             }
         }
-        self.moves.spare_once(endpoints);
+        self.moves.spare(endpoints);
     }
 
     /// The CA or the server name may have changed with the restart. The first certificate that is
     /// verified or rejected decides about the inherited connections.
     pub(super) fn check_inherited(&mut self, probe: &ProbeResult) {
         let is_rejected = match probe.outcome {
-            ProbeOutcome::Untrusted(_) => true,
+            ProbeOutcome::Untrusted(_) | ProbeOutcome::WrongName(_) => true,
             ProbeOutcome::Status { .. } => false,
             _ => return,
         };

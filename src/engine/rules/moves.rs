@@ -59,17 +59,15 @@ struct BestGroup {
     gained: Moment,
     /// The members that have no connection from before `gained` any more.
     rebalanced: BTreeSet<Endpoint>,
-    /// These endpoints count as `rebalanced` in the first group.
+    /// These endpoints count as `rebalanced` after changes in the first [`REBALANCE_DELAY`].
     spared: BTreeSet<Endpoint>,
 }
 
 impl Moves {
-    /// Keeps connections to these endpoints in place when the first group forms. Its members are
+    /// Keeps connections to these endpoints in place while the first group forms. Its members are
     /// new only to this agent, and not to the clients that the previous agent has handed over.
-    pub(super) fn spare_once(&mut self, endpoints: BTreeSet<Endpoint>) {
-        if self.is_rebalancing {
-            self.group.spared = endpoints;
-        }
+    pub(super) fn spare(&mut self, endpoints: BTreeSet<Endpoint>) {
+        self.group.spared = endpoints;
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
@@ -245,7 +243,10 @@ impl Engine {
         if has_changed && now.since(group.current_since) >= MIN_GROUP_CHANGE {
             if group.current.iter().any(|one| !group.members.contains(one)) {
                 group.gained = group.current_since;
-                group.rebalanced = std::mem::take(&mut group.spared);
+                if group.gained.since(Moment::START) > REBALANCE_DELAY {
+                    group.spared.clear();
+                }
+                group.rebalanced.clone_from(&group.spared);
             }
             (group.members, group.changed) = (group.current.clone(), group.current_since);
         }

@@ -70,13 +70,16 @@ fn only_a_rejected_first_certificate_resets_inherited_connections() {
     let mut harness = restarted();
     harness.set_server(apiserver(2), untrusted());
     harness.set_server(apiserver(3), Server::Ends(ProbeOutcome::Refused));
-    harness.inherit(&[1, 2, 3].map(apiserver), &[]);
+    let wrong_name = ProbeOutcome::WrongName("another name".into());
+    harness.set_server(apiserver(4), Server::Ends(wrong_name));
+    harness.inherit(&[1, 2, 3, 4].map(apiserver), &[]);
     harness.run_for(secs(30));
     // This certificate is of no concern to connections that were made with the last one.
     harness.set_server(apiserver(1), untrusted());
     harness.run_for(secs(30));
     let resets = harness.resets_for_trust(Moment::START);
-    assert!(matches!(resets[..], [(_, only)] if only == apiserver(2)));
+    let reset: Vec<Endpoint> = resets.iter().map(|(_, endpoint)| *endpoint).collect();
+    assert_eq!(reset, [2, 4].map(apiserver));
 }
 
 #[test]

@@ -301,10 +301,13 @@ fn inherited_connections_move_only_after_a_real_change() {
     node.harness.inherit(&[apiserver(1), apiserver(2)], &[]);
     for n in 1..=3 {
         node.harness.set_server(apiserver(n), Server::Status(200));
-        node.harness.record(n, &[apiserver(n)]);
     }
     node.connect(apiserver(1), 20);
     node.connect(apiserver(2), 10);
+    for n in 1..=3 {
+        node.harness.record(n, &[apiserver(n)]);
+        node.run_for(secs(10));
+    }
     node.run_for(secs(600));
     assert_eq!(node.moved.len(), 0);
     node.restart(3, secs(20));
