@@ -1,4 +1,6 @@
 //! Tests of many nodes that exchange Reports and Updates, with a simulated network and clock.
+//!
+//! All randomness derives from a seed, which a test prints. `PRISMESH_GOSSIP_SEED` repeats a run.
 
 mod agents;
 mod convergence;
@@ -17,7 +19,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::RngExt as _;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::Instant;
 
 use super::{CoreMember, Exchange, ExchangeConfig};
@@ -82,6 +86,8 @@ pub(super) struct Datagram {
     pub(super) at: Duration,
     pub(super) from: SocketAddr,
     pub(super) to: SocketAddr,
+    /// Orders the datagrams of one moment. Their bytes must not, because no seed covers the nonces.
+    rank: u64,
     pub(super) bytes: Vec<u8>,
 }
 
@@ -97,11 +103,21 @@ pub(super) struct Net {
     pub(super) captured: Option<Vec<Datagram>>,
     pub(super) loss: f64,
     pub(super) cut: Vec<(usize, usize)>,
+    rng: StdRng,
+}
+
+fn keyring(rng: &mut StdRng) -> Keyring {
+    let secret = BASE64_STANDARD.encode(rng.random::<[u8; 32]>());
+    Keyring::parse(format!("prismesh-full-1:{secret}").as_bytes()).unwrap()
 }
 
 impl Net {
     pub(super) fn new() -> Net {
-        let full = Keyring::random();
+        let seed = std::env::var("PRISMESH_GOSSIP_SEED");
+        let seed = seed.map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
+        println!("PRISMESH_GOSSIP_SEED={seed}");
+        let mut rng = StdRng::seed_from_u64(seed);
+        let full = keyring(&mut rng);
         let reader = Keyring::parse(full.reader_text().as_bytes()).unwrap();
         let now = Instant::now();
         Net {
@@ -114,6 +130,7 @@ impl Net {
             captured: None,
             loss: 0.0,
             cut: Vec::new(),
+            rng,
         }
     }
 
@@ -179,7 +196,7 @@ impl Net {
             config(name, core),
             keyring,
             local,
-            rand::make_rng(),
+            StdRng::from_rng(&mut self.rng),
         );
         exchange.set_seeds(&seeds.iter().map(|seed| addr(*seed)).collect::<Vec<_>>());
         exchange.begin(self.now, generation, addr(host));
@@ -305,6 +322,7 @@ impl Net {
             at: self.now - self.began + DELAY,
             from,
             to,
+            rank: self.rng.random(),
             bytes,
         }));
     }
@@ -324,6 +342,7 @@ impl Net {
                     at: at + DELAY,
                     from: addr(*host),
                     to,
+                    rank: self.rng.random(),
                     bytes,
                 };
                 node.sent += 28 + datagram.bytes.len() as u64;
@@ -332,10 +351,7 @@ impl Net {
                 }
                 let cut = self.cut.contains(&(*host, Net::host(to)))
                     || self.cut.contains(&(Net::host(to), *host));
-                if node.up
-                    && !cut
-                    && (self.loss == 0.0 || rand::rng().random_range(0.0..1.0) >= self.loss)
-                {
+                if node.up && !cut && !self.rng.random_bool(self.loss) {
                     self.queue.push(Reverse(datagram));
                 }
             }

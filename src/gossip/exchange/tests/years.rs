@@ -71,7 +71,8 @@ fn play_month(cluster: &mut Agents, month: usize) {
 }
 
 fn rotate_keys(cluster: &mut Agents) {
-    let (old, new) = (cluster.net.full.to_text(), Keyring::random().to_text());
+    let old = cluster.net.full.to_text();
+    let new = keyring(&mut cluster.net.rng).to_text();
     for text in [format!("{old}{new}"), format!("{new}{old}"), new] {
         let net = &mut cluster.net;
         net.full = Keyring::parse(text.as_bytes()).unwrap();
@@ -103,13 +104,14 @@ fn report_once(cluster: &mut Agents, host: usize, core: usize) {
     exchange.receive(now, addr(host), &datagram).unwrap();
 }
 
-/// What the oldest worker and a core member store, hold, and send in a minute.
+/// What the oldest worker and a core member store, hold, and send in five minutes. A minute
+/// would have either one retry of the core member or two, which changes its traffic by half.
 fn costs(cluster: &mut Agents) -> BTreeMap<String, usize> {
     let hosts = [("worker", WORKERS[1]), ("core", cluster.apiservers[0])];
     for (_, host) in hosts {
         cluster.node(host).sent = 0;
     }
-    cluster.run(ms(60_000));
+    cluster.run(ms(300_000));
     let mut costs = BTreeMap::new();
     for (role, host) in hosts {
         let cache = codec::encode(&cluster.net.saved_state(host)).unwrap();
