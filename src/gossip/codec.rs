@@ -4,8 +4,8 @@
 //! bincode.
 
 use bincode::config::{self, Configuration, Limit, LittleEndian, Varint};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer, Serialize};
 
 /// Maximum size of a decoded message, whatever lengths the input claims. bincode counts each number
 /// with its size in memory, so this is above the longest message among core members.
@@ -35,14 +35,6 @@ pub(crate) fn decode_file<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     bincode::serde::decode_from_slice(bytes, limited::<MAX_FILE>())
         .ok()
         .map(|(value, _)| value)
-}
-
-/// Decodes the last field of a file. The files of earlier releases end before that field.
-#[expect(clippy::unnecessary_wraps, reason = "the signature that serde calls")]
-pub(crate) fn appended<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<T, D::Error> {
-    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 #[cfg(test)]

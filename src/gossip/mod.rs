@@ -33,6 +33,7 @@ mod testing;
 mod tests;
 pub(crate) mod wire;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard};
@@ -128,9 +129,8 @@ pub struct SavedState {
     pub cookies: Vec<(SocketAddr, Cookie)>,
     /// The nodes that report to this core member, with the key that each uses.
     pub workers: Vec<(NodeId, SocketAddr, KeyId)>,
-    /// For how many seconds this core member has found other members silent.
-    #[serde(deserialize_with = "codec::appended")]
-    pub silences: Vec<(NodeId, u64)>,
+    /// For how long this core member has found other members silent.
+    pub silences: BTreeMap<NodeId, Duration>,
 }
 
 /// Another node, as `prismesh peers` shows it.

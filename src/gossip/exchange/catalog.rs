@@ -150,11 +150,8 @@ impl Catalog {
                 bytes: new.bytes,
                 received: now,
             }),
-            Item::Drain(ref drain) => self.drains.merge(now, drain.clone(), new, |node| {
-                self.items
-                    .get(&node)
-                    .is_some_and(|held| held.item.as_record().is_some())
-            }),
+            Item::Drain(_) if self.rivals(&new).is_some() => Merged::Full,
+            Item::Drain(ref drain) => self.drains.merge(now, drain.clone(), new),
             _ if new.item.node() == self.own && new.item.as_tombstone().is_none() => {
                 self.merge_own(new)
             }
@@ -162,30 +159,38 @@ impl Catalog {
         }
     }
 
-    /// If there is no room for this record, removal or tombstone: the nodes whose items may give
-    /// way to it, the oldest first.
+    /// If there is no room for this item: the nodes whose items of that kind may give way to it,
+    /// the oldest first. A drain that has not ended never gives way.
     pub(super) fn displaceable_by(&self, new: &SignedItem) -> Vec<NodeId> {
         let rivals = self.rivals(new).filter(|_| self.newer_than(new).is_none());
-        let held = rivals.into_iter().flatten().map(|held| recency(&held.item));
-        let older: BTreeSet<_> = held.filter(|held| *held < recency(&new.item)).collect();
+        let older: BTreeSet<_> = rivals
+            .into_iter()
+            .flatten()
+            .filter(|held| !matches!(&held.item, Item::Drain(drain) if drain.seconds > 0))
+            .map(|held| recency(&held.item))
+            .filter(|held| *held < recency(&new.item))
+            .collect();
         older.into_iter().map(|(_, node)| node).collect()
     }
 
-    /// Drops the record, the removal or the tombstone of a node. Returns whether it was a record.
-    pub(super) fn remove(&mut self, node: NodeId) -> bool {
-        self.views.remove(&node);
-        let held = self.items.remove(&node);
-        held.is_some_and(|held| held.item.as_record().is_some())
+    /// Drops the item of a node that gives way to `new`. Returns whether it was a record.
+    pub(super) fn displace(&mut self, node: NodeId, new: &Item) -> bool {
+        if let Item::Drain(_) = new {
+            self.drains.remove(node);
+        } else {
+            self.views.remove(&node);
+            self.items.remove(&node);
+        }
+        new.as_record().is_some()
     }
 
     /// The items of the same kind about other nodes, if their number is at its limit.
     fn rivals(&self, new: &SignedItem) -> Option<Vec<&SignedItem>> {
         let kind = |item: &Item| (discriminant(item), item.as_tombstone().is_some());
         let node = new.item.node();
-        let others = self.items.iter().filter(|(other, _)| **other != node);
-        let rivals: Vec<_> = others
-            .map(|(_, held)| held)
-            .filter(|held| kind(&held.item) == kind(&new.item))
+        let rivals: Vec<_> = self
+            .held()
+            .filter(|held| kind(&held.item) == kind(&new.item) && held.item.node() != node)
             .collect();
         let limit = new
             .item

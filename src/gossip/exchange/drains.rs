@@ -7,7 +7,7 @@
 //!
 //! A drain with 0 seconds stays, like a removal. A replayed drain is then older than the held
 //! drain, and changes nothing. Only in a full table does such a drain give way, and only if its node
-//! has no record.
+//! does not answer.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::catalog::{MAX_ITEMS_OF_KIND, Merged};
+use super::catalog::Merged;
 use crate::engine::NodeId;
 use crate::gossip::crypto::KeyId;
 use crate::gossip::wire::{Drain, SignedItem};
@@ -49,13 +49,7 @@ pub(crate) struct Drains {
 }
 
 impl Drains {
-    pub(super) fn merge(
-        &mut self,
-        now: Instant,
-        drain: Drain,
-        signed: SignedItem,
-        has_record: impl Fn(NodeId) -> bool,
-    ) -> Merged {
+    pub(super) fn merge(&mut self, now: Instant, drain: Drain, signed: SignedItem) -> Merged {
         let node = signed.item.node();
         let order = |drain: &Drain, signed: &SignedItem| {
             (drain.number, Reverse(drain.seconds), signed.tag.content)
@@ -69,19 +63,6 @@ impl Drains {
             Some(held) if held.drain.number == drain.number => {
                 end = end.min(held.end);
                 is_countdown = drain.seconds > 0;
-            }
-            None if self.held.len() >= MAX_ITEMS_OF_KIND => {
-                let rank = |node, drain: &Drain| {
-                    (drain.seconds > 0 || has_record(node), drain.number, node)
-                };
-                let ranks = self
-                    .held
-                    .iter()
-                    .map(|(node, held)| rank(*node, &held.drain));
-                match ranks.min().filter(|lowest| *lowest < rank(node, &drain)) {
-                    Some((false, _, obsolete)) => self.held.remove(&obsolete),
-                    _ => return Merged::Full,
-                };
             }
             _ => {}
         }
@@ -104,6 +85,10 @@ impl Drains {
 
     pub(super) fn get(&self, node: NodeId) -> Option<&HeldDrain> {
         self.held.get(&node)
+    }
+
+    pub(super) fn remove(&mut self, node: NodeId) {
+        self.held.remove(&node);
     }
 
     pub(super) fn drained(&self) -> &BTreeSet<NodeId> {

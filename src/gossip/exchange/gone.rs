@@ -8,12 +8,14 @@
 //! Guarantees:
 //! - No clocks are compared. Only the time counts in which this agent runs and an apiserver is
 //!   ready. The sum is in the peer cache.
+//! - An apiserver that answers any live core member keeps its node.
 //! - A tombstone needs the full keyring, and no Report can make a member silent.
 //! - A node that still hears the member rejects the tombstone. The member itself refutes it with a
 //!   new generation.
 //! - A tombstone has a higher version than all that its signer holds, and the oldest give way. A
 //!   record that returns after that is silent again, and gets a new tombstone.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -35,18 +37,14 @@ pub(super) struct Silences {
 
 impl Silences {
     /// Continues from what [`Silences::to_save`] has returned.
-    pub(super) fn new(now: Instant, saved: &[(NodeId, u64)]) -> Silences {
-        let seconds = |(node, seconds): &(NodeId, u64)| (*node, Duration::from_secs(*seconds));
-        Silences {
-            checked: now,
-            silent: saved.iter().map(seconds).collect(),
-        }
+    pub(super) fn new(checked: Instant, silent: BTreeMap<NodeId, Duration>) -> Silences {
+        Silences { checked, silent }
     }
 
-    /// In seconds. They are rounded down to minutes, so that the peer cache changes less often.
-    pub(super) fn to_save(&self) -> Vec<(NodeId, u64)> {
+    /// The times are rounded down to minutes, so that the peer cache changes less often.
+    pub(super) fn to_save(&self) -> BTreeMap<NodeId, Duration> {
         let all = self.silent.iter();
-        all.map(|(node, silence)| (*node, silence.as_secs() / 60 * 60))
+        all.map(|(node, silence)| (*node, Duration::from_mins(silence.as_secs() / 60)))
             .collect()
     }
 
@@ -73,25 +71,19 @@ pub(super) fn due_tombstones(exchange: &mut Exchange, now: Instant) -> Vec<Recor
         let silence = before.map_or(Duration::ZERO, |before| before.saturating_add(elapsed));
         silent.insert(node, silence);
         if silence >= MIN_MEMBER_SILENCE {
-            // Members that were never heard go first, because their records may be replays.
-            let heard = exchange.core.get(node).and_then(|member| member.heard);
-            candidates.push((silence < GONE_TIMEOUT, heard, record));
+            candidates.push((silence, record));
         }
     }
-    exchange.silences = Silences {
-        checked: now,
-        silent,
-    };
-    candidates.sort_by_key(|(is_early, heard, record)| (*is_early, *heard, record.generation));
-    let overdue = candidates.partition_point(|(is_early, ..)| !is_early);
+    exchange.silences = Silences::new(now, silent);
+    // The longest silence goes first. A member that refutes its tombstone thus goes last.
+    candidates.sort_by_key(|(silence, record)| (Reverse(*silence), record.generation));
+    let overdue = candidates.partition_point(|(silence, _)| *silence >= GONE_TIMEOUT);
     let gone = overdue.max(candidates.len().saturating_sub(MAX_SILENT_MEMBERS));
-    let newest = exchange
-        .catalog
-        .tombstones()
-        .first()
-        .map(|newest| newest.version);
-    let tombstone = |(.., record): (_, _, &Record)| Record {
-        version: newest.map_or(TOMBSTONE_VERSION, |newest| newest.saturating_add(1)),
+    let held = exchange.catalog.tombstones();
+    let tombstone = |(_, record): (_, &Record)| Record {
+        version: held
+            .first()
+            .map_or(TOMBSTONE_VERSION, |newest| newest.version.saturating_add(1)),
         apiserver: None,
         endpoints: Vec::new(),
         ..record.clone()
@@ -102,13 +94,15 @@ pub(super) fn due_tombstones(exchange: &mut Exchange, now: Instant) -> Vec<Recor
     due.map(tombstone).collect()
 }
 
-/// Whether a core member has a record, and its agent or its apiserver answers. An endpoint that a
-/// live member names too does not count: a new node may have got the address.
+/// Whether a core member has a record, and its agent or its apiserver answers. On a core member,
+/// the observations of the other live members count too. An endpoint that a live member names too
+/// does not count: a new node may have got the address.
 pub(super) fn answers(exchange: &Exchange, now: Instant, node: NodeId) -> bool {
     let Exchange { me, catalog, .. } = exchange;
     let is_answering = |endpoint: &&Endpoint| {
         let tag = endpoint.tag();
-        me.state.health.observations.iter().any(|seen| {
+        let of_others = exchange.core.observations().map(|(_, seen)| seen);
+        of_others.chain(&me.state.health.observations).any(|seen| {
             seen.endpoint == tag
                 && !matches!(seen.state, HealthState::Unverified | HealthState::Down)
         })

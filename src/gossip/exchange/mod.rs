@@ -155,7 +155,7 @@ impl Exchange {
             core: CoreTable::default(),
             pushes: Pushes::default(),
             summarizer: Summarizer::default(),
-            silences: Silences::new(now, &[]),
+            silences: Silences::new(now, BTreeMap::new()),
             names: NameWatch::default(),
             outbox: Outbox::default(),
             save_due: now + SAVE_INTERVAL,
@@ -170,7 +170,7 @@ impl Exchange {
         }
         self.reporter.restore(now, saved);
         self.workers.restore(now, &saved.workers);
-        self.silences = Silences::new(now, &saved.silences);
+        self.silences = Silences::new(now, saved.silences.clone());
     }
 
     /// Begins a generation at this address.
@@ -631,7 +631,7 @@ impl Exchange {
         let is_own_record = |node| node == self.me.node && self.catalog.own().is_some();
         if let Some(node) =
             older.find(|node| !is_own_record(*node) && !gone::answers(self, now, *node))
-            && self.catalog.remove(node)
+            && self.catalog.displace(node, &new.item)
         {
             self.outbox.put(Event::RecordExpired(node));
         }

@@ -631,7 +631,7 @@ async fn a_partition_heals_after_both_sides_have_forgotten_each_other() {
     let a_day_later = crate::gossip::SavedState {
         silences: machines
             .iter()
-            .map(|machine| (NodeId::of(&machine.name), 24 * 3_600))
+            .map(|machine| (NodeId::of(&machine.name), Duration::from_hours(24)))
             .collect(),
         ..Default::default()
     };

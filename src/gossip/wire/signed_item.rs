@@ -44,8 +44,7 @@ pub(crate) const MAX_VIEW_ENDPOINTS: usize = 32;
 /// Maximum number of nodes that can report to one core member.
 pub(crate) const MAX_REPORTING_NODES: u32 = 16_384;
 /// A record with this version or a higher one is a *tombstone*: another core member has signed it,
-/// because the node is gone. Version 0.1.0 takes it for a newer record without endpoints, so it
-/// needs no format of its own.
+/// because the node is gone. The order of records thus applies to tombstones too.
 pub(crate) const TOMBSTONE_VERSION: u64 = 1 << 63;
 
 /// What a core member says about itself. The order of the fields is the format; a later build

@@ -57,6 +57,34 @@ fn a_node_stays_while_its_agent_or_its_apiserver_answers() {
 }
 
 #[test]
+fn a_node_stays_while_its_apiserver_answers_another_core_member() {
+    let mut cluster = Agents::new();
+    cluster.node(3).up = false;
+    cluster.net.cut = vec![(1, 3)];
+    cluster.skip(HOUR);
+    cluster.skip(2 * DAY);
+    assert!(cluster.net.exchange(1).catalog.tombstones().is_empty());
+    assert!(all_list(&cluster, 3));
+}
+
+#[test]
+fn eight_dead_members_do_not_displace_one_that_only_workers_hear() {
+    let mut cluster = Agents::new();
+    (4..12).for_each(|host| cluster.start(host, &[1]));
+    cluster.run(ms(1_000));
+    (4..12).for_each(|host| cluster.delete(host));
+    cluster.run(ms(10_000));
+    cluster.net.cut = cluster.apiservers.iter().map(|host| (*host, 20)).collect();
+    cluster.start(20, &[]);
+    let Exchange { catalog, me, .. } = cluster.net.exchange(20);
+    let (record, generation) = (catalog.own().unwrap().clone(), me.generation);
+    merge_everywhere(&mut cluster.net, &record);
+    cluster.run(ms(30_000));
+    assert_eq!(cluster.net.exchange(20).me.generation, generation);
+    assert!(all_list(&cluster, 20));
+}
+
+#[test]
 fn no_node_is_forgotten_while_no_apiserver_answers() {
     let mut cluster = Agents::new();
     cluster.delete(3);
