@@ -73,9 +73,9 @@ impl CaStatus {
 
 /// The CA of an earlier run; [`None`] if there was none. If that is unknown, the safe answer is an
 /// empty copy, which verifies nothing.
-pub(super) async fn previous(store: &dyn Store, config: &Config) -> Option<Vec<u8>> {
+pub(super) async fn previous(config: &Config) -> Option<Vec<u8>> {
     let path = copy_path(config);
-    match last_good::read(store, &path).await {
+    match last_good::read(&path).await {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         Ok(pem) => Some(pem),
         Err(error) => {

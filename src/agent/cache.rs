@@ -44,7 +44,7 @@ pub(super) const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Content {
     endpoints: Vec<StoredEndpoint>,
-    /// Must be the last field, because the files of earlier releases lack its end.
+    /// The last field, so that a later build can append to it.
     gossip: SavedState,
 }
 
@@ -161,7 +161,7 @@ impl PeerCache {
         if has_gossip {
             self.is_empty.cancelled().await;
         }
-        let file = last_good::read(&*self.store, &self.file.with_file_name(UNSEALED_FILE)).await;
+        let file = last_good::read(&self.file.with_file_name(UNSEALED_FILE)).await;
         let mut content = Content::default();
         if let Ok((cluster, size, endpoints)) =
             serde_json::from_slice::<(String, _, _)>(&file.unwrap_or_default())

@@ -51,6 +51,7 @@ pub(super) enum Command {
 pub(super) struct EngineStatus {
     pub(super) endpoints: Vec<Explanation>,
     pub(super) cluster_size: u32,
+    pub(super) without_room: usize,
     /// A sentence for each endpoint that was left out.
     pub(super) notes: Vec<String>,
     pub(super) configured: Vec<Configured>,
@@ -138,13 +139,12 @@ impl Driver {
             Command::Explain(reply) => {
                 let endpoints = self.engine.inner().explain(self.world.clock.now());
                 self.counters.retain(&endpoints);
-                let (cluster_size, notes) =
-                    (self.engine.inner().cluster_size(), self.ignored_endpoints());
                 // The caller may have stopped waiting.
                 let _ = reply.send(EngineStatus {
                     endpoints,
-                    cluster_size,
-                    notes,
+                    cluster_size: self.engine.inner().cluster_size(),
+                    without_room: self.engine.inner().endpoints_without_room(),
+                    notes: self.ignored_endpoints(),
                     configured: self.engine.inner().last_configuration(),
                 });
             }

@@ -38,12 +38,18 @@ pub(crate) async fn load(
     files: &Arc<Snapshot>,
 ) -> Result<Loaded, ConfigError> {
     // Side by side, so that a state directory that hangs delays the start only once.
-    let (loaded, copy) = tokio::join!(Config::load(sources, &**files), find(sources, files));
-    let Some((file, text)) = copy else {
+    let (loaded, copies) = tokio::join!(Config::load(sources, &**files), find(sources, files));
+    let Some((_, file, text)) = copies.first().cloned() else {
         return loaded;
     };
     let rejected = match check(loaded.clone(), files).await {
         Ok(loaded) => {
+            // A copy in a former state directory would return as soon as the file is unreadable.
+            for (path, ..) in copies {
+                if path != loaded.config.state_dir.join(FILE) {
+                    write(&real::Files, &path, b"").await;
+                }
+            }
             let start = Start::Again;
             return Ok(Loaded { start, ..loaded });
         }
@@ -97,20 +103,22 @@ async fn load_without_wrong_files(sources: &Sources, files: &Arc<Snapshot>) -> O
     }
 }
 
-/// The path and the last good content of the configuration file.
-async fn find(sources: &Sources, files: &Snapshot) -> Option<(Option<PathBuf>, Vec<u8>)> {
+/// The copies of the configuration file, the likeliest first: the path of the copy, the path of the
+/// file, and its last good content.
+async fn find(sources: &Sources, files: &Snapshot) -> Vec<(PathBuf, Option<PathBuf>, Vec<u8>)> {
     // The sources do not name the default file while that file is missing.
     let default = sources.file.clone().or(Some(Sources::DEFAULT_FILE.into()));
+    let mut copies = Vec::new();
     for directory in sources.state_dirs(files).await {
-        let copy = read(&real::Files, &directory.join(FILE)).await;
-        let copy = copy.unwrap_or_default();
+        let path = directory.join(FILE);
+        let copy = read(&path).await.unwrap_or_default();
         for file in [&sources.file, &default] {
             if let Some(text) = copy.strip_prefix(header(file.as_deref()).as_bytes()) {
-                return Some((file.clone(), text.to_vec()));
+                copies.push((path.clone(), file.clone(), text.to_vec()));
             }
         }
     }
-    None
+    copies
 }
 
 /// The content for [`remember`]: the file from which `config` was loaded through `files`.
@@ -138,7 +146,7 @@ pub(super) async fn follow_names(agent: &Agent) {
         &*agent.backend.store,
         agent.config().state_dir.join(NAMES_FILE),
     );
-    let json = read(store, &path).await.unwrap_or_default();
+    let json = read(&path).await.unwrap_or_default();
     let earlier = &agent.names.earlier;
     let earlier = earlier.get_or_init(|| serde_json::from_slice(&json).unwrap_or_default());
     // Makes the task of the names publish again.
@@ -170,17 +178,63 @@ pub(super) async fn follow_names(agent: &Agent) {
 
 /// Reads a file of the state directory that is not sealed. Fails if another user could have chosen
 /// its content.
-pub(super) async fn read(store: &dyn Store, path: &Path) -> io::Result<Vec<u8>> {
-    let found = store.access(path).await?;
-    access::state_directory(path, &found, store.user())
+pub(super) async fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let (found, content) = real::Files.read_with_access(path, MAX_COPY).await?;
+    access::state_directory(path, &found, real::Files.user())
         .map_err(|invalid| io::Error::other(invalid.problem))?;
-    store.read(path, MAX_COPY).await
+    Ok(content)
 }
 
 /// Writes a file for [`read`], unless the file has this content already.
 pub(super) async fn write(store: &dyn Store, path: &Path, bytes: &[u8]) {
-    if !read(store, path).await.is_ok_and(|old| old == bytes) {
+    if !read(path).await.is_ok_and(|old| old == bytes) {
         // The agent's store reports and repeats a failed write.
         let _ = store.write(path, bytes).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+    use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_file_that_is_swapped_in_during_a_read_is_never_accepted() {
+        let directory = tempfile::tempdir().unwrap();
+        let [path, open] = ["file", "open"].map(|name| directory.path().join(name));
+        for (file, mode) in [(&path, 0o600), (&open, 0o666)] {
+            fs::write(file, format!("{mode:o}")).unwrap();
+            fs::set_permissions(file, fs::Permissions::from_mode(mode)).unwrap();
+        }
+        let mut reads = std::pin::pin!(async {
+            for _ in 0..500 {
+                if let Ok(content) = read(&path).await {
+                    assert_eq!(content, b"600");
+                }
+            }
+        });
+        loop {
+            tokio::select! {
+                () = &mut reads => break,
+                () = tokio::task::yield_now() => {
+                    renameat_with(CWD, &path, CWD, &open, RenameFlags::EXCHANGE).unwrap();
+                }
+            }
+        }
+    }
+
+    /// The owner of a link cannot be checked together with the opening of its target.
+    #[tokio::test]
+    async fn a_link_in_the_state_directory_is_not_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let [target, link] = ["target", "link"].map(|name| directory.path().join(name));
+        write(&real::Files, &target, b"content").await;
+        symlink(&target, &link).unwrap();
+        read(&target).await.unwrap();
+        read(&link).await.unwrap_err();
     }
 }

@@ -76,6 +76,11 @@ impl AdminBackend {
             help,
             u64::from(engine.cluster_size),
         );
+        metrics.gauge(
+            "prismesh_upstreams_without_room",
+            "Endpoints that are left out, because too many are known",
+            engine.without_room as u64,
+        );
         let conditions = self.conditions.lock();
         let help = "1 if no CA is in force, so that apiservers cannot be verified, else 0";
         metrics.gauge("prismesh_ca_missing", help, !conditions.ca.in_force);
@@ -640,6 +645,7 @@ pub(super) mod tests {
             "prismesh_ca_unreadable 1",
             "prismesh_configuration_rejected 1",
             "prismesh_reload_failures_total 1",
+            "prismesh_upstreams_without_room 0",
             "prismesh_waiting{for=\"keyring\"} 0",
             "prismesh_waiting{for=\"node_name\"} 1",
             "prismesh_upstream_state{endpoint=\"10.0.0.1:6443\",source=\"local\",state=\"ready\"} 0",

@@ -97,6 +97,7 @@ label_values! {
         Keyring = "keyring",
         NodeName = "node_name",
         ProbeCredentials = "probe_credentials",
+        ProxyPort = "proxy_port",
     }
 }
 

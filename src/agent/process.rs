@@ -86,7 +86,7 @@ pub async fn run(
     let wall: Arc<dyn WallClock> = Arc::new(real::SystemClock);
     let net: Arc<dyn Net> = Arc::new(real::RealNet);
     let clock = Clock::start();
-    let ca_copy = ca::previous(&*store, &loaded.config).await;
+    let ca_copy = ca::previous(&loaded.config).await;
     let previous_ca = ca_copy
         .as_deref()
         .map_or(PreviousCa::Never, PreviousCa::EarlierRun);
@@ -564,7 +564,9 @@ impl Process<'_> {
         waiting.retain(|what, _| !before.contains_key(what));
         for (what, note) in waiting {
             match what {
-                WaitingFor::AdminPort | WaitingFor::GossipPort => error!("{note}"),
+                WaitingFor::AdminPort | WaitingFor::GossipPort | WaitingFor::ProxyPort => {
+                    error!("{note}");
+                }
                 WaitingFor::Keyring | WaitingFor::ProbeCredentials if has_run_before => {
                     error!("{note}");
                 }
@@ -586,8 +588,15 @@ fn bind(
     keyring: Option<Keyring>,
     inherited: &mut Inherited,
 ) -> Result<(Sockets, LateSockets), SocketError> {
-    let proxy = sockets::proxy(config, inherited)?;
-    let mut late = LateSockets::default();
+    let (mut late, mut unbound) = (LateSockets::default(), Vec::new());
+    let proxy = sockets::proxy(config, inherited, &mut unbound)?;
+    if !unbound.is_empty() {
+        let note = format!(
+            "an address is not served until a restart: {}",
+            list(unbound)
+        );
+        late.unbound.insert(WaitingFor::ProxyPort, note);
+    }
     let admin = sockets::admin(config.admin.addr, inherited).map_err(|error| {
         let note = format!("the admin port is missing, and prismesh tries again: {error}");
         late.unbound.insert(WaitingFor::AdminPort, note);

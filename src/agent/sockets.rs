@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use crate::config::{Config, Listen};
 use crate::service::Inherited;
 use crate::world::address::covers;
-use crate::world::real::socket_table::{Protocol, listeners};
+use crate::world::real::socket_table::{Protocol, holders_of};
 use crate::world::real::{RealDatagramSocket, RealListener};
 use crate::world::{DatagramSocket, Listener};
 
@@ -34,7 +34,7 @@ impl SocketError {
         } else {
             Protocol::Tcp
         };
-        match listeners(protocol, self.addr)
+        match holders_of(protocol, self.addr)
             .and_then(|holders| holders.into_iter().max_by_key(|holder| holder.pid))
         {
             Some(holder) if holder.pid == std::process::id() => "two settings name it; ".into(),
@@ -55,33 +55,28 @@ const PROXY: &str = "--listen (PRISMESH_LISTEN, `listen:`)";
 const ADMIN: &str = "--admin (PRISMESH_ADMIN, `admin:`)";
 const GOSSIP: &str = "--gossip-listen (PRISMESH_GOSSIP_LISTEN, `gossip-listen:`)";
 
-/// The proxy's listeners. Inherited sockets replace all configured addresses.
+/// The proxy's listeners. Inherited sockets replace the default addresses, and the explicit
+/// addresses that they cover. With inherited sockets, an address that cannot be bound is no error:
+/// a sentence for the operator is added to `unbound`.
 pub(super) fn proxy(
     config: &Config,
     inherited: &mut Inherited,
+    unbound: &mut Vec<String>,
 ) -> Result<Vec<Box<dyn Listener>>, SocketError> {
     let configured: Vec<SocketAddr> = config.listen.iter().map(|listen| listen.addr).collect();
-    let sockets = inherited.take_tcp("proxy", &configured);
-    if !sockets.is_empty() {
-        let bound: Vec<SocketAddr> = sockets
-            .iter()
-            .filter_map(|listener| listener.local_addr().ok())
-            .collect();
-        let is_served = |addr: SocketAddr| bound.iter().any(|bound| covers(*bound, addr));
-        for listen in config
-            .listen
-            .iter()
-            .filter(|listen| listen.is_explicit && !is_served(listen.addr))
-        {
-            tracing::warn!(addr = %listen.addr, "the listen address is not used: inherited sockets replace it");
-        }
-        return sockets
-            .into_iter()
-            .map(|socket| listener(RealListener::from_std(socket), configured[0], PROXY))
-            .collect();
+    let (mut listeners, mut held) = (Vec::new(), Vec::new());
+    for socket in inherited.take_tcp("proxy", &configured) {
+        held.extend(socket.local_addr());
+        listeners.push(listener(
+            RealListener::from_std(socket),
+            configured[0],
+            PROXY,
+        )?);
     }
-    let mut listeners = Vec::new();
     for &Listen { addr, is_explicit } in &config.listen {
+        if held.iter().any(|held| !is_explicit || covers(*held, addr)) {
+            continue;
+        }
         let bound = if is_explicit {
             bind_even_if_missing(addr, PROXY, RealListener::bind_with)
         } else {
@@ -94,7 +89,14 @@ pub(super) fn proxy(
             Err(reason) if lacks_family(&reason) => {
                 tracing::info!(%addr, %reason, "default listen address skipped: this machine lacks its family");
             }
-            bound => listeners.push(listener(bound, addr, PROXY)?),
+            // Linux binds no wildcard address beside a listener that has the same port.
+            Err(_) if held.iter().any(|held| covers(addr, *held)) => unbound.push(format!(
+                "{addr} overlaps an inherited socket: put the address into prismesh.socket, or mask that unit"
+            )),
+            bound => match listener(bound, addr, PROXY) {
+                Err(error) if !held.is_empty() => unbound.push(error.to_string()),
+                bound => listeners.push(bound?),
+            },
         }
     }
     if listeners.is_empty() {

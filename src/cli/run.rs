@@ -22,7 +22,7 @@ use crate::log::{self, Log};
 use crate::service::{self, Inherited};
 use crate::supervise::{self, catch_panic};
 use crate::world::real;
-use crate::world::real::socket_table::{Protocol, listeners};
+use crate::world::real::socket_table::{Protocol, holders_of};
 
 /// How often a missing configuration file is looked for.
 const MISSING_FILE_INTERVAL: Duration = Duration::from_secs(1);
@@ -139,7 +139,7 @@ async fn wait_for_configuration(
             // state directory. If the service runs, say that instead.
             Err(error) if error.place.ends_with(Setting::StateDir.key()) => {
                 let admin = Config::admin_of(sources, &*files).await?;
-                let mut holders = listeners(Protocol::Tcp, admin).into_iter().flatten();
+                let mut holders = holders_of(Protocol::Tcp, admin).into_iter().flatten();
                 return Err(
                     match holders
                         .find(|holder| holder.is_prismesh() && holder.pid != std::process::id())

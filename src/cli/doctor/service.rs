@@ -7,7 +7,7 @@ use super::Facts;
 use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::cli::admin::AdminClient;
 use crate::log::list;
-use crate::world::real::socket_table::{Holder, Protocol, listeners};
+use crate::world::real::socket_table::{Holder, Protocol, holders_of};
 
 /// Enough for about 2,000 connections.
 const MIN_DESCRIPTORS: f64 = 4096.0;
@@ -113,7 +113,7 @@ fn ports(facts: &Facts) -> Finding {
         let holders = if is_agents {
             None
         } else {
-            listeners(protocol, addr)
+            holders_of(protocol, addr)
         }?;
         let names = if holders.is_empty() {
             "a process that only root can see".to_owned()

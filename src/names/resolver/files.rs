@@ -81,7 +81,7 @@ impl<T: Default + Send + 'static> CachedFile<T> {
                 reason = "the real seam: blocking work belongs on a thread of its own"
             )]
             let thread = tokio::task::spawn_blocking(move || {
-                let read = open_regular(&path).and_then(|file| {
+                let read = open_regular(&path, 0).and_then(|file| {
                     let version = FileVersion::from(&file.metadata()?);
                     read(file, version, &cached)
                 });

@@ -34,7 +34,7 @@ impl fmt::Display for Holder {
 
 /// The processes whose sockets have an address, for listening or for an outgoing connection;
 /// [`None`] if no socket has it. Only root sees the processes of other users.
-pub(crate) fn listeners(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSet<Holder>> {
+pub(crate) fn holders_of(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSet<Holder>> {
     let found = sockets(protocol, |local, _| {
         covers(local, addr) || covers(addr, local)
     });
@@ -130,9 +130,9 @@ mod tests {
                 .iter()
                 .any(|holder| holder.pid == std::process::id())
         };
-        assert!(has_this_process(listeners(Protocol::Tcp, addr).unwrap()));
+        assert!(has_this_process(holders_of(Protocol::Tcp, addr).unwrap()));
         assert_eq!(
-            listeners(
+            holders_of(
                 Protocol::Tcp,
                 SocketAddr::from(([127, 0, 0, 99], addr.port()))
             ),

@@ -32,7 +32,9 @@ pub struct Files;
 impl Store for Files {
     fn read<'a>(&'a self, path: &'a Path, max_bytes: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
         let file = path.to_owned();
-        Box::pin(run_blocking(path, move || read(&file, max_bytes)))
+        Box::pin(run_blocking(path, move || {
+            read(open_regular(&file, 0)?, max_bytes)
+        }))
     }
 
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
@@ -44,12 +46,7 @@ impl Store for Files {
     fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
         let file = path.to_owned();
         Box::pin(run_blocking(path, move || {
-            let meta = fs::metadata(&file)?;
-            Ok(Access {
-                owner: meta.uid(),
-                mode: meta.mode() & MODE,
-                link_owners: links::owners(&file)?,
-            })
+            access(&file, &fs::metadata(&file)?)
         }))
     }
 
@@ -59,6 +56,21 @@ impl Store for Files {
 }
 
 impl Files {
+    /// Reads a file that is no symbolic link. The access is that of the file that was read, even if
+    /// another user replaces the file meanwhile.
+    pub(crate) async fn read_with_access(
+        &self,
+        path: &Path,
+        max_bytes: usize,
+    ) -> io::Result<(Access, Vec<u8>)> {
+        let name = path.to_owned();
+        run_blocking(path, move || {
+            let file = open_regular(&name, libc::O_NOFOLLOW)?;
+            Ok((access(&name, &file.metadata()?)?, read(file, max_bytes)?))
+        })
+        .await
+    }
+
     /// Replaces an existing file atomically, and keeps its owner, group and mode.
     ///
     /// # Errors
@@ -127,12 +139,12 @@ fn permits(path: &Path) -> Arc<Semaphore> {
     )
 }
 
-/// Opens a regular file for reading. Blocks.
-pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
+/// Opens a regular file for reading, with these further flags of `open(2)`. Blocks.
+pub(crate) fn open_regular(path: &Path, flags: i32) -> io::Result<File> {
     // Without O_NONBLOCK, opening a FIFO would wait for a writer.
     let file = OpenOptions::new()
         .read(true)
-        .custom_flags(libc::O_NONBLOCK)
+        .custom_flags(libc::O_NONBLOCK | flags)
         .open(path)?;
     if file.metadata()?.is_file() {
         Ok(file)
@@ -141,8 +153,15 @@ pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
     }
 }
 
-fn read(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
-    let file = open_regular(path)?;
+fn access(path: &Path, meta: &fs::Metadata) -> io::Result<Access> {
+    Ok(Access {
+        owner: meta.uid(),
+        mode: meta.mode() & MODE,
+        link_owners: links::owners(path)?,
+    })
+}
+
+fn read(file: File, max_bytes: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let beyond = u64::try_from(max_bytes)
         .unwrap_or(u64::MAX)

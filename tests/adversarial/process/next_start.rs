@@ -187,6 +187,32 @@ async fn the_last_good_configuration_is_that_of_the_last_reload() -> Result<()> 
     env.check_serves(&builder.start_ready(&[11]).await?).await
 }
 
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn the_configuration_in_a_former_state_directory_does_not_return() -> Result<()> {
+    in_namespace(async {
+        run("mount -t tmpfs tmpfs /var/lib")?;
+        let env = TestEnv::new().await?;
+        let (file, moved) = (env.path("config.yaml"), env.path("state"));
+        let builder = env.agent().endpoint(11).without_flag("--state-dir");
+        let builder = builder.flag("--config", &file);
+        for (config, state) in [
+            ("rebalance: true".to_owned(), Path::new("/var/lib/prismesh")),
+            (format!("state-dir: {}", moved.display()), &moved),
+        ] {
+            fs::write(&file, config)?;
+            let mut agent = builder.start().await?;
+            let is_stored = async || state.join("last-good-config").exists();
+            agent
+                .wait_until("the copy is stored", TIMEOUT, is_stored)
+                .await?;
+            agent.stop().await?;
+        }
+        GARBLE(&file)?;
+        builder.check_exits_with(2).await.map(drop)
+    })
+}
+
 #[tokio::test]
 async fn the_last_good_ca_verifies_endpoints_while_the_file_is_broken() -> Result<()> {
     let setup = Setup::start(no_settings).await?;

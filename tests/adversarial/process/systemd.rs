@@ -4,6 +4,7 @@ use std::net::TcpListener;
 
 use tokio::net::UnixDatagram;
 
+use crate::commands::doctor::{checks, expect};
 use crate::support::*;
 
 /// A socket that receives notifications as systemd does, and the shell command that tells the agent
@@ -188,13 +189,62 @@ async fn inherited_sockets_are_used_by_name_and_survive_the_agent() -> Result<()
             .wait_for_state(env.endpoint(11), "ready", START_TIMEOUT)
             .await?;
         env.check_serves(&agent).await?;
-        ensure!(
-            std::net::TcpStream::connect(env.agent().proxy).is_err(),
-            "it also listens on the configured address"
-        );
+        std::net::TcpStream::connect(env.agent().proxy).context("`listen` is not bound")?;
         agent.process.terminate()?;
         agent.process.wait_for_exit(secs(5)).await?;
         std::net::TcpStream::connect(agent.proxy).context("the socket is closed")?;
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_listen_address_that_cannot_be_bound_leaves_the_inherited_socket() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let (proxy, taken) = (
+        TcpListener::bind(env.subnet.addr(33, 0))?,
+        TcpListener::bind(env.subnet.addr(34, 0))?,
+    );
+    let wildcard = format!("0.0.0.0:{}", proxy.local_addr()?.port());
+    for (listen, remedy) in [
+        (wildcard, "into prismesh.socket"),
+        (taken.local_addr()?.to_string(), "stop that"),
+    ] {
+        let builder = env.agent().endpoint(11).set_flag("--listen", &listen);
+        let mut agent = builder.spawn_with_sockets(&[("proxy", &proxy)])?;
+        agent.proxy = proxy.local_addr()?;
+        agent
+            .wait_for_state(env.endpoint(11), "ready", START_TIMEOUT)
+            .await?;
+        env.check_serves(&agent).await?;
+        agent
+            .wait_for_log(&["ERROR", &listen, remedy], TIMEOUT)
+            .await?;
+        agent.check_note(remedy).await?;
+        ensure!(agent.metric("prismesh_waiting{for=\"proxy_port\"}").await? == 1.0);
+        expect(&checks(&[], &builder)?, "notes", "warning", &listen)?;
+        agent.stop().await?;
+    }
+    Ok(())
+}
+
+/// systemd does not watch the CA while the unit runs.
+#[tokio::test]
+async fn roots_copy_follows_a_ca_that_changes_while_it_is_copied() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let pem = |text| format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n");
+    let ca = env.write("source.crt", pem("old"))?;
+    env.write("next.crt", pem("new"))?;
+    let unit = run_prismesh(&["manifest", "systemd", "ca-service"])?.1;
+    let unit = unit.replace("\\\n", "").replace("$$", "$");
+    let script = unit.split('\'').find(|part| part.starts_with("cd /run"));
+    let script = script
+        .context("no script")?
+        .replace("/run/prismesh-ca", &env.dir().to_string_lossy());
+    let change = r#"mv() { command mv "$@"; cp next.crt "$0"; }"#;
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-c", &format!("{change}; {script}")]).arg(ca);
+    ensure!(shell.status()?.success());
+    ensure!(std::fs::read_to_string(env.path("ca.crt"))? == pem("new"));
     Ok(())
 }
