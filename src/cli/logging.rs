@@ -1,8 +1,7 @@
 //! Sets up the log, which goes to standard error through a thread of its own.
 //!
 //! The journal adds its own time to each line, and reads the line's priority from a prefix such as
-//! `<3>`. Lines for the journal therefore have that prefix and no time. JSON keeps its field
-//! `timestamp`, so that programs find the same fields everywhere.
+//! `<3>`. Lines for the journal therefore have that prefix and no time.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal};
@@ -58,12 +57,16 @@ fn subscriber(filter: EnvFilter, is_json: bool, log: &'static Log) -> Dispatch {
         .with_ansi(!is_json && io::stderr().is_terminal())
         .with_writer(writer);
     if is_json {
-        lines
+        let lines = lines
             .json()
             .flatten_event(true)
             .with_current_span(false)
-            .with_span_list(false)
-            .into()
+            .with_span_list(false);
+        if writer.is_journal {
+            lines.without_time().into()
+        } else {
+            lines.into()
+        }
     } else if writer.is_journal {
         lines.without_time().into()
     } else {

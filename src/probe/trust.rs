@@ -417,10 +417,10 @@ async fn load_ca(
     let problem = match &config.ca {
         Some(path) => match read_ca(store, path).await {
             Ok(pem) => {
-                let mut ca = parse_ca(path, &pem, provider)?;
-                // Root's copy stands in for a file that this user may not read.
-                ca.is_copy = store.read(path, MAX_FILE_BYTES).await.is_err();
-                return Ok((CaState::Loaded(Arc::new(ca)), None));
+                return Ok((
+                    CaState::Loaded(Arc::new(parse_ca(path, &pem, provider)?)),
+                    None,
+                ));
             }
             Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
                 return Err(malformed(CA, path, &error));

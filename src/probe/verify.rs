@@ -26,7 +26,7 @@ use crate::mutex::Mutex;
 /// or one.
 const MAX_INTERMEDIATES: usize = 4;
 
-const COPY_FAILS: &str = "the CA file cannot be read, and its copy does not fit";
+const COPY_FAILS: &str = "the CA file cannot be read, and its last good copy does not fit";
 
 /// What is known of the cluster's CA.
 #[derive(Clone, Debug)]
@@ -45,8 +45,8 @@ pub(super) struct CaBundle {
     pub(super) verifier: Arc<WebPkiServerVerifier>,
     pub(super) certificates: Vec<CertificateDer<'static>>,
     pub(super) provider: Arc<CryptoProvider>,
-    /// The certificates are the copy of an earlier run, or root's copy. The cluster may have another
-    /// CA by now, so the copy can verify a server, and cannot reject a server.
+    /// The certificates are the copy of an earlier run. The cluster may have another CA by now, so
+    /// the copy can verify a server, and cannot reject a server.
     pub(super) is_copy: bool,
 }
 

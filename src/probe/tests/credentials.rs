@@ -1,7 +1,6 @@
 //! The credentials of a probe, and errors in the files of a trust.
 
-use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +8,8 @@ use super::fixture::*;
 use crate::config::ProbeCredentials;
 use crate::engine::event::{ProbeOutcome, ProbeRequest, UnverifiedReason};
 use crate::probe::PreviousCa;
+use crate::world::Prober as _;
 use crate::world::testing::Disk;
-use crate::world::{BoxFuture, Prober as _, Store};
 
 #[tokio::test]
 async fn each_connection_reads_the_token_and_an_unreadable_one_is_remembered() {
@@ -191,37 +190,6 @@ async fn with_a_missing_ca_nothing_is_verified_and_no_token_is_sent() {
         !gone.has_ca() && gone.problem().is_some(),
         "there was one in an earlier run"
     );
-}
-
-const DEFAULT_CA: &str = "/etc/kubernetes/pki/ca.crt";
-
-/// Only root may read the default CA. Each other file has this content.
-struct Hardened(Vec<u8>);
-
-impl Store for Hardened {
-    fn read<'a>(&'a self, path: &'a Path, _: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
-        let content = (path != Path::new(DEFAULT_CA)).then(|| self.0.clone());
-        Box::pin(async { content.ok_or(ErrorKind::PermissionDenied.into()) })
-    }
-
-    fn write<'a>(&'a self, _: &'a Path, _: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
-        Box::pin(async { Err(ErrorKind::PermissionDenied.into()) })
-    }
-}
-
-#[tokio::test]
-async fn roots_copy_of_the_ca_verifies_a_server_and_rejects_none() {
-    let (copied, rotated, mut fixture) = (TestCa::new(), TestCa::new(), Fixture::without_ca());
-    fixture.config.ca = Some(DEFAULT_CA.into());
-    fixture.store = Arc::new(Hardened(copied.pem().into()));
-    let outcome_with = async |ca: &TestCa| {
-        let tls = ca.server(&["kubernetes"], VALID).tls();
-        let server = Server::tls(tls, Behaviour::Answers(status(200))).await;
-        fixture.outcome(server.endpoint).await
-    };
-    let (old, new) = (outcome_with(&copied).await, outcome_with(&rotated).await);
-    assert!(matches!(old, ProbeOutcome::Status { .. }), "{old:?}");
-    assert!(matches!(new, ProbeOutcome::Unverified { .. }), "{new:?}");
 }
 
 #[tokio::test]

@@ -215,12 +215,12 @@ async fn a_failed_start_has_its_exit_code_even_without_a_log() -> Result<()> {
 }
 
 #[tokio::test]
-async fn lines_for_the_journal_have_a_priority_and_only_json_has_a_time() -> Result<()> {
+async fn lines_for_the_journal_have_a_priority_and_no_time() -> Result<()> {
     let env = TestEnv::new().await?;
     let journal = "export JOURNAL_STREAM=$(stat -L -c %d:%i /proc/$$/fd/2)";
     for (number, (shell, format, start)) in [
         (journal, "human", "<3>ERROR "),
-        (journal, "json", r#"<3>{"timestamp":"2"#),
+        (journal, "json", r#"<3>{"level":"ERROR""#),
         // The variable was meant for another stream. The line begins with the year.
         ("export JOURNAL_STREAM=1:1", "human", "2"),
     ]
