@@ -97,7 +97,7 @@ impl Established {
             }
             (Some(ForwardResult::Reset), Some(Some(reason))) => {
                 shared.count_upstream(endpoint, |counts| {
-                    *counts.resets.entry(reason).or_default() += 1
+                    *counts.resets.entry(reason).or_default() += 1;
                 });
             }
             (Some(_), _) => {}
