@@ -19,6 +19,7 @@ use sd_notify::NotifyState;
 use tokio::io::AsyncReadExt;
 
 use crate::mutex::Mutex;
+use crate::world::real::BEATS;
 
 /// Maximum number of inherited sockets. An agent uses at most six: proxy, admin and gossip in both
 /// address families.
@@ -37,7 +38,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A pause of the process may begin just before a notification is due. With this interval, the
-/// unit's `WatchdogSec=5` tolerates each pause of less than 4.5 s.
+/// unit's `WatchdogSec=5` tolerates each pause of up to 4.4 s.
 const MAX_WATCHDOG_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The last state and the last status text that could not be sent, for example because the service
@@ -80,7 +81,7 @@ pub(crate) fn is_logging_to_journal() -> bool {
 /// Repeats notifications that could not be sent. Never completes.
 pub(crate) async fn retry_notifications() {
     loop {
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        tokio::time::sleep_until(BEATS.next_beat(RETRY_INTERVAL)).await;
         let mut unsent = UNSENT.lock();
         for message in unsent.iter_mut() {
             message.take_if(|message| send(message).is_ok());
@@ -95,7 +96,7 @@ pub(crate) async fn feed_watchdog() {
     };
     loop {
         notify_watchdog();
-        tokio::time::sleep(interval).await;
+        tokio::time::sleep_until(BEATS.next_beat(interval)).await;
     }
 }
 

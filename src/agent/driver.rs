@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tracing::{error, info, warn};
 
 use super::cache::PeerCache;
@@ -88,8 +88,7 @@ pub(super) struct Driver {
 impl Driver {
     /// Runs until the agent and its admin backend are dropped.
     pub(super) async fn run(mut self) {
-        let mut address_check = interval(ADDRESS_CHECK_INTERVAL);
-        address_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut address_check = Instant::now();
         if !self.config.allow_cidrs.is_empty() {
             self.dispatch(Event::AllowedNetworks(self.config.allow_cidrs.clone()));
         }
@@ -119,7 +118,8 @@ impl Driver {
                     self.configure_endpoints();
                     continue;
                 }
-                _ = address_check.tick(), if self.own_listeners.depend_on_machine() => {
+                () = sleep_until(address_check), if self.own_listeners.depend_on_machine() => {
+                    address_check = self.world.clock.next_beat(ADDRESS_CHECK_INTERVAL);
                     self.refresh_own_listeners();
                     continue;
                 }

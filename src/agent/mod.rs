@@ -162,7 +162,7 @@ impl Agent {
             AbortOnDropHandle::new(tokio::spawn(cache.clone().run(gossip_events_in.clone())));
         let config = Arc::new(config);
         let mut driver = Driver {
-            engine: wrap_engine(Engine::new(engine_settings(&config))),
+            engine: wrap_engine(Engine::new(engine_settings(&config, world))),
             world: world.clone(),
             config: config.clone(),
             own_listeners: OwnListeners::new(listeners),
@@ -429,7 +429,7 @@ fn role(config: &Config) -> Role {
 }
 
 /// The settings of this node's engine. The seed differs at each start.
-fn engine_settings(config: &Config) -> EngineSettings {
+fn engine_settings(config: &Config, world: &World) -> EngineSettings {
     EngineSettings {
         name: config.node.clone(),
         advertised: config
@@ -440,6 +440,7 @@ fn engine_settings(config: &Config) -> EngineSettings {
             .collect(),
         has_gossip: config.gossip.is_some(),
         seed: rand::random(),
+        beat: world.clock.beat,
     }
 }
 

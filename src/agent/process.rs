@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -85,7 +85,7 @@ pub async fn run(
     let store: Arc<dyn Store> = Arc::new(real::Files);
     let wall: Arc<dyn WallClock> = Arc::new(real::SystemClock);
     let net: Arc<dyn Net> = Arc::new(real::RealNet);
-    let clock = Clock::start();
+    let clock = Clock::start().with_beat(real::BEATS.next_beat(FILE_CHECK_INTERVAL));
     let ca_copy = ca::previous(&loaded.config).await;
     let previous_ca = ca_copy
         .as_deref()
@@ -325,7 +325,7 @@ impl Process<'_> {
         while service::watchdog_interval().is_some() {
             let stuck = async {
                 while let Ok(Ok(())) = timeout(STUCK_TIMEOUT, self.agent.healthy()).await {
-                    sleep(STUCK_CHECK_INTERVAL).await;
+                    sleep_until(self.world.clock.next_beat(STUCK_CHECK_INTERVAL)).await;
                 }
             };
             tokio::select! {
@@ -352,7 +352,8 @@ impl Process<'_> {
             } else {
                 FILE_CHECK_INTERVAL
             };
-            let requested = timeout(pause, self.reload_requested.notified())
+            let due = self.world.clock.next_beat(pause);
+            let requested = timeout_at(due, self.reload_requested.notified())
                 .await
                 .is_ok();
             state.sources.refresh_hostname();

@@ -200,9 +200,15 @@ async fn exchange(
 /// A runtime with one thread, also for the agent: one thread forwards more than a node needs, and
 /// waking a second thread costs CPU (docs/decisions/0010-data-path.md).
 pub(super) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
+    let build = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+    };
+    // The first runtime loads the code from the disk, which would take too long for `BEATS`.
+    drop(build());
+    build()
+        .inspect(|_| _ = *real::BEATS)
         .context("cannot start the runtime")
 }
 

@@ -48,6 +48,7 @@ pub use event::{Effect, Event};
 pub(crate) use explain::Explanation;
 pub(crate) use reason::{HealthReason, RemovalReason};
 pub use selection::{Routing, Upstream, band};
+pub(crate) use time::Beat;
 pub use time::Moment;
 
 use cluster::Cluster;
@@ -64,6 +65,9 @@ pub struct EngineSettings {
     pub has_gossip: bool,
     /// Seed for the jitter. It must differ between nodes, so that they do not probe in step.
     pub seed: u64,
+    /// Periodic probes are sent at its beats.
+    #[serde(default)]
+    pub(crate) beat: Beat,
 }
 
 /// The policy engine of one agent.

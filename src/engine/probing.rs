@@ -9,11 +9,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::policy::{
-    FRESH_PROBE_EVERY, LOCAL_FRESH_PROBE_EVERY, LOCAL_PROBE_INTERVAL, MAX_PROBES_PER_SECOND,
-    MAX_UNVERIFIED_PROBE_INTERVAL, MIN_PROBE_INTERVAL, MIN_PROMPTED_PROBE_GAP, PROBE_JITTER,
-    PROBE_LOST_AFTER,
+    FAST_FRESH_PROBE_EVERY, FRESH_PROBE_EVERY, LOCAL_FRESH_PROBE_EVERY, LOCAL_PROBE_INTERVAL,
+    MAX_PROBES_PER_SECOND, MAX_UNVERIFIED_PROBE_INTERVAL, MIN_PROBE_INTERVAL,
+    MIN_PROMPTED_PROBE_GAP, PROBE_JITTER, PROBE_LOST_AFTER,
 };
-use super::{Endpoint, Moment, hash, share};
+use super::{Beat, Endpoint, Moment, hash, share};
 
 /// A probe to send.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,23 +201,31 @@ impl Schedule {
     }
 
     /// Records a probe that is sent now. It satisfies all requests so far.
-    pub(super) fn record_sent(&mut self, now: Moment, probe: PendingProbe, pace: Pace, seed: u64) {
+    pub(super) fn record_sent(
+        &mut self,
+        now: Moment,
+        probe: PendingProbe,
+        pace: Pace,
+        seed: u64,
+        beat: Beat,
+    ) {
         self.pending = Some(probe);
         self.last_sent = Some(now);
         self.requested = None;
         self.round += 1;
         let fresh_every = if pace.is_local {
             LOCAL_FRESH_PROBE_EVERY
+        } else if pace.interval() <= MIN_PROBE_INTERVAL {
+            FAST_FRESH_PROBE_EVERY
         } else {
             FRESH_PROBE_EVERY as u64
         };
         self.is_fresh = self.round.is_multiple_of(fresh_every);
-        self.advance_periodic(now, pace, hash(&[seed, self.round]));
+        self.advance_periodic(now, pace, hash(&[seed, self.round]), beat);
     }
 
-    fn advance_periodic(&mut self, now: Moment, pace: Pace, random: u64) {
+    fn advance_periodic(&mut self, now: Moment, pace: Pace, random: u64, beat: Beat) {
         let interval = pace.interval();
-        let latest = now + jittered(interval, random);
         let cluster_interval = periodic_interval(pace.cluster_size);
         if cluster_interval > self.spread_interval.mul_f64(RESPREAD_FACTOR) {
             // The cluster has grown: draw a new phase.
@@ -227,15 +235,26 @@ impl Schedule {
         }
         self.spread_interval = self.spread_interval.min(cluster_interval);
         // At the minimum interval the cluster is below its budget, so the probes of several nodes
-        // may coincide.
+        // may coincide, and all endpoints are probed at the same beat.
+        let (pause, step) = if interval <= MIN_PROBE_INTERVAL {
+            (interval, interval)
+        } else {
+            (jittered(interval, random), LOCAL_PROBE_INTERVAL)
+        };
+        // The nearest beat. After an additional probe, the jitter leads back to it in steps.
+        let jitter = interval.mul_f64(PROBE_JITTER);
+        let after = |from: Moment| {
+            let nearest = beat.next(from + pause - step / 2, step);
+            nearest.clamp(from + (interval - jitter), from + interval + jitter)
+        };
         if interval <= MIN_PROBE_INTERVAL
             || self.next_periodic <= now
-            || self.next_periodic > latest
+            || self.next_periodic > after(now)
         {
-            self.next_periodic = latest;
+            self.next_periodic = after(now);
         } else if self.next_periodic < now + interval / 2 {
             // An additional probe shortly before a periodic probe replaces that probe.
-            self.next_periodic += jittered(interval, random);
+            self.next_periodic = after(self.next_periodic);
         }
     }
 

@@ -57,6 +57,47 @@ impl AddAssign<Duration> for Moment {
     }
 }
 
+/// The common rhythm of a node's periodic work: the moment of one of its beats.
+///
+/// Waking up costs more CPU than most of the work, so all periodic work waits for a beat, and shares
+/// the wake-up. Each node has a random phase. Timeouts never wait for a beat.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Beat(pub(crate) Moment);
+
+impl Beat {
+    /// The time between two beats for work with this interval: 256 ms for 250 ms, 1,024 ms for 1 s.
+    /// tokio wakes up twice for a timer, unless the timer is due at a multiple of 64 ms.
+    pub(crate) fn period(interval: Duration) -> Duration {
+        interval * 128 / 125
+    }
+
+    /// The first beat after `after` for work with this interval, which must not be zero.
+    pub(crate) fn next(self, after: Moment, interval: Duration) -> Moment {
+        let period = nanos(Beat::period(interval));
+        let passed = (after.0 % period + period - self.0.0 % period) % period;
+        after + Duration::from_nanos(period - passed)
+    }
+}
+
 fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_beats_are_among_the_fast_beats_at_any_phase() {
+        let at = |millis| Moment::START + Duration::from_millis(millis);
+        let next = |after, millis| Beat(at(3_000)).next(at(after), Duration::from_millis(millis));
+        assert_eq!(
+            [0, 951, 952].map(|now| next(now, 1_000)),
+            [952, 952, 1_976].map(at)
+        );
+        assert_eq!(
+            [0, 951, 952].map(|now| next(now, 250)),
+            [184, 952, 1_208].map(at)
+        );
+    }
 }

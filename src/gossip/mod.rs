@@ -271,7 +271,8 @@ impl Gossip {
             names_per_address,
             allow_reports,
         };
-        let exchange = Exchange::new(Instant::now(), config, keyring, local, rand::make_rng());
+        let mut exchange = Exchange::new(Instant::now(), config, keyring, local, rand::make_rng());
+        exchange.report_at_beats(world.clock);
         let state = Arc::new(GossipState {
             stats: exchange.stats(),
             exchange: Mutex::new(exchange),

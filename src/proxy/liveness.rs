@@ -12,8 +12,8 @@
 //! - all connections of an endpoint while any of them is suspect. Meanwhile the watcher dials the
 //!   endpoint, to learn whether its address answers at all. No data is sent.
 //!
-//! While only samples are due, the ticks between the samples are skipped, so that idle connections
-//! wake the agent once a second.
+//! While only samples are due, the ticks between the samples are skipped, and the samples are
+//! taken at the beats of the agent. Idle connections therefore cause no wake-up of their own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,14 +76,15 @@ pub(super) async fn run(shared: Arc<ProxyState>, closing: CancellationToken) {
                 .endpoints
                 .values()
                 .all(|liveness| liveness.is_quiet(now));
-            sleep_until(clock.instant(
-                now + if is_quiet {
-                    LIVENESS_SAMPLE_INTERVAL
-                } else {
-                    LIVENESS_CHECK_INTERVAL
-                },
-            ))
-            .await;
+            let mut next = now + LIVENESS_CHECK_INTERVAL;
+            if is_quiet {
+                // The next beat takes a sample, even if it is less than an interval away.
+                next = clock.beat.next(now, LIVENESS_SAMPLE_INTERVAL);
+                for liveness in watcher.endpoints.values_mut() {
+                    liveness.last_sample = None;
+                }
+            }
+            sleep_until(clock.instant(next)).await;
         }
     };
     closing.run_until_cancelled(watching).await;

@@ -33,7 +33,7 @@ use tokio::time::Instant;
 
 use crate::engine::event::{ProbeRequest, ProbeResult};
 use crate::engine::liveness::AckState;
-use crate::engine::{Endpoint, Moment};
+use crate::engine::{Beat, Endpoint, Moment};
 
 pub(crate) mod address;
 pub(crate) mod connection_error;
@@ -60,6 +60,7 @@ pub struct World {
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start: Instant,
+    pub(crate) beat: Beat,
 }
 
 impl Clock {
@@ -67,7 +68,24 @@ impl Clock {
     pub fn start() -> Clock {
         Clock {
             start: Instant::now(),
+            beat: Beat::default(),
         }
+    }
+
+    /// This clock with a [`Beat`] at `at`, which is not before its start.
+    #[must_use]
+    pub fn with_beat(mut self, at: Instant) -> Clock {
+        self.beat = Beat(self.moment(at));
+        self
+    }
+
+    /// When periodic work with this interval is due next.
+    pub(crate) fn next_beat(&self, interval: Duration) -> Instant {
+        self.beat_after(Instant::now(), interval)
+    }
+
+    pub(crate) fn beat_after(&self, after: Instant, interval: Duration) -> Instant {
+        self.instant(self.beat.next(self.moment(after), interval))
     }
 
     pub fn now(&self) -> Moment {

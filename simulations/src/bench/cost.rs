@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::balancer::{Balancer, DIRECT, Instance};
 use super::load::{CONCURRENT_DIALS, Connection, TURN, Work, difference};
 use super::results::Results;
-use super::{Options, Suite};
+use super::{Options, Suite, rest};
 
 /// The memory that connections add. Pages of files are left out, because the kernel drops and loads
 /// them at any time.
@@ -87,6 +87,9 @@ pub(super) async fn run(
         }
         if results.suite == Suite::Cost && options.begins(round, "at rest") {
             at_rest(options, &cluster, &order, many.min(1000), results).await?;
+        }
+        if results.suite == Suite::Cost && options.begins(round, rest::CASE) {
+            rest::run(options, balancers, results).await?;
         }
         order.rotate_left(1);
     }

@@ -24,6 +24,7 @@ mod failover;
 mod load;
 mod plot;
 mod report;
+mod rest;
 mod results;
 
 /// The root of the repository.

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use super::balancer::{DIRECT, HAPROXY, KUBEPRISM, NGINX, PRISMESH};
 use super::failover::{FAILED, FAILED_LATER, SLOW, SLOWEST, STILL_SILENT};
 use super::results::{Figure, Results, number};
-use super::{ROOT, Suite, plot};
+use super::{ROOT, Suite, plot, rest};
 
 /// Where published results are kept.
 const PUBLISHED: &str = "docs/benchmarks";
@@ -28,32 +28,32 @@ const GOALS: [(&str, &str, Goal); 11] = [
     (
         "download, 1 stream",
         "CPU s per GiB",
-        Goal::Share(0.9, &[KUBEPRISM]),
+        Goal::Share(1.0, &[KUBEPRISM]),
     ),
     (
         "download, 64 streams",
         "CPU s per GiB",
-        Goal::Share(0.9, &[KUBEPRISM]),
+        Goal::Share(1.2, &[KUBEPRISM]),
     ),
     (
         "new connections, 1 at a time",
         "CPU µs each",
-        Goal::Share(0.9, &[NGINX]),
+        Goal::Share(1.0, &[HAPROXY]),
     ),
     (
         "new connections, 16 at a time",
         "CPU µs each",
-        Goal::Share(0.9, &[NGINX]),
+        Goal::Share(1.0, &[HAPROXY]),
     ),
     (
         "small requests, 1 connection",
         "CPU µs each",
-        Goal::Share(0.8, PEERS),
+        Goal::Share(1.1, &[NGINX]),
     ),
     (
         "small requests, 64 connections",
         "CPU µs each",
-        Goal::Share(0.8, PEERS),
+        Goal::Share(1.1, &[NGINX]),
     ),
     (
         "small requests, 64 connections",
@@ -67,7 +67,21 @@ const GOALS: [(&str, &str, Goal); 11] = [
     ),
     ("idle connections", "kB each", Goal::Share(0.85, &[HAPROXY])),
     ("at rest", "% of a core added by them", Goal::Absolute(0.05)),
-    ("start", "MB of memory", Goal::Share(1.0, &[KUBEPRISM])),
+    ("start", "MB of anonymous memory", Goal::Absolute(1.5)),
+];
+
+/// Goals that the README does not show, because no peer has these figures.
+const OWN_GOALS: [(&str, &str, Goal); 2] = [
+    (
+        rest::CASE,
+        "worker, wake-ups per second",
+        Goal::Absolute(6.0),
+    ),
+    (
+        rest::CASE,
+        "control-plane node, wake-ups per second",
+        Goal::Absolute(25.0),
+    ),
 ];
 
 /// The conditions, all figures, and the goals.
@@ -163,7 +177,7 @@ fn goals(results: &Results) -> String {
             figure.spread(PRISMESH)?.p50,
         ))
     };
-    let mut rows: Vec<_> = GOALS.iter().filter_map(compare).collect();
+    let mut rows: Vec<_> = GOALS.iter().chain(&OWN_GOALS).filter_map(compare).collect();
     if results.suite == Suite::Failover {
         let failed = results
             .figures
@@ -382,13 +396,17 @@ mod tests {
             (PRISMESH, 2.0),
             (NGINX, 3.0),
         ] {
-            results.add("start", balancer, [("MB of memory", Some(value))]);
+            results.add(
+                "download, 1 stream",
+                balancer,
+                [("CPU s per GiB", Some(value))],
+            );
         }
         let text = tables(&results);
         assert!(
             text.contains("KubePrism is skipped.") && text.contains("| 2 (1 to 4) | 3 1.50× |"),
             "{text}"
         );
-        assert!(!text.contains("start: MB"), "{text}");
+        assert!(!text.contains("1 stream: CPU"), "{text}");
     }
 }

@@ -119,8 +119,10 @@ impl Engine {
                     received: now,
                     readiness: answer.readiness,
                 });
-                if let Some(rtt) = probe.rtt {
-                    known.latency.add_sample(rtt);
+                match probe.rtt {
+                    Some(rtt) if probe.fresh => known.latency.add_sample(rtt),
+                    Some(time) => known.latency.add_request(time),
+                    None => {}
                 }
                 known.overtaken_dials = 0;
                 let is_slow = known.is_slow(if probe.fresh {

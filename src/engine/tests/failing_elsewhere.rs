@@ -42,6 +42,7 @@ fn a_reported_failure_is_confirmed_by_few_nodes_and_by_affected_ones() {
                 advertised: Vec::new(),
                 has_gossip: false,
                 seed: n as u64,
+                beat: Beat::default(),
             });
             let endpoint = apiserver(99);
             harness.set_server(endpoint, Server::Status(200));

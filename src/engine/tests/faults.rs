@@ -127,6 +127,7 @@ fn the_own_apiserver_is_no_control_endpoint_unless_it_is_ready() {
                 advertised: vec![advertised],
                 has_gossip: false,
                 seed: 1,
+                beat: Beat::default(),
             });
             for endpoint in [local, second, apiserver(1)] {
                 harness.set_server(endpoint, Server::Status(code));

@@ -504,6 +504,7 @@ fn a_node_does_not_discover_its_own_apiserver() {
         advertised: vec![apiserver(1)],
         has_gossip: false,
         seed: 1,
+        beat: Beat::default(),
     });
     harness.configure(&[(address([127, 0, 0, 1]), Source::Local)]);
     harness.record(2, &[apiserver(1), apiserver(2)]);
@@ -522,6 +523,7 @@ fn a_node_ignores_its_own_record() {
         advertised: Vec::new(),
         has_gossip: false,
         seed: 1,
+        beat: Beat::default(),
     });
     harness.record(1, &[apiserver(1)]);
     assert!(!harness.is_known(apiserver(1)));

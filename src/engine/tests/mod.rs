@@ -15,7 +15,7 @@ use super::event::{
     UpstreamEvent,
 };
 use super::liveness::Silence;
-use super::{Engine, EngineSettings, Explanation, Moment, policy};
+use super::{Beat, Engine, EngineSettings, Explanation, Moment, policy};
 
 mod capacity;
 mod failing_elsewhere;
@@ -162,6 +162,7 @@ fn lone_control_plane_node() -> (Harness, Endpoint) {
         advertised: vec![apiserver(1)],
         has_gossip: false,
         seed: 1,
+        beat: Beat::default(),
     });
     let local = address([127, 0, 0, 1]);
     harness.set_server(local, Server::Status(200));
@@ -188,6 +189,7 @@ impl Harness {
             advertised: Vec::new(),
             has_gossip: false,
             seed,
+            beat: Beat(Moment::START + secs(1).mul_f64(super::share(super::hash(&[seed])))),
         })
     }
 

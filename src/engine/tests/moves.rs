@@ -149,6 +149,7 @@ fn a_drained_node_leaves_its_own_apiserver() {
         advertised: vec![apiserver(1)],
         has_gossip: true,
         seed: 1,
+        beat: Beat::default(),
     };
     let (mut node, local) = (Node::of(Harness::node(settings)), address([127, 0, 0, 1]));
     node.harness.configure(&[(local, Source::Local)]);

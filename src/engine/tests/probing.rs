@@ -70,7 +70,8 @@ fn an_additional_probe_does_not_shift_the_periodic_ones() {
             !harness.probes(apiserver(1), from).is_empty()
         });
         let periodic = harness.probes(apiserver(1), from)[0].0;
-        harness.run_for(secs(3));
+        // A later probe could be so close to the periodic probe that it replaces that probe.
+        harness.run_for(ms(900));
         harness.observe(apiserver(1), UpstreamEvent::Refused);
         harness.run_for(secs(20));
         let sent: Vec<Duration> = harness
@@ -139,6 +140,20 @@ fn the_jitter_of_an_interval_is_at_most_a_fifth() {
         let interval = pair[1].0.since(pair[0].0);
         assert!(interval >= ms(800) && interval <= ms(1200), "{interval:?}");
     }
+}
+
+#[test]
+fn a_node_returns_to_probing_all_endpoints_at_the_same_moment() {
+    let mut harness = Harness::with_apiservers(3, 1);
+    harness.observe(apiserver(1), UpstreamEvent::Refused);
+    harness.run_for(secs(10));
+    let since = harness.now;
+    harness.run_for(secs(10));
+    let times = |n| -> Vec<Moment> {
+        let probes = harness.probes(apiserver(n), since);
+        probes.into_iter().map(|(when, _)| when).collect()
+    };
+    assert_eq!([times(2), times(3)], [times(1), times(1)]);
 }
 
 #[test]
@@ -211,15 +226,18 @@ fn the_result_of_an_unknown_probe_is_ignored() {
 }
 
 #[test]
-fn three_of_four_probes_of_a_ready_endpoint_use_a_kept_connection() {
+fn seven_of_eight_probes_of_a_ready_endpoint_use_a_kept_connection() {
     let mut harness = Harness::with_apiservers(1, 1);
     let since = harness.now;
     harness.run_for(secs(30));
     let probes = harness.probes(apiserver(1), since);
     assert!(probes.iter().all(|(_, request)| request.keep));
     let fresh =
-        |four: &[(Moment, ProbeRequest)]| four.iter().filter(|(_, request)| request.fresh).count();
-    assert!(probes.windows(4).all(|four| fresh(four) == 1), "{probes:?}");
+        |some: &[(Moment, ProbeRequest)]| some.iter().filter(|(_, request)| request.fresh).count();
+    assert!(
+        probes.windows(8).all(|eight| fresh(eight) == 1),
+        "{probes:?}"
+    );
     for (server, state) in [
         (Server::Status(503), HealthState::Draining),
         (Server::Ends(ProbeOutcome::Refused), HealthState::Down),

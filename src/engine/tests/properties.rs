@@ -214,6 +214,7 @@ impl Checker {
             advertised: vec![apiserver(1)],
             has_gossip: false,
             seed,
+            beat: Beat::default(),
         };
         Checker {
             engine: Engine::new(settings),

@@ -10,6 +10,7 @@ fn scenario(seed: u64) -> Harness {
         advertised: vec![apiserver(1)],
         has_gossip: false,
         seed,
+        beat: Beat::default(),
     });
     let local = address([127, 0, 0, 1]);
     harness.noise = 0.3;
@@ -114,6 +115,7 @@ fn effects_of(log: &str, seed: u64) -> String {
         advertised: vec![apiserver(1)],
         has_gossip: false,
         seed,
+        beat: Beat::default(),
     });
     let mut effects = String::new();
     for line in log.lines() {

@@ -226,6 +226,7 @@ fn restarted_behind_load_balancer(cached_server: Server) -> (Harness, Endpoint) 
         advertised: Vec::new(),
         has_gossip: true,
         seed: 1,
+        beat: Beat::default(),
     });
     let load_balancer = apiserver(9);
     harness.set_server(load_balancer, Server::Status(200));

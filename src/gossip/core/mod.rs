@@ -28,7 +28,7 @@ use super::exchange::{CoreMember, Exchange};
 use super::stats::{DropReason, Stats};
 use super::wire::{AgentInfo, CoreMessage, EncodedObservation};
 use super::{INTERVAL, Settings, codec};
-use crate::engine::endpoint::NodeId;
+use crate::engine::{Beat, NodeId};
 
 /// The keys in chitchat's key-value state. The key of a signed item continues with its node and its
 /// generation.
@@ -36,9 +36,9 @@ const OBSERVATIONS: &str = "o";
 const INFO: &str = "i";
 const ITEM: &str = "s";
 /// A member is dead when the time since its last heartbeat is this many times the mean interval.
-/// With one exchange in 250 ms a crash is detected within 2 s, and with 30% loss no live member
+/// With one exchange and one check in 256 ms a crash is detected within 2 s, and with 30% loss no live member
 /// counts as dead.
-const PHI_THRESHOLD: f64 = 8.0;
+const PHI_THRESHOLD: f64 = 6.8;
 /// Number of heartbeat intervals from which the mean is taken.
 const SAMPLING_WINDOW: usize = 100;
 /// A longer interval is not a sample.
@@ -299,7 +299,7 @@ fn decode<T: serde::de::DeserializeOwned>(value: &str) -> Option<T> {
 fn config(settings: &Settings, id: ChitchatId) -> ChitchatConfig {
     ChitchatConfig {
         cluster_id: settings.cluster.clone(),
-        gossip_interval: INTERVAL,
+        gossip_interval: Beat::period(INTERVAL),
         listen_addr: id.gossip_advertise_addr,
         chitchat_id: id,
         // Seeds are contacted by the caller. chitchat would resolve their names, one after another,

@@ -163,6 +163,11 @@ impl Exchange {
         }
     }
 
+    /// Regular Reports are sent at the beats of this clock from now on.
+    pub(crate) fn report_at_beats(&mut self, clock: crate::world::Clock) {
+        self.reporter.clock = Some(clock);
+    }
+
     /// Takes in what an earlier process has stored.
     pub(crate) fn restore(&mut self, now: Instant, saved: &SavedState) {
         for item in &saved.items {

@@ -22,7 +22,10 @@ use rand::seq::IteratorRandom as _;
 use tokio::time::Instant;
 
 use super::{LocalNode, NodeId, SavedState};
+use crate::engine::Beat;
+use crate::engine::policy::MIN_PROBE_INTERVAL;
 use crate::gossip::wire::{Cookie, Echo, UNSET, Update};
+use crate::world::Clock;
 
 /// Minimum and maximum interval between two regular Reports to one core member.
 const REPORT_INTERVAL: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(30));
@@ -187,6 +190,8 @@ pub(super) struct Reporter {
     search: Option<Search>,
     /// [`None`] before the first generation.
     next_retry: Option<Instant>,
+    /// Regular Reports are sent at its beats.
+    pub(super) clock: Option<Clock>,
     seeds: BTreeSet<SocketAddr>,
     /// Addresses to ask in a search, the oldest first. They come from [`Update::sample`], from the
     /// senders of answers, and from the peer cache.
@@ -214,6 +219,7 @@ impl Reporter {
                 pause: SEARCH_PAUSE.0,
             }),
             next_retry: None,
+            clock: None,
             seeds: BTreeSet::new(),
             learned: Vec::new(),
             pending: BTreeMap::new(),
@@ -532,9 +538,13 @@ impl Reporter {
             });
             (link.state, link.last_answer, link.digest) =
                 (LinkState::Idle, Some((now, rtt)), Some(update.digest));
-            link.due = link
-                .deadline
-                .unwrap_or_else(|| now + jitter(interval, &mut self.rng));
+            link.due = link.deadline.unwrap_or_else(|| {
+                let pause = jitter(interval, &mut self.rng);
+                let longest = interval.mul_f64(1.0 + JITTER) - Beat::period(MIN_PROBE_INTERVAL);
+                self.clock.map_or(now + pause, |clock| {
+                    clock.beat_after(now + pause.min(longest), MIN_PROBE_INTERVAL)
+                })
+            });
             // A new cookie means that the Report's cookie was not valid, so the member has stored
             // nothing.
             link.is_introduced = report.cookie == update.cookie;

@@ -39,6 +39,8 @@ const STALL_RECOVERY_TIME: Duration = Duration::from_secs(2);
 pub(super) struct CoreLink {
     /// [`None`] on a worker, and between two generations.
     chitchat: Option<ChitchatInstance>,
+    /// The identity with which chitchat starts at the next beat, and whether that is a restart.
+    pub(super) due: Option<(ChitchatId, bool)>,
     reassembler: Reassembler,
     reconnect: Reconnect,
     /// When the members were last read from chitchat.
@@ -56,6 +58,7 @@ impl CoreLink {
     pub(super) fn new(now: Instant) -> CoreLink {
         CoreLink {
             chitchat: None,
+            due: None,
             reassembler: Reassembler::default(),
             reconnect: Reconnect::default(),
             last_read: now,
@@ -65,13 +68,14 @@ impl CoreLink {
         }
     }
 
-    pub(super) async fn start(
+    pub(super) async fn start_if_due(
         &mut self,
         state: &GossipState,
         settings: &Settings,
-        id: ChitchatId,
-        is_restart: bool,
     ) -> anyhow::Result<()> {
+        let Some((id, is_restart)) = self.due.take() else {
+            return Ok(());
+        };
         self.chitchat = Some(ChitchatInstance::start(settings, id, state.stats.clone()).await?);
         self.reconnect = Reconnect::default();
         if is_restart {
@@ -81,7 +85,7 @@ impl CoreLink {
     }
 
     pub(super) fn stop(&mut self) {
-        self.chitchat = None;
+        (self.chitchat, self.due) = (None, None);
     }
 
     pub(super) fn forget_senders(&mut self) {

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tracing::{info, warn};
 
 use self::address::{AddressWatch, Hints};
@@ -105,8 +105,9 @@ impl Node<'_> {
         self.set_isolated(None);
         // One byte more than the maximum, so that a longer datagram is recognised.
         let mut buffer = vec![0; MAX_DATAGRAM + 1];
-        let mut tick = interval(if settings.core { INTERVAL } else { WORKER_TICK });
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let interval = if settings.core { INTERVAL } else { WORKER_TICK };
+        self.tick().await;
+        let mut beat = self.world.clock.next_beat(interval);
         let mut seeds = settings.seeds.clone();
         while self.leaving.is_none_or(|end| Instant::now() < end) {
             let next_tick = state.exchange().next_tick();
@@ -140,7 +141,14 @@ impl Node<'_> {
                     }
                 }
                 Ok(()) = seeds.changed() => self.tick().await,
-                _ = tick.tick() => self.tick().await,
+                () = sleep_until(beat) => {
+                    beat = self.world.clock.next_beat(interval);
+                    // chitchat has a timer of its own, which keeps the phase of its start.
+                    if let Err(error) = self.core.start_if_due(state, settings).await {
+                        self.chitchat_failed(&error);
+                    }
+                    self.tick().await;
+                }
             }
             self.check_generation();
             self.save(false);
@@ -292,13 +300,7 @@ impl Node<'_> {
         let node = NodeId::of(&self.settings.name);
         if self.settings.core {
             let id = chitchat::ChitchatId::new(node.as_str(), generation, addr);
-            if let Err(error) = self
-                .core
-                .start(self.state, self.settings, id, is_restart)
-                .await
-            {
-                return self.chitchat_failed(&error);
-            }
+            self.core.due = Some((id, is_restart));
         }
         info!(node_id = %node, %addr, generation, "gossip started");
         if is_restart {

@@ -65,6 +65,13 @@ impl Ending {
             if let Some(result) = checks.result(upstream, client.ack_state()) {
                 return Poll::Ready(result);
             }
+            // Only now, because most connections end at the first check, and a short timer costs
+            // two system calls.
+            checks
+                .timer
+                .as_mut()
+                .reset(Instant::now() + checks.interval);
+            checks.interval = MAX_END_CHECK_INTERVAL.min(2 * checks.interval);
         }
         Poll::Pending
     }
@@ -91,8 +98,6 @@ impl Checks {
         } else if now < self.timer.deadline() && self.timer.as_mut().poll(cx).is_pending() {
             return false;
         }
-        self.timer.as_mut().reset(now + self.interval);
-        self.interval = MAX_END_CHECK_INTERVAL.min(2 * self.interval);
         true
     }
 

@@ -17,4 +17,5 @@ pub use store::Files;
 pub(crate) use store::open_regular;
 #[cfg(test)]
 pub(crate) use tcp_info::ack_state;
+pub(crate) use wall::BEATS;
 pub use wall::SystemClock;

@@ -14,6 +14,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll};
 
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
@@ -80,7 +81,11 @@ pub(super) fn allow_nonlocal(socket: &Socket, addr: SocketAddr) -> io::Result<()
 }
 
 #[derive(Debug)]
-pub struct RealListener(TcpListener);
+pub struct RealListener {
+    socket: TcpListener,
+    /// A client has inherited the socket options, so all later clients in the queue have too.
+    are_options_inherited: AtomicBool,
+}
 
 impl RealListener {
     /// Binds and listens. An IPv6 listener accepts only IPv6 connections, so that each family can
@@ -108,54 +113,61 @@ impl RealListener {
     pub fn from_std(listener: std::net::TcpListener) -> io::Result<RealListener> {
         listener.set_nonblocking(true)?;
         set_client_options(&SockRef::from(&listener))?;
-        Ok(RealListener(TcpListener::from_std(listener)?))
+        Ok(RealListener {
+            socket: TcpListener::from_std(listener)?,
+            are_options_inherited: AtomicBool::new(false),
+        })
+    }
+
+    /// A connection inherits its socket options from the listener. A connection that was queued on
+    /// an inherited socket before the agent started lacks the options, and gets them here.
+    fn client_stream(&self, stream: TcpStream) -> Box<dyn Stream> {
+        let socket = SockRef::from(&stream);
+        if self.are_options_inherited.load(Relaxed)
+            || socket.tcp_nodelay().unwrap_or(false) && socket.keepalive().unwrap_or(false)
+        {
+            self.are_options_inherited.store(true, Relaxed);
+        } else {
+            // Fails only if the connection is gone. The first read reports that.
+            let _ = set_client_options(&socket);
+        }
+        Box::new(RealStream(stream))
     }
 }
 
 impl Listener for RealListener {
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
+        self.socket.local_addr()
     }
 
     fn is_dual_stack(&self) -> bool {
         let wildcard = self
-            .0
+            .socket
             .local_addr()
             .is_ok_and(|addr| addr.is_ipv6() && addr.ip().is_unspecified());
         // Sockets of this module accept only IPv6. Inherited sockets may accept both.
-        wildcard && !SockRef::from(&self.0).only_v6().unwrap_or(false)
+        wildcard && !SockRef::from(&self.socket).only_v6().unwrap_or(false)
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
         Box::pin(async move {
-            let (stream, from) = self.0.accept().await?;
-            Ok((client_stream(stream), from))
+            let (stream, from) = self.socket.accept().await?;
+            Ok((self.client_stream(stream), from))
         })
     }
 
     fn try_accept(&self) -> io::Result<Option<(Box<dyn Stream>, SocketAddr)>> {
-        let (stream, from) = match SockRef::from(&self.0).accept() {
+        let (stream, from) = match SockRef::from(&self.socket).accept() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
             accepted => accepted?,
         };
         stream.set_nonblocking(true)?;
         let from = from.as_socket().ok_or(io::ErrorKind::ConnectionAborted)?;
         Ok(Some((
-            client_stream(TcpStream::from_std(stream.into())?),
+            self.client_stream(TcpStream::from_std(stream.into())?),
             from,
         )))
     }
-}
-
-/// A connection inherits its socket options from the listener. A connection that was queued on an
-/// inherited socket before the agent started lacks the options, and gets them here.
-fn client_stream(stream: TcpStream) -> Box<dyn Stream> {
-    let socket = SockRef::from(&stream);
-    if !socket.tcp_nodelay().unwrap_or(false) || !socket.keepalive().unwrap_or(false) {
-        // Fails only if the connection is gone. The first read reports that.
-        let _ = set_client_options(&socket);
-    }
-    Box::new(RealStream(stream))
 }
 
 fn set_client_options(socket: &Socket) -> io::Result<()> {

@@ -1,8 +1,21 @@
-//! The time of day.
+//! The time of day, and the beats of this process.
 
-use std::time::SystemTime;
+use std::sync::LazyLock;
+use std::time::{Duration, SystemTime};
 
-use crate::world::WallClock;
+use tokio::time::Instant;
+
+use crate::world::{Clock, WallClock};
+
+/// Has the beats of this process, with a random phase.
+///
+/// tokio keeps distant timers in slots of 64 ms, which count from the start of the runtime. It wakes
+/// up when a slot begins, and again for each later timer in the slot. A beat therefore lies in the
+/// millisecond before a slot, if this value is first used at once after the start of the runtime.
+pub(crate) static BEATS: LazyLock<Clock> = LazyLock::new(|| {
+    Clock::start()
+        .with_beat(Instant::now() + Duration::from_millis(64 * rand::random_range(1..=80) - 1))
+});
 
 /// The clock of this machine.
 #[derive(Clone, Copy, Debug, Default)]

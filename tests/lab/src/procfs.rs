@@ -47,6 +47,22 @@ pub fn cpu(pid: u32) -> Result<Duration> {
         .into())
 }
 
+/// How often the present threads of a process have slept, and how often they were preempted.
+pub fn context_switches(pid: u32) -> Result<[u64; 2]> {
+    let mut sums = [0; 2];
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+        // A thread may end meanwhile.
+        let status = read_to_string(thread?.path().join("status")).unwrap_or_default();
+        let counts = status
+            .lines()
+            .filter_map(|line| line.split_once("ctxt_switches:"));
+        for (sum, (_, count)) in sums.iter_mut().zip(counts) {
+            *sum += count.trim().parse::<u64>()?;
+        }
+    }
+    Ok(sums)
+}
+
 /// The processes of a process group.
 pub fn group(leader: u32) -> Result<Vec<u32>> {
     let leader = Pid::from_raw(leader.try_into()?);

@@ -67,6 +67,7 @@ impl Agents {
                 advertised: own,
                 has_gossip: true,
                 seed: host as u64,
+                beat: crate::engine::Beat::default(),
             }),
             began: self.net.now,
             cached: Vec::new(),

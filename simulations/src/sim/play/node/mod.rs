@@ -309,7 +309,8 @@ impl SimNode {
         let run = self.sim.core().new_run(self.machine);
         let host = self.host(run);
         let (config, trusted, keyring) = self.load(&host).await?;
-        let clock = Clock::start();
+        let phase = Duration::from_millis(rand::random_range(0..1024));
+        let clock = Clock::start().with_beat(tokio::time::Instant::now() + phase);
         let ca = ca_status(&config, trusted.is_none(), trusted.is_some());
         let prober = SimProber::new(host.clone(), clock, trusted);
         let datagram: Arc<dyn Datagram> = match keyring.as_ref().filter(|_| self.later_build) {
