@@ -47,6 +47,9 @@ static UNSENT: Mutex<[Option<String>; 2]> = Mutex::new([None, None]);
 const STATE: usize = 0;
 const STATUS: usize = 1;
 
+/// Kept open, because a new socket would cost more CPU than the notification of the watchdog.
+static SOCKET: std::sync::OnceLock<UnixDatagram> = std::sync::OnceLock::new();
+
 /// Reports that the service is ready: its listeners are bound. Services that depend on prismesh may
 /// start. Readiness does not wait for an apiserver.
 pub(crate) fn ready() {
@@ -165,7 +168,10 @@ fn send_with(message: &str, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
     let Some(path) = env::var_os("NOTIFY_SOCKET") else {
         return Ok(());
     };
-    let socket = UnixDatagram::unbound()?;
+    let socket = match SOCKET.get() {
+        Some(socket) => socket,
+        None => UnixDatagram::unbound().map(|new| SOCKET.get_or_init(|| new))?,
+    };
     socket.set_nonblocking(true)?;
     match path.as_encoded_bytes().strip_prefix(b"@") {
         Some(name) => socket.connect_addr(&unix::SocketAddr::from_abstract_name(name)?)?,

@@ -193,9 +193,6 @@ pub const MAX_KEPT_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// One in this many periodic probes uses a fresh connection. Its TCP handshake measures the network
 /// round trip; a request on a kept connection also includes the apiserver's own work.
 pub(crate) const FRESH_PROBE_EVERY: usize = 4;
-/// [`FRESH_PROBE_EVERY`] at [`MIN_PROBE_INTERVAL`], unless requests have become slower. Otherwise
-/// the handshakes would be half of the CPU of a worker at rest.
-pub(crate) const FAST_FRESH_PROBE_EVERY: u64 = 8;
 /// [`FRESH_PROBE_EVERY`] for the node's own apiserver, whose distance decides nothing and which is
 /// probed several times a second.
 pub(crate) const LOCAL_FRESH_PROBE_EVERY: u64 = 16;

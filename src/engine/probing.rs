@@ -9,9 +9,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::policy::{
-    FAST_FRESH_PROBE_EVERY, FRESH_PROBE_EVERY, LOCAL_FRESH_PROBE_EVERY, LOCAL_PROBE_INTERVAL,
-    MAX_PROBES_PER_SECOND, MAX_UNVERIFIED_PROBE_INTERVAL, MIN_PROBE_INTERVAL,
-    MIN_PROMPTED_PROBE_GAP, PROBE_JITTER, PROBE_LOST_AFTER,
+    FRESH_PROBE_EVERY, LOCAL_FRESH_PROBE_EVERY, LOCAL_PROBE_INTERVAL, MAX_PROBES_PER_SECOND,
+    MAX_UNVERIFIED_PROBE_INTERVAL, MIN_PROBE_INTERVAL, MIN_PROMPTED_PROBE_GAP, PROBE_JITTER,
+    PROBE_LOST_AFTER,
 };
 use super::{Beat, Endpoint, Moment, hash, share};
 
@@ -215,8 +215,6 @@ impl Schedule {
         self.round += 1;
         let fresh_every = if pace.is_local {
             LOCAL_FRESH_PROBE_EVERY
-        } else if pace.interval() <= MIN_PROBE_INTERVAL {
-            FAST_FRESH_PROBE_EVERY
         } else {
             FRESH_PROBE_EVERY as u64
         };

@@ -246,6 +246,16 @@ impl AsyncWrite for HelloCounter {
         Poll::Ready(Ok(count))
     }
 
+    /// Otherwise each TLS record of a flight would be a segment of its own.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        records: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let bytes: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
+        self.poll_write(cx, &bytes.concat())
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_flush(cx)
     }

@@ -3,8 +3,7 @@
 //!
 //! Noise only ever lengthens a round trip, and so does the apiserver's own work where a sample
 //! measures a request instead of a TCP handshake. The estimate therefore follows the minimum of the
-//! last [`FRESH_PROBE_EVERY`] samples, at least one of which is a handshake. A request that takes
-//! the usual time shows that the path is unchanged, and repeats the last handshake. One slow answer
+//! last [`FRESH_PROBE_EVERY`] samples, at least one of which is a handshake. One slow answer
 //! changes nothing, and an endpoint without connections is measured in the same way as one that
 //! clients dial.
 //!
@@ -15,7 +14,7 @@
 
 use std::time::Duration;
 
-use crate::engine::policy::{FRESH_PROBE_EVERY, MAX_ROUND_TRIP, MIN_BAND_ENTER_SLACK};
+use crate::engine::policy::{FRESH_PROBE_EVERY, MAX_ROUND_TRIP};
 
 /// A minimum that differs from the estimate by more than this factor is not noise.
 const STEP_FACTOR: f64 = 1.4;
@@ -37,43 +36,10 @@ pub(crate) struct Latency {
     /// Number of samples, up to [`SETTLED_SAMPLES`].
     samples: u32,
     prior: Option<Duration>,
-    last_handshake: Option<Duration>,
-    /// The fastest request since requests last became slower.
-    usual_request: Option<Duration>,
-    /// Consecutive samples that were slower requests.
-    slow_requests: usize,
 }
 
 impl Latency {
-    /// Adds the duration of a TCP handshake.
     pub(crate) fn add_sample(&mut self, rtt: Duration) {
-        if self.needs_handshake() {
-            self.usual_request = None;
-        }
-        (self.last_handshake, self.slow_requests) = (Some(rtt), 0);
-        self.add(rtt);
-    }
-
-    /// Adds the duration of a request on a kept connection.
-    pub(crate) fn add_request(&mut self, time: Duration) {
-        let usual = *self
-            .usual_request
-            .insert(time.min(self.usual_request.unwrap_or(time)));
-        let is_usual = time
-            .saturating_sub(MIN_BAND_ENTER_SLACK)
-            .div_f64(STEP_FACTOR)
-            <= usual;
-        let repeated = self.last_handshake.filter(|_| is_usual);
-        self.slow_requests = repeated.map_or(self.slow_requests + 1, |_| 0);
-        self.add(time.min(repeated.unwrap_or(time)));
-    }
-
-    /// Whether another slow request would displace the last handshake from the samples.
-    pub(crate) fn needs_handshake(&self) -> bool {
-        self.slow_requests + 1 >= FRESH_PROBE_EVERY
-    }
-
-    fn add(&mut self, rtt: Duration) {
         let sample = rtt.min(MAX_ROUND_TRIP).as_secs_f64();
         if self.smoothed.is_none() {
             self.recent = [sample; FRESH_PROBE_EVERY];
@@ -202,21 +168,6 @@ mod tests {
             latency.add_sample(millis(if round % FRESH_PROBE_EVERY == 0 { 1 } else { 6 }));
         }
         assert_eq!(latency.estimate(), Some(millis(1)));
-    }
-
-    #[test]
-    fn only_slower_requests_call_for_a_handshake() {
-        let mut latency = Latency::default();
-        latency.add_sample(millis(10));
-        (0..20).for_each(|_| latency.add_request(millis(15)));
-        assert!(!latency.needs_handshake());
-        (0..3).for_each(|_| latency.add_request(millis(35)));
-        assert_eq!(latency.estimate(), Some(millis(10)));
-        assert!(latency.needs_handshake());
-        latency.add_sample(millis(30));
-        (0..20).for_each(|_| latency.add_request(millis(35)));
-        assert_eq!(latency.estimate(), Some(millis(30)));
-        assert!(!latency.needs_handshake());
     }
 
     #[test]

@@ -119,10 +119,8 @@ impl Engine {
                     received: now,
                     readiness: answer.readiness,
                 });
-                match probe.rtt {
-                    Some(rtt) if probe.fresh => known.latency.add_sample(rtt),
-                    Some(time) => known.latency.add_request(time),
-                    None => {}
+                if let Some(rtt) = probe.rtt {
+                    known.latency.add_sample(rtt);
                 }
                 known.overtaken_dials = 0;
                 let is_slow = known.is_slow(if probe.fresh {

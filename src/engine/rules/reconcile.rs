@@ -97,10 +97,8 @@ impl Engine {
             }
             let pace = known.pace(self.cluster.size());
             let keep = pace.interval() <= MAX_KEPT_PROBE_INTERVAL && !known.may_be_load_balancer();
-            let fresh = known.schedule.is_fresh()
-                || known.latency.needs_handshake()
-                || !keep
-                || known.health.state() != HealthState::Ready;
+            let fresh =
+                known.schedule.is_fresh() || !keep || known.health.state() != HealthState::Ready;
             let limits = known.probe_limits(some_endpoint_answers);
             self.last_probe_id += 1;
             let (id, endpoint, server_name) =

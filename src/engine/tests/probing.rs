@@ -226,18 +226,15 @@ fn the_result_of_an_unknown_probe_is_ignored() {
 }
 
 #[test]
-fn seven_of_eight_probes_of_a_ready_endpoint_use_a_kept_connection() {
+fn three_of_four_probes_of_a_ready_endpoint_use_a_kept_connection() {
     let mut harness = Harness::with_apiservers(1, 1);
     let since = harness.now;
     harness.run_for(secs(30));
     let probes = harness.probes(apiserver(1), since);
     assert!(probes.iter().all(|(_, request)| request.keep));
     let fresh =
-        |some: &[(Moment, ProbeRequest)]| some.iter().filter(|(_, request)| request.fresh).count();
-    assert!(
-        probes.windows(8).all(|eight| fresh(eight) == 1),
-        "{probes:?}"
-    );
+        |four: &[(Moment, ProbeRequest)]| four.iter().filter(|(_, request)| request.fresh).count();
+    assert!(probes.windows(4).all(|four| fresh(four) == 1), "{probes:?}");
     for (server, state) in [
         (Server::Status(503), HealthState::Draining),
         (Server::Ends(ProbeOutcome::Refused), HealthState::Down),

@@ -353,7 +353,8 @@ async fn a_crash_is_detected_within_2_s_and_the_record_stays() {
         .map(|machine| machine.start(&keyring, &[at(1)]))
         .collect();
     all_know(&mut nodes, &machines.each_ref()).await;
-    nodes[0].idle(10 * SECOND).await;
+    // 40 rounds of chitchat. The time of the detection depends on when in a round the crash is.
+    nodes[0].idle(Duration::from_millis(40 * 256)).await;
     drop(nodes.remove(2));
     nodes[0]
         .until(2 * SECOND, "node 3 is dead", |node| !node.sees("node-3"))
