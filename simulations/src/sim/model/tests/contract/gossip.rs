@@ -112,7 +112,13 @@ async fn traffic(places: Vec<Place>, span: Duration) -> Traffic {
             health: LocalHealth::default(),
         };
         let (sender, mut heard) = mpsc::channel(64);
-        let gossip = Gossip::start(&place.world, settings, say, sender);
+        // Members with the same beats would start their exchanges at once, and need more datagrams.
+        let clock = Clock::start();
+        let world = World {
+            clock,
+            ..place.world
+        };
+        let gossip = Gossip::start(&world, settings, say, sender);
         let listening = tokio::spawn(async move { while heard.recv().await.is_some() {} });
         members.push(Member {
             gossip,
