@@ -11,6 +11,7 @@ mod chaos;
 mod control_plane;
 mod gossip;
 mod growth;
+mod handover;
 mod load;
 mod load_balancer;
 mod moves;
@@ -153,6 +154,10 @@ const ALL: &[Scenario] = &[
     nodes::AGENTS_RESTART,
     nodes::AGENTS_RESTART_WITH_LOAD_BALANCER,
     nodes::AGENTS_UPGRADED,
+    handover::IN_TURN,
+    handover::WITH_REBALANCE,
+    handover::DURING_A_HANG,
+    handover::DURING_A_DRAIN,
     nodes::AGENT_STALLS,
     nodes::SUSPENDED,
     nodes::CLOCKS_JUMP,

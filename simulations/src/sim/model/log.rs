@@ -203,7 +203,10 @@ pub(crate) struct Dial {
 
 #[derive(Clone, Debug)]
 pub(crate) struct UpstreamConn {
+    /// The process that dialled.
     pub(crate) by: (MachineId, RunId),
+    /// The process that held the connection last. It differs from `by` after a handover.
+    pub(crate) holder: RunId,
     pub(crate) to: SocketAddr,
     /// When the agent sent the first client data.
     pub(crate) bytes: Ms,
@@ -292,6 +295,7 @@ impl Log {
     ) {
         self.upstreams.entry(conn).or_insert(UpstreamConn {
             by,
+            holder: by.1,
             to,
             bytes: now,
             met: None,
@@ -308,7 +312,10 @@ impl Log {
 
     pub(crate) fn heard(&mut self, now: Ms, conn: ConnId) {
         if let Some(upstream) = self.upstreams.get(&conn) {
-            let heard = self.heard.entry((upstream.by.1, upstream.to)).or_default();
+            let heard = self
+                .heard
+                .entry((upstream.holder, upstream.to))
+                .or_default();
             if heard
                 .last()
                 .is_none_or(|last| last + MIN_HEARD_INTERVAL <= now)

@@ -135,12 +135,19 @@ pub(crate) enum ProcessState {
     Stalled,
     /// It drains its connections before it exits.
     Stopping,
+    /// It restarts, and its connections wait for the next process.
+    HandingOver,
 }
 
 impl ProcessState {
     /// Whether the agent serves clients and takes part in gossip.
     pub(crate) fn runs(self) -> bool {
         matches!(self, ProcessState::Running | ProcessState::Stopping)
+    }
+
+    /// Whether established connections may notice at most a short pause.
+    pub(crate) fn keeps_connections(self) -> bool {
+        matches!(self, ProcessState::Running | ProcessState::HandingOver)
     }
 }
 

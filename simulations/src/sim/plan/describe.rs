@@ -50,6 +50,7 @@ fn describe_fault(fault: &Fault) -> String {
         Fault::AgentKilled { of } => format!("agent of {} killed", names(of)),
         Fault::LaterBuild { of } => format!("agent of {} is replaced by a later build", names(of)),
         Fault::AgentRestart { of } => format!("agent of {} restarted", names(of)),
+        Fault::AgentHandover { of } => format!("agent of {} restarted with a handover", names(of)),
         Fault::Join { of } => format!("{} joins", names(of)),
         Fault::Leave { of } => format!("{} leaves for good", names(of)),
         Fault::Readdress { of } => format!("{} returns with another address", names(of)),

@@ -229,6 +229,9 @@ pub(crate) enum Fault {
     AgentKilled { of: NodeNames },
     /// Agents are stopped in an orderly way, and started when the step ends.
     AgentRestart { of: NodeNames },
+    /// Agents restart as with `systemctl restart`: their connections and the proxy's listeners pass
+    /// to the next agents, after a pause of 100 ms. The step needs no duration.
+    AgentHandover { of: NodeNames },
     /// Nodes that are planned for later start, with their apiservers if they have one.
     Join { of: NodeNames },
     /// Nodes are shut down in an orderly way, for good.

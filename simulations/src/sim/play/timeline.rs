@@ -201,6 +201,10 @@ impl LiveCluster {
                     self.leave(of)?;
                 }
             }
+            Fault::AgentHandover { of } => {
+                self.count_fault(delta);
+                self.command_agents(of, &AgentCommand::HandOver)?;
+            }
             Fault::Join { of } => self.join(of, draw)?,
             Fault::Readdress { of } => self.readdress(of)?,
             Fault::StateLost { of } => {

@@ -314,7 +314,7 @@ impl Expectations<'_> {
             let stopped = self
                 .log
                 .runs
-                .get(&upstream.by.1)
+                .get(&upstream.holder)
                 .and_then(|run| run.gone)
                 .is_some_and(|gone| gone <= at);
             if period.contains(at)

@@ -215,6 +215,7 @@ fn concerned(fault: &Fault) -> Option<&[String]> {
         | Fault::Stall { of }
         | Fault::AgentKilled { of }
         | Fault::AgentRestart { of }
+        | Fault::AgentHandover { of }
         | Fault::Join { of }
         | Fault::Leave { of }
         | Fault::Readdress { of }

@@ -10,7 +10,7 @@ use super::InvariantTally;
 use super::conditions::Conditions;
 use super::resets::{EXCUSED_FOR, server_was_silent, trusts};
 use crate::sim::model::log::{ClientConn, ClientKind, UpstreamConn};
-use crate::sim::model::state::{Ms, ProcessState, State};
+use crate::sim::model::state::{Ms, State};
 use crate::sim::play::run::RunResult;
 
 /// For how long an upstream may refuse the last bytes of a client that has gone.
@@ -104,11 +104,11 @@ fn is_freed(client: &ClientConn, at: Ms) -> Check {
 
 /// Whether the agent was stopped or suspended, or had withdrawn its trust.
 fn is_excused(result: &RunResult, upstream: &UpstreamConn, at: Ms) -> bool {
-    let (n, run) = upstream.by;
+    let (n, run) = (upstream.by.0, upstream.holder);
     let stopped = result.log.runs.get(&run).and_then(|seen| seen.to);
     let is_ordinary = |state: &State| {
         state.machines[n].up
-            && state.machines[n].agent == ProcessState::Running
+            && state.machines[n].agent.keeps_connections()
             && trusts(state, n, upstream.to)
     };
     stopped.is_some_and(|stopped| stopped <= at)

@@ -1,14 +1,15 @@
 //! 12, no worse than direct: a client behind the agent survives every fault that an equal client
 //! without the agent survives.
 //!
-//! Exempt are resets that invariant 4 allows, and faults of the agent itself.
+//! Exempt are resets that invariant 4 allows, and faults of the agent itself. A handover is no
+//! such fault.
 
 use super::InvariantTally;
 use super::conditions::{Conditions, ServerBehaviour};
 use super::moves::may_move;
 use super::resets::{EXCUSED_FOR, alone_lost_etcd, loss_is_low, server_was_silent, trusts};
 use crate::sim::model::log::{ClientConn, ClientEnd, ClientPair, UpstreamConn};
-use crate::sim::model::state::{Ms, ProcessState, State};
+use crate::sim::model::state::{Ms, State};
 use crate::sim::play::run::RunResult;
 
 /// Both connections may end for the same reason, the direct connection up to this much later.
@@ -79,7 +80,7 @@ fn is_excused(
     upstream: &UpstreamConn,
     at: Ms,
 ) -> bool {
-    let (n, run) = upstream.by;
+    let (n, run) = (upstream.by.0, upstream.holder);
     let e = upstream.to;
     let since = proxied.opened;
     let gone = result
@@ -88,8 +89,7 @@ fn is_excused(
         .get(&run)
         .and_then(|seen| seen.to)
         .is_some_and(|to| to <= at);
-    let runs =
-        |state: &State| state.machines[n].up && state.machines[n].agent == ProcessState::Running;
+    let runs = |state: &State| state.machines[n].up && state.machines[n].agent.keeps_connections();
     let looked_back = at.saturating_sub(EXCUSED_FOR).min(since);
     let swallowed = proxied
         .upstream

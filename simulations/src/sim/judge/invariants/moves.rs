@@ -150,12 +150,17 @@ fn check_drain(
                 .any(|m| m != n && !state.machines[m].advertises.is_empty() && state.gossips(m, n))
                 && has_alternative(state, n, |e| !drained.contains(&e))
         };
-        if open_until < from
-            || since + limit > to
-            || !result.history.throughout(since, since + limit, can_move)
-        {
+        // The limit begins again with each process that inherits the connection.
+        let heirs = result.log.runs.range(upstream.by.1..=upstream.holder);
+        let starts = heirs
+            .filter(|(_, run)| run.machine == n)
+            .map(|(_, run)| run.from.max(since));
+        let Some(since) = starts
+            .take_while(|start| open_until >= from && start + limit <= to)
+            .find(|start| result.history.throughout(*start, start + limit, can_move))
+        else {
             continue;
-        }
+        };
         tally.check();
         if open_until > since + limit {
             tally.violation(since + limit, || {

@@ -68,7 +68,7 @@ fn check_reset(
     upstream: &UpstreamConn,
     tally: &mut InvariantTally,
 ) {
-    let (n, run) = upstream.by;
+    let (n, run) = (upstream.by.0, upstream.holder);
     // `false` means that the agent closed this side first. If it did so on both sides, it has reset
     // the connection.
     let (Some((at, false)), Some((_, false))) = (client.agent_ended, upstream.ended) else {
@@ -224,7 +224,7 @@ pub(crate) fn server_was_silent(
     let heard = result
         .log
         .heard
-        .get(&(upstream.by.1, upstream.to))
+        .get(&(upstream.holder, upstream.to))
         .map_or(&[][..], Vec::as_slice);
     let heard = heard.iter().any(|heard| {
         (at.saturating_sub(MIN_SILENCE) + 1..at.saturating_sub(RESET_WITHIN)).contains(heard)
@@ -479,7 +479,8 @@ fn outages(changes: &[(Ms, ServerBehaviour)]) -> Vec<Outage> {
 
 /// The deadline for a connection to an endpoint that died at `t0`. The agent resets a connection
 /// only if the client has somewhere else to go, so `bound` counts from when another endpoint is
-/// usable. [`None`] if no other endpoint becomes usable.
+/// usable. No endpoint is usable during a handover, so `bound` begins again after it. [`None`] if
+/// no other endpoint becomes usable.
 fn deadline(result: &RunResult, n: MachineId, dead: SocketAddr, t0: Ms, bound: Ms) -> Option<Ms> {
     let servers = result
         .history

@@ -61,7 +61,11 @@ impl Host {
 
     /// Pending while the process is stalled, and an error once it is dead.
     fn gate(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
-        let Some(run) = self.run else {
+        self.gate_of(self.run, cx)
+    }
+
+    fn gate_of(&self, run: Option<RunId>, cx: &Context<'_>) -> Poll<io::Result<()>> {
+        let Some(run) = run else {
             return Poll::Ready(Ok(()));
         };
         let mut core = self.sim.core();
@@ -208,7 +212,7 @@ impl Drop for SimListener {
             .host
             .run
             .is_none_or(|run| !matches!(core.gate(run), Gate::Dead));
-        if ours {
+        if ours && !core.is_kept(self.host.machine, self.addr.port()) {
             core.unlisten(self.host.machine, self.addr.port());
         }
         drop(core);
@@ -223,6 +227,12 @@ pub(crate) struct SimStream {
 }
 
 impl SimStream {
+    /// After a handover the stream belongs to another process than the one that opened it.
+    fn gate(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
+        let holder = self.host.sim.core().holder(self.conn, self.end);
+        self.host.gate_of(holder.or(self.host.run), cx)
+    }
+
     /// The peer has ended the connection.
     pub(crate) fn dead(&self) -> bool {
         self.host.sim.core().ended(self.conn, self.end)
@@ -235,7 +245,7 @@ impl AsyncRead for SimStream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        std::task::ready!(self.host.gate(cx))?;
+        std::task::ready!(self.gate(cx))?;
         self.host.sim.core().read(self.conn, self.end, cx, buffer)
     }
 }
@@ -246,7 +256,7 @@ impl AsyncWrite for SimStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        std::task::ready!(self.host.gate(cx))?;
+        std::task::ready!(self.gate(cx))?;
         let written = self.host.sim.core().write(self.conn, self.end, cx, bytes);
         self.host.sim.wake_pump();
         written
@@ -257,7 +267,7 @@ impl AsyncWrite for SimStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        std::task::ready!(self.host.gate(cx))?;
+        std::task::ready!(self.gate(cx))?;
         self.host.sim.core().shut(self.conn, self.end);
         self.host.sim.wake_pump();
         Poll::Ready(Ok(()))

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use prismesh::internal::agent::{Agent, CaStatus, Sockets};
+use prismesh::internal::agent::{Agent, CaStatus, Handover, Sockets};
 use prismesh::internal::config::{Config, ConfigError, Sources};
 use prismesh::internal::engine::NodeId;
 use prismesh::internal::gossip::Keyring;
@@ -17,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 use crate::sim::model::log::AgentRun;
 use crate::sim::model::programs::prober::SimProber;
 use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId};
-use crate::sim::model::world::Sim;
 use crate::sim::model::world::disk::Disk;
 use crate::sim::model::world::host::Host;
+use crate::sim::model::world::{Gate, Sim};
 use crate::sim::plan::file::ConfigRejected;
 use gossip_mutation::{MutatedNetwork, MutatedNode};
 use later_build::LaterBuild;
@@ -66,6 +66,8 @@ pub(crate) enum AgentCommand {
     Start,
     Stop,
     Kill,
+    /// As on SIGUSR1, with the start of the next agent.
+    HandOver,
     /// Another build is used from the next start on.
     Install {
         later_build: bool,
@@ -84,6 +86,8 @@ pub(crate) enum AgentCommand {
 
 /// How long an agent goes on serving after the command to stop.
 const DRAIN: Duration = Duration::from_secs(5);
+/// How long no process serves the connections that an agent hands over.
+const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
 
 /// The generated part of a node's configuration.
 pub(crate) struct BaseConfig {
@@ -185,6 +189,7 @@ impl SimNode {
                 self.kill();
                 Ok(())
             }
+            AgentCommand::HandOver => self.hand_over().await,
             AgentCommand::Install { later_build } => {
                 self.later_build = later_build;
                 Ok(())
@@ -307,6 +312,10 @@ impl SimNode {
             return Ok(());
         }
         let run = self.sim.core().new_run(self.machine);
+        self.start_run(run, None).await
+    }
+
+    async fn start_run(&mut self, run: RunId, handover: Option<Handover>) -> anyhow::Result<()> {
         let host = self.host(run);
         let (config, trusted, keyring) = self.load(&host).await?;
         let phase = Duration::from_millis(rand::random_range(0..1024));
@@ -348,6 +357,9 @@ impl SimNode {
                 record,
             })
         })?;
+        if let Some(handover) = handover {
+            agent.take_over(handover).await;
+        }
         agent.trust_changed(ca, None).await;
         {
             let mut core = self.sim.core();
@@ -395,6 +407,40 @@ impl SimNode {
         self.sim.core().end_run(run);
         self.sim.wake_pump();
         self.set_process_state(ProcessState::Off);
+    }
+
+    /// The old process counts as alive until the pause is over, so that the invariants blame it for
+    /// each connection that it ends instead of handing it over.
+    async fn hand_over(&mut self) -> anyhow::Result<()> {
+        let Some(RunningAgent {
+            run,
+            agent,
+            world,
+            prober,
+        }) = self.running.take()
+        else {
+            return Ok(());
+        };
+        self.set_process_state(ProcessState::HandingOver);
+        for listen in &agent.config().listen {
+            self.sim
+                .core()
+                .keep_listener(self.machine, listen.addr.port());
+        }
+        let handover = agent.hand_over().await;
+        drop((world, prober));
+        tokio::time::sleep(HANDOVER_PAUSE).await;
+        self.record_end(run, Duration::ZERO);
+        if matches!(self.sim.core().gate(run), Gate::Dead) {
+            // The machine has lost power meanwhile.
+            self.set_process_state(ProcessState::Off);
+            return Ok(());
+        }
+        let next = self.sim.core().new_run(self.machine);
+        self.sim.core().pass_sockets(run, next);
+        self.sim.core().end_run(run);
+        self.sim.wake_pump();
+        self.start_run(next, Some(handover)).await
     }
 
     pub(crate) fn kill(&mut self) {

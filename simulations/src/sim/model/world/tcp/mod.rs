@@ -67,6 +67,8 @@ struct ListenSocket {
     ip: IpAddr,
     queue: VecDeque<ConnId>,
     acceptor: Option<Waker>,
+    /// The socket stays open until the next process listens at its port, as with a socket unit.
+    is_kept: bool,
 }
 
 /// One connection. End 0 dialled, end 1 accepted.
@@ -289,17 +291,33 @@ impl Core {
         } else {
             addr.port()
         };
-        if self.tcp.listeners.contains_key(&(machine, port)) {
-            return Err(io::ErrorKind::AddrInUse.into());
+        if let Some(open) = self.tcp.listeners.get_mut(&(machine, port)) {
+            let was_kept = std::mem::take(&mut open.is_kept);
+            return was_kept
+                .then_some(addr)
+                .ok_or(io::ErrorKind::AddrInUse.into());
         }
         let listening = ListenSocket {
             run,
             ip: addr.ip(),
             queue: VecDeque::new(),
             acceptor: None,
+            is_kept: false,
         };
         self.tcp.listeners.insert((machine, port), listening);
         Ok(SocketAddr::new(addr.ip(), port))
+    }
+
+    /// Whether the listener outlives its process, and stays open when the process drops it.
+    pub(crate) fn is_kept(&self, machine: MachineId, port: u16) -> bool {
+        let listening = self.tcp.listeners.get(&(machine, port));
+        listening.is_some_and(|listening| listening.is_kept)
+    }
+
+    pub(crate) fn keep_listener(&mut self, machine: MachineId, port: u16) {
+        if let Some(listening) = self.tcp.listeners.get_mut(&(machine, port)) {
+            listening.is_kept = true;
+        }
     }
 
     /// Closes a listener and resets connections that were not accepted.

@@ -86,6 +86,11 @@ impl Core {
         }
     }
 
+    /// The agent's process that owns an end now.
+    pub(crate) fn holder(&self, id: ConnId, end: usize) -> Option<RunId> {
+        self.tcp.conns.get(&id)?.ends[end].owner.run()
+    }
+
     /// The peer has ended the connection.
     pub(crate) fn ended(&self, id: ConnId, end: usize) -> bool {
         self.tcp
@@ -375,6 +380,25 @@ impl Core {
         self.tcp.listeners.retain(|(at, _), _| *at != machine);
         for run in runs {
             self.end_run(run);
+        }
+    }
+
+    /// The kept listeners of a process, and the connections that its proxy has not dropped, pass to
+    /// another process.
+    pub(crate) fn pass_sockets(&mut self, from: RunId, to: RunId) {
+        for (id, conn) in &mut self.tcp.conns {
+            let passes = |end: &&mut End| end.held && end.owner == Owner::Agent(from);
+            for end in conn.ends.iter_mut().filter(passes) {
+                end.owner = Owner::Agent(to);
+                if let Some(upstream) = self.log.upstreams.get_mut(id) {
+                    upstream.holder = to;
+                }
+            }
+        }
+        for listening in self.tcp.listeners.values_mut() {
+            if listening.is_kept && listening.run == Some(from) {
+                listening.run = Some(to);
+            }
         }
     }
 
