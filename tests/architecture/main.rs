@@ -54,7 +54,13 @@ const RESERVED: [Reserved; 7] = [
     Reserved {
         names: &["std::fs", "tokio::fs"],
         folder: "src/",
-        except: &["src/world/real/", "src/names/resolver/", "src/cli/"],
+        except: &[
+            "src/world/real/",
+            "src/names/resolver/",
+            "src/cli/",
+            // Its file is in memory, and passes between two real processes.
+            "src/agent/handover.rs",
+        ],
         advice: "use the traits in src/world/mod.rs, so that simulations can replace the files",
     },
     Reserved {

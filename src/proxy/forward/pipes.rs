@@ -3,8 +3,7 @@
 //! A connection holds a pipe only while bytes are in it. Forwarding never waits for a pipe: without
 //! a pipe, the bytes are copied.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, PipeReader, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::task::{Context, Poll, ready};
 
@@ -170,7 +169,8 @@ impl Pipe {
     /// Copies the bytes out of the pipe.
     pub(super) fn into_bytes(mut self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; self.len];
-        File::from(self.descriptors.take().ok_or(Errno::BADF)?.reader).read_exact(&mut bytes)?;
+        PipeReader::from(self.descriptors.take().ok_or(Errno::BADF)?.reader)
+            .read_exact(&mut bytes)?;
         Ok(bytes)
     }
 
