@@ -281,6 +281,9 @@ impl Inherited {
         }
         if let Ok(Some(socket)) = passed.take_unix_datagram(index) {
             socket.set_nonblocking(true)?;
+            // Grows the table of descriptors now. With a second thread, each doubling of the table
+            // waits for about 15 ms, while the connections are paused.
+            let _ = rustix::io::fcntl_dupfd_cloexec(&socket, 4095);
             self.stored = Some(StoredSocket(socket));
             return Ok(());
         }
