@@ -4,6 +4,7 @@
 
 mod admin;
 mod agent;
+mod budget;
 pub mod cli;
 mod config;
 mod engine;

@@ -8,10 +8,13 @@
 //! | `/status` | JSON, for the command line |
 //! | `POST /forget`, `POST /drain` | take the signed removal or drain of a node. No other request changes anything |
 //!
-//! The port shares a process with the data path, so its costs are bounded: the number of
-//! connections, their lifetime, the time for a request's head and the size of a request. A liveness
-//! check is answered whatever other clients do, because the agent is restarted otherwise (see
-//! `connections`).
+//! The port shares a thread with the data path, so its costs are bounded: the number of
+//! connections, their lifetime, the time for a request's head and the size of a request. A
+//! connection carries one request, so pipelining gains nothing.
+//!
+//! All requests are charged to a [`Budget`], but only the expensive ones wait for it. A liveness
+//! check must not wait, because the agent is restarted otherwise. Accepting must not wait either,
+//! because the check is in the same queue of the kernel as a flood.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -28,10 +31,11 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde::Serialize;
-use tokio::sync::Semaphore;
+use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, JoinSet, yield_now};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
+use crate::budget::Budget;
 use crate::supervise::Supervised;
 use crate::world::{BoxFuture, Listener, Stream};
 
@@ -49,9 +53,6 @@ pub(crate) use status::{PeerStatus, Status};
 
 /// Maximum number of connections. A further connection evicts an old connection.
 const MAX_CONNECTIONS: usize = 64;
-/// Maximum number of expensive answers that are made at the same time, so that they cannot crowd
-/// out a liveness check.
-const MAX_EXPENSIVE_REQUESTS: usize = 2;
 /// Time limit for a request's head. This limit also ends idle connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a request's head in bytes.
@@ -108,16 +109,14 @@ pub(crate) trait Backend: Send + Sync {
 #[derive(Debug, Default)]
 pub(crate) struct Rejections {
     evicted: AtomicU64,
-    full: AtomicU64,
     wrong_host: AtomicU64,
     signed_item: AtomicU64,
 }
 
 impl Rejections {
-    pub(crate) fn counts(&self) -> [(&'static str, u64); 4] {
+    pub(crate) fn counts(&self) -> [(&'static str, u64); 3] {
         [
             ("evicted", &self.evicted),
-            ("full", &self.full),
             ("wrong_host", &self.wrong_host),
             ("signed_item", &self.signed_item),
         ]
@@ -130,7 +129,9 @@ struct Server {
     backend: Arc<dyn Backend>,
     address: SocketAddr,
     rejections: Arc<Rejections>,
-    expensive_requests: Arc<Semaphore>,
+    budget: Budget,
+    /// Expensive requests wait for the budget one after another.
+    queue: Mutex<()>,
 }
 
 /// Serves `backend` on `listener`, which is bound to `address`, until the returned task is aborted.
@@ -146,7 +147,8 @@ pub(crate) fn serve(
         backend,
         address,
         rejections,
-        expensive_requests: Arc::new(Semaphore::new(MAX_EXPENSIVE_REQUESTS)),
+        budget: Budget::default(),
+        queue: Mutex::default(),
     });
     tokio::spawn(async move { task.run(|| accept(&*listener, &server)).await })
 }
@@ -156,7 +158,7 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
     let mut tasks = JoinSet::new();
     loop {
         while tasks.try_join_next().is_some() {}
-        let mut stream = match listener.accept().await {
+        let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::debug!(%error, "cannot accept an admin connection");
@@ -164,10 +166,7 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
                 continue;
             }
         };
-        let Some(permit) = connections.admit(&server.rejections) else {
-            stream.reset_on_drop();
-            continue;
-        };
+        let permit = connections.admit(&server.rejections);
         tasks.spawn(serve_connection(stream, permit, server.clone()));
         // Let the new task read a request that has already arrived, before the next accept can
         // evict its connection.
@@ -180,26 +179,21 @@ async fn serve_connection(stream: Box<dyn Stream>, permit: Permit, server: Arc<S
     tokio::select! {
         biased;
         () = permit.evicted() => {}
-        _ = timeout(CONNECTION_LIFETIME, serve_requests(stream, &permit, &server)) => {}
+        _ = timeout(CONNECTION_LIFETIME, server.budget.measure(serve_request(stream, &permit, &server))) => {}
     }
 }
 
-async fn serve_requests(
+async fn serve_request(
     stream: Box<dyn Stream>,
     permit: &Permit,
     server: &Server,
 ) -> hyper::Result<()> {
     let service = service_fn(|request: Request<Incoming>| async move {
-        if request.uri().path() == "/healthz" {
-            permit.forbid_eviction();
-        } else {
-            permit.allow_eviction();
-        }
-        let answer = answer(request, server).await;
-        permit.allow_eviction();
-        Ok::<_, Infallible>(answer)
+        permit.mark_active();
+        Ok::<_, Infallible>(answer(request, server).await)
     });
     http1::Builder::new()
+        .keep_alive(false)
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(MAX_HEAD)
@@ -210,6 +204,12 @@ async fn serve_requests(
 type Answer = Response<Full<Bytes>>;
 
 impl Server {
+    /// Waits until the budget allows an expensive answer.
+    async fn wait_for_turn(&self) {
+        let _first = self.queue.lock().await;
+        self.budget.pause().await;
+    }
+
     /// The answer to a request whose `Host` does not name this agent; [`None`] for an acceptable
     /// `Host`.
     fn check_host(&self, request: &Request<Incoming>) -> Option<Answer> {
@@ -251,9 +251,7 @@ async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
         ),
         "/readyz" => check(backend.ready()),
         "/metrics" | "/status" => {
-            // The semaphore is never closed.
-            let permit = server.expensive_requests.clone().acquire_owned().await;
-            let begin = Instant::now();
+            server.wait_for_turn().await;
             let answer = if path == "/metrics" {
                 backend
                     .metrics()
@@ -262,13 +260,6 @@ async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
             } else {
                 backend.status().await.map(|status| json(&status))
             };
-            // The permit is held for as long again as this answer took. A client that scrapes in a
-            // loop therefore leaves half of the time for liveness checks and traffic.
-            let pause = begin.elapsed();
-            tokio::spawn(async move {
-                sleep(pause).await;
-                drop(permit);
-            });
             answer.unwrap_or_else(|reason| check(Err(reason)))
         }
         _ => text(StatusCode::OK, HELP),

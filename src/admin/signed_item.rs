@@ -67,8 +67,7 @@ pub(super) async fn answer(request: Request<Incoming>, server: &Server) -> Answe
             );
         }
     };
-    // The semaphore is never closed.
-    let _permit = server.expensive_requests.acquire().await;
+    server.wait_for_turn().await;
     let result = if is_drain {
         Ok(server.backend.drain(&item))
     } else {

@@ -285,7 +285,7 @@ pub enum Reverification {
 /// What the proxy observed about an upstream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpstreamEvent {
-    /// A dial connected after this time.
+    /// A dial connected, with this round trip.
     Connected(Duration),
     /// The first byte arrived, and it belongs to a TLS handshake.
     Answered {

@@ -216,8 +216,8 @@ pub(crate) const MAX_DAMPING: Duration = Duration::from_secs(8);
 /// Longest time over which all nodes spread their probes after a node claims that its apiserver has
 /// recovered. With the push and the probe, each node uses the apiserver within 10 s.
 pub(crate) const MAX_RECOVERY_SPREAD: Duration = Duration::from_secs(7);
-/// A timeout that the engine receives more than this late is no evidence, because this agent must
-/// have been stalled.
+/// A timeout of the proxy that the engine receives more than this late only prompts a probe, because
+/// this agent must have been stalled.
 pub(crate) const MAX_TIMER_LATENESS: Duration = Duration::from_millis(500);
 /// Minimum probe interval while clients wait.
 pub(crate) const MIN_PROBE_INTERVAL_WHILE_WAITING: Duration = Duration::from_millis(500);

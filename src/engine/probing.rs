@@ -97,13 +97,6 @@ impl Pace {
 /// random time.
 const RESPREAD_FACTOR: f64 = 1.2;
 
-/// A probe without a result yet.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct PendingProbe {
-    pub(super) id: u64,
-    pub(super) limits: ProbeLimits,
-}
-
 /// When one endpoint is probed next. [`Schedule::next_probe`] has the rule.
 ///
 /// Additional probes do not shift the periodic probes. When the cluster grows, the periodic probes
@@ -122,7 +115,8 @@ pub(super) struct Schedule {
     /// The deadline of the last prompted probe.
     last_prompted: Option<Moment>,
     round: u64,
-    pending: Option<PendingProbe>,
+    /// The id of the probe without a result yet.
+    pending: Option<u64>,
 }
 
 impl Schedule {
@@ -188,7 +182,7 @@ impl Schedule {
 
     #[cfg(test)]
     pub(super) fn is_pending(&self, id: u64) -> bool {
-        self.pending.is_some_and(|probe| probe.id == id)
+        self.pending == Some(id)
     }
 
     /// Whether the next probe must use a fresh connection.
@@ -201,15 +195,8 @@ impl Schedule {
     }
 
     /// Records a probe that is sent now. It satisfies all requests so far.
-    pub(super) fn record_sent(
-        &mut self,
-        now: Moment,
-        probe: PendingProbe,
-        pace: Pace,
-        seed: u64,
-        beat: Beat,
-    ) {
-        self.pending = Some(probe);
+    pub(super) fn record_sent(&mut self, now: Moment, id: u64, pace: Pace, seed: u64, beat: Beat) {
+        self.pending = Some(id);
         self.last_sent = Some(now);
         self.requested = None;
         self.round += 1;
@@ -256,9 +243,9 @@ impl Schedule {
         }
     }
 
-    /// Returns the pending probe if it has this id, and ends it.
-    pub(super) fn finish(&mut self, id: u64) -> Option<PendingProbe> {
-        self.pending.take_if(|probe| probe.id == id)
+    /// Ends the pending probe if it has this id, and returns whether it has.
+    pub(super) fn finish(&mut self, id: u64) -> bool {
+        self.pending.take_if(|pending| *pending == id).is_some()
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::core::Reassembler;
+use super::core::{Reassembler, decode_message};
 use super::crypto::{DatagramKind, Keyring, OpenedDatagram};
 use super::exchange::{Exchange, ExchangeConfig};
 use super::stats::Stats;
@@ -51,12 +51,16 @@ impl Default for Receiver {
 }
 
 impl Receiver {
+    /// Takes the plaintext of a datagram among core members. Returns what chitchat would get.
+    pub fn take_core(&mut self, plaintext: &[u8]) -> Option<chitchat::ChitchatMessage> {
+        let message = self.reassembler.take(self.now, plaintext, &self.stats);
+        decode_message(&CoreMessage::decode(&message.ok()??)?.message)
+    }
+
     /// Takes the plaintext of a datagram, as each kind.
     pub fn take(&mut self, plaintext: &[u8]) {
         let from = SocketAddr::from((Ipv4Addr::new(10, 0, 0, 2), 7447));
-        if let Ok(Some(message)) = self.reassembler.take(self.now, plaintext, &self.stats) {
-            let _ = CoreMessage::decode(&message);
-        }
+        self.take_core(plaintext);
         for kind in DatagramKind::ALL {
             let key = self.exchange.catalog().keyring().primary().id();
             let _ = self.exchange.receive(

@@ -51,6 +51,7 @@ pub(crate) use self::metrics::add_metrics;
 pub use self::stats::DropReason;
 pub(crate) use self::stats::Stats;
 use self::wire::{AgentInfo, Cookie, ItemError};
+use crate::budget::Budget;
 use crate::engine::Event;
 use crate::engine::endpoint::{Endpoint, NodeId};
 use crate::engine::event::{AgentState, ApiserverState, LocalHealth, Role};
@@ -238,6 +239,8 @@ struct GossipState {
     isolated: Mutex<Option<node::Isolated>>,
     stats: Arc<Stats>,
     task: Supervised,
+    /// Of the task and of chitchat together.
+    budget: Arc<Budget>,
 }
 
 impl GossipState {
@@ -278,6 +281,7 @@ impl Gossip {
             exchange: Mutex::new(exchange),
             isolated: Mutex::default(),
             task: Supervised::new("gossip"),
+            budget: Arc::default(),
         });
         let (signals, receiver) = mpsc::unbounded_channel();
         tokio::spawn(node::keep_running(

@@ -43,7 +43,7 @@ drop_reasons! {
     Reassembly = "reassembly",
     /// A message of which some fragments did not arrive in time.
     Incomplete = "incomplete",
-    /// Not a message of chitchat.
+    /// Not a message of chitchat, or one that expands too far.
     Message = "message",
     /// Beyond the maximum number of nodes or items.
     TableFull = "table_full",

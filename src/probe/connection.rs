@@ -11,14 +11,15 @@ use futures_util::stream::FuturesUnordered;
 use rand::RngExt;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, interval_at, timeout};
+use tokio::time::{Instant, interval_at};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::http::{Http, Response};
-use super::outcome;
+use super::timeout::within;
 use super::trust::Trust;
 use super::verify::ObservedCertificate;
+use super::{Measurements, outcome};
 use crate::engine::Endpoint;
 use crate::engine::event::{ProbeOutcome, ProbeRequest};
 use crate::engine::liveness::{AckState, Unacknowledged};
@@ -79,27 +80,20 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Completes the TLS handshake within the request's limit. Writes the size of the ClientHello
-    /// to `hello_bytes`.
+    /// Completes the TLS handshake within the request's limit. Writes its duration and the size
+    /// of the ClientHello to `measured`.
     pub(super) async fn open(
         stream: Box<dyn Stream>,
         request: &ProbeRequest,
         trust: &Trust,
-        hello_bytes: &mut u32,
+        measured: &mut Measurements,
     ) -> Result<Connection, ProbeOutcome> {
         let own_name = request.server_name.as_deref();
         let name = trust
             .server_name_for(own_name)
             .ok_or_else(|| ProbeOutcome::LocalError("the server name is invalid".to_owned()))?;
         let (connector, observed) = trust.connector();
-        let stream = handshake(
-            connector,
-            name,
-            stream,
-            request.limits.handshake,
-            hello_bytes,
-        )
-        .await?;
+        let stream = handshake(connector, name, stream, request.limits.handshake, measured).await?;
         let certificate = observed.lock().clone();
         // The token is read only now, because the token must not be sent before the server is
         // verified.
@@ -179,7 +173,7 @@ async fn handshake(
     name: ServerName<'static>,
     stream: Box<dyn Stream>,
     limit: Duration,
-    hello_bytes: &mut u32,
+    measured: &mut Measurements,
 ) -> Result<TlsStream<HelloCounter>, ProbeOutcome> {
     let mut connecting = connector.connect(
         name,
@@ -189,13 +183,14 @@ async fn handshake(
             has_received: false,
         },
     );
-    match timeout(limit, &mut connecting).await {
-        Ok(Ok(stream)) => {
-            *hello_bytes = stream.get_ref().0.hello_bytes;
+    match within(limit, &mut connecting).await {
+        Some((Ok(stream), took)) => {
+            measured.handshake = Some(took);
+            measured.hello_bytes = stream.get_ref().0.hello_bytes;
             Ok(stream)
         }
-        Ok(Err(error)) => Err(outcome::of_stream(&error)),
-        Err(_) => {
+        Some((Err(error), _)) => Err(outcome::of_stream(&error)),
+        None => {
             let acks = connecting
                 .get_ref()
                 .and_then(|counter| counter.stream.ack_state());

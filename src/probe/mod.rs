@@ -6,8 +6,8 @@
 //!
 //! What it guarantees:
 //!
-//! - Each phase of a probe (dial, TLS handshake, answer) ends within its limit. The outcome tells
-//!   which phase timed out.
+//! - Each phase of a probe (dial, TLS handshake, answer) ends within its limit, plus the time for
+//!   which this agent was late. The outcome tells which phase timed out.
 //! - An answer counts only if the certificate was verified ([`Trust`]). Without a CA, a completed
 //!   TLS handshake suffices.
 //! - If this node lacks the resources for a probe, the outcome is [`ProbeOutcome::LocalError`],
@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::engine::Endpoint;
 use crate::engine::event::{ProbeOutcome, ProbeRequest, ProbeResult};
@@ -38,12 +38,14 @@ mod outcome;
 mod presented;
 #[cfg(test)]
 mod tests;
+mod timeout;
 mod trust;
 mod verify;
 
 use connection::Connection;
 pub(crate) use inspection::Inspection;
 use presented::PresentedCertificate;
+use timeout::within;
 pub(crate) use trust::TrustError;
 pub use trust::{PreviousCa, Trust};
 
@@ -141,34 +143,27 @@ impl TlsProber {
     ) -> Result<(Connection, http::Response), ProbeOutcome> {
         let limits = &request.limits;
         if let Some(mut connection) = kept {
-            let sent = Instant::now();
-            let response = timeout(limits.answer, connection.get_readyz())
+            let (response, took) = within(limits.answer, connection.get_readyz())
                 .await
-                .map_err(|_| ProbeOutcome::AnswerTimedOut)?;
+                .ok_or(ProbeOutcome::AnswerTimedOut)?;
             // A server may close an idle connection, even with a last message. That says nothing
             // about new connections.
             let response = response.map_err(|_| ProbeOutcome::Stale)?;
-            measured.rtt = Some(sent.elapsed());
+            measured.rtt = Some(took);
             return Ok((connection, response));
         }
-        let dialled = timeout(
-            limits.dial,
-            connection::dial(&*self.net, request.endpoint, limits.dial),
-        )
-        .await;
-        let (stream, round_trip) = dialled
-            .map_err(|_| ProbeOutcome::DialTimedOut)?
-            .map_err(|error| outcome::of_dial(&error))?;
-        measured.rtt = Some(round_trip);
-        let begun = Instant::now();
-        let mut connection =
-            Connection::open(stream, request, trust, &mut measured.hello_bytes).await?;
-        measured.handshake = Some(begun.elapsed());
-        self.record_certificate(request, &connection.certificate);
-        let response = timeout(limits.answer, connection.get_readyz())
+        let dial = connection::dial(&*self.net, request.endpoint, limits.dial);
+        let (dialled, _) = within(limits.dial, dial)
             .await
-            .map_err(|_| connection.timeout_outcome())??;
-        Ok((connection, response))
+            .ok_or(ProbeOutcome::DialTimedOut)?;
+        let (stream, round_trip) = dialled.map_err(|error| outcome::of_dial(&error))?;
+        measured.rtt = Some(round_trip);
+        let mut connection = Connection::open(stream, request, trust, measured).await?;
+        self.record_certificate(request, &connection.certificate);
+        let (response, _) = within(limits.answer, connection.get_readyz())
+            .await
+            .ok_or_else(|| connection.timeout_outcome())?;
+        Ok((connection, response?))
     }
 
     /// The current trust, and the kept connection to the endpoint if the probe may use it.

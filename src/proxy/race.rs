@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use tokio::sync::watch;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
 use super::ProxyState;
@@ -211,13 +212,18 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
             }
             buffer.poll_read_more(cx, client).map(RaceEvent::Client)
         });
+        let timer = async {
+            sleep_until(deadline.unwrap_or_else(Instant::now)).await;
+            // What the runtime knows of the sockets may date from before a pause.
+            yield_now().await;
+        };
         tokio::select! {
             biased;
             () = shared.clients.handover.cancelled() => RaceEvent::Handover,
             (dial, connected) = dials.finished() => RaceEvent::Dialled(dial, connected),
             event = streams => event,
             Ok(()) = routing.changed() => RaceEvent::RoutingChanged,
-            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => RaceEvent::DeadlinePassed,
+            () = timer, if deadline.is_some() => RaceEvent::DeadlinePassed,
         }
     }
 
@@ -267,7 +273,13 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     /// Ends the other dials. Their upstreams are dialled again if this attempt fails.
     fn handle_connected(&mut self, dial: &Dial<'_>, stream: Box<dyn Stream>) {
         let now = Instant::now();
-        let connected = UpstreamEvent::Connected(now - dial.started);
+        let took = now - dial.started;
+        // The kernel's measurement leaves out this agent's own lag. It costs a system call, so it is
+        // read only if the time could matter.
+        let acks = (took > policy::MIN_BAND_ENTER_SLACK).then(|| stream.ack_state());
+        let measured = acks.flatten().map(|acks| acks.round_trip);
+        let connected =
+            UpstreamEvent::Connected(measured.filter(|rtt| !rtt.is_zero()).unwrap_or(took));
         self.shared.dial_finished(
             dial.candidate.endpoint,
             DialOutcome::Connected,

@@ -214,3 +214,9 @@ pub(crate) fn released_samples() -> Vec<PathBuf> {
     assert!(!releases.is_empty());
     releases
 }
+
+/// Computes for this time, as a paused clock sees it: no other task runs meanwhile.
+pub(crate) fn compute_for(span: Duration) {
+    // `advance` moves the clock first, and then yields.
+    let _ = futures_util::FutureExt::now_or_never(tokio::time::advance(span));
+}

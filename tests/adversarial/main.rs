@@ -31,6 +31,7 @@ mod network {
 
 mod gossip {
     mod drain;
+    mod floods;
     mod forgeries;
     mod forget;
     mod intruders;
@@ -53,7 +54,7 @@ mod commands {
 }
 
 mod process {
-    mod admin_port;
+    pub(crate) mod admin_port;
     mod clock;
     mod event_log;
     mod handover;

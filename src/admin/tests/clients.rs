@@ -94,7 +94,7 @@ async fn clients_that_do_not_read_their_answer_delay_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_client_is_reset_while_all_others_are_liveness_checks() {
+async fn liveness_checks_of_others_are_evicted_like_any_connection() {
     let (clients, rejections) = served_at(
         address(),
         FakeBackend {
@@ -105,28 +105,53 @@ async fn a_new_client_is_reset_while_all_others_are_liveness_checks() {
     let mut asking = Vec::new();
     for _ in 0..MAX_CONNECTIONS {
         let mut client = connect(&clients).await;
-        client
-            .write_all(b"GET /healthz HTTP/1.0\r\n\r\n")
-            .await
-            .unwrap();
+        client.write_all(CHECK.repeat(10).as_bytes()).await.unwrap();
         asking.push(client);
     }
     sleep(Duration::from_millis(1)).await;
-    let mut surplus = connect(&clients).await;
-    assert_eq!(surplus.read(&mut [0; 1]).await.unwrap(), 0);
-    assert_eq!(
-        rejections.counts(),
-        [
-            ("evicted", 0),
-            ("full", 1),
-            ("wrong_host", 0),
-            ("signed_item", 0)
-        ]
-    );
-    for mut client in asking {
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.0 503"), "{answer}");
+    let answer = healthz(&clients).await;
+    assert!(answer.starts_with("HTTP/1.0 503"), "{answer}");
+    assert_eq!(count(&rejections, "evicted"), 1);
+    assert_eq!(asking[0].read(&mut [0; 1]).await.unwrap(), 0);
+}
+
+const CHECK: &str = "GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n";
+
+#[tokio::test(start_paused = true)]
+async fn only_the_first_request_of_a_connection_is_answered() {
+    let answer = ask(HEALTHY, &CHECK.repeat(10)).await;
+    assert_eq!(answer.matches("200 OK").count(), 1, "{answer}");
+    assert!(answer.contains("connection: close"), "{answer}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn expensive_requests_get_a_fifth_of_the_thread_and_delay_no_check() {
+    let cost = Duration::from_millis(20);
+    for request in [
+        "GET /metrics HTTP/1.0\r\n\r\n",
+        "GET /status HTTP/1.0\r\n\r\n",
+        "POST /drain HTTP/1.0\r\nContent-Type: application/octet-stream\r\nContent-Length: 1\r\n\r\nx",
+    ] {
+        let (clients, begun) = (served(FakeBackend { cost, ..HEALTHY }), Instant::now());
+        let mut flood = JoinSet::new();
+        for _ in 0..10 {
+            let clients = clients.clone();
+            flood.spawn(async move {
+                for _ in 0..20 {
+                    let mut client = connect(&clients).await;
+                    client.write_all(request.as_bytes()).await.unwrap();
+                    client.read_u8().await.unwrap();
+                }
+            });
+        }
+        sleep(Duration::from_secs(2)).await;
+        let asked = Instant::now();
+        assert!(healthz(&clients).await.ends_with("ok\n"));
+        assert!(asked.elapsed() <= 2 * cost, "{:?}", asked.elapsed());
+        flood.join_all().await;
+        // 4 s of work, of which the first 0.2 s were saved up.
+        let took = begun.elapsed().as_secs();
+        assert!((18..=20).contains(&took), "{took} s for {request}");
     }
 }
 

@@ -12,7 +12,7 @@ use super::*;
 use crate::engine::event::{AgentState, ApiserverState, HealthState, Role};
 use crate::engine::{Endpoint, NodeId, Source};
 use crate::metrics::{Histogram, Kind};
-use crate::world::testing::Plain;
+use crate::world::testing::{Plain, compute_for};
 
 mod clients;
 mod forget;
@@ -45,6 +45,8 @@ struct FakeBackend {
     /// [`None`]: no answer.
     healthy: Option<Result<(), Unavailable>>,
     ready: Result<(), Unavailable>,
+    /// The time that a status, the metrics or a drain take.
+    cost: Duration,
 }
 
 impl Backend for FakeBackend {
@@ -61,13 +63,16 @@ impl Backend for FakeBackend {
         self.ready.clone()
     }
     fn status(&self) -> BoxFuture<'_, Result<Status, Unavailable>> {
+        compute_for(self.cost);
         Box::pin(async { Ok(a_status()) })
     }
     fn metrics(&self) -> BoxFuture<'_, Result<Metrics, Unavailable>> {
+        compute_for(self.cost);
         Box::pin(async { Ok(some_metrics()) })
     }
 
     fn drain(&self, _: &[u8]) -> Result<String, PostError> {
+        compute_for(self.cost);
         Err(PostError::Rejected("not signed".to_owned()))
     }
 
@@ -93,6 +98,7 @@ impl Backend for FakeBackend {
 const HEALTHY: FakeBackend = FakeBackend {
     healthy: Some(Ok(())),
     ready: Ok(()),
+    cost: Duration::ZERO,
 };
 
 fn address() -> SocketAddr {

@@ -9,9 +9,7 @@
 
 use std::time::Duration;
 
-use crate::engine::event::{
-    Notice, ProbeLimits, ProbeOutcome, ProbeResult, UnverifiedReason, UpstreamEvent,
-};
+use crate::engine::event::{Notice, ProbeOutcome, ProbeResult, UnverifiedReason, UpstreamEvent};
 use crate::engine::known_endpoint::{
     DialError, Failure, Fault, LastAnswer, ProbeAssessment, Readiness,
 };
@@ -20,7 +18,7 @@ use crate::engine::policy::{
     MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS,
 };
 use crate::engine::probing::interval_for_rate;
-use crate::engine::{Endpoint, Engine, HealthReason, Moment, hash, share};
+use crate::engine::{Endpoint, Engine, HealthReason, hash, share};
 
 impl Engine {
     pub(crate) fn handle_probe_result(&mut self, probe: &ProbeResult) {
@@ -28,21 +26,21 @@ impl Engine {
         let Some(known) = self.endpoints.get_mut(&endpoint) else {
             return;
         };
-        let pending = known.schedule.finish(probe.id);
+        let was_pending = known.schedule.finish(probe.id);
         // Behind a load balancer, the next probe may reach another apiserver.
         if known.is_single_apiserver() {
-            known.etcd.record_probe(now, probe, pending.is_some());
+            known.etcd.record_probe(now, probe, was_pending);
         }
         let mut assessment =
             ProbeAssessment::of(&probe.outcome, known.is_discovered(), probe.fresh);
-        let Some(pending) = pending else {
+        if !was_pending {
             // The probes of an inquiry wait longer than others, so a 200 shows no readiness. A
             // failure must count, or clients would return to the endpoint after their reset.
             if probe.has_lost_etcd && known.health.is_answering() {
                 self.apply_assessment(probe, assessment);
             }
             return;
-        };
+        }
         let may_be_load_balancer = known.may_be_load_balancer();
         match &probe.outcome {
             ProbeOutcome::Unreachable(error) => {
@@ -57,9 +55,6 @@ impl Engine {
                 self.record_connected(endpoint);
             }
             _ => known.dial_error = None,
-        }
-        if is_late_timeout(now, probe, pending.limits) {
-            assessment = ProbeAssessment::NoEvidence;
         }
         if assessment == ProbeAssessment::Failed(Failure::Hung)
             && may_be_load_balancer
@@ -196,11 +191,15 @@ impl Engine {
                 self.has_new_answer = true;
             }
             UpstreamEvent::LocalError(error) => known.dial_error = Some(DialError::Local(error)),
-            // This agent was stalled when the timer was due, and may have missed the answer.
+            // This agent was stalled when the timer was due, and may have missed the answer. A probe
+            // decides, because its limits leave out the lag.
             UpstreamEvent::Overtaken { deadline }
             | UpstreamEvent::DialTimedOut { deadline }
             | UpstreamEvent::NoFirstByte { deadline, .. }
-                if now.since(deadline) > MAX_TIMER_LATENESS => {}
+                if now.since(deadline) > MAX_TIMER_LATENESS =>
+            {
+                self.prompt_probe(endpoint)
+            }
             // One lost packet is enough for a dial to be overtaken, so only the last of several in
             // a row counts.
             UpstreamEvent::Overtaken { .. } if known.overtaken_dials + 1 < MIN_OVERTAKEN_DIALS => {
@@ -286,17 +285,4 @@ impl Engine {
                 .prompt(now, delay, known.pace(size).interval());
         }
     }
-}
-
-/// Whether a timeout was handled so late that this agent must have been stalled, and may have
-/// missed the answer.
-fn is_late_timeout(now: Moment, probe: &ProbeResult, limits: ProbeLimits) -> bool {
-    let due = match probe.outcome {
-        ProbeOutcome::DialTimedOut => limits.dial,
-        ProbeOutcome::HandshakeTimedOut { .. } => limits.dial + limits.handshake,
-        ProbeOutcome::AnswerTimedOut if probe.fresh => limits.total(),
-        ProbeOutcome::AnswerTimedOut => limits.answer,
-        _ => return false,
-    };
-    now.since(probe.sent) > due + MAX_TIMER_LATENESS
 }

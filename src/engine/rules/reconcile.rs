@@ -10,7 +10,7 @@ use crate::engine::policy::{
     MAX_PROBE_GAP_IN_USE, MIN_PROBE_INTERVAL_WHILE_WAITING, PROBING_NODES_PER_SECOND_WHILE_WAITING,
     SLOW_START, SLOW_START_STEP,
 };
-use crate::engine::probing::{PendingProbe, interval_for_rate};
+use crate::engine::probing::interval_for_rate;
 use crate::engine::selection::rank;
 use crate::engine::{Effect, Endpoint, Engine, Moment, Routing, hash, share};
 
@@ -103,13 +103,9 @@ impl Engine {
             self.last_probe_id += 1;
             let (id, endpoint, server_name) =
                 (self.last_probe_id, known.endpoint, known.server_name());
-            known.schedule.record_sent(
-                now,
-                PendingProbe { id, limits },
-                pace,
-                seed,
-                self.settings.beat,
-            );
+            known
+                .schedule
+                .record_sent(now, id, pace, seed, self.settings.beat);
             self.effects.push(Effect::Probe(ProbeRequest {
                 id,
                 endpoint,

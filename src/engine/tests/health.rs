@@ -332,43 +332,38 @@ fn a_lack_of_local_resources_is_no_evidence() {
 }
 
 #[test]
-fn timeouts_that_are_handled_late_do_not_count_and_are_repeated() {
-    for phase in (0..1300).step_by(100) {
-        let mut harness = Harness::with_connections(3, phase);
-        harness.run_for(ms(phase));
-        let since = harness.now;
-        // The agent stalls while probes are pending.
-        for n in 1..=3 {
-            harness.set_server(apiserver(n), Server::PausedUntil(harness.now + ms(900)));
-        }
-        harness.run_for(ms(890));
-        harness.stall(secs(10));
-        for n in 1..=3 {
-            harness.set_server(apiserver(n), Server::Status(200));
-            harness.observe(
-                apiserver(n),
-                UpstreamEvent::NoFirstByte {
-                    deadline: since + secs(2),
-                    hello_bytes: HELLO_BYTES,
-                },
-            );
-            harness.observe(
-                apiserver(n),
-                UpstreamEvent::Overtaken {
-                    deadline: since + secs(2),
-                },
-            );
-        }
-        let woke = harness.now;
-        harness.run_for(secs(10));
-        harness.assert_unchanged(since);
-        for n in 1..=3 {
-            assert!(
-                harness.probes(apiserver(n), woke)[0].0.since(woke) <= ms(10),
-                "each endpoint is probed again at once"
-            );
-        }
+fn a_late_timeout_of_the_proxy_only_prompts_a_probe() {
+    let mut harness = Harness::in_cluster_of(1_000, 1);
+    let since = harness.now;
+    let (deadline, hello_bytes) = (since - secs(1), HELLO_BYTES);
+    for (n, event) in (1..).zip([
+        UpstreamEvent::NoFirstByte {
+            deadline,
+            hello_bytes,
+        },
+        UpstreamEvent::Overtaken { deadline },
+        UpstreamEvent::DialTimedOut { deadline },
+    ]) {
+        harness.observe(apiserver(n), UpstreamEvent::ClientWaits);
+        harness.observe(apiserver(n), event);
     }
+    harness.run_for(policy::MAX_URGENT_PROBE_DELAY + ms(10));
+    harness.assert_unchanged(since);
+    for n in 1..=3 {
+        assert_eq!(harness.probes(apiserver(n), since).len(), 1);
+    }
+}
+
+/// The prober has left this agent's own lag out of its limits.
+#[test]
+fn a_starved_agent_still_finds_an_endpoint_down() {
+    let mut harness = Harness::with_connections(1, 1);
+    harness.set_server(apiserver(1), Server::Silent);
+    for _ in 0..3 {
+        harness.run_until(secs(5), |harness| !harness.pending.is_empty());
+        harness.stall(secs(8));
+    }
+    assert_eq!(harness.state(apiserver(1)), HealthState::Down);
 }
 
 #[test]

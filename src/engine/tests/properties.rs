@@ -410,9 +410,7 @@ impl Checker {
             } if is_known && !is_outdated => {
                 self.verified.insert(request.endpoint);
             }
-            ProbeOutcome::AnswerTimedOut
-                if request.fresh && is_known && !is_outdated && !self.is_late(sent, &request) =>
-            {
+            ProbeOutcome::AnswerTimedOut if request.fresh && is_known && !is_outdated => {
                 self.verified.insert(request.endpoint);
             }
             ProbeOutcome::HandshakeTimedOut { hung: true } => {
@@ -440,11 +438,6 @@ impl Checker {
             outcome,
         };
         self.handle(Event::ProbeFinished(result));
-    }
-
-    /// A timeout that is handled so late does not count.
-    fn is_late(&self, sent: Moment, request: &ProbeRequest) -> bool {
-        self.now.since(sent) > request.limits.total() + policy::MAX_TIMER_LATENESS
     }
 
     /// Wakes the engine at its deadlines.

@@ -5,29 +5,30 @@
 //! that it holds. Which core members are live, only chitchat tells.
 
 mod fragment;
+mod message;
 mod transport;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use chitchat::{
-    ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable as _,
-    FailureDetectorConfig, NodeState, spawn_chitchat,
+    ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState, spawn_chitchat,
 };
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 pub(crate) use self::fragment::{Reassembler, split};
+pub(crate) use self::message::decode_message;
+use self::message::is_syn;
 use self::transport::Addressed;
 use super::exchange::{CoreMember, Exchange};
-use super::stats::{DropReason, Stats};
+use super::stats::DropReason;
 use super::wire::{AgentInfo, CoreMessage, EncodedObservation};
-use super::{INTERVAL, Settings, codec};
+use super::{GossipState, INTERVAL, Settings, codec};
 use crate::engine::{Beat, NodeId};
 
 /// The keys in chitchat's key-value state. The key of a signed item continues with its node and its
@@ -52,6 +53,11 @@ const RECENT_EXCHANGE: Duration = INTERVAL.checked_div(4).expect("not zero").sat
 const OLD_MESSAGE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of addresses whose last message is remembered.
 const MAX_SENDERS: usize = 256;
+/// Maximum size of chitchat's state in MiB. 32 members with all removals and drains need 4 MiB.
+const MAX_STATE_MIB: usize = 16;
+/// The memory that chitchat needs for a member and for a key, beside their text.
+const MEMBER_BYTES: usize = 4_096;
+const KEY_BYTES: usize = 128;
 
 /// One run of chitchat. It ends when this is dropped.
 pub(crate) struct ChitchatInstance {
@@ -78,7 +84,7 @@ pub(crate) enum Output {
     Message {
         to: SocketAddr,
         sequence: u64,
-        message: ChitchatMessage,
+        message: Vec<u8>,
     },
     /// A member has died, returned, or published something.
     MembersChanged,
@@ -98,9 +104,9 @@ impl ChitchatInstance {
     pub(crate) async fn start(
         settings: &Settings,
         id: ChitchatId,
-        stats: Arc<Stats>,
+        state: &GossipState,
     ) -> anyhow::Result<ChitchatInstance> {
-        let (transport, incoming, outgoing) = transport::transport(stats);
+        let (transport, incoming, outgoing) = transport::transport(state);
         // A generation is a time in milliseconds, and no node sends 1,000 messages in a
         // millisecond. So the numbers ascend across restarts.
         let sequence = id.generation_id.wrapping_mul(1_000);
@@ -134,7 +140,7 @@ impl ChitchatInstance {
                 .get(&to)
                 .and_then(|sender| sender.syn)
                 .is_some_and(|syn| syn.elapsed() < RECENT_EXCHANGE);
-            if !(is_recent && matches!(message, ChitchatMessage::Syn { .. })) {
+            if !(is_recent && is_syn(&message)) {
                 self.sequence = self.sequence.wrapping_add(1);
                 return Output::Message {
                     to,
@@ -171,17 +177,13 @@ impl ChitchatInstance {
     }
 
     /// Hands over a message of another core member.
-    pub(crate) fn receive(
-        &mut self,
-        now: Instant,
-        message: &CoreMessage,
-    ) -> Result<(), DropReason> {
+    pub(crate) fn receive(&mut self, now: Instant, message: CoreMessage) -> Result<(), DropReason> {
         let CoreMessage {
             sender: from,
             sequence,
-            ref message,
+            message,
             ..
-        } = *message;
+        } = message;
         if self.senders.len() > MAX_SENDERS {
             self.senders.clear();
         }
@@ -197,9 +199,7 @@ impl ChitchatInstance {
         } else {
             sender.old_message = Some(now);
         }
-        let message =
-            ChitchatMessage::deserialize(&mut &message[..]).map_err(|_| DropReason::Message)?;
-        if is_new && matches!(message, ChitchatMessage::Syn { .. }) {
+        if is_new && is_syn(&message) {
             sender.syn = Some(now);
         }
         match self.incoming.try_send((from, message)) {
@@ -211,16 +211,31 @@ impl ChitchatInstance {
 
     /// What the other core members publish. A node that was restarted appears once for each
     /// generation.
-    pub(crate) async fn members(&self) -> Vec<Published> {
+    ///
+    /// # Errors
+    /// chitchat's state is too large. chitchat keeps whatever it is told, and only a restart
+    /// empties it.
+    pub(crate) async fn members(&self) -> anyhow::Result<Vec<Published>> {
         let chitchat = self.handle.chitchat().lock_owned().await;
+        let mut size = 0;
+        for (id, state) in chitchat.node_states() {
+            size += MEMBER_BYTES + id.node_id.len();
+            for (key, value) in state.key_values_including_deleted() {
+                size += KEY_BYTES + key.len() + value.value.len();
+            }
+        }
+        anyhow::ensure!(
+            size <= MAX_STATE_MIB << 20,
+            "core members have published more than {MAX_STATE_MIB} MiB"
+        );
         let live: Vec<&ChitchatId> = chitchat.live_nodes().collect();
         let others = chitchat
             .node_states()
             .iter()
             .filter(|(id, _)| *id != chitchat.self_chitchat_id());
-        others
+        Ok(others
             .filter_map(|(id, state)| published(id, state, live.contains(&id)))
-            .collect()
+            .collect())
     }
 }
 

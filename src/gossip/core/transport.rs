@@ -1,13 +1,18 @@
 //! chitchat's connection to the task that owns the socket: a queue in each direction.
+//!
+//! The queues hold encoded messages, whose size is limited.
 
 use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use chitchat::ChitchatMessage;
 use chitchat::transport::{Socket, Transport};
+use chitchat::{ChitchatMessage, Serializable as _};
 use tokio::sync::mpsc;
 
+use super::decode_message;
+use crate::budget::Budget;
+use crate::gossip::GossipState;
 use crate::gossip::stats::{DropReason, Stats};
 use crate::mutex::Mutex;
 use crate::world::BoxFuture;
@@ -16,12 +21,12 @@ use crate::world::BoxFuture;
 const QUEUE: usize = 256;
 
 /// A message, and its receiver or its sender.
-pub(crate) type Addressed = (SocketAddr, ChitchatMessage);
+pub(crate) type Addressed = (SocketAddr, Vec<u8>);
 
 /// The transport for one run of chitchat, the queue of what it receives, and the queue of what it
 /// sends.
 pub(super) fn transport(
-    stats: Arc<Stats>,
+    state: &GossipState,
 ) -> (
     impl Transport,
     mpsc::Sender<Addressed>,
@@ -32,7 +37,8 @@ pub(super) fn transport(
     let socket = QueueSocket {
         outgoing,
         incoming,
-        stats,
+        stats: state.stats.clone(),
+        budget: state.budget.clone(),
     };
     (
         QueueTransport(Mutex::new(Some(socket))),
@@ -64,6 +70,7 @@ struct QueueSocket {
     outgoing: mpsc::Sender<Addressed>,
     incoming: mpsc::Receiver<Addressed>,
     stats: Arc<Stats>,
+    budget: Arc<Budget>,
 }
 
 impl Socket for QueueSocket {
@@ -75,21 +82,33 @@ impl Socket for QueueSocket {
     where
         'a: 'b,
     {
-        if self.outgoing.try_send((to, message)).is_err() {
+        if self
+            .outgoing
+            .try_send((to, message.serialize_to_vec()))
+            .is_err()
+        {
             self.stats.count_drop(DropReason::Congested);
         }
         Box::pin(ready(Ok(())))
     }
 
-    fn recv<'a, 'b>(&'a mut self) -> BoxFuture<'b, anyhow::Result<Addressed>>
+    fn recv<'a, 'b>(&'a mut self) -> BoxFuture<'b, anyhow::Result<(SocketAddr, ChitchatMessage)>>
     where
         'a: 'b,
     {
         Box::pin(async move {
-            self.incoming
-                .recv()
-                .await
-                .ok_or_else(|| anyhow::anyhow!("gossip has ended"))
+            loop {
+                // chitchat spawns its own task, so its polls cannot be measured. But it asks for the
+                // next message as soon as it has handled the last message.
+                self.budget.pause().await;
+                let next = self.budget.measure(self.incoming.recv()).await;
+                let (from, message) = next.ok_or_else(|| anyhow::anyhow!("gossip has ended"))?;
+                self.budget.begin();
+                match decode_message(&message) {
+                    Some(message) => return Ok((from, message)),
+                    None => self.stats.count_drop(DropReason::Message),
+                }
+            }
         })
     }
 }

@@ -599,6 +599,15 @@ impl Exchange {
         known.filter(|addr| Some(*addr) != self.me.addr).collect()
     }
 
+    /// The addresses of the core members that this node hears.
+    pub(crate) fn heard_core_members(&self) -> impl Iterator<Item = SocketAddr> {
+        let nodes = self.catalog.other_records().map(|(node, _)| node);
+        nodes
+            .filter(|node| !self.me.config.core && self.reporter.answers(*node))
+            .filter_map(|node| self.reporter.address_of(node))
+            .chain(self.core.heard_addresses())
+    }
+
     pub(crate) fn info(&self) -> AgentInfo {
         let keyring = self.catalog.keyring();
         AgentInfo {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use chitchat::{ChitchatId, ChitchatMessage, Serializable as _};
+use chitchat::ChitchatId;
 use rand::seq::IteratorRandom as _;
 use tokio::time::Instant;
 use tracing::{error, warn};
@@ -76,7 +76,7 @@ impl CoreLink {
         let Some((id, is_restart)) = self.due.take() else {
             return Ok(());
         };
-        self.chitchat = Some(ChitchatInstance::start(settings, id, state.stats.clone()).await?);
+        self.chitchat = Some(ChitchatInstance::start(settings, id, state).await?);
         self.reconnect = Reconnect::default();
         if is_restart {
             self.settled = Instant::now() + SETTLING_TIME;
@@ -121,7 +121,7 @@ impl CoreLink {
         }
         self.chitchat
             .as_mut()
-            .map_or(Ok(()), |chitchat| chitchat.receive(now, &message))
+            .map_or(Ok(()), |chitchat| chitchat.receive(now, message))
     }
 
     /// Publishes to the other core members what this member holds now.
@@ -133,12 +133,11 @@ impl CoreLink {
     }
 
     /// Passes what the other core members publish to the exchange.
-    pub(super) async fn read_members(&mut self, state: &GossipState) {
+    pub(super) async fn read_members(&mut self, state: &GossipState) -> anyhow::Result<()> {
         let Some(chitchat) = &self.chitchat else {
-            return;
+            return Ok(());
         };
-        let others = chitchat.members().await;
-        let (now, mut exchange) = (Instant::now(), state.exchange());
+        let others = chitchat.members().await?;
         let mut members: BTreeMap<NodeId, CoreMember> = BTreeMap::new();
         for Published {
             node,
@@ -147,14 +146,16 @@ impl CoreLink {
         } in others
         {
             // chitchat hands dead members on to new ones. Their records may be forgotten already.
-            if !member.live && exchange.catalog().record(node).is_none() {
+            if !member.live && state.exchange().catalog().record(node).is_none() {
                 continue;
             }
             for (subject, generation, item) in items {
+                state.budget.pause().await;
+                let mut exchange = state.exchange();
                 // chitchat keeps dead generations for a while. Their signatures need not be checked
                 // in each round.
                 if !exchange.catalog().is_obsolete(subject, generation) {
-                    let _ = exchange.merge(now, &item);
+                    let _ = exchange.merge(Instant::now(), &item);
                 }
             }
             // chitchat shows each generation of a node. A node that has never published a signed
@@ -163,7 +164,8 @@ impl CoreLink {
                 (member.live, member.generation) > (other.live, other.generation)
             });
             if is_best
-                && exchange
+                && state
+                    .exchange()
                     .catalog()
                     .other_records()
                     .any(|(other, _)| other == node)
@@ -171,11 +173,13 @@ impl CoreLink {
                 members.insert(node, member);
             }
         }
+        let now = Instant::now();
         if now >= std::mem::replace(&mut self.last_read, now) + MIN_STALL {
             self.settled = self.settled.max(now + STALL_RECOVERY_TIME);
         }
         self.check_size(1 + members.values().filter(|member| member.live).count());
-        exchange.set_core(now, members, now < self.settled);
+        state.exchange().set_core(now, members, now < self.settled);
+        Ok(())
     }
 
     /// Contacts core members that chitchat does not know.
@@ -201,18 +205,16 @@ impl CoreLink {
         }
     }
 
-    /// Keeps floods from displacing the heartbeats of other core members in the socket's receive
-    /// buffer.
+    /// Keeps floods from displacing what core members send in the socket's receive buffer.
     pub(super) fn reserve_buffers(&mut self, state: &GossipState, socket: &dyn DatagramSocket) {
         let members = state
             .exchange()
-            .core()
-            .heard_addresses()
+            .heard_core_members()
             .take(MANY_CORE_MEMBERS[1])
             .collect();
         let result = socket.reserve_buffers(&members);
         if let Some(error) = result.as_ref().err().filter(|_| !self.lacks_buffers) {
-            warn!(%error, "traffic among core members shares a receive buffer with all other gossip: a flood can displace it");
+            warn!(%error, "traffic from core members shares a receive buffer with all other gossip: a flood can displace it");
         }
         self.lacks_buffers = result.is_err();
     }
@@ -244,7 +246,7 @@ pub(super) fn seal(
     state: &GossipState,
     to: SocketAddr,
     sequence: u64,
-    message: &ChitchatMessage,
+    message: Vec<u8>,
 ) -> Vec<Vec<u8>> {
     let exchange = state.exchange();
     let Some(sender) = exchange.me().addr else {
@@ -262,7 +264,7 @@ pub(super) fn seal(
         sender,
         sequence,
         record,
-        message: message.serialize_to_vec(),
+        message,
     };
     let Some(fragments) = message.encode().and_then(|message| split(&message)) else {
         state.stats.count_drop(DropReason::Oversized);

@@ -1,8 +1,9 @@
 //! The task that runs gossip. It owns the socket, and passes datagrams and time to the [`Exchange`]
 //! and, on a core member, to chitchat.
 //!
-//! The task waits for nothing but the socket and, when it starts a generation, the disk, for two
-//! seconds at most. If it panics it is restarted after a pause, and what was known stays known.
+//! The task waits for nothing but the socket, its [budget](crate::budget) and, when it starts a
+//! generation, the disk, for two seconds at most. If it panics it is restarted after a pause, and
+//! what was known stays known.
 //!
 //! [`Exchange`]: super::exchange::Exchange
 
@@ -59,7 +60,8 @@ pub(super) async fn keep_running(
             isolation: Isolation::new(now),
             leaving: None,
         };
-        let Err(reason) = catch_panic(node.run(&mut signals, &events)).await else {
+        let run = state.budget.measure(node.run(&mut signals, &events));
+        let Err(reason) = catch_panic(run).await else {
             return;
         };
         state.task.count_panic();
@@ -110,6 +112,7 @@ impl Node<'_> {
         let mut beat = self.world.clock.next_beat(interval);
         let mut seeds = settings.seeds.clone();
         while self.leaving.is_none_or(|end| Instant::now() < end) {
+            state.budget.pause().await;
             let next_tick = state.exchange().next_tick();
             let next_tick = next_tick.into_iter().chain(self.leaving).min();
             let has_events = state.exchange().has_events();
@@ -117,11 +120,11 @@ impl Node<'_> {
                 received = settings.socket.receive(&mut buffer) => self.received(received, &buffer).await,
                 Some(output) = self.core.next_output() => match output {
                     Output::Message { to, sequence, message } => {
-                        for datagram in core_link::seal(state, to, sequence, &message) {
+                        for datagram in core_link::seal(state, to, sequence, message) {
                             self.send(None, to, &datagram).await;
                         }
                     }
-                    Output::MembersChanged => self.core.read_members(state).await,
+                    Output::MembersChanged => self.read_members().await,
                     Output::Ended(reason) => self.chitchat_failed(&reason),
                 },
                 signal = signals.recv() => match signal {
@@ -240,6 +243,8 @@ impl Node<'_> {
     }
 
     async fn send(&mut self, source: Option<IpAddr>, to: SocketAddr, datagram: &[u8]) {
+        // A push to all workers is too much for one turn.
+        self.state.budget.pause().await;
         let (socket, stats) = (&self.settings.socket, &self.state.stats);
         let sent = match source {
             Some(source) => socket.send_from(source, to, datagram).await,
@@ -265,7 +270,7 @@ impl Node<'_> {
             self.start_generation(now, &seeds).await;
         }
         self.core.publish(self.state).await;
-        self.core.read_members(self.state).await;
+        self.read_members().await;
         if self.generations.is_running() && self.address.is_due(now) {
             let (advertised, found) = (self.state.exchange().me().addr, self.find_address(&seeds));
             if let Some((_, second)) = found.filter(|(first, _)| Some(*first) == advertised) {
@@ -320,6 +325,12 @@ impl Node<'_> {
                     "restarting gossip: other nodes hold a newer state of this node than it has sent, as after a restored snapshot, or have taken it for gone"
                 );
             }
+        }
+    }
+
+    async fn read_members(&mut self) {
+        if let Err(reason) = self.core.read_members(self.state).await {
+            self.chitchat_failed(&reason);
         }
     }
 

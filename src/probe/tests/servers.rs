@@ -712,3 +712,36 @@ async fn lost_etcd_is_read_from_the_body_unless_the_apiserver_shuts_down() {
         );
     }
 }
+
+/// Other work takes as long in each turn of the thread as a phase of the probe may take.
+#[tokio::test]
+async fn a_starved_agent_still_tells_a_healthy_server_from_a_hung_one() {
+    let ca = TestCa::new();
+    let (tls, answers) = (ca.server(&["kubernetes"], VALID).tls(), status(200));
+    let healthy = Server::tls(tls, Behaviour::Answers(answers)).await;
+    let hung = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let fixture = Fixture::with_ca(&ca);
+    let (prober, request) = (fixture.prober().await, request(healthy.endpoint));
+    let turn = request.limits.handshake;
+    tokio::time::pause();
+    tokio::spawn(async move {
+        loop {
+            tokio::time::advance(turn).await;
+        }
+    });
+    let probed = prober.probe(request.clone()).await;
+    assert_eq!(seen(&probed), (true, answered(200)));
+    assert!(probed.handshake < Some(turn), "{:?}", probed.handshake);
+    let endpoint = hung.local_addr().unwrap().into();
+    let outcome = prober
+        .probe(ProbeRequest {
+            endpoint,
+            ..request
+        })
+        .await
+        .outcome;
+    assert!(
+        matches!(outcome, ProbeOutcome::HandshakeTimedOut { .. }),
+        "{outcome:?}"
+    );
+}

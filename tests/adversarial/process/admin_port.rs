@@ -108,7 +108,7 @@ async fn liveness_checks_succeed_while_others_open_many_connections() -> Result<
 
 /// Blocks, because kubelet is a process of its own. In the runtime of a flood, the check would send
 /// its request only when all clients of the flood have had their turn.
-fn check_liveness(admin: SocketAddr) -> std::io::Result<String> {
+pub(crate) fn check_liveness(admin: SocketAddr) -> std::io::Result<String> {
     let mut stream = std::net::TcpStream::connect(admin)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     std::io::Write::write_all(&mut stream, b"GET /healthz HTTP/1.0\r\n\r\n")?;

@@ -1,0 +1,273 @@
+//! Floods of the gossip port and the admin port, as fast as one thread can send them.
+
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+
+use chitchat::{ChitchatId, Serializable as _};
+use lab::{procfs, stats::quantile};
+use prismesh::internal::gossip::crypto::{DatagramCipher, DatagramKind};
+use prismesh::internal::gossip::wire::{CoreMessage, UNSET, Update};
+use socket2::{Domain, Socket, Type};
+
+use crate::process::admin_port::check_liveness;
+use crate::support::attacker::{Attacker, CLUSTER, read_keyring, reader_keyring};
+use crate::support::gossip_cluster::{CONTROL_PLANE, GossipCluster, WORKER, control_plane_agent};
+use crate::support::*;
+
+/// A flood has used up what the budget had saved after this time.
+const WARM_UP: Duration = millis(400);
+const MEASUREMENT: Duration = millis(1_200);
+
+type Step = Box<dyn FnMut() + Send>;
+
+/// Repeats a step on a thread of its own, until this is dropped.
+struct Flood(Arc<AtomicBool>, Option<JoinHandle<()>>);
+
+impl Flood {
+    fn start(mut step: Step) -> Flood {
+        let is_over = Arc::new(AtomicBool::new(false));
+        let seen = is_over.clone();
+        let thread = std::thread::spawn(move || {
+            while !seen.load(Ordering::Relaxed) {
+                step();
+            }
+        });
+        Flood(is_over, Some(thread))
+    }
+}
+
+impl Drop for Flood {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+        self.1.take().map(JoinHandle::join);
+    }
+}
+
+fn datagrams(
+    socket: &UdpSocket,
+    to: SocketAddr,
+    mut next: impl FnMut() -> Vec<u8> + Send + 'static,
+) -> Result<Step> {
+    let socket = socket.try_clone()?;
+    Ok(Box::new(move || drop(socket.send_to(&next(), to))))
+}
+
+/// Sends these bytes again and again on 100 connections, and replaces those that the agent closes.
+/// Unless it `is_patient`, it replaces each connection after one round.
+fn requests(to: SocketAddr, bytes: Vec<u8>, is_patient: bool) -> Step {
+    let connect = move || {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None).ok()?;
+        // Closed connections must not use up the ports.
+        socket.set_linger(Some(Duration::ZERO)).ok()?;
+        let _ = socket.connect(&to.into());
+        Some(socket)
+    };
+    let is_open = |result: std::io::Result<usize>| {
+        result.map_or_else(|error| error.kind() == ErrorKind::WouldBlock, |n| n > 0)
+    };
+    let mut sockets: Vec<_> = (0..100).map(|_| None::<Socket>).collect();
+    let mut buffer = vec![0; 1 << 16];
+    Box::new(move || {
+        for slot in &mut sockets {
+            *slot = slot
+                .take()
+                .filter(|mut socket| is_patient && is_open(socket.read(&mut buffer)))
+                .or_else(connect);
+            if let Some(socket) = slot.as_mut().filter(|_| !bytes.is_empty()) {
+                let _ = socket.write(&bytes);
+            }
+        }
+    })
+}
+
+/// ACKs of chitchat in the name of `sender`, each in one datagram, with so many blocks of 16 KiB.
+fn core_messages(
+    cipher: DatagramCipher,
+    sender: SocketAddr,
+    blocks: usize,
+) -> Result<impl FnMut() -> Vec<u8> + Send> {
+    let block = |bytes: &[u8]| {
+        let bytes = zstd::bulk::compress(bytes, 1)?;
+        anyhow::Ok([&[1][..], &u16::try_from(bytes.len())?.to_le_bytes(), &bytes].concat())
+    };
+    let id = ChitchatId::new("invented", 1, sender).serialize_to_vec();
+    let member = block(&[&[0][..], &id, &[0; 16]].concat())?;
+    let versions = block(&[2, 0, 0, 0, 0, 0, 0, 0, 0].repeat(1_820))?.repeat(blocks);
+    let mut message = CoreMessage {
+        sender,
+        sequence: u64::MAX / 2 + 1_000_000 * blocks as u64,
+        record: Vec::new(),
+        message: [&[0x53, 0xb0, 0, 2][..], &member, &versions, &[0]].concat(),
+    };
+    let mut seal = move || {
+        message.sequence += 1;
+        let compressed = zstd::bulk::compress(&message.encode()?, 1).ok()?;
+        let fragment = [&[2, 0, 0, 0, 0, 0, 1][..], &compressed].concat();
+        cipher.seal(DatagramKind::Core, &fragment)
+    };
+    let sealed: Option<Vec<_>> = (0..1_000).map(|_| seal()).collect();
+    // The agent reads fewer than these, and the kernel drops the rest.
+    let mut sealed = sealed.context("they fit")?.into_iter().cycle();
+    Ok(move || sealed.next().unwrap_or_default())
+}
+
+struct Figures {
+    /// From the dial of a client to the first byte of the apiserver.
+    median: Duration,
+    slowest_check: Option<Duration>,
+    /// The agent's share of one core.
+    cpu: f64,
+}
+
+/// `slowest_check` is [`None`] if a liveness check failed.
+fn measure(agent: &Agent) -> Result<Figures> {
+    let (hello, pid, admin) = (client_hello()?, agent.process.pid(), agent.admin);
+    let (begun, cpu) = (Instant::now(), procfs::cpu(pid)?);
+    let checks = std::thread::spawn(move || {
+        let mut slowest = Duration::ZERO;
+        while begun.elapsed() < MEASUREMENT {
+            let asked = Instant::now();
+            let answer = check_liveness(admin).ok();
+            answer.filter(|answer| answer.starts_with("HTTP/1.0 200"))?;
+            slowest = slowest.max(asked.elapsed());
+            std::thread::sleep(millis(40));
+        }
+        Some(slowest)
+    });
+    let mut times = Vec::new();
+    while begun.elapsed() < MEASUREMENT {
+        let dialled = Instant::now();
+        let mut stream = TcpStream::connect(agent.proxy)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(&hello)?;
+        stream.read_exact(&mut [0])?;
+        times.push(dialled.elapsed());
+        drop(stream);
+        // At random, so that connections do not fall into step with the pauses of the flood's work.
+        std::thread::sleep(Duration::from_micros(rand::random_range(0..10_000)));
+    }
+    times.sort();
+    Ok(Figures {
+        median: quantile(&times, 0.5).context("no connection")?,
+        cpu: (procfs::cpu(pid)? - cpu).div_duration_f64(begun.elapsed()),
+        slowest_check: checks.join().ok().flatten(),
+    })
+}
+
+/// The floods of the gossip port come from the address of a core member, which no limit for one
+/// address restricts.
+async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, Step)>> {
+    let (env, worker, core) = (&cluster.env, &cluster.worker, &cluster.control_plane);
+    let (to_worker, to_core) = (env.gossip_addr(WORKER), env.gossip_addr(CONTROL_PLANE));
+    let second = control_plane_agent(env, "second", 43, 11).start().await?;
+    for agent in [worker, core] {
+        let knows = async || (agent.status().await).is_ok_and(|s| s.to_string().contains("second"));
+        wait_until("the second core member is known", TIMEOUT, knows).await?;
+    }
+    drop(second);
+    let member = UdpSocket::bind(env.gossip_addr(43))?;
+    let mut attacker = Attacker::bind(env, 100, &reader_keyring(env)?).await?;
+    attacker.exchange(to_core, Vec::new()).await?;
+    let genuine = attacker.exchange(to_core, Vec::new()).await?;
+    let push = |item: &[u8]| {
+        let push = Update {
+            echo: UNSET,
+            view: Vec::new(),
+            items: vec![item.to_vec(); 1_000 / (item.len() + 1)],
+            ..genuine.clone()
+        };
+        let push = (attacker.cipher).seal(DatagramKind::Update, &push.encode()?)?;
+        Some(move || push.clone())
+    };
+    let old = push(&genuine.view).context("it fits")?;
+    // The signature of a view, with a body of one byte.
+    let forged = push(&genuine.view[..71]).context("it fits")?;
+    let keyring = read_keyring(&env.keyring())?;
+    let messages = |blocks| {
+        let cipher = DatagramCipher::new(&keyring, CLUSTER);
+        let messages = core_messages(cipher, member.local_addr()?, blocks)?;
+        datagrams(&member, to_core, messages)
+    };
+    let get = |path| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").into_bytes();
+    let head = "POST /drain HTTP/1.1\r\nHost: localhost\r\n\
+        Content-Type: application/octet-stream\r\nContent-Length: 71\r\n\r\n";
+    let post = [head.as_bytes(), &genuine.view[..71]].concat();
+    let admin = |bytes, is_patient| requests(core.admin, bytes, is_patient);
+    let junk = datagrams(&member, to_worker, || vec![1; 1_200])?;
+    Ok(vec![
+        ("junk", worker, junk),
+        ("old items", worker, datagrams(&member, to_worker, old)?),
+        ("forgeries", worker, datagrams(&member, to_worker, forged)?),
+        ("largest core messages", core, messages(63)?),
+        ("bombs", core, messages(1_000)?),
+        ("pipelining", core, admin(get("/healthz").repeat(20), true)),
+        ("/metrics", core, admin(get("/metrics").repeat(20), true)),
+        ("/status", core, admin(get("/status").repeat(20), true)),
+        ("forged drains", core, admin(post.repeat(20), true)),
+        ("slow clients", core, admin(b"G".to_vec(), true)),
+        ("silent connections", core, admin(Vec::new(), false)),
+        ("abandoned checks", core, admin(get("/healthz"), false)),
+    ])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "load: needs an optimised build and an idle machine"]
+async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Result<()> {
+    let cluster = GossipCluster::start_in(TestEnv::exclusive().await?).await?;
+    let mut missed = Vec::new();
+    for (name, agent, step) in floods(&cluster).await? {
+        let quiet = measure(agent)?.median;
+        let flood = Flood::start(step);
+        sleep(WARM_UP).await;
+        let Figures {
+            median,
+            slowest_check,
+            cpu,
+        } = measure(agent)?;
+        drop(flood);
+        let ratio = median.div_duration_f64(quiet);
+        print_measurement(&format!(
+            "{name}: {ratio:.2} times {quiet:.2?}; slowest check {slowest_check:.1?}; {cpu:.2} cores"
+        ));
+        if ratio > 2.0 || slowest_check.is_none_or(|took| took > secs(1)) {
+            missed.push(name);
+        }
+        // The agent has to read what waits in its sockets.
+        let is_idle = async || {
+            let cpu = || procfs::cpu(agent.process.pid()).unwrap_or_default();
+            let before = cpu();
+            sleep(millis(300)).await;
+            cpu() <= before + millis(20)
+        };
+        wait_until("the agent is idle", secs(60), is_idle).await?;
+    }
+    ensure!(missed.is_empty(), "{missed:?}");
+    cluster.worker.check_all_stayed_ready().await?;
+    cluster.control_plane.check_all_stayed_ready().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "load: needs an optimised build and an idle machine"]
+async fn a_flooded_worker_learns_a_new_apiserver_and_fails_over_to_it() -> Result<()> {
+    let mut cluster = GossipCluster::start_in(TestEnv::exclusive().await?).await?;
+    let (_, _, forgeries) = floods(&cluster).await?.swap_remove(2);
+    let (env, worker) = (&cluster.env, &cluster.worker);
+    let _flood = Flood::start(forgeries);
+    sleep(secs(2)).await;
+    let _apiserver = env.start_apiserver(12).await?;
+    let _third = control_plane_agent(env, "third", 44, 12).start().await?;
+    let learnt = worker.wait_for_state(env.endpoint(12), "ready", secs(10));
+    let learnt = learnt.await?;
+    worker.check_all_stayed_ready().await?;
+    cluster.apiserver.suspend()?;
+    ensure!(env.serving_apiserver(worker).await? == "api-12");
+    let down = worker.wait_for_state(env.endpoint(11), "down", secs(5));
+    print_measurement(&format!(
+        "ready after {learnt:?}, down after {:?}",
+        down.await?
+    ));
+    Ok(())
+}
