@@ -14,8 +14,10 @@
 //!
 //! All requests are charged to a [`Budget`], but only the expensive ones wait for it. A liveness
 //! check must not wait, because the agent is restarted otherwise. Accepting must not wait either,
-//! because the check is in the same queue of the kernel as a flood.
+//! because the check is in the same queue of the kernel as a flood. To keep that queue short, the
+//! port resets a flood from another machine unread.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -33,7 +35,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, JoinSet, yield_now};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::budget::Budget;
 use crate::supervise::Supervised;
@@ -53,6 +55,9 @@ pub(crate) use status::{PeerStatus, Status};
 
 /// Maximum number of connections. A further connection evicts an old connection.
 const MAX_CONNECTIONS: usize = 64;
+/// While the budget is spent, an address gets one connection in this time. Loopback is exempt,
+/// because kubelet's checks come from there.
+const ADDRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for a request's head. This limit also ends idle connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a request's head in bytes.
@@ -109,14 +114,16 @@ pub(crate) trait Backend: Send + Sync {
 #[derive(Debug, Default)]
 pub(crate) struct Rejections {
     evicted: AtomicU64,
+    limited: AtomicU64,
     wrong_host: AtomicU64,
     signed_item: AtomicU64,
 }
 
 impl Rejections {
-    pub(crate) fn counts(&self) -> [(&'static str, u64); 3] {
+    pub(crate) fn counts(&self) -> [(&'static str, u64); 4] {
         [
             ("evicted", &self.evicted),
+            ("limited", &self.limited),
             ("wrong_host", &self.wrong_host),
             ("signed_item", &self.signed_item),
         ]
@@ -156,18 +163,27 @@ pub(crate) fn serve(
 async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
     let connections = Arc::new(Connections::default());
     let mut tasks = JoinSet::new();
+    let (mut seen, mut since) = (BTreeSet::new(), Instant::now());
     loop {
         while tasks.try_join_next().is_some() {}
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let (mut stream, from) = match listener.accept().await {
+            Ok((stream, from)) => (stream, from.ip().to_canonical()),
             Err(error) => {
                 tracing::debug!(%error, "cannot accept an admin connection");
                 sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        let permit = connections.admit(&server.rejections);
-        tasks.spawn(serve_connection(stream, permit, server.clone()));
+        if since.elapsed() >= ADDRESS_INTERVAL {
+            (seen, since) = (BTreeSet::new(), Instant::now());
+        }
+        if from.is_loopback() || seen.insert(from) || !server.budget.is_spent() {
+            let permit = connections.admit(&server.rejections);
+            tasks.spawn(serve_connection(stream, permit, server.clone()));
+        } else {
+            server.rejections.limited.fetch_add(1, Ordering::Relaxed);
+            stream.reset_on_drop();
+        }
         // Let the new task read a request that has already arrived, before the next accept can
         // evict its connection.
         yield_now().await;

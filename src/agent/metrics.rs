@@ -324,7 +324,7 @@ fn add_upstream_counters(
     let durations = upstreams
         .iter()
         .map(|one| (labels(one), counters.upstream(one.endpoint).dial_durations));
-    let help = "Time in which connection attempts for clients connected";
+    let help = "Round trip of the connection attempts for clients that connected";
     metrics.add(
         Kind::Histogram,
         "prismesh_upstream_dial_duration_seconds",

@@ -156,6 +156,27 @@ async fn expensive_requests_get_a_fifth_of_the_thread_and_delay_no_check() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn while_the_budget_is_spent_only_loopback_may_connect_at_will() {
+    for (from, served) in [("127.0.0.1:7446", 5), ("10.0.0.7:7446", 1)] {
+        let cost = Duration::from_secs(1);
+        let (clients, rejections) =
+            served_at(from.parse().unwrap(), FakeBackend { cost, ..HEALTHY });
+        let answered = async |path| {
+            let mut client = connect(&clients).await;
+            let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
+            client.write_all(request.as_bytes()).await.is_ok() && client.read_u8().await.is_ok()
+        };
+        for path in ["/healthz", "/healthz", "/metrics"] {
+            assert!(answered(path).await);
+        }
+        for check in 0..5 {
+            assert_eq!(answered("/healthz").await, check < served, "{from}");
+        }
+        assert_eq!(count(&rejections, "limited"), 5 - served);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_head_that_is_too_long_is_rejected() {
     let answer = ask(
         HEALTHY,

@@ -17,8 +17,9 @@ use crate::world::testing::{Plain, compute_for};
 mod clients;
 mod forget;
 
-/// A listener that accepts the streams of a queue. [`None`] makes an accept fail.
-struct Queue(Mutex<mpsc::Receiver<Option<DuplexStream>>>);
+/// A listener that accepts the streams of a queue. [`None`] makes an accept fail. All clients
+/// have the given address.
+struct Queue(Mutex<mpsc::Receiver<Option<DuplexStream>>>, SocketAddr);
 
 impl Listener for Queue {
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -28,7 +29,7 @@ impl Listener for Queue {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
         Box::pin(async {
             match self.0.lock().await.recv().await {
-                Some(Some(stream)) => Ok((Box::new(Plain(stream)) as Box<dyn Stream>, address())),
+                Some(Some(stream)) => Ok((Box::new(Plain(stream)) as Box<dyn Stream>, self.1)),
                 Some(None) => Err(io::Error::other("no descriptors")),
                 None => std::future::pending().await,
             }
@@ -218,7 +219,7 @@ fn served_at(
     let rejections = Arc::new(Rejections::default());
     let task = Arc::new(Supervised::new("admin"));
     serve(
-        Box::new(Queue(Mutex::new(queue))),
+        Box::new(Queue(Mutex::new(queue), listener)),
         listener,
         Arc::new(backend),
         rejections.clone(),

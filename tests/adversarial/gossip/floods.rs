@@ -90,7 +90,7 @@ fn core_messages(
     blocks: usize,
 ) -> Result<impl FnMut() -> Vec<u8> + Send> {
     let block = |bytes: &[u8]| {
-        let bytes = zstd::bulk::compress(bytes, 1)?;
+        let bytes = zstd::bulk::compress(bytes, 19)?;
         anyhow::Ok([&[1][..], &u16::try_from(bytes.len())?.to_le_bytes(), &bytes].concat())
     };
     let id = ChitchatId::new("invented", 1, sender).serialize_to_vec();
@@ -98,20 +98,18 @@ fn core_messages(
     let versions = block(&[2, 0, 0, 0, 0, 0, 0, 0, 0].repeat(1_820))?.repeat(blocks);
     let mut message = CoreMessage {
         sender,
-        sequence: u64::MAX / 2 + 1_000_000 * blocks as u64,
+        sequence: u64::MAX / 2,
         record: Vec::new(),
         message: [&[0x53, 0xb0, 0, 2][..], &member, &versions, &[0]].concat(),
     };
+    ensure!(message.message.len() < 65_000, "it is too long to be read");
     let mut seal = move || {
         message.sequence += 1;
         let compressed = zstd::bulk::compress(&message.encode()?, 1).ok()?;
         let fragment = [&[2, 0, 0, 0, 0, 0, 1][..], &compressed].concat();
         cipher.seal(DatagramKind::Core, &fragment)
     };
-    let sealed: Option<Vec<_>> = (0..1_000).map(|_| seal()).collect();
-    // The agent reads fewer than these, and the kernel drops the rest.
-    let mut sealed = sealed.context("they fit")?.into_iter().cycle();
-    Ok(move || sealed.next().unwrap_or_default())
+    Ok(move || seal().unwrap_or_default())
 }
 
 struct Figures {
@@ -216,9 +214,13 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "load: needs an optimised build and an idle machine"]
 async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Result<()> {
-    let cluster = GossipCluster::start_in(TestEnv::exclusive().await?).await?;
     let mut missed = Vec::new();
-    for (name, agent, step) in floods(&cluster).await? {
+    for index in 0.. {
+        // New agents, because the last flood still fills the receive buffers.
+        let cluster = GossipCluster::start_in(TestEnv::exclusive().await?).await?;
+        let Some((name, agent, step)) = floods(&cluster).await?.into_iter().nth(index) else {
+            break;
+        };
         let quiet = measure(agent)?.median;
         let flood = Flood::start(step);
         sleep(WARM_UP).await;
@@ -235,18 +237,11 @@ async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Resu
         if ratio > 2.0 || slowest_check.is_none_or(|took| took > secs(1)) {
             missed.push(name);
         }
-        // The agent has to read what waits in its sockets.
-        let is_idle = async || {
-            let cpu = || procfs::cpu(agent.process.pid()).unwrap_or_default();
-            let before = cpu();
-            sleep(millis(300)).await;
-            cpu() <= before + millis(20)
-        };
-        wait_until("the agent is idle", secs(60), is_idle).await?;
+        cluster.worker.check_all_stayed_ready().await?;
+        cluster.control_plane.check_all_stayed_ready().await?;
     }
     ensure!(missed.is_empty(), "{missed:?}");
-    cluster.worker.check_all_stayed_ready().await?;
-    cluster.control_plane.check_all_stayed_ready().await
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -264,7 +259,7 @@ async fn a_flooded_worker_learns_a_new_apiserver_and_fails_over_to_it() -> Resul
     worker.check_all_stayed_ready().await?;
     cluster.apiserver.suspend()?;
     ensure!(env.serving_apiserver(worker).await? == "api-12");
-    let down = worker.wait_for_state(env.endpoint(11), "down", secs(5));
+    let down = worker.wait_for_state(env.endpoint(11), "down", TIMEOUT);
     print_measurement(&format!(
         "ready after {learnt:?}, down after {:?}",
         down.await?
