@@ -86,11 +86,13 @@ impl Budget {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
-    use crate::world::testing::compute_for;
 
     async fn pause_after(budget: &Budget, work: Duration) -> Duration {
-        budget.measure(async { compute_for(work) }).await;
+        let compute = async { tokio::time::advance(work).now_or_never() };
+        budget.measure(compute).await;
         let begun = Instant::now();
         budget.measure(budget.pause()).await;
         begun.elapsed()

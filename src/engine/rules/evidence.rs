@@ -198,7 +198,7 @@ impl Engine {
             | UpstreamEvent::NoFirstByte { deadline, .. }
                 if now.since(deadline) > MAX_TIMER_LATENESS =>
             {
-                self.prompt_probe(endpoint)
+                self.prompt_probe(endpoint);
             }
             // One lost packet is enough for a dial to be overtaken, so only the last of several in
             // a row counts.
