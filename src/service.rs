@@ -177,7 +177,7 @@ fn send_with(message: &str, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         Some(name) => socket.connect_addr(&unix::SocketAddr::from_abstract_name(name)?)?,
         None => socket.connect(&path)?,
     }
-    send_descriptors(&socket, message.as_bytes(), descriptors)
+    send_descriptors(socket, message.as_bytes(), descriptors)
 }
 
 /// Sends one datagram with up to [`MAX_DESCRIPTORS`] file descriptors.
