@@ -133,6 +133,8 @@ pub(crate) struct PeerStatus {
     pub last_heard_s: Option<f64>,
     /// The start counter of the node's gossip.
     pub generation: u64,
+    /// The signed record of a core member in base64, which a command can verify.
+    pub record: Option<String>,
     /// The addresses at which the node's apiserver is reached, as the node reports them.
     pub endpoints: Vec<Endpoint>,
     /// The agent's version, if known.

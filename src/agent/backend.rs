@@ -368,6 +368,7 @@ fn peer_status(member: MemberStatus) -> PeerStatus {
         rtt_ms: member.rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
         last_heard_s: member.last_heard_s,
         generation: member.generation,
+        record: member.record.map(|record| STANDARD.encode(record)),
         endpoints: member.endpoints,
         version: member.info.as_ref().map(|info| info.version.clone()),
         keys: member

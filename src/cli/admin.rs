@@ -1,11 +1,15 @@
 //! Client of a running agent's admin port.
+//!
+//! Any user can bind that port while the agent restarts. So the client sends a request only after the
+//! kernel has shown who has accepted this very connection. Even then, the agent is less trusted than
+//! root: an answer may make a command refuse, but is never written or signed unchecked.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Once;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
@@ -14,15 +18,20 @@ use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep};
 
-use super::output::{Failure, print_error, printable};
+use super::output::{Failure, print_error};
+use super::user::agent_users;
 use crate::admin::Status;
 use crate::config::{Config, Layer, Origin, Setting, Sources};
 use crate::world::address::dialable;
 use crate::world::real;
+use crate::world::real::socket_table::peer_user;
 
 /// An agent on this machine answers within milliseconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The part of that time in which the agent has to accept the connection.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum size of an answer: a few hundred bytes a node for a very large cluster.
 const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
 
@@ -51,6 +60,11 @@ pub(super) struct StatusOptions {
     pub(super) json: bool,
 }
 
+/// No program listens on the admin port.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; is it running, and is this its admin port (--admin)?")]
+pub(super) struct NoAgent(std::io::Error);
+
 /// An answer as JSON, with fields that this version does not know, and parsed.
 pub(super) struct ParsedResponse<T> {
     pub(super) json: serde_json::Value,
@@ -65,7 +79,12 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<ParsedRe
 
 impl StatusOptions {
     pub(super) fn status(&self) -> Result<ParsedResponse<Status>, Failure> {
-        runtime()?.block_on(self.agent.client().status())
+        // These commands only print, and may ask the agent of another machine.
+        let client = AdminClient {
+            checks_owner: false,
+            ..self.agent.client()
+        };
+        runtime()?.block_on(client.status())
     }
 }
 
@@ -79,14 +98,24 @@ impl AgentOptions {
                 [admin.as_str()],
             );
         }
-        AdminClient(Sources::from_process(self.config.clone(), flags))
+        AdminClient::new(Sources::from_process(self.config.clone(), flags))
     }
 }
 
 /// A client of the agent that these sources configure.
-pub(super) struct AdminClient(pub(super) Sources);
+pub(super) struct AdminClient {
+    pub(super) sources: Sources,
+    checks_owner: bool,
+}
 
 impl AdminClient {
+    pub(super) fn new(sources: Sources) -> AdminClient {
+        AdminClient {
+            sources,
+            checks_owner: true,
+        }
+    }
+
     pub(super) async fn status(&self) -> Result<ParsedResponse<Status>, Failure> {
         let request = Request::get("/status")
             .body(Full::default())
@@ -124,28 +153,30 @@ impl AdminClient {
         failed: &str,
     ) -> Result<(SocketAddr, Bytes), Failure> {
         static WARNING: Once = Once::new();
-        let error = match Config::admin_of(&self.0, &real::Files).await {
-            Err(error) if self.0.file.as_ref().is_some_and(|file| file.exists()) => error,
-            admin => return send_to(dialable(admin?), request, failed).await,
+        let users = agent_users(&self.sources).await;
+        let users = self.checks_owner.then_some(users);
+        let error = match Config::admin_of(&self.sources, &real::Files).await {
+            Err(error) if self.sources.file.as_ref().is_some_and(|file| file.exists()) => error,
+            admin => return send_to(dialable(admin?), users, request, failed).await,
         };
         let admin = dialable(
             Config::admin_of(
                 &Sources {
                     file: None,
-                    ..self.0.clone()
+                    ..self.sources.clone()
                 },
                 &real::Files,
             )
             .await?,
         );
         // Silence at a guessed address does not show that no agent runs.
-        let Ok(answer) = send_to(admin, request, failed).await else {
+        let Ok(answer) = send_to(admin, users, request, failed).await else {
             return Err(error.into());
         };
         WARNING.call_once(|| {
-            print_error(&printable(&format!(
+            print_error(&format!(
                 "warning: using the agent at {admin}, in spite of {error}"
-            )));
+            ));
         });
         Ok(answer)
     }
@@ -155,10 +186,13 @@ impl AdminClient {
 /// "the agent at ADDRESS ..." for a status other than 200.
 async fn send_to(
     admin: SocketAddr,
+    users: Option<[u32; 3]>,
     request: Request<Full<Bytes>>,
     failed: &str,
 ) -> Result<(SocketAddr, Bytes), Failure> {
-    let (code, body) = match tokio::time::timeout(ANSWER_TIMEOUT, exchange(admin, request)).await {
+    let (code, body) = match tokio::time::timeout(ANSWER_TIMEOUT, exchange(admin, users, request))
+        .await
+    {
         Ok(answer) => answer.with_context(|| format!("cannot connect to the agent at {admin}"))?,
         Err(_) => {
             return Err(anyhow!(
@@ -169,19 +203,26 @@ async fn send_to(
         }
     };
     if code != StatusCode::OK {
-        let reason = printable(String::from_utf8_lossy(&body).trim());
-        return Err(anyhow!("the agent at {admin} {failed} ({code}): {reason}").into());
+        let reason = String::from_utf8_lossy(&body);
+        return Err(anyhow!("the agent at {admin} {failed} ({code}): {}", reason.trim()).into());
     }
     Ok((admin, body))
 }
 
 async fn exchange(
     admin: SocketAddr,
+    users: Option<[u32; 3]>,
     mut request: Request<Full<Bytes>>,
 ) -> anyhow::Result<(StatusCode, Bytes)> {
-    let stream = TcpStream::connect(admin).await.map_err(|error| {
-        anyhow!("{error}; is it running, and is this its admin port (--admin)?")
-    })?;
+    let stream = TcpStream::connect(admin).await.map_err(NoAgent)?;
+    if let Some(users) = users {
+        let owner = owner_of_peer(&stream).await?;
+        ensure!(
+            users.contains(&owner),
+            "the port belongs to user {owner}, which is not root, this user, or the owner of the agent's state \
+             directory. Stop that program; if it is the agent, give its configuration with --config"
+        );
+    }
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let driver = tokio::spawn(connection);
@@ -195,6 +236,20 @@ async fn exchange(
         .await;
     driver.abort();
     Ok((code, body.map_err(|error| anyhow!(error))?.to_bytes()))
+}
+
+/// Waits until a process of this machine has accepted the connection, and returns its user.
+async fn owner_of_peer(stream: &TcpStream) -> anyhow::Result<u32> {
+    let deadline = Instant::now() + ACCEPT_TIMEOUT;
+    while Instant::now() < deadline {
+        if let Some(user) = peer_user(stream.local_addr()?, stream.peer_addr()?) {
+            return Ok(user);
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+    bail!(
+        "no process of this machine has accepted the connection; this command needs a local agent"
+    )
 }
 
 /// A runtime with one thread, also for the agent: one thread forwards more than a node needs, and
@@ -233,6 +288,7 @@ pub(super) mod testing {
             rtt_ms: None,
             last_heard_s: None,
             generation: 7,
+            record: None,
             endpoints: Vec::new(),
             version: None,
             keys: Vec::new(),

@@ -52,7 +52,7 @@ impl Bundle {
 }
 
 async fn collect(sources: Sources) -> String {
-    let agent = AdminClient(sources.clone());
+    let agent = AdminClient::new(sources.clone());
     let machine = ["/proc/version", "/etc/os-release"]
         .map(|path| fs::read_to_string(path).unwrap_or_default())
         .concat();

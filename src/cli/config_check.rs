@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::admin::runtime;
 use super::output::{Failure, print, print_error};
-use super::service_user::ServiceUser;
 use super::settings::Settings;
+use super::user::{AssumedUser, service_user};
 use crate::agent::process::StartError;
 use crate::agent::secrets::Secrets;
 use crate::config::Config;
@@ -16,10 +16,10 @@ use crate::world::real;
 pub(super) fn check(settings: Settings) -> Result<(), Failure> {
     let sources = settings.sources();
     let runtime = runtime()?;
-    let user = runtime.block_on(ServiceUser::assume(&sources))?;
+    let user = AssumedUser::assume(runtime.block_on(service_user(&sources)).unwrap_or(0))?;
     if let Some(user) = &user {
         print_error(&format!(
-            "note: checking as user {}, which runs the service",
+            "note: checking as user {}, which runs the service, but outside its sandbox",
             user.name
         ));
     }

@@ -8,20 +8,18 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use super::admin::runtime;
-use super::output::{Failure, print, printable};
+use super::output::{Failure, print};
 use super::signing::{Signer, SigningOptions};
 use crate::admin::Status;
 use crate::admin::status::{DrainStatus, UpstreamStatus};
 use crate::engine::Source;
 use crate::engine::event::{HealthState, Role};
 use crate::gossip::KeyId;
-use crate::gossip::wire::{self, Item, SignedItem};
+use crate::gossip::wire::{self, Item};
 use crate::world::{WallClock as _, real};
 
 /// The cluster's count of connections is current this long after a drain began, and
@@ -52,10 +50,6 @@ pub(super) struct Target {
     /// The name of the control-plane node [default: this node]
     node: Option<String>,
 
-    /// The cluster's ID [default: as configured]
-    #[arg(long, value_name = "ID")]
-    cluster: Option<String>,
-
     #[command(flatten)]
     signing: SigningOptions,
 }
@@ -63,7 +57,6 @@ pub(super) struct Target {
 /// What both commands need before they sign.
 struct Context {
     name: String,
-    cluster: String,
     signer: Signer,
     status: Status,
 }
@@ -95,7 +88,7 @@ impl Drain {
             print(&format!(
                 "{name} is drained for {} s, or until `prismesh undrain {name}`.\n{NOT_MOVED}",
                 self.seconds,
-                name = printable(&context.name)
+                name = context.name
             ))?;
             self.wait(&context).await
         })
@@ -135,7 +128,7 @@ impl Target {
     pub(super) fn undrain(self) -> Result<(), Failure> {
         runtime()?.block_on(async {
             let context = self.context().await?;
-            let name = printable(&context.name);
+            let name = &context.name;
             let Some((last, key)) = context.last_drain()?.filter(|(last, _)| last.seconds > 0)
             else {
                 check_node(&context.status, &context.name)?;
@@ -150,21 +143,11 @@ impl Target {
     }
 
     async fn context(&self) -> Result<Context, Failure> {
-        let signer = self.signing.signer().await?;
-        let cluster = (self.cluster.clone().or(signer.cluster.clone()))
-            .context("no cluster is configured: give its ID with --cluster ID")?;
+        let (signer, status) = self.signing.signer().await?;
         let name = (self.node.clone().or(signer.node.clone()))
             .context("this machine has no name: give the name of the node")?;
-        let status = self.signing.agent.client().status().await?.parsed;
-        if status.cluster != cluster {
-            let theirs = printable(&status.cluster);
-            return Err(
-                anyhow!("the agent belongs to the cluster {theirs}, and not to {cluster}").into(),
-            );
-        }
         Ok(Context {
             name,
-            cluster,
             signer,
             status,
         })
@@ -172,7 +155,7 @@ impl Target {
 
     async fn send(&self, context: &Context, drain: wire::Drain, key: KeyId) -> Result<(), Failure> {
         let signed = Item::Drain(drain)
-            .sign_with(key, &context.signer.keyring, &context.cluster)
+            .sign_with(key, &context.signer.keyring, &context.signer.cluster)
             .context("cannot sign the drain")?;
         self.signing
             .agent
@@ -188,8 +171,9 @@ impl Context {
         let Some(held) = held(&self.status, &self.name) else {
             return Ok(None);
         };
-        let bytes = STANDARD.decode(&held.item).unwrap_or_default();
-        let signed = SignedItem::verify(&bytes, &self.signer.keyring, &self.cluster)
+        let signed = self
+            .signer
+            .verify(&held.item)
             .context("cannot verify the last drain that the agent holds")?;
         match signed.item {
             Item::Drain(drain) if drain.name == self.name => Ok(Some((drain, signed.key))),
@@ -211,9 +195,8 @@ fn check_node(status: &Status, name: &str) -> anyhow::Result<()> {
         .collect();
     if !names.contains(&name) {
         bail!(
-            "{} is no control-plane node. The agent knows these: [{}]",
-            printable(name),
-            printable(&names.join(", "))
+            "{name} is no control-plane node. The agent knows these: [{}]",
+            names.join(", ")
         );
     }
     Ok(())
@@ -274,6 +257,9 @@ fn seconds(text: &str) -> Result<u32, &'static str> {
 #[cfg(test)]
 mod tests {
     use std::net::SocketAddr;
+
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
 
     use super::super::admin::testing;
     use super::*;
@@ -358,10 +344,9 @@ mod tests {
             }];
             let context = Context {
                 name: "cp-2".to_owned(),
-                cluster: "c".to_owned(),
                 signer: Signer {
                     keyring: keyring.clone(),
-                    cluster: None,
+                    cluster: "c".to_owned(),
                     node: None,
                 },
                 status: Status { drains, ..status() },

@@ -1,14 +1,15 @@
 //! `prismesh forget`: removes a control-plane node that is gone for good.
 //!
 //! The removal is signed here with the full keyring and handed to the local agent, which
-//! distributes the removal.
+//! distributes the removal. Its name and generation come from a record whose signature this command has
+//! verified. The rest of the agent's status can only make the command refuse.
 
 use anyhow::{Context as _, bail};
 use clap::Args;
 
 use super::admin::runtime;
-use super::output::{Failure, print, printable};
-use super::signing::SigningOptions;
+use super::output::{Failure, print};
+use super::signing::{Signer, SigningOptions};
 use crate::admin::{PeerStatus, Status};
 use crate::engine::NodeId;
 use crate::gossip::wire::{Item, Removal};
@@ -29,38 +30,55 @@ pub(super) struct Forget {
 impl Forget {
     pub(super) fn execute(self) -> Result<(), Failure> {
         runtime()?.block_on(async {
-            let (signer, client) = (self.signing.signer().await?, self.signing.agent.client());
-            let status = client.status().await?.parsed;
-            let removal = removal(&status, &self.node, signer.cluster.as_deref(), self.force)?;
+            let (signer, status) = self.signing.signer().await?;
+            let removal = removal(
+                removable(&status, &self.node, self.force)?,
+                &self.node,
+                &signer,
+            )?;
             let name = removal.name.clone();
             let signed = Item::Removal(removal)
-                .sign(&signer.keyring, &status.cluster)
+                .sign(&signer.keyring, &signer.cluster)
                 .context("cannot sign the removal")?;
-            client.post("forget", &signed.bytes).await?;
+            self.signing
+                .agent
+                .client()
+                .post("forget", &signed.bytes)
+                .await?;
             print(&format!(
                 "{name} is removed. Every other node drops its endpoints within seconds, unless\n\
                  another control-plane node announces them too. A node that is away does so when\n\
-                 it returns. If prismesh is started again on {name}, it joins again.\n",
-                name = printable(&name)
+                 it returns. If prismesh is started again on {name}, it joins again.\n"
             ))
         })
     }
 }
 
-/// The removal of a control-plane node that the agent knows; fails if the node must not be removed,
-/// or needs `force`.
-fn removal(
-    status: &Status,
-    node: &str,
-    cluster: Option<&str>,
-    force: bool,
-) -> anyhow::Result<Removal> {
-    if let Some(cluster) = cluster.filter(|cluster| *cluster != status.cluster) {
-        bail!(
-            "the agent belongs to the cluster {}, but {cluster} is configured",
-            printable(&status.cluster)
-        );
+/// The removal of the record of `peer`, which must be the node that the command line names.
+fn removal(peer: &PeerStatus, node: &str, signer: &Signer) -> anyhow::Result<Removal> {
+    let record = peer
+        .record
+        .as_ref()
+        .context("the agent shows no signed record; restart it if it is older than this command")?;
+    let signed = signer
+        .verify(record)
+        .context("cannot verify the record that the agent holds")?;
+    match signed.item {
+        Item::Record(record)
+            if record.name == node || NodeId::of(&record.name).as_str() == node =>
+        {
+            Ok(Removal {
+                name: record.name,
+                generation: record.generation,
+            })
+        }
+        _ => bail!("the agent has returned something else than the record of {node}"),
     }
+}
+
+/// The control-plane node that the agent knows by this name or ID; fails if the node must not be
+/// removed, or needs `force`.
+fn removable<'s>(status: &'s Status, node: &str, force: bool) -> anyhow::Result<&'s PeerStatus> {
     if node == status.node || node == NodeId::of(&status.node).as_str() {
         bail!(
             "{node} is the node of the agent that was asked: stop that agent, then run this on another control-plane node"
@@ -76,7 +94,7 @@ fn removal(
         let names = if names.is_empty() {
             "none".to_owned()
         } else {
-            printable(&names.join(", "))
+            names.join(", ")
         };
         if status.peers.iter().any(|peer| is_named(&peer)) {
             bail!(
@@ -85,7 +103,7 @@ fn removal(
         }
         bail!("the agent knows no control-plane node {node}. Other control-plane nodes: {names}");
     };
-    let name = printable(&peer.name);
+    let name = &peer.name;
     if !force && status.isolated {
         bail!(
             "this node is isolated, so it does not know whether {name} is live. Ask another node, or use --force"
@@ -101,10 +119,7 @@ fn removal(
             "{name}'s endpoint {endpoint} answers, so it may be in use. Stop its apiserver first, or use --force"
         );
     }
-    Ok(Removal {
-        name: peer.name.clone(),
-        generation: peer.generation,
-    })
+    Ok(peer)
 }
 
 #[cfg(test)]
@@ -137,25 +152,19 @@ mod tests {
     }
 
     fn rejected(state: HealthState, node: &str, force: bool) -> String {
-        removal(&status(state), node, None, force)
+        removable(&status(state), node, force)
             .unwrap_err()
             .to_string()
     }
 
     #[test]
     fn a_control_plane_node_that_is_away_is_removed_by_name_or_id() {
-        let expected = Removal {
-            name: "cp-2".to_owned(),
-            generation: 7,
-        };
-        assert_eq!(
-            removal(&status(HealthState::Down), "cp-2", Some("c"), false).unwrap(),
-            expected
-        );
-        assert_eq!(
-            removal(&status(HealthState::Suspect), "id-cp-2", None, false).unwrap(),
-            expected
-        );
+        for (state, node) in [
+            (HealthState::Down, "cp-2"),
+            (HealthState::Suspect, "id-cp-2"),
+        ] {
+            assert_eq!(removable(&status(state), node, false).unwrap().name, "cp-2");
+        }
     }
 
     #[test]
@@ -166,7 +175,7 @@ mod tests {
             ..testing::peer("infra", Role::Worker)
         };
         assert_eq!(
-            removal(&testing::status(vec![gone]), "infra", None, false)
+            removable(&testing::status(vec![gone]), "infra", false)
                 .unwrap()
                 .name,
             "infra"
@@ -180,13 +189,13 @@ mod tests {
             assert!(rejected(state, "cp-2", false).contains("10.0.0.2:6443 answers"));
         }
         assert_eq!(
-            removal(&status(HealthState::Ready), "cp-2", None, true)
+            removable(&status(HealthState::Ready), "cp-2", true)
                 .unwrap()
                 .name,
             "cp-2"
         );
         assert_eq!(
-            removal(&status(HealthState::Down), "cp-1", None, true)
+            removable(&status(HealthState::Down), "cp-1", true)
                 .unwrap()
                 .name,
             "cp-1"
@@ -200,9 +209,5 @@ mod tests {
             assert!(rejected(HealthState::Down, "w", force).contains("is a worker"));
             assert!(rejected(HealthState::Down, "cp-9", force).ends_with("cp-1, cp-2"));
         }
-        assert!(
-            removal(&status(HealthState::Down), "cp-2", Some("d"), true).is_err(),
-            "another cluster"
-        );
     }
 }

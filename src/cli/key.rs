@@ -10,13 +10,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow};
 use clap::{Args, Subcommand};
 
-use super::admin::{AgentOptions, runtime};
+use super::admin::{AgentOptions, NoAgent, runtime};
 use super::output::{Failure, print, print_error, printable};
 use crate::admin::{PeerStatus, Status};
 use crate::config::MAX_FILE_BYTES;
 use crate::gossip::crypto::{EditError, Edited, KeyId, Keyring};
-use crate::world::Store as _;
-use crate::world::real;
+use crate::world::real::Place;
 
 /// Maximum number of nodes that a message names.
 const MAX_NAMED_NODES: usize = 5;
@@ -65,9 +64,9 @@ struct Readiness {
 impl Key {
     pub(super) fn execute(self) -> Result<(), Failure> {
         match self {
-            Key::Public(KeyringFile { file }) => print(&read(&file)?.reader_text()),
+            Key::Public(KeyringFile { file }) => print(&read_keyring(&file)?.reader_text()),
             Key::List(KeyringFile { file }) => {
-                let keyring = read(&file)?;
+                let keyring = read_keyring(&file)?;
                 let kind = if keyring.is_full() { "full" } else { "reader" };
                 print(
                     &keyring
@@ -136,14 +135,24 @@ impl Key {
 
 impl Readiness {
     /// Asks the local agent whether all live nodes are `ready`. `problem` says what the others
-    /// lack. If no agent answers, the check is skipped with a message.
+    /// lack. If no agent runs, the check is skipped with a message.
     fn check(&self, problem: &str, ready: impl Fn(&[String]) -> bool) -> Result<(), Failure> {
         if self.force {
             return Ok(());
         }
+        let refuse = |reason: String| {
+            Err(
+                anyhow!("the keyring was not changed: {reason}; use --force to change it anyway")
+                    .into(),
+            )
+        };
         let runtime = runtime()?;
         let status = match runtime.block_on(self.agent.client().status()) {
             Ok(status) => status.parsed,
+            // Another user must not be able to switch the check off.
+            Err(Failure::Runtime(error)) if !error.is::<NoAgent>() => {
+                return refuse(format!("{error:#}"));
+            }
             Err(Failure::Runtime(error)) => {
                 print_error(&format!(
                     "not checked whether all nodes are ready: {error:#}"
@@ -158,14 +167,20 @@ impl Readiness {
             );
             return Ok(());
         }
-        let refuse = |reason: String| {
-            Err(
-                anyhow!("the keyring was not changed: {reason}; use --force to change it anyway")
-                    .into(),
-            )
-        };
         if !status.core {
             return refuse("a worker does not know the keys of other nodes, so run this on a control-plane node".to_owned());
+        }
+        let away = status
+            .peers
+            .iter()
+            .filter(|peer| !peer.alive && !ready(&peer.keys));
+        let away: Vec<&str> = away.map(|peer| &*peer.name).collect();
+        if !away.is_empty() {
+            print_error(&format!(
+                "warning: {} nodes that are away {problem}, and may return isolated; give them the keyring too: {}",
+                away.len(),
+                away.join(", ")
+            ));
         }
         not_ready(&status, problem, ready).map_or(Ok(()), refuse)
     }
@@ -217,15 +232,16 @@ fn report(path: &Path, done: &str, left: &[KeyId], then: &str) -> Result<(), Fai
          \n\
          Next: copy the full keyring to all control-plane nodes, and the output of\n\
          `prismesh key public` to all other nodes. A running agent loads its keyring\n\
-         within 5 s, or at once on SIGHUP.\n\
+         within 5 s, or at once on SIGHUP. Include the nodes that are off: no check\n\
+         covers them, and they would return isolated.\n\
          {then}",
         path.display()
     ))
 }
 
-fn read(path: &Path) -> anyhow::Result<Keyring> {
-    let file = runtime()?.block_on(real::Files.read(path, MAX_FILE_BYTES));
-    let file = file.with_context(|| format!("cannot read {}", path.display()))?;
+pub(super) fn read_keyring(path: &Path) -> anyhow::Result<Keyring> {
+    let file = Place::of(path, None).and_then(|place| place.read(MAX_FILE_BYTES));
+    let (_, file) = file.with_context(|| format!("cannot read {}", path.display()))?;
     Keyring::parse(&file).with_context(|| format!("{} is not a keyring", path.display()))
 }
 
@@ -234,23 +250,16 @@ fn rewrite(
     path: &Path,
     change: impl FnOnce(&[u8]) -> Result<Edited, EditError>,
 ) -> anyhow::Result<Edited> {
-    // A write renames a new file into place. Resolve symbolic links first, so that the link itself
-    // is not replaced.
-    let target =
-        std::fs::canonicalize(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let store = real::Files;
-    runtime()?.block_on(async {
-        let old = store
-            .read(&target, MAX_FILE_BYTES)
-            .await
-            .with_context(|| format!("cannot read {}", path.display()))?;
-        let new = change(&old).with_context(|| format!("{} was not changed", path.display()))?;
-        store
-            .replace(&target, new.text.as_bytes())
-            .await
-            .with_context(|| format!("cannot write {}", path.display()))?;
-        Ok(new)
-    })
+    let name = path.display();
+    let place = Place::of(path, None).with_context(|| format!("cannot read {name}"))?;
+    let (file, old) = place
+        .read(MAX_FILE_BYTES)
+        .with_context(|| format!("cannot read {name}"))?;
+    let new = change(&old).with_context(|| format!("{name} was not changed"))?;
+    place
+        .replace((&file, &old), new.text.as_bytes())
+        .with_context(|| format!("cannot write {name}"))?;
+    Ok(new)
 }
 
 #[cfg(test)]

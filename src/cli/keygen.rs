@@ -6,11 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 
-use super::admin::runtime;
 use super::output::{Failure, print};
 use crate::gossip::crypto::Keyring;
-use crate::world::Store as _;
-use crate::world::real;
+use crate::world::real::Place;
 
 #[derive(Debug, Args)]
 pub(super) struct Keygen {
@@ -46,26 +44,13 @@ impl Keygen {
 fn create(path: &Path, text: &str) -> anyhow::Result<()> {
     // The directory gets the usual permissions, because the agent may run as another user. Only the
     // keyring itself is secret.
-    if let Some(directory) = path.parent() {
-        std::fs::create_dir_all(directory)
-            .with_context(|| format!("cannot create the directory {}", directory.display()))?;
+    let name = path.display();
+    match Place::of(path, Some(0o777)).and_then(|place| place.create(text.as_bytes(), None)) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(anyhow!(
+            "{name} exists and was not changed; to change its keys: prismesh key add {name}"
+        )),
+        created => created
+            .map(drop)
+            .with_context(|| format!("cannot write {name}")),
     }
-    runtime()?.block_on(async {
-        match real::Files.access(path).await {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => {
-                return Err(error).with_context(|| format!("cannot access {}", path.display()));
-            }
-            Ok(_) => {
-                return Err(anyhow!(
-                    "{0} exists and was not changed; to change its keys: prismesh key add {0}",
-                    path.display()
-                ));
-            }
-        }
-        real::Files
-            .write(path, text.as_bytes())
-            .await
-            .with_context(|| format!("cannot write {}", path.display()))
-    })
 }

@@ -12,6 +12,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 
 mod admin;
 mod bundle;
+mod clients;
 mod completions;
 mod config_check;
 mod doctor;
@@ -28,11 +29,11 @@ mod peers;
 mod record;
 mod resolve;
 mod run;
-mod service_user;
 mod settings;
 mod signing;
 mod status;
 mod table;
+mod user;
 
 use output::Failure;
 

@@ -38,7 +38,15 @@ impl Failure {
     }
 }
 
+/// Prints lines without other control characters than tabs, whoever has supplied a part of the text.
 pub(super) fn print(text: &str) -> Result<(), Failure> {
+    print_raw(&text.replace(
+        |character| is_control(character) && !matches!(character, '\n' | '\t'),
+        "\u{fffd}",
+    ))
+}
+
+pub(super) fn print_raw(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(()),
@@ -51,7 +59,7 @@ pub(super) fn print(text: &str) -> Result<(), Failure> {
 
 /// Prints a line to standard error, which may be closed.
 pub(super) fn print_error(line: &str) {
-    let _ = writeln!(io::stderr().lock(), "prismesh: {line}");
+    let _ = writeln!(io::stderr().lock(), "prismesh: {}", printable(line));
 }
 
 /// Reports a failure and returns the exit code of the process.
@@ -67,5 +75,10 @@ pub(super) fn finish(result: Result<(), Failure>) -> ExitCode {
 
 /// Replaces control characters, with which foreign text could control the terminal.
 pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
+    text.replace(is_control, "\u{fffd}")
+}
+
+/// Includes the characters that change the direction of text.
+fn is_control(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

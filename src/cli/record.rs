@@ -6,7 +6,6 @@
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,12 +13,14 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync
 use std::time::Duration;
 
 use anyhow::Context as _;
+use rustix::fs::OFlags;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::output::Failure;
 use crate::agent::policy_engine::EventLogEntry;
 use crate::config::ConfigError;
+use crate::world::real::Place;
 
 /// Maximum number of entries that wait for the disk: a few seconds of a busy engine.
 const MAX_QUEUED_ENTRIES: usize = 4096;
@@ -126,13 +127,12 @@ impl Drop for Recording {
 
 /// Opens the file. NONBLOCK avoids waiting for the reader of a FIFO.
 fn open(path: &Path) -> io::Result<File> {
-    File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .custom_flags(libc::O_NONBLOCK)
-        .open(path)
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NONBLOCK;
+    // Only the kernel can follow links such as /dev/stdout.
+    if path.parent() == Some("/dev".as_ref()) {
+        return Ok(rustix::fs::open(path, flags | OFlags::CLOEXEC, 0o600.into())?.into());
+    }
+    Ok(Place::of(path, None)?.open(flags)?)
 }
 
 /// Writes until the queue is closed, and flushes whenever it is empty.

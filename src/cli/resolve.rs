@@ -1,11 +1,11 @@
-//! Resolves a name once, as the agent would.
+//! Resolves a name once, as the agent would, and recognises the addresses of this machine.
 
 use std::net::SocketAddr;
 use std::sync::mpsc;
 
 use crate::config::{Host, HostPort};
 use crate::names::SystemResolver;
-use crate::world::Resolver as _;
+use crate::world::{Datagram as _, Resolver as _, real};
 
 /// All addresses of a host; none if its name cannot be resolved.
 pub(super) async fn resolve(HostPort { host, port }: &HostPort) -> Vec<SocketAddr> {
@@ -23,4 +23,15 @@ pub(super) async fn resolve(HostPort { host, port }: &HostPort) -> Vec<SocketAdd
         .flat_map(|answer| answer.addrs)
         .map(|ip| SocketAddr::new(ip, *port))
         .collect()
+}
+
+/// Binding would prove nothing on machines with `ip_nonlocal_bind`, which is usual with keepalived.
+pub(super) fn is_own_address(mut addr: SocketAddr) -> bool {
+    addr.set_port(9);
+    let source = real::RealDatagram.source_address_for(addr);
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let mut own =
+        interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
+    source.is_ok_and(|source| source == addr.ip() || source.is_loopback())
+        || own.any(|ip| ip == addr.ip())
 }

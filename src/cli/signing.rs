@@ -1,15 +1,20 @@
-//! What the commands that sign an item have in common: the full keyring, and the configured names.
+//! What the commands that sign an item have in common: the full keyring, the configured names, and
+//! an agent of the same cluster.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 
 use super::admin::AgentOptions;
+use super::key::read_keyring;
 use super::output::Failure;
-use crate::config::{MAX_FILE_BYTES, Setting};
+use crate::admin::Status;
+use crate::config::Setting;
 use crate::gossip::crypto::Keyring;
-use crate::world::Store as _;
+use crate::gossip::wire::{ItemError, SignedItem};
 use crate::world::real;
 
 #[derive(Debug, Args)]
@@ -18,46 +23,63 @@ pub(super) struct SigningOptions {
     #[arg(long, value_name = "FILE")]
     keyring: Option<PathBuf>,
 
+    /// The cluster's ID [default: as configured]
+    #[arg(long, value_name = "ID")]
+    cluster: Option<String>,
+
     #[command(flatten)]
     pub(super) agent: AgentOptions,
 }
 
 pub(super) struct Signer {
     pub(super) keyring: Keyring,
-    /// The cluster's ID, if it is configured.
-    pub(super) cluster: Option<String>,
+    pub(super) cluster: String,
     /// This node's configured name, or the hostname.
     pub(super) node: Option<String>,
 }
 
 impl SigningOptions {
-    pub(super) async fn signer(&self) -> Result<Signer, Failure> {
-        let (layer, _) = self.agent.client().0.merge(&real::Files).await?;
+    /// Also returns the status of the agent.
+    pub(super) async fn signer(&self) -> Result<(Signer, Status), Failure> {
+        let client = self.agent.client();
+        let (layer, _) = client.sources.merge(&real::Files).await?;
         let configured = |setting| layer.text(setting).map(str::to_owned);
         let file = (self.keyring.clone())
             .or_else(|| configured(Setting::Keyring).map(PathBuf::from))
             .context("no keyring is configured: give the full keyring with --keyring FILE")?;
-        Ok(Signer {
-            keyring: read_full_keyring(&file).await?,
-            cluster: configured(Setting::Cluster),
-            node: configured(Setting::Node),
-        })
+        let keyring = read_keyring(&file)?;
+        if !keyring.is_full() {
+            return Err(anyhow!(
+                "{} is a reader keyring, which cannot sign; run this on a control-plane node, which has the full keyring, or give its \
+                 file with --keyring",
+                file.display()
+            ).into());
+        }
+        let cluster = (self.cluster.clone().or(configured(Setting::Cluster)))
+            .context("no cluster is configured: give its ID with --cluster ID")?;
+        let status = client.status().await?.parsed;
+        if status.cluster != cluster {
+            let theirs = status.cluster;
+            return Err(
+                anyhow!("the agent belongs to the cluster {theirs}, and not to {cluster}").into(),
+            );
+        }
+        let node = configured(Setting::Node);
+        Ok((
+            Signer {
+                keyring,
+                cluster,
+                node,
+            },
+            status,
+        ))
     }
 }
 
-async fn read_full_keyring(path: &Path) -> anyhow::Result<Keyring> {
-    let text = real::Files
-        .read(path, MAX_FILE_BYTES)
-        .await
-        .with_context(|| format!("cannot read the keyring {}", path.display()))?;
-    let keyring =
-        Keyring::parse(&text).with_context(|| format!("{} is not a keyring", path.display()))?;
-    if !keyring.is_full() {
-        bail!(
-            "{} is a reader keyring, which cannot sign; run this on a control-plane node, which has the full keyring, or give its \
-             file with --keyring",
-            path.display()
-        );
+impl Signer {
+    /// Verifies an item of the agent's status, which has it in base64.
+    pub(super) fn verify(&self, item: &str) -> Result<SignedItem, ItemError> {
+        let bytes = STANDARD.decode(item).unwrap_or_default();
+        SignedItem::verify(&bytes, &self.keyring, &self.cluster)
     }
-    Ok(keyring)
 }

@@ -7,7 +7,7 @@ use anyhow::anyhow;
 use clap::Args;
 
 use super::admin::StatusOptions;
-use super::output::{Failure, print, printable};
+use super::output::{Failure, print, print_raw, printable};
 use super::table::{milliseconds, optional, table};
 use crate::admin;
 use crate::engine::Source;
@@ -49,14 +49,18 @@ impl Status {
             && std::env::var_os("TERM").is_some_and(|name| name != "dumb");
         let separator = if can_clear { CLEAR_SCREEN } else { "\n" };
         loop {
-            print(&match self.options.status() {
+            let answer = self.options.status();
+            if !self.options.json && !matches!(answer, Err(Failure::Config(_))) {
+                print_raw(separator)?;
+            }
+            print(&match answer {
                 Err(error @ Failure::Config(_)) => return Err(error),
                 Ok(answer) if self.options.json => format!("{}\n", answer.json),
                 Err(error) if self.options.json => {
                     format!("{}\n", serde_json::json!({"error": error.to_string()}))
                 }
-                Ok(answer) => format!("{separator}{}", text(&answer.parsed)),
-                Err(error) => format!("{separator}{error}\n"),
+                Ok(answer) => text(&answer.parsed),
+                Err(error) => format!("{error}\n"),
             })?;
             std::thread::sleep(Duration::from_secs(1));
         }

@@ -153,6 +153,8 @@ pub struct MemberStatus {
     /// Seconds since the node was last heard; [`None`] if only other nodes have heard it.
     pub last_heard_s: Option<f64>,
     pub generation: u64,
+    /// The signed record of a core member.
+    pub record: Option<Vec<u8>>,
     /// Known on core members only.
     pub info: Option<AgentInfo>,
     /// The node's connections to all endpoints, if it is live. Known on core members only.

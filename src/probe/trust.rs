@@ -13,6 +13,7 @@ use rustls::client::{ClientConfig, Resumption, WantsClientCert, WebPkiServerVeri
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -154,12 +155,23 @@ impl Trust {
             Some((certificates, key)) => {
                 let key = PrivateKeyDer::from_pem_slice(key)
                     .map_err(|_| malformed("the client key of", path, "not PEM"))?;
-                builder.with_client_auth_cert(
-                    CertificateDer::pem_slice_iter(certificates)
-                        .map_while(Result::ok)
-                        .collect(),
-                    key,
-                )?
+                let key = (provider.key_provider.load_private_key(key)).map_err(|_| {
+                    malformed("the client key of", path, "its algorithm is not supported")
+                })?;
+                let chain = CertificateDer::pem_slice_iter(certificates).map_while(Result::ok);
+                let identity = CertifiedKey::new(chain.collect(), key);
+                // rustls cannot parse a certificate of version 1, which apiservers accept.
+                if let Err(
+                    rustls::Error::InconsistentKeys(_) | rustls::Error::NoCertificatesPresented,
+                ) = identity.keys_match()
+                {
+                    return Err(malformed(
+                        "the client key of",
+                        path,
+                        "there is no certificate for it",
+                    ));
+                }
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
             }
             None => builder.with_no_client_auth(),
         };

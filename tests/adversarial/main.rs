@@ -44,13 +44,15 @@ mod gossip {
 mod trust {
     mod ca_changes;
     mod certificates;
-    mod file_permissions;
+    pub(crate) mod file_permissions;
 }
 
 mod commands {
     pub(crate) mod doctor;
     mod kubeconfig;
     mod messages;
+    mod node;
+    mod other_users;
 }
 
 mod process {

@@ -47,3 +47,5 @@ kind ed448-ca "-algorithm ED448" "$p256" default
 kind ed448-leaf "$p256" "-algorithm ED448" sha256
 kind brainpool-ca "-algorithm EC -pkeyopt ec_paramgen_curve:brainpoolP256r1" "$p256" sha256
 kind rsa1024-ca "-algorithm RSA -pkeyopt rsa_keygen_bits:1024" "$p256" sha256
+# A client certificate without extensions, which OpenSSL 3.0 gives the version 1.
+openssl req -new -key leaf.key -subj /CN=admin | openssl x509 -req -signkey leaf.key -days 10000 | cat - leaf.key > "$out/version-1-client.pem"

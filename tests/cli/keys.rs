@@ -8,6 +8,12 @@ use prismesh::internal::gossip::crypto::{KeyId, Keyring};
 
 use super::{Directory, admin, error_line, out};
 
+/// The status of a control-plane node whose worker has a foreign key.
+const WITH_WORKER: &str = r#"{"node":"cp1","role":"control-plane","core":true,"cluster":"prod","cluster_size":2,"version":"0.1.0","listen":[],
+"admin":"127.0.0.1:7446","gossip":"10.0.0.1:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,
+"started_s_ago":3.5,"notes":[],"upstreams":[],"peers":[
+{"node":"abcdefgh","name":"w-1","core":false,"generation":1,"endpoints":[],"role":"worker","agent":"running","address":"10.0.0.21:7447","alive":true,"keys":["00000000"]}]}"#;
+
 fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o777
 }
@@ -153,15 +159,11 @@ fn a_key_that_a_live_node_lacks_is_promoted_by_force_only() {
     let dir = Directory::new();
     assert!(dir.run("key add k").status.success());
     let before = fs::read(dir.path("k")).unwrap();
-    let body = r#"{"node":"cp1","role":"control-plane","core":true,"cluster":"prod","cluster_size":2,"version":"0.1.0","listen":[],
-"admin":"127.0.0.1:7446","gossip":"10.0.0.1:7447","server_name":"kubernetes","seeds":[],"keys":[],"isolated":false,
-"started_s_ago":3.5,"notes":[],"upstreams":[],"peers":[
-{"node":"abcdefgh","name":"w-1","core":false,"generation":1,"endpoints":[],"role":"worker","agent":"running","address":"10.0.0.21:7447","alive":true,"keys":["00000000"]}]}"#;
     let new = Keyring::parse(&before).unwrap().key_ids()[1];
     let line = |more: &str| {
         format!(
             "key promote {new} k --admin {} {more}",
-            admin("200 OK", body)
+            admin("200 OK", WITH_WORKER)
         )
     };
     let rejected = error_line(&dir.run(&line("")), 1);
@@ -172,4 +174,23 @@ fn a_key_that_a_live_node_lacks_is_promoted_by_force_only() {
     assert_eq!(fs::read(dir.path("k")).unwrap(), before);
     assert!(dir.run(&line("--force")).status.success());
     assert_ne!(fs::read(dir.path("k")).unwrap(), before);
+}
+
+#[test]
+fn a_rotation_warns_of_a_node_that_is_away() {
+    let dir = Directory::new();
+    assert!(dir.run("key add k").status.success());
+    let keys = Keyring::parse(&fs::read(dir.path("k")).unwrap())
+        .unwrap()
+        .key_ids();
+    for (step, key) in [("promote", keys[1]), ("remove", keys[0])] {
+        let away = WITH_WORKER.replace(r#""alive":true"#, r#""alive":false"#);
+        let away = away.replace("00000000", &keys[0].to_string());
+        let admin = admin("200 OK", away.leak());
+        let warning = error_line(&dir.run(&format!("key {step} {key} k --admin {admin}")), 0);
+        assert!(
+            warning.starts_with("warning: ") && warning.contains("w-1"),
+            "{warning}"
+        );
+    }
 }

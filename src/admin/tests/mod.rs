@@ -157,6 +157,7 @@ fn a_status() -> Status {
             rtt_ms: None,
             last_heard_s: Some(0.2),
             generation: 7,
+            record: None,
             endpoints: vec![endpoint()],
             version: None,
             keys: Vec::new(),

@@ -25,14 +25,22 @@ type Inspections = BTreeMap<SocketAddr, Inspection>;
 /// `announced` are the apiservers that the seeds have named.
 pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
     let (found, failures) = inspect_all(facts, announced).await;
-    let answered = || {
+    let have_all_answered = failures.is_empty();
+    // A statement about all endpoints is not known to be true while one does not answer.
+    let of_all = |check: &dyn Fn(&Inspections) -> Finding| {
         if found.is_empty() {
-            Err(skipped("no apiserver answers"))
+            return Err(skipped("no apiserver answers"));
+        }
+        let detail = check(&found)?;
+        if have_all_answered {
+            Ok(detail)
         } else {
-            Ok(&found)
+            Err(skipped(
+                format!("some endpoints do not answer; true for the others: {detail}")
+                    .trim_end_matches([':', ' ']),
+            ))
         }
     };
-    let have_all_answered = failures.is_empty();
     let mut checks = vec![
         (
             "reachable",
@@ -42,22 +50,22 @@ pub(super) async fn check(facts: &Facts, announced: Vec<Endpoint>) -> Category {
         (
             "trust",
             "the CA and the server name fit all certificates",
-            answered().and_then(|found| trust(facts, found)),
+            of_all(&|found| trust(facts, found)),
         ),
         (
             "names",
             "all certificates cover the same local names",
-            answered().and_then(|found| names(found, have_all_answered)),
+            of_all(&names),
         ),
         (
             "expiry",
             "their certificates are valid for 30 more days",
-            answered().and_then(expiry),
+            of_all(&expiry),
         ),
         (
             "clock",
             "the clock agrees with those of the apiservers",
-            answered().and_then(clock),
+            of_all(&clock),
         ),
     ];
     if !facts.is_before_start {
@@ -112,7 +120,7 @@ fn reachable(facts: &Facts, found: &Inspections, failures: Vec<String>) -> Findi
     facts
         .trust
         .as_ref()
-        .ok_or_else(|| skipped("needs a valid configuration"))?;
+        .ok_or_else(|| skipped("needs a valid configuration and its files"))?;
     // In a new cluster the agents start before the apiservers.
     let level = if found.is_empty() && !facts.is_before_start {
         Level::Error
@@ -150,7 +158,7 @@ fn trust(facts: &Facts, found: &Inspections) -> Finding {
 }
 
 /// A name that only some certificates cover works until the agent chooses another apiserver.
-fn names(found: &Inspections, have_all_answered: bool) -> Finding {
+fn names(found: &Inspections) -> Finding {
     let of_any: BTreeSet<&str> = found
         .values()
         .flat_map(|inspection| &inspection.names)
@@ -169,13 +177,10 @@ fn names(found: &Inspections, have_all_answered: bool) -> Finding {
             .values()
             .all(|inspection| inspection.names.contains(**name))
     }));
-    match (of_all.is_empty(), have_all_answered) {
-        (true, _) => Err(warning("no name is in all certificates")),
-        (false, false) => Err(skipped(format!(
-            "some endpoints do not answer; the others cover {of_all}"
-        ))),
-        (false, true) => Ok(format!("all cover {of_all}")),
+    if of_all.is_empty() {
+        return Err(warning("no name is in all certificates"));
     }
+    Ok(format!("all cover {of_all}"))
 }
 
 fn expiry(found: &Inspections) -> Finding {

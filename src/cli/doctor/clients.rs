@@ -1,14 +1,13 @@
 //! Checks that the clients on this node use the agent.
 
-use std::fs;
 use std::net::SocketAddr;
+use std::{fmt, fs};
 
 use super::Facts;
-use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
+use super::diagnosis::{Category, Finding, Level, Problem, error, none_of, skipped, warning};
+use crate::cli::clients::{Process, kube_proxy_file, kubelet_file};
 use crate::cli::kubeconfig::APISERVER_MANIFEST;
-use crate::cli::kubeconfig::file::{
-    KUBELET, KubeconfigFile, backup_of, of_kube_proxy, was_rewritten,
-};
+use crate::cli::kubeconfig::file::{KubeconfigFile, not_tested};
 use crate::cli::resolve::resolve;
 use crate::engine::Source;
 use crate::world::real::socket_table;
@@ -20,12 +19,12 @@ pub(super) async fn check(facts: &Facts) -> Category {
     let checks = [
         (
             "kubelet",
-            "kubelet.conf names the agent or the node's own apiserver",
+            "kubelet's kubeconfig names the agent or the node's own apiserver",
             kubelet(facts).await,
         ),
         (
             "kubelet-rewritten",
-            "kubelet.conf is unchanged since it was pointed",
+            "kubelet's kubeconfig is unchanged since it was pointed",
             rewritten(),
         ),
         (
@@ -42,11 +41,26 @@ pub(super) async fn check(facts: &Facts) -> Category {
     Category::new("clients", checks)
 }
 
+fn of_kubelet() -> Result<KubeconfigFile, Problem> {
+    let path = kubelet_file();
+    fs::File::open(&path).map_err(|reason| skipped(format!("{}: {reason}", path.display())))?;
+    KubeconfigFile::read(&path).map_err(|reason| error(format!("{reason:#}")))
+}
+
+fn does_not_work(reason: impl fmt::Display) -> Problem {
+    error(format!("it does not work: {reason:#}"))
+}
+
+/// A warning with the command that corrects it.
+fn point_kubelet(problem: &str) -> Problem {
+    warning(format!(
+        "{problem}; run: prismesh kubeconfig point {}",
+        kubelet_file().display()
+    ))
+}
+
 async fn kubelet(facts: &Facts) -> Finding {
-    fs::File::open(KUBELET).map_err(|reason| skipped(format!("{KUBELET}: {reason}")))?;
-    let file = KubeconfigFile::read(KUBELET.as_ref())
-        .await
-        .map_err(|reason| error(format!("{reason:#}")))?;
+    let file = of_kubelet()?;
     let (status, target) = (facts.status()?, file.target());
     let local = status
         .upstreams
@@ -54,52 +68,62 @@ async fn kubelet(facts: &Facts) -> Finding {
         .filter(|one| one.sources.contains(&Source::Local))
         .map(|one| one.endpoint.addr());
     let own: Vec<_> = local.chain(own_apiserver(facts)).collect();
-    if file.points_at(&status.listen).await {
-        file.check_start_order().map_err(error)?;
-        file.check(&target, Some(status))
+    let mut untested = Vec::new();
+    if target.is_one_of(&status.listen).await {
+        untested = file
+            .check_client(&target, status)
             .await
-            .map_err(|reason| error(format!("it does not work: {reason:#}")))?;
-    } else if !file.points_at(&own).await {
-        file.check_start_order().map_err(skipped)?;
-        return Err(warning(format!(
-            "it names {}; run: prismesh kubeconfig point {KUBELET}",
-            target.url()
-        )));
+            .map_err(does_not_work)?;
+        let in_shell = |reason| {
+            warning(format!(
+                "for programs of this shell, such as kubeadm, {reason}"
+            ))
+        };
+        target.check_no_proxy(None).map_err(in_shell)?;
+    } else if !target.is_one_of(&own).await {
+        file.check_start_order(status).map_err(skipped)?;
+        return Err(point_kubelet(&format!("it names {}", target.url())));
     }
-    Ok(target.url().to_owned())
+    Ok(target.url().to_owned() + &not_tested(&untested))
 }
 
 fn rewritten() -> Finding {
-    if was_rewritten(KUBELET.as_ref()).ok_or_else(|| skipped("it was not pointed"))? {
-        return Err(warning(format!(
-            "another program has written it since; run: prismesh kubeconfig point {KUBELET}"
-        )));
+    let file = of_kubelet().map_err(|problem| skipped(problem.detail))?;
+    if file
+        .was_rewritten()
+        .ok_or_else(|| skipped("it was not pointed"))?
+    {
+        return Err(point_kubelet("another program has written it since"));
     }
     Ok(String::new())
 }
 
 async fn kube_proxy(facts: &Facts) -> Finding {
-    let path = of_kube_proxy().ok_or_else(|| skipped("found no pod of kube-proxy on this node"))?;
-    let file = KubeconfigFile::read(&path)
-        .await
-        .map_err(|reason| error(format!("{reason:#}")))?;
-    let url = file.target().url().to_owned();
-    let status = facts.status()?;
-    if !file.points_at(&status.listen).await {
+    let path =
+        kube_proxy_file().ok_or_else(|| skipped("found no pod of kube-proxy, or needs root"))?;
+    let file = KubeconfigFile::read(&path).map_err(|reason| error(format!("{reason:#}")))?;
+    let (status, target) = (facts.status()?, file.target());
+    let url = target.url();
+    if !target.is_one_of(&status.listen).await {
         return Err(warning(format!(
-            "it names {url}: it was not patched yet, or `kubeadm upgrade` has reverted it"
+            "it names {url}: it was not pointed yet, or `kubeadm upgrade` has reverted it"
         )));
     }
     // kube-proxy's CA exists only in its pod. kubelet has the same CA, so its file is used for the
     // test.
-    let kubelet = KubeconfigFile::read(KUBELET.as_ref())
+    let kubelet = of_kubelet().map_err(|problem| skipped(problem.detail))?;
+    let mut untested = kubelet
+        .check(&target, Some(status))
         .await
-        .map_err(|reason| skipped(format!("{reason:#}")))?;
-    kubelet
-        .check(&file.target(), Some(status))
-        .await
-        .map_err(|reason| error(format!("it does not work: {reason:#}")))?;
-    Ok(url)
+        .map_err(does_not_work)?;
+    untested.push("its token".into());
+    match Process::kube_proxy() {
+        Some(process) => target
+            .check_no_proxy(Some(&process))
+            .map_err(does_not_work)?,
+        None => untested.push("its environment".into()),
+    }
+    Ok(url.to_owned() + &not_tested(&untested))
 }
 
 /// The addresses of this node's own apiserver. The agent may announce an address other than the
@@ -129,15 +153,11 @@ fn own_apiserver(facts: &Facts) -> Vec<SocketAddr> {
 async fn load_balancer(facts: &Facts) -> Finding {
     let status = facts.status()?;
     let mut addrs = Vec::new();
-    for path in of_kube_proxy()
-        .into_iter()
-        .chain([KUBELET.into()])
-        .flat_map(|path| [backup_of(&path), path])
-    {
-        if let Ok(file) = KubeconfigFile::read(&path).await
-            && !file.points_at(&status.listen).await
-        {
-            addrs.extend(file.servers().await);
+    let paths = kube_proxy_file().into_iter().chain([kubelet_file()]);
+    let files = paths.flat_map(|path| KubeconfigFile::read(&path));
+    for target in files.flat_map(|file| file.earlier_target().into_iter().chain([file.target()])) {
+        if !target.is_one_of(&status.listen).await {
+            addrs.extend(target.servers().await);
         }
     }
     let apiservers = status
@@ -155,7 +175,7 @@ async fn load_balancer(facts: &Facts) -> Finding {
         .ok_or_else(|| skipped("no load balancer is known"))?;
     let users = socket_table::clients(&addrs)
         .into_iter()
-        .filter(|holder| !holder.is_prismesh());
+        .filter(|holder| !(holder.is_prismesh() && facts.agent_users.contains(&holder.user)));
     none_of(
         Level::Warning,
         users.map(|holder| format!("{holder} has a connection to it")),

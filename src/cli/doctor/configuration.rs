@@ -6,24 +6,33 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustix::fs::{Access, AtFlags, CWD, accessat, statvfs};
+use rustix::io::Errno;
 use zeroize::Zeroizing;
 
 use super::Facts;
 use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::agent::ca_copy_path;
 use crate::cli::kubeconfig::APISERVER_MANIFEST;
-use crate::cli::service_user::ServiceUser;
+use crate::cli::resolve::is_own_address;
 use crate::config::{Config, MAX_FILE_BYTES, Setting, Sources, access};
 use crate::gossip::Keyring;
 use crate::log::list;
 use crate::probe::{PreviousCa, Trust};
-use crate::world::{Datagram as _, Store as _, real};
+use crate::world::{Store as _, real};
 
-pub(super) async fn check(facts: &mut Facts, sources: &Sources) -> Category {
-    let user = ServiceUser::assume(sources).await.ok().flatten();
-    let user = user
-        .as_ref()
-        .map_or("this user".to_owned(), |user| format!("user {}", user.name));
+/// `service_user` is [`None`] if that user is unknown.
+pub(super) async fn check(
+    facts: &mut Facts,
+    sources: &Sources,
+    service_user: Option<u32>,
+) -> Category {
+    let own = real::Files.user();
+    let user = format!("user {own}");
+    // What another user can or cannot open says nothing about the service.
+    let of_service = |finding: Finding| match service_user {
+        Some(service) if service != own => Err(skipped(format!("needs root, or user {service}"))),
+        _ => finding.map(|detail| format!("{detail}, as {user}")),
+    };
     let checks = [
         (
             "configuration",
@@ -39,7 +48,7 @@ pub(super) async fn check(facts: &mut Facts, sources: &Sources) -> Category {
         (
             "keyring-file",
             "the service can read the keyring, and others cannot",
-            keyring_file(facts, &user).await,
+            of_service(keyring_file(facts, &user).await),
         ),
         (
             "keyring-kind",
@@ -49,23 +58,34 @@ pub(super) async fn check(facts: &mut Facts, sources: &Sources) -> Category {
         (
             "ca-file",
             "the service can read the CA",
-            ca_file(facts).await,
+            of_service(ca_file(facts).await),
         ),
         (
             "state-directory",
             "the service can write its state",
-            state_directory(facts, &user).await,
+            of_service(state_directory(facts, &user).await),
         ),
     ];
     Category::new("configuration", checks)
 }
 
 async fn load(facts: &mut Facts, sources: &Sources) -> Finding {
-    let (settings, warnings) = sources.merge(&real::Files).await.map_err(error)?;
+    let file = sources
+        .file
+        .as_deref()
+        .unwrap_or(Sources::DEFAULT_FILE.as_ref());
+    // `access` uses the real user, which is root while root acts as the service's user.
+    let is_denied = rustix::fs::access(file, Access::READ_OK) == Err(Errno::ACCESS);
+    let failed = |problem: String| match is_denied {
+        true => skipped(format!("needs root to read {}", file.display())),
+        false => error(problem),
+    };
+    let merged = sources.merge(&real::Files).await;
+    let (settings, warnings) = merged.map_err(|problem| failed(problem.to_string()))?;
     if sources.file.is_none() && settings.get(Setting::Cluster).is_none() {
         let file = Sources::DEFAULT_FILE;
-        return Err(error(format!(
-            "{file} is missing or unreadable; `prismesh manifest config` prints an example"
+        return Err(failed(format!(
+            "{file} is missing; `prismesh manifest config` prints an example"
         )));
     }
     let config = facts
@@ -97,17 +117,9 @@ fn node_name(facts: &Facts) -> Finding {
 
 fn addresses(facts: &Facts) -> Finding {
     let config = facts.config()?;
-    let foreign = |(setting, mut addr): (&str, SocketAddr)| {
-        addr.set_port(9);
-        // Binding would prove nothing on machines with `ip_nonlocal_bind`, which is usual with
-        // keepalived.
-        let source = real::RealDatagram.source_address_for(addr);
-        let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
-        let mut own =
-            interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
-        let is_own = source.is_ok_and(|source| source == addr.ip() || source.is_loopback())
-            || own.any(|ip| ip == addr.ip());
-        (!is_own).then(|| format!("{setting}: this machine does not have {}", addr.ip()))
+    let foreign = |(setting, addr): (&str, SocketAddr)| {
+        (!is_own_address(addr))
+            .then(|| format!("{setting}: this machine does not have {}", addr.ip()))
     };
     let listeners = config
         .listen

@@ -66,10 +66,14 @@ pub(super) async fn check(facts: &Facts) -> (Category, Vec<Endpoint>) {
                 "UDP passes to all control-plane nodes and back",
                 udp(facts, &core),
             ),
-            ("key-ids", "all nodes have the same keys", key_ids(facts)),
+            (
+                "key-ids",
+                "all live nodes have the same keys",
+                key_ids(facts),
+            ),
             (
                 "versions",
-                "all nodes run the same version",
+                "all live nodes run the same version",
                 versions(facts),
             ),
         ]);
@@ -168,6 +172,10 @@ fn udp(facts: &Facts, core: &[Answers]) -> Finding {
     if status.isolated {
         return Err(error("no control-plane node answers the agent"));
     }
+    facts
+        .keyring
+        .as_ref()
+        .ok_or_else(|| skipped("needs a keyring"))?;
     let problem = |peer: &PeerStatus| {
         let PeerStatus { name, address, .. } = peer;
         let is_silent = core

@@ -3,6 +3,9 @@
 //!
 //! Each file is one category of checks. A check runs whenever its own inputs exist, so that one
 //! mistake does not hide the others.
+//!
+//! A check runs with the user, the names and the credentials of the thing that it vouches for, or
+//! says what it did not test.
 
 use clap::{Args, ValueEnum};
 
@@ -10,6 +13,7 @@ use self::diagnosis::{Diagnosis, Problem, skipped};
 use super::admin::{AdminClient, runtime};
 use super::output::{Failure, print};
 use super::settings::Settings;
+use super::user::{AssumedUser, agent_users, service_user};
 use crate::admin::{PeerStatus, Status};
 use crate::config::{Config, Sources};
 use crate::gossip::Keyring;
@@ -47,6 +51,8 @@ enum Format {
 struct Facts {
     /// The agent is not expected to run.
     is_before_start: bool,
+    /// The users whose sockets may be those of the agent.
+    agent_users: [u32; 3],
     config: Option<Config>,
     keyring: Option<Keyring>,
     trust: Option<Trust>,
@@ -89,17 +95,22 @@ impl Doctor {
 pub(super) async fn examine(sources: &Sources, is_before_start: bool) -> Diagnosis {
     let mut facts = Facts {
         is_before_start,
+        agent_users: agent_users(sources).await,
         ..Facts::default()
     };
-    let configuration = configuration::check(&mut facts, sources).await;
-    let service = service::check(&mut facts, &AdminClient(sources.clone())).await;
+    let user = service_user(sources).await;
+    // If this fails, the checks of files say that they did not run as the service's user.
+    let as_service = || AssumedUser::assume(user.unwrap_or(0));
+    let assumed = as_service();
+    let configuration = configuration::check(&mut facts, sources, user).await;
+    drop(assumed);
+    let service = service::check(&mut facts, &AdminClient::new(sources.clone())).await;
+    // A firewall may have rules for single users.
+    let assumed = as_service();
     let (gossip, announced) = gossip::check(&facts).await;
-    let mut categories = vec![
-        configuration,
-        service,
-        gossip,
-        apiservers::check(&facts, announced).await,
-    ];
+    let apiservers = apiservers::check(&facts, announced).await;
+    drop(assumed);
+    let mut categories = vec![configuration, service, gossip, apiservers];
     if !is_before_start {
         categories.push(clients::check(&facts).await);
     }

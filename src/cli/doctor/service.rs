@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use super::Facts;
 use super::diagnosis::{Category, Finding, Level, error, none_of, skipped, warning};
 use crate::cli::admin::AdminClient;
+use crate::cli::clients::entries;
+use crate::config::{Config, ProbeCredentials};
 use crate::log::list;
 use crate::world::real::socket_table::{Holder, Protocol, holders_of};
 
@@ -17,6 +19,14 @@ const UNIT_DIRECTORIES: [&str; 4] = [
     "/run/systemd/system",
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
+];
+/// The directories that a setting of a unit hides.
+const HIDDEN: [(&str, &str); 5] = [
+    ("ProtectHome", "/home"),
+    ("ProtectHome", "/root"),
+    ("ProtectHome", "/run/user"),
+    ("PrivateTmp", "/tmp"),
+    ("PrivateTmp", "/var/tmp"),
 ];
 
 pub(super) async fn check(facts: &mut Facts, agent: &AdminClient) -> Category {
@@ -102,27 +112,31 @@ fn ports(facts: &Facts) -> Finding {
         .gossip
         .iter()
         .map(|gossip| (Protocol::Udp, gossip.listen.addr));
-    let problem = |(protocol, addr)| {
-        // systemd holds the sockets of a socket unit.
-        let is_own = |holder: &Holder| holder.is_prismesh() || holder.pid == 1;
+    let (mut problems, mut is_complete) = (Vec::new(), true);
+    for (protocol, addr) in tcp.chain(udp) {
+        let Some(holders) = holders_of(protocol, addr) else {
+            continue;
+        };
+        is_complete &= !holders.is_empty();
         let is_agents = facts.status.as_ref().is_some_and(|status| {
             protocol == Protocol::Udp && status.gossip.is_some()
                 || status.admin == addr
                 || status.listen.contains(&addr)
         });
-        let holders = if is_agents {
-            None
-        } else {
-            holders_of(protocol, addr)
-        }?;
-        let names = if holders.is_empty() {
-            "a process that only root can see".to_owned()
-        } else {
-            list(&holders)
+        // systemd holds the sockets of a socket unit.
+        let is_foreign = |holder: &Holder| {
+            !facts.agent_users.contains(&holder.user)
+                || !(is_agents || holder.is_prismesh() || holder.pid == 1)
         };
-        (!holders.iter().any(is_own)).then(|| format!("{addr} is used by {names}"))
-    };
-    none_of(Level::Error, tcp.chain(udp).filter_map(problem))
+        let foreign = list(holders.into_iter().filter(is_foreign));
+        problems.extend((!foreign.is_empty()).then(|| format!("{addr} is used by {foreign}")));
+    }
+    none_of(Level::Error, problems)?;
+    if is_complete {
+        Ok(String::new())
+    } else {
+        Err(skipped("needs root to see which programs use them"))
+    }
 }
 
 fn unit(facts: &Facts) -> Finding {
@@ -134,11 +148,7 @@ fn unit(facts: &Facts) -> Finding {
     let unit = in_directories("prismesh.service")
         .find(|path| path.exists())
         .ok_or_else(|| skipped("there is no prismesh.service"))?;
-    let drop_ins = in_directories("prismesh.service.d")
-        .flat_map(fs::read_dir)
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
+    let drop_ins = in_directories("prismesh.service.d").flat_map(entries);
     let mut drop_ins: Vec<PathBuf> = drop_ins
         .filter(|path| {
             path.extension()
@@ -181,8 +191,61 @@ fn unit(facts: &Facts) -> Finding {
         ),
     ];
     let problems = problems.iter().filter(|(applies, _)| *applies);
+    let problems = problems.map(|(_, problem)| (*problem).to_owned());
+
+    // The checks of files run as the service's user, but outside its sandbox.
+    let is_on = |name| matches!(value(name), Some("yes" | "true" | "tmpfs"));
+    let is_listed = |path: &Path, name: &str| {
+        let lists = directives().filter(|(key, _)| key.trim() == name);
+        let mut listed = lists.flat_map(|(_, list)| list.split_whitespace());
+        // StateDirectory= is relative to /var/lib.
+        listed.any(|parent| {
+            path.starts_with(Path::new("/var/lib").join(parent.trim_start_matches(['-', '+'])))
+        })
+    };
+    let is_hidden = |path: &&Path| {
+        let hides = |(setting, parent)| is_on(setting) && path.starts_with(parent);
+        HIDDEN.into_iter().any(hides)
+            && !is_listed(path, "BindReadOnlyPaths")
+            && !is_listed(path, "BindPaths")
+    };
+    let is_read_only = |path: &&Path| {
+        value("ProtectSystem") == Some("strict")
+            && !["StateDirectory", "ReadWritePaths", "BindPaths"]
+                .iter()
+                .any(|name| is_listed(path, name))
+    };
+    let hidden = facts.config.iter().flat_map(files).filter(is_hidden);
+    let read_only = facts
+        .config
+        .iter()
+        .map(|config| &*config.state_dir)
+        .filter(is_read_only);
+    let unusable = hidden.chain(read_only).map(|path| {
+        format!(
+            "its sandbox keeps the service from using {}",
+            path.display()
+        )
+    });
     none_of(
         Level::Warning,
-        problems.map(|(_, problem)| format!("{}: {problem}", unit.display())),
+        problems
+            .chain(unusable)
+            .map(|problem| format!("{}: {problem}", unit.display())),
     )
+}
+
+/// The files that the agent reads.
+fn files(config: &Config) -> impl Iterator<Item = &Path> {
+    let credentials = match &config.probe_credentials {
+        Some(ProbeCredentials::Certificate { cert, key }) => vec![cert, key],
+        Some(ProbeCredentials::Token(token)) => vec![token],
+        None => Vec::new(),
+    };
+    let keyring = config.gossip.iter().map(|gossip| &gossip.keyring);
+    keyring
+        .chain(&config.ca)
+        .chain(&config.file)
+        .chain(credentials)
+        .map(PathBuf::as_path)
 }

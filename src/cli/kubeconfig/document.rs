@@ -10,38 +10,13 @@ use anyhow::{Context as _, Result, anyhow};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use serde_saphyr::Spanned;
+use serde_saphyr::{DuplicateKeyPolicy, Spanned};
 
-use crate::config::HostPort;
+use super::target::Target;
 
 const SERVER_NAME: &str = "tls-server-name";
-
-/// Where a client connects to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::cli) struct Target {
-    /// A URL.
-    pub(super) server: String,
-    pub(super) server_name: Option<String>,
-}
-
-impl Target {
-    /// [`None`] if the URL is invalid, or has a path or a password.
-    pub(in crate::cli) fn address(&self) -> Option<HostPort> {
-        let authority = self
-            .server
-            .trim_start_matches("https://")
-            .trim_end_matches('/');
-        authority
-            .parse()
-            .or_else(|_| format!("{authority}:443").parse())
-            .ok()
-    }
-
-    /// The URL without a password.
-    pub(in crate::cli) fn url(&self) -> &str {
-        self.server.rsplit('@').next().unwrap_or_default()
-    }
-}
+/// Each try parses the whole text.
+const MAX_TRIED_KEYS: usize = 64;
 
 /// A parsed kubeconfig.
 pub(super) struct Document {
@@ -49,49 +24,55 @@ pub(super) struct Document {
     content: Value,
     /// Position of the current context's cluster in `clusters`.
     cluster: usize,
-    places: Places,
+    server: Spanned<String>,
+    server_name: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize)]
 struct Clusters {
+    #[serde(default)]
     clusters: Vec<NamedCluster>,
 }
 
 #[derive(Deserialize)]
 struct NamedCluster {
-    cluster: Places,
+    cluster: Option<Places>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
 struct Places {
-    server: Spanned<String>,
+    server: Option<Spanned<String>>,
     tls_server_name: Option<Spanned<String>>,
 }
 
 impl Document {
     pub(super) fn parse(text: String) -> Result<Document> {
         let content: Value = parse(&text)?;
-        let Clusters { mut clusters } = parse(&text)?;
+        let Clusters { clusters } = parse(&text)?;
         let cluster = position(&content["clusters"], &context(&content)["cluster"])
             .or((clusters.len() == 1).then_some(0));
         let cluster = cluster.context("its current-context names no cluster")?;
+        let places = clusters
+            .into_iter()
+            .nth(cluster)
+            .and_then(|named| named.cluster);
+        let (server, server_name) = places
+            .and_then(|places| Some((places.server?, places.tls_server_name)))
+            .context("its current cluster has no server")?;
         Ok(Document {
             text,
             content,
             cluster,
-            places: clusters.swap_remove(cluster).cluster,
+            server,
+            server_name,
         })
     }
 
     pub(super) fn target(&self) -> Target {
-        let Places {
-            server,
-            tls_server_name,
-        } = &self.places;
         Target {
-            server: server.value.clone(),
-            server_name: tls_server_name.as_ref().map(|name| name.value.clone()),
+            server: self.server.value.clone(),
+            server_name: self.server_name.as_ref().map(|name| name.value.clone()),
         }
     }
 
@@ -118,7 +99,7 @@ impl Document {
     /// The text with another target.
     pub(super) fn with_target(&self, target: &Target) -> Result<String> {
         let server = self
-            .range(&self.places.server)
+            .range(&self.server)
             .map(|range| (range, target.server.clone()));
         let changed = self.edit("server", Some(&target.server), server)?;
         let name = target.server_name.as_deref();
@@ -146,6 +127,7 @@ impl Document {
         let cluster = cluster.context("its cluster is not a mapping")?;
         match value {
             Some(value) => cluster.insert(key.to_owned(), value.into()),
+            None if cluster.get(key).is_some_and(Value::is_null) => None,
             None => cluster.remove(key),
         };
         let texts = edits.into_iter().map(|(range, new)| {
@@ -168,7 +150,7 @@ impl Document {
     /// includes JSON.
     fn server_name_edits(&self, name: Option<&str>) -> Option<Vec<(Range<usize>, String)>> {
         let after_quote = |end: usize| end + usize::from(self.text[end..].starts_with(['"', '\'']));
-        match (&self.places.tls_server_name, name) {
+        match (&self.server_name, name) {
             (Some(old), Some(name)) => Some(vec![(self.range(old)?, name.to_owned())]),
             (Some(old), None) => {
                 let value = self.range(old)?;
@@ -187,7 +169,7 @@ impl Document {
                 )
             }
             (None, name) => {
-                let (server, name) = (self.range(&self.places.server)?, name?);
+                let (server, name) = (self.range(&self.server)?, name?);
                 let (line, end) = (self.line(server.start), after_quote(server.end));
                 let indent: String = self.text[line.start..]
                     .chars()
@@ -198,13 +180,25 @@ impl Document {
                 } else {
                     "\n"
                 };
-                Some(vec![
+                let added = [
                     (end..end, format!(", \"{SERVER_NAME}\": \"{name}\"")),
                     (
                         line.end..line.end,
                         format!("{newline}{indent}{SERVER_NAME}: {name}"),
                     ),
-                ])
+                ];
+                // The key may be there with the value null, for which the parser gives no position.
+                let nulls = self
+                    .text
+                    .match_indices(SERVER_NAME)
+                    .take(MAX_TRIED_KEYS)
+                    .filter_map(|(key, _)| {
+                        let start = key + self.text[key..].find(':')? + 1;
+                        let length = self.text[start..].find([',', '}', '\r', '\n']);
+                        let end = length.map_or(self.text.len(), |length| start + length);
+                        Some((start..end, format!(" \"{name}\"")))
+                    });
+                Some(nulls.chain(added).collect())
             }
         }
     }
@@ -232,13 +226,19 @@ impl Document {
     }
 }
 
+/// As kubectl does, takes the first YAML document, and the last value of a repeated key.
 fn parse<T: DeserializeOwned>(text: &str) -> Result<T> {
-    serde_saphyr::from_str(text).map_err(|error| {
+    let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::LastWins };
+    let documents = serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
         anyhow!(
             "not a kubeconfig (line {})",
             error.location().map_or(1, |at| at.line())
         )
-    })
+    })?;
+    documents
+        .into_iter()
+        .next()
+        .context("not a kubeconfig: it is empty")
 }
 
 fn position(list: &Value, name: &Value) -> Option<usize> {

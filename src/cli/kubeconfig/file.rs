@@ -1,137 +1,116 @@
 //! The kubeconfig files of this node, and their backups.
+//!
+//! A file may be in the directory of another user, who can rename files and create links while root
+//! works there. So the file, its directory and its backup are opened once.
 
-use std::fs;
-use std::net::SocketAddr;
-use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base64::Engine as _;
 use hyper::StatusCode;
 
-use super::document::{Document, Target};
+use super::document::Document;
+use super::target::Target;
 use crate::admin::Status;
+use crate::cli::clients::{Process, is_kubelet_file};
 use crate::cli::resolve::resolve;
+use crate::cli::user::AssumedUser;
 use crate::config::{Host, MAX_FILE_BYTES};
 use crate::engine::Source;
+use crate::engine::event::HealthState;
+use crate::log::list;
 use crate::probe::Trust;
-use crate::world::address::dialable;
-use crate::world::{Store as _, real};
+use crate::world::Store as _;
+use crate::world::real::socket_table::{Protocol, holders_of};
+use crate::world::real::{self, Place};
 
-/// kubelet's file in a kubeadm cluster.
-pub(in crate::cli) const KUBELET: &str = "/etc/kubernetes/kubelet.conf";
-/// The key of the kubeconfig in kube-proxy's ConfigMap.
-pub(super) const KUBE_PROXY_KEY: &str = "kubeconfig.conf";
-
-/// The copy of kube-proxy's kubeconfig that kubelet keeps for its pod on this node.
-pub(in crate::cli) fn of_kube_proxy() -> Option<PathBuf> {
-    let files = pods().map(|pod| {
-        pod.join("volumes/kubernetes.io~configmap/kube-proxy")
-            .join(KUBE_PROXY_KEY)
-    });
-    files
-        .filter_map(|file| Some((fs::metadata(&file).ok()?.modified().ok()?, file)))
-        .max()
-        .map(|(_, file)| file)
-}
-
-/// The files in the places where kubeadm puts them.
-pub(super) fn of_this_node() -> Vec<PathBuf> {
-    let files = fs::read_dir("/etc/kubernetes")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
-    let mut files: Vec<PathBuf> = files
-        .filter(|path| {
-            path.extension()
-                .is_some_and(|extension| extension == "conf")
-        })
-        .collect();
-    files.sort();
-    files.extend(of_kube_proxy());
-    files
-}
-
-/// The path of a file's backup. The backup's mtime is the mtime that the file had after `point`.
-pub(in crate::cli) fn backup_of(path: &Path) -> PathBuf {
-    path.with_added_extension("before-prismesh")
-}
-
-/// Whether another program has written the file since it was pointed; [`None`] if it was not
-/// pointed.
-pub(in crate::cli) fn was_rewritten(path: &Path) -> Option<bool> {
-    let modified = |path: &Path| fs::metadata(path).ok()?.modified().ok();
-    Some(modified(path)? > modified(&backup_of(path))?)
-}
-
-/// Whether the agent runs in a pod that kubelet gets from the API server. The sign is a projected
-/// volume, which a static pod cannot have.
-fn is_agent_a_daemon_set() -> bool {
-    pods().any(|pod| {
-        pod.join("containers/prismesh").exists()
-            && pod.join("volumes/kubernetes.io~projected/config").exists()
-    })
-}
-
-/// kubelet's directory of each pod.
-fn pods() -> impl Iterator<Item = PathBuf> {
-    fs::read_dir("/var/lib/kubelet/pods")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|pod| pod.path())
-}
+/// Added to the name of a file, for its backup.
+pub(super) const BACKUP: &str = "before-prismesh";
 
 /// A kubeconfig on disk.
 pub(in crate::cli) struct KubeconfigFile {
     pub(super) path: PathBuf,
     pub(super) document: Document,
+    place: Place,
+    file: File,
+    /// Is beside the file itself, and not beside a link to the file. Its mtime is the mtime that
+    /// the file had after `point`.
+    backup: Option<(File, Vec<u8>)>,
 }
 
 impl KubeconfigFile {
-    pub(in crate::cli) async fn read(path: &Path) -> Result<KubeconfigFile> {
-        let read = async {
-            Document::parse(String::from_utf8(
-                real::Files.read(path, MAX_FILE_BYTES).await?,
-            )?)
+    pub(in crate::cli) fn read(path: &Path) -> Result<KubeconfigFile> {
+        let read = || {
+            let place = Place::of(path, None)?;
+            let (file, bytes) = place.read(MAX_FILE_BYTES)?;
+            let owner = file.metadata()?.uid();
+            // A backup has the owner of its file. Any other user could have planted a server in it.
+            let backup = place.with_extension(BACKUP)?.read(MAX_FILE_BYTES).ok();
+            let backup = backup
+                .filter(|(backup, _)| backup.metadata().is_ok_and(|found| found.uid() == owner));
+            anyhow::Ok(KubeconfigFile {
+                path: path.to_owned(),
+                document: Document::parse(String::from_utf8(bytes)?)?,
+                place,
+                file,
+                backup,
+            })
         };
-        Ok(KubeconfigFile {
-            path: path.to_owned(),
-            document: read.await.with_context(|| path.display().to_string())?,
-        })
+        read().with_context(|| path.display().to_string())
     }
 
     pub(in crate::cli) fn target(&self) -> Target {
         self.document.target()
     }
 
-    /// The resolved addresses of the file's server.
-    pub(in crate::cli) async fn servers(&self) -> Vec<SocketAddr> {
-        let Some(address) = self.target().address() else {
-            return Vec::new();
-        };
-        resolve(&address).await
+    /// The content of the backup.
+    pub(super) fn earlier(&self) -> Option<Document> {
+        Document::parse(String::from_utf8(self.backup.as_ref()?.1.clone()).ok()?).ok()
     }
 
-    /// Whether the file's server is one of these listeners of the agent.
-    pub(in crate::cli) async fn points_at(&self, listeners: &[SocketAddr]) -> bool {
-        self.servers().await.iter().any(|server| {
-            listeners
-                .iter()
-                .any(|listener| dialable(*listener) == *server)
-        })
+    pub(in crate::cli) fn earlier_target(&self) -> Option<Target> {
+        Some(self.earlier()?.target())
+    }
+
+    /// Whether another program has written the file since it was pointed; [`None`] if it was not
+    /// pointed.
+    pub(in crate::cli) fn was_rewritten(&self) -> Option<bool> {
+        let modified = |file: &File| file.metadata().ok()?.modified().ok();
+        Some(modified(&self.file)? > modified(&self.backup.as_ref()?.0)?)
+    }
+
+    /// Checks that the client of this file would work with `target`, which leads to the agent.
+    /// Returns what was not tested. The client is kubelet, or else a program with the environment
+    /// of this command.
+    pub(in crate::cli) async fn check_client(
+        &self,
+        target: &Target,
+        agent: &Status,
+    ) -> Result<Vec<String>> {
+        self.check_start_order(agent)?;
+        ensure!(
+            self.document.field("proxy-url").is_none(),
+            "it has a proxy-url, and a proxy cannot reach this node's agent"
+        );
+        let is_kubelet = is_kubelet_file(&self.path);
+        let kubelet = Process::kubelet().filter(|_| is_kubelet);
+        target.check_no_proxy(kubelet.as_ref())?;
+        let mut untested = self.check(target, Some(agent)).await?;
+        untested.extend((is_kubelet && kubelet.is_none()).then(|| "kubelet's environment".into()));
+        Ok(untested)
     }
 
     /// Checks that a client with this file's CA and certificate gets an answer from `target`. With
-    /// the status of an agent, also checks that the client would accept each apiserver to which the
-    /// agent may lead it later.
+    /// the status of an agent, also checks that the client would accept each endpoint to which the
+    /// agent may lead it later. Returns what was not tested.
     pub(in crate::cli) async fn check(
         &self,
         target: &Target,
         agent: Option<&Status>,
-    ) -> Result<()> {
+    ) -> Result<Vec<String>> {
         let address = target
             .address()
             .context("its server is not https://HOST:PORT")?;
@@ -140,14 +119,12 @@ impl KubeconfigFile {
             (_, Host::Name(name)) => name.clone(),
             (_, Host::Ip(ip)) => ip.to_string(),
         };
+        // The owner has chosen the server, and the files that are read.
+        let _owner = AssumedUser::assume(self.file.metadata()?.uid())?;
         let ca = self
-            .pem("certificate-authority")
-            .await?
+            .pem("certificate-authority")?
             .context("it names no certificate-authority")?;
-        let identity = self
-            .pem("client-certificate")
-            .await?
-            .zip(self.pem("client-key").await?);
+        let identity = self.pem("client-certificate")?.zip(self.pem("client-key")?);
         let trust = Trust::of_client(
             Arc::new(real::SystemClock),
             &self.path,
@@ -160,21 +137,39 @@ impl KubeconfigFile {
             .into_iter()
             .min()
             .with_context(|| format!("{address} cannot be resolved"))?;
-        let others = agent.iter().flat_map(|agent| &agent.upstreams);
-        let others = others
-            .filter(|upstream| upstream.can_serve() && upstream.sources != [Source::LoadBalancer]);
-        for addr in [server]
-            .into_iter()
-            .chain(others.map(|upstream| upstream.endpoint.addr()))
-        {
+        let mut untested = Vec::from_iter(identity.is_none().then(|| "its credentials".into()));
+        let upstreams = agent.iter().flat_map(|agent| &agent.upstreams);
+        for upstream in [None].into_iter().chain(upstreams.map(Some)) {
+            let addr = upstream.map_or(server, |upstream| upstream.endpoint.addr());
+            if upstream.is_some_and(|upstream| !upstream.can_serve()) {
+                untested.push(addr.to_string());
+                continue;
+            }
+            // The agent may probe a load balancer with another server name. If that load balancer
+            // routes by name, it answers the agent and fails clients.
+            let is_load_balancer = upstream.is_some_and(|upstream| {
+                upstream.sources == [Source::LoadBalancer] && upstream.state == HealthState::Ready
+            });
+            let failed = |problem: String| match is_load_balancer {
+                true => anyhow!(
+                    "{problem}. This load balancer must route the server name {name} to the apiservers: \
+                     change its routes, set `server-name` to its name, or remove it from `load-balancers`"
+                ),
+                false => anyhow!(problem),
+            };
             let inspection = match trust.inspect(&real::RealNet, addr, None).await {
-                // The agent routes around an apiserver that does not answer, so only `server`
-                // itself has to answer.
-                Err(_) if addr != server => continue,
-                inspection => inspection.with_context(|| format!("no answer from {addr}"))?,
+                Ok(inspection) => inspection,
+                // The agent routes around an apiserver that does not answer.
+                Err(_) if addr != server && !is_load_balancer => {
+                    untested.push(addr.to_string());
+                    continue;
+                }
+                Err(error) => bail!(failed(format!("no answer from {addr}: {error:#}"))),
             };
             if let Some(problem) = inspection.rejection.or(inspection.validity_problem) {
-                bail!("the certificate of {addr} would be rejected: {problem}");
+                bail!(failed(format!(
+                    "the certificate of {addr} would be rejected: {problem}"
+                )));
             }
             ensure!(
                 addr != server || !inspection.status.is_server_error(),
@@ -186,22 +181,29 @@ impl KubeconfigFile {
                 "{addr} rejects its client certificate"
             );
         }
-        Ok(())
+        Ok(untested)
     }
 
     /// Fails if this is kubelet's file and kubelet needs the API server to start the agent. After a
     /// reboot, each would wait for the other.
-    pub(in crate::cli) fn check_start_order(&self) -> Result<()> {
-        let is_circular = self.path.ends_with("kubelet.conf") && is_agent_a_daemon_set();
+    pub(in crate::cli) fn check_start_order(&self, agent: &Status) -> Result<()> {
+        // The sign is the agent's own configuration: kubelet makes the link `..data` in volumes that
+        // it fills from the API, which a static pod cannot have.
+        let is_daemon_set = || {
+            let mut holders = holders_of(Protocol::Tcp, agent.admin).into_iter().flatten();
+            holders.any(|holder| {
+                Path::new(&format!("/proc/{}/root/etc/prismesh/..data", holder.pid)).exists()
+            })
+        };
         ensure!(
-            !is_circular,
+            !(is_kubelet_file(&self.path) && is_daemon_set()),
             "the agent runs as a DaemonSet, which kubelet cannot start after a reboot without the API"
         );
         Ok(())
     }
 
     /// The content of a field that is either embedded or a path.
-    async fn pem(&self, field: &str) -> Result<Option<Vec<u8>>> {
+    fn pem(&self, field: &str) -> Result<Option<Vec<u8>>> {
         if let Some(data) = self.document.field(&format!("{field}-data")) {
             let decoded = base64::prelude::BASE64_STANDARD
                 .decode(data.split_whitespace().collect::<String>());
@@ -217,48 +219,49 @@ impl KubeconfigFile {
         else {
             return Ok(None);
         };
-        real::Files
-            .read(&path, MAX_FILE_BYTES)
-            .await
-            .with_context(|| format!("cannot read the file of its {field}"))
-            .map(Some)
+        let read = Place::of(&path, None).and_then(|place| place.read(MAX_FILE_BYTES));
+        let user = real::Files.user();
+        let (_, pem) =
+            read.with_context(|| format!("user {user} cannot read the file of its {field}"))?;
+        Ok(Some(pem))
     }
 
-    /// Copies the file to its backup, with the same owner and mode.
-    pub(super) async fn back_up(&self) -> Result<()> {
-        let (original, path) = (fs::metadata(&self.path)?, backup_of(&self.path));
-        real::Files
-            .write(&path, self.document.text.as_bytes())
-            .await?;
-        let backup = self.open_backup()?;
-        fchown(&backup, Some(original.uid()), Some(original.gid()))?;
-        Ok(backup.set_permissions(original.permissions())?)
+    /// Copies the file to its backup, which the same users can read.
+    pub(super) fn back_up(&mut self) -> Result<()> {
+        let (place, bytes) = (
+            self.place.with_extension(BACKUP)?,
+            self.document.text.as_bytes(),
+        );
+        self.backup = Some((place.write(bytes, Some(&self.file))?, bytes.into()));
+        Ok(())
     }
 
-    /// Copies the kubeconfig's mtime to its backup, so that [`was_rewritten`] can detect a later
-    /// edit by another program.
+    pub(super) fn remove_backup(&self) -> Result<()> {
+        Ok(self.place.with_extension(BACKUP)?.remove()?)
+    }
+
+    /// Copies the kubeconfig's mtime to its backup, so that [`KubeconfigFile::was_rewritten`] can
+    /// detect a later edit by another program.
     pub(super) fn mark_as_pointed(&self) -> Result<()> {
-        Ok(self
-            .open_backup()?
-            .set_modified(fs::metadata(&self.path)?.modified()?)?)
-    }
-
-    fn open_backup(&self) -> Result<fs::File> {
-        use rustix::fs::{Mode, OFlags, open};
-        Ok(open(
-            backup_of(&self.path),
-            OFlags::NOFOLLOW | OFlags::NONBLOCK,
-            Mode::empty(),
-        )?
-        .into())
+        if let Some((backup, _)) = &self.backup {
+            backup.set_modified(self.file.metadata()?.modified()?)?;
+        }
+        Ok(())
     }
 
     /// Replaces the file atomically, unless another program has changed the file since it was read.
-    pub(super) async fn replace(&self, text: &str) -> Result<()> {
-        ensure!(
-            fs::read_to_string(&self.path)? == self.document.text,
-            "another program has just changed it; try again"
-        );
-        Ok(real::Files.replace(&self.path, text.as_bytes()).await?)
+    pub(super) fn replace(&mut self, new: Document) -> Result<()> {
+        let old = (&self.file, self.document.text.as_bytes());
+        self.file = self.place.replace(old, new.text.as_bytes())?;
+        self.document = new;
+        Ok(())
     }
+}
+
+/// Says what a check has left out; empty if the check was complete.
+pub(in crate::cli) fn not_tested(untested: &[String]) -> String {
+    if untested.is_empty() {
+        return String::new();
+    }
+    format!("; not tested: {}", list(untested))
 }

@@ -6,47 +6,35 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::{Args, Subcommand};
-use serde_json::json;
 
-use self::document::{Document, Target};
-use self::file::{KUBE_PROXY_KEY, KUBELET, KubeconfigFile, backup_of};
+use self::config_map::ConfigMap;
+use self::document::Document;
+use self::file::{KubeconfigFile, not_tested};
+use self::target::Target;
 use super::admin::{AdminClient, AgentOptions, runtime};
-use super::output::{Failure, print, print_error, printable};
+use super::clients;
+use super::output::{Failure, print, print_error};
+use super::resolve::is_own_address;
 use super::table::{NONE, optional, table};
 use crate::admin::Status;
-use crate::config::Setting;
+use crate::config::{Layer, Setting};
 use crate::engine::event::Role;
 use crate::world::address::dialable;
 use crate::world::real;
 
+mod config_map;
 mod document;
 pub(super) mod file;
+mod target;
 
 /// Exists on the control-plane nodes of a kubeadm cluster.
 pub(super) const APISERVER_MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
-
-const NO_POD: &str = "found no pod of kube-proxy on this node";
-/// A kubeconfig with the credentials of a pod's service account.
-const IN_CLUSTER: &str = "\
-apiVersion: v1
-kind: Config
-current-context: default
-contexts:
-- {name: default, context: {cluster: default, user: default}}
-users:
-- {name: default, user: {tokenFile: /var/run/secrets/kubernetes.io/serviceaccount/token}}
-clusters:
-- name: default
-  cluster:
-    certificate-authority: /var/run/secrets/kubernetes.io/serviceaccount/ca.crt
-    server: https://kubernetes
-";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Kubeconfig {
     /// Show which server each kubeconfig file uses
     Show {
-        /// The files [default: /etc/kubernetes/*.conf and that of kube-proxy]
+        /// The files [default: /etc/kubernetes/*.conf, and those of kubelet and kube-proxy]
         files: Vec<PathBuf>,
         #[command(flatten)]
         agent: AgentOptions,
@@ -81,9 +69,9 @@ pub(super) struct Selection {
     /// The files, such as /etc/kubernetes/kubelet.conf
     #[arg(required_unless_present = "kube_proxy")]
     files: Vec<PathBuf>,
-    /// Print a merge patch for the ConfigMap of kube-proxy instead. It is made from the copy in
-    /// this node's kube-proxy pod, or from the named file
-    #[arg(long)]
+    /// Read kube-proxy's ConfigMap as JSON from standard input instead, and print the changed
+    /// ConfigMap for `kubectl replace`
+    #[arg(long, conflicts_with = "files")]
     kube_proxy: bool,
     /// Show the differences and change nothing
     #[arg(long)]
@@ -116,29 +104,31 @@ impl Kubeconfig {
 }
 
 /// A table of these files, or of all files of this node.
-pub(super) async fn show(agent: &AdminClient, files: Vec<PathBuf>) -> Result<String, Failure> {
-    let (listeners, kube_proxy) = (listeners(agent).await, file::of_kube_proxy());
+pub(super) async fn show(agent: &AdminClient, mut files: Vec<PathBuf>) -> Result<String, Failure> {
+    let listeners = listeners(agent).await;
+    let (kubelet, kube_proxy) = (clients::kubelet_file(), clients::kube_proxy_file());
     let are_named = !files.is_empty();
+    if !are_named {
+        let all = clients::entries("/etc/kubernetes");
+        files.extend(all.filter(|path| path.extension() == Some("conf".as_ref())));
+        files.extend(kubelet.exists().then(|| kubelet.clone()));
+        files.sort();
+        files.dedup();
+        files.extend(kube_proxy.clone());
+    }
     let mut rows = Vec::new();
-    for path in if are_named {
-        files
-    } else {
-        file::of_this_node()
-    } {
+    for path in files {
+        // The packages' preremove script looks for kubelet's row.
         let name = if Some(&path) == kube_proxy.as_ref() {
             "ConfigMap kube-proxy".into()
+        } else if path == kubelet {
+            format!("kubelet: {}", path.display())
         } else {
             path.display().to_string()
         };
-        let before = optional(
-            KubeconfigFile::read(&backup_of(&path))
-                .await
-                .ok()
-                .map(|backup| backup.target().url().to_owned()),
-        );
-        rows.push(match KubeconfigFile::read(&path).await {
+        rows.push(match KubeconfigFile::read(&path) {
             Ok(file) => {
-                let is_pointed = if file.points_at(&listeners).await {
+                let is_pointed = if file.target().is_one_of(&listeners).await {
                     "yes"
                 } else {
                     "no"
@@ -148,7 +138,7 @@ pub(super) async fn show(agent: &AdminClient, files: Vec<PathBuf>) -> Result<Str
                     is_pointed.into(),
                     file.target().url().into(),
                     optional(file.target().server_name),
-                    before,
+                    optional(file.earlier_target().as_ref().map(Target::url)),
                 ]
             }
             Err(error) if are_named => return Err(error.into()),
@@ -157,7 +147,7 @@ pub(super) async fn show(agent: &AdminClient, files: Vec<PathBuf>) -> Result<Str
                 NONE.into(),
                 error.root_cause().to_string(),
                 NONE.into(),
-                before,
+                NONE.into(),
             ],
         });
     }
@@ -176,43 +166,54 @@ async fn listeners(agent: &AdminClient) -> Vec<SocketAddr> {
     if let Ok(status) = agent.status().await {
         return status.parsed.listen;
     }
-    let settings = agent
-        .0
-        .merge(&real::Files)
-        .await
-        .map(|(settings, _)| settings)
-        .unwrap_or_else(|error| {
-            print_error(&printable(&format!(
-                "warning: assuming the default listeners: {error}"
-            )));
-            agent.0.defaults()
-        });
-    settings
-        .values(Setting::Listen)
-        .iter()
-        .filter_map(|value| value.text.parse().ok())
-        .collect()
+    let settings = agent.sources.merge(&real::Files).await;
+    configured_listeners(&settings.map_or_else(
+        |error| {
+            print_error(&format!("warning: assuming the default listeners: {error}"));
+            agent.sources.defaults()
+        },
+        |(settings, _)| settings,
+    ))
 }
 
-/// The values with which a client uses this agent.
-fn target_of(agent: &Status) -> Result<Target> {
-    let listeners = agent.listen.iter().copied().map(dialable);
-    let listener = listeners
-        .min_by_key(|addr| (!addr.ip().is_loopback(), addr.is_ipv6()))
-        .context("the agent does not listen")?;
-    ensure!(
-        agent.can_serve(),
-        "the agent reaches no apiserver; see `prismesh status`"
-    );
-    Ok(Target {
-        server: format!("https://{listener}"),
-        server_name: Some(agent.server_name.clone()),
-    })
+fn configured_listeners(settings: &Layer) -> Vec<SocketAddr> {
+    let values = settings.values(Setting::Listen).iter();
+    values.filter_map(|value| value.text.parse().ok()).collect()
 }
 
 impl Selection {
+    /// The agent's status, and the values with which a client uses the agent. The agent only chooses
+    /// among listeners that cannot lead to another machine.
+    async fn agent(&self) -> Result<(Status, Target), Failure> {
+        let client = self.agent.client();
+        let (settings, _) = client.sources.merge(&real::Files).await?;
+        let mut agent = client.status().await?.parsed;
+        let configured = configured_listeners(&settings);
+        agent.listen.retain(|addr| {
+            dialable(*addr).ip().is_loopback() || configured.contains(addr) && is_own_address(*addr)
+        });
+        let listener = (agent.listen.iter().copied().map(dialable))
+            .min_by_key(|addr| (!addr.ip().is_loopback(), addr.is_ipv6()))
+            .context("the agent listens neither on loopback nor on a configured address of this machine; give its --config")?;
+        let name = settings.text(Setting::ServerName).unwrap_or_default();
+        if !agent.server_name.eq_ignore_ascii_case(name) {
+            return Err(anyhow!(
+                "the agent uses the server name {}, but {name} is configured; give its --config, or PRISMESH_SERVER_NAME",
+                agent.server_name
+            ).into());
+        }
+        if !agent.can_serve() {
+            return Err(anyhow!("the agent reaches no apiserver; see `prismesh status`").into());
+        }
+        let target = Target {
+            server: format!("https://{listener}"),
+            server_name: Some(name.into()),
+        };
+        Ok((agent, target))
+    }
+
     async fn point(&self, is_control_plane_allowed: bool) -> Result<String, Failure> {
-        let agent = self.agent.client().status().await?.parsed;
+        let (agent, target) = self.agent().await?;
         if !is_control_plane_allowed
             && (agent.role == Role::ControlPlane || Path::new(APISERVER_MANIFEST).exists())
         {
@@ -224,38 +225,34 @@ impl Selection {
         // All files are checked before the first one is changed.
         let mut changes = Vec::new();
         for path in &self.files {
-            let file = KubeconfigFile::read(path).await?;
-            let text = pointed(&file, &agent)
+            let file = KubeconfigFile::read(path)?;
+            let text = pointed(&file, &agent, target.clone())
                 .await
                 .with_context(|| format!("nothing was changed: {}", path.display()))?;
             changes.push((file, text));
         }
         let mut results = Vec::new();
-        for (file, text) in changes {
-            results.push(self.point_file(&file, text, &agent).await);
+        for (mut file, text) in changes {
+            results.push(self.point_file(&mut file, text, &agent).await);
         }
         summary(results)
     }
 
     async fn point_file(
         &self,
-        file: &KubeconfigFile,
+        file: &mut KubeconfigFile,
         text: String,
         agent: &Status,
     ) -> Result<String> {
-        let backup = backup_of(&file.path);
+        let failed = format!("cannot write the backup of {}", file.path.display());
         // A second `point` must not overwrite the backup, which has the original server.
-        let is_backed_up =
-            was_pointed(file).await || backup.exists() && file.points_at(&agent.listen).await;
+        let is_backed_up = file.was_rewritten().is_some() && is_pointed(file, &agent.listen).await;
         if !self.dry_run && text != file.document.text && !is_backed_up {
-            file.back_up()
-                .await
-                .with_context(|| format!("cannot write {}", backup.display()))?;
+            file.back_up().context(failed.clone())?;
         }
-        let done = self.apply(file, text).await?;
-        if !self.dry_run && backup.exists() {
-            file.mark_as_pointed()
-                .with_context(|| format!("cannot set the time of {}", backup.display()))?;
+        let done = self.apply(file, text)?;
+        if !self.dry_run {
+            file.mark_as_pointed().context(failed)?;
         }
         Ok(done)
     }
@@ -276,30 +273,29 @@ impl Selection {
         listeners: &[SocketAddr],
         force: bool,
     ) -> Result<String> {
-        let (file, backup) = (KubeconfigFile::read(path).await?, backup_of(path));
-        check_context(&file)
-            .await
-            .with_context(|| path.display().to_string())?;
-        if !was_pointed(&file).await && !file.points_at(listeners).await {
-            return self.apply(&file, file.document.text.clone()).await;
+        let mut file = KubeconfigFile::read(path)?;
+        let name = || path.display().to_string();
+        check_context(&file).with_context(name)?;
+        if !is_pointed(&file, listeners).await {
+            let text = file.document.text.clone();
+            return self.apply(&mut file, text);
         }
-        let target = original_target(&file).await?;
+        let target = original_target(&file.document, file.earlier()).with_context(name)?;
         check_way_back(&file, &file.target(), &target, force)
             .await
-            .with_context(|| path.display().to_string())?;
-        let done = self
-            .apply(&file, file.document.with_target(&target)?)
-            .await?;
+            .with_context(name)?;
+        let text = file.document.with_target(&target)?;
+        let done = self.apply(&mut file, text)?;
         if !self.dry_run {
-            std::fs::remove_file(&backup)
-                .with_context(|| format!("cannot remove {}", backup.display()))?;
+            file.remove_backup()
+                .with_context(|| format!("cannot remove the backup of {}", name()))?;
         }
         Ok(done)
     }
 
     /// Replaces the file's content, unless this is a dry run. Returns what to tell the operator.
-    async fn apply(&self, file: &KubeconfigFile, text: String) -> Result<String> {
-        let (path, new) = (file.path.display(), Document::parse(text)?);
+    fn apply(&self, file: &mut KubeconfigFile, text: String) -> Result<String> {
+        let (path, new) = (file.path.display().to_string(), Document::parse(text)?);
         if new.text == file.document.text {
             return Ok(format!("{path} uses {} already.\n", new.target().url()));
         }
@@ -310,102 +306,63 @@ impl Selection {
                 diff_lines('+', &new.target())
             ));
         }
-        file.replace(&new.text)
-            .await
+        file.replace(new)
             .with_context(|| format!("cannot write {path}"))?;
-        let next = if file.path == Path::new(KUBELET) {
+        let next = if clients::is_kubelet_file(&file.path) {
             "systemctl restart kubelet"
         } else {
             "restart the programs that use it"
         };
         Ok(format!(
             "{path} now uses {}.\nNext: {next}\n",
-            new.target().url()
+            file.target().url()
         ))
     }
 
-    /// The patch keeps the old kubeconfig under a second key, which appears in each pod as the
-    /// file's backup.
     async fn point_kube_proxy(&self) -> Result<String, Failure> {
-        let agent = self.agent.client().status().await?.parsed;
-        let target = target_of(&agent)?;
-        if let Some(kubelet) = in_place_of_kube_proxy().await {
-            kubelet.check(&target, Some(&agent)).await?;
+        let mut map = ConfigMap::read()?;
+        let (agent, target) = self.agent().await?;
+        if let Some(kubelet) = in_place_of_kube_proxy() {
+            let mut untested = kubelet.check(&target, Some(&agent)).await?;
+            untested.push("kube-proxy's token".into());
+            print_error(&format!(
+                "note: kubelet's CA and certificate work{}",
+                not_tested(&untested)
+            ));
         }
-        let data = match self.kube_proxy_file().await? {
-            Some(file)
-                if has_backup_and_local_server(&file).await
-                    || file.points_at(&agent.listen).await =>
-            {
-                json!({KUBE_PROXY_KEY: file.document.with_target(&target)?})
-            }
-            Some(file) => {
-                json!({KUBE_PROXY_KEY: file.document.with_target(&target)?, backup_key(): file.document.text})
-            }
-            None => {
-                print_error(&format!(
-                    "warning: {NO_POD}, so the patch has kubeadm's usual kubeconfig, and no backup"
-                ));
-                json!({KUBE_PROXY_KEY: Document::parse(IN_CLUSTER.into())?.with_target(&target)?})
-            }
-        };
+        if !map.is_pointed(&agent.listen).await {
+            map.set_backup(Some(map.current.text.clone()));
+        }
         print_error(&format!(
             "note: apply this only if every node has an agent; {} are known",
             agent.cluster_size
         ));
-        Ok(format!("{:#}\n", json!({"data": data})))
+        Ok(map.with_target(&target)?)
     }
 
     async fn restore_kube_proxy(&self, force: bool) -> Result<String, Failure> {
-        let file = self.kube_proxy_file().await?.context(NO_POD)?;
-        let is_pointed = has_backup_and_local_server(&file).await
-            || file.points_at(&listeners(&self.agent.client()).await).await;
-        let target = if is_pointed {
-            original_target(&file).await?
-        } else {
-            file.target()
-        };
-        if let Some(kubelet) = in_place_of_kube_proxy().await {
-            check_way_back(&kubelet, &file.target(), &target, force).await?;
-        }
-        let text = file.document.with_target(&target)?;
-        if !is_pointed {
-            print_error(&printable(&format!(
+        let mut map = ConfigMap::read()?;
+        let current = map.current.target();
+        if !map.is_pointed(&listeners(&self.agent.client()).await).await {
+            print_error(&format!(
                 "note: kube-proxy keeps {}, which is no listener of this agent",
-                target.url()
-            )));
+                current.url()
+            ));
+            return Ok(map.with_target(&current)?);
         }
-        let data = if is_pointed {
-            json!({KUBE_PROXY_KEY: text, backup_key(): null})
-        } else {
-            json!({KUBE_PROXY_KEY: text})
-        };
-        Ok(format!("{:#}\n", json!({"data": data})))
-    }
-
-    async fn kube_proxy_file(&self) -> Result<Option<KubeconfigFile>> {
-        ensure!(self.files.len() <= 1, "--kube-proxy takes one file at most");
-        let Some(path) = self.files.first().cloned().or_else(file::of_kube_proxy) else {
-            return Ok(None);
-        };
-        let file = KubeconfigFile::read(&path).await?;
-        let has_credentials = ["client-key", "client-key-data", "token"]
-            .iter()
-            .any(|key| file.document.field(key).is_some());
-        ensure!(
-            !has_credentials,
-            "{} has credentials, so it does not belong in kube-proxy's ConfigMap",
-            path.display()
-        );
-        Ok(Some(file))
+        let target = original_target(&map.current, map.earlier())?;
+        if let Some(kubelet) = in_place_of_kube_proxy() {
+            check_way_back(&kubelet, &current, &target, force).await?;
+        }
+        map.set_backup(None);
+        Ok(map.with_target(&target)?)
     }
 }
 
 /// kubelet's kubeconfig, with which a server can be tested for kube-proxy. kube-proxy's own CA and
 /// token exist only in its pod, and kubelet has the same CA.
-async fn in_place_of_kube_proxy() -> Option<KubeconfigFile> {
-    let kubelet = KubeconfigFile::read(KUBELET.as_ref()).await;
-    kubelet
+fn in_place_of_kube_proxy() -> Option<KubeconfigFile> {
+    KubeconfigFile::read(&clients::kubelet_file())
         .inspect_err(|error| {
             print_error(&format!(
                 "warning: the new values were not tried: {error:#}"
@@ -431,17 +388,17 @@ async fn check_way_back(
         !is_worse,
         "{problem}. Start that server, set another one by hand, or give --force"
     );
-    print_error(&printable(&format!("warning: {problem}")));
+    print_error(&format!("warning: {problem}"));
     Ok(())
 }
 
 /// A file has one backup, so only one of its clusters can be pointed at a time. Fails if the
 /// pointed cluster is not the cluster of the current context.
-async fn check_context(file: &KubeconfigFile) -> Result<()> {
-    let Ok(backup) = KubeconfigFile::read(&backup_of(&file.path)).await else {
+fn check_context(file: &KubeconfigFile) -> Result<()> {
+    let Some(backup) = file.earlier() else {
         return Ok(());
     };
-    let cluster = backup.document.cluster_name();
+    let cluster = backup.cluster_name();
     let is_pointed = file
         .document
         .server_of(cluster)
@@ -453,19 +410,15 @@ async fn check_context(file: &KubeconfigFile) -> Result<()> {
     Ok(())
 }
 
-/// Whether the server in this file is still the server that `point` wrote. The agent may listen
-/// elsewhere by now.
-async fn was_pointed(file: &KubeconfigFile) -> bool {
-    has_backup_and_local_server(file).await || file::was_rewritten(&file.path) == Some(false)
-}
-
-async fn has_backup_and_local_server(file: &KubeconfigFile) -> bool {
-    backup_of(&file.path).exists()
-        && file
-            .servers()
-            .await
-            .iter()
-            .any(|server| server.ip().is_loopback())
+/// Whether the file names one of these listeners, or still the server that `point` wrote. The agent
+/// may listen elsewhere by now.
+async fn is_pointed(file: &KubeconfigFile, listeners: &[SocketAddr]) -> bool {
+    let target = file.target();
+    match file.was_rewritten() {
+        Some(false) => true,
+        Some(true) if target.is_loopback().await => true,
+        _ => target.is_one_of(listeners).await,
+    }
 }
 
 /// Joins the messages of all files. If any file has failed, prints the messages and the errors, and
@@ -483,43 +436,42 @@ fn summary(results: Vec<Result<String>>) -> Result<String, Failure> {
     Err(Failure::Reported(1))
 }
 
-fn backup_key() -> String {
-    backup_of(KUBE_PROXY_KEY.as_ref()).display().to_string()
-}
-
 /// The text of a file that uses the agent, after a check that it works.
-async fn pointed(file: &KubeconfigFile, agent: &Status) -> Result<String> {
-    let mut target = target_of(agent)?;
+async fn pointed(file: &KubeconfigFile, agent: &Status, mut target: Target) -> Result<String> {
     // kubelet's TLS bootstrap copies only the server and the CA to kubelet.conf. The bootstrap file
     // therefore has to work without a server name too.
     target
         .server_name
-        .take_if(|_| file.path.ends_with("bootstrap-kubelet.conf"));
-    file.check_start_order()?;
-    check_context(file).await?;
+        .take_if(|_| clients::is_bootstrap_file(&file.path));
+    check_context(file)?;
+    let current = file.target();
     ensure!(
-        file.document.field("proxy-url").is_none(),
-        "it has a proxy-url, and a proxy cannot reach this node's agent"
-    );
-    ensure!(
-        file.target().address().is_some(),
+        current.address().is_some(),
         "its server is not https://HOST:PORT"
     );
-    if file.points_at(&agent.listen).await && file.check(&file.target(), Some(agent)).await.is_ok()
+    let (target, untested) = if current.is_one_of(&agent.listen).await
+        && let Ok(untested) = file.check_client(&current, agent).await
     {
-        return Ok(file.document.text.clone());
+        (current, untested)
+    } else {
+        let untested = file.check_client(&target, agent).await?;
+        (target, untested)
+    };
+    if !untested.is_empty() {
+        print_error(&format!(
+            "note: {}{}",
+            file.path.display(),
+            not_tested(&untested)
+        ));
     }
-    file.check(&target, Some(agent)).await?;
     file.document.with_target(&target)
 }
 
-async fn original_target(file: &KubeconfigFile) -> Result<Target> {
-    let backup = KubeconfigFile::read(&backup_of(&file.path))
-        .await
-        .context("the earlier server is unknown; set it by hand")?;
-    let cluster = backup.document.cluster_name();
+fn original_target(current: &Document, backup: Option<Document>) -> Result<Target> {
+    let backup = backup.context("the earlier server is unknown; set it by hand")?;
+    let cluster = backup.cluster_name();
     ensure!(
-        cluster == file.document.cluster_name(),
+        cluster == current.cluster_name(),
         "the backup is of the cluster {cluster}; make its context the current one"
     );
     Ok(backup.target())

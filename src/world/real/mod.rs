@@ -1,8 +1,8 @@
 //! The implementations of the seams that the agent uses: sockets, files and the time of day.
 
 mod datagram;
-mod links;
 mod net;
+mod place;
 mod process;
 pub(crate) mod socket_table;
 mod store;
@@ -12,6 +12,7 @@ mod wall;
 pub use datagram::{RealDatagram, RealDatagramSocket};
 pub use net::{RealListener, RealNet};
 pub(crate) use net::{socket_of, stream_of};
+pub(crate) use place::Place;
 pub(crate) use process::ProcessStats;
 pub use store::Files;
 pub(crate) use store::open_regular;

@@ -1,9 +1,12 @@
-//! The sockets of this machine and the processes that hold them, from `/proc`. All calls block.
+//! The sockets of this machine and the processes that hold them. All calls block.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::{fmt, fs};
+
+use socket2::{Socket, Type};
 
 use crate::world::address::covers;
 
@@ -18,9 +21,12 @@ pub(crate) enum Protocol {
 pub(crate) struct Holder {
     pub(crate) name: String,
     pub(crate) pid: u32,
+    /// The owner of the socket.
+    pub(crate) user: u32,
 }
 
 impl Holder {
+    /// Any process can take this name.
     pub(crate) fn is_prismesh(&self) -> bool {
         self.name == "prismesh"
     }
@@ -48,12 +54,71 @@ pub(crate) fn clients(servers: &[SocketAddr]) -> BTreeSet<Holder> {
     }))
 }
 
+/// The user who has accepted the other end of this TCP connection; [`None`] while no process of
+/// this machine has. The kernel gives a socket to the user who accepts it, whoever has bound the port.
+pub(crate) fn peer_user(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
+    // Any user can make the table in /proc so long that the peer stops waiting, so the table is only
+    // for kernels without sock_diag.
+    ask_for_peer_user(own, peer).unwrap_or_else(|_| peer_user_in_table(own, peer))
+}
+
+/// Asks the kernel for one socket: see sock_diag(7).
+fn ask_for_peer_user(own: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
+    const SOCK_DIAG_BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
+    const ESTABLISHED: u8 = 1;
+    let octets = |addr: SocketAddr| match addr.ip() {
+        IpAddr::V4(ip) => [&ip.octets()[..], &[0; 12]].concat(),
+        IpAddr::V6(ip) => ip.octets().into(),
+    };
+    let family = if own.is_ipv4() { 2 } else { 10 };
+    let request = [
+        // nlmsghdr: length, type, NLM_F_REQUEST, sequence number and port.
+        &72_u32.to_ne_bytes()[..],
+        &SOCK_DIAG_BY_FAMILY,
+        &1_u16.to_ne_bytes(),
+        &[0; 8],
+        // inet_diag_req_v2: family, TCP, no extensions, all states.
+        &[family, 6, 0, 0, !0, !0, !0, !0],
+        // inet_diag_sockid: ports, addresses, any interface, no cookie.
+        &peer.port().to_be_bytes(),
+        &own.port().to_be_bytes(),
+        &octets(peer),
+        &octets(own),
+        &[0; 4],
+        &[!0; 8],
+    ];
+    let mut socket = Socket::new(
+        libc::AF_NETLINK.into(),
+        Type::DGRAM.nonblocking(),
+        Some(libc::NETLINK_SOCK_DIAG.into()),
+    )?;
+    socket.send(&request.concat())?;
+    // nlmsghdr and inet_diag_msg. An error is followed by the request, and so is long enough too.
+    let mut answer = [0; 88];
+    socket.read_exact(&mut answer)?;
+    if answer[4..6] != SOCK_DIAG_BY_FAMILY {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    let (words, _) = answer.as_chunks();
+    let [user, inode] = [words[20], words[21]].map(u32::from_ne_bytes);
+    // Without such a connection, the kernel answers with the listener.
+    Ok((answer[17] == ESTABLISHED && inode != 0).then_some(user))
+}
+
+fn peer_user_in_table(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
+    let key = |addr: SocketAddr| (addr.ip().to_canonical(), addr.port());
+    let found = sockets(Protocol::Tcp, |local, remote| {
+        [local, remote].map(key) == [peer, own].map(key)
+    });
+    found.into_values().max()
+}
+
 /// The sockets for which `is_wanted(local, remote)` is true, as `socket:[INODE]`. The links in
-/// `/proc/PID/fd` have that form.
+/// `/proc/PID/fd` have that form. Each socket comes with its owner.
 fn sockets(
     protocol: Protocol,
     is_wanted: impl Fn(SocketAddr, SocketAddr) -> bool,
-) -> BTreeSet<PathBuf> {
+) -> BTreeMap<PathBuf, u32> {
     let tables = if protocol == Protocol::Tcp {
         ["tcp", "tcp6"]
     } else {
@@ -63,14 +128,14 @@ fn sockets(
         .map(|table| fs::read_to_string(format!("/proc/self/net/{table}")).unwrap_or_default())
         .concat();
     let wanted = |line: &str| {
-        let [_, local, remote, _, _, _, _, _, _, inode, ..] =
+        let [_, local, remote, _, _, _, _, user, _, inode, ..] =
             line.split_whitespace().collect::<Vec<_>>()[..]
         else {
             return None;
         };
-        // A connection that its process has closed has the inode 0.
+        // A connection that is not accepted yet, or that its process has closed, has the inode 0.
         (inode != "0" && is_wanted(address(local)?, address(remote)?))
-            .then(|| format!("socket:[{inode}]").into())
+            .then_some((format!("socket:[{inode}]").into(), user.parse().ok()?))
     };
     text.lines().filter_map(wanted).collect()
 }
@@ -95,17 +160,16 @@ fn address(text: &str) -> Option<SocketAddr> {
     ))
 }
 
-fn holders(sockets: &BTreeSet<PathBuf>) -> BTreeSet<Holder> {
+fn holders(sockets: &BTreeMap<PathBuf, u32>) -> BTreeSet<Holder> {
     let holder = |process: fs::DirEntry| {
         let pid = process.file_name().to_str()?.parse().ok()?;
         let mut descriptors = fs::read_dir(process.path().join("fd")).ok()?.flatten();
-        descriptors.find(|descriptor| {
-            fs::read_link(descriptor.path()).is_ok_and(|socket| sockets.contains(&socket))
-        })?;
+        let user = *descriptors
+            .find_map(|descriptor| sockets.get(&fs::read_link(descriptor.path()).ok()?))?;
         let name = fs::read_to_string(process.path().join("comm"))
             .ok()?
             .replace(char::is_control, "");
-        Some(Holder { name, pid })
+        Some(Holder { name, pid, user })
     };
     fs::read_dir("/proc")
         .into_iter()
@@ -140,5 +204,29 @@ mod tests {
         );
         let _client = TcpStream::connect(addr).unwrap();
         assert!(has_this_process(clients(&[addr])));
+    }
+
+    /// Some kernels show root as the owner of a connection that is not accepted.
+    #[test]
+    fn a_connection_has_a_peer_user_only_while_a_process_holds_it() {
+        let user = Some(rustix::process::geteuid().as_raw());
+        let ipv6 = [("[::1]:0", "::1"), ("[::]:0", "127.0.0.1")]
+            .into_iter()
+            .filter(|_| cfg!(has_ipv6));
+        for (bound, dialled) in ipv6.chain([("127.0.0.1:0", "127.0.0.1")]) {
+            let listener = TcpListener::bind(bound).unwrap();
+            let client =
+                TcpStream::connect((dialled, listener.local_addr().unwrap().port())).unwrap();
+            let (own, peer) = (client.local_addr().unwrap(), client.peer_addr().unwrap());
+            assert_eq!(
+                [peer_user(own, peer), peer_user_in_table(own, peer)],
+                [None; 2]
+            );
+            assert_eq!(peer_user(SocketAddr::new(own.ip(), 9), peer), None);
+            let _accepted = listener.accept().unwrap();
+            assert_eq!(ask_for_peer_user(own, peer).unwrap(), user, "{bound}");
+            // The table can omit a socket while other sockets come and go.
+            assert_eq!((0..100).find_map(|_| peer_user_in_table(own, peer)), user);
+        }
     }
 }

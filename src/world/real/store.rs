@@ -4,13 +4,12 @@
 //! renamed. Readers therefore see either the old or the new content, even after a power failure. If
 //! the disk is full, the old content remains.
 //!
-//! Symbolic links are followed and remain links. A write follows only links that root or this
-//! process's user created: another user's link could lead to any file that root may write.
+//! Symbolic links are followed and remain links. A write follows only the links that [`Place`] trusts.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::links;
+use super::place::{Place, link_owners};
 use crate::mutex::Mutex;
 use crate::world::{Access, BoxFuture, Store};
 
@@ -33,14 +32,16 @@ impl Store for Files {
     fn read<'a>(&'a self, path: &'a Path, max_bytes: usize) -> BoxFuture<'a, io::Result<Vec<u8>>> {
         let file = path.to_owned();
         Box::pin(run_blocking(path, move || {
-            read(open_regular(&file, 0)?, max_bytes)
+            read(&open_regular(&file, 0)?, max_bytes)
         }))
     }
 
     fn write<'a>(&'a self, path: &'a Path, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
         let file = path.to_owned();
         let bytes = bytes.to_owned();
-        Box::pin(run_blocking(path, move || write(&file, &bytes)))
+        Box::pin(run_blocking(path, move || {
+            Place::of(&file, Some(0o700))?.write(&bytes, None).map(drop)
+        }))
     }
 
     fn access<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, io::Result<Access>> {
@@ -66,20 +67,7 @@ impl Files {
         let name = path.to_owned();
         run_blocking(path, move || {
             let file = open_regular(&name, libc::O_NOFOLLOW)?;
-            Ok((access(&name, &file.metadata()?)?, read(file, max_bytes)?))
-        })
-        .await
-    }
-
-    /// Replaces an existing file atomically, and keeps its owner, group and mode.
-    ///
-    /// # Errors
-    /// The file does not exist, cannot be written, or its owner cannot be kept. The old content
-    /// remains.
-    pub async fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let (file, bytes) = (path.to_owned(), bytes.to_owned());
-        run_blocking(path, move || {
-            replace_file(&file, &bytes, Some(&fs::metadata(&file)?))
+            Ok((access(&name, &file.metadata()?)?, read(&file, max_bytes)?))
         })
         .await
     }
@@ -157,11 +145,11 @@ fn access(path: &Path, meta: &fs::Metadata) -> io::Result<Access> {
     Ok(Access {
         owner: meta.uid(),
         mode: meta.mode() & MODE,
-        link_owners: links::owners(path)?,
+        link_owners: link_owners(path)?,
     })
 }
 
-fn read(file: File, max_bytes: usize) -> io::Result<Vec<u8>> {
+pub(super) fn read(file: &File, max_bytes: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let beyond = u64::try_from(max_bytes)
         .unwrap_or(u64::MAX)
@@ -176,93 +164,8 @@ fn read(file: File, max_bytes: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let user = Files.user();
-    if let Some(owner) = links::owners(path)?
-        .iter()
-        .find(|owner| **owner != 0 && **owner != user)
-    {
-        return Err(io::Error::new(
-            io::ErrorKind::PermissionDenied,
-            format!("a link that belongs to user {owner} leads there"),
-        ));
-    }
-    replace_file(path, bytes, None)
-}
-
-/// Writes a file with mode 0600, or with the owner, group and mode of `template`.
-fn replace_file(path: &Path, bytes: &[u8], template: Option<&fs::Metadata>) -> io::Result<()> {
-    // Replace the target of a symbolic link, not the link.
-    let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    // Root could otherwise replace special files such as `/dev/null`.
-    if fs::metadata(&path).is_ok_and(|there| !there.is_file()) {
-        return Err(not_regular());
-    }
-    let name = path
-        .file_name()
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "not a file's name"))?;
-    let directory = path
-        .parent()
-        .filter(|parent| !parent.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(directory)?;
-    let temp = TempFile(directory.join(format!(
-        ".{}.{:016x}.tmp",
-        name.to_string_lossy(),
-        rand::random::<u64>()
-    )));
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&temp.0)?;
-    if let Some(template) = template {
-        copy_access(&file, template)?;
-    }
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temp.0, &path)?;
-    // The new file is already in place. The fsync of the directory only ensures that the rename
-    // survives a power failure.
-    if let Err(error) = File::open(directory).and_then(|directory| directory.sync_all()) {
-        tracing::debug!(directory = %directory.display(), %error, "cannot flush the directory");
-    }
-    Ok(())
-}
-
-/// Copies owner, group and mode. Must precede the write, so that no other user can read the content
-/// in between.
-fn copy_access(file: &File, template: &fs::Metadata) -> io::Result<()> {
-    let new = file.metadata()?;
-    if (new.uid(), new.gid()) != (template.uid(), template.gid()) {
-        fchown(file, Some(template.uid()), Some(template.gid())).map_err(|error| {
-            let (owner, group) = (template.uid(), template.gid());
-            io::Error::new(
-                error.kind(),
-                format!(
-                    "cannot let it belong to user {owner} and group {group} as before: {error}"
-                ),
-            )
-        })?;
-    }
-    file.set_permissions(template.permissions())
-}
-
-fn not_regular() -> io::Error {
+pub(super) fn not_regular() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")
-}
-
-/// Removes the file when dropped, unless the file was renamed.
-struct TempFile(PathBuf);
-
-impl Drop for TempFile {
-    fn drop(&mut self) {
-        // Fails if the file was renamed, or never created.
-        let _ = fs::remove_file(&self.0);
-    }
 }
 
 #[cfg(test)]

@@ -162,7 +162,7 @@ async fn mistakes_are_found_before_the_first_start() -> Result<()> {
             "leave out https://",
         ),
         (node().endpoint(12), "reachable", "warning", "refused"),
-        (node().endpoint(12), "names", "skipped", "the others cover"),
+        (node().endpoint(12), "names", "skipped", "others: all cover"),
     ] {
         expect(&checks(&["--pre"], &agent)?, id, result, detail)?;
     }

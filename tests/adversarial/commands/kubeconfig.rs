@@ -4,10 +4,13 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
 
+use serde_json::{Value, json};
+use tokio::net::{TcpListener, TcpStream};
+
 use crate::support::*;
 
 /// Writes a kubeconfig, and returns its path and its text.
-fn kubeconfig(env: &TestEnv, name: &str, ca: &Path) -> Result<(String, String)> {
+pub(super) fn kubeconfig(env: &TestEnv, name: &str, ca: &Path) -> Result<(String, String)> {
     let (path, server) = (env.path(name), env.endpoint(11));
     let text = format!(
         "clusters:\n- cluster:\n    server: https://{server} # old\n    certificate-authority: {}\n  name: a\n",
@@ -17,7 +20,7 @@ fn kubeconfig(env: &TestEnv, name: &str, ca: &Path) -> Result<(String, String)> 
     Ok((path.display().to_string(), text))
 }
 
-fn expect(agent: &Agent, args: &[&str], succeeds: bool, output: &str) -> Result<()> {
+pub(super) fn expect(agent: &Agent, args: &[&str], succeeds: bool, output: &str) -> Result<()> {
     let (succeeded, text) = run_prismesh(
         &[
             &["kubeconfig"],
@@ -31,6 +34,115 @@ fn expect(agent: &Agent, args: &[&str], succeeds: bool, output: &str) -> Result<
         "{args:?}: {text}"
     );
     Ok(())
+}
+
+/// kube-proxy's ConfigMap with this kubeconfig.
+pub(super) fn config_map(kubeconfig: &str) -> String {
+    let data = json!({"config.conf": "mode: nftables", "kubeconfig.conf": kubeconfig});
+    json!({"kind": "ConfigMap", "metadata": {"resourceVersion": "7"}, "data": data}).to_string()
+}
+
+/// Runs `point` or `restore` for kube-proxy. Returns whether it succeeded, and its standard output.
+pub(super) fn with_input(agent: &Agent, command: &str, input: &str) -> Result<(bool, String)> {
+    let output = lab::process::command("sh")
+        .args(["-c", r#"printf %s "$0" | "$@""#, input])
+        .arg(lab::programs::prismesh()?)
+        .args([
+            "kubeconfig",
+            command,
+            "--kube-proxy",
+            "--admin",
+            &agent.admin.to_string(),
+        ])
+        .output()?;
+    Ok((output.status.success(), String::from_utf8(output.stdout)?))
+}
+
+#[tokio::test]
+async fn the_config_map_of_kube_proxy_is_pointed_and_restored() -> Result<()> {
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
+    let original = config_map(&kubeconfig(&env, "a.conf", &env.ca.cert_file())?.1);
+    let pointed = with_input(&agent, "point", &original)?.1;
+    ensure!(
+        pointed.contains(&format!("server: https://{}", agent.proxy)),
+        "{pointed}"
+    );
+    ensure!(with_input(&agent, "point", &pointed)?.1 == pointed);
+    let restored: Value = with_input(&agent, "restore", &pointed)?.1.parse()?;
+    ensure!(restored == original.parse::<Value>()?, "{restored}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn unusual_files_that_kubectl_reads_are_pointed_and_restored() -> Result<()> {
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
+    let (path, plain) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
+    let context = "current-context: a\ncontexts: [{name: a, context: {cluster: a, user: a}}]\n";
+    let pem = fs::canonicalize("tests/certificates/version-1-client.pem")?;
+    let identity = json!({"client-certificate": pem, "client-key": pem});
+    let in_cluster = |line: &str| plain.replace("  name: a", &format!("    {line}\n  name: a"));
+    for text in [
+        format!("{plain}- {{name: b, cluster: {{}}}}\n- name: c\n{context}"),
+        format!("---\n{plain}---\n"),
+        format!("kind: Config\nkind: Config\n{plain}"),
+        plain.replace("    server:", "    server: https://first\n    server:"),
+        in_cluster("tls-server-name: null"),
+        in_cluster("tls-server-name:"),
+        format!("{plain}{context}users: [{{name: a, user: {identity}}}]\n"),
+    ] {
+        fs::write(&path, &text)?;
+        for (command, is_pointed) in [("point", " yes "), ("restore", " no ")] {
+            expect(&agent, &[command, &path], true, "now uses").context(text.clone())?;
+            expect(&agent, &["show", &path], true, is_pointed)?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_load_balancer_is_tried_with_the_server_name_of_the_client() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiservers = (
+        env.start_apiserver(11).await?,
+        env.start_foreign_apiserver(12).await?,
+    );
+    let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
+    // Other names than its own lead to another cluster, or nowhere.
+    for (other, problem) in [(12, "would be rejected"), (13, "no answer from")] {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let (addr, backends) = (
+            listener.local_addr()?,
+            [other, 11].map(|host| env.endpoint(host)),
+        );
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                tokio::spawn(async move {
+                    let mut hello = [0; 4096];
+                    client.peek(&mut hello).await?;
+                    let is_own = hello.windows(9).any(|name| name == b"localhost");
+                    let mut backend = TcpStream::connect(backends[usize::from(is_own)]).await?;
+                    tokio::io::copy_bidirectional(&mut client, &mut backend).await
+                });
+            }
+        });
+        let agent = env.agent().endpoint(11).node("agent", 20 + other);
+        let agent = agent.flag("--load-balancer", format!("{addr},server-name=localhost"));
+        let agent = agent.start_ready(&[11]).await?;
+        agent.wait_for_state(addr, "ready", START_TIMEOUT).await?;
+        expect(&agent, &["point", &path], false, problem)?;
+    }
+    ensure!(fs::read_to_string(&path)? == original);
+    Ok(())
+}
+
+#[tokio::test]
+async fn point_says_what_it_has_not_tested() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let _apiserver = env.start_apiserver(11).await?;
+    let agent = env.agent().endpoints(&[11, 12]).start_ready(&[11]).await?;
+    let (path, _) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
+    let untested = format!("not tested: its credentials, {}", env.endpoint(12));
+    expect(&agent, &["point", &path], true, &untested)
 }
 
 #[tokio::test]
@@ -202,14 +314,9 @@ async fn on_a_control_plane_node_point_needs_a_flag() -> Result<()> {
     let env = TestEnv::new().await?;
     let _apiserver = env.start_apiserver(11).await?;
     let agent = env.agent().apiserver(11).start_ready(&[11]).await?;
-    let (path, _) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
+    let (path, text) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
     expect(&agent, &["point", &path], false, "--control-plane")?;
-    expect(
-        &agent,
-        &["point", "--kube-proxy", &path],
-        true,
-        "\"kubeconfig.conf\": \"clusters:",
-    )?;
+    ensure!(with_input(&agent, "point", &config_map(&text))?.0);
     expect(
         &agent,
         &["point", "--control-plane", &path],

@@ -203,6 +203,8 @@ async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> 
         "forget",
         "second",
         "--force",
+        "--cluster",
+        CLUSTER,
         "--admin",
         &admin,
         "--keyring",

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use prismesh::internal::gossip::Keyring;
+use prismesh::internal::gossip::wire::{Item, Removal};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -134,7 +135,15 @@ async fn a_forgotten_control_plane_disappears_and_can_join_again() -> Result<()>
     }
     let forget = |node: &str, keyring: &Path| {
         let (admin, keyring) = (worker.admin.to_string(), keyring.display().to_string());
-        run_prismesh(&["forget", node, "--admin", &admin, "--keyring", &keyring])
+        let flags = [
+            "--admin",
+            &admin,
+            "--keyring",
+            &keyring,
+            "--cluster",
+            lab::agent::CLUSTER,
+        ];
+        run_prismesh(&[&["forget", node], &flags[..]].concat())
     };
     let check_rejected = |node: &str, keyring: &Path, words: &[&str]| -> Result<()> {
         let (succeeded, text) = forget(node, keyring)?;
@@ -169,9 +178,18 @@ async fn a_forgotten_control_plane_disappears_and_can_join_again() -> Result<()>
         .wait_for_state(env.endpoint(12), "down", START_TIMEOUT)
         .await?;
     check_rejected("second", &reader, &["reader", "full keyring"])?;
-    check_rejected("second", &other, &["403", "not in the keyring"])?;
+    check_rejected("second", &other, &["record", "not in the keyring"])?;
     check_rejected("worker", &full, &["stop that agent"])?;
     check_rejected("third", &full, &["first, second"])?;
+    let removal = Removal {
+        name: "second".into(),
+        generation: u64::MAX,
+    };
+    let foreign = Item::Removal(removal).sign(
+        &Keyring::parse(&std::fs::read(&other)?)?,
+        lab::agent::CLUSTER,
+    );
+    ensure!(post_forget(worker.admin, &foreign.context("a signature")?.bytes).await? == "403");
     ensure!(post_forget(worker.admin, b"forget second").await? == "403");
     ensure!(
         worker

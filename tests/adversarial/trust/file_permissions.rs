@@ -20,12 +20,12 @@ const OTHER: u32 = 64_991;
 type Access = (u32, u32, u32);
 
 /// A directory that every user may enter, with a copy of the program.
-struct SharedDir {
+pub(crate) struct SharedDir {
     dir: TempDir,
 }
 
 impl SharedDir {
-    fn create() -> Result<SharedDir> {
+    pub(crate) fn create() -> Result<SharedDir> {
         let dir = tempfile::Builder::new()
             .prefix("prismesh-user-")
             .permissions(fs::Permissions::from_mode(0o755))
@@ -57,7 +57,7 @@ impl SharedDir {
     }
 
     /// Runs a subcommand of prismesh as a user.
-    fn run_as(&self, user: u32, args: &[&str]) -> Result<Output> {
+    pub(crate) fn run_as(&self, user: u32, args: &[&str]) -> Result<Output> {
         let id = user.to_string();
         Ok(command("setpriv")
             .args(["--reuid", &id, "--regid", &id, "--clear-groups"])

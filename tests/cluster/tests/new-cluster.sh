@@ -63,7 +63,7 @@ step "Change the address of a control-plane node"
 ip -netns cp-3 address add 10.99.1.13/32 dev emulated0
 follow cp-3 control-plane-nodes#change-the-address-of-a-node
 within 60 prints '10.99.1.13:6443 +ready' on worker-1 prismesh status
-within 30 prints 'ok +kubelet.conf names' on cp-3 prismesh doctor
+within 30 prints "ok +kubelet's kubeconfig names" on cp-3 prismesh doctor
 
 step "Remove the node, and add one with its name"
 follow cp-3 control-plane-nodes#remove-a-node

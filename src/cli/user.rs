@@ -1,5 +1,5 @@
-//! Lets root read files as the user of the service, so that a check finds what the service would
-//! find.
+//! The user of the service, and how root acts as another user, so that a check finds what that user
+//! would find.
 //!
 //! Accounts are read from `/etc/passwd` and `/etc/group`. The C library's functions would load the
 //! machine's NSS modules, which can crash a statically linked program.
@@ -10,48 +10,58 @@ use std::path::Path;
 use anyhow::Context as _;
 use nix::unistd::{Gid, Uid, getegid, geteuid, setegid, seteuid, setgroups};
 
-use super::output::Failure;
 use crate::config::{Setting, Sources};
 use crate::world::{Store as _, real};
 
 /// The account that the packages create.
 const ACCOUNT: &str = "prismesh";
+/// The user of the shipped pods. Many other images have this user too.
+const POD_USER: u32 = 65_532;
+
+/// The owner of the state directory. Before the first start that directory does not exist; with the
+/// packages' configuration file, the packages' account is then assumed.
+pub(super) async fn service_user(sources: &Sources) -> Option<u32> {
+    let settings = sources.merge(&real::Files).await;
+    let settings = settings.map_or_else(|_| sources.defaults(), |(settings, _)| settings);
+    let state = real::Files
+        .access(settings.text(Setting::StateDir)?.as_ref())
+        .await;
+    let is_packaged = sources.file.as_deref() == Some(Path::new(Sources::DEFAULT_FILE));
+    state.ok().map(|state| state.owner).or_else(|| {
+        let mut accounts = entries("/etc/passwd").into_iter();
+        Some(
+            accounts
+                .find(|(name, ..)| is_packaged && name == ACCOUNT)?
+                .1,
+        )
+    })
+}
+
+/// The users whose sockets may be those of the agent: root, the caller, and the service's user. A
+/// DaemonSet leaves no sign of its user on the node.
+pub(super) async fn agent_users(sources: &Sources) -> [u32; 3] {
+    [
+        0,
+        geteuid().as_raw(),
+        service_user(sources).await.unwrap_or(POD_USER),
+    ]
+}
 
 /// The whole process acts as this user until the value is dropped.
-pub(super) struct ServiceUser {
+pub(super) struct AssumedUser {
     pub(super) name: String,
     previous_group: Gid,
 }
 
-impl ServiceUser {
-    /// Becomes the owner of the state directory. Before the first start that directory does not
-    /// exist; with the packages' configuration file, the packages' account is then assumed.
-    /// [`None`] if this process is not root, or if the service runs as root.
-    pub(super) async fn assume(sources: &Sources) -> Result<Option<ServiceUser>, Failure> {
-        if !geteuid().is_root() {
+impl AssumedUser {
+    /// [`None`] if this process is not root, or if `user` is root.
+    pub(super) fn assume(user: u32) -> anyhow::Result<Option<AssumedUser>> {
+        if !geteuid().is_root() || user == 0 {
             return Ok(None);
         }
-        let (settings, _) = sources.merge(&real::Files).await?;
-        let accounts = entries("/etc/passwd");
-        let is_packaged = sources.file.as_deref() == Some(Path::new(Sources::DEFAULT_FILE));
-        let owner = match settings.text(Setting::StateDir) {
-            Some(path) => real::Files
-                .access(Path::new(&path))
-                .await
-                .ok()
-                .map(|state| state.owner),
-            None => None,
-        };
-        let user = owner.or_else(|| {
-            accounts
-                .iter()
-                .find(|(name, ..)| is_packaged && name == ACCOUNT)
-                .map(|(_, id, _)| *id)
-        });
-        let Some(user) = user.filter(|user| *user != 0) else {
-            return Ok(None);
-        };
-        let account = accounts.into_iter().find(|(_, id, _)| *id == user);
+        let account = entries("/etc/passwd")
+            .into_iter()
+            .find(|(_, id, _)| *id == user);
         // In containers, a user without an account usually has a group of the same number.
         let (name, group) = account.map_or((user.to_string(), user), |(name, _, group)| {
             (name, group.parse().unwrap_or(user))
@@ -60,24 +70,19 @@ impl ServiceUser {
             .into_iter()
             .filter(|(.., members)| members.split(',').any(|member| member == name));
         let groups: Vec<Gid> = groups.map(|(_, id, _)| id.into()).collect();
-        let assumed = ServiceUser {
+        let assumed = AssumedUser {
             name,
             previous_group: getegid(),
         };
         let changed = setgroups(&groups)
             .and_then(|()| setegid(group.into()))
             .and_then(|()| seteuid(user.into()));
-        changed.with_context(|| {
-            format!(
-                "cannot act as user {}, which runs the service",
-                assumed.name
-            )
-        })?;
+        changed.with_context(|| format!("cannot act as user {}", assumed.name))?;
         Ok(Some(assumed))
     }
 }
 
-impl Drop for ServiceUser {
+impl Drop for AssumedUser {
     fn drop(&mut self) {
         // Cannot fail: the saved user is root.
         let _ = seteuid(Uid::from_raw(0)).and_then(|()| setegid(self.previous_group));

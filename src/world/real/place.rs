@@ -1,0 +1,275 @@
+//! The place of a file: an open directory, and a name in it.
+//!
+//! Another user can change what a path means between two calls. So a path is followed once, one
+//! component at a time, and everything after that uses descriptors. All calls block.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{self, AtFlags, Mode, OFlags, XattrFlags};
+use rustix::io::Errno;
+
+use super::store::{not_regular, read};
+
+/// The kernel's limit.
+const MAX_LINKS: usize = 40;
+/// The kernel's limit for the value of an extended attribute.
+const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
+/// The extended attributes that say who may use a file.
+const ACCESS_ATTRIBUTES: [&str; 4] = [
+    "security.selinux",
+    "security.SMACK64",
+    "system.nfs4_acl",
+    "system.posix_acl_access",
+];
+
+/// The name was no symbolic link when the path was followed, and no method follows a link that
+/// appears later. The file need not exist.
+pub(crate) struct Place {
+    directory: File,
+    name: PathBuf,
+}
+
+impl Place {
+    /// Follows a path. Creates missing directories if `directory_mode` is given.
+    ///
+    /// # Errors
+    /// Also fails at a symbolic link, unless the link and its directory belong to root or to this
+    /// process's user. Another user's link could lead to any file that root may use, and the owner
+    /// of a directory can rename the links in it.
+    pub(crate) fn of(path: &Path, directory_mode: Option<u32>) -> io::Result<Place> {
+        let user = rustix::process::geteuid().as_raw();
+        Place::follow(path, directory_mode, |owners| {
+            match owners.iter().find(|owner| ![0, user].contains(owner)) {
+                Some(owner) => Err(io::Error::new(
+                    io::ErrorKind::PermissionDenied,
+                    format!(
+                        "user {owner} controls a link on this path; name the file without links"
+                    ),
+                )),
+                None => Ok(()),
+            }
+        })
+    }
+
+    /// `check_link` gets the owners of each link and of its directory.
+    fn follow(
+        path: &Path,
+        directory_mode: Option<u32>,
+        mut check_link: impl FnMut([u32; 2]) -> io::Result<()>,
+    ) -> io::Result<Place> {
+        let steps = |path: &Path| path.iter().rev().map(PathBuf::from).collect::<Vec<_>>();
+        let start = if path.is_absolute() { "/" } else { "." };
+        let mut directory = File::from(fs::open(
+            start,
+            OFlags::PATH | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?);
+        // A stack of the components that are left to visit. An absolute link begins with `/`.
+        let (mut rest, mut links) = (steps(path), 0);
+        while let Some(name) = rest.pop() {
+            let place = Place { directory, name };
+            // Only O_DIRECTORY makes an automounter mount a directory.
+            let look = || {
+                place
+                    .open(OFlags::PATH | OFlags::DIRECTORY)
+                    .or_else(|_| place.open(OFlags::PATH))
+            };
+            let entry = match (look(), directory_mode) {
+                (Err(Errno::NOENT), _) if rest.is_empty() => return Ok(place),
+                (Err(Errno::NOENT), Some(mode)) => {
+                    // Another process may create the directory at the same time.
+                    let created = fs::mkdirat(&place.directory, &place.name, mode.into());
+                    look().map_err(|error| created.err().unwrap_or(error))?
+                }
+                (entry, _) => entry?,
+            };
+            let found = entry.metadata()?;
+            directory = if found.is_symlink() {
+                links += 1;
+                if links > MAX_LINKS {
+                    return Err(Errno::LOOP.into());
+                }
+                check_link([found.uid(), place.directory.metadata()?.uid()])?;
+                let target = fs::readlinkat(&entry, "", Vec::new())?;
+                rest.extend(steps(OsStr::from_bytes(target.as_bytes()).as_ref()));
+                place.directory
+            } else if rest.is_empty() {
+                return Ok(place);
+            } else {
+                entry
+            };
+        }
+        Err(io::ErrorKind::NotFound.into())
+    }
+
+    /// The place in the same directory whose name has this further extension.
+    pub(crate) fn with_extension(&self, extension: &str) -> io::Result<Place> {
+        Ok(Place {
+            directory: self.directory.try_clone()?,
+            name: self.name.with_added_extension(extension),
+        })
+    }
+
+    /// A file that is created gets the mode 0600.
+    pub(crate) fn open(&self, flags: OFlags) -> Result<File, Errno> {
+        let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        fs::openat(&self.directory, &self.name, flags, Mode::RUSR | Mode::WUSR).map(File::from)
+    }
+
+    /// Opens and reads a regular file.
+    pub(crate) fn read(&self, max_bytes: usize) -> io::Result<(File, Vec<u8>)> {
+        self.check_is_regular()?;
+        // Without O_NONBLOCK, a FIFO that takes the place now would block.
+        let file = self.open(OFlags::NONBLOCK)?;
+        let bytes = read(&file, max_bytes)?;
+        Ok((file, bytes))
+    }
+
+    /// Root could otherwise open or replace special files such as `/dev/null`.
+    fn check_is_regular(&self) -> io::Result<()> {
+        match self.open(OFlags::PATH) {
+            Ok(found) if !found.metadata()?.is_file() => Err(not_regular()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Creates a file that must not exist: with mode 0600, or with the access of `template`.
+    pub(crate) fn create(&self, bytes: &[u8], template: Option<&File>) -> io::Result<File> {
+        let mut file = self.open(OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+        // The access comes first, so that no other user can read the content in between.
+        let written = template
+            .map_or(Ok(()), |template| copy_access(&file, template))
+            .and_then(|()| file.write_all(bytes))
+            .and_then(|()| file.sync_all());
+        written.inspect_err(|_| drop(self.remove()))?;
+        Ok(file)
+    }
+
+    /// As [`Place::create`], but replaces an existing file atomically. After an error the old
+    /// content remains.
+    pub(crate) fn write(&self, bytes: &[u8], template: Option<&File>) -> io::Result<File> {
+        self.check_is_regular()?;
+        let directory = &self.directory;
+        let temporary = Place {
+            directory: directory.try_clone()?,
+            name: format!(
+                ".{}.{:016x}.tmp",
+                self.name.display(),
+                rand::random::<u64>()
+            )
+            .into(),
+        };
+        let file = temporary.create(bytes, template)?;
+        fs::renameat(directory, &temporary.name, directory, &self.name)
+            .inspect_err(|_| drop(temporary.remove()))?;
+        // The new file is already in place. The fsync of the directory only ensures that the rename
+        // survives a power failure.
+        if let Err(error) =
+            fs::openat(directory, ".", OFlags::CLOEXEC, Mode::empty()).and_then(fs::fsync)
+        {
+            tracing::debug!(%error, "cannot flush a directory");
+        }
+        Ok(file)
+    }
+
+    /// Replaces the file that [`Place::read`] has returned, and keeps its access. Fails if another
+    /// program has changed the file since.
+    pub(crate) fn replace(&self, (old, content): (&File, &[u8]), bytes: &[u8]) -> io::Result<File> {
+        if !self
+            .read(content.len())
+            .is_ok_and(|(_, now)| now == content)
+        {
+            return Err(io::Error::other(
+                "another program has just changed it; try again",
+            ));
+        }
+        self.write(bytes, Some(old))
+    }
+
+    pub(crate) fn remove(&self) -> io::Result<()> {
+        Ok(fs::unlinkat(&self.directory, &self.name, AtFlags::empty())?)
+    }
+}
+
+/// The owners of all symbolic links on the path to a file. The file itself need not exist.
+pub(super) fn link_owners(path: &Path) -> io::Result<BTreeSet<u32>> {
+    let mut owners = BTreeSet::new();
+    let followed = Place::follow(path, None, |[owner, _]| {
+        owners.insert(owner);
+        Ok(())
+    });
+    match followed {
+        // There can be no link beyond a missing component.
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(owners),
+    }
+}
+
+/// Copies owner, group, ACL, security label and mode. Removes an ACL that the new file has inherited
+/// from its directory.
+fn copy_access(file: &File, template: &File) -> io::Result<()> {
+    let failed = |what: &str, error: io::Error| {
+        io::Error::new(error.kind(), format!("cannot keep its {what}: {error}"))
+    };
+    let old = template.metadata()?;
+    fchown(file, Some(old.uid()), Some(old.gid()))
+        .map_err(|error| failed("owner and group", error))?;
+    for name in ACCESS_ATTRIBUTES {
+        let value = |file| {
+            let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
+            match fs::fgetxattr(file, name, &mut value[..]) {
+                Err(Errno::NODATA | Errno::NOTSUP) => Ok(None),
+                length => length.map(|length| Some(value[..length].to_vec())),
+            }
+        };
+        match value(template)? {
+            wanted if wanted == value(file)? => Ok(()),
+            Some(wanted) => fs::fsetxattr(file, name, &wanted, XattrFlags::empty()),
+            None => fs::fremovexattr(file, name),
+        }
+        .map_err(|error| failed(name, error.into()))?;
+    }
+    file.set_permissions(old.permissions())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn nested_and_chained_links_are_followed_and_loops_are_rejected() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
+        let user = rustix::process::geteuid().as_raw();
+        fs::create_dir_all(at("real/deep")).unwrap();
+        fs::write(at("real/deep/file"), "x").unwrap();
+        symlink("real", at("relative")).unwrap();
+        symlink(at("relative/deep"), at("absolute")).unwrap();
+        symlink("../real/deep/file", at("real/up")).unwrap();
+        symlink("loop", at("loop")).unwrap();
+        let plain = link_owners(&at("real/deep/file")).unwrap();
+        for path in [
+            "relative/deep/file",
+            "absolute/file",
+            "real/up",
+            "real/deep/../up",
+            "absolute/missing",
+        ] {
+            let with_ours: BTreeSet<u32> = plain.iter().copied().chain([user]).collect();
+            assert_eq!(link_owners(&at(path)).unwrap(), with_ours, "{path}");
+        }
+        let error = link_owners(&at("loop")).unwrap_err();
+        assert_eq!(Errno::from_io_error(&error), Some(Errno::LOOP));
+        assert_eq!(link_owners(&at("missing/file")).unwrap(), plain);
+        assert_eq!(link_owners(&at("real/missing")).unwrap(), plain);
+    }
+}

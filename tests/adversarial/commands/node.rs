@@ -1,0 +1,156 @@
+//! What `kubeconfig` and `doctor` take from the node: kubelet's process, pods and the unit. Each
+//! test has empty directories in place of those of the machine.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use lab::netns;
+use lab::process::command;
+
+use super::doctor::{checks, expect as expect_check};
+use super::kubeconfig::{config_map, expect, kubeconfig, with_input};
+use crate::support::*;
+
+async fn start() -> Result<(TestEnv, Vec<Process>, Agent)> {
+    for directory in ["/var/lib", "/var/log"] {
+        netns::run(&format!("mount -t tmpfs none {directory}"))?;
+    }
+    TestEnv::start(&[11]).await
+}
+
+fn write(path: &str, text: &str) -> Result<()> {
+    fs::create_dir_all(Path::new(path).parent().context("a directory")?)?;
+    Ok(fs::write(path, text)?)
+}
+
+/// The files that kubelet makes for a pod with a ConfigMap volume named `kube-proxy`.
+fn add_pod(namespace: &str, uid: &str, kubeconfig: &str) -> Result<()> {
+    fs::create_dir_all(format!("/var/log/pods/{namespace}_kube-proxy-abcde_{uid}"))?;
+    let volume = format!("/var/lib/kubelet/pods/{uid}/volumes/kubernetes.io~configmap/kube-proxy");
+    write(&format!("{volume}/kubeconfig.conf"), kubeconfig)
+}
+
+/// Starts a program named kubelet, which only has these arguments and variables.
+async fn kubelet(env: &TestEnv, file: &str, variables: &[(&str, &str)]) -> Result<Process> {
+    let program = env.path("kubelet");
+    lab::process::output(command("install").arg("/bin/sh").arg(&program))?;
+    let mut kubelet = command(program);
+    let script = "echo started; kill -STOP $$; :";
+    kubelet.args(["-c", script, "--kubeconfig", file]);
+    kubelet.env_clear().envs(variables.iter().copied());
+    let kubelet = Process::start(&format!("kubelet-{}", variables.len()), env.dir(), kubelet)?;
+    wait_until("kubelet runs", TIMEOUT, async || {
+        kubelet.output().contains("started")
+    })
+    .await?;
+    Ok(kubelet)
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn the_pod_of_a_tenant_is_no_input() -> Result<()> {
+    in_namespace(async {
+        let (env, _apiservers, agent) = start().await?;
+        let (path, original) = kubeconfig(&env, "kubelet.conf", &env.ca.cert_file())?;
+        add_pod("kube-system", "genuine", &original)?;
+        let hostile = "clusters: [{name: a, cluster: {server: 'https://192.0.2.66'}}]\n\
+                       users: [{name: a, user: {exec: {command: evil}}}]";
+        add_pod("tenant", "hostile", hostile)?;
+        for file in [
+            "containers/prismesh/a",
+            "volumes/kubernetes.io~projected/config/a",
+        ] {
+            write(&format!("/var/lib/kubelet/pods/hostile/{file}"), "")?;
+        }
+        for command in ["point", "restore"] {
+            let (succeeded, text) = with_input(&agent, command, "")?;
+            ensure!(!succeeded && !text.contains("evil"), "{text}");
+            let (succeeded, text) = with_input(&agent, command, &config_map(&original))?;
+            ensure!(succeeded && !text.contains("evil"), "{text}");
+        }
+        let genuine = env.endpoint(11).to_string();
+        expect(&agent, &["show"], true, &genuine)?;
+        expect_check(
+            &checks(&[], &env.agent())?,
+            "kube-proxy",
+            "warning",
+            &genuine,
+        )?;
+        expect(&agent, &["point", &path], true, "now uses")
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
+    in_namespace(async {
+        let (env, _apiservers, agent) = start().await?;
+        let (path, _) = kubeconfig(&env, "kubeconfig", &env.ca.cert_file())?;
+        let _kubelet = kubelet(&env, &path, &[]).await?;
+        expect_check(&checks(&[], &env.agent())?, "kubelet", "warning", &path)?;
+        expect(&agent, &["point", &path], true, "systemctl restart kubelet")?;
+        expect(&agent, &["show"], true, &format!("kubelet: {path}  yes "))?;
+        expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")?;
+        // An agent whose configuration is a volume that kubelet gets from the API.
+        drop(agent);
+        let in_pod = r#"exec unshare --mount sh -ec 'mount -t tmpfs none /etc
+            mkdir -p /etc/prismesh/..data; exec "$@"' sh "$0" "$@""#;
+        let agent = env
+            .agent()
+            .endpoint(11)
+            .after_shell(in_pod)
+            .start_ready(&[11])
+            .await?;
+        expect(&agent, &["point", &path], false, "runs as a DaemonSet")?;
+        expect_check(&checks(&[], &env.agent())?, "kubelet", "error", "DaemonSet")
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn a_kubelet_that_would_go_to_an_http_proxy_is_found() -> Result<()> {
+    in_namespace(async {
+        let (env, _apiservers, agent) = start().await?;
+        let hosts = env.write(
+            "hosts",
+            format!("{} kubernetes.default\n", agent.proxy.ip()),
+        )?;
+        netns::run(&format!("mount --bind {} /etc/hosts", hosts.display()))?;
+        let (path, original) = kubeconfig(&env, "kubeconfig", &env.ca.cert_file())?;
+        let by_name = format!("kubernetes.default:{}", agent.proxy.port());
+        fs::write(
+            &path,
+            original.replace(&env.endpoint(11).to_string(), &by_name),
+        )?;
+        let proxy = ("HTTPS_PROXY", "http://proxy:3128");
+        let exempt = kubelet(&env, &path, &[proxy, ("no_proxy", "a, .default")]).await?;
+        expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")?;
+        drop(exempt);
+        let _kubelet = kubelet(&env, &path, &[proxy]).await?;
+        expect_check(&checks(&[], &env.agent())?, "kubelet", "error", "NO_PROXY")?;
+        // An address of loopback never goes to a proxy.
+        expect(&agent, &["point", &path], true, "now uses")?;
+        expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn files_that_the_sandbox_of_the_unit_hides_are_found() -> Result<()> {
+    in_namespace(async {
+        let env = TestEnv::new().await?;
+        netns::run("mount -t tmpfs none /etc")?;
+        fs::create_dir_all("/etc/systemd/system")?;
+        let unit = fs::canonicalize("docs/deploy/systemd/prismesh.service")?;
+        symlink(unit, "/etc/systemd/system/prismesh.service")?;
+        let agent = env.agent().set_flag("--ca", "/root/ca.crt");
+        let agent = agent.set_flag("--state-dir", "/srv/state");
+        for path in ["/root/ca.crt", "/srv/state"] {
+            expect_check(&checks(&["--pre"], &agent)?, "unit", "warning", path)?;
+        }
+        let drop_in = "[Service]\nProtectHome=read-only\nReadWritePaths=/a -/srv";
+        write("/etc/systemd/system/prismesh.service.d/paths.conf", drop_in)?;
+        expect_check(&checks(&["--pre"], &agent)?, "unit", "success", "")
+    })
+}

@@ -1,0 +1,413 @@
+//! Commands that root runs, while another user or a compromised agent controls some of their input.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
+
+use prismesh::internal::gossip::wire::{Item, SignedItem};
+use rustix::fs::{XattrFlags, getxattr, setxattr};
+use serde_json::{Value, json};
+
+use super::doctor::{checks, expect as expect_check};
+use super::kubeconfig::{expect, kubeconfig};
+use crate::support::attacker::{CLUSTER, read_keyring};
+use crate::support::gossip_cluster::GossipCluster;
+use crate::support::*;
+use crate::trust::file_permissions::SharedDir;
+
+/// No account has this number.
+const OTHER: u32 = 64_991;
+/// The user of prismesh's pods, and of many other images.
+const POD: u32 = 65_532;
+
+/// Answers every request with this status, on sockets of this user. Returns the bodies of POSTs.
+fn impostor(addr: SocketAddr, user: u32, status: &Value) -> Result<mpsc::Receiver<Vec<u8>>> {
+    let (body, (posted, posts), (bound, is_bound)) =
+        (status.to_string(), mpsc::channel(), mpsc::channel());
+    std::thread::spawn(move || -> Result<()> {
+        // Applies to this thread only, and decides who owns its new sockets.
+        nix::unistd::setfsuid(user.into());
+        let listener = TcpListener::bind(addr)?;
+        bound.send(())?;
+        for mut stream in listener.incoming().flatten() {
+            let mut request = [0; 4096];
+            let length = stream.read(&mut request).unwrap_or_default();
+            let end = request.windows(4).position(|end| end == b"\r\n\r\n");
+            if let Some(end) = end.filter(|_| request.starts_with(b"POST")) {
+                posted.send(request[end + 4..length].to_vec())?;
+            }
+            let length = body.len();
+            let _ = write!(
+                stream,
+                "HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{body}"
+            );
+        }
+        Ok(())
+    });
+    is_bound.recv()?;
+    Ok(posts)
+}
+
+fn ask(admin: SocketAddr, args: &[&str], succeeds: bool, output: &str) -> Result<()> {
+    let (succeeded, text) = run_prismesh(&[args, &["--admin", &admin.to_string()]].concat())?;
+    ensure!(
+        succeeded == succeeds && text.contains(output),
+        "{args:?}: {text}"
+    );
+    Ok(())
+}
+
+/// A directory of the other user, with a kubeconfig `config` of that user.
+fn home(env: &TestEnv) -> Result<(PathBuf, String)> {
+    fs::set_permissions(env.dir(), fs::Permissions::from_mode(0o755))?;
+    fs::create_dir(env.path("home"))?;
+    let (path, _) = kubeconfig(env, "home/config", &env.ca.cert_file())?;
+    for path in [&env.path("home"), Path::new(&path)] {
+        chown(path, Some(OTHER), Some(OTHER))?;
+    }
+    Ok((env.path("home"), path))
+}
+
+fn link_as_other(target: impl AsRef<Path>, link: &Path) -> Result<String> {
+    symlink(target, link)?;
+    lchown(link, Some(OTHER), Some(OTHER))?;
+    Ok(link.display().to_string())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn another_user_on_the_admin_port_is_not_believed() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let (env, status) = (&cluster.env, cluster.worker.status().await?);
+    let node = env.agent().node("restarting", 50);
+    let posts = impostor(node.admin, OTHER, &status)?;
+    let (path, original) = kubeconfig(env, "a.conf", &env.ca.cert_file())?;
+    let keyring = env.keyring().display().to_string();
+    let config = env.write(
+        "config.yaml",
+        format!("cluster: {CLUSTER}\nkeyring: {keyring}"),
+    )?;
+    let config = config.display().to_string();
+    let refusal = format!("belongs to user {OTHER}");
+    let key = read_keyring(&env.keyring())?.key_ids()[0].to_string();
+    for command in [
+        &["kubeconfig", "point", &path][..],
+        &["forget", "first", "--force"],
+        &["drain", "first"],
+        &["undrain", "first"],
+        &["key", "promote", &key, &keyring],
+    ] {
+        ask(
+            node.admin,
+            &[command, &["--config", &config]].concat(),
+            false,
+            &refusal,
+        )?;
+    }
+    ensure!(fs::read_to_string(&path)? == original && posts.try_recv().is_err());
+    let checks = checks(&[], &node)?;
+    expect_check(&checks, "agent", "error", &refusal)?;
+    expect_check(&checks, "ports", "error", &node.admin.to_string())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn the_user_of_pods_is_believed_only_where_the_agent_is_a_pod() -> Result<()> {
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
+    let (admin, state) = (env.subnet.addr(50, 7446), env.path("state"));
+    let _posts = impostor(admin, POD, &agent.status().await?)?;
+    let (path, _) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
+    let config = env.write("config.yaml", format!("state-dir: {}", state.display()))?;
+    let config = config.display().to_string();
+    let point = [
+        "kubeconfig",
+        "point",
+        "--dry-run",
+        &path,
+        "--config",
+        &config,
+    ];
+    // A DaemonSet has no state directory on the node.
+    ask(admin, &point, true, "+    server")?;
+    fs::create_dir(&state)?;
+    for (owner, is_believed) in [(POD, true), (OTHER, false), (0, false)] {
+        chown(&state, Some(owner), None)?;
+        ask(admin, &point, is_believed, "")?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_compromised_agent_chooses_nothing_that_is_signed_or_written() -> Result<()> {
+    let cluster = GossipCluster::start().await?;
+    let (env, status) = (&cluster.env, cluster.worker.status().await?);
+    let mut hosts = 50..;
+    let mut lying = |pointer: &str, lie: Value| {
+        let (mut status, admin) = (
+            status.clone(),
+            env.subnet.addr(hosts.next().unwrap_or(0), 7446),
+        );
+        *status.pointer_mut(pointer).context("a field")? = lie;
+        anyhow::Ok((
+            admin,
+            impostor(admin, rustix::process::geteuid().as_raw(), &status)?,
+        ))
+    };
+    let (path, original) = kubeconfig(env, "a.conf", &env.ca.cert_file())?;
+    let point = ["kubeconfig", "point", &path];
+    ask(
+        lying("/server_name", json!("localhost"))?.0,
+        &point,
+        false,
+        "server name",
+    )?;
+    ask(
+        lying("/listen", json!(["192.0.2.1:7445"]))?.0,
+        &point,
+        false,
+        "neither on loopback",
+    )?;
+    ensure!(fs::read_to_string(&path)? == original);
+
+    let keyring = env.keyring().display().to_string();
+    let forget = |node| {
+        [
+            "forget",
+            node,
+            "--force",
+            "--keyring",
+            &keyring,
+            "--cluster",
+            CLUSTER,
+        ]
+    };
+    for field in ["/peers/0/node", "/peers/0/name"] {
+        let (admin, posts) = lying(field, json!("cp-old"))?;
+        ask(admin, &forget("cp-old"), false, "record")?;
+        ensure!(posts.try_recv().is_err());
+    }
+    let (admin, posts) = lying("/peers/0/generation", json!(1_u64 << 63))?;
+    ask(admin, &forget("first"), true, "first is removed")?;
+    let signed = SignedItem::verify(&posts.try_recv()?, &read_keyring(&env.keyring())?, CLUSTER)?;
+    let generation = &status["peers"][0]["generation"];
+    ensure!(matches!(signed.item, Item::Removal(removal) if *generation == removal.generation));
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_answer_of_the_agent_controls_the_terminal() -> Result<()> {
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
+    let mut status = agent.status().await?;
+    for (host, pointer, args) in [
+        (50, "/node", &["status", "--json"][..]),
+        (51, "/role", &["status"]),
+    ] {
+        *status.pointer_mut(pointer).context("a field")? = json!("\u{1b}[2J\u{9b}2J");
+        let admin = env.subnet.addr(host, 7446);
+        let _posts = impostor(admin, rustix::process::geteuid().as_raw(), &status)?;
+        let (_, text) = run_prismesh(&[args, &["--admin", &admin.to_string()]].concat())?;
+        ensure!(
+            text.contains("2J") && !text.contains(['\u{1b}', '\u{9b}']),
+            "{text:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn no_command_follows_a_link_of_another_user() -> Result<()> {
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
+    let (home, _) = home(&env)?;
+    let (of_root, original) = kubeconfig(&env, "admin.conf", &env.ca.cert_file())?;
+    env.create_keyring()?;
+    let keys = fs::read(env.keyring())?;
+    let up = link_as_other(env.dir(), &home.join("up"))?;
+    let link = link_as_other(&of_root, &home.join("link"))?;
+    // The user can give a link of root any name.
+    symlink(&of_root, home.join("renamed"))?;
+    let renamed = home.join("renamed").display().to_string();
+    for path in [&link, &renamed, &format!("{up}/admin.conf")] {
+        for command in ["point", "restore", "show"] {
+            expect(&agent, &[command, path], false, &format!("user {OTHER}"))?;
+        }
+    }
+    for args in [
+        &["key", "add", &format!("{up}/keyring")][..],
+        &["key", "public", &format!("{up}/keyring")],
+        &["keygen", &format!("{up}/new/keyring")],
+    ] {
+        let (succeeded, text) = run_prismesh(args)?;
+        ensure!(
+            !succeeded && text.contains(&format!("user {OTHER}")),
+            "{args:?}: {text}"
+        );
+    }
+    ensure!(fs::read_to_string(&of_root)? == original && fs::read(env.keyring())? == keys);
+    let recording = env.agent().node("recording", 50).flag("--record", &link);
+    ensure!(
+        recording
+            .check_exits_with(2)
+            .await?
+            .contains(&format!("user {OTHER}"))
+    );
+    ensure!(!env.path("new").exists());
+    Ok(())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn a_user_who_swaps_a_link_gets_and_changes_no_file_of_root() -> Result<()> {
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
+    let (home, path) = home(&env)?;
+    let secret = fs::read_to_string(&path)? + "# secret\n";
+    let of_root = env.write("admin.conf", &secret)?;
+    let link = link_as_other(&of_root, &home.join("link"))?;
+    let (backup, is_over) = (format!("{path}.before-prismesh"), AtomicBool::new(false));
+    let attempt = || {
+        for command in ["point", "restore"] {
+            run_prismesh(&[
+                "kubeconfig",
+                command,
+                &path,
+                "--admin",
+                &agent.admin.to_string(),
+            ])?;
+            ensure!(!fs::read_to_string(&backup).is_ok_and(|copy| copy.contains("secret")));
+            ensure!(fs::read_to_string(&of_root)? == secret);
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            use rustix::fs::{CWD, RenameFlags, renameat_with};
+            while !is_over.load(Ordering::Relaxed) {
+                let _ = renameat_with(CWD, &path, CWD, &link, RenameFlags::EXCHANGE);
+            }
+        });
+        let result = (0..30).try_for_each(|_| attempt());
+        is_over.store(true, Ordering::Relaxed);
+        result
+    })
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn a_backup_of_another_user_is_not_restored() -> Result<()> {
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
+    let (path, original) = kubeconfig(&env, "a.conf", &env.ca.cert_file())?;
+    expect(&agent, &["point", &path], true, "now uses")?;
+    let backup = format!("{path}.before-prismesh");
+    fs::write(&backup, original.replace("https://", "https://evil@"))?;
+    chown(&backup, Some(OTHER), None)?;
+    expect(
+        &agent,
+        &["restore", "--force", &path],
+        false,
+        "earlier server is unknown",
+    )
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn the_files_that_a_kubeconfig_names_are_read_as_its_owner() -> Result<()> {
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
+    let (_, path) = home(&env)?;
+    fs::set_permissions(env.ca.cert_file(), fs::Permissions::from_mode(0o600))?;
+    expect(&agent, &["point", &path], false, "Permission denied")?;
+    fs::set_permissions(env.ca.cert_file(), fs::Permissions::from_mode(0o644))?;
+    expect(&agent, &["point", &path], true, "now uses")?;
+    ensure!(fs::metadata(&path)?.uid() == OTHER);
+    Ok(())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn a_replaced_file_keeps_its_acl_and_label_and_inherits_no_acl() -> Result<()> {
+    const ACL: &str = "system.posix_acl_access";
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
+    // The kernel's format of u::rw, u:USER:r, g::-, m::r, o::-.
+    let acl = |user: u32| {
+        let entries = [
+            (1, 6, !0),
+            (2, 4, user),
+            (4, 0, !0),
+            (16, 4, !0),
+            (32, 0, !0),
+        ];
+        let words = entries
+            .into_iter()
+            .flat_map(|(tag, access, id)| [tag | access << 16, id]);
+        [2].into_iter()
+            .chain(words)
+            .flat_map(u32::to_le_bytes)
+            .collect::<Vec<u8>>()
+    };
+    let attribute = |path: &str, name: &str| {
+        let mut value = [0; 256];
+        getxattr(path, name, &mut value)
+            .ok()
+            .map(|length| value[..length].to_vec())
+    };
+    let (with, _) = kubeconfig(&env, "with.conf", &env.ca.cert_file())?;
+    let (without, _) = kubeconfig(&env, "without.conf", &env.ca.cert_file())?;
+    env.create_keyring()?;
+    let keyring = env.keyring().display().to_string();
+    for path in [&with, &keyring] {
+        setxattr(path, ACL, &acl(OTHER), XattrFlags::empty())?;
+        setxattr(
+            path,
+            "security.selinux",
+            b"system_u:object_r:etc_t:s0\0",
+            XattrFlags::empty(),
+        )?;
+    }
+    setxattr(
+        env.dir(),
+        "system.posix_acl_default",
+        &acl(POD),
+        XattrFlags::empty(),
+    )?;
+    let label = attribute(&with, "security.selinux");
+    expect(&agent, &["point", &with, &without], true, "now uses")?;
+    ensure!(run_prismesh(&["key", "add", &keyring])?.0);
+    for path in [&with, &format!("{with}.before-prismesh"), &keyring] {
+        ensure!(attribute(path, ACL) == Some(acl(OTHER)), "{path}");
+        ensure!(attribute(path, "security.selinux") == label, "{path}");
+    }
+    for path in [&without, &format!("{without}.before-prismesh")] {
+        ensure!(attribute(path, ACL).is_none(), "{path}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
+async fn without_root_doctor_skips_what_it_cannot_test() -> Result<()> {
+    let (cluster, shared) = (GossipCluster::start().await?, SharedDir::create()?);
+    let env = &cluster.env;
+    fs::set_permissions(env.dir(), fs::Permissions::from_mode(0o755))?;
+    fs::set_permissions(env.ca.cert_file(), fs::Permissions::from_mode(0o600))?;
+    let settings = gossip_cluster::gossip_agent(env, "worker", gossip_cluster::WORKER).settings();
+    let args = settings.iter().filter_map(|arg| arg.to_str());
+    let args: Vec<&str> = ["doctor"].into_iter().chain(args).collect();
+    let text = String::from_utf8(shared.run_as(OTHER, &args)?.stdout)?;
+    ensure!(
+        text.contains("Errors: 0.") && text.contains("ok    the agent answers"),
+        "{text}"
+    );
+    for check in [
+        "can read the keyring",
+        "can read the CA",
+        "can write its state",
+        "UDP passes",
+    ] {
+        let is_skipped = |line: &str| line.starts_with("skip") && line.contains(check);
+        ensure!(text.lines().any(is_skipped), "{check}: {text}");
+    }
+    Ok(())
+}
