@@ -8,6 +8,7 @@ use prismesh::internal::gossip::wire::{Item, Removal};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::support::attacker::{CLUSTER, read_keyring};
 use crate::support::gossip_cluster::{
     GossipCluster, control_plane_agent, gossip_agent, live_peers,
 };
@@ -32,6 +33,28 @@ async fn post_forget(admin: SocketAddr, body: &[u8]) -> Result<String> {
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
     Ok(response.split(' ').nth(1).context("a response")?.to_owned())
+}
+
+fn run_forget(agent: &Agent, node: &str, keyring: &Path) -> Result<(bool, String)> {
+    let (admin, keyring) = (agent.admin.to_string(), keyring.display().to_string());
+    let flags = [
+        "--admin",
+        &admin,
+        "--keyring",
+        &keyring,
+        "--cluster",
+        CLUSTER,
+    ];
+    run_prismesh(&[&["forget", node], &flags[..]].concat())
+}
+
+fn removal_signed_with(keyring: &Path) -> Result<Vec<u8>> {
+    let removal = Removal {
+        name: "second".into(),
+        generation: u64::MAX,
+    };
+    let signed = Item::Removal(removal).sign(&read_keyring(keyring)?, CLUSTER);
+    Ok(signed.context("a full keyring")?.bytes)
 }
 
 #[tokio::test]
@@ -133,18 +156,7 @@ async fn a_forgotten_control_plane_disappears_and_can_join_again() -> Result<()>
         };
         wait_until("the node is live", START_TIMEOUT, is_live).await?;
     }
-    let forget = |node: &str, keyring: &Path| {
-        let (admin, keyring) = (worker.admin.to_string(), keyring.display().to_string());
-        let flags = [
-            "--admin",
-            &admin,
-            "--keyring",
-            &keyring,
-            "--cluster",
-            lab::agent::CLUSTER,
-        ];
-        run_prismesh(&[&["forget", node], &flags[..]].concat())
-    };
+    let forget = |node: &str, keyring: &Path| run_forget(worker, node, keyring);
     let check_rejected = |node: &str, keyring: &Path, words: &[&str]| -> Result<()> {
         let (succeeded, text) = forget(node, keyring)?;
         ensure!(
@@ -181,15 +193,7 @@ async fn a_forgotten_control_plane_disappears_and_can_join_again() -> Result<()>
     check_rejected("second", &other, &["record", "not in the keyring"])?;
     check_rejected("worker", &full, &["stop that agent"])?;
     check_rejected("third", &full, &["first, second"])?;
-    let removal = Removal {
-        name: "second".into(),
-        generation: u64::MAX,
-    };
-    let foreign = Item::Removal(removal).sign(
-        &Keyring::parse(&std::fs::read(&other)?)?,
-        lab::agent::CLUSTER,
-    );
-    ensure!(post_forget(worker.admin, &foreign.context("a signature")?.bytes).await? == "403");
+    ensure!(post_forget(worker.admin, &removal_signed_with(&other)?).await? == "403");
     ensure!(post_forget(worker.admin, b"forget second").await? == "403");
     ensure!(
         worker
