@@ -89,7 +89,10 @@ impl Panic {
             .or_else(|| payload.downcast_ref::<String>().map(String::as_str));
         let location = location.map(|at| format!(" ({}:{})", at.file(), at.line()));
         Panic {
-            message: text.unwrap_or("without a message").to_owned(),
+            // A library may quote what another node has sent.
+            message: text
+                .unwrap_or("without a message")
+                .replace(|it| !matches!(it, ' '..='~'), " "),
             location: location.unwrap_or_default(),
         }
     }

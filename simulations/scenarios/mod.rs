@@ -178,4 +178,5 @@ const ALL: &[Scenario] = &[
     trust::OVERSIZE,
     trust::STOLEN_KEYRING,
     trust::REMOVED_AND_REPLAYED,
+    trust::HOSTILE_WORKER,
 ];

@@ -486,3 +486,59 @@ pub(super) const REMOVED_AND_REPLAYED: Scenario = Scenario {
     },
     ..Scenario::QUICK
 };
+
+pub(super) const HOSTILE_WORKER: Scenario = Scenario {
+    name: "hostile-worker",
+    description: "A program with the keyring of a worker overhears all gossip, and draws at random what it forges, repeats and \
+                  uses up. Meanwhile a worker is restarted while it reaches no apiserver, a control plane joins, and its \
+                  apiserver is not ready for a while. No news and no end of an outage is more than 10 s late.",
+    plan: |setup| {
+        let mut cluster = setup.cluster(&[1, 2, 3]);
+        let restarted = named(setup.worker(&cluster, "who is restarted"));
+        cluster.nodes.push(Node {
+            control_plane: true,
+            ..Node::joining("newcomer")
+        });
+        cluster.nodes.push(Node::joining(INTRUDER));
+        let attack = Fault::Hostile {
+            node: INTRUDER.to_owned(),
+            act: Hostility::Blinding,
+        };
+        let partition = Fault::Partition {
+            from: restarted.clone(),
+            to: named("cp-*"),
+            both: true,
+            class: Some(Traffic::Api),
+        };
+        let not_ready = Fault::Apiserver {
+            of: named("newcomer"),
+            mode: Mode::Draining,
+        };
+        let cut = setup.moment("the worker is cut off", 16_000, 19_000);
+        let joins = setup.moment("the control plane joins", 42_000, 46_000);
+        Plan::new(cluster, 90_000)
+            .fault(setup.moment("when", 4_000, 6_000), 83_000, attack)
+            .fault(cut, setup.moment("for how long", 5_000, 10_000), partition)
+            .fault(cut + 1_000, 1_000, Fault::AgentKilled { of: restarted })
+            .step(
+                joins,
+                Fault::Join {
+                    of: named("newcomer"),
+                },
+            )
+            .fault(joins + 14_000, 14_000, not_ready)
+    },
+    expect: |run| {
+        let (cut, joins) = (run.step(1), run.step(3).from);
+        let workers = run.named("worker-*");
+        run.no_failures_while_running(&workers, cut.to + 10_000..);
+        let known = joins + 13_000;
+        run.all_know(
+            &workers,
+            &run.endpoints(&run.named("newcomer"), known),
+            known,
+        );
+    },
+    errors: &["two machines have the name"],
+    ..Scenario::QUICK
+};

@@ -198,12 +198,13 @@ fn not_ready(status: &Status, problem: &str, ready: impl Fn(&[String]) -> bool) 
     let is_behind = |peer: &&PeerStatus| {
         (peer.alive || status.answering_endpoint(peer).is_some()) && !ready(&peer.keys)
     };
-    let behind: Vec<&str> = status
+    // A thief can report under the name of a real node, so the address is shown too.
+    let behind: Vec<String> = status
         .peers
         .iter()
         .filter(is_behind)
-        .map(|peer| peer.name.as_str())
-        .chain(own)
+        .map(|peer| format!("{} at {}", peer.name, peer.address))
+        .chain(own.map(str::to_owned))
         .collect();
     let (named, more) = behind.split_at(behind.len().min(MAX_NAMED_NODES));
     let named = printable(&named.join(", "));
@@ -298,7 +299,7 @@ mod tests {
         let reason = not_ready(&status(&some), "lack it", has).unwrap();
         assert_eq!(
             reason,
-            "2 of 4 nodes lack it, or have not reported their keys: a, c"
+            "2 of 4 nodes lack it, or have not reported their keys: a at 10.0.0.1:7447, c at 10.0.0.1:7447"
         );
         let own = Status {
             keys: vec!["old".to_owned()],
@@ -325,7 +326,7 @@ mod tests {
         assert!(
             not_ready(&status(&many), "lack it", has)
                 .unwrap()
-                .ends_with("n4 and 4 more")
+                .ends_with("n4 at 10.0.0.1:7447 and 4 more")
         );
     }
 }

@@ -13,6 +13,7 @@ use sha2::{Digest, Sha256};
 /// Ids make up most of a gossip digest, so they must be short. The full name is in the node's
 /// record.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(try_from = "[u8; 8]")]
 pub struct NodeId([u8; 8]);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,14 +60,16 @@ impl FromStr for NodeId {
 
     fn from_str(text: &str) -> Result<NodeId, ParseNodeIdError> {
         let id: [u8; 8] = text.as_bytes().try_into().map_err(|_| ParseNodeIdError)?;
-        let is_valid = id
-            .iter()
-            .all(|character| matches!(character, b'a'..=b'z' | b'2'..=b'7'));
-        if is_valid {
-            Ok(NodeId(id))
-        } else {
-            Err(ParseNodeIdError)
-        }
+        id.try_into()
+    }
+}
+
+impl TryFrom<[u8; 8]> for NodeId {
+    type Error = ParseNodeIdError;
+
+    fn try_from(id: [u8; 8]) -> Result<NodeId, ParseNodeIdError> {
+        let is_valid = id.iter().all(|it| matches!(it, b'a'..=b'z' | b'2'..=b'7'));
+        is_valid.then_some(NodeId(id)).ok_or(ParseNodeIdError)
     }
 }
 

@@ -181,8 +181,8 @@ pub(crate) const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Periodic probes per second that one endpoint receives from all nodes together. The interval
 /// grows with the cluster accordingly.
 pub(crate) const MAX_PROBES_PER_SECOND: u32 = 20;
-/// Longest time between two probes of an endpoint that has connections, or while clients wait,
-/// however large the cluster claims to be.
+/// Longest time between two probes of an endpoint that has connections, however large the cluster
+/// claims to be.
 pub(crate) const MAX_PROBE_GAP_IN_USE: Duration = Duration::from_secs(60);
 /// Interval of a control-plane node's probes of its own apiserver.
 pub(crate) const LOCAL_PROBE_INTERVAL: Duration = Duration::from_millis(250);
@@ -224,6 +224,10 @@ pub(crate) const MIN_PROBE_INTERVAL_WHILE_WAITING: Duration = Duration::from_mil
 /// Probes per second that one endpoint receives from all nodes together while clients wait on all
 /// of them.
 pub(crate) const PROBING_NODES_PER_SECOND_WHILE_WAITING: u32 = 100;
+/// Longest time until a probe that waiting clients or evidence call for. It overrides the two rates
+/// that depend on the cluster's size, because a holder of a reader keyring can inflate that size.
+/// Above 1,000 nodes, an endpoint gets N / 10 such probes a second.
+pub(crate) const MAX_NEEDED_PROBE_DELAY: Duration = Duration::from_secs(10);
 /// Debounces probes that evidence prompts: a probe that was sent less than this time ago may
 /// already show the same failure.
 pub(crate) const MIN_PROMPTED_PROBE_GAP: Duration = Duration::from_millis(200);

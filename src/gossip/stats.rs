@@ -63,7 +63,7 @@ drop_reasons! {
     UnknownSigner = "unknown_signer",
     /// A signed item whose signature does not verify.
     Forged = "forged",
-    /// Above a rate limit.
+    /// Above a rate limit. A Report still gets a short answer.
     Limited = "limited",
     /// A queue inside this process was full.
     Congested = "congested",

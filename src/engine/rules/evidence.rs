@@ -14,8 +14,8 @@ use crate::engine::known_endpoint::{
     DialError, Failure, Fault, LastAnswer, ProbeAssessment, Readiness,
 };
 use crate::engine::policy::{
-    CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_TIMER_LATENESS,
-    MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS,
+    CLIENT_WAITS_FOR, CONFIRM_DELAY, CONFIRMING_NODES_PER_SECOND, MAX_NEEDED_PROBE_DELAY,
+    MAX_TIMER_LATENESS, MAX_URGENT_PROBE_DELAY, MIN_OVERTAKEN_DIALS,
 };
 use crate::engine::probing::interval_for_rate;
 use crate::engine::{Endpoint, Engine, HealthReason, hash, share};
@@ -271,7 +271,7 @@ impl Engine {
         if waited.is_some_and(|then| self.now.since(then) < CLIENT_WAITS_FOR) {
             spread = spread.min(MAX_URGENT_PROBE_DELAY);
         }
-        spread.mul_f64(drawn)
+        spread.min(MAX_NEEDED_PROBE_DELAY).mul_f64(drawn)
     }
 
     /// Probes an endpoint soon because of evidence. If the endpoint fails already, the evidence is

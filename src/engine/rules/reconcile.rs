@@ -7,8 +7,8 @@ use crate::engine::event::{HealthState, Notice, ProbeRequest};
 use crate::engine::known_endpoint::{KnownEndpoint, Life};
 use crate::engine::policy::{
     CLIENT_WAIT_TIMEOUT, CONFIRM_DELAY, LOAD_BALANCER_START_DELAY, MAX_KEPT_PROBE_INTERVAL,
-    MAX_PROBE_GAP_IN_USE, MIN_PROBE_INTERVAL_WHILE_WAITING, PROBING_NODES_PER_SECOND_WHILE_WAITING,
-    SLOW_START, SLOW_START_STEP,
+    MAX_NEEDED_PROBE_DELAY, MAX_PROBE_GAP_IN_USE, MIN_PROBE_INTERVAL_WHILE_WAITING,
+    PROBING_NODES_PER_SECOND_WHILE_WAITING, SLOW_START, SLOW_START_STEP,
 };
 use crate::engine::probing::interval_for_rate;
 use crate::engine::selection::rank;
@@ -81,7 +81,7 @@ impl Engine {
             match (known.schedule.last_sent(), max_gap) {
                 (Some(sent), Some(max_gap)) => known
                     .schedule
-                    .request(sent + max_gap.min(MAX_PROBE_GAP_IN_USE)),
+                    .request(sent + max_gap.min(MAX_NEEDED_PROBE_DELAY)),
                 (Some(sent), None) if known.connections > 0 => {
                     // After a failure all nodes move their connections at once. Their probes must
                     // not coincide too.

@@ -261,3 +261,33 @@ fn clients_wait_for_a_silent_cached_apiserver_for_half_a_second() {
             .contains(&(at(ms(500)), Effect::ReleaseClients))
     );
 }
+
+#[test]
+fn no_cluster_size_prolongs_the_outage_of_a_restarted_node_by_over_10_s() {
+    for (nodes, seed) in [4_096, 16_640, u32::MAX].into_iter().zip(1..) {
+        let mut harness = Harness::worker(seed);
+        harness.set_server(apiserver(1), Server::Ends(ProbeOutcome::Refused));
+        harness.handle(Event::Cached {
+            endpoints: vec![cached(apiserver(1), None, secs(1))],
+            cluster_size: nodes,
+        });
+        harness.handle(Event::ClientsWaiting(1));
+        harness.run_for(secs(5));
+        harness.set_server(apiserver(1), Server::Status(200));
+        harness.run_for(secs(10));
+        assert_eq!(harness.best(), [apiserver(1)], "{nodes} nodes");
+    }
+}
+
+#[test]
+fn no_cluster_size_delays_the_probe_after_failed_traffic_by_over_10_s() {
+    for seed in 0..10 {
+        let mut harness = Harness::with_apiservers(2, seed);
+        harness.handle(Event::ClusterSize(16_640));
+        harness.run_for(secs(5));
+        let since = harness.now;
+        harness.observe(apiserver(1), UpstreamEvent::Refused);
+        harness.run_for(secs(10));
+        assert!(!harness.probes(apiserver(1), since).is_empty());
+    }
+}

@@ -296,6 +296,7 @@ fn published(id: &ChitchatId, state: &NodeState, live: bool) -> Option<Published
             observations: observations
                 .into_iter()
                 .filter_map(EncodedObservation::decode)
+                .take(crate::engine::policy::MAX_OBSERVATIONS)
                 .collect(),
             info: state.get(INFO).and_then(decode).filter(AgentInfo::is_valid),
         },

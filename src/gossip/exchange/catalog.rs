@@ -27,7 +27,7 @@ use super::drains::Drains;
 use crate::engine::endpoint::NodeId;
 use crate::gossip::crypto::{KeyId, Keyring};
 use crate::gossip::wire::{
-    Echo, Item, ItemError, ItemTag, MAX_TAGS, Record, SignedItem, TOMBSTONE_VERSION, View,
+    Drain, Echo, Item, ItemError, ItemTag, MAX_TAGS, Record, SignedItem, TOMBSTONE_VERSION, View,
 };
 
 /// Maximum number of records, of removals, of drains and of views. Only holders of the full keyring
@@ -38,6 +38,8 @@ const MAX_TOMBSTONES: usize = 16;
 /// A view is valid for two intervals between Reports and this slack, but at least for the minimum.
 const VIEW_LIFETIME_SLACK: Duration = Duration::from_secs(6);
 const MIN_VIEW_LIFETIME: Duration = Duration::from_secs(14);
+/// A core member puts one view into its Updates for a second. The rest is for delays.
+const FRESH_VIEW_AGE: Duration = Duration::from_secs(3);
 
 /// The result of merging an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +82,6 @@ pub(crate) enum Merged {
 struct StoredView {
     view: View,
     key: KeyId,
-    bytes: Vec<u8>,
     received: Instant,
 }
 
@@ -132,11 +133,41 @@ impl Catalog {
         }
     }
 
+    /// The result for an item that is too old to change anything, whether it is genuine or not. Its
+    /// signature need not be checked then. A sender can also get the held item by asking for it.
+    pub(super) fn reject_old(&self, claimed: &Item) -> Option<Merged> {
+        let node = claimed.node();
+        let held = match claimed {
+            Item::View(view) => return (!self.is_new(view)).then_some(Merged::Unchanged),
+            Item::Drain(new) => {
+                let order = |drain: &Drain| (drain.number, Reverse(drain.seconds));
+                let held = self.drains.get(node);
+                &held.filter(|held| order(new) < order(&held.drain))?.signed
+            }
+            _ => {
+                let held = self.items.get(&node);
+                held.filter(|held| revision(claimed) < revision(&held.item))?
+            }
+        };
+        match claimed.as_record().zip(held.item.as_record()) {
+            // With another address, the record may be that of another machine with this name.
+            Some((old, own)) if node == self.own => {
+                (old.gossip.first() == own.gossip.first()).then_some(Merged::Unchanged)
+            }
+            _ => Some(Merged::Outdated(held.bytes.clone())),
+        }
+    }
+
+    fn is_new(&self, view: &View) -> bool {
+        let order = |view: &View| (view.generation, view.number);
+        view.author != self.own
+            && self.view(view.author).map(order) < Some(order(view))
+            && !self.is_obsolete(view.author, view.generation)
+    }
+
     /// [`None`] for an item that is held already.
     pub(super) fn verify(&self, bytes: &[u8]) -> Result<Option<SignedItem>, ItemError> {
-        // A view that is repeated stays as old as it is: any node can send it again.
-        let views = self.views.values().map(|held| &held.bytes);
-        if self.items().chain(views).any(|held| held == bytes) {
+        if self.items().any(|held| held == bytes) {
             return Ok(None);
         }
         SignedItem::verify(bytes, &self.keyring, &self.cluster).map(Some)
@@ -147,7 +178,6 @@ impl Catalog {
             Item::View(view) => self.merge_view(StoredView {
                 view,
                 key: new.key,
-                bytes: new.bytes,
                 received: now,
             }),
             Item::Drain(_) if self.rivals(&new).is_some() => Merged::Full,
@@ -262,16 +292,9 @@ impl Catalog {
     }
 
     fn merge_view(&mut self, new: StoredView) -> Merged {
-        let View {
-            author,
-            generation,
-            number,
-            ..
-        } = new.view;
-        let is_known = self
-            .view(author)
-            .is_some_and(|held| (held.generation, held.number) >= (generation, number));
-        if author == self.own || is_known || self.is_obsolete(author, generation) {
+        let author = new.view.author;
+        // A view that is repeated stays as old as it is: any node can send it again.
+        if !self.is_new(&new.view) {
             return Merged::Unchanged;
         }
         if self.views.len() >= MAX_ITEMS_OF_KIND {
@@ -294,6 +317,12 @@ impl Catalog {
             .values()
             .filter(move |held| now < held.received + self.view_lifetime)
             .map(|held| &held.view)
+    }
+
+    /// Whether a core member has just shown by a new view that it runs.
+    pub(super) fn has_fresh_view(&self, now: Instant, author: NodeId) -> bool {
+        let held = self.views.get(&author);
+        held.is_some_and(|held| now < held.received + FRESH_VIEW_AGE)
     }
 
     /// The last view of a core member, valid or not.

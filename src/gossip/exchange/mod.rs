@@ -456,16 +456,16 @@ impl Exchange {
         })
     }
 
-    /// Merges a signed item from a message that may be a replay, unless its sender has used up its
-    /// share of signature checks.
-    pub(crate) fn merge_limited(&mut self, now: Instant, sender: SocketAddr, bytes: &[u8]) {
-        if self.responder.admits_unproven(now, sender) {
-            let _ = self.merge(now, bytes);
-        }
-    }
-
     /// Merges a signed item, whichever way it came, and acts on the result.
     pub(crate) fn merge(&mut self, now: Instant, bytes: &[u8]) -> Result<Merged, ItemError> {
+        let rejected = Item::claimed(bytes).and_then(|claimed| match claimed {
+            // A core member sees for itself which members are live.
+            Item::View(_) if self.me.config.core => Some(Merged::Unchanged),
+            _ => self.catalog.reject_old(&claimed),
+        });
+        if let Some(rejected) = rejected {
+            return Ok(rejected);
+        }
         let verified = self
             .catalog
             .verify(bytes)
@@ -589,6 +589,11 @@ impl Exchange {
         (hears_others || !self.reporter.is_searching(), recently)
     }
 
+    /// A core member whose answers have not been full for a while.
+    pub(crate) fn doubted(&self) -> Option<SocketAddr> {
+        self.reporter.doubted()
+    }
+
     /// Addresses of nodes that may know the core: seeds, samples, the cache and records, without
     /// this node's own.
     pub(crate) fn known_addresses(&self) -> BTreeSet<SocketAddr> {
@@ -708,9 +713,12 @@ impl Exchange {
             &self.me,
             &mut self.workers,
         );
+        let is_copy = self.responder.is_copy(from, &datagram.plaintext);
         match class {
-            ReportClass::Replayed => return Err(DropReason::Replayed),
-            ReportClass::Unproven | ReportClass::Untracked => {}
+            ReportClass::Replayed | ReportClass::Behind(_) if is_copy => {
+                return Err(DropReason::Replayed);
+            }
+            ReportClass::Unproven | ReportClass::Replayed | ReportClass::Untracked => {}
             ReportClass::Refused(reason) => self.stats.count_drop(reason),
             ReportClass::Behind(generation) => update.generation_floor = generation,
             ReportClass::OwnName => self.name_is_used_at(now, from),
@@ -719,10 +727,15 @@ impl Exchange {
                 self.summarizer.reported(now, report.observations());
             }
         }
-        if !self.responder.admits(now, from, class, &report) {
-            return Err(DropReason::Limited);
-        }
-        if class != ReportClass::Unproven {
+        let is_admitted = self.responder.admits(now, from, class, &report);
+        if !is_admitted {
+            if is_copy {
+                return Err(DropReason::Limited);
+            }
+            self.stats.count_drop(DropReason::Limited);
+            // The shortest Report has no room for this address in its answer.
+            update.namesake = None;
+        } else if class != ReportClass::Unproven {
             self.take_items(now, &report.items);
         }
         update.digest = self.catalog.digest();
@@ -730,7 +743,8 @@ impl Exchange {
         // By default the answer is no longer than the Report, because the source address may be a
         // victim's.
         let mut limit = datagram.plaintext.len();
-        if class.gets_full_answer() {
+        let is_full = is_admitted && class.gets_full_answer();
+        if is_full {
             limit = MAX_PLAINTEXT;
             if is_in_sync || report.acknowledges {
                 self.workers.confirm_pushes(from);
@@ -758,7 +772,10 @@ impl Exchange {
             )
         });
         update.wanted = self.catalog.unknown_subjects(&report.tags);
-        update.view = self.view(now);
+        // The receiver can tell that an answer is not full: it has no view, or a new cookie.
+        if is_full || class == ReportClass::Unproven {
+            update.view = self.view(now);
+        }
         let missing = if is_in_sync {
             Vec::new()
         } else {
@@ -808,13 +825,16 @@ impl Exchange {
             && !self.catalog.names_address(from)
             && !self.responder.admits_unproven(now, from)
         {
+            // An attacker may have used up the limit of a member that has several addresses.
+            self.reporter.doubt(now, update.node);
             return Err(DropReason::Limited);
         }
-        let answered = self.reporter.answered(now, &update);
+        let question = self.reporter.question_of(now, &update);
+        let is_first = self.reporter.answered(now, &update).is_some();
         if update.node == self.me.node {
             // The sender has this node's name and has answered its Report, so it is another
             // machine.
-            let asked = answered.ok_or(DropReason::Own)?.to;
+            let asked = question.ok_or(DropReason::Own)?.to;
             self.name_is_used_at(now, from);
             if update.proof.is_some()
                 && update.proof
@@ -831,13 +851,15 @@ impl Exchange {
             }
             return Ok(());
         }
-        if answered.is_none() && !is_push {
+        if question.is_none() && !is_push {
             return Err(DropReason::Replayed);
         }
         let (mut items, has_news) = self.take_update_items(now, &update);
         items.extend(self.catalog.of_subjects(&update.wanted).cloned());
-        if let Some(report) = answered {
-            self.take_answer(now, from, &update, &report);
+        if let Some(report) = question {
+            if is_first {
+                self.take_answer(now, from, &update, &report);
+            }
             // The Report left out the tags of this node's items, because the sender was assumed to
             // hold the same items.
             let is_out_of_sync = report
@@ -847,12 +869,18 @@ impl Exchange {
             if !items.is_empty() || update.more || needs_tags {
                 self.reporter.follow_up(now, update.node, items, has_news);
             }
+            if update.cookie != report.cookie
+                || update.view.is_empty()
+                || !self.catalog.has_fresh_view(now, update.node)
+            {
+                self.reporter.doubt(now, update.node);
+            }
         } else {
             self.reporter
                 .pushed(now, update.node, update.digest, items, has_news);
         }
         // The summary of a core member comes from Reports only.
-        if !self.me.config.core {
+        if !self.me.config.core && (is_first || has_news) {
             self.summarize(now);
         }
         Ok(())
@@ -861,8 +889,7 @@ impl Exchange {
     /// Merges the signed items of an Update. Returns the items of which the sender has an older
     /// version, and whether there was news.
     fn take_update_items(&mut self, now: Instant, update: &Update) -> (Vec<Vec<u8>>, bool) {
-        // A core member sees for itself which members are live.
-        let view = Some(&update.view).filter(|view| !view.is_empty() && !self.me.config.core);
+        let view = Some(&update.view).filter(|view| !view.is_empty());
         let (mut newer, mut has_news) = (Vec::new(), false);
         for item in update.items.iter().chain(view) {
             match self.merge(now, item) {
@@ -917,7 +944,10 @@ impl Exchange {
         if report.node.is_some() {
             self.reporter
                 .set_behind_nat(now, self.me.addr != Some(update.seen));
-            self.reporter.learn_addresses(&update.sample);
+            let allows_loopback = report.to.ip().is_loopback();
+            let mut sample = update.sample.clone();
+            sample.retain(|addr| outbox::is_addressable(*addr, allows_loopback));
+            self.reporter.learn_addresses(&sample);
             self.raise_floor(update.generation_floor);
         }
         // A seed that is a core member has just sent the record that names its address.
@@ -982,7 +1012,10 @@ impl Exchange {
         report.items.extend(self.catalog.own().cloned());
         // Items that do not fit come with a later Report.
         loop {
-            if let Some(plaintext) = report.encode() {
+            if let Some(mut plaintext) = report.encode() {
+                if due.is_padded {
+                    plaintext.resize(MAX_PLAINTEXT, 0);
+                }
                 return Some((due.to, self.cipher.seal(DatagramKind::Report, &plaintext)?));
             }
             if report.items.pop().is_none() {
@@ -1192,8 +1225,9 @@ impl Exchange {
                 generation,
                 has_restarted,
             } => {
-                // A worker signs no record, so the rival's record stays until it is removed.
-                if has_restarted || !self.me.config.core {
+                // Records below this node's generation may be replays of its former selves. A worker
+                // signs no record, so the rival's record stays until it is removed.
+                if has_restarted && generation >= self.me.generation || !self.me.config.core {
                     self.name_is_used_at(now, addr);
                 }
                 if self.me.config.core {

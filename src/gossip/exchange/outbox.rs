@@ -104,7 +104,7 @@ impl Outbox {
 
 /// Keeps records from aiming the probes of a cluster at each node itself, or at the metadata
 /// service of a cloud.
-fn is_addressable(addr: SocketAddr, allows_loopback: bool) -> bool {
+pub(super) fn is_addressable(addr: SocketAddr, allows_loopback: bool) -> bool {
     let ip = addr.ip().to_canonical();
     let is_special = match ip {
         // 0.0.0.0/8 is "this network" (RFC 1122); Linux takes its first address for the machine

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::summary::VIEW_INTERVAL;
 use super::worker_table::Worker;
 use super::{Catalog, CoreTable, NodeId, WorkerTable, low_bits};
 use crate::engine::EndpointTag;
@@ -142,8 +143,9 @@ impl Pushes {
         workers: &mut WorkerTable,
     ) -> Option<(Vec<Receiver>, Vec<Vec<u8>>)> {
         if self.view_due.take_if(|due| now >= *due).is_some() {
-            // The tags of a Report show only a part of a large catalog, so a worker might need
-            // many Reports to find the record of a new member.
+            // The record of a new member comes with the view, so that a worker need not ask for
+            // it. The tags of a Report show only a part of a large catalog, so a worker might need
+            // many Reports to find a record that it has missed.
             let members = self
                 .recent
                 .iter()
@@ -151,8 +153,9 @@ impl Pushes {
                     ViewChange::Member(node) => core.get(*node)?.live.then_some((*at, *node)),
                     ViewChange::Endpoint(_) => None,
                 });
-            if catalog.items().count() >= MAX_TAGS {
-                for (_, node) in members.collect::<BTreeSet<_>>() {
+            let is_large = catalog.items().count() >= MAX_TAGS;
+            for (at, node) in members.collect::<BTreeSet<_>>() {
+                if is_large || now < at + VIEW_INTERVAL {
                     self.begin(now, node, Audience::Workers);
                 }
             }
@@ -201,7 +204,8 @@ impl Pushes {
         Some((batch, items))
     }
 
-    /// The workers whose last Report does not show that they hold what is pushed.
+    /// The workers whose last Report does not show that they hold what is pushed. That Report may be
+    /// forged, so it prevents only repetitions.
     fn outdated_workers(&self, round: &Round, digest: u64, workers: &WorkerTable) -> Vec<Receiver> {
         let to_all = round.audience >= Audience::Workers;
         let is_receiver = |worker: &Worker| {
@@ -211,8 +215,11 @@ impl Pushes {
                     .iter()
                     .any(|node| round.nodes.contains(node))
         };
-        let is_outdated =
-            |worker: &Worker| worker.digest != digest || worker.view < low_bits(self.view_number);
+        let is_outdated = |worker: &Worker| {
+            round.repetition == 0
+                || worker.digest != digest
+                || worker.view < low_bits(self.view_number)
+        };
         let current = workers
             .iter()
             .filter(|worker| is_receiver(worker) && is_outdated(worker));

@@ -9,8 +9,13 @@
 //! | a push with news | an ack at once, which in most cases gets no answer |
 //! | an answer that calls for another Report | one at once if the answer had news, else at most three a second |
 //! | an answer with a new cookie | one within N / 10,000 s: the core member has recorded nothing of this node yet |
-//! | no core member answers | two to other known addresses, with a backoff from 0.2 s to N / 200 s, which is at least 1 and at most 5 s |
+//! | an answer that is not full | one within 4 s. If that goes on for 1 s, Reports are padded, and the member counts as not answering |
+//! | no core member answers | padded ones to other known addresses, with a backoff from 0.2 s to N / 200 s, which is at least 1 and at most 5 s |
 //! | time passes | a *retry* of seeds and of live, silent and gone core members: a core member asks all every 30 s, a worker two that do not answer it every 5 minutes |
+//!
+//! A holder of a reader keyring that overhears a Report can forge its answer, but cannot withhold
+//! the real answer. So all answers to a Report are looked at, and the worst one counts. The answer
+//! to a padded Report has room for signed items, whatever else an attacker has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -49,8 +54,15 @@ const MIN_CHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits the Reports that follow answers without news, so that two nodes that cannot agree do not
 /// ask without end.
 const FOLLOW_UPS_PER_SECOND: u32 = 3;
+/// Such follow-ups wait this long if they are padded.
+const PADDED_FOLLOW_UP_DELAY: Duration = Duration::from_secs(2);
 /// An answer that takes longer is ignored.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Answers that are not full are a lasting fault after the first time. The fault is over if there is
+/// no such answer for the second time.
+const DOUBT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(6));
+/// Larger clusters spread their Reports like a cluster of this size, because the size may be forged.
+const MAX_SPREAD_NODES: u32 = 5_000;
 /// Addresses that are asked at a time while no core member answers.
 const SEARCH_WIDTH: usize = 2;
 /// The first pause of a search, and the maximum pause in a small and in a large cluster.
@@ -62,8 +74,7 @@ const SEARCH_PAUSE: (Duration, Duration, Duration) = (
 /// The interval between two retries, and the maximum number of addresses in a retry.
 const CORE_RETRY: (Duration, usize) = (Duration::from_secs(30), 32);
 const WORKER_RETRY: (Duration, usize) = (Duration::from_secs(300), 2);
-/// Maximum number of unanswered Reports. The repetitions to dead members must leave room for the
-/// Reports to live members.
+/// Maximum number of Reports whose answers are accepted. The oldest Report gives way.
 const MAX_PENDING: usize = 8 * super::catalog::MAX_ITEMS_OF_KIND;
 const MAX_COOKIES: usize = 256;
 /// Maximum number of known addresses of other nodes, beside seeds and those in records.
@@ -82,6 +93,8 @@ pub(super) struct DueReport {
     /// The receiver may not know this node's agent yet.
     pub(super) with_info: bool,
     pub(super) acknowledges: bool,
+    /// The Report is as long as any answer.
+    pub(super) is_padded: bool,
     /// The digest of the receiver's items, as far as this node knows.
     pub(super) assumed_digest: Option<u64>,
     /// Signed items that the receiver lacks.
@@ -127,6 +140,8 @@ struct Link {
     items: BTreeSet<Vec<u8>>,
     /// When the current second of [`FOLLOW_UPS_PER_SECOND`] ends, and the follow-ups in it.
     follow_ups: (Instant, u32),
+    /// The first and the last of a series of answers that were not full.
+    doubted: Option<(Instant, Instant)>,
 }
 
 impl Link {
@@ -143,6 +158,7 @@ impl Link {
             digest: None,
             items: BTreeSet::new(),
             follow_ups: (due, 0),
+            doubted: None,
         }
     }
 
@@ -162,8 +178,16 @@ impl Link {
         self.last_answer.is_some() && self.state != LinkState::Unreachable
     }
 
+    fn is_doubted(&self) -> bool {
+        self.doubted
+            .is_some_and(|(first, last)| last >= first + DOUBT.0)
+    }
+
     /// When a follow-up to an answer without news may be sent.
     fn next_follow_up(&mut self, now: Instant) -> Instant {
+        if self.is_doubted() {
+            return now + PADDED_FOLLOW_UP_DELAY;
+        }
         if now >= self.follow_ups.0 {
             self.follow_ups = (now + Duration::from_secs(1), 0);
         }
@@ -196,8 +220,8 @@ pub(super) struct Reporter {
     /// Addresses to ask in a search, the oldest first. They come from [`Update::sample`], from the
     /// senders of answers, and from the peer cache.
     learned: Vec<SocketAddr>,
-    /// Reports that are not answered yet, and when they were sent.
-    pending: BTreeMap<Echo, (Instant, DueReport)>,
+    /// Reports of the last [`ANSWER_TIMEOUT`]: when each was sent, and whether it was answered.
+    pending: BTreeMap<Echo, (Instant, DueReport, bool)>,
     cookies: BTreeMap<SocketAddr, Cookie>,
     /// The number of the last Report.
     sequence: u32,
@@ -470,7 +494,10 @@ impl Reporter {
     /// The Reports to send now. `known` are addresses of nodes that may know the core.
     pub(super) fn due(&mut self, now: Instant, known: &BTreeSet<SocketAddr>) -> Vec<DueReport> {
         self.pending
-            .retain(|_, (sent, _)| now < *sent + ANSWER_TIMEOUT);
+            .retain(|_, (sent, ..)| now < *sent + ANSWER_TIMEOUT);
+        for link in self.links.values_mut() {
+            link.doubted.take_if(|(_, last)| now >= *last + DOUBT.1);
+        }
         let nodes: Vec<NodeId> = self
             .links
             .iter()
@@ -482,7 +509,11 @@ impl Reporter {
             .filter_map(|node| self.report_to(now, node))
             .collect();
         for addr in self.due_search(now, known) {
-            reports.push(self.ask(now, addr));
+            let report = self.ask(now, addr);
+            reports.push(DueReport {
+                is_padded: true,
+                ..report
+            });
         }
         reports
     }
@@ -503,19 +534,39 @@ impl Reporter {
         report
     }
 
-    /// Returns the Report that this Update answers. [`None`] if there is no such Report, or it was
-    /// answered already.
-    pub(super) fn answered(&mut self, now: Instant, update: &Update) -> Option<DueReport> {
+    /// The Report that this Update answers, as the first answer or not.
+    pub(super) fn question_of(&self, now: Instant, update: &Update) -> Option<DueReport> {
+        let (sent, report, _) = self.pending.get(&update.echo)?;
         // A former core member may have become a worker, and an attacker may have sent a recorded
         // Report to another node.
-        let by = update.core.then_some(update.node);
-        self.pending
-            .get(&update.echo)
-            .filter(|(_, report)| report.node.is_none() || report.node == by)?;
-        let (sent, report) = self
-            .pending
-            .remove(&update.echo)
-            .filter(|(sent, _)| now < *sent + ANSWER_TIMEOUT)?;
+        let is_receiver = report
+            .node
+            .is_none_or(|node| update.core && node == update.node);
+        (is_receiver && now < *sent + ANSWER_TIMEOUT).then(|| report.clone())
+    }
+
+    /// An answer of this core member was not full, so this node may get no pushes from the member.
+    pub(super) fn doubt(&mut self, now: Instant, node: NodeId) {
+        if let Some(link) = self.links.get_mut(&node) {
+            link.doubted.get_or_insert((now, now)).1 = now;
+            link.report_by(now + REPORT_INTERVAL.0);
+        }
+    }
+
+    /// A core member whose answers have not been full for a while.
+    pub(super) fn doubted(&self) -> Option<SocketAddr> {
+        let mut doubted = self.links.values().filter(|link| link.is_doubted());
+        doubted.next().map(|link| link.addr)
+    }
+
+    /// Takes the first answer to a Report, and returns that Report. [`None`] for any other Update.
+    pub(super) fn answered(&mut self, now: Instant, update: &Update) -> Option<DueReport> {
+        let report = self.question_of(now, update)?;
+        let (sent, _, is_answered) = self.pending.get_mut(&update.echo)?;
+        if std::mem::replace(is_answered, true) {
+            return None;
+        }
+        let (sent, by) = (*sent, update.core.then_some(update.node));
         self.last_answer = Some((now, report.to));
         if self.cookies.len() >= MAX_COOKIES {
             self.cookies
@@ -553,10 +604,9 @@ impl Reporter {
                     link.next_follow_up(now) + spread(self.cluster_size, 10_000, &mut self.rng),
                 );
             }
-            self.search = self.search.map(|search| Search {
-                pause: SEARCH_PAUSE.0,
-                ..search
-            });
+            if let Some(search) = self.search.as_mut().filter(|_| !link.is_doubted()) {
+                search.pause = SEARCH_PAUSE.0;
+            }
         }
         Some(report)
     }
@@ -584,7 +634,8 @@ impl Reporter {
 
     /// Whether this node searches for the core, because it hears no core member.
     pub(super) fn is_searching(&self) -> bool {
-        self.search.is_some() && !self.links.values().any(Link::answers)
+        let answers_fully = |link: &Link| link.answers() && !link.is_doubted();
+        self.search.is_some() && !self.links.values().any(answers_fully)
     }
 
     /// Whether a core member answers this node, and no other member has reported it as gone since.
@@ -672,12 +723,15 @@ impl Reporter {
         }
         let next_within = interval.mul_f64(1.0 + JITTER) + RETRY_DELAYS.iter().sum::<Duration>();
         let (to, items) = (link.addr, std::mem::take(&mut link.items));
+        // A repetition is short, because the path may drop long datagrams.
+        let is_padded = link.is_doubted() && !matches!(before, LinkState::Awaiting(_));
         let report = DueReport {
+            is_padded,
             node: Some(node),
             next_within_s: u8::try_from(next_within.as_secs() + 1).unwrap_or(u8::MAX),
             with_info: !link.is_introduced,
             acknowledges: link.state == LinkState::Acked,
-            assumed_digest: link.digest,
+            assumed_digest: link.digest.filter(|_| !is_padded),
             ..self.new_report(to)
         };
         self.await_answer(now, &report);
@@ -702,15 +756,16 @@ impl Reporter {
             due: now + jitter(pause, rng),
             pause: (pause * 2).min(longest),
         });
-        // One seed and one other address, so that neither dead seeds nor an outdated cache hide a
-        // node that answers.
-        match (
-            known.intersection(&self.seeds).choose(rng),
-            known.difference(&self.seeds).choose(rng),
-        ) {
-            (Some(seed), Some(other)) => vec![*seed, *other],
-            _ => known.iter().copied().sample(rng, SEARCH_WIDTH),
+        // Seeds and one other address, so that neither dead seeds nor an outdated cache hide a node
+        // that answers. There is a seed for each second of the pause, which a forged size prolongs.
+        let width = usize::try_from(pause.as_secs()).unwrap_or(0).max(1);
+        let mut asked = known.intersection(&self.seeds).copied().sample(rng, width);
+        let others = SEARCH_WIDTH.saturating_sub(asked.len()).max(1);
+        asked.extend(known.difference(&self.seeds).sample(rng, others));
+        if asked.len() < SEARCH_WIDTH {
+            return known.iter().copied().sample(rng, SEARCH_WIDTH);
         }
+        asked
     }
 
     fn new_report(&mut self, to: SocketAddr) -> DueReport {
@@ -724,15 +779,19 @@ impl Reporter {
             next_within_s: 10,
             with_info: true,
             acknowledges: false,
+            is_padded: false,
             assumed_digest: None,
             items: Vec::new(),
         }
     }
 
     fn await_answer(&mut self, now: Instant, report: &DueReport) {
-        if self.pending.len() < MAX_PENDING {
-            self.pending.insert(report.echo, (now, report.clone()));
+        if self.pending.len() >= MAX_PENDING {
+            let oldest = self.pending.values().map(|(sent, ..)| *sent).min();
+            self.pending.retain(|_, (sent, ..)| Some(*sent) != oldest);
         }
+        self.pending
+            .insert(report.echo, (now, report.clone(), false));
     }
 }
 
@@ -750,7 +809,8 @@ fn jitter(interval: Duration, rng: &mut StdRng) -> Duration {
 
 /// A random delay, such that in a cluster of this size the given number of nodes act in a second.
 fn spread(cluster_size: u32, nodes_per_second: u32, rng: &mut StdRng) -> Duration {
-    (Duration::from_secs(cluster_size.into()) / nodes_per_second).mul_f64(rng.random())
+    (Duration::from_secs(cluster_size.min(MAX_SPREAD_NODES).into()) / nodes_per_second)
+        .mul_f64(rng.random())
 }
 
 #[cfg(test)]

@@ -3,12 +3,16 @@
 //! | [`ReportClass`] | enters the worker table | its signed items are merged | answer | rate limit |
 //! |---|---|---|---|---|
 //! | `Unproven` | no | no | no longer than the Report | [`STRICT_LIMIT`] |
-//! | `Replayed` | no | no | none | |
-//! | `Behind` | no | yes | no longer than the Report | [`STRICT_LIMIT`] |
+//! | `Replayed`, `Behind` | no | yes | no longer than the Report | [`STRICT_LIMIT`] |
 //! | `OwnName`, `Untracked`, `Refused` | no | yes | full | [`STRICT_LIMIT`] |
 //! | `Fresh` | yes | yes | full | [`REPORT_LIMIT`]; with signed items a [`STRICT_LIMIT`] of its own |
+//!
+//! Above its rate limit, a Report gets an answer that is no longer than itself, and its signed items
+//! are not merged. Silence would let an attacker cut off any node, by using up the limit of that
+//! node's address. Only the exact copy of a recent Report gets no answer then.
 
 use std::collections::HashSet;
+use std::hash::BuildHasher as _;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -31,6 +35,8 @@ const SETTLED: Duration = Duration::from_secs(600);
 /// Maximum number of addresses of one network in a sample, as long as other networks have addresses
 /// left.
 const MAX_SAMPLE_PER_NETWORK: usize = 2;
+/// Maximum number of Reports whose copies are recognised.
+const MAX_RECENT: usize = 3_584;
 
 /// All classes but `Unproven` have a valid cookie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +62,10 @@ pub(super) enum ReportClass {
 
 impl ReportClass {
     pub(super) fn gets_full_answer(self) -> bool {
-        !matches!(self, ReportClass::Unproven | ReportClass::Behind(_))
+        !matches!(
+            self,
+            ReportClass::Unproven | ReportClass::Replayed | ReportClass::Behind(_)
+        )
     }
 }
 
@@ -68,6 +77,8 @@ pub(super) struct Responder {
     with_items: RateLimiter,
     /// For the ordinary Reports of workers.
     ordinary: RateLimiter,
+    /// Hashes of recent Reports with their source addresses.
+    recent: HashSet<u64>,
     sample: Vec<SocketAddr>,
     sample_expires: Instant,
     rng: StdRng,
@@ -80,6 +91,7 @@ impl Responder {
             unproven: RateLimiter::new(now, STRICT_LIMIT),
             with_items: RateLimiter::new(now, STRICT_LIMIT),
             ordinary: RateLimiter::new(now, REPORT_LIMIT),
+            recent: HashSet::new(),
             sample: Vec::new(),
             sample_expires: now,
             rng,
@@ -88,6 +100,15 @@ impl Responder {
 
     pub(super) fn cookie_for(&self, now: Instant, addr: SocketAddr) -> Cookie {
         self.cookies.cookie_for(now, addr)
+    }
+
+    /// Remembers a Report. Returns whether the same has come from this address a short time ago.
+    pub(super) fn is_copy(&mut self, from: SocketAddr, plaintext: &[u8]) -> bool {
+        if self.recent.len() >= MAX_RECENT {
+            self.recent.clear();
+        }
+        let hash = self.recent.hasher().hash_one((from, plaintext));
+        !self.recent.insert(hash)
     }
 
     /// Classifies a Report that `key` has sealed. A fresh Report is stored in the table of workers.
@@ -118,7 +139,7 @@ impl Responder {
         }
     }
 
-    /// Counts a Report against the rate limit of its class. Returns whether it may be answered.
+    /// Counts a Report against the rate limit of its class. Returns whether it is within that limit.
     pub(super) fn admits(
         &mut self,
         now: Instant,

@@ -2,7 +2,9 @@
 //!
 //! An entry belongs to one source address and one name: a Report from one address never changes the
 //! entry of another address. An entry expires after twice the time within which the next Report was
-//! announced, plus 6 s.
+//! announced, plus 6 s. An attacker that overhears a cookie can forge Reports for that address. So no
+//! Report shortens the time that an earlier one has announced, and an outdated Report keeps the
+//! entry too: the address goes on receiving pushes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -28,6 +30,8 @@ const SAMPLE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration:
 /// A sequence number that is further below the last number comes from a resumed snapshot: no
 /// network reorders that many Reports.
 const MAX_REORDERED: u32 = 16;
+/// Maximum number of entries of one name with which a Report is compared.
+const MAX_COMPARED: usize = 16;
 /// How long a node that reported to an earlier process gets pushes, unless it reports again.
 const FORMER_LIFETIME: Duration =
     Duration::from_secs(2 * MAX_ANNOUNCED.as_secs() + EXPIRY_SLACK.as_secs());
@@ -52,7 +56,10 @@ pub(super) struct Worker {
     /// When the worker last got a sample of other nodes' addresses.
     sampled: Instant,
     pub(super) heard: Instant,
+    /// Until then older Reports do not replace the entry.
     expires: Instant,
+    /// The latest time that any Report from this address has announced. The entry stays until then.
+    announced: Instant,
     pub(super) observations: Vec<Observation>,
     /// Core members that do not answer the worker.
     pub(super) unreachable: Vec<NodeId>,
@@ -72,6 +79,10 @@ pub(super) struct Worker {
 }
 
 impl Worker {
+    fn end(&self) -> Instant {
+        self.expires.max(self.announced)
+    }
+
     fn observed(&self) -> impl Iterator<Item = Observed<'_>> {
         self.observations
             .iter()
@@ -131,12 +142,18 @@ impl WorkerTable {
     ) -> ReportClass {
         let place = (report.node, from);
         let version = (report.generation, report.sequence);
+        let within = Duration::from_secs(report.next_within_s.into()).min(MAX_ANNOUNCED);
+        if let Some(before) = self.entries.get_mut(&place) {
+            before.announced = before.announced.max(now + within);
+        }
         let before = self.entries.get(&place);
         let is_full = || {
             let held = self.by_address.get(&from.ip()).map_or(0, BTreeSet::len);
-            self.entries.len() >= MAX_WORKERS || held >= policy::MAX_NODES_PER_ADDRESS
+            let others = self.former.len() - usize::from(self.former.contains_key(&place));
+            self.entries.len() + others >= MAX_WORKERS || held >= policy::MAX_NODES_PER_ADDRESS
         };
         match before {
+            Some(before) if now >= before.expires => {}
             Some(before)
                 if (version.0, version.1.saturating_add(MAX_REORDERED)) < before.version =>
             {
@@ -160,9 +177,7 @@ impl WorkerTable {
             .or(departed.as_ref().and_then(|worker| worker.info.as_ref()))
             .cloned();
         let (since, sampled) = before.map_or((now, now), |before| (before.since, before.sampled));
-        let expires = now
-            + 2 * Duration::from_secs(report.next_within_s.into()).min(MAX_ANNOUNCED)
-            + EXPIRY_SLACK;
+        let expires = now + 2 * within + EXPIRY_SLACK;
         let is_overtaken = self
             .entries_of(report.node)
             .any(|other| other.version.0 == version.0 && other.version >= version);
@@ -174,6 +189,7 @@ impl WorkerTable {
             sampled,
             heard: now,
             expires,
+            announced: before.map_or(now + within, |before| before.announced),
             observations: report.observations().collect(),
             unreachable: report.unreachable.clone(),
             digest: report.digest,
@@ -258,10 +274,7 @@ impl WorkerTable {
             return false;
         }
         let before = self.entries.len();
-        for (_, worker) in self
-            .entries
-            .extract_if(.., |_, worker| now >= worker.expires)
-        {
+        for (_, worker) in self.entries.extract_if(.., |_, worker| now >= worker.end()) {
             self.unconfirmed_pushes.remove(&worker.addr);
             self.by_address
                 .entry(worker.addr.ip())
@@ -284,7 +297,7 @@ impl WorkerTable {
             }
         }
         self.by_address.retain(|_, places| !places.is_empty());
-        let first = self.entries.values().map(|worker| worker.expires).min();
+        let first = self.entries.values().map(Worker::end).min();
         self.expiry = first.map(|first| first.max(now + Duration::from_secs(1)));
         self.entries.len() < before
     }
@@ -310,6 +323,7 @@ impl WorkerTable {
             .range(first..)
             .map(|(_, worker)| worker)
             .take_while(move |worker| worker.node == node)
+            .take(MAX_COMPARED)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Worker> {
@@ -644,6 +658,18 @@ mod tests {
             STORED
         );
         assert_eq!(workers.entries.len(), MAX_WORKERS);
+    }
+
+    #[test]
+    fn a_worker_keeps_its_place_in_a_full_table_across_a_restart() {
+        let (now, mut workers) = (Instant::now(), WorkerTable::default());
+        workers.restore(now, &[(NodeId::of("w"), addr(1, 1), KEY)]);
+        for host in 0..u16::try_from(MAX_WORKERS).unwrap() {
+            let from = SocketAddr::from(([0xfd00, 0, 0, 0, 0, 0, 0, host], 7447));
+            workers.record(now, from, &report("thief", 1, 1, &[]), KEY);
+        }
+        let class = workers.record(now, addr(1, 1), &report("w", 1, 1, &[]), KEY);
+        assert_eq!((class, workers.len()), (STORED, MAX_WORKERS));
     }
 
     #[test]

@@ -114,7 +114,7 @@ impl CoreLink {
         let message = CoreMessage::decode(&message).ok_or(DropReason::Malformed)?;
         let mut exchange = state.exchange();
         if !message.record.is_empty() {
-            exchange.merge_limited(now, message.sender, &message.record);
+            let _ = exchange.merge(now, &message.record);
         }
         if !exchange.catalog().names_address(message.sender) {
             return Err(DropReason::UnknownAddress);

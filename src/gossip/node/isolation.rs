@@ -30,6 +30,8 @@ pub(super) struct Connectivity {
     pub(super) answered: bool,
     /// A node that answers, but is not a core member and knows none that answers.
     pub(super) worker: Option<SocketAddr>,
+    /// A core member whose answers are not full.
+    pub(super) doubted: Option<SocketAddr>,
     /// [`None`] if this node has no address to which others could answer.
     pub(super) own_addr: Option<SocketAddr>,
     pub(super) seeds: Seeds,
@@ -62,6 +64,10 @@ pub(super) enum Cause {
         "datagrams from {0} have an unknown format: the sender is another program, or another version of prismesh"
     )]
     OtherFormat(SocketAddr),
+    #[error(
+        "Reports to {0} get no full answer: another machine forges or repeats gossip, or this node's keyring is outdated"
+    )]
+    NoFullAnswer(SocketAddr),
     #[error("{0} answers, but knows no core member that does")]
     NoCore(SocketAddr),
     #[error("datagrams from {0} arrive, but no answers: outgoing UDP is probably blocked")]
@@ -193,6 +199,9 @@ impl Isolation {
             .find(|seed| own.ip().is_loopback() && !seed.ip().is_loopback())
         {
             return Cause::Loopback(*seed);
+        }
+        if let Some(member) = node.doubted {
+            return Cause::NoFullAnswer(member);
         }
         if let Some((_, cause)) = self.foreign.as_ref().filter(|(at, _)| is_recent(at)) {
             return cause.clone();
@@ -335,6 +344,11 @@ mod tests {
             told(&mut Isolation::new(now), now, &worker)
                 .contains("10.0.0.8:7447 answers, but knows no core member")
         );
+        let doubting = Connectivity {
+            doubted: Some(addr(1)),
+            ..worker
+        };
+        assert!(told(&mut Isolation::new(now), now, &doubting).contains("get no full answer"));
         let loopback = Connectivity {
             own_addr: "127.0.0.1:7447".parse().ok(),
             ..asking()

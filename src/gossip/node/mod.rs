@@ -376,6 +376,7 @@ impl Node<'_> {
         let connectivity = Connectivity {
             answered,
             worker,
+            doubted: exchange.doubted(),
             own_addr: exchange.me().addr.filter(|_| self.generations.is_running()),
             seeds: self.settings.seeds.borrow().clone(),
             asked: exchange.known_addresses().into_iter().collect(),

@@ -120,6 +120,9 @@ impl RoundTrip {
     }
 }
 
+/// A node has no more ports for its connections to one endpoint.
+const MAX_CONNECTIONS: u32 = 65_535;
+
 /// An [`Observation`] in seven bytes, and more only for many connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncodedObservation {
@@ -147,7 +150,7 @@ impl EncodedObservation {
             endpoint: endpoint_tag(self.endpoint),
             rtt: decode_rtt(self.rtt),
             state: HealthState::from_code(self.state)?,
-            connections: self.connections,
+            connections: self.connections.min(MAX_CONNECTIONS),
         })
     }
 }

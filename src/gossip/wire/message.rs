@@ -162,9 +162,14 @@ impl Report {
         Some(bytes)
     }
 
-    /// [`None`] if it is malformed, or if a list exceeds its limit.
+    /// [`None`] if it is malformed, or if a list exceeds its limit. An [`AgentInfo`] with the name
+    /// of another node is left out.
     pub fn decode(bytes: &[u8]) -> Option<Report> {
-        codec::decode(bytes).filter(|report: &Report| {
+        let mut report: Report = codec::decode(bytes)?;
+        report
+            .info
+            .take_if(|info| NodeId::of(&info.name) != report.node);
+        Some(report).filter(|report| {
             report.tags.len() <= MAX_TAGS
                 && report.observations.len() <= policy::MAX_OBSERVATIONS
                 && report.unreachable.len() <= MAX_UNREACHABLE

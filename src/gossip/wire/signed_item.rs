@@ -166,6 +166,14 @@ impl ItemError {
 const KINDS: [&str; 4] = ["record", "view", "removal", "drain"];
 
 impl Item {
+    /// What these bytes claim to be. The signature is not checked.
+    pub(crate) fn claimed(bytes: &[u8]) -> Option<Item> {
+        match bytes.split_at_checked(HEADER)? {
+            ([FORMAT, kind, ..], body) => decode_item(*kind, body),
+            _ => None,
+        }
+    }
+
     /// The code of its kind.
     fn kind(&self) -> u8 {
         match self {

@@ -87,6 +87,7 @@ impl RealDatagramSocket {
     /// Takes over a bound socket, for example from the service manager.
     pub fn from_std(socket: std::net::UdpSocket) -> io::Result<RealDatagramSocket> {
         socket.set_nonblocking(true)?;
+        SockRef::from(&socket).set_reuse_port(false)?;
         // The kernel caps the size at `net.core.rmem_max`.
         let _ = SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER);
         let bound = socket.local_addr()?;
@@ -109,18 +110,26 @@ impl RealDatagramSocket {
         })
     }
 
-    /// Opens one more socket on this port, which receives only from `sender`. `SO_REUSEPORT` admits
-    /// only sockets of the same user that set the option before they bind. A second agent does not
-    /// set it, and so still finds the port in use.
-    fn connected_to(&self, sender: SocketAddr) -> io::Result<RealDatagramSocket> {
+    /// Opens one more socket on this port, which receives only from `sender`. `SO_REUSEPORT` would
+    /// admit any process of the same user, so this socket and the `others` on the port have that
+    /// option only during the call of `bind`.
+    fn connected_to(
+        &self,
+        sender: SocketAddr,
+        others: &BTreeMap<SocketAddr, RealDatagramSocket>,
+    ) -> io::Result<RealDatagramSocket> {
         let (common, addr) = (SockRef::from(&self.socket), self.socket.local_addr()?);
-        common.set_reuse_port(true)?;
         let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
-        socket.set_reuse_port(true)?;
         if self.v6 {
             socket.set_only_v6(common.only_v6()?)?;
         }
-        socket.bind(&addr.into())?;
+        let share = |is_on| {
+            let all = others.values().chain([self]);
+            all.map(|other| SockRef::from(&other.socket).set_reuse_port(is_on))
+                .fold(socket.set_reuse_port(is_on), Result::and)
+        };
+        let bound = share(true).and_then(|()| socket.bind(&addr.into()));
+        share(false).and(bound)?;
         socket.connect(&self.to_own_family(sender).into())?;
         RealDatagramSocket::from_std(socket.into())
     }
@@ -256,7 +265,7 @@ impl DatagramSocket for RealDatagramSocket {
         for sender in senders {
             if !reserved.contains_key(sender) {
                 result = result.and(
-                    self.connected_to(*sender)
+                    self.connected_to(*sender, &reserved)
                         .map(|socket| drop(reserved.insert(*sender, socket))),
                 );
             }
@@ -391,6 +400,28 @@ mod tests {
             );
         }
         assert_eq!(lengths, [999, 1_000].into());
+    }
+
+    #[tokio::test]
+    async fn no_socket_of_the_same_user_can_share_the_port() {
+        let socket = RealDatagramSocket::bind((Ipv4Addr::UNSPECIFIED, 0).into()).expect("binds");
+        let port = socket.local_addr().expect("bound").port();
+        let mut members = BTreeSet::new();
+        // A socket cannot connect to the broadcast address.
+        for (ip, is_reserved) in [
+            ([127, 0, 0, 2], true),
+            ([127, 0, 0, 3], true),
+            ([255; 4], false),
+        ] {
+            members.insert(SocketAddr::from((ip, 7447)));
+            assert_eq!(socket.reserve_buffers(&members).is_ok(), is_reserved);
+            for ip in [[0; 4], [127, 0, 0, 1], [127, 0, 0, 9]] {
+                let other = Socket::new(Domain::IPV4, Type::DGRAM, None).expect("a socket");
+                other.set_reuse_port(true).expect("set");
+                other.set_reuse_address(true).expect("set");
+                assert!(other.bind(&SocketAddr::from((ip, port)).into()).is_err());
+            }
+        }
     }
 
     #[tokio::test]

@@ -137,12 +137,13 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
                 .await?;
         }
     }
-    for agent in [worker, &cluster.control_plane] {
+    // A core member looks at no views.
+    for (agent, forgeries) in [(worker, 9.0), (&cluster.control_plane, 7.0)] {
         let forged = async || {
             agent
                 .metric_with("prismesh_gossip_dropped_total", "forged")
                 .await
-                .is_ok_and(|count| count == 9.0)
+                .is_ok_and(|count| count == forgeries)
         };
         wait_until("each forgery is counted", TIMEOUT, forged).await?;
         let size = agent.status().await?["cluster_size"].as_u64();

@@ -277,13 +277,10 @@ async fn a_flood_with_cookies_and_forgeries_displaces_no_heartbeat() -> Result<(
         "20,000 Reports per second took {:.0}% of a core",
         100.0 * cpu / seconds
     ));
-    let answers = control_plane
-        .metric("prismesh_gossip_datagrams_total{direction=\"out\"}")
-        .await?;
-    ensure!(
-        answers < 600.0 * (seconds + 2.0),
-        "{answers} answers in {seconds:.1} s"
-    );
+    let bytes = "prismesh_gossip_bytes_total";
+    let sent = control_plane.metric_with(bytes, "\"out\"").await?;
+    let received = control_plane.metric_with(bytes, "\"in\"").await?;
+    ensure!(sent < received, "{sent} bytes in answer to {received}");
     control_plane.check_no_panic().await
 }
 

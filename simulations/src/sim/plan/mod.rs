@@ -343,6 +343,9 @@ pub(crate) enum Hostility {
     Oversize,
     /// The attacker has only a worker's keyring, and cannot sign.
     StolenWorkerKeyring,
+    /// The same attacker also overhears all gossip, and draws at random how it tries to keep news
+    /// from workers.
+    Blinding,
 }
 
 impl Cluster {

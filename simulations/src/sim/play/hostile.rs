@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::cluster::LiveCluster;
+use super::hostile_worker::HostileWorker;
 use super::stolen_keyring::KeyringThief;
 use crate::sim::model::addresses::{API_PORT, CLUSTER, GOSSIP_PORT, new_server};
 use crate::sim::model::state::{MachineId, Mode, ProcessState, Server, State};
@@ -107,6 +108,10 @@ pub(crate) fn begin(live: &mut LiveCluster, node: &str, act: &Hostility) -> anyh
             .health;
             tasks.spawn(attacker.clone().join_and_stay(0, max));
             tasks.spawn(attacker.send_garbage(targets, rng));
+        }
+        Hostility::Blinding => {
+            let reader = Keyring::parse(attacker.keyring.reader_text().as_bytes())?;
+            tasks.spawn(HostileWorker::new(attacker.host, &reader, attacker.seeds[0], rng).run());
         }
         Hostility::StolenWorkerKeyring => {
             let reader = Keyring::parse(attacker.keyring.reader_text().as_bytes())?;

@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 pub(crate) mod error_capture;
 mod hostile;
+mod hostile_worker;
 mod machine_faults;
 pub(crate) mod node;
 mod options;

@@ -3,6 +3,7 @@
 //! All randomness derives from a seed, which a test prints. `PRISMESH_GOSSIP_SEED` repeats a run.
 
 mod agents;
+mod blinding;
 mod convergence;
 mod drains;
 mod gone;

@@ -221,7 +221,8 @@ fn credits(
         .collect();
     let nodes = result.names.len() as u64;
     credits.extend(waiting_periods(result, n).into_iter().map(|(from, to)| {
-        let probes = usize::try_from((to - from) / 500.max(nodes * 10) + 1).unwrap_or(usize::MAX);
+        let probes = usize::try_from((to - from) / (nodes * 10).clamp(500, 10_000) + 1)
+            .unwrap_or(usize::MAX);
         Credit { from, to, probes }
     }));
     // Damping probes a recovery before the health state changes. The step from 403 to 200 changes no

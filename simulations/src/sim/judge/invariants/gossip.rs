@@ -6,6 +6,9 @@
 //! | 14, true reports | an agent never counts more nodes than there are, and an endpoint is reported as failing only if it fails for two nodes |
 //! | 15, timely propagation | within two seconds all workers know what a control plane says of its apiserver |
 //! | 16, no reflection | no agent sends Reports to an address that no node ever had |
+//! | 21, not blinded | an attacker without the full keyring delays news, and prolongs an outage, by at most 10 s |
+//!
+//! An attacker that overhears gossip and has many addresses can break 14 to 16. Then 21 applies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,6 +17,7 @@ use prismesh::internal::engine::event::{ApiserverState, HealthState};
 use prismesh::internal::engine::{EndpointTag, NodeId};
 
 use super::InvariantTally;
+use crate::sim::model::history::usable_now;
 use crate::sim::model::log::{AgentRun, GossipInput};
 use crate::sim::model::state::{MachineId, Ms, ProcessState, RunId, State, Traffic};
 use crate::sim::plan::{Fault, Hostility};
@@ -27,6 +31,8 @@ const PROPAGATION_TIMEOUT: Ms = 2_000;
 const PROPAGATION_MAX_LOSS: f64 = 0.3;
 /// [`PROPAGATION_TIMEOUT`] also holds across a total outage of up to this length.
 const PROPAGATION_MAX_OUTAGE: Ms = 500;
+/// What an attacker without the full keyring may add to the time of news, and to an outage.
+const MAX_ATTACK_DELAY: Ms = 10_000;
 /// The longest datagram of gossip, in bytes.
 const MAX_DATAGRAM: usize = 1_200;
 /// Nodes that start together know one another after this time.
@@ -34,13 +40,52 @@ const STARTUP: Ms = 8_000;
 /// A worker tries a control plane that did not answer again within this time.
 const RETRY: Ms = 40_000;
 
-pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 4] {
+pub(crate) fn judge(result: &RunResult) -> [InvariantTally; 5] {
     [
         true_records(result),
         true_reports(result),
         timely_propagation(result),
         no_reflection(result),
+        not_blinded(result),
     ]
+}
+
+fn is_attacked_by(result: &RunResult, hostility: &Hostility) -> bool {
+    let mut steps = result.plan.steps.iter();
+    steps.any(|step| matches!(&step.what, Fault::Hostile { act, .. } if act == hostility))
+}
+
+fn not_blinded(result: &RunResult) -> InvariantTally {
+    let mut tally = InvariantTally::new(21, "not blinded");
+    if !is_attacked_by(result, &Hostility::Blinding) {
+        return tally;
+    }
+    let timeout = PROPAGATION_TIMEOUT + MAX_ATTACK_DELAY;
+    check_propagation(result, timeout, 0, &mut tally);
+    for client in result.log.clients.iter().filter(|it| it.kind.is_proxied()) {
+        let (Some(hello), node) = (client.hello, client.node) else {
+            continue;
+        };
+        let (since, by) = (
+            hello.saturating_sub(MAX_ATTACK_DELAY),
+            hello + PROPAGATION_TIMEOUT,
+        );
+        let can_be_served = |state: &State| {
+            let mut advertised = state.machines.iter().flat_map(|it| &it.advertises);
+            state.machines[node].agent == ProcessState::Running
+                && advertised.any(|endpoint| usable_now(state, node, *endpoint, 0.0))
+        };
+        if by < result.ended && result.history.throughout(since, by, can_be_served) {
+            tally.check();
+            if client.first_byte.is_none_or(|at| at > by) {
+                tally.violation(by, || {
+                    let name = &result.names[node];
+                    format!("a client of {name} got no answer, although an apiserver has served since {since} ms")
+                });
+            }
+        }
+    }
+    tally
 }
 
 /// The attackers that have the signing key, by name. Other nodes accept their records.
@@ -50,7 +95,9 @@ fn hostile_signers(result: &RunResult) -> Vec<&str> {
         .steps
         .iter()
         .filter_map(|step| match &step.what {
-            Fault::Hostile { node, act } if *act != Hostility::StolenWorkerKeyring => {
+            Fault::Hostile { node, act }
+                if !matches!(act, Hostility::StolenWorkerKeyring | Hostility::Blinding) =>
+            {
                 Some(node.as_str())
             }
             _ => None,
@@ -117,7 +164,7 @@ fn advertised(result: &RunResult, endpoints: &[SocketAddr], after: Ms) -> Option
 
 fn true_reports(result: &RunResult) -> InvariantTally {
     let mut tally = InvariantTally::new(14, "true reports");
-    if !hostile_signers(result).is_empty() {
+    if !hostile_signers(result).is_empty() || is_attacked_by(result, &Hostility::Blinding) {
         return tally;
     }
     // An attacker with a worker's keyring may take part as one worker.
@@ -200,6 +247,15 @@ fn failed_for(states: &[(Ms, MachineId, bool)], at: Ms) -> usize {
 
 fn timely_propagation(result: &RunResult) -> InvariantTally {
     let mut tally = InvariantTally::new(15, "timely propagation");
+    if !is_attacked_by(result, &Hostility::Blinding) {
+        check_propagation(result, PROPAGATION_TIMEOUT, STARTUP, &mut tally);
+    }
+    tally
+}
+
+/// Checks what control planes say after they have run for `startup`. With 0, that includes the
+/// first record of a new control plane.
+fn check_propagation(result: &RunResult, timeout: Ms, startup: Ms, tally: &mut InvariantTally) {
     for (run, states) in &result.log.own_apiserver {
         let Some(author) = result.log.runs.get(run) else {
             continue;
@@ -210,9 +266,9 @@ fn timely_propagation(result: &RunResult) -> InvariantTally {
             .map(|(at, _)| *at)
             .chain([result.ended]);
         for ((at, state), end) in states.iter().zip(ends) {
-            let by = at + PROPAGATION_TIMEOUT;
+            let by = at + timeout;
             let has_started = |seen: &AgentRun| seen.from + STARTUP <= *at;
-            if !has_started(author) || by >= end {
+            if author.from + startup > *at || by >= end {
                 continue;
             }
             let is_worker =
@@ -224,7 +280,13 @@ fn timely_propagation(result: &RunResult) -> InvariantTally {
                 .iter()
                 .filter(|(_, seen)| is_worker(seen) && runs(seen))
             {
-                if !exchange_gossip(result, author.machine, seen.machine, (*at, by)) {
+                let from = at.saturating_sub(RETRY).max(STARTUP);
+                let from = if startup == 0 {
+                    from.max(author.from + 1)
+                } else {
+                    from
+                };
+                if !exchange_gossip(result, author.machine, seen.machine, (from, by)) {
                     continue;
                 }
                 tally.check();
@@ -238,7 +300,6 @@ fn timely_propagation(result: &RunResult) -> InvariantTally {
             }
         }
     }
-    tally
 }
 
 /// The state of a control plane's apiserver in the last record that an agent got.
@@ -262,13 +323,12 @@ fn known_state(
     states.last().flatten()
 }
 
-/// Whether two agents exchanged gossip until `by`, and for so long before `at` that each considers
-/// the other live. Short outages are ignored.
+/// Whether two agents could exchange gossip throughout a period. Short outages are ignored.
 fn exchange_gossip(
     result: &RunResult,
     one: MachineId,
     other: MachineId,
-    (at, by): (Ms, Ms),
+    (from, by): (Ms, Ms),
 ) -> bool {
     let exchange = |state: &State| {
         let runs = |id: MachineId| {
@@ -278,7 +338,6 @@ fn exchange_gossip(
         let passes = state.both_directions(one, other, Traffic::Gossip, PROPAGATION_MAX_LOSS);
         runs(one) && runs(other) && passes && is_wide(one, other) && is_wide(other, one)
     };
-    let from = at.saturating_sub(RETRY).max(STARTUP);
     let changes = result
         .history
         .changes()
@@ -299,6 +358,9 @@ fn exchange_gossip(
 
 fn no_reflection(result: &RunResult) -> InvariantTally {
     let mut tally = InvariantTally::new(16, "no reflection");
+    if is_attacked_by(result, &Hostility::Blinding) {
+        return tally;
+    }
     for ((machine, to), at) in &result.log.reports {
         tally.check();
         if !result

@@ -107,6 +107,29 @@ pub(crate) const ANSWERS_THE_SENDER: Mutation = gossip_mutator(
     },
 );
 
+pub(crate) const BELIEVES_FIRST_ANSWER: Mutation = gossip_mutator(
+    "believes-first-answer",
+    21,
+    ("hostile-worker", 1),
+    "only the first answer to a Report counts, and only a Report without a cookie is padded",
+    |_| Box::new(BelievesFirstAnswer::default()),
+);
+
+/// The echoes that were answered. The socket encodes each Report anew, which removes its padding.
+#[derive(Default)]
+struct BelievesFirstAnswer(BTreeSet<[u8; 8]>);
+
+impl GossipMutator for BelievesFirstAnswer {
+    fn receive(&mut self, _: SocketAddr, message: &mut Message) {
+        if let Message::Update(update) = message
+            && update.echo != UNSET
+            && !self.0.insert(update.echo)
+        {
+            update.echo = [0xff; 8];
+        }
+    }
+}
+
 /// Replaces signed items that arrive with ones that the agent accepts. Items that the agent passes
 /// on are changed back, so no other node gets a replacement.
 struct Replaces<R> {

@@ -463,6 +463,7 @@ pub(crate) const ALL: &[Mutation] = &[
     gossip::PUSHES_ONCE,
     gossip::IGNORES_OWN_RECORD,
     gossip::ANSWERS_THE_SENDER,
+    gossip::BELIEVES_FIRST_ANSWER,
     ranking::DENIED_AS_READY,
     ranking::NO_DAMPING,
     ranking::IGNORES_RECOVERY,

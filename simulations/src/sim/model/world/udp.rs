@@ -8,6 +8,7 @@ use std::task::{Poll, Waker};
 
 use prismesh::internal::world::Received;
 use rand::RngExt;
+use tokio::sync::mpsc;
 
 use super::{Core, WorldEvent};
 use crate::sim::model::state::{MachineId, Ms, RunId, Traffic};
@@ -34,7 +35,11 @@ pub(crate) struct Udp {
     sockets: BTreeMap<(MachineId, u16), Socket>,
     /// Last datagram from a machine behind a NAT to an address.
     sent_to: BTreeMap<(MachineId, SocketAddr), Ms>,
+    eavesdropper: Option<mpsc::UnboundedSender<Overheard>>,
 }
+
+/// The source, the destination and the bytes of a datagram.
+type Overheard = (SocketAddr, SocketAddr, Vec<u8>);
 
 #[derive(Debug)]
 struct Socket {
@@ -45,6 +50,13 @@ struct Socket {
 }
 
 impl Udp {
+    /// Returns a copy of each datagram that a socket sends from now on.
+    pub(crate) fn overhear(&mut self) -> mpsc::UnboundedReceiver<Overheard> {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        self.eavesdropper = Some(sender);
+        receiver
+    }
+
     pub(crate) fn end_run(&mut self, run: RunId) {
         self.sockets.retain(|_, socket| {
             let ended = socket.run == run;
@@ -158,6 +170,10 @@ impl Core {
         }
         self.trace.datagram(self.now, from, to, bytes);
         self.log.datagram(machine, self.now, to, bytes);
+        if let Some(eavesdropper) = &self.udp.eavesdropper {
+            // Fails only after the end of the attack.
+            let _ = eavesdropper.send((from, to, bytes.to_vec()));
+        }
         let Some(receiver) = self.state.machine_at(to.ip(), machine) else {
             return Ok(());
         };
