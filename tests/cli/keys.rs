@@ -168,7 +168,8 @@ fn a_key_that_a_live_node_lacks_is_promoted_by_force_only() {
     };
     let rejected = error_line(&dir.run(&line("")), 1);
     assert!(
-        rejected.contains("1 of 2 nodes do not have the key") && rejected.contains(": w-1;"),
+        rejected.contains("1 of 2 nodes do not have the key")
+            && rejected.contains(": w-1 at 10.0.0.21:7447;"),
         "{rejected}"
     );
     assert_eq!(fs::read(dir.path("k")).unwrap(), before);

@@ -74,6 +74,7 @@ mod tests {
         "control-planes-replaced-while-idle",
         "control-planes-stopped-in-turn",
         "herd-after-recovery",
+        "hostile-worker",
         "many-nodes-join",
         "failure-in-large-cluster",
         "new-node-among-far-apiservers",

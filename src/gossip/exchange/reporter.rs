@@ -10,7 +10,7 @@
 //! | an answer that calls for another Report | one at once if the answer had news, else at most three a second |
 //! | an answer with a new cookie | one within N / 10,000 s: the core member has recorded nothing of this node yet |
 //! | an answer that is not full | one within 4 s. If that goes on for 1 s, Reports are padded, and the member counts as not answering |
-//! | no core member answers | padded ones to other known addresses, with a backoff from 0.2 s to N / 200 s, which is at least 1 and at most 5 s |
+//! | no core member answers | to other known addresses, padded every 2 s, with a backoff from 0.2 s to N / 200 s, which is at least 1 and at most 5 s |
 //! | time passes | a *retry* of seeds and of live, silent and gone core members: a core member asks all every 30 s, a worker two that do not answer it every 5 minutes |
 //!
 //! A holder of a reader keyring that overhears a Report can forge its answer, but cannot withhold
@@ -54,8 +54,8 @@ const MIN_CHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits the Reports that follow answers without news, so that two nodes that cannot agree do not
 /// ask without end.
 const FOLLOW_UPS_PER_SECOND: u32 = 3;
-/// Such follow-ups wait this long if they are padded.
-const PADDED_FOLLOW_UP_DELAY: Duration = Duration::from_secs(2);
+/// Minimum time between such follow-ups if they are padded, and between padded rounds of a search.
+const PADDED_REPORT_GAP: Duration = Duration::from_secs(2);
 /// An answer that takes longer is ignored.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Answers that are not full are a lasting fault after the first time. The fault is over if there is
@@ -186,7 +186,7 @@ impl Link {
     /// When a follow-up to an answer without news may be sent.
     fn next_follow_up(&mut self, now: Instant) -> Instant {
         if self.is_doubted() {
-            return now + PADDED_FOLLOW_UP_DELAY;
+            return now + PADDED_REPORT_GAP;
         }
         if now >= self.follow_ups.0 {
             self.follow_ups = (now + Duration::from_secs(1), 0);
@@ -212,6 +212,7 @@ pub(super) struct Reporter {
     links: BTreeMap<NodeId, Link>,
     /// [`None`] on a core member that hears another member.
     search: Option<Search>,
+    next_padded_search: Instant,
     /// [`None`] before the first generation.
     next_retry: Option<Instant>,
     /// Regular Reports are sent at its beats.
@@ -242,6 +243,7 @@ impl Reporter {
                 due: now,
                 pause: SEARCH_PAUSE.0,
             }),
+            next_padded_search: now,
             next_retry: None,
             clock: None,
             seeds: BTreeSet::new(),
@@ -508,10 +510,14 @@ impl Reporter {
             .into_iter()
             .filter_map(|node| self.report_to(now, node))
             .collect();
+        let is_padded = now >= self.next_padded_search;
         for addr in self.due_search(now, known) {
+            if is_padded {
+                self.next_padded_search = now + PADDED_REPORT_GAP;
+            }
             let report = self.ask(now, addr);
             reports.push(DueReport {
-                is_padded: true,
+                is_padded,
                 ..report
             });
         }

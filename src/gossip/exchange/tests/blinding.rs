@@ -192,7 +192,7 @@ fn a_new_worker_finds_the_core_in_spite_of_false_cookies_and_used_up_limits() {
     };
     net.overhear(ms(1_000), &attack);
     net.cut.clear();
-    net.overhear(ms(2_000), &attack);
+    net.overhear(ms(4_000), &attack);
     assert!((1..=3).all(|core| net.knows(VICTIM, core)));
 }
 

@@ -458,6 +458,10 @@ async fn only_large_transfers_are_spliced_and_they_return_their_pipe() {
         for _ in 0..messages {
             connection.download(length).await;
         }
+        // The task may have yielded between its last byte and the return of the pipe.
+        for _ in 0..10 {
+            tokio::task::yield_now().await;
+        }
         assert_eq!(pipes.stats().in_use, 0);
         pipes.stats().spliced_bytes - before
     };
