@@ -63,7 +63,7 @@ pub(crate) fn add_metrics(metrics: &mut Metrics, gossip: Option<&Gossip>, now: u
     let isolated = stats.isolated.get() > 0;
     metrics.gauge(
         "prismesh_gossip_isolated",
-        "1 if no core member answers this node, else 0",
+        "1 if no core member gives this node full answers, else 0",
         isolated,
     );
     let holders = gossip

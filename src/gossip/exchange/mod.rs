@@ -71,6 +71,8 @@ use crate::engine::{Endpoint, Event, NodeId, policy};
 const MAX_GENERATION_LEAD: u64 = 1_000 * 366 * 24 * 3_600_000;
 /// How often the peer cache is updated without a special reason.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+/// For this long after a forged item, no address is exempt from the rate limit of pushes.
+const FORGERY_MEMORY: Duration = Duration::from_secs(10);
 /// How soon the peer cache is updated after the summary has changed: workers may have joined.
 const SAVE_DELAY: Duration = Duration::from_secs(5);
 /// The addresses of so many gone core members are asked again.
@@ -122,6 +124,8 @@ pub(crate) struct Exchange {
     names: NameWatch,
     outbox: Outbox,
     save_due: Instant,
+    /// Until then, pushes from the addresses of core members are rate-limited too.
+    limits_all_until: Instant,
     stats: Arc<Stats>,
 }
 
@@ -159,6 +163,7 @@ impl Exchange {
             names: NameWatch::default(),
             outbox: Outbox::default(),
             save_due: now + SAVE_INTERVAL,
+            limits_all_until: now,
             stats: Arc::default(),
         }
     }
@@ -820,15 +825,16 @@ impl Exchange {
         let update = Update::decode(&datagram.plaintext).ok_or(DropReason::Malformed)?;
         let is_push = update.echo == UNSET;
         // Pushes are rate-limited, because signatures are expensive to check. The addresses of core
-        // members are exempt: replays from a forged address would use up the limit of real pushes.
-        if is_push
-            && !self.catalog.names_address(from)
-            && !self.responder.admits_unproven(now, from)
-        {
-            // An attacker may have used up the limit of a member that has several addresses.
-            self.reporter.doubt(now, update.node);
+        // members are exempt while nobody forges items: replays from a forged address would use up
+        // the limit of real pushes.
+        let is_exempt = now >= self.limits_all_until && self.catalog.names_address(from);
+        if is_push && !is_exempt && !self.responder.admits_unproven(now, from) {
+            // This push may be real. The answer to a Report has its news too.
+            self.reporter.report_soon(now, update.node);
             return Err(DropReason::Limited);
         }
+        // The first answer of a member always brings a new cookie.
+        let had_answered = self.reporter.has_answered(update.node);
         let question = self.reporter.question_of(now, &update);
         let is_first = self.reporter.answered(now, &update).is_some();
         if update.node == self.me.node {
@@ -869,7 +875,7 @@ impl Exchange {
             if !items.is_empty() || update.more || needs_tags {
                 self.reporter.follow_up(now, update.node, items, has_news);
             }
-            if update.cookie != report.cookie
+            if update.cookie != report.cookie && had_answered
                 || update.view.is_empty()
                 || !self.catalog.has_fresh_view(now, update.node)
             {
@@ -903,7 +909,10 @@ impl Exchange {
                     has_news |= self.compare_view(now, author, before)
                         || update.echo == UNSET && author == update.node;
                 }
-                Err(ItemError::Forged) => break,
+                Err(ItemError::Forged) => {
+                    self.limits_all_until = now + FORGERY_MEMORY;
+                    break;
+                }
                 _ => {}
             }
         }

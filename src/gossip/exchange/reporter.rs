@@ -555,8 +555,21 @@ impl Reporter {
     pub(super) fn doubt(&mut self, now: Instant, node: NodeId) {
         if let Some(link) = self.links.get_mut(&node) {
             link.doubted.get_or_insert((now, now)).1 = now;
+        }
+        self.report_soon(now, node);
+    }
+
+    /// Sends the next Report to this core member as soon as a small cluster would.
+    pub(super) fn report_soon(&mut self, now: Instant, node: NodeId) {
+        if let Some(link) = self.links.get_mut(&node) {
             link.report_by(now + REPORT_INTERVAL.0);
         }
+    }
+
+    /// Whether this core member has ever answered.
+    pub(super) fn has_answered(&self, node: NodeId) -> bool {
+        let link = self.links.get(&node);
+        link.is_some_and(|link| link.last_answer.is_some())
     }
 
     /// A core member whose answers have not been full for a while.

@@ -287,14 +287,13 @@ impl WorkerTable {
                     ..worker
                 },
             );
-            if self.departed.len() > MAX_DEPARTED {
-                let oldest = self
-                    .departed
-                    .values()
-                    .min_by_key(|worker| worker.heard)
-                    .map(|worker| worker.node);
-                oldest.and_then(|node| self.departed.remove(&node));
-            }
+        }
+        // In one pass, because an attacker can make the whole table expire at once.
+        if let Some(excess) = self.departed.len().checked_sub(MAX_DEPARTED + 1) {
+            let age = |worker: &Worker| (worker.heard, worker.node);
+            let mut ages: Vec<_> = self.departed.values().map(age).collect();
+            let last_dropped = *ages.select_nth_unstable(excess).1;
+            self.departed.retain(|_, worker| age(worker) > last_dropped);
         }
         self.by_address.retain(|_, places| !places.is_empty());
         let first = self.entries.values().map(Worker::end).min();

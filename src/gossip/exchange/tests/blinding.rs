@@ -243,6 +243,54 @@ fn a_view_that_an_attacker_delivers_first_hides_no_new_core_member() {
 }
 
 #[test]
+fn recorded_pushes_above_the_limit_isolate_no_worker() {
+    let mut net = Net::cluster(1, 3);
+    for _ in 0..10 {
+        for _ in 0..60 {
+            let push = Update::new(node(1), true, addr(VICTIM));
+            net.forge_update(addr(66), addr(VICTIM), &push);
+        }
+        net.run(ms(3_000));
+        assert_eq!(net.exchange(VICTIM).doubted(), None);
+    }
+}
+
+#[test]
+fn a_restart_of_the_core_soon_after_the_first_contact_is_no_fault() {
+    let mut net = Net::cluster(1, 0);
+    net.start_worker(VICTIM, 1, &[1]);
+    net.run(ms(2_000));
+    net.start_core(1, 2, &[]);
+    let is_doubted = |net: &Net| net.exchange(VICTIM).doubted().is_some();
+    assert_eq!(net.run_until(MAX_DELAY, is_doubted), None);
+}
+
+#[test]
+fn forged_pushes_from_a_core_address_cost_few_checks_and_hide_no_news() {
+    let mut net = crowded();
+    let mut record = net.nodes[&1].record.clone().unwrap();
+    record.version += 9;
+    let mut forged = Item::Record(record).sign(&net.full, CLUSTER).unwrap().bytes;
+    forged[10] ^= 1;
+    let push = Update {
+        items: vec![forged],
+        ..Update::new(node(2), true, addr(VICTIM))
+    };
+    for round in 0..50 {
+        for _ in 0..60 {
+            net.forge_update(addr(1), addr(VICTIM), &push);
+        }
+        if round == 0 {
+            net.change(1, |record| record.apiserver = None);
+        }
+        net.run(ms(100));
+    }
+    assert!(net.knows(VICTIM, 1));
+    let checks = net.nodes[&VICTIM].stats.dropped(DropReason::Forged);
+    assert!((1..=301).contains(&checks), "{checks}");
+}
+
+#[test]
 fn old_views_and_records_neither_hide_a_replaced_node_nor_cause_a_conflict() {
     let mut net = Net::cluster(3, 1);
     let mut old = Vec::new();
