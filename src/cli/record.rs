@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -127,12 +128,22 @@ impl Drop for Recording {
 
 /// Opens the file. NONBLOCK avoids waiting for the reader of a FIFO.
 fn open(path: &Path) -> io::Result<File> {
-    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NONBLOCK;
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NONBLOCK;
     // Only the kernel can follow links such as /dev/stdout.
     if path.parent() == Some("/dev".as_ref()) {
-        return Ok(rustix::fs::open(path, flags | OFlags::CLOEXEC, 0o600.into())?.into());
+        return Ok(
+            rustix::fs::open(path, flags | OFlags::TRUNC | OFlags::CLOEXEC, 0o600.into())?.into(),
+        );
     }
-    Ok(Place::of(path, None)?.open(flags)?)
+    let file = Place::of(path, None)?.open(flags)?;
+    let found = file.metadata()?;
+    if ![0, rustix::process::geteuid().as_raw()].contains(&found.uid()) {
+        return Err(io::Error::other("it belongs to another user"));
+    }
+    if found.is_file() {
+        file.set_len(0)?;
+    }
+    Ok(file)
 }
 
 /// Writes until the queue is closed, and flushes whenever it is empty.

@@ -1,7 +1,7 @@
 //! Checks that the clients on this node use the agent.
 
 use std::net::SocketAddr;
-use std::{fmt, fs};
+use std::{fs, io};
 
 use super::Facts;
 use super::diagnosis::{Category, Finding, Level, Problem, error, none_of, skipped, warning};
@@ -44,11 +44,16 @@ pub(super) async fn check(facts: &Facts) -> Category {
 fn of_kubelet() -> Result<KubeconfigFile, Problem> {
     let path = kubelet_file();
     fs::File::open(&path).map_err(|reason| skipped(format!("{}: {reason}", path.display())))?;
-    KubeconfigFile::read(&path).map_err(|reason| error(format!("{reason:#}")))
+    KubeconfigFile::read(&path).map_err(does_not_work)
 }
 
-fn does_not_work(reason: impl fmt::Display) -> Problem {
-    error(format!("it does not work: {reason:#}"))
+/// kubelet runs as root and follows every link, so it can read what this command may not read.
+#[expect(clippy::needless_pass_by_value, reason = "an argument of `map_err`")]
+fn does_not_work(reason: anyhow::Error) -> Problem {
+    match reason.downcast_ref().map(io::Error::kind) {
+        Some(io::ErrorKind::PermissionDenied) => skipped(format!("not tested: {reason:#}")),
+        _ => error(format!("it does not work: {reason:#}")),
+    }
 }
 
 /// A warning with the command that corrects it.

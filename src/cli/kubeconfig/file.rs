@@ -24,7 +24,7 @@ use crate::engine::event::HealthState;
 use crate::log::list;
 use crate::probe::Trust;
 use crate::world::Store as _;
-use crate::world::real::socket_table::{Protocol, holders_of};
+use crate::world::real::socket_table::listeners_at;
 use crate::world::real::{self, Place};
 
 /// Added to the name of a file, for its backup.
@@ -190,7 +190,7 @@ impl KubeconfigFile {
         // The sign is the agent's own configuration: kubelet makes the link `..data` in volumes that
         // it fills from the API, which a static pod cannot have.
         let is_daemon_set = || {
-            let mut holders = holders_of(Protocol::Tcp, agent.admin).into_iter().flatten();
+            let mut holders = listeners_at(agent.admin).into_iter();
             holders.any(|holder| {
                 Path::new(&format!("/proc/{}/root/etc/prismesh/..data", holder.pid)).exists()
             })
@@ -222,7 +222,7 @@ impl KubeconfigFile {
         let read = Place::of(&path, None).and_then(|place| place.read(MAX_FILE_BYTES));
         let user = real::Files.user();
         let (_, pem) =
-            read.with_context(|| format!("user {user} cannot read the file of its {field}"))?;
+            read.with_context(|| format!("its owner, user {user}, cannot read the file of its {field}; if only root uses the kubeconfig, give it to root"))?;
         Ok(Some(pem))
     }
 

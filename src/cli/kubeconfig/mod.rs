@@ -322,6 +322,12 @@ impl Selection {
     async fn point_kube_proxy(&self) -> Result<String, Failure> {
         let mut map = ConfigMap::read()?;
         let (agent, target) = self.agent().await?;
+        if !target.is_loopback().await {
+            return Err(anyhow!(
+                "all nodes share the ConfigMap, so the agent must listen on loopback"
+            )
+            .into());
+        }
         if let Some(kubelet) = in_place_of_kube_proxy() {
             let mut untested = kubelet.check(&target, Some(&agent)).await?;
             untested.push("kube-proxy's token".into());
@@ -468,7 +474,7 @@ async fn pointed(file: &KubeconfigFile, agent: &Status, mut target: Target) -> R
 }
 
 fn original_target(current: &Document, backup: Option<Document>) -> Result<Target> {
-    let backup = backup.context("the earlier server is unknown; set it by hand")?;
+    let backup = backup.context("the earlier server is unknown; set it by hand. A backup counts only if it has the owner of its file")?;
     let cluster = backup.cluster_name();
     ensure!(
         cluster == current.cluster_name(),

@@ -96,9 +96,18 @@ impl Place {
                     return Err(Errno::LOOP.into());
                 }
                 check_link([found.uid(), place.directory.metadata()?.uid()])?;
-                let target = fs::readlinkat(&entry, "", Vec::new())?;
-                rest.extend(steps(OsStr::from_bytes(target.as_bytes()).as_ref()));
-                place.directory
+                // Only the kernel can follow links such as /proc/PID/root.
+                if !rest.is_empty() && fs::fstatfs(&entry)?.f_type == fs::PROC_SUPER_MAGIC {
+                    let flags = OFlags::PATH | OFlags::CLOEXEC;
+                    fs::openat(&place.directory, &place.name, flags, Mode::empty())?.into()
+                } else {
+                    let target = fs::readlinkat(&entry, "", Vec::new())?;
+                    if target.as_bytes().starts_with(b"pipe:[") {
+                        return Ok(place);
+                    }
+                    rest.extend(steps(OsStr::from_bytes(target.as_bytes()).as_ref()));
+                    place.directory
+                }
             } else if rest.is_empty() {
                 return Ok(place);
             } else {

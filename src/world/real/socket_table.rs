@@ -47,6 +47,13 @@ pub(crate) fn holders_of(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSe
     (!found.is_empty()).then(|| holders(&found))
 }
 
+/// The processes that listen at exactly this TCP address.
+pub(crate) fn listeners_at(addr: SocketAddr) -> BTreeSet<Holder> {
+    holders(&sockets(Protocol::Tcp, |local, remote| {
+        local == addr && remote.port() == 0
+    }))
+}
+
 /// The processes with a TCP connection to one of these addresses.
 pub(crate) fn clients(servers: &[SocketAddr]) -> BTreeSet<Holder> {
     holders(&sockets(Protocol::Tcp, |_, remote| {

@@ -109,6 +109,26 @@ fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
 
 #[test]
 #[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
+fn another_process_with_the_admin_port_and_its_own_files_is_no_input() -> Result<()> {
+    in_namespace(async {
+        let (env, _apiservers, agent) = start().await?;
+        let (path, _) = kubeconfig(&env, "kubelet.conf", &env.ca.cert_file())?;
+        let in_pod = r#"exec unshare --mount sh -ec 'mount -t tmpfs none /etc; mount -t tmpfs none /var/log
+            mkdir -p /etc/prismesh/..data; exec "$@"' sh "$0" "$@""#;
+        let other = env.agent().node("other", 44).endpoint(11);
+        let other = other.flag("--listen", format!("[::]:{}", agent.admin.port()));
+        let other = other.after_shell(in_pod).start().await?;
+        expect(&agent, &["point", &path], true, "now uses")?;
+        // A path through that process means a file of that process.
+        let key = format!("/proc/{}/root/var/log/key", other.process.pid());
+        ensure!(run_prismesh(&["keygen", &key])?.0);
+        ensure!(Path::new(&key).exists() && !Path::new("/var/log/key").exists());
+        Ok(())
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_namespaces), ignore = "needs network namespaces")]
 fn a_kubelet_that_would_go_to_an_http_proxy_is_found() -> Result<()> {
     in_namespace(async {
         let (env, _apiservers, agent) = start().await?;

@@ -314,6 +314,17 @@ async fn a_backup_of_another_user_is_not_restored() -> Result<()> {
 
 #[tokio::test]
 #[cfg_attr(not(has_root), ignore = "needs root")]
+async fn no_event_log_is_written_into_a_file_of_another_user() -> Result<()> {
+    let env = TestEnv::new().await?;
+    let (_, path) = home(&env)?;
+    let agent = env.agent().endpoint(11).flag("--record", &path);
+    agent.check_exits_with(2).await?;
+    ensure!(fs::read_to_string(path)?.contains("clusters"));
+    Ok(())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn the_files_that_a_kubeconfig_names_are_read_as_its_owner() -> Result<()> {
     let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
     let (_, path) = home(&env)?;
