@@ -443,12 +443,14 @@ async fn records_of_a_removed_key_are_forgotten_and_not_accepted_again() -> Resu
     attacker
         .exchange(env.gossip_addr(CONTROL_PLANE), Vec::new())
         .await?;
+    let series = "prismesh_gossip_dropped_total{reason=\"unknown_signer\"}";
+    let before = cluster.control_plane.metric(series).await?;
     attacker
         .exchange(env.gossip_addr(CONTROL_PLANE), records)
         .await?;
-    let series = "prismesh_gossip_dropped_total{reason=\"unknown_signer\"}";
+    // The other record is outdated, and is dropped before its key is looked at.
     ensure!(
-        cluster.control_plane.metric(series).await? >= 2.0,
+        cluster.control_plane.metric(series).await? > before,
         "it is not counted"
     );
     for agent in [&cluster.control_plane, &cluster.worker] {
