@@ -149,6 +149,7 @@ async fn report_from_all_addresses(cluster: &Setup, reader: &Keyring) -> Result<
 /// The addresses of other nodes that a worker elsewhere gets with its first answer.
 async fn sample(reader: &Keyring) -> Result<Vec<SocketAddr>> {
     let mut newcomer = attacker(addr(FIRST_DISTANT - 1, 1, GOSSIP_PORT), reader)?;
+    newcomer.node = NodeId::of("newcomer");
     newcomer
         .exchange(gossip_addr(CONTROL_PLANE), Vec::new())
         .await?;
