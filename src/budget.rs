@@ -62,11 +62,6 @@ impl Budget {
         self.begin();
     }
 
-    /// Call this only outside of the work.
-    pub(crate) fn is_spent(&self) -> bool {
-        !self.charge().is_zero()
-    }
-
     /// The time from now until the next pause is work.
     pub(crate) fn begin(&self) {
         self.0.lock().working_since = Some(Instant::now());

@@ -14,10 +14,10 @@
 //!
 //! All requests are charged to a [`Budget`], but only the expensive ones wait for it. A liveness
 //! check must not wait, because the agent is restarted otherwise. Accepting must not wait either,
-//! because the check is in the same queue of the kernel as a flood. To keep that queue short, the
-//! port resets a flood from another machine unread.
+//! because the check is in the same queue of the kernel as a flood. To keep that queue short, a
+//! connection beyond the [`Quota`] costs less than it has cost its sender: one read, and then a
+//! fixed answer to a liveness check, or a reset.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -39,10 +39,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::budget::Budget;
 use crate::supervise::Supervised;
+use crate::world::real::{answer_at_once, socket_of};
 use crate::world::{BoxFuture, Listener, Stream};
 
 mod connections;
 mod host;
+mod quota;
 mod signed_item;
 pub(crate) mod status;
 #[cfg(test)]
@@ -50,14 +52,19 @@ mod tests;
 
 use crate::metrics::{Format, Metrics};
 use connections::{Connections, Permit};
+use quota::Quota;
 pub(crate) use signed_item::PostError;
 pub(crate) use status::{PeerStatus, Status};
 
 /// Maximum number of connections. A further connection evicts an old connection.
 const MAX_CONNECTIONS: usize = 64;
-/// While the budget is spent, an address gets one connection in this time. Loopback is exempt,
-/// because kubelet's checks come from there.
-const ADDRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The quota is renewed after this time, and so is the result for liveness checks beyond the quota.
+const QUOTA_INTERVAL: Duration = Duration::from_millis(100);
+/// A connection beyond the quota has this long from its handshake to send its request. The flood
+/// meanwhile waits in the kernel's queue, which holds 4,096 connections.
+const REQUEST_GRACE: Duration = Duration::from_millis(15);
+/// After so many connections beyond the quota, the other tasks get a turn.
+const BATCH: u64 = 8;
 /// Time limit for a request's head. This limit also ends idle connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a request's head in bytes.
@@ -163,8 +170,8 @@ pub(crate) fn serve(
 async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
     let connections = Arc::new(Connections::default());
     let mut tasks = JoinSet::new();
-    let (mut seen, mut since) = (BTreeSet::new(), Instant::now());
-    loop {
+    let (mut quota, mut since, mut is_healthy) = (Quota::default(), Instant::now(), None);
+    for number in 0_u64.. {
         while tasks.try_join_next().is_some() {}
         let (mut stream, from) = match listener.accept().await {
             Ok((stream, from)) => (stream, from.ip().to_canonical()),
@@ -174,19 +181,31 @@ async fn accept(listener: &dyn Listener, server: &Arc<Server>) {
                 continue;
             }
         };
-        if since.elapsed() >= ADDRESS_INTERVAL {
-            (seen, since) = (BTreeSet::new(), Instant::now());
+        if since.elapsed() >= QUOTA_INTERVAL {
+            (quota, since, is_healthy) = (Quota::default(), Instant::now(), None);
         }
-        if from.is_loopback() || seen.insert(from) || !server.budget.is_spent() {
+        // A simulated stream has no queue in the kernel that could overflow.
+        let Some(socket) = socket_of(&*stream).filter(|_| !quota.admits(from)) else {
             let permit = connections.admit(&server.rejections);
             tasks.spawn(serve_connection(stream, permit, server.clone()));
-        } else {
+            // Let the new task read a request that has already arrived, before the next accept can
+            // evict its connection.
+            yield_now().await;
+            continue;
+        };
+        if is_healthy.is_none() {
+            is_healthy = Some(server.healthy().await.is_ok());
+        }
+        let (request, answer) = (b"GET /healthz ", b"HTTP/1.0 200 OK\r\n\r\nok\n");
+        if is_healthy != Some(true) || !answer_at_once(socket, REQUEST_GRACE, request, answer).await
+        {
             server.rejections.limited.fetch_add(1, Ordering::Relaxed);
             stream.reset_on_drop();
         }
-        // Let the new task read a request that has already arrived, before the next accept can
-        // evict its connection.
-        yield_now().await;
+        drop(stream);
+        if number % BATCH == 0 {
+            yield_now().await;
+        }
     }
 }
 
@@ -220,6 +239,11 @@ async fn serve_request(
 type Answer = Response<Full<Bytes>>;
 
 impl Server {
+    async fn healthy(&self) -> Result<(), Unavailable> {
+        let answer = timeout(HEALTH_TIMEOUT, self.backend.healthy()).await;
+        answer.unwrap_or(Err(Unavailable::HealthTimedOut))
+    }
+
     /// Waits until the budget allows an expensive answer.
     async fn wait_for_turn(&self) {
         let _first = self.queue.lock().await;
@@ -260,11 +284,7 @@ async fn answer(request: Request<Incoming>, server: &Server) -> Answer {
         return rejection;
     }
     match path {
-        "/healthz" => check(
-            timeout(HEALTH_TIMEOUT, backend.healthy())
-                .await
-                .unwrap_or(Err(Unavailable::HealthTimedOut)),
-        ),
+        "/healthz" => check(server.healthy().await),
         "/readyz" => check(backend.ready()),
         "/metrics" | "/status" => {
             server.wait_for_turn().await;

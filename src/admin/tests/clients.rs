@@ -1,6 +1,9 @@
 //! Clients that are idle, slow or too many delay no other client.
 
+use socket2::{Domain, Socket, Type};
+
 use super::*;
+use crate::world::real::RealListener;
 
 #[tokio::test(start_paused = true)]
 async fn a_client_without_a_complete_head_is_closed_after_2_s() {
@@ -155,25 +158,43 @@ async fn expensive_requests_get_a_fifth_of_the_thread_and_delay_no_check() {
     }
 }
 
+/// Queues a connection from each of these addresses, with its request, before the port accepts any.
+/// Returns the answers, of which that to a reset connection is empty.
+async fn answers_to_flood(backend: FakeBackend, requests: &[([u8; 4], &str)]) -> Vec<String> {
+    let listener = RealListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let admin = listener.local_addr().unwrap();
+    let connect = |(from, request): &([u8; 4], &str)| {
+        let mut socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        socket.bind(&SocketAddr::from((*from, 0)).into()).unwrap();
+        socket.set_read_timeout(Some(CONNECTION_LIFETIME)).unwrap();
+        socket.connect(&admin.into()).unwrap();
+        io::Write::write_all(&mut socket, request.as_bytes()).unwrap();
+        socket
+    };
+    let clients: Vec<_> = requests.iter().map(connect).collect();
+    let (backend, task) = (Arc::new(backend), Arc::new(Supervised::new("admin")));
+    serve(Box::new(listener), admin, backend, Arc::default(), task);
+    // The paused clock stands still while this blocks.
+    let answers = clients.into_iter().map(io::read_to_string);
+    let read = move || answers.map(Result::unwrap_or_default).collect();
+    tokio::task::spawn_blocking(read).await.unwrap()
+}
+
 #[tokio::test(start_paused = true)]
-async fn while_the_budget_is_spent_only_loopback_may_connect_at_will() {
-    for (from, served) in [("127.0.0.1:7446", 5), ("10.0.0.7:7446", 1)] {
-        let cost = Duration::from_secs(1);
-        let (clients, rejections) =
-            served_at(from.parse().unwrap(), FakeBackend { cost, ..HEALTHY });
-        let answered = async |path| {
-            let mut client = connect(&clients).await;
-            let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
-            client.write_all(request.as_bytes()).await.is_ok() && client.read_u8().await.is_ok()
-        };
-        for path in ["/healthz", "/healthz", "/metrics"] {
-            assert!(answered(path).await);
-        }
-        for check in 0..5 {
-            assert_eq!(answered("/healthz").await, check < served, "{from}");
-        }
-        assert_eq!(count(&rejections, "limited"), 5 - served);
-    }
+async fn beyond_its_quota_a_flood_gets_answers_only_to_liveness_checks() {
+    let (help, own, other) = ("GET / HTTP/1.0\r\n\r\n", [127, 0, 0, 1], [127, 0, 0, 2]);
+    let mut requests = vec![(own, help); MAX_CONNECTIONS];
+    requests.extend([(own, help), (own, CHECK), (own, "G"), (other, help)]);
+    let answers = answers_to_flood(HEALTHY, &requests).await;
+    let (within, beyond) = answers.split_at(MAX_CONNECTIONS);
+    assert!(within.iter().all(|answer| answer.ends_with(HELP)));
+    assert_eq!([&beyond[0], &beyond[2]], ["", ""]);
+    assert!(beyond[1].starts_with("HTTP/1.0 200 ") && beyond[1].ends_with("\r\n\r\nok\n"));
+    assert!(beyond[3].ends_with(HELP), "another address is served");
+
+    let healthy = Some(Err(Unavailable::AcceptLoopStuck));
+    let answers = answers_to_flood(FakeBackend { healthy, ..HEALTHY }, &requests).await;
+    assert_eq!(answers[MAX_CONNECTIONS + 1], "", "the agent is stuck");
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,18 +10,19 @@
 //! shut down, because the service manager may continue to listen.
 
 use std::any::Any;
-use std::io;
+use std::io::{self, Read as _};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use super::tcp_info::ack_state;
+use super::tcp_info::{ack_state, silence};
 use crate::engine::liveness::AckState;
 use crate::engine::policy::{
     CLIENT_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_INTERVAL, CLIENT_KEEPALIVE_PROBES,
@@ -186,6 +187,28 @@ pub(crate) fn socket_of(stream: &dyn Stream) -> Option<&TcpStream> {
         .map(|RealStream(socket)| socket)
 }
 
+/// Reads a new connection once, and sends `answer` if the bytes begin with `request`. Returns whether
+/// it has. The answer leaves in one packet with the close of the socket.
+///
+/// Waits only for a connection that is silent, until `grace` after its handshake. The waits for all
+/// connections of a listener's queue therefore overlap.
+pub(crate) async fn answer_at_once(
+    socket: &TcpStream,
+    grace: Duration,
+    request: &[u8],
+    answer: &[u8],
+) -> bool {
+    if let Some(left) = silence(socket).and_then(|age| grace.checked_sub(age)) {
+        let _ = tokio::time::timeout(left, socket.readable()).await;
+    }
+    // tokio would read only after the runtime has polled for events.
+    let (socket, mut bytes) = (SockRef::from(socket), [0; 1_024]);
+    let flags = libc::MSG_MORE | libc::MSG_NOSIGNAL;
+    (&*socket).read(&mut bytes).is_ok()
+        && bytes.starts_with(request)
+        && socket.send_with_flags(answer, flags).is_ok()
+}
+
 /// The stream of a connected socket that has its options already.
 pub(crate) fn stream_of(socket: OwnedFd) -> io::Result<Box<dyn Stream>> {
     SockRef::from(&socket).set_nonblocking(true)?;
@@ -237,7 +260,6 @@ impl Stream for RealStream {
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
-    use std::time::Duration;
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use crate::engine::liveness::{AckState, RemoteEnd, Unacknowledged};
 
 // Values of `tcpi_state`, from the kernel's `tcp_states.h`.
+const ESTABLISHED: u8 = 1;
 const CLOSE: u8 = 7;
 const CLOSE_WAIT: u8 = 8;
 const LAST_ACK: u8 = 9;
@@ -52,6 +53,13 @@ pub(crate) fn ack_state(socket: impl AsFd) -> io::Result<AckState> {
             _ => RemoteEnd::Open,
         },
     })
+}
+
+/// The time since the handshake, if the connection is open and has received no data.
+pub(super) fn silence(socket: impl AsFd) -> Option<Duration> {
+    let (info, _) = tcp_info(socket).ok()?;
+    (info.tcpi_state == ESTABLISHED && info.tcpi_data_segs_in == 0)
+        .then(|| Duration::from_millis(info.tcpi_last_data_recv.into()))
 }
 
 /// The structure, and the number of its bytes that the kernel filled.

@@ -1,5 +1,6 @@
 //! Floods of the gossip port and the admin port, as fast as one thread can send them.
 
+use std::collections::VecDeque;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
@@ -19,7 +20,9 @@ use crate::support::*;
 
 /// A flood has used up what the budget had saved after this time.
 const WARM_UP: Duration = millis(400);
-const MEASUREMENT: Duration = millis(1_200);
+/// Long enough for 100 liveness checks, and for a slightly faster flood to fill the kernel's queue.
+const MEASUREMENT: Duration = secs(5);
+const QUIET_MEASUREMENT: Duration = millis(1_200);
 
 type Step = Box<dyn FnMut() + Send>;
 
@@ -55,16 +58,19 @@ fn datagrams(
     Ok(Box::new(move || drop(socket.send_to(&next(), to))))
 }
 
+/// Does not wait for the handshake.
+fn connect(from: Option<SocketAddr>, to: SocketAddr) -> Option<Socket> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None).ok()?;
+    // Closed connections must not use up the ports.
+    socket.set_linger(Some(Duration::ZERO)).ok()?;
+    from.map_or(Ok(()), |from| socket.bind(&from.into())).ok()?;
+    let _ = socket.connect(&to.into());
+    Some(socket)
+}
+
 /// Sends these bytes again and again on 100 connections, and replaces those that the agent closes.
 /// Unless it `is_patient`, it replaces each connection after one round.
 fn requests(to: SocketAddr, bytes: Vec<u8>, is_patient: bool) -> Step {
-    let connect = move || {
-        let socket = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None).ok()?;
-        // Closed connections must not use up the ports.
-        socket.set_linger(Some(Duration::ZERO)).ok()?;
-        let _ = socket.connect(&to.into());
-        Some(socket)
-    };
     let is_open = |result: std::io::Result<usize>| {
         result.map_or_else(|error| error.kind() == ErrorKind::WouldBlock, |n| n > 0)
     };
@@ -75,11 +81,28 @@ fn requests(to: SocketAddr, bytes: Vec<u8>, is_patient: bool) -> Step {
             *slot = slot
                 .take()
                 .filter(|mut socket| is_patient && is_open(socket.read(&mut buffer)))
-                .or_else(connect);
+                .or_else(|| connect(None, to));
             if let Some(socket) = slot.as_mut().filter(|_| !bytes.is_empty()) {
                 let _ = socket.write(&bytes);
             }
         }
+    })
+}
+
+/// Opens connections from 60,000 addresses in turn, sends these bytes, and resets each connection
+/// only after 900 further ones. The agent then has to answer or to end the connection itself.
+fn held_connections(to: SocketAddr, bytes: Vec<u8>) -> Step {
+    let (mut held, mut hosts) = (VecDeque::new(), (1..=60_000_u16).cycle());
+    Box::new(move || {
+        let [high, low] = hosts.next().unwrap_or(1).to_be_bytes();
+        let from = SocketAddr::from(([127, 255, high, low], 0));
+        if let Some(socket) = connect(Some(from), to) {
+            if !bytes.is_empty() {
+                let _ = socket.send(&bytes);
+            }
+            held.push_back(socket);
+        }
+        held.drain(..held.len().saturating_sub(900));
     })
 }
 
@@ -121,12 +144,12 @@ struct Figures {
 }
 
 /// `slowest_check` is [`None`] if a liveness check failed.
-fn measure(agent: &Agent) -> Result<Figures> {
+fn measure(agent: &Agent, span: Duration) -> Result<Figures> {
     let (hello, pid, admin) = (client_hello()?, agent.process.pid(), agent.admin);
     let (begun, cpu) = (Instant::now(), procfs::cpu(pid)?);
     let checks = std::thread::spawn(move || {
         let mut slowest = Duration::ZERO;
-        while begun.elapsed() < MEASUREMENT {
+        while begun.elapsed() < span {
             let asked = Instant::now();
             let answer = check_liveness(admin).ok();
             answer.filter(|answer| answer.starts_with("HTTP/1.0 200"))?;
@@ -136,7 +159,7 @@ fn measure(agent: &Agent) -> Result<Figures> {
         Some(slowest)
     });
     let mut times = Vec::new();
-    while begun.elapsed() < MEASUREMENT {
+    while begun.elapsed() < span {
         let dialled = Instant::now();
         let mut stream = TcpStream::connect(agent.proxy)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -194,6 +217,8 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
         Content-Type: application/octet-stream\r\nContent-Length: 71\r\n\r\n";
     let post = [head.as_bytes(), &genuine.view[..71]].concat();
     let admin = |bytes, is_patient| requests(core.admin, bytes, is_patient);
+    let held = |bytes| held_connections(core.admin, bytes);
+    let long_head = format!("GET /healthz HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(99)).into_bytes();
     let junk = datagrams(&member, to_worker, || vec![1; 1_200])?;
     Ok(vec![
         ("junk", worker, junk),
@@ -208,6 +233,10 @@ async fn floods(cluster: &GossipCluster) -> Result<Vec<(&'static str, &Agent, St
         ("slow clients", core, admin(b"G".to_vec(), true)),
         ("silent connections", core, admin(Vec::new(), false)),
         ("abandoned checks", core, admin(get("/healthz"), false)),
+        ("abandoned scrapes", core, admin(get("/metrics"), false)),
+        ("many addresses, checks", core, held(get("/healthz"))),
+        ("many addresses, silence", core, held(Vec::new())),
+        ("many addresses, long heads", core, held(long_head)),
     ])
 }
 
@@ -221,14 +250,14 @@ async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Resu
         let Some((name, agent, step)) = floods(&cluster).await?.into_iter().nth(index) else {
             break;
         };
-        let quiet = measure(agent)?.median;
+        let quiet = measure(agent, QUIET_MEASUREMENT)?.median;
         let flood = Flood::start(step);
         sleep(WARM_UP).await;
         let Figures {
             median,
             slowest_check,
             cpu,
-        } = measure(agent)?;
+        } = measure(agent, MEASUREMENT)?;
         drop(flood);
         let ratio = median.div_duration_f64(quiet);
         print_measurement(&format!(

@@ -1,0 +1,43 @@
+//! Which connections the admin port serves in full.
+//!
+//! To serve a connection with HTTP and a task takes longer than to open it. A flood would therefore
+//! overflow the kernel's queue, in which liveness checks wait too. The quota counts connections and
+//! not time, because a saved-up budget would let the queue overflow at the start of each flood.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::MAX_CONNECTIONS;
+
+/// The quota of one [`QUOTA_INTERVAL`](super::QUOTA_INTERVAL).
+#[derive(Default)]
+pub(super) struct Quota {
+    /// The connections from other addresses, and from loopback. Pods thus take nothing from kubelet
+    /// and from the commands.
+    connections: [usize; 2],
+    seen: BTreeSet<IpAddr>,
+}
+
+impl Quota {
+    /// The first connection of an address has a share of its own, so that a flood from a few
+    /// addresses fails no scrape.
+    pub(super) fn admits(&mut self, from: IpAddr) -> bool {
+        let connections = &mut self.connections[usize::from(from.is_loopback())];
+        *connections += 1;
+        let is_first = self.seen.len() < MAX_CONNECTIONS && self.seen.insert(from);
+        is_first || *connections <= MAX_CONNECTIONS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_from_many_addresses_is_limited_and_takes_nothing_from_loopback() {
+        let mut quota = Quota::default();
+        let flood = (0..10_000_u32).filter(|host| quota.admits(host.to_be_bytes().into()));
+        assert_eq!(flood.count(), MAX_CONNECTIONS);
+        assert!((0..MAX_CONNECTIONS).all(|_| quota.admits([127, 0, 0, 1].into())));
+    }
+}
