@@ -493,7 +493,7 @@ impl Exchange {
                 if self
                     .workers
                     .iter()
-                    .any(|worker| worker.unreachable.contains(node))
+                    .any(|worker| worker.unreachable.contains_key(node))
                 {
                     self.pushes.begin(now, *node, Audience::Unreached);
                 }
@@ -696,7 +696,11 @@ impl Exchange {
         from: SocketAddr,
         datagram: &OpenedDatagram,
     ) -> Result<Option<Vec<u8>>, DropReason> {
-        let report = Report::decode(&datagram.plaintext).ok_or(DropReason::Malformed)?;
+        let mut report = Report::decode(&datagram.plaintext).ok_or(DropReason::Malformed)?;
+        // The table of workers adds these lists up, so invented members would fill the memory.
+        report
+            .unreachable
+            .retain(|node| self.catalog.record(*node).is_some());
         let has_own_name = report.node == self.me.node;
         // A Report that this node sent to another address of its own machine comes back as well.
         let is_own = (report.generation, Some(from)) == (self.me.generation, self.me.addr)
@@ -857,10 +861,11 @@ impl Exchange {
             }
             return Ok(());
         }
-        if question.is_none() && !is_push {
-            return Err(DropReason::Replayed);
+        let taken = (question.is_some() || is_push).then(|| self.take_update_items(now, &update));
+        if update.core && self.catalog.record(update.node).is_none() {
+            self.reporter.met_stranger(update.echo);
         }
-        let (mut items, has_news) = self.take_update_items(now, &update);
+        let (mut items, has_news) = taken.ok_or(DropReason::Replayed)?;
         items.extend(self.catalog.of_subjects(&update.wanted).cloned());
         if let Some(report) = question {
             if is_first {

@@ -212,7 +212,7 @@ impl Pushes {
             to_all
                 || worker
                     .unreachable
-                    .iter()
+                    .keys()
                     .any(|node| round.nodes.contains(node))
         };
         let is_outdated = |worker: &Worker| {

@@ -11,6 +11,7 @@
 //! | an answer with a new cookie | one within N / 10,000 s: the core member has recorded nothing of this node yet |
 //! | an answer that is not full | one within 4 s. If that goes on for 1 s, Reports are padded, and the member counts as not answering |
 //! | no core member answers | to other known addresses, padded every 2 s, with a backoff from 0.2 s to N / 200 s, which is at least 1 and at most 5 s |
+//! | a new seed; an answer of a core member without a record | a padded one to that address, within 2 s. Recorded views can make dead members seem to answer |
 //! | time passes | a *retry* of seeds and of live, silent and gone core members: a core member asks all every 30 s, a worker two that do not answer it every 5 minutes |
 //!
 //! A holder of a reader keyring that overhears a Report can forge its answer, but cannot withhold
@@ -218,6 +219,9 @@ pub(super) struct Reporter {
     /// Regular Reports are sent at its beats.
     pub(super) clock: Option<Clock>,
     seeds: BTreeSet<SocketAddr>,
+    /// Addresses at which an unknown core member may be. Each gets a padded Report, whether this
+    /// node searches or not.
+    leads: BTreeSet<SocketAddr>,
     /// Addresses to ask in a search, the oldest first. They come from [`Update::sample`], from the
     /// senders of answers, and from the peer cache.
     learned: Vec<SocketAddr>,
@@ -247,6 +251,7 @@ impl Reporter {
             next_retry: None,
             clock: None,
             seeds: BTreeSet::new(),
+            leads: BTreeSet::new(),
             learned: Vec::new(),
             pending: BTreeMap::new(),
             cookies: BTreeMap::new(),
@@ -308,7 +313,18 @@ impl Reporter {
     }
 
     pub(super) fn set_seeds(&mut self, seeds: &[SocketAddr]) {
-        self.seeds = seeds.iter().copied().collect();
+        let before = std::mem::replace(&mut self.seeds, seeds.iter().copied().collect());
+        self.leads
+            .retain(|lead| self.seeds.contains(lead) || !before.contains(lead));
+        self.leads.extend(self.seeds.difference(&before));
+    }
+
+    /// A core member without a record has answered the Report with this echo. The answer may have had
+    /// no room for the record, or the Report was meant for a former member at that address.
+    pub(super) fn met_stranger(&mut self, echo: Echo) {
+        let asked = self.pending.get(&echo).map(|(_, report, _)| report);
+        let asked = asked.filter(|report| report.node.is_some() || !report.is_padded);
+        self.leads.extend(asked.map(|report| report.to));
     }
 
     pub(super) fn learn_addresses(&mut self, addrs: &[SocketAddr]) {
@@ -511,8 +527,20 @@ impl Reporter {
             .filter_map(|node| self.report_to(now, node))
             .collect();
         let is_padded = now >= self.next_padded_search;
-        for addr in self.due_search(now, known) {
+        let are_leads_due = self.next_leads().is_some_and(|due| now >= due);
+        // Forged leads must not take the padded rounds away from a search.
+        if let Some(search) = self.search.as_mut().filter(|_| are_leads_due) {
+            search.due = now;
+        }
+        let mut asked = self.due_search(now, known);
+        if are_leads_due {
+            self.leads
+                .retain(|lead| known.contains(lead) && !asked.contains(lead));
+            asked.extend(&self.leads);
+        }
+        for addr in asked {
             if is_padded {
+                self.leads.remove(&addr);
                 self.next_padded_search = now + PADDED_REPORT_GAP;
             }
             let report = self.ask(now, addr);
@@ -530,7 +558,13 @@ impl Reporter {
             .search
             .filter(|_| self.is_searching())
             .map(|search| search.due);
-        self.links.values().map(|link| link.due).chain(search).min()
+        let links = self.links.values().map(|link| link.due);
+        links.chain(search).chain(self.next_leads()).min()
+    }
+
+    /// Until the first answer, the search asks the seeds.
+    fn next_leads(&self) -> Option<Instant> {
+        (self.last_answer.is_some() && !self.leads.is_empty()).then_some(self.next_padded_search)
     }
 
     /// A single Report to whichever node is at this address.
@@ -742,6 +776,7 @@ impl Reporter {
         }
         let next_within = interval.mul_f64(1.0 + JITTER) + RETRY_DELAYS.iter().sum::<Duration>();
         let (to, items) = (link.addr, std::mem::take(&mut link.items));
+        self.leads.remove(&to);
         // A repetition is short, because the path may drop long datagrams.
         let is_padded = link.is_doubted() && !matches!(before, LinkState::Awaiting(_));
         let report = DueReport {

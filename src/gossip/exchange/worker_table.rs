@@ -61,8 +61,9 @@ pub(super) struct Worker {
     /// The latest time that any Report from this address has announced. The entry stays until then.
     announced: Instant,
     pub(super) observations: Vec<Observation>,
-    /// Core members that do not answer the worker.
-    pub(super) unreachable: Vec<NodeId>,
+    /// Core members that do not answer the worker, each with the time for which a Report has said
+    /// so. A later Report may be forged, and takes no member off the list before that time.
+    pub(super) unreachable: BTreeMap<NodeId, Instant>,
     /// The digest of the signed items that the worker holds.
     pub(super) digest: u64,
     /// The low 32 bits of the number of this core member's last view that the worker holds.
@@ -178,6 +179,13 @@ impl WorkerTable {
             .cloned();
         let (since, sampled) = before.map_or((now, now), |before| (before.since, before.sampled));
         let expires = now + 2 * within + EXPIRY_SLACK;
+        let mut unreachable =
+            before.map_or_else(BTreeMap::new, |before| before.unreachable.clone());
+        unreachable.retain(|_, until| now < *until);
+        for node in &report.unreachable {
+            let until = unreachable.entry(*node).or_insert(now);
+            *until = (now + within).max(*until);
+        }
         let is_overtaken = self
             .entries_of(report.node)
             .any(|other| other.version.0 == version.0 && other.version >= version);
@@ -191,7 +199,7 @@ impl WorkerTable {
             expires,
             announced: before.map_or(now + within, |before| before.announced),
             observations: report.observations().collect(),
-            unreachable: report.unreachable.clone(),
+            unreachable,
             digest: report.digest,
             view: report.view,
             info,

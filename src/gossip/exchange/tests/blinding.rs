@@ -215,6 +215,83 @@ fn answers_in_the_name_of_dead_core_members_do_not_stop_the_search() {
     assert!(net.knows(VICTIM, NEWCOMER));
 }
 
+/// All core members are gone, and `replace` starts their successor. The attacker answers in their
+/// names, with views that the victim has not seen.
+fn assert_finds_successor(replace: impl Fn(&mut Net)) {
+    let mut net = Net::cluster(3, 1);
+    let began = net.now;
+    let views = [1, 2, 3].map(|core| {
+        let mut exchange = net.nodes.remove(&core).unwrap().exchange;
+        let times = (1..60).map(|second| began + ms(second * 1_100));
+        times.map(|at| exchange.view(at)).collect::<Vec<_>>()
+    });
+    let attack = move |net: &mut Net, to, report: Report| {
+        if let Some(views) = views.get(Net::host(to) - 1) {
+            let forged = Update {
+                view: views[usize::try_from((net.now - began).as_secs()).unwrap()].clone(),
+                ..answer(to, &report)
+            };
+            net.forge_update(to, addr(VICTIM), &forged);
+        }
+    };
+    net.overhear(MAX_DELAY, &attack);
+    replace(&mut net);
+    net.overhear(MAX_DELAY, &attack);
+    let catalog = &net.exchange(VICTIM).catalog;
+    assert!(catalog.record(node(NEWCOMER)).is_some());
+}
+
+#[test]
+fn recorded_views_hide_no_successor_from_a_restarted_worker() {
+    assert_finds_successor(|net| {
+        net.start_core(NEWCOMER, 1, &[]);
+        let saved = net.saved_state(VICTIM);
+        net.start_worker(VICTIM, 2, &(NEWCOMER..40).collect::<Vec<_>>());
+        let victim = &mut net.nodes.get_mut(&VICTIM).unwrap().exchange;
+        victim.restore(net.now, &saved);
+    });
+}
+
+#[test]
+fn recorded_views_hide_no_successor_at_a_new_address_of_a_seed() {
+    assert_finds_successor(|net| {
+        net.start_core(NEWCOMER, 1, &[]);
+        let victim = &mut net.nodes.get_mut(&VICTIM).unwrap().exchange;
+        victim.set_seeds(&[addr(NEWCOMER)]);
+    });
+}
+
+#[test]
+fn recorded_views_hide_no_successor_at_the_address_of_a_dead_member() {
+    assert_finds_successor(|net| net.start_as(name(NEWCOMER), 1, true, net.full.clone(), 1, &[]));
+}
+
+#[test]
+fn forged_reports_hide_no_news_of_a_member_that_the_worker_does_not_reach() {
+    let attack = |net: &mut Net, to, report: Report| {
+        net.run(DELAY);
+        let forged = Report {
+            sequence: report.sequence + 1,
+            unreachable: Vec::new(),
+            acknowledges: true,
+            ..report
+        };
+        net.forge_report(addr(VICTIM), to, &forged);
+    };
+    let mut net = crowded();
+    net.cut.push((VICTIM, 1));
+    for _ in 0..2 {
+        net.overhear(ms(40_000), &attack);
+        net.inflate();
+    }
+    for state in [ApiserverState::Draining, ApiserverState::Ready].repeat(2) {
+        net.change(1, |record| record.apiserver = Some(state));
+        net.chitchat();
+        net.overhear(ms(1_000), &attack);
+        assert!(net.knows(VICTIM, 1), "{state:?}");
+    }
+}
+
 #[test]
 fn a_view_that_an_attacker_delivers_first_hides_no_new_core_member() {
     let mut net = crowded();
