@@ -338,6 +338,33 @@ async fn the_files_that_a_kubeconfig_names_are_read_as_its_owner() -> Result<()>
 
 #[tokio::test]
 #[cfg_attr(not(has_root), ignore = "needs root")]
+async fn a_kubeconfig_cannot_name_a_file_through_the_working_directory_of_root() -> Result<()> {
+    let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
+    let (_, path) = home(&env)?;
+    let (ca, inside) = (env.ca.cert_file(), env.path("closed/open"));
+    fs::create_dir_all(&inside)?;
+    fs::set_permissions(env.path("closed"), fs::Permissions::from_mode(0o700))?;
+    fs::write(inside.join("ca"), fs::read(&ca)?)?;
+    let text = fs::read_to_string(&path)?;
+    fs::write(
+        &path,
+        text.replace(&ca.display().to_string(), "/proc/self/cwd/ca"),
+    )?;
+    let mut point = lab::process::command(lab::programs::prismesh()?);
+    point.args([
+        "kubeconfig",
+        "point",
+        &path,
+        "--admin",
+        &agent.admin.to_string(),
+    ]);
+    let refusal = String::from_utf8(point.current_dir(inside).output()?.stderr)?;
+    ensure!(refusal.contains("Permission denied"), "{refusal}");
+    Ok(())
+}
+
+#[tokio::test]
+#[cfg_attr(not(has_root), ignore = "needs root")]
 async fn a_replaced_file_keeps_its_acl_and_label_and_inherits_no_acl() -> Result<()> {
     const ACL: &str = "system.posix_acl_access";
     let (env, _apiservers, agent) = TestEnv::start(&[11]).await?;
