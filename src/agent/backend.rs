@@ -36,6 +36,9 @@ use crate::world::{BoxFuture, Prober, World};
 /// Time limit for the driver's answer. A driver that needs longer counts as stuck.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Makes a command of the channel for its answer.
+type Question<T> = fn(oneshot::Sender<T>) -> Command;
+
 /// The addresses at which this agent listens, with the ports that were really bound.
 #[derive(Debug)]
 pub(super) struct Addresses {
@@ -99,17 +102,21 @@ pub(super) struct AdminBackend {
 }
 
 impl AdminBackend {
-    /// Asks the driver, which answers between two events.
     pub(super) async fn engine_status(&self) -> Result<EngineStatus, Unavailable> {
-        let answer = timeout(DRIVER_TIMEOUT, self.ask_driver()).await;
+        self.ask_in_time(Command::Explain).await
+    }
+
+    /// Asks the driver, which answers between two events.
+    pub(super) async fn ask_in_time<T>(&self, command: Question<T>) -> Result<T, Unavailable> {
+        let answer = timeout(DRIVER_TIMEOUT, self.ask_driver(command)).await;
         answer.unwrap_or(Err(Unavailable::DriverStuck))
     }
 
     /// Waits without a time limit.
-    async fn ask_driver(&self) -> Result<EngineStatus, Unavailable> {
+    async fn ask_driver<T>(&self, command: Question<T>) -> Result<T, Unavailable> {
         let (reply, answer) = oneshot::channel();
         // If the driver has ended, `reply` is dropped.
-        let _ = self.commands.send(Command::Explain(reply)).await;
+        let _ = self.commands.send(command(reply)).await;
         answer.await.map_err(|_| Unavailable::DriverEnded)
     }
 
@@ -184,7 +191,7 @@ impl AdminBackend {
 impl admin::Backend for AdminBackend {
     fn healthy(&self) -> BoxFuture<'_, Result<(), Unavailable>> {
         Box::pin(async {
-            self.ask_driver().await?;
+            self.ask_driver(Command::Explain).await?;
             if self.proxy.is_responsive().await {
                 Ok(())
             } else {

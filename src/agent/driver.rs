@@ -37,6 +37,8 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) enum Command {
     /// Send the engine's current knowledge.
     Explain(oneshot::Sender<EngineStatus>),
+    /// Send what the configuration has said last of each known endpoint, for a handover.
+    ListConfigured(oneshot::Sender<Vec<Configured>>),
     /// Apply a new configuration, and the keys of gossip from the same reload.
     Configure(Arc<Config>, Option<Keyring>),
     /// Probes use another CA. For each endpoint: whether the endpoint's last certificate is valid
@@ -54,7 +56,6 @@ pub(super) struct EngineStatus {
     pub(super) without_room: usize,
     /// A sentence for each endpoint that was left out.
     pub(super) notes: Vec<String>,
-    pub(super) configured: Vec<Configured>,
 }
 
 /// The queues from which the driver receives.
@@ -145,8 +146,10 @@ impl Driver {
                     cluster_size: self.engine.inner().cluster_size(),
                     without_room: self.engine.inner().endpoints_without_room(),
                     notes: self.ignored_endpoints(),
-                    configured: self.engine.inner().last_configuration(),
                 });
+            }
+            Command::ListConfigured(reply) => {
+                _ = reply.send(self.engine.inner().last_configuration())
             }
             Command::TrustChanged(reverified) => self.dispatch(Event::TrustChanged(reverified)),
             Command::Configure(config, keyring) => {

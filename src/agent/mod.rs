@@ -340,9 +340,9 @@ impl Agent {
             gossip.leave().await;
         }
         self.close_cache().await;
-        let status = self.backend.engine_status().await;
+        let configured = self.backend.ask_in_time(Command::ListConfigured).await;
         Handover {
-            configured: status.map(|status| status.configured).unwrap_or_default(),
+            configured: configured.unwrap_or_default(),
             connections: self.backend.proxy.pause().await,
             lost: 0,
         }

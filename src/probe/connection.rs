@@ -59,14 +59,8 @@ pub(super) async fn dial(
 async fn timed_connect(net: &dyn Net, to: Endpoint) -> io::Result<(Box<dyn Stream>, Duration)> {
     let begun = Instant::now();
     let stream = net.connect(to.addr()).await?;
-    // The kernel's measurement leaves out the time for which other probes occupied this thread.
-    let measured = stream.ack_state().map(|acks| acks.round_trip);
-    Ok((
-        stream,
-        measured
-            .filter(|rtt| !rtt.is_zero())
-            .unwrap_or_else(|| begun.elapsed()),
-    ))
+    let rtt = stream.round_trip().unwrap_or_else(|| begun.elapsed());
+    Ok((stream, rtt))
 }
 
 /// A connection that can send `GET /readyz` repeatedly.

@@ -274,12 +274,9 @@ impl<'a, 'c, 'n> Race<'a, 'c, 'n> {
     fn handle_connected(&mut self, dial: &Dial<'_>, stream: Box<dyn Stream>) {
         let now = Instant::now();
         let took = now - dial.started;
-        // The kernel's measurement leaves out this agent's own lag. It costs a system call, so it is
-        // read only if the time could matter.
-        let acks = (took > policy::MIN_BAND_ENTER_SLACK).then(|| stream.ack_state());
-        let measured = acks.flatten().map(|acks| acks.round_trip);
-        let connected =
-            UpstreamEvent::Connected(measured.filter(|rtt| !rtt.is_zero()).unwrap_or(took));
+        // The kernel's measurement costs a system call, so it is read only if the time could matter.
+        let measured = (took > policy::MIN_BAND_ENTER_SLACK).then(|| stream.round_trip());
+        let connected = UpstreamEvent::Connected(measured.flatten().unwrap_or(took));
         self.shared.dial_finished(
             dial.candidate.endpoint,
             DialOutcome::Connected,

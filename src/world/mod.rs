@@ -218,6 +218,13 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin + Any {
     }
 }
 
+impl dyn Stream {
+    /// The kernel's measurement of the round trip, which leaves out this agent's own lag.
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
+        Some(self.ack_state()?.round_trip).filter(|rtt| !rtt.is_zero())
+    }
+}
+
 /// Seam: health checks.
 pub trait Prober: Send + Sync {
     /// Makes one probe. Each of its phases (dial, TLS handshake, answer) ends within the limit that

@@ -12,6 +12,11 @@ use super::doctor::{checks, expect as expect_check};
 use super::kubeconfig::{config_map, expect, kubeconfig, with_input};
 use crate::support::*;
 
+/// Runs an agent with its own `/var/log`, and with a configuration in a volume that kubelet gets from
+/// the API.
+const IN_POD: &str = r#"exec unshare --mount sh -ec 'mount -t tmpfs none /etc; mount -t tmpfs none /var/log
+    mkdir -p /etc/prismesh/..data; exec "$@"' sh "$0" "$@""#;
+
 async fn start() -> Result<(TestEnv, Vec<Process>, Agent)> {
     for directory in ["/var/lib", "/var/log"] {
         netns::run(&format!("mount -t tmpfs none {directory}"))?;
@@ -92,14 +97,11 @@ fn the_file_of_kubelet_is_the_one_that_its_process_names() -> Result<()> {
         expect(&agent, &["point", &path], true, "systemctl restart kubelet")?;
         expect(&agent, &["show"], true, &format!("kubelet: {path}  yes "))?;
         expect_check(&checks(&[], &env.agent())?, "kubelet", "success", "")?;
-        // An agent whose configuration is a volume that kubelet gets from the API.
         drop(agent);
-        let in_pod = r#"exec unshare --mount sh -ec 'mount -t tmpfs none /etc
-            mkdir -p /etc/prismesh/..data; exec "$@"' sh "$0" "$@""#;
         let agent = env
             .agent()
             .endpoint(11)
-            .after_shell(in_pod)
+            .after_shell(IN_POD)
             .start_ready(&[11])
             .await?;
         expect(&agent, &["point", &path], false, "runs as a DaemonSet")?;
@@ -113,11 +115,9 @@ fn another_process_with_the_admin_port_and_its_own_files_is_no_input() -> Result
     in_namespace(async {
         let (env, _apiservers, agent) = start().await?;
         let (path, _) = kubeconfig(&env, "kubelet.conf", &env.ca.cert_file())?;
-        let in_pod = r#"exec unshare --mount sh -ec 'mount -t tmpfs none /etc; mount -t tmpfs none /var/log
-            mkdir -p /etc/prismesh/..data; exec "$@"' sh "$0" "$@""#;
         let other = env.agent().node("other", 44).endpoint(11);
         let other = other.flag("--listen", format!("[::]:{}", agent.admin.port()));
-        let other = other.after_shell(in_pod).start().await?;
+        let other = other.after_shell(IN_POD).start().await?;
         expect(&agent, &["point", &path], true, "now uses")?;
         // A path through that process means a file of that process.
         let key = format!("/proc/{}/root/var/log/key", other.process.pid());

@@ -2,8 +2,7 @@
 
 use tokio::io::AsyncReadExt as _;
 
-use crate::support::attacker::CLUSTER;
-use crate::support::gossip_cluster::{GossipCluster, control_plane_agent};
+use crate::support::gossip_cluster::{GossipCluster, control_plane_agent, run_signing};
 use crate::support::raw_client::RawClient;
 use crate::support::*;
 
@@ -15,23 +14,7 @@ async fn a_drain_moves_only_http2_connections_and_an_undrain_ends_it() -> Result
     let cluster = GossipCluster::start().await?;
     let (env, worker) = (&cluster.env, &cluster.worker);
     let [full, reader, other] = cluster.keyrings()?;
-    let run = |command: &[&str], keyring: &std::path::Path| {
-        let (admin, keyring) = (worker.admin.to_string(), keyring.display().to_string());
-        run_prismesh(
-            &[
-                command,
-                &[
-                    "--admin",
-                    &admin,
-                    "--keyring",
-                    &keyring,
-                    "--cluster",
-                    CLUSTER,
-                ],
-            ]
-            .concat(),
-        )
-    };
+    let run = |command: &[&str], keyring: &std::path::Path| run_signing(worker, command, keyring);
     let check_refused = |command: &[&str], keyring: &std::path::Path, reason: &str| {
         let (succeeded, text) = run(command, keyring)?;
         ensure!(!succeeded && text.contains(reason), "{text}");

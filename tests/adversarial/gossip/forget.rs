@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 
 use crate::support::attacker::{CLUSTER, read_keyring};
 use crate::support::gossip_cluster::{
-    GossipCluster, control_plane_agent, gossip_agent, live_peers,
+    GossipCluster, control_plane_agent, gossip_agent, live_peers, run_signing,
 };
 use crate::support::*;
 
@@ -33,19 +33,6 @@ async fn post_forget(admin: SocketAddr, body: &[u8]) -> Result<String> {
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
     Ok(response.split(' ').nth(1).context("a response")?.to_owned())
-}
-
-fn run_forget(agent: &Agent, node: &str, keyring: &Path) -> Result<(bool, String)> {
-    let (admin, keyring) = (agent.admin.to_string(), keyring.display().to_string());
-    let flags = [
-        "--admin",
-        &admin,
-        "--keyring",
-        &keyring,
-        "--cluster",
-        CLUSTER,
-    ];
-    run_prismesh(&[&["forget", node], &flags[..]].concat())
 }
 
 fn removal_signed_with(keyring: &Path) -> Result<Vec<u8>> {
@@ -156,7 +143,7 @@ async fn a_forgotten_control_plane_disappears_and_can_join_again() -> Result<()>
         };
         wait_until("the node is live", START_TIMEOUT, is_live).await?;
     }
-    let forget = |node: &str, keyring: &Path| run_forget(worker, node, keyring);
+    let forget = |node: &str, keyring: &Path| run_signing(worker, &["forget", node], keyring);
     let check_rejected = |node: &str, keyring: &Path, words: &[&str]| -> Result<()> {
         let (succeeded, text) = forget(node, keyring)?;
         ensure!(
