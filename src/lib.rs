@@ -19,6 +19,7 @@ mod probe;
 mod proxy;
 mod service;
 mod supervise;
+mod text;
 mod world;
 
 /// Makes a property test store its failing cases beside its source: those of `parse.rs` in

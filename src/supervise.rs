@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::mutex::Mutex;
+use crate::text::printable;
 
 /// Backoff before the first restart. The backoff doubles with each further failure in a row.
 const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -90,9 +91,7 @@ impl Panic {
         let location = location.map(|at| format!(" ({}:{})", at.file(), at.line()));
         Panic {
             // A library may quote what another node has sent.
-            message: text
-                .unwrap_or("without a message")
-                .replace(|it| !matches!(it, ' '..='~'), " "),
+            message: printable(&text.unwrap_or("without a message").replace('\n', " ")),
             location: location.unwrap_or_default(),
         }
     }

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 
 use crate::agent::process::StartError;
 use crate::config::ConfigError;
+use crate::text::is_control;
+pub(super) use crate::text::printable;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -71,14 +73,4 @@ pub(super) fn finish(result: Result<(), Failure>) -> ExitCode {
         print_error(&failure.to_string());
     }
     ExitCode::from(failure.exit_code())
-}
-
-/// Replaces control characters, with which foreign text could control the terminal.
-pub(super) fn printable(text: &str) -> String {
-    text.replace(is_control, "\u{fffd}")
-}
-
-/// Includes the characters that change the direction of text.
-fn is_control(character: char) -> bool {
-    character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

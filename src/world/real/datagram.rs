@@ -26,6 +26,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 use super::net::allow_nonlocal;
+use super::socket_table::udp_sockets_at;
 use crate::mutex::Mutex;
 use crate::world::address::wildcard_for;
 use crate::world::{BoxFuture, Datagram, DatagramSocket, Received};
@@ -112,7 +113,7 @@ impl RealDatagramSocket {
 
     /// Opens one more socket on this port, which receives only from `sender`. `SO_REUSEPORT` would
     /// admit any process of the same user, so this socket and the `others` on the port have that
-    /// option only during the call of `bind`.
+    /// option only during the call of `bind`. Fails if a process has used that moment.
     fn connected_to(
         &self,
         sender: SocketAddr,
@@ -131,6 +132,11 @@ impl RealDatagramSocket {
         let bound = share(true).and_then(|()| socket.bind(&addr.into()));
         share(false).and(bound)?;
         socket.connect(&self.to_own_family(sender).into())?;
+        if udp_sockets_at(addr) > others.len() + 2 {
+            return Err(io::Error::other(
+                "another process of this user has bound the gossip port, and can take datagrams: find it with `ss -uap`",
+            ));
+        }
         RealDatagramSocket::from_std(socket.into())
     }
 
@@ -422,6 +428,24 @@ mod tests {
                 assert!(other.bind(&SocketAddr::from((ip, port)).into()).is_err());
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_socket_that_has_slipped_onto_the_port_is_reported() {
+        let socket = RealDatagramSocket::bind(LOCAL.into()).expect("binds");
+        let other = Socket::new(Domain::IPV4, Type::DGRAM, None).expect("a socket");
+        for socket in [&other, &SockRef::from(&socket.socket)] {
+            socket.set_reuse_port(true).expect("set");
+        }
+        let addr = socket.local_addr().expect("bound");
+        other.bind(&addr.into()).expect("binds");
+        let members = [SocketAddr::from(([127, 0, 0, 2], 7447))].into();
+        // The table can omit a socket while other sockets come and go.
+        let is_reported = (0..100).any(|_| {
+            socket.reserve_buffers(&BTreeSet::new()).expect("freed");
+            socket.reserve_buffers(&members).is_err()
+        });
+        assert!(is_reported);
     }
 
     #[tokio::test]

@@ -8,6 +8,7 @@ use std::{fmt, fs};
 
 use socket2::{Socket, Type};
 
+use crate::text::printable;
 use crate::world::address::covers;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,10 +42,19 @@ impl fmt::Display for Holder {
 /// The processes whose sockets have an address, for listening or for an outgoing connection;
 /// [`None`] if no socket has it. Only root sees the processes of other users.
 pub(crate) fn holders_of(protocol: Protocol, addr: SocketAddr) -> Option<BTreeSet<Holder>> {
-    let found = sockets(protocol, |local, _| {
-        covers(local, addr) || covers(addr, local)
-    });
+    let found = sockets_at(protocol, addr);
     (!found.is_empty()).then(|| holders(&found))
+}
+
+/// The number of UDP sockets that share this address, in any process.
+pub(super) fn udp_sockets_at(addr: SocketAddr) -> usize {
+    sockets_at(Protocol::Udp, addr).len()
+}
+
+fn sockets_at(protocol: Protocol, addr: SocketAddr) -> BTreeMap<PathBuf, u32> {
+    sockets(protocol, |local, _| {
+        covers(local, addr) || covers(addr, local)
+    })
 }
 
 /// The processes that listen at exactly this TCP address.
@@ -173,9 +183,11 @@ fn holders(sockets: &BTreeMap<PathBuf, u32>) -> BTreeSet<Holder> {
         let mut descriptors = fs::read_dir(process.path().join("fd")).ok()?.flatten();
         let user = *descriptors
             .find_map(|descriptor| sockets.get(&fs::read_link(descriptor.path()).ok()?))?;
-        let name = fs::read_to_string(process.path().join("comm"))
-            .ok()?
-            .replace(char::is_control, "");
+        let name = printable(
+            fs::read_to_string(process.path().join("comm"))
+                .ok()?
+                .trim_end(),
+        );
         Some(Holder { name, pid, user })
     };
     fs::read_dir("/proc")
