@@ -62,7 +62,7 @@ const MAX_CONNECTIONS: usize = 64;
 const QUOTA_INTERVAL: Duration = Duration::from_millis(100);
 /// A connection beyond the quota has this long from its handshake to send its request. The flood
 /// meanwhile waits in the kernel's queue, which holds 4,096 connections.
-const REQUEST_GRACE: Duration = Duration::from_millis(15);
+const REQUEST_GRACE: Duration = Duration::from_millis(30);
 /// After so many connections beyond the quota, the other tasks get a turn.
 const BATCH: u64 = 8;
 /// Time limit for a request's head. This limit also ends idle connections.

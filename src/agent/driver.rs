@@ -149,7 +149,7 @@ impl Driver {
                 });
             }
             Command::ListConfigured(reply) => {
-                _ = reply.send(self.engine.inner().last_configuration())
+                let _ = reply.send(self.engine.inner().last_configuration());
             }
             Command::TrustChanged(reverified) => self.dispatch(Event::TrustChanged(reverified)),
             Command::Configure(config, keyring) => {

@@ -160,6 +160,10 @@ async fn expensive_requests_get_a_fifth_of_the_thread_and_delay_no_check() {
 
 /// Queues a connection from each of these addresses, with its request, before the port accepts any.
 /// Returns the answers, of which that to a reset connection is empty.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the paused clock has to stand still during the reads"
+)]
 async fn answers_to_flood(backend: FakeBackend, requests: &[([u8; 4], &str)]) -> Vec<String> {
     let listener = RealListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let admin = listener.local_addr().unwrap();
@@ -174,7 +178,6 @@ async fn answers_to_flood(backend: FakeBackend, requests: &[([u8; 4], &str)]) ->
     let clients: Vec<_> = requests.iter().map(connect).collect();
     let (backend, task) = (Arc::new(backend), Arc::new(Supervised::new("admin")));
     serve(Box::new(listener), admin, backend, Arc::default(), task);
-    // The paused clock stands still while this blocks.
     let answers = clients.into_iter().map(io::read_to_string);
     let read = move || answers.map(Result::unwrap_or_default).collect();
     tokio::task::spawn_blocking(read).await.unwrap()

@@ -199,9 +199,10 @@ pub(crate) async fn answer_at_once(
     answer: &[u8],
 ) -> bool {
     if let Some(left) = silence(socket).and_then(|age| grace.checked_sub(age)) {
-        let _ = tokio::time::timeout(left, socket.readable()).await;
+        // `readable` would not wait, because tokio takes an accepted socket for ready.
+        let _ = tokio::time::timeout(left, socket.peek(&mut [0])).await;
     }
-    // tokio would read only after the runtime has polled for events.
+    // This read asks the kernel, whatever events the runtime has seen.
     let (socket, mut bytes) = (SockRef::from(socket), [0; 1_024]);
     let flags = libc::MSG_MORE | libc::MSG_NOSIGNAL;
     (&*socket).read(&mut bytes).is_ok()
@@ -376,6 +377,17 @@ mod tests {
             drop(dialled);
             assert_eq!(accepted.read(&mut [0; 1]).await.is_err(), reset);
         }
+    }
+
+    #[tokio::test]
+    async fn a_request_that_arrives_after_the_accept_is_answered() {
+        let listener = RealNet.listen(ANY.into()).await.expect("listens");
+        let addr = listener.local_addr().expect("bound");
+        let mut client = TcpStream::connect(addr).await.expect("connects");
+        let accepted = real(listener.accept().await.expect("accepts").0);
+        let answer = answer_at_once(&accepted.0, Duration::from_secs(60), b"?", b"!");
+        let (is_answered, _) = tokio::join!(biased; answer, client.write_all(b"?"));
+        assert!(is_answered);
     }
 
     #[tokio::test]

@@ -259,6 +259,8 @@ async fn no_flood_doubles_the_time_of_new_connections_or_fails_a_check() -> Resu
             cpu,
         } = measure(agent, MEASUREMENT)?;
         drop(flood);
+        let is_over = async || agent.status().await.is_ok();
+        wait_until("the admin port serves again", TIMEOUT, is_over).await?;
         let ratio = median.div_duration_f64(quiet);
         print_measurement(&format!(
             "{name}: {ratio:.2} times {quiet:.2?}; slowest check {slowest_check:.1?}; {cpu:.2} cores"
