@@ -19,9 +19,12 @@
 //! fixed answer to a liveness check, or a reset.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::ready;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -65,6 +68,9 @@ const QUOTA_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_GRACE: Duration = Duration::from_millis(30);
 /// After so many connections beyond the quota, the other tasks get a turn.
 const BATCH: u64 = 8;
+/// After so many polls, a connection is polled at most once in the interval.
+const UNPACED_POLLS: u8 = 8;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time limit for a request's head. This limit also ends idle connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a request's head in bytes.
@@ -214,8 +220,24 @@ async fn serve_connection(stream: Box<dyn Stream>, permit: Permit, server: Arc<S
     tokio::select! {
         biased;
         () = permit.evicted() => {}
-        _ = timeout(CONNECTION_LIFETIME, server.budget.measure(serve_request(stream, &permit, &server))) => {}
+        _ = timeout(CONNECTION_LIFETIME, server.budget.measure(paced(serve_request(stream, &permit, &server)))) => {}
     }
+}
+
+/// Clients that send single bytes would otherwise have all their tasks run in each turn of the
+/// thread.
+async fn paced<T>(work: impl Future<Output = T>) -> T {
+    let (mut work, mut pause, mut polls) = (pin!(work), pin!(sleep(Duration::ZERO)), 0);
+    poll_fn(|cx| {
+        if polls < UNPACED_POLLS {
+            polls += 1;
+        } else {
+            ready!(pause.as_mut().poll(cx));
+            pause.as_mut().reset(Instant::now() + POLL_INTERVAL);
+        }
+        work.as_mut().poll(cx)
+    })
+    .await
 }
 
 async fn serve_request(
