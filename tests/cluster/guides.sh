@@ -8,7 +8,7 @@ block() {
     awk -v wanted="${1#*#}" -v fence="\`\`\`$2" '
         /^```/ { is_code = !is_code; is_wanted = $0 == fence && anchor == wanted; next }
         !is_code && /^#/ { anchor = tolower($0); sub(/^#+ /, "", anchor); gsub(/ /, "-", anchor); gsub(/[^a-z0-9-]/, "", anchor) }
-        is_wanted { gsub(/10\.0\./, "10.99."); print; was_found = 1 }
+        is_wanted { gsub(/10\.0\./, "10.88."); print; was_found = 1 }
         END { exit !was_found }' "$repository/docs/guides/${1%#*}.md"
 }
 

@@ -1,4 +1,4 @@
-# Functions for the scripts in tests/. The machines are lb (10.99.0.10), cp-N (10.99.0.1N) and worker-N (10.99.0.20+N).
+# Functions for the scripts in tests/. The machines are lb (10.88.0.10), cp-N (10.88.0.1N) and worker-N (10.88.0.20+N).
 : "${TEST_BED:?run this with: simulations cluster}"
 set -Eeuo pipefail
 shopt -s inherit_errexit
@@ -75,7 +75,7 @@ link() { echo "$*" >/run/links; }
 links() { link "$@" && link "$2" "$1" "${@:3}"; }
 
 start_machine() {
-    ip -netns "$1" route add default via 10.99.0.1
+    ip -netns "$1" route add default via 10.88.0.1
     nsenter --net="/run/netns/$1" boot "$1" "$PROGRAMS" &
     within 60 on "$1" test -S /run/containerd/containerd.sock
 }
@@ -92,9 +92,9 @@ start_load_balancer() {
 		  timeout server 1h
 		  option httpchk GET /readyz
 		  default-server check check-ssl verify none
-		  server cp-1 10.99.0.11:6443
-		  server cp-2 10.99.0.12:6443
-		  server cp-3 10.99.0.13:6443
+		  server cp-1 10.88.0.11:6443
+		  server cp-2 10.88.0.12:6443
+		  server cp-3 10.88.0.13:6443
 	EOF
 }
 
@@ -105,7 +105,7 @@ stop_control_plane() { on "$1" systemctl stop kubelet runtime; }
 # Follows `kubeadm init` on cp-1: lets the script itself use kubectl, and stops CoreDNS, which needs an image and a pod network.
 become_admin() {
     on cp-1 cp /etc/kubernetes/{admin.conf,pki/ca.crt} /shared
-    quietly kubectl config set-cluster kubernetes --server https://10.99.0.11:6443 --tls-server-name kubernetes
+    quietly kubectl config set-cluster kubernetes --server https://10.88.0.11:6443 --tls-server-name kubernetes
     awk '/client-certificate-data/ { print $2 }' admin.conf | base64 -d >admin.crt
     awk '/client-key-data/ { print $2 }' admin.conf | base64 -d >admin.key
     within 30 on cp-1 kubectl -n kube-system scale deployment coredns --replicas 0
@@ -122,7 +122,7 @@ create_cluster() {
     step "kubeadm $version creates a cluster behind HAProxy"
     each "lb $control_planes $1" start_machine
     start_load_balancer
-    quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint 10.99.0.10:6443
+    quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint 10.88.0.10:6443
     become_admin
     each "cp-2 $1" join_node
     join_node cp-3
@@ -151,8 +151,8 @@ start_agent() {
         systemctl --quiet enable --now prismesh" <<-EOF
 		cluster: test
 		keyring: /etc/prismesh/keyring
-		seeds: ["10.99.0.11:7447", "10.99.0.12:7447", "10.99.0.13:7447"]
-		load-balancers: ["10.99.0.10:6443"]
+		seeds: ["10.88.0.11:7447", "10.88.0.12:7447", "10.88.0.13:7447"]
+		load-balancers: ["10.88.0.10:6443"]
 		$([[ $1 == cp-* ]] && echo "apiservers: [\"$(address "$1"):6443\"]")
 	EOF
     wait_for_apiservers "$1"

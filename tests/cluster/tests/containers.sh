@@ -33,7 +33,7 @@ within 60 uses_prismesh worker-1 kube-proxy
 quietly kubectl -n kube-system delete daemonset prismesh-worker --cascade=foreground
 
 step "A static pod serves kubelet, also after a reboot"
-on worker-1 'cp /shared/reader-keyring keyring; prismesh manifest config | sed s/10.0.0/10.99.0/g >config.yaml'
+on worker-1 'cp /shared/reader-keyring keyring; prismesh manifest config | sed s/10.0.0/10.88.0/g >config.yaml'
 follow worker-1 containers#static-pod
 within 60 ready_apiservers worker-1 1
 within 30 follow worker-1 existing-cluster#point-kubelet

@@ -57,7 +57,7 @@ kubectl -n kube-system get configmap kubeadm-config -o json |
     jq --arg new "$(block server-name#add-the-address-to-the-cluster-configuration yaml)" '.data[] |= sub("apiServer: {}"; $new)' |
     quietly kubectl replace -f -
 follow cp-1 server-name#issue-a-new-certificate
-within 90 prints '10.99.0.12:6443: lacks 127.0.0.1' on worker-1 prismesh doctor
+within 90 prints '10.88.0.12:6443: lacks 127.0.0.1' on worker-1 prismesh doctor
 each "cp-2 cp-3" follow server-name#issue-a-new-certificate
 within 90 follow worker-1 server-name#check-the-certificates
 in_cluster_client 127.0.0.1 '200 OK'
@@ -73,8 +73,8 @@ clients_use_prismesh worker-3
 
 step "Remove prismesh"
 on lb systemctl start haproxy
-follow cp-1 migrate#change-the-clusters-endpoint ENDPOINT=10.99.0.10:6443
-by_hand=s/127.0.0.1:7445/10.99.0.10:6443/
+follow cp-1 migrate#change-the-clusters-endpoint ENDPOINT=10.88.0.10:6443
+by_hand=s/127.0.0.1:7445/10.88.0.10:6443/
 kubectl -n kube-system get configmap kube-proxy -o yaml | sed $by_hand | quietly kubectl replace -f -
 prints 'earlier server is unknown' output_of worker-3 uninstall#restore-the-files
 on worker-3 sed -i $by_hand /etc/kubernetes/kubelet.conf
@@ -82,6 +82,6 @@ each "$nodes worker-2 worker-3" follow uninstall#restore-the-files
 each "$nodes worker-2 worker-3" follow uninstall#remove-the-package
 on worker-1 cmp /etc/kubernetes/kubelet.conf original.conf
 fails pgrep -x prismesh
-within 60 prints kubelet on worker-1 ss -tnp dst 10.99.0.10
+within 60 prints kubelet on worker-1 ss -tnp dst 10.88.0.10
 within 60 on worker-1 'journalctl _PID=$(pgrep -x kubelet) | grep "Successfully registered node"'
 within 30 on cp-1 kubectl get nodes

@@ -12,7 +12,7 @@ follow worker-1 existing-cluster#point-kubelet
 within 120 uses_prismesh worker-1 kubelet
 
 step "The load balancer dies"
-load_balancer_answers() { on worker-1 curl --silent --insecure https://10.99.0.10:6443/readyz; }
+load_balancer_answers() { on worker-1 curl --silent --insecure https://10.88.0.10:6443/readyz; }
 within 60 load_balancer_answers
 kill_load_balancer
 fails load_balancer_answers

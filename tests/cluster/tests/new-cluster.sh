@@ -60,14 +60,14 @@ wait $client
 awk '$1 == 0 { served++ } $1 != 0 && !($2 >= 1 && /reset by peer/) { print; failed++ } END { exit failed || !served }' requests
 
 step "Change the address of a control-plane node"
-ip -netns cp-3 address add 10.99.1.13/32 dev emulated0
+ip -netns cp-3 address add 10.88.1.13/32 dev emulated0
 follow cp-3 control-plane-nodes#change-the-address-of-a-node
-within 60 prints '10.99.1.13:6443 +ready' on worker-1 prismesh status
+within 60 prints '10.88.1.13:6443 +ready' on worker-1 prismesh status
 within 30 prints "ok +kubelet's kubeconfig names" on cp-3 prismesh doctor
 
 step "Remove the node, and add one with its name"
 follow cp-3 control-plane-nodes#remove-a-node
-ip -netns cp-3 address delete 10.99.1.13/32 dev emulated0
+ip -netns cp-3 address delete 10.88.1.13/32 dev emulated0
 # etcd may need a new leader before it accepts writes again.
 within 60 on cp-1 kubectl annotate --overwrite node cp-3 removed=true
 within 30 follow cp-1 control-plane-nodes#make-the-others-forget-it

@@ -48,10 +48,10 @@ pub const TEST_HOST: u8 = 1;
 const DEVICE: &str = "emulated0";
 const MTU: u16 = 1500;
 
-/// The address of a host. It also receives what is sent to 10.99.x.HOST and to fd99::HOST, if it
+/// The address of a host. It also receives what is sent to 10.88.x.HOST and to fd99::HOST, if it
 /// configures such an address.
 pub fn host_ip(host: u8) -> IpAddr {
-    Ipv4Addr::new(10, 99, 0, host).into()
+    Ipv4Addr::new(10, 88, 0, host).into()
 }
 
 /// The hosts and the router between them, until this is dropped.

@@ -142,10 +142,10 @@ impl Router {
 }
 
 /// The host numbers of a packet's source and destination: the last bytes of addresses in
-/// 10.99.0.0/16 or fd99::/16.
+/// 10.88.0.0/16 or fd99::/16.
 fn hosts(packet: &[u8]) -> Option<(u8, u8)> {
     let (addresses, network) = match packet.first()? >> 4 {
-        4 => (packet.get(12..20)?, [10, 99]),
+        4 => (packet.get(12..20)?, [10, 88]),
         6 => (packet.get(8..40)?, [0xfd, 0x99]),
         _ => return None,
     };
