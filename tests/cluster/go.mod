@@ -3,11 +3,11 @@ module prismesh.dev/cluster
 go 1.26.0
 
 require (
-	google.golang.org/grpc v1.82.1
-	google.golang.org/protobuf v1.36.12-0.20260120151049-f2248ac996af
+	google.golang.org/grpc v1.82.1 // indirect
+	google.golang.org/protobuf v1.36.12-0.20260120151049-f2248ac996af // indirect
 	k8s.io/client-go v0.37.2
-	k8s.io/cri-api v0.37.2
-	k8s.io/cri-streaming v0.0.0
+	k8s.io/cri-api v0.37.2 // indirect
+	k8s.io/cri-streaming v0.0.0 // indirect
 )
 
 require (

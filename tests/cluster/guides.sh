@@ -33,6 +33,14 @@ install_package() {
     follow "$1" install#install-the-package
 }
 
+# import_image MACHINE: gives the machine's containerd the image of the release, also under the name that the guides use.
+import_image() {
+    quietly on "$1" 'export CONTAINERD_NAMESPACE=k8s.io
+        ctr images import /shared/packages/*.oci.tar
+        image=$(ctr images list --quiet | grep ^localhost/prismesh:)
+        ctr images tag $image registry.example.com/${image#*/}'
+}
+
 configure_and_start() {
     on "$1" cp "$(keyring_of "$1")" .
     case $1 in

@@ -75,16 +75,30 @@ link() { echo "$*" >/run/links; }
 links() { link "$@" && link "$2" "$1" "${@:3}"; }
 
 start_machine() {
-    ip -netns "$1" route add default via 10.88.0.1
+    ip -netns "$1" route replace default via 10.88.0.1
     nsenter --net="/run/netns/$1" boot "$1" "$PROGRAMS" &
-    within 60 on "$1" test -S /run/containerd/containerd.sock
+    disown
+    within 120 on "$1" systemctl is-active containerd
 }
 
-# HAProxy with health checks every two seconds.
-start_load_balancer() {
-    on lb 'cat >/etc/haproxy/haproxy.cfg; systemctl start haproxy' <<-EOF
+# Kills all processes of the machine, and starts it again with its disk. Its network namespace stays, so that is emptied.
+reboot_machine() {
+    kill -KILL "$(head -1 "$TEST_BED/$1/init.scope/cgroup.procs")"
+    within 60 find "$TEST_BED/$1" -depth -type d -delete
+    nsenter --net="/run/netns/$1" bash -ec '
+        for device in $(ip -json link | jq -r ".[].ifname" | grep -E "^(veth|overlay)"); do ip link delete $device || true; done
+        ip address flush dev lo to 169.254.0.0/16
+        ip route flush table local root 169.254.0.0/16
+        nft flush ruleset
+        conntrack --flush' 2>/dev/null
+    start_machine "$1"
+}
+
+# start_haproxy MACHINE PORT: HAProxy with health checks every two seconds.
+start_haproxy() {
+    on "$1" 'cat >/etc/haproxy/haproxy.cfg; systemctl start haproxy' <<-EOF
 		listen apiservers
-		  bind :6443
+		  bind :$2
 		  mode tcp
 		  balance roundrobin
 		  timeout connect 5s
@@ -98,11 +112,49 @@ start_load_balancer() {
 	EOF
 }
 
+# The other usual load balancer: HAProxy on each control-plane node, and a virtual address that keepalived moves away from a node whose
+# HAProxy is dead. The address is in the overlay network, because the router knows no ARP. All nodes need `start_pod_network`.
+virtual_address=10.89.0.100
+start_keepalived() {
+    start_haproxy "$1" 8443
+    on "$1" 'mkdir /etc/keepalived; cat >/etc/keepalived/keepalived.conf; systemctl start keepalived' <<-EOF
+		vrrp_script haproxy {
+		  script "/usr/bin/curl --silent --fail --insecure --max-time 5 --output /dev/null https://$(address "$1"):8443/livez"
+		  user root
+		  interval 2
+		  fall 2
+		  weight -10
+		}
+		vrrp_instance apiservers {
+		  interface overlay0
+		  virtual_router_id 1
+		  priority $((100 - ${1#cp-}))
+		  virtual_ipaddress {
+		    $virtual_address
+		  }
+		  track_script {
+		    haproxy
+		  }
+		}
+	EOF
+}
+
+# Connects the pods of the machine with those of all others, also after a reboot.
+start_pod_network() { on "$1" systemctl --quiet enable --now pod-network; }
+
 kill_load_balancer() { on lb systemctl stop haproxy; }
 
-stop_control_plane() { on "$1" systemctl stop kubelet runtime; }
+stop_control_plane() { on "$1" systemctl stop kubelet containerd; }
 
-# Follows `kubeadm init` on cp-1: lets the script itself use kubectl, and stops CoreDNS, which needs an image and a pod network.
+# As in `kubeadm upgrade`, kubelet stops etcd because its manifest is gone.
+stop_etcd() { on "$1" mv /etc/kubernetes/{manifests/etcd.yaml,}; }
+
+# kubelet would wait for minutes for its mirror pods, from the apiserver that has no etcd, before it starts etcd.
+start_etcd() {
+    on "$1" 'systemctl stop kubelet; pkill -KILL -x kube-apiserver; mv /etc/kubernetes/{etcd.yaml,manifests}; systemctl start kubelet'
+}
+
+# Follows `kubeadm init` on cp-1: lets the script itself use kubectl, and stops CoreDNS, which is one of the add-ons of pods.sh.
 become_admin() {
     on cp-1 cp /etc/kubernetes/{admin.conf,pki/ca.crt} /shared
     quietly kubectl config set-cluster kubernetes --server https://10.88.0.11:6443 --tls-server-name kubernetes
@@ -121,10 +173,15 @@ join_node() {
 create_cluster() {
     step "kubeadm $version creates a cluster behind HAProxy"
     each "lb $control_planes $1" start_machine
-    start_load_balancer
-    quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint 10.88.0.10:6443
+    start_haproxy lb 6443
+    run_kubeadm 10.88.0.10:6443 "$1"
+}
+
+# run_kubeadm ENDPOINT "WORKER..."
+run_kubeadm() {
+    quietly on cp-1 kubeadm init --kubernetes-version "$version" --control-plane-endpoint "$1" --pod-network-cidr 10.244.0.0/16
     become_admin
-    each "cp-2 $1" join_node
+    each "cp-2 $2" join_node
     join_node cp-3
     within 120 all_ready
 }
@@ -140,6 +197,20 @@ wait_for_apiservers() { within 120 ready_apiservers "$1" 3; }
 
 # uses_prismesh MACHINE PROGRAM: the program has a connection to the agent, and none to an apiserver or the load balancer.
 uses_prismesh() { prints "\"$2\"" on "$1" ss -tnp dport 7445 && fails prints "\"$2\"" on "$1" ss -tnp dport 6443; }
+
+# is_redirected MACHINE PROGRAM: the agent has the other end of a connection that the program has made to another port.
+is_redirected() {
+    local client
+    for client in $(on "$1" ss -Htnp state established not dport 7445 | awk -v name="\"$2\"" 'index($5, name) { print $3 }'); do
+        [[ $(on "$1" ss -Htn state established sport 7445 dst "$client") ]] && return
+    done
+    return 1
+}
+
+# redirect_is_active MACHINE host|pods
+redirect_is_active() { on "$1" prismesh status --json | jq -e "any(.redirects[]; .clients == \"$2\" and .state == \"active\")"; }
+
+has_table() { prints '^table ip6? prismesh$' on "$1" nft list tables; }
 
 # Installs prismesh without a package, and starts it.
 start_agent() {

@@ -79,6 +79,7 @@ fn run_isolated(options: &Options) -> Result<bool> {
     let prismesh = prismesh()?;
     let build = Command::new(format!("{SOURCE}/build"))
         .args(&options.kubernetes)
+        .env("SCRIPT", options.script_file())
         .stderr(Stdio::inherit())
         .output()?;
     ensure!(build.status.success(), "the reason is above");

@@ -295,7 +295,7 @@ impl Half {
         self.state().pods_requested = Some(Instant::now());
         for node in &self.nodes {
             let containers =
-                json!([{"name": "sleep", "image": "sleep:1", "command": ["sleep", "infinity"]}]);
+                json!([{"name": "sleep", "image": "shell:1", "command": ["sleep", "infinity"]}]);
             let pod = json!({
                 "metadata": {"name": format!("{label}-{node}"), "labels": {label: ""}},
                 "spec": {"nodeName": node, "hostNetwork": true, "automountServiceAccountToken": false, "containers": containers},

@@ -1,4 +1,4 @@
-// Command file-server serves a directory on port 8000, as the target of port-forward.
+// Command file-server serves a directory on port 8000, as the target of port-forward and of Services.
 package main
 
 import (
@@ -8,5 +8,5 @@ import (
 )
 
 func main() {
-	log.Fatal(http.ListenAndServe("127.0.0.1:8000", http.FileServer(http.Dir(os.Args[1]))))
+	log.Fatal(http.ListenAndServe(":8000", http.FileServer(http.Dir(os.Args[1]))))
 }

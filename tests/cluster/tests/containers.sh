@@ -1,4 +1,4 @@
-# The guide for the static pod, the DaemonSets and the Helm chart. Needs helm and umoci.
+# The guide for the static pod, the DaemonSets and the Helm chart. Needs helm.
 source "$(dirname "$0")/../guides.sh"
 
 step "kubeadm $version creates a cluster"
@@ -6,11 +6,10 @@ each "cp-1 worker-1" start_machine
 quietly on cp-1 kubeadm init --kubernetes-version "$version"
 become_admin
 join_node worker-1
-tar -xf packages/*.oci.tar --one-top-level=oci
-quietly umoci unpack --image "oci:$(umoci list --layout oci)" image
+each "cp-1 worker-1" import_image
 cp "$(command -v helm)" .
-each "cp-1 worker-1" on 'mkdir /var/lib/images; cp -a /shared/image/rootfs /var/lib/images/prismesh
-    ln -s /shared/image/rootfs/prismesh /shared/helm /usr/local/bin; cp -r /shared/chart .'
+each "cp-1 worker-1" on 'ln -s /shared/packages/prismesh-*-linux-amd64 /usr/local/bin/prismesh
+    ln -s /shared/helm /usr/local/bin; cp -r /shared/chart .'
 make_keyrings
 
 step "The apiserver accepts all manifests, also under the definitions of the Prometheus Operator"
@@ -37,6 +36,6 @@ on worker-1 'cp /shared/reader-keyring keyring; prismesh manifest config | sed s
 follow worker-1 containers#static-pod
 within 60 ready_apiservers worker-1 1
 within 30 follow worker-1 existing-cluster#point-kubelet
-on worker-1 'systemctl stop kubelet runtime; systemctl start runtime kubelet'
+reboot_machine worker-1
 clients_use_prismesh worker-1
 within 30 on worker-1 prismesh doctor

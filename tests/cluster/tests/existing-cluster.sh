@@ -46,7 +46,7 @@ step "In-cluster configuration needs a name that the certificates cover"
 # in_cluster_client HOST PATTERN
 in_cluster_client() {
     local pod=client-$RANDOM
-    quietly kubectl run $pod --image client:1 --restart Never --env "KUBERNETES_SERVICE_HOST=$1" --env KUBERNETES_SERVICE_PORT=7445 \
+    quietly kubectl run $pod --image shell:1 --restart Never --env "KUBERNETES_SERVICE_HOST=$1" --env KUBERNETES_SERVICE_PORT=7445 \
         --overrides '{"spec": {"nodeName": "worker-1", "hostNetwork": true}}' --command -- /opt/kubernetes/in-cluster-client
     within 60 prints "$2" kubectl logs $pod
 }

@@ -81,7 +81,7 @@ agents-restarted() {
 # After a total outage a kubelet waits for a random time of up to a minute before it lists its pods again, whatever its path is.
 all-down() {
     fault "All control planes are down for 30 s" 'each "$control_planes" stop_control_plane' \
-        'sleep 30; each "$control_planes" on systemctl start runtime kubelet' --pod-tolerance 60
+        'sleep 30; each "$control_planes" on systemctl start containerd kubelet' --pod-tolerance 60
 }
 
 (($#)) || set -- load-balancer-{killed,silent} apiserver-{killed,hung,silent} machine-gone rolling-restart etcd-frozen agents-restarted all-down

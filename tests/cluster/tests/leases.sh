@@ -71,14 +71,12 @@ hang() {
     end_round worker-2 $control_planes
 }
 
-# As in `kubeadm upgrade`, kubelet stops etcd because its manifest is gone.
 etcd-stopped() {
     begin_round "etcd is stopped on one node for 20 s"
-    on "$victim" mv /etc/kubernetes/{manifests/etcd.yaml,}
+    stop_etcd "$victim"
     outlast_fault
     end_round worker-2 $control_planes
-    # kubelet would wait for minutes for its mirror pods, from the apiserver that has no etcd, before it starts etcd.
-    on "$victim" 'systemctl stop kubelet; pkill -KILL -x kube-apiserver; mv /etc/kubernetes/{etcd.yaml,manifests}; systemctl start kubelet'
+    start_etcd "$victim"
 }
 
 drain() {

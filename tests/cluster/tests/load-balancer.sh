@@ -22,5 +22,5 @@ lease() { kubectl -n kube-node-lease get lease worker-1 -o 'jsonpath={.spec.rene
 has_renewed() { now=$(lease) && [[ $now != "$1" ]]; }
 before=$(lease)
 within 120 has_renewed "$before"
-within 60 kubectl run new --image sleep:1 --overrides '{"spec": {"nodeName": "worker-1", "hostNetwork": true}}' --command -- sleep infinity
+within 60 kubectl run new --image shell:1 --overrides '{"spec": {"nodeName": "worker-1", "hostNetwork": true}}' --command -- sleep infinity
 within 120 kubectl wait --for condition=Ready --timeout 5s pod/new node/worker-1

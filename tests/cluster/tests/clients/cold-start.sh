@@ -3,13 +3,13 @@
 
 # start_static_pod MACHINE COMMANDS: adds a static pod, runs the commands, and saves the milliseconds until the pod runs.
 start_static_pod() {
-    local name=pod-$RANDOM
+    local name=pod-$1-$RANDOM
     kubectl run $name --image shell:1 --overrides '{"spec": {"hostNetwork": true}}' --dry-run=client -o json \
-        --command -- sh -c "touch /run/$name; exec sleep infinity" | on "$1" "
+        --command -- sh -c "touch /shared/$name; exec sleep infinity" | on "$1" "
         cat >/etc/kubernetes/manifests/$name.json
         begun=\$(date +%s%3N)
         $2
-        timeout 60 sh -c 'until [ -e /run/$name ]; do sleep 0.05; done'
+        timeout 60 sh -c 'until [ -e /shared/$name ]; do sleep 0.05; done'
         echo \$((\$(date +%s%3N) - begun))" >"delay.$1"
 }
 
@@ -21,8 +21,8 @@ compare() {
 }
 
 cold_start() {
-    each "worker-1 worker-2" on systemctl stop kubelet runtime
-    compare 'systemctl start runtime kubelet' 2000
+    each "worker-1 worker-2" on systemctl stop kubelet containerd
+    compare 'systemctl start containerd kubelet' 2000
 }
 
 # A refused connection is the quickest failure that a kubelet without prismesh can get.

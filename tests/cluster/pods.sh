@@ -1,0 +1,90 @@
+# Functions for trials with ordinary pods. A script sources this file after lib.sh or guides.sh, and calls `start_add_ons` first.
+: "${TEST_BED:?run this with: simulations cluster}"
+
+# start_add_ons "NODE...": the pod network on all nodes of the cluster, CoreDNS, and the DaemonSets of add-ons/manifests.yaml.
+start_add_ons() {
+    step "Start the pod network, CoreDNS, the NetworkPolicy controller and the ingress"
+    each "$1" start_pod_network
+    quietly kubectl apply -f "$here/add-ons/manifests.yaml"
+    quietly kubectl -n kube-system scale deployment coredns --replicas 2
+    within 180 add_ons_ready
+}
+
+add_ons_ready() {
+    kubectl -n kube-system rollout status --timeout 5s deployment coredns && kubectl rollout status --timeout 5s daemonsets
+}
+
+# start_pod NODE NAME LABELS COMMANDS: an ordinary pod that runs shell commands.
+start_pod() {
+    quietly kubectl run "$2" --image shell:1 --labels "$3" --command \
+        --overrides "{\"spec\": {\"nodeName\": \"$1\", \"serviceAccountName\": \"trial\"}}" -- bash -c "$4"
+}
+
+# start_client NODE [ROLE]: the pod ROLE-NODE, for `in_pod`. It has the label role=ROLE. The default role is "client".
+start_client() {
+    local name=${2-client}-$1
+    start_pod "$1" "$name" "role=${2-client}" "exec -a pod-$name sleep infinity"
+    within 120 in_pod "$name" true
+}
+
+# in_pod POD COMMAND...: runs a command in a pod of `start_client`. Unlike `kubectl exec`, this works while the node has no API.
+in_pod() {
+    local process
+    process=$(pgrep --full --exact "pod-$1 infinity") && nsenter --target "$process" --mount --net --uts "${@:2}"
+}
+
+# pod_reaches_api POD: a new connection to the ClusterIP of the Service `kubernetes` is answered.
+pod_reaches_api() {
+    in_pod "$1" curl --silent --show-error --fail --max-time 10 --output /dev/null \
+        --cacert /var/run/secrets/kubernetes.io/serviceaccount/ca.crt https://10.96.0.1/version
+}
+
+# start_leaders NODE N: N pods that each hold a lease. A leader that loses its lease starts again at once.
+start_leaders() {
+    local number
+    for number in $(seq "$2"); do
+        start_pod "$1" "leader-$1-$number" role=leader 'while :; do /opt/kubernetes/leader; sleep 1; done 2>>/shared/$HOSTNAME.log'
+    done
+    within 120 all_lead "$1" "$2"
+}
+
+# all_lead NODE N
+all_lead() { [[ $(tail --quiet --lines 1 leader-"$1"-*.log | grep -c 'acquired$') == "$2" ]]; }
+
+# lost_leases NODE...: prints how often the leaders on these nodes have lost a lease so far.
+lost_leases() {
+    local node
+    for node in "$@"; do cat leader-"$node"-*.log; done | awk '/ lost$/ { lost++ } END { print lost + 0 }'
+}
+
+# new_service_answers NODE SECONDS: creates a Service and an Ingress. Within this time, the node's client pod must resolve the Service,
+# and the node's ingress must answer for it. Prints how long that took. Needs `start_client NODE`.
+#
+# CoreDNS and traefik reach the API by its ClusterIP. The annotation makes traefik use the new ClusterIP, so the node's kube-proxy must
+# reach the API too.
+new_service_answers() {
+    local name=new-$1-$RANDOM began elapsed stage=resolve
+    quietly kubectl create -f - <<-EOF || return
+		apiVersion: v1
+		kind: Service
+		metadata: {name: $name, annotations: {traefik.ingress.kubernetes.io/service.nativelb: "true"}}
+		spec: {selector: {app: web}, ports: [{port: 8000}]}
+		---
+		apiVersion: networking.k8s.io/v1
+		kind: Ingress
+		metadata: {name: $name}
+		spec:
+		  rules: [{host: $name, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: $name, port: {number: 8000}}}}]}}]
+	EOF
+    began=${EPOCHREALTIME/./}
+    while elapsed=$(((${EPOCHREALTIME/./} - began) / 1000)) && ((elapsed <= $2 * 1000)); do
+        case $stage in
+            resolve) in_pod "client-$1" timeout 1 getent ahostsv4 "$name.default.svc.cluster.local." >/dev/null && stage=answer && continue ;;
+            answer) on "$1" curl --silent --fail --max-time 0.5 --output /dev/null --header "Host:$name" "http://$1/" && stage=done && continue ;;
+            done) echo "        $1: a new Service answers after $elapsed ms" && return ;;
+        esac
+        sleep 0.1
+    done
+    echo "        $1: a new Service does not $stage within $2 s"
+    return 1
+}
