@@ -83,7 +83,7 @@ start_machine() {
 
 # Kills all processes of the machine, and starts it again with its disk. Its network namespace stays, so that is emptied.
 reboot_machine() {
-    kill -KILL "$(head -1 "$TEST_BED/$1/init.scope/cgroup.procs")"
+    kill -KILL "$(head -1 "$TEST_BED/$1/cgroup.procs")"
     within 60 find "$TEST_BED/$1" -depth -type d -delete
     nsenter --net="/run/netns/$1" bash -ec '
         for device in $(ip -json link | jq -r ".[].ifname" | grep -E "^(veth|overlay)"); do ip link delete $device || true; done

@@ -1,0 +1,214 @@
+# `prismesh enable --pods` protects kubelet, kube-proxy and pods, and fails open. The arguments select parts; the default is all.
+#
+# worker-3 has no prismesh, for contrast.
+source "$(dirname "$0")/../guides.sh"
+source "$here/pods.sh"
+
+workers="worker-1 worker-2"
+protected="$control_planes $workers"
+leaders_per_node=4
+
+enable_everywhere() {
+    step "Install the package, and enable prismesh"
+    local before
+    before=$(state_of_kubernetes)
+    each "$protected" install_package
+    quietly on cp-1 prismesh enable --pods --dry-run
+    fails has_table cp-1
+    enable_node cp-1
+    each "${protected#cp-1}" enable_node
+    enable_node worker-1
+    each "$protected" is_protected
+    diff <(echo "$before") <(state_of_kubernetes)
+}
+
+enable_node() { quietly on "$1" prismesh enable --pods; }
+
+# Prints what `enable` and `disable` must not change: Kubernetes' files and ConfigMaps, and the processes of the API's clients.
+state_of_kubernetes() {
+    for node in $protected; do
+        on "$node" 'find /etc/kubernetes /etc/cni /var/lib/kubelet/config.yaml -type f -exec sha256sum {} + | sort; pgrep -x "kubelet|kube-proxy"'
+    done
+    kubectl -n kube-system get configmap kube-proxy kubeadm-config -o 'jsonpath={.items[*].data}'
+    kubectl -n kube-public get configmap cluster-info -o 'jsonpath={.data.kubeconfig}'
+}
+
+# Both redirects are active, and the clients of the load balancer use the agent. On a control-plane node, kubelet is no such client.
+is_protected() {
+    wait_for_apiservers "$1"
+    within 60 redirect_is_active "$1" host
+    within 60 redirect_is_active "$1" pods
+    within 90 is_redirected "$1" kube-proxy
+    [[ $1 == cp-* ]] || within 90 is_redirected "$1" kubelet
+}
+
+# The output changes when a node stops being Ready, however briefly.
+ready_since() { kubectl get nodes "$@" -o 'jsonpath={range .items[*]}{.status.conditions[?(@.type == "Ready")].lastTransitionTime} {end}'; }
+
+has_renewed_lease() { (($(date +%s -d "$(kubectl -n kube-node-lease get lease "$1" -o 'jsonpath={.spec.renewTime}')") > $2)); }
+
+# Waits until the cluster is as it was before a fault.
+recover() {
+    within 180 all_ready
+    within 180 add_ons_ready
+    each "$protected" is_protected
+    for node in $workers worker-3; do within 120 all_lead "$node" $leaders_per_node; done
+}
+
+policies() {
+    step "A pod that may reach the API still can, and a pod that may not still cannot"
+    quietly kubectl apply -f "$here/add-ons/policies.yaml"
+    each "worker-3 worker-1" check_policies
+    quietly kubectl delete pods -l 'role in (denied, api-only)'
+}
+
+check_policies() {
+    start_client "$1" denied
+    start_client "$1" api-only
+    # A policy is in force when its pod cannot reach the load balancer, which the pod without a policy can.
+    local load_balancer=(curl --silent --insecure --max-time 3 --output /dev/null https://10.88.0.10:6443/version)
+    within 30 in_pod "client-$1" "${load_balancer[@]}"
+    for role in denied api-only; do within 60 fails in_pod "$role-$1" "${load_balancer[@]}"; done
+    for _ in 1 2 3; do
+        pod_reaches_api "client-$1"
+        pod_reaches_api "api-only-$1"
+        fails pod_reaches_api "denied-$1"
+    done
+}
+
+# outage COMMAND...: the command takes the load balancer away. Returns after 70 s, while the outage goes on.
+outage() {
+    local before lost began=$SECONDS
+    before=$(ready_since $protected) lost=$(lost_leases $workers)
+    "$@"
+    for second in 10 70; do
+        sleep $((began + second > SECONDS ? began + second - SECONDS : 0))
+        for node in $workers; do new_service_answers "$node" 5; done
+        prints 'does not' new_service_answers worker-3 5
+    done
+    prints NotReady kubectl get node worker-3
+    [[ $(ready_since $protected) == "$before" && $(lost_leases $workers) == "$lost" ]]
+}
+
+# This part comes first, so that it would hit connections that are older than `enable`.
+load-balancer-silent() {
+    step "The load balancer is silent for 70 s"
+    outage links lb all down
+    links lb all
+    recover
+}
+
+load-balancer-killed() {
+    step "The load balancer is killed for 70 s"
+    outage kill_load_balancer
+    step "A worker reboots while the load balancer is still dead"
+    reboot_machine worker-2
+    within 120 has_renewed_lease worker-2 "$EPOCHSECONDS"
+    within 120 pod_reaches_api client-worker-2
+    within 120 new_service_answers worker-2 5
+    on lb systemctl start haproxy
+    recover
+}
+
+# control_plane_fault TITLE BEGIN END: $victim is the node whose apiserver has most connections of worker-1.
+control_plane_fault() {
+    local before contrast
+    victim=cp-$(on worker-1 prismesh status --json | jq -r '
+        .upstreams | map(select(.sources != ["load_balancer"])) | max_by(.connections).endpoint[9:10]')
+    step "$1: $victim"
+    before=$(lost_leases $workers) contrast=$(lost_leases worker-3)
+    eval "$2"
+    # A leader gives up after at most 12 s.
+    sleep 20
+    echo "        leases lost: $(($(lost_leases $workers) - before)) with prismesh, $(($(lost_leases worker-3) - contrast)) without"
+    [[ $(lost_leases $workers) == "$before" ]]
+    eval "$3"
+    recover
+}
+
+power-loss() { control_plane_fault "A control-plane machine is gone for 20 s" 'links $victim all down' 'links $victim all'; }
+
+hang() {
+    control_plane_fault "An apiserver hangs for 20 s" 'on $victim pkill -STOP -x kube-apiserver' 'on $victim pkill -CONT -x kube-apiserver'
+}
+
+etcd-stopped() { control_plane_fault "etcd is stopped on one node for 20 s" 'stop_etcd $victim' 'start_etcd $victim'; }
+
+agent-fails() {
+    step "For 70 s, the agent of worker-1 cannot start. The agent of worker-2 is frozen, and later removed"
+    local before began=$EPOCHSECONDS drop_in=/run/systemd/system/prismesh.service.d/broken.conf
+    before=$(ready_since $protected)
+    on worker-1 "mkdir -p ${drop_in%/*}; printf '[Service]\nExecStart=\nExecStart=/bin/false\n' >$drop_in
+        systemctl daemon-reload; pkill -KILL -x prismesh"
+    on worker-2 pkill -STOP -x prismesh
+    sleep 4
+    for node in $workers; do
+        quietly on "$node" curl --silent --show-error --fail --insecure --max-time 3 https://10.88.0.10:6443/version
+        pod_reaches_api "client-$node"
+    done
+    within 40 has_renewed_lease worker-2 $((began + 1))
+    quietly on worker-2 dpkg --remove prismesh
+    within 40 has_renewed_lease worker-2 "$EPOCHSECONDS"
+    sleep $((began + 70 > EPOCHSECONDS ? began + 70 - EPOCHSECONDS : 0))
+    for node in $workers; do new_service_answers "$node" 5; done
+    [[ $(ready_since $protected) == "$before" ]]
+    on worker-1 "rm $drop_in; systemctl daemon-reload; systemctl reset-failed; systemctl restart prismesh"
+    install_package worker-2
+    enable_node worker-2
+    recover
+}
+
+key-rotation() {
+    step "One command rotates the keys"
+    keys_of() { on "$1" prismesh key list /etc/prismesh/keyring; }
+    for node in $protected; do keys_of "$node" >"keys.$node"; done
+    quietly on cp-1 timeout 15m prismesh key rotate
+    for node in $protected; do [[ $(keys_of "$node") != "$(<"keys.$node")" ]]; done
+    within 60 prints 'same keys' on cp-1 prismesh doctor
+    recover
+}
+
+upgrade() {
+    step "kubeadm upgrade leaves nothing to repair"
+    upgrade_kubernetes "cp-2 cp-3 worker-1"
+    quietly kubectl -n kube-system rollout restart daemonset kube-proxy
+    quietly kubectl -n kube-system rollout status --timeout 3m daemonset kube-proxy
+    recover
+}
+
+late-join() {
+    step "A worker joins as always, and then needs the same two commands"
+    start_machine worker-4
+    start_pod_network worker-4
+    join_node worker-4
+    install_package worker-4
+    enable_node worker-4
+    is_protected worker-4
+    recover
+}
+
+disable() {
+    step "prismesh disable is the way back"
+    local before since
+    before=$(state_of_kubernetes) since=$(ready_since $protected)
+    for node in $workers $control_planes; do
+        quietly on "$node" prismesh disable
+        fails has_table "$node"
+    done
+    for node in $workers; do
+        within 40 has_renewed_lease "$node" "$EPOCHSECONDS"
+        pod_reaches_api "client-$node"
+    done
+    diff <(echo "$before") <(state_of_kubernetes)
+    [[ $(ready_since $protected) == "$since" ]]
+}
+
+(($#)) || set -- load-balancer-{silent,killed} policies power-loss hang etcd-stopped agent-fails key-rotation upgrade late-join disable
+create_cluster "$workers worker-3"
+start_add_ons "$protected worker-3"
+each "$workers worker-3" start_client
+for node in $workers worker-3; do within 60 new_service_answers "$node" 5; done
+enable_everywhere
+# The redirect for pods leaves established connections alone, so the leaders start after it.
+each "$workers worker-3" start_leaders $leaders_per_node
+for part in "$@"; do "$part"; done
