@@ -2,10 +2,12 @@
 //!
 //! A later version may add fields. Readers ignore fields that they do not know.
 
+use std::fmt;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::config::redirect::Clients;
 use crate::engine::event::{AgentState, ApiserverState, HealthState, Role};
 use crate::engine::{Endpoint, Source};
 
@@ -41,6 +43,9 @@ pub(crate) struct Status {
     /// The last drain of each node, ended or not.
     #[serde(default)]
     pub drains: Vec<DrainStatus>,
+    /// The addresses whose clients the configuration leads to this agent.
+    #[serde(default)]
+    pub redirects: Vec<RedirectStatus>,
     /// Problems that an operator should know of, a sentence each.
     pub notes: Vec<String>,
 }
@@ -109,6 +114,56 @@ pub(crate) struct DrainStatus {
     pub connections: u32,
     /// The signed drain in base64, which a command can verify.
     pub item: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RedirectStatus {
+    pub address: SocketAddr,
+    pub clients: Clients,
+    pub state: RedirectState,
+}
+
+/// In all states but `Active`, clients connect as they would without prismesh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum RedirectState {
+    Active,
+    Starting,
+    Stopping,
+    Local,
+    NoApiserver,
+    NoHeartbeat,
+    NoListener,
+    NoRoom,
+}
+
+impl RedirectStatus {
+    /// A sentence for the operator, if the state is a problem of the redirect itself.
+    pub(crate) fn note(&self) -> Option<String> {
+        use RedirectState::{NoHeartbeat, NoListener, NoRoom};
+        matches!(self.state, NoHeartbeat | NoListener | NoRoom).then(|| self.to_string())
+    }
+}
+
+impl fmt::Display for RedirectStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (address, clients) = (self.address, self.clients.as_str());
+        let reason = match self.state {
+            RedirectState::Active => return write!(f, "{address} is redirected ({clients})"),
+            RedirectState::Starting => "the first heartbeat has not arrived yet",
+            RedirectState::Stopping => "the agent stops",
+            RedirectState::Local => "this node has that address itself",
+            RedirectState::NoApiserver => "no apiserver answers the agent directly",
+            RedirectState::NoHeartbeat => {
+                "heartbeats do not arrive. Run `prismesh redirect load`, and check the route and the firewall"
+            }
+            RedirectState::NoListener => "the agent has no listener for it",
+            RedirectState::NoRoom => {
+                "in the last minute, max-connections was reached, or half of it for pods"
+            }
+        };
+        write!(f, "{address} is not redirected ({clients}): {reason}")
+    }
 }
 
 /// Another node.

@@ -18,7 +18,7 @@ use super::cache::PeerCache;
 use super::counters::Counters;
 use super::driver::{Command, EngineStatus};
 use super::retrying_store::RetryingStore;
-use crate::admin::status::{DrainStatus, PeerStatus, Status, UpstreamStatus};
+use crate::admin::status::{DrainStatus, PeerStatus, RedirectStatus, Status, UpstreamStatus};
 use crate::admin::{self, PostError, Unavailable};
 use crate::config::{Config, Listen};
 use crate::engine::event::HealthState;
@@ -47,7 +47,8 @@ pub(super) struct Addresses {
     pub(super) gossip: Option<SocketAddr>,
 }
 
-/// Problems that [`process`](super::process) has found in the agent's files.
+/// Problems that [`process`](super::process) has found in the agent's files, and the states of
+/// the redirects.
 #[derive(Debug)]
 pub(super) struct Conditions {
     pub(super) ca: CaStatus,
@@ -56,6 +57,7 @@ pub(super) struct Conditions {
     pub(super) reload_error: Option<String>,
     /// What the agent waits for, each with a sentence for the operator.
     pub(super) waiting: BTreeMap<WaitingFor, String>,
+    pub(super) redirects: Vec<RedirectStatus>,
 }
 
 impl Conditions {
@@ -70,15 +72,19 @@ impl Conditions {
             reload_failures: 0,
             reload_error: None,
             waiting: BTreeMap::new(),
+            redirects: Vec::new(),
         }
     }
 
-    /// A sentence for a rejected configuration, and for each thing that the agent waits for.
+    /// A sentence for a rejected configuration, for each thing that the agent waits for, and for
+    /// each redirect that fails.
     pub(super) fn notes(&self) -> Vec<String> {
         let rejected = self.reload_error.iter().map(|error| {
             format!("the configuration was rejected, and the last good configuration is in force, except for a valid new CA: {error}")
         });
-        rejected.chain(self.waiting.values().cloned()).collect()
+        let redirects = self.redirects.iter().filter_map(RedirectStatus::note);
+        let waiting = self.waiting.values().cloned();
+        rejected.chain(waiting).chain(redirects).collect()
     }
 }
 
@@ -266,6 +272,7 @@ impl admin::Backend for AdminBackend {
                     .flat_map(Gossip::drains)
                     .map(drain_status)
                     .collect(),
+                redirects: self.conditions.lock().redirects.clone(),
                 notes,
             })
         })

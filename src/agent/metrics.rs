@@ -13,6 +13,7 @@ use super::backend::AdminBackend;
 use super::counters::Counters;
 use super::driver::EngineStatus;
 use crate::admin::Backend as _;
+use crate::admin::status::RedirectState;
 use crate::engine::event::{HealthState, ResetReason};
 use crate::engine::{Endpoint, Explanation};
 use crate::gossip;
@@ -104,6 +105,18 @@ impl AdminBackend {
             "1 for each thing that the agent waits for while it serves, else 0",
             ["for"],
             waiting,
+        );
+        metrics.add(
+            Kind::Gauge,
+            "prismesh_redirect_active",
+            "1 if connections to the address go to the agent, else 0. An address of this node has no series",
+            ["address", "clients"],
+            (conditions.redirects.iter())
+                .filter(|one| one.state != RedirectState::Local)
+                .map(|one| {
+                    let labels = [one.address.to_string(), one.clients.as_str().to_owned()];
+                    (labels, one.state == RedirectState::Active)
+                }),
         );
         metrics.gauge(
             "prismesh_configuration_rejected",
@@ -580,8 +593,8 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn the_page_explains_the_values_of_each_label_that_an_agent_exports() {
-        // Their values are addresses, sources and versions.
-        const OTHERS: [&str; 3] = ["endpoint", "source", "version"];
+        // Their values are addresses, sources and versions, or depend on the configuration.
+        const OTHERS: [&str; 5] = ["address", "clients", "endpoint", "source", "version"];
         for Family {
             name,
             labels,

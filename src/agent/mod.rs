@@ -27,6 +27,7 @@ use crate::names::Names;
 use crate::proxy::Proxy;
 use crate::proxy::handover::{Connection, Handover};
 use crate::supervise::{Ended, Essential, Supervised};
+use crate::world::address::POD_LISTENERS;
 use crate::world::{DatagramSocket, Listener, World};
 
 mod backend;
@@ -36,6 +37,7 @@ mod counters;
 mod driver;
 mod endpoints;
 mod handover;
+mod heartbeat;
 pub(crate) mod last_good;
 mod metrics;
 mod own_listeners;
@@ -391,7 +393,9 @@ fn addresses(
 ) -> std::io::Result<Addresses> {
     let admin = sockets.admin.as_ref();
     Ok(Addresses {
-        proxy: listeners.iter().map(|listener| listener.addr).collect(),
+        proxy: (listeners.iter().map(|listener| listener.addr))
+            .filter(|addr| !POD_LISTENERS.contains(addr))
+            .collect(),
         admin: admin.map_or(Ok(config.admin.addr), |admin| admin.local_addr())?,
         gossip: sockets
             .gossip
@@ -454,7 +458,7 @@ fn first_publication(config: &Config) -> LocalState {
     }
 }
 
-/// The hosts of all configured seeds and endpoints.
+/// The hosts of all configured seeds and endpoints, and of the redirect.
 fn hosts_to_resolve(config: &Config) -> Vec<HostPort> {
     let seeds = config.gossip.iter().flat_map(|gossip| &gossip.seeds);
     let endpoints = config
@@ -462,5 +466,6 @@ fn hosts_to_resolve(config: &Config) -> Vec<HostPort> {
         .iter()
         .chain(&config.static_endpoints)
         .map(|target| &target.address);
-    seeds.chain(endpoints).cloned().collect()
+    let hosts = seeds.chain(endpoints).chain(&config.redirect);
+    hosts.cloned().collect()
 }

@@ -5,6 +5,7 @@
 //! not look like a hung agent.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use super::ca::{self, CaStatus};
+use super::heartbeat::Heartbeat;
 use super::policy_engine::PolicyEngine;
 use super::secrets::{LoadError, Secrets};
 use super::sockets::SocketError;
@@ -84,7 +86,8 @@ pub async fn run(
     let descriptors = service::raise_descriptor_limit();
     let store: Arc<dyn Store> = Arc::new(real::Files);
     let wall: Arc<dyn WallClock> = Arc::new(real::SystemClock);
-    let net: Arc<dyn Net> = Arc::new(real::RealNet);
+    let heartbeat = Arc::new(Heartbeat::default());
+    let net: Arc<dyn Net> = heartbeat.clone();
     let clock = Clock::start().with_beat(real::BEATS.next_beat(FILE_CHECK_INTERVAL));
     let ca_copy = ca::previous(&loaded.config).await;
     let previous_ca = ca_copy
@@ -123,7 +126,7 @@ pub async fn run(
         wall,
         clock,
     };
-    let (sockets, late) = bind(&config, keyring.clone(), &mut inherited)?;
+    let (sockets, late) = bind(&config, keyring.clone(), &mut inherited, &heartbeat)?;
     let has_gossip = sockets.gossip.is_some();
     for socket in inherited.take_rest() {
         warn!(%socket, "closed an inherited socket: no setting names it. Set its FileDescriptorName=, or configure its address");
@@ -136,18 +139,7 @@ pub async fn run(
         agent.take_over(handover).await;
     }
     let ca = CaStatus::of(&prober.trust());
-    if let Start::WithLastGood(reason) = &start {
-        // The wrong file may be the CA, whose problem must not become a second ERROR.
-        error!(
-            reason,
-            ca = ca.problem,
-            "the configuration is rejected: prismesh starts with the last good configuration, and tries again"
-        );
-        let mut conditions = agent.backend.conditions.lock();
-        (conditions.ca, conditions.reload_error) = (ca, Some(reason.clone()));
-    } else {
-        agent.trust_changed(ca, None).await;
-    }
+    report_start(&agent, &start, ca).await;
     service::ready();
     let process = Process {
         agent: &agent,
@@ -166,22 +158,40 @@ pub async fn run(
         status: String::new(),
     };
     process.report(&mut files, start == Start::Again);
-    let stop = process
-        .serve(&mut signals, files, has_gossip)
-        .await
-        .inspect_err(|reason| error!(%reason, "prismesh ends and should be restarted"))?;
+    let mut heartbeats = pin!(heartbeat.run(agent.backend.clone(), agent.names.resolved.clone()));
+    let served = tokio::select! {
+        served = process.serve(&mut signals, files, has_gossip) => served,
+        never = &mut heartbeats => match never {},
+    };
+    let stop =
+        served.inspect_err(|reason| error!(%reason, "prismesh ends and should be restarted"))?;
     service::stopping();
     // Stopping can take longer than the watchdog allows.
     tokio::select! {
-        () = end(agent, stop, signals) => {}
+        () = end(agent, stop, signals, &heartbeat) => {}
         () = service::feed_watchdog() => {}
+        _ = heartbeats => {}
     }
     Ok(())
 }
 
+async fn report_start(agent: &Agent, start: &Start, ca: CaStatus) {
+    let Start::WithLastGood(reason) = start else {
+        return agent.trust_changed(ca, None).await;
+    };
+    // The wrong file may be the CA, whose problem must not become a second ERROR.
+    error!(
+        reason,
+        ca = ca.problem,
+        "the configuration is rejected: prismesh starts with the last good configuration, and tries again"
+    );
+    let mut conditions = agent.backend.conditions.lock();
+    (conditions.ca, conditions.reload_error) = (ca, Some(reason.clone()));
+}
+
 /// Hands over if that is asked for and possible, and drains otherwise. A second signal ends the
 /// drain at once.
-async fn end(agent: Agent, stop: Stop, mut signals: Signals) {
+async fn end(agent: Agent, stop: Stop, mut signals: Signals, heartbeat: &Heartbeat) {
     if stop == Stop::HandOver {
         match handover::Sender::open().await {
             Ok(sender) => {
@@ -202,6 +212,7 @@ async fn end(agent: Agent, stop: Stop, mut signals: Signals) {
         signals.stop_requested().await;
         second_signal.cancel();
     }));
+    force.run_until_cancelled(heartbeat.stop()).await;
     agent.stop(force).await;
     info!("stopped");
 }
@@ -588,6 +599,7 @@ fn bind(
     config: &Config,
     keyring: Option<Keyring>,
     inherited: &mut Inherited,
+    heartbeat: &Arc<Heartbeat>,
 ) -> Result<(Sockets, LateSockets), SocketError> {
     let (mut late, mut unbound) = (LateSockets::default(), Vec::new());
     let proxy = sockets::proxy(config, inherited, &mut unbound)?;
@@ -613,7 +625,7 @@ fn bind(
     }
     let keyring = keyring.filter(|_| !config.is_unnamed());
     let sockets = Sockets {
-        proxy,
+        proxy: (proxy.into_iter().map(|one| heartbeat.receive_at(one))).collect(),
         admin: admin.ok(),
         gossip: late.gossip.take_if(|_| keyring.is_some()).zip(keyring),
     };

@@ -337,6 +337,7 @@ pub(super) mod testing {
             upstreams: Vec::new(),
             peers,
             drains: Vec::new(),
+            redirects: Vec::new(),
             notes: Vec::new(),
         }
     }

@@ -41,6 +41,10 @@ pub(super) enum SystemdFile {
     CaService,
     /// /etc/systemd/system/prismesh-ca.path
     CaPath,
+    /// /etc/systemd/system/prismesh-redirect.service, which starts this program from its present path
+    RedirectService,
+    /// /etc/systemd/system/prismesh-redirect.path
+    RedirectPath,
     /// /etc/sysusers.d/prismesh.conf
     Sysusers,
 }
@@ -55,22 +59,7 @@ pub(super) struct Image {
 impl Manifest {
     pub(super) fn execute(self) -> Result<(), Failure> {
         let text = match self {
-            Manifest::Systemd {
-                file: SystemdFile::Service,
-            } => &include_str!("../../docs/deploy/systemd/prismesh.service")
-                .replace(PROGRAM, &own_path()?),
-            Manifest::Systemd {
-                file: SystemdFile::CaService,
-            } => include_str!("../../docs/deploy/systemd/prismesh-ca.service"),
-            Manifest::Systemd {
-                file: SystemdFile::CaPath,
-            } => include_str!("../../docs/deploy/systemd/prismesh-ca.path"),
-            Manifest::Systemd {
-                file: SystemdFile::Socket,
-            } => include_str!("../../docs/deploy/systemd/prismesh.socket"),
-            Manifest::Systemd {
-                file: SystemdFile::Sysusers,
-            } => include_str!("../../docs/deploy/systemd/sysusers.conf"),
+            Manifest::Systemd { file } => &file.text().replace(PROGRAM, &own_path()?),
             Manifest::Config => include_str!("../../docs/deploy/config.yaml"),
             Manifest::StaticPod(Image { image }) => {
                 &include_str!("../../docs/deploy/static-pod.yaml").replace(IMAGE, &image)
@@ -82,6 +71,24 @@ impl Manifest {
             Manifest::Dashboard => include_str!("../../docs/deploy/chart/files/dashboard.json"),
         };
         print(text)
+    }
+}
+
+impl SystemdFile {
+    fn text(self) -> &'static str {
+        match self {
+            SystemdFile::Service => include_str!("../../docs/deploy/systemd/prismesh.service"),
+            SystemdFile::Socket => include_str!("../../docs/deploy/systemd/prismesh.socket"),
+            SystemdFile::CaService => include_str!("../../docs/deploy/systemd/prismesh-ca.service"),
+            SystemdFile::CaPath => include_str!("../../docs/deploy/systemd/prismesh-ca.path"),
+            SystemdFile::RedirectService => {
+                include_str!("../../docs/deploy/systemd/prismesh-redirect.service")
+            }
+            SystemdFile::RedirectPath => {
+                include_str!("../../docs/deploy/systemd/prismesh-redirect.path")
+            }
+            SystemdFile::Sysusers => include_str!("../../docs/deploy/systemd/sysusers.conf"),
+        }
     }
 }
 

@@ -27,6 +27,7 @@ mod manifest;
 mod output;
 mod peers;
 mod record;
+mod redirect;
 mod resolve;
 mod run;
 mod settings;
@@ -76,6 +77,9 @@ enum CliCommand {
     /// Point kubelet and kube-proxy at the agent, or back.
     #[command(subcommand)]
     Kubeconfig(kubeconfig::Kubeconfig),
+    /// Load or remove the rules that lead connections to the agent.
+    #[command(subcommand)]
+    Redirect(redirect::RedirectCommand),
     /// Print a file for deploying or monitoring prismesh.
     #[command(subcommand)]
     Manifest(manifest::Manifest),
@@ -141,6 +145,7 @@ fn execute(command: CliCommand) -> Result<(), Failure> {
         CliCommand::Explain(explain) => explain.execute(),
         CliCommand::Doctor(doctor) => doctor.execute(),
         CliCommand::Kubeconfig(kubeconfig) => kubeconfig.execute(),
+        CliCommand::Redirect(redirect) => redirect.execute(),
         CliCommand::Manifest(manifest) => manifest.execute(),
         CliCommand::Bundle(bundle) => bundle.execute(),
         CliCommand::Man { directory } => {

@@ -94,6 +94,8 @@ fn text(status: &admin::Status) -> String {
         ("admin", status.admin.to_string()),
         ("gossip", gossip),
     ];
+    let redirects = status.redirects.iter().filter(|one| one.note().is_none());
+    head.extend(redirects.map(|redirect| ("redirect", redirect.to_string())));
     let drains = status.drains.iter().filter(|drain| drain.seconds_left > 0);
     head.extend(drains.map(|drain| {
         let (name, seconds, left) = (&drain.name, drain.seconds_left, drain.connections);

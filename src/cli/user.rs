@@ -7,7 +7,7 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use nix::unistd::{Gid, Uid, getegid, geteuid, setegid, seteuid, setgroups};
 
 use crate::config::{Setting, Sources};
@@ -45,6 +45,20 @@ pub(super) async fn agent_users(sources: &Sources) -> [u32; 3] {
         geteuid().as_raw(),
         service_user(sources).await.unwrap_or(POD_USER),
     ]
+}
+
+/// Fails unless `user` can be the agent's alone. The redirect exempts this user's connections, and
+/// takes this user's heartbeats as proof of a working agent.
+pub(super) fn check_is_dedicated(user: u32) -> anyhow::Result<()> {
+    const NOBODY: u32 = 65_534;
+    let accounts = entries("/etc/passwd");
+    let names = accounts.iter().filter(|(_, id, _)| *id == user).count();
+    ensure!(
+        ![0, POD_USER, NOBODY].contains(&user) && names <= 1,
+        "the agent's user {user} is shared with other programs, which could turn the redirect on while the agent \
+         is dead; run the agent as a user of its own, or use `prismesh kubeconfig point`"
+    );
+    Ok(())
 }
 
 /// The whole process acts as this user until the value is dropped.

@@ -22,6 +22,7 @@ mod error;
 mod files;
 mod layer;
 mod parse;
+pub(crate) mod redirect;
 mod reload;
 mod setting;
 mod snapshot;
@@ -68,6 +69,10 @@ pub struct Config {
     pub static_endpoints: Vec<ConfiguredEndpoint>,
     /// Whether established HTTP/2 connections are moved to the best endpoints.
     pub rebalance: bool,
+    /// The load balancer whose clients on this node are redirected to the agent.
+    pub redirect: Option<HostPort>,
+    /// The ClusterIP whose clients on this node are redirected to the agent.
+    pub redirect_pods: Option<SocketAddr>,
     /// The cluster's CA, PEM. Without a CA no certificate can be verified.
     pub ca: Option<PathBuf>,
     /// The name that apiserver certificates must cover.

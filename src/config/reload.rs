@@ -44,6 +44,7 @@ impl Config {
             load_balancers: new.load_balancers,
             static_endpoints: new.static_endpoints,
             rebalance: new.rebalance,
+            redirect: new.redirect,
             ca: new.ca.or_else(|| self.ca.clone()),
             server_name: new.server_name,
             probe_credentials: new.probe_credentials,
@@ -130,6 +131,10 @@ pub(super) fn needs_restart(old: &Config, new: &Config) -> Vec<&'static str> {
         (
             Setting::LocalApiserver,
             old.local_apiserver != new.local_apiserver,
+        ),
+        (
+            Setting::RedirectPods,
+            old.redirect_pods != new.redirect_pods,
         ),
         (Setting::Ca, old.ca.is_some() && new.ca.is_none()),
         (

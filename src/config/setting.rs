@@ -173,6 +173,14 @@ settings! {
         /// way can fail once.
         Rebalance = one("rebalance", "true|false").default(&["false"]).reloadable();
     }
+    "Redirect" {
+        /// The cluster's endpoint, as kubeconfigs name it. Connections to it from this node's network
+        /// go to the agent while the agent works. Also the default of load-balancers and server-name.
+        Redirect = one("redirect", "HOST:PORT").reloadable();
+        /// The ClusterIP and port of the Service `kubernetes`. Connections to it from this node's
+        /// pods go to the agent while the agent works. Apiservers then see the node's address.
+        RedirectPods = one("redirect-pods", "IP:PORT");
+    }
     "TLS and probes" {
         /// The cluster's CA certificates, PEM. An endpoint with a certificate that they did not
         /// sign gets no traffic.

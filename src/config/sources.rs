@@ -112,6 +112,17 @@ impl Sources {
         {
             merged.set(Setting::LocalApiserver, &Origin::Default, [first.text]);
         }
+        if let Some(address) = merged.text(Setting::Redirect).map(str::to_owned) {
+            let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+            for (setting, value) in [
+                (Setting::LoadBalancers, &*address),
+                (Setting::ServerName, host.trim_matches(['[', ']'])),
+            ] {
+                if !merged.is_explicit(setting) {
+                    merged.set(setting, &Origin::Default, [value]);
+                }
+            }
+        }
         Ok((
             merged,
             self.unknown_variables()

@@ -5,8 +5,11 @@ use std::path::PathBuf;
 
 use super::error::{ConfigError, InvalidValue};
 use super::layer::Layer;
+use super::redirect::HEARTBEAT_PORT;
 use super::setting::Setting;
-use super::{Config, ConfiguredEndpoint, GossipConfig, Host, Listen, ProbeCredentials, parse};
+use super::{
+    Config, ConfiguredEndpoint, GossipConfig, Host, HostPort, Listen, ProbeCredentials, parse,
+};
 use crate::engine::policy;
 use crate::world::address::covers;
 
@@ -23,7 +26,13 @@ pub(super) fn config(given: &Layer, file: Option<PathBuf>) -> Result<Config, Con
         }
         Ok(endpoint)
     };
+    let redirect = redirect(given)?;
     let config = Config {
+        redirect,
+        redirect_pods: given.optional(Setting::RedirectPods, |text| {
+            let addr = parse::destination(text)?;
+            check_not_heartbeat_port(addr.port()).map(|()| addr)
+        })?,
         cluster,
         node: node(given)?,
         admin: admin(given, &listen)?,
@@ -297,6 +306,40 @@ fn check_not_own_listener(listen: &[Listen], addr: SocketAddr) -> Result<(), Inv
     Err(InvalidValue::new(
         format!("{addr} is our own proxy listener"),
         fix,
+    ))
+}
+
+/// Clients verify the name of the redirected address, whichever apiserver the agent chooses. Probes
+/// must verify the same name, so that an apiserver whose certificate lacks it gets no client.
+fn redirect(given: &Layer) -> Result<Option<HostPort>, ConfigError> {
+    let address = given.optional(Setting::Redirect, |text| {
+        let address: HostPort = text.parse()?;
+        check_not_heartbeat_port(address.port).map(|()| address)
+    })?;
+    let name = given.text(Setting::ServerName).unwrap_or_default();
+    let is_named = |address: &HostPort| match &address.host {
+        Host::Ip(ip) => name.parse() == Ok(*ip),
+        Host::Name(host) => name
+            .trim_end_matches('.')
+            .eq_ignore_ascii_case(host.trim_end_matches('.')),
+    };
+    match address {
+        Some(address) if !is_named(&address) => Err(given.error(
+            Setting::ServerName,
+            format!("redirected clients expect a certificate for the host of {address}"),
+            "leave it out",
+        )),
+        address => Ok(address),
+    }
+}
+
+fn check_not_heartbeat_port(port: u16) -> Result<(), InvalidValue> {
+    if port != HEARTBEAT_PORT {
+        return Ok(());
+    }
+    Err(InvalidValue::new(
+        format!("port {port} is needed for heartbeats"),
+        "write the address of the load balancer or the Service; clients of the agent's own address need no redirect",
     ))
 }
 

@@ -408,3 +408,17 @@ pub(crate) const PUBLISH_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) const MIN_APISERVER_CHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Endpoints whose observations a node publishes, the nearest first. They must fit into one Report.
 pub(crate) const MAX_OBSERVATIONS: usize = 16;
+
+// The redirect.
+
+/// How often the agent renews each redirect.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// The kernel ends a redirect this long after its last heartbeat, so two heartbeats may be missing.
+pub(crate) const HEARTBEAT_EXPIRY: Duration = Duration::from_secs(2);
+/// Caps the time between heartbeats that fail. Rules that were removed return within this time.
+pub(crate) const MAX_HEARTBEAT_PAUSE: Duration = Duration::from_secs(8);
+/// A redirect stays off for this time after the proxy lacked room, because each return resets the
+/// connections that went past the agent.
+pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(60);
+/// Further connections of a pod take kube-proxy's path. Most pods have one or two.
+pub(crate) const MAX_CONNECTIONS_PER_POD: usize = 128;

@@ -67,9 +67,14 @@ impl Routing {
 
     /// Whether at least one upstream answers: its state is ready or draining.
     pub(crate) fn has_available_upstream(&self) -> bool {
-        self.upstreams
-            .iter()
-            .any(|upstream| matches!(upstream.state, HealthState::Ready | HealthState::Draining))
+        self.upstreams.iter().any(Upstream::is_available)
+    }
+
+    /// Whether an upstream other than a load balancer answers. Otherwise a client that is redirected
+    /// to the agent gains nothing.
+    pub(crate) fn has_available_apiserver(&self) -> bool {
+        let mut available = self.upstreams.iter().filter(|one| one.is_available());
+        available.any(|upstream| Path::of(&upstream.sources) == Path::Direct)
     }
 
     /// The health state of an endpoint; [`None`] if it is not eligible for new connections.
@@ -92,6 +97,10 @@ impl Routing {
 }
 
 impl Upstream {
+    fn is_available(&self) -> bool {
+        matches!(self.state, HealthState::Ready | HealthState::Draining)
+    }
+
     /// How often the proxy may redial this upstream for one client after a refusal or a close. An
     /// apiserver would fail again, but a load balancer may choose another apiserver.
     pub(crate) fn max_redials(&self) -> u32 {

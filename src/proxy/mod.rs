@@ -158,6 +158,12 @@ impl Proxy {
         &self.watch_task
     }
 
+    /// Whether further clients may be redirected to the proxy.
+    pub(crate) fn has_room(&self, for_pods: bool) -> bool {
+        let clients = &self.shared.clients;
+        !clients.is_full() && (!for_pods || clients.invites_pods())
+    }
+
     /// Releases the clients that wait now, [`policy::RELEASE_BATCH`] at a time. To be called when
     /// an endpoint starts to answer.
     pub(crate) fn release_clients(&self) {

@@ -27,6 +27,7 @@ mod network {
     mod latency;
     mod name_resolution;
     mod packet_loss;
+    mod redirect;
 }
 
 mod gossip {

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 /// Each `cfg` is set if its shell command succeeds.
-const CAPABILITIES: [(&str, &str); 5] = [
+const CAPABILITIES: [(&str, &str); 6] = [
     (
         "has_namespaces",
         "unshare --map-root-user --net --mount sh -ec 'ip link add name one type veth peer name two; tc qdisc add dev lo clsact
@@ -13,6 +13,7 @@ const CAPABILITIES: [(&str, &str); 5] = [
     ("has_tun", "unshare --map-root-user --net ip tuntap add dev one mode tun"),
     ("has_ipv6", "test -e /proc/net/if_inet6"),
     ("has_root", "test $(id -u) = 0"),
+    ("has_nftables", "test $(id -u) = 0 -a -e /proc/net/if_inet6 && unshare --net --mount nft add table ip one"),
     ("has_fuse", "test $(id -u) = 0 && unshare --mount true </dev/fuse"),
 ];
 

@@ -145,6 +145,7 @@ fn a_status() -> Status {
             reasons: vec!["answers its probes".to_owned()],
         }],
         drains: Vec::new(),
+        redirects: Vec::new(),
         peers: vec![PeerStatus {
             core: true,
             node: NodeId::of("control-1").to_string(),
@@ -343,6 +344,7 @@ async fn the_status_is_json_with_the_documented_fields() {
         "node",
         "notes",
         "peers",
+        "redirects",
         "role",
         "seeds",
         "server_name",

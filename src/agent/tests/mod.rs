@@ -18,6 +18,7 @@ const ROWS: [(&str, &[&str]); 6] = [
         "Overview",
         &[
             "prismesh_ready",
+            "prismesh_redirect",
             "prismesh_upstream_state",
             "prismesh_upstream_connections",
             "prismesh_upstream_round_trip",

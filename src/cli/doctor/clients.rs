@@ -5,6 +5,7 @@ use std::{fs, io};
 
 use super::Facts;
 use super::diagnosis::{Category, Finding, Level, Problem, error, none_of, skipped, warning};
+use crate::admin::Status;
 use crate::cli::clients::{Process, kube_proxy_file, kubelet_file};
 use crate::cli::kubeconfig::APISERVER_MANIFEST;
 use crate::cli::kubeconfig::file::{KubeconfigFile, not_tested};
@@ -85,6 +86,8 @@ async fn kubelet(facts: &Facts) -> Finding {
             ))
         };
         target.check_no_proxy(None).map_err(in_shell)?;
+    } else if target.is_one_of(&redirected(status)).await {
+        return Ok(format!("{}, which has a redirect", target.url()));
     } else if !target.is_one_of(&own).await {
         file.check_start_order(status).map_err(skipped)?;
         return Err(point_kubelet(&format!("it names {}", target.url())));
@@ -109,6 +112,9 @@ async fn kube_proxy(facts: &Facts) -> Finding {
     let file = KubeconfigFile::read(&path).map_err(|reason| error(format!("{reason:#}")))?;
     let (status, target) = (facts.status()?, file.target());
     let url = target.url();
+    if target.is_one_of(&redirected(status)).await {
+        return Ok(format!("{url}, which has a redirect"));
+    }
     if !target.is_one_of(&status.listen).await {
         return Err(warning(format!(
             "it names {url}: it was not pointed yet, or `kubeadm upgrade` has reverted it"
@@ -129,6 +135,11 @@ async fn kube_proxy(facts: &Facts) -> Finding {
         None => untested.push("its environment".into()),
     }
     Ok(url.to_owned() + &not_tested(&untested))
+}
+
+/// The addresses with a redirect. Other checks say whether the redirect works.
+fn redirected(status: &Status) -> Vec<SocketAddr> {
+    status.redirects.iter().map(|one| one.address).collect()
 }
 
 /// The addresses of this node's own apiserver. The agent may announce an address other than the
@@ -175,9 +186,11 @@ async fn load_balancer(facts: &Facts) -> Finding {
     for endpoint in &facts.config()?.load_balancers {
         addrs.extend(resolve(&endpoint.address).await);
     }
+    // A redirected connection looks like a direct one at its client.
+    addrs.retain(|addr| !redirected(status).contains(addr));
     addrs
         .first()
-        .ok_or_else(|| skipped("no load balancer is known"))?;
+        .ok_or_else(|| skipped("no load balancer without a redirect is known"))?;
     let users = socket_table::clients(&addrs)
         .into_iter()
         .filter(|holder| !(holder.is_prismesh() && facts.agent_users.contains(&holder.user)));

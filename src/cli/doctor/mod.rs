@@ -24,6 +24,7 @@ mod clients;
 mod configuration;
 mod diagnosis;
 mod gossip;
+mod redirect;
 mod service;
 
 #[derive(Debug, Args)]
@@ -112,6 +113,7 @@ pub(super) async fn examine(sources: &Sources, is_before_start: bool) -> Diagnos
     drop(assumed);
     let mut categories = vec![configuration, service, gossip, apiservers];
     if !is_before_start {
+        categories.push(redirect::check(&facts, facts.agent_users[2]).await);
         categories.push(clients::check(&facts).await);
     }
     Diagnosis::new(categories)

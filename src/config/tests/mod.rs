@@ -602,6 +602,8 @@ fn a_reload_applies_exactly_the_settings_marked_reloadable() {
         "--load-balancer x:1",
         "--static-endpoint x:1",
         "--rebalance true",
+        "--redirect x:1",
+        "--redirect-pods 10.96.0.1:443",
         "--ca /cert",
         "--server-name x",
         "--probe-cert /cert --probe-key /key",

@@ -445,6 +445,8 @@ impl Fixture {
         };
         let config = Config {
             rebalance: false,
+            redirect: None,
+            redirect_pods: None,
             cluster: "test".to_owned(),
             node: "here".to_owned(),
             listen: vec![loopback],

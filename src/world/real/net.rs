@@ -43,11 +43,24 @@ impl Net for RealNet {
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        Box::pin(async move { Ok(Box::new(dial(to).await?) as Box<dyn Stream>) })
+        Box::pin(async move { dial(upstream_socket(to)?, to).await })
     }
 }
 
-async fn dial(to: SocketAddr) -> io::Result<RealStream> {
+/// Binds a socket to `source`. Returns the address that it got, and the dial from there to `to`.
+pub(crate) fn dial_from(
+    source: SocketAddr,
+    to: SocketAddr,
+) -> io::Result<(
+    SocketAddr,
+    impl Future<Output = io::Result<Box<dyn Stream>>>,
+)> {
+    let socket = upstream_socket(to)?;
+    socket.bind(source)?;
+    Ok((socket.local_addr()?, dial(socket, to)))
+}
+
+fn upstream_socket(to: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if to.is_ipv4() {
         TcpSocket::new_v4()?
     } else {
@@ -60,6 +73,10 @@ async fn dial(to: SocketAddr) -> io::Result<RealStream> {
         .with_interval(UPSTREAM_KEEPALIVE_INTERVAL)
         .with_retries(UPSTREAM_KEEPALIVE_PROBES);
     options.set_tcp_keepalive(&keepalive)?;
+    Ok(socket)
+}
+
+async fn dial(socket: TcpSocket, to: SocketAddr) -> io::Result<Box<dyn Stream>> {
     let stream = socket.connect(to).await?;
     // The kernel may choose the destination port as the source port of a dial to this machine, so
     // that the socket connects to itself.
@@ -69,7 +86,7 @@ async fn dial(to: SocketAddr) -> io::Result<RealStream> {
             "the port is free: the socket connected to itself",
         ));
     }
-    Ok(RealStream(stream))
+    Ok(Box::new(RealStream(stream)))
 }
 
 /// Allows the socket to be bound to an address that this machine does not have.

@@ -5,6 +5,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, ensure};
@@ -43,19 +44,33 @@ pub fn run_inside(args: impl IntoIterator<Item = OsString>) -> Result<Option<Exi
 
 /// Runs the current test again in a namespace. Calls `body` there, and fails outside if it fails.
 pub fn run_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
-    run_test(Stdio::piped, body)
+    run_test(unshare, Stdio::piped, body)
+}
+
+/// As [`run_test_inside`], for a test that needs several users. Only root can run it.
+pub fn run_root_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
+    let keeping_users = |program| {
+        let mut command = Command::new("unshare");
+        command.args(["--net", "--mount", "--"]).arg(program);
+        command
+    };
+    run_test(keeping_users, Stdio::piped, body)
 }
 
 /// As [`run_test_inside`], for a test whose output is shown while it runs.
 pub fn run_long_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
-    run_test(Stdio::inherit, body)
+    run_test(unshare, Stdio::inherit, body)
 }
 
 #[expect(
     clippy::print_stderr,
     reason = "the harness captures what the print macros print"
 )]
-fn run_test(output: fn() -> Stdio, body: impl FnOnce() -> Result<()>) -> Result<()> {
+fn run_test(
+    unshare: fn(PathBuf) -> Command,
+    output: fn() -> Stdio,
+    body: impl FnOnce() -> Result<()>,
+) -> Result<()> {
     // The test harness names each thread after its test.
     let thread = std::thread::current();
     let test = thread.name().context("this is not the thread of a test")?;

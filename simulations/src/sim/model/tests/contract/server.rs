@@ -59,6 +59,8 @@ impl Server {
         };
         let config = Config {
             rebalance: false,
+            redirect: None,
+            redirect_pods: None,
             cluster: "test".to_owned(),
             node: "here".to_owned(),
             listen: vec![anywhere],

@@ -1,0 +1,70 @@
+//! Checks that redirected connections arrive at the agent.
+
+use std::path::Path;
+
+use nix::unistd::geteuid;
+
+use super::Facts;
+use super::diagnosis::{Category, Finding, error, skipped, warning};
+use crate::admin::status::RedirectState;
+use crate::cli::redirect::{connect_through, redirects};
+use crate::config::redirect::Clients;
+use crate::log::list;
+
+/// Network interfaces of CNI plugins that translate ClusterIPs with eBPF, before any nftables rule.
+const EBPF_INTERFACES: [(&str, &str); 2] = [("cilium_host", "Cilium"), ("bpfin.cali", "Calico")];
+
+/// `user` is the user of the agent.
+pub(super) async fn check(facts: &Facts, user: u32) -> Category {
+    let checks = [
+        (
+            "redirect",
+            "connections to the load balancer arrive at the agent",
+            arrives(facts, Clients::Host, user).await,
+        ),
+        (
+            "redirect-pods",
+            "connections of pods to the ClusterIP arrive at the agent",
+            pods(facts, user).await,
+        ),
+    ];
+    Category::new("redirect", checks)
+}
+
+async fn arrives(facts: &Facts, clients: Clients, user: u32) -> Finding {
+    let mut statuses = facts.status()?.redirects.clone();
+    statuses.retain(|status| status.clients == clients);
+    if statuses.is_empty() {
+        return Err(skipped("nothing is redirected"));
+    }
+    let configured = redirects(facts.config()?).await.map_err(error)?;
+    for status in &statuses {
+        match status.state {
+            RedirectState::Active => {}
+            RedirectState::Local => continue,
+            _ => return Err(warning(status)),
+        }
+        if geteuid().as_raw() == user {
+            return Err(skipped("the agent's own user is not redirected"));
+        }
+        for redirect in configured
+            .iter()
+            .filter(|one| one.address == status.address)
+        {
+            let connected = connect_through(redirect, user).await;
+            connected.map_err(|reason| warning(format!("{reason:#}")))?;
+        }
+    }
+    Ok(list(statuses))
+}
+
+async fn pods(facts: &Facts, user: u32) -> Finding {
+    let found = arrives(facts, Clients::Pods, user).await;
+    let exists = |(interface, _): &(&str, _)| Path::new("/sys/class/net").join(interface).exists();
+    match EBPF_INTERFACES.into_iter().find(exists) {
+        Some((_, plugin)) if facts.config()?.redirect_pods.is_some() => Err(warning(format!(
+            "pods are not covered: {plugin} translates the ClusterIP with eBPF, before the redirect"
+        ))),
+        _ => Ok(found? + "; tested from the host network, not from a pod"),
+    }
+}

@@ -1,0 +1,166 @@
+//! The rules that lead connections to the agent. `docs/ARCHITECTURE.md` explains them, and
+//! `nft list table ip prismesh` shows them.
+//!
+//! No rule affects a client unless its destination is in the set [`ACTIVE`], which only the agent's
+//! heartbeats fill.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use super::netlink::octets;
+use super::nftables::{Direction, Field, Hook, Rule, SetOperation, Table};
+use crate::config::redirect::{Clients, Redirect};
+use crate::engine::policy::HEARTBEAT_EXPIRY;
+
+/// The redirected addresses with a recent heartbeat.
+const ACTIVE: &str = "active";
+/// The pods that use kube-proxy's path although the redirect is active.
+const BYPASS: &str = "bypass";
+/// The connections of each pod.
+const CONNECTIONS: &str = "connections";
+/// Longer than an apiserver's keepalive of 3 minutes, so that an open connection keeps its pod in the set.
+const BYPASS_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// Before kube-proxy's translations, which have -100.
+const BEFORE_NAT: i32 = -110;
+/// After all translations, and before firewalls, which usually have 0 to 10.
+const BEFORE_FIREWALL: i32 = -50;
+const AFTER_FIREWALL: i32 = 1000;
+
+const TCP: [u8; 1] = [6];
+const SYN: [u8; 1] = [0x02];
+const PUSH: [u8; 1] = [0x08];
+const LOCAL_ROUTE: [u8; 4] = 2_u32.to_ne_bytes();
+/// The first packet of the connection has passed all rules.
+const CONFIRMED: [u8; 4] = 0x08_u32.to_ne_bytes();
+const TRANSLATED: [u8; 4] = 0x20_u32.to_ne_bytes();
+
+/// The table for the redirects in the address family of `family`. The agent runs as `user`, and
+/// gets at most `pod_limit` connections from one pod.
+pub(super) fn table(family: IpAddr, redirects: &[Redirect], user: u32, pod_limit: u32) -> Table {
+    let mut table = Table::new(family);
+    table.set(ACTIVE, Some(HEARTBEAT_EXPIRY));
+    table.chain("nat-output", Some(("nat", Hook::Output, BEFORE_NAT)));
+    table.chain("output", Some(("filter", Hook::Output, BEFORE_FIREWALL)));
+    let user = user.to_ne_bytes();
+    for redirect in redirects {
+        let is_of_family = |listener: &SocketAddr| listener.is_ipv4() == family.is_ipv4();
+        let Some(listener) = redirect.listener.filter(is_of_family) else {
+            continue;
+        };
+        let heartbeat = to(&table, redirect.heartbeat_address()).is(Field::User, &user);
+        let rule = heartbeat.clone().translate(listener);
+        table.add("nat-output", "a heartbeat returns to the agent", &rule);
+        let rule = heartbeat
+            .is(Field::Server, &octets(listener.ip()))
+            .has_bit(Field::TcpFlags, &PUSH, true)
+            .change(ACTIVE, SetOperation::Update, Field::Destination);
+        table.add("output", "its data activates the redirect", &rule);
+
+        match redirect.clients {
+            Clients::Host => add_host_rules(&mut table, redirect.address, listener, &user),
+            Clients::Pods => {
+                let client = to(&table, redirect.address).found_in(Field::Destination, ACTIVE);
+                let local_client = client.clone().differs(Field::User, &user);
+                add_pod_rules(&mut table, &client, &local_client, listener, pod_limit);
+            }
+        }
+    }
+    table
+}
+
+/// Matches the packets that a client sends on a TCP connection to this address.
+fn to(table: &Table, address: SocketAddr) -> Rule {
+    table
+        .any_packet()
+        .is(Field::Destination, &octets(address.ip()))
+        .is(Field::Protocol, &TCP)
+        .is(Field::DestinationPort, &address.port().to_be_bytes())
+        .is(Field::Direction, &[Direction::Original as u8])
+}
+
+/// These rules read the packet instead of its conntrack entry. kubelet connects before conntrack is
+/// turned on, and conntrack takes the sender of the first packet that it sees for the client.
+fn add_host_rules(table: &mut Table, address: SocketAddr, listener: SocketAddr, user: &[u8]) {
+    let client = table
+        .any_packet()
+        .is(Field::PacketDestination, &octets(address.ip()))
+        .is(Field::Protocol, &TCP)
+        .is(Field::PacketPort, &address.port().to_be_bytes())
+        .found_in(Field::PacketDestination, ACTIVE)
+        .differs(Field::User, user);
+    // Health checks of a virtual address that has just moved to this node must reach its real server.
+    let client = client
+        .has_bit(Field::Status, &TRANSLATED, false)
+        .differs(Field::RouteType, &LOCAL_ROUTE);
+    let rule = client.clone().translate(listener);
+    table.add("nat-output", "a new connection goes to the agent", &rule);
+    let rule = client.has_bit(Field::Status, &CONFIRMED, true).reset();
+    table.add("output", "an older connection is reset", &rule);
+}
+
+/// A redirected packet passes the input hook instead of the forward hook, where a firewall or a
+/// NetworkPolicy may stop it. A pod is therefore in [`BYPASS`] from the translation of its SYN until
+/// the SYN has passed all filters. If it does not pass, its retransmission takes kube-proxy's path.
+fn add_pod_rules(
+    table: &mut Table,
+    client: &Rule,
+    local_client: &Rule,
+    to: SocketAddr,
+    limit: u32,
+) {
+    table.set(BYPASS, Some(BYPASS_TIMEOUT));
+    table.set(CONNECTIONS, None);
+    for (name, base) in [
+        ("nat-prerouting", ("nat", Hook::Prerouting, BEFORE_NAT)),
+        ("input", ("filter", Hook::Input, BEFORE_FIREWALL)),
+        ("forward", ("filter", Hook::Forward, BEFORE_FIREWALL)),
+        ("late-input", ("filter", Hook::Input, AFTER_FIREWALL)),
+    ] {
+        table.chain(name, Some(base));
+    }
+    table.chain("new", None);
+    table.chain("direct", None);
+
+    let (any, agent) = (table.any_packet(), &octets(to.ip()));
+    let any = || any.clone();
+    let bypass = |rule: Rule| rule.change(BYPASS, SetOperation::Update, Field::Client);
+    let is_bypassing = any().found_in(Field::Client, BYPASS);
+    let is_unconfirmed = any().has_bit(Field::Status, &CONFIRMED, false);
+    let is_over_limit = any().has_more_connections(Field::Client, CONNECTIONS, limit);
+    let direct = |client: &Rule| client.clone().differs(Field::Server, agent).jump("direct");
+    let passed = |first: Rule| {
+        let redirected = first.is(Field::Server, agent);
+        redirected.change(BYPASS, SetOperation::Delete, Field::Client)
+    };
+    let is_first = client.clone().has_bit(Field::Status, &CONFIRMED, false);
+    // A connection of the host network is confirmed before it reaches the input hook.
+    let is_syn = client.clone().has_bit(Field::TcpFlags, &SYN, true);
+    // The pod would give up at the error, instead of retransmitting.
+    let rejection = (is_unconfirmed.clone().is(Field::Server, agent))
+        .is(Field::Direction, &[Direction::Reply as u8])
+        .drop_packet();
+    let untranslated = any().is(Field::Destination, agent).drop_packet();
+
+    #[rustfmt::skip]
+    let rules = [
+        ("nat-prerouting", "a new connection of a pod", client.clone().jump("new")),
+        ("nat-output", "a new connection of the host network", local_client.clone().jump("new")),
+        ("new", "a pod that bypasses the agent continues to", is_bypassing.clone().leave()),
+        ("new", "one pod cannot use up the agent", is_over_limit.leave()),
+        ("new", "other connections go to the agent", bypass(any()).translate(to)),
+        ("late-input", "no filter has stopped the first packet", passed(is_first)),
+        ("late-input", "no filter has stopped the SYN", passed(is_syn)),
+        ("output", "a filter's rejection of the SYN becomes a loss", rejection),
+        ("input", "the agent's address is only for redirected connections", untranslated),
+        ("forward", "a connection to another node's apiserver", direct(client)),
+        ("input", "a connection to this node's apiserver", direct(client)),
+        ("output", "a connection of the host network", direct(local_client)),
+        ("direct", "a new connection bypasses the agent on purpose", bypass(is_unconfirmed).leave()),
+        ("direct", "its packets keep its pod in the set", bypass(is_bypassing).leave()),
+        ("direct", "an older connection is reset", any().is(Field::Protocol, &TCP).reset()),
+    ];
+    for (chain, comment, rule) in rules {
+        table.add(chain, comment, &rule);
+    }
+}

@@ -1,0 +1,67 @@
+//! Where redirected connections go. The agent and the loader of the rules must agree on this.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::Config;
+use crate::world::address::{dialable, pod_listener};
+
+/// The agent sends its heartbeats to this port of each redirected address.
+pub(crate) const HEARTBEAT_PORT: u16 = 7445;
+
+/// Whose connections are redirected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Clients {
+    /// Programs in the node's network that connect to the load balancer.
+    Host,
+    /// Pods that connect to the ClusterIP.
+    Pods,
+}
+
+impl Clients {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Clients::Host => "host",
+            Clients::Pods => "pods",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Redirect {
+    pub(crate) clients: Clients,
+    /// Where the clients connect.
+    pub(crate) address: SocketAddr,
+    /// Where their connections arrive; [`None`] if the agent has no listener in that address family.
+    pub(crate) listener: Option<SocketAddr>,
+}
+
+impl Redirect {
+    pub(crate) fn heartbeat_address(&self) -> SocketAddr {
+        SocketAddr::new(self.address.ip(), HEARTBEAT_PORT)
+    }
+}
+
+impl Config {
+    /// All redirects, sorted. `resolved` are the addresses of [`Config::redirect`].
+    pub(crate) fn redirects(&self, resolved: &[SocketAddr]) -> Vec<Redirect> {
+        let listeners = self.listen.iter().map(|listen| dialable(listen.addr));
+        let host = resolved.iter().map(|&address| Redirect {
+            clients: Clients::Host,
+            address,
+            listener: (listeners.clone())
+                .find(|addr| addr.is_ipv4() == address.is_ipv4() && addr.port() != 0),
+        });
+        let pods = self.redirect_pods.map(|address| Redirect {
+            clients: Clients::Pods,
+            address,
+            listener: Some(pod_listener(address)),
+        });
+        let mut redirects: Vec<Redirect> = host.chain(pods).collect();
+        redirects.sort();
+        redirects.dedup();
+        redirects
+    }
+}

@@ -1,0 +1,299 @@
+//! The redirect, with the kernel's rules. The test's namespace is the node. The namespace `servers`
+//! has a load balancer, which answers every connection with one byte, and `pod` is a pod of the node.
+
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::sync::mpsc;
+use std::{fs, io, thread};
+
+use lab::netns;
+use lab::process::{command, output};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use crate::support::*;
+
+/// No account has this number.
+const USER: u32 = 64_992;
+const LOAD_BALANCER: &str = "192.0.2.10:6443";
+const CLUSTER_IP: &str = "192.0.2.96:443";
+const NETWORK: &str = "mount -t tmpfs none /run
+    for pair in servers:1 pod:2; do
+        name=${pair%:*} n=${pair#*:}
+        ip netns add $name
+        ip link add $name type veth peer name node netns $name
+        ip address add 198.51.$n.1/24 dev $name
+        ip address add fd00:$n::1/64 dev $name nodad
+        ip -n $name address add 198.51.$n.2/24 dev node
+        ip -n $name address add fd00:$n::2/64 dev node nodad
+        ip link set $name up
+        ip -n $name link set lo up
+        ip -n $name link set node up
+        ip -n $name route add default via 198.51.$n.1
+        ip -n $name route add default via fd00:$n::1
+    done
+    ip route add default via 198.51.1.2
+    ip route add default via fd00:1::2
+    ip -n servers route add local 192.0.2.0/24 dev lo
+    ip -n servers address add fd00:96::1 dev lo
+    echo 1 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding";
+
+#[derive(Debug, PartialEq)]
+enum Path {
+    Agent,
+    Direct,
+}
+
+fn shell(script: &str) -> Result<String> {
+    output(command("sh").args(["-ec", script]))
+}
+
+/// Calls `open` on a thread in another namespace. Sockets stay in the namespace of their creation.
+fn inside<T: Send>(namespace: &str, open: impl FnOnce() -> io::Result<T> + Send) -> Result<T> {
+    let enter = || {
+        let file = fs::File::open(format!("/run/netns/{namespace}"))?;
+        let network = Some(LinkNameSpaceType::Network);
+        move_into_link_name_space(std::os::fd::AsFd::as_fd(&file), network)?;
+        open()
+    };
+    Ok(thread::scope(|scope| scope.spawn(enter).join())
+        .ok()
+        .context("a panic")??)
+}
+
+/// Connects from the pod or from the node, and finds out who answers a ClientHello.
+async fn connect(is_pod: bool, address: &str) -> Result<(Path, TcpStream)> {
+    let address: SocketAddr = address.parse()?;
+    let dial = || std::net::TcpStream::connect_timeout(&address, TIMEOUT);
+    let stream = if is_pod {
+        inside("pod", dial)?
+    } else {
+        dial()?
+    };
+    stream.set_nonblocking(true)?;
+    let mut stream = TcpStream::from_std(stream)?;
+    stream.write_all(&client_hello()?).await?;
+    let first = timeout(TIMEOUT, stream.read_u8()).await??;
+    Ok((
+        if first == b'd' {
+            Path::Direct
+        } else {
+            Path::Agent
+        },
+        stream,
+    ))
+}
+
+async fn wait_for_path(is_pod: bool, address: &str, path: Path) -> Result<Duration> {
+    // A connection to an agent that has just frozen gets no answer.
+    let takes_path = async || {
+        let connected = timeout(allowed(millis(300)).min(secs(2)), connect(is_pod, address)).await;
+        matches!(connected, Ok(Ok((taken, _))) if taken == path)
+    };
+    wait_until(&format!("{address}: {path:?}"), TIMEOUT, takes_path).await
+}
+
+async fn check_is_reset(mut stream: TcpStream) -> Result<()> {
+    stream.write_all(b"more").await?;
+    let read = timeout(TIMEOUT, stream.read_u8()).await?;
+    ensure!(read.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset));
+    Ok(())
+}
+
+struct Node {
+    env: TestEnv,
+    apiserver: Process,
+    agent: AgentBuilder,
+    /// The server's ends of the direct connections.
+    accepted: mpsc::Receiver<std::net::TcpStream>,
+}
+
+impl Node {
+    /// The agent is not started, and no rule is loaded.
+    async fn new(flag: &'static str, address: &str) -> Result<Node> {
+        shell(NETWORK)?;
+        let listener = inside("servers", || TcpListener::bind(address))?;
+        let (keep, accepted) = mpsc::channel();
+        thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let _ = io::Write::write_all(&mut stream, b"d");
+                let _ = keep.send(stream);
+            }
+        });
+        let env = TestEnv::new().await?;
+        fs::set_permissions(env.dir(), fs::Permissions::from_mode(0o755))?;
+        fs::create_dir(env.path("agent-state"))?;
+        chown(env.path("agent-state"), Some(USER), Some(USER))?;
+        let program = env.path("prismesh");
+        output(command("install").arg(&env.prismesh).arg(&program))?;
+        let certificate =
+            (env.ca).server_certificate("named", &[address.parse::<SocketAddr>()?.ip()])?;
+        let apiserver = env
+            .start_apiserver_with(11, |options| options.certificate = certificate)
+            .await?;
+        let as_user = format!(
+            r#"exec setpriv --reuid {USER} --regid {USER} --clear-groups --pdeathsig KILL "$0" "$@""#
+        );
+        let agent = env
+            .agent()
+            .program(program)
+            .after_shell(&as_user)
+            .endpoint(11)
+            .flag(flag, address);
+        Ok(Node {
+            env,
+            apiserver,
+            agent,
+            accepted: accepted,
+        })
+    }
+
+    fn load(&self, flags: &[&str]) -> Result<String> {
+        let mut load = command(&self.env.prismesh);
+        output(
+            load.args(["redirect", "load"])
+                .args(self.agent.settings())
+                .args(flags),
+        )
+    }
+}
+
+fn in_namespace_as_root(body: impl Future<Output = Result<()>>) -> Result<()> {
+    netns::run_root_test_inside(|| tokio::runtime::Runtime::new()?.block_on(body))
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        let refused = node
+            .load(&["--user", "65532"])
+            .err()
+            .context("no refusal")?;
+        ensure!(format!("{refused:#}").contains("is shared"), "{refused:#}");
+        let mut agent = node.agent.start_ready(&[11]).await?;
+        agent.wait_for_note("heartbeats do not arrive").await?;
+        let (path, mut older) = connect(false, LOAD_BALANCER).await?;
+        ensure!(path == Path::Direct);
+
+        // conntrack starts with the rules, and sees a packet of the server first, as on a watch.
+        agent.process.suspend()?;
+        ensure!(node.load(&[])?.contains("changed") && node.load(&[])?.contains("up to date"));
+        let client = older.local_addr()?;
+        let is_older = |end: &std::net::TcpStream| end.peer_addr().is_ok_and(|addr| addr == client);
+        let mut server = node
+            .accepted
+            .iter()
+            .find(is_older)
+            .context("not accepted")?;
+        io::Write::write_all(&mut server, b"e")?;
+        timeout(TIMEOUT, older.read_u8()).await??;
+        agent.process.resume()?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        check_is_reset(older).await?;
+        ensure!(connect(true, LOAD_BALANCER).await?.0 == Path::Direct);
+
+        agent.process.suspend()?;
+        let took = wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
+        ensure!(took < allowed(secs(4)), "{took:?}");
+        agent.process.resume()?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+
+        shell(
+            "nft 'table ip firewall { chain input { type filter hook input priority 0; tcp dport 7445 drop; }; }'",
+        )?;
+        agent.wait_for_note("heartbeats do not arrive").await?;
+        wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
+        shell("nft flush ruleset")?;
+        ensure!(node.load(&[])?.contains("changed"));
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+
+        node.apiserver.kill();
+        let is_inactive = async || {
+            (agent.metric("prismesh_redirect_active").await).is_ok_and(|value| value == 0.0)
+        };
+        wait_until("the redirect is inactive", TIMEOUT, is_inactive).await?;
+        agent.check_no_panic().await
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn clients_of_a_full_agent_go_to_the_load_balancer() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        node.agent = node.agent.flag("--max-connections", "2");
+        node.load(&[])?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        agent
+            .wait_for_log(&["is redirected (host)"], TIMEOUT)
+            .await?;
+        let _held = [
+            connect(false, LOAD_BALANCER).await?,
+            connect(false, LOAD_BALANCER).await?,
+        ];
+        wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
+        agent.check_note("max-connections").await
+    })
+}
+
+async fn check_pods(cluster_ip: &str) -> Result<()> {
+    let mut node = Node::new("--redirect-pods", cluster_ip).await?;
+    node.agent = node.agent.flag("--max-connections", "80");
+    node.load(&[])?;
+    let (path, older) = connect(true, cluster_ip).await?;
+    ensure!(path == Path::Direct);
+    let agent = node.agent.start_ready(&[11]).await?;
+    agent
+        .wait_for_log(&["is redirected (pods)"], TIMEOUT)
+        .await?;
+    check_is_reset(older).await?;
+    wait_for_path(false, cluster_ip, Path::Agent).await?;
+    wait_for_path(true, cluster_ip, Path::Agent).await?;
+
+    // An eighth of the limit goes to the agent.
+    let mut connections = Vec::new();
+    for _ in 0..20 {
+        connections.push(connect(true, cluster_ip).await?);
+    }
+    let redirected = connections.iter().filter(|(path, _)| *path == Path::Agent);
+    ensure!((1..=10).contains(&redirected.count()));
+    drop(connections);
+
+    // A policy that allows only the apiservers rejects the agent's address.
+    let family = if cluster_ip.starts_with('[') {
+        "ip6"
+    } else {
+        "ip"
+    };
+    shell(&format!(
+        "nft flush set {family} prismesh bypass; nft flush set {family} prismesh connections
+         nft 'table inet firewall {{ chain input {{ type filter hook input priority 0; iifname pod tcp dport 7445 counter reject; }}; }}'"
+    ))?;
+    ensure!(connect(true, cluster_ip).await?.0 == Path::Direct);
+    ensure!(!shell("nft list table inet firewall")?.contains("packets 0"));
+
+    ensure!(run_prismesh(&["redirect", "unload"])?.0);
+    let left = shell("nft list tables; ip route show table local; ip -6 route show table local")?;
+    ensure!(
+        !["prismesh", "169.254", "fd70"]
+            .iter()
+            .any(|name| left.contains(name)),
+        "{left}"
+    );
+    Ok(())
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn a_pod_uses_the_agent_unless_a_limit_or_a_filter_is_in_the_way() -> Result<()> {
+    in_namespace_as_root(check_pods(CLUSTER_IP))
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn pods_are_redirected_with_ipv6_too() -> Result<()> {
+    in_namespace_as_root(check_pods("[fd00:96::1]:443"))
+}
