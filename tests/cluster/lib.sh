@@ -25,7 +25,7 @@ on_error() {
         sleep 3600
     fi
     for machine in $(ls /run/machines); do
-        on "$machine" journalctl --quiet --lines 8 --unit prismesh --unit kubelet | cut -c1-300 || true
+        on "$machine" journalctl --quiet --unit "'prismesh*'" --unit kubelet | grep -Ev 'eviction_manager|cri_stats_provider' | tail -8 | cut -c1-300 || true
     done
 }
 trap 'on_error >&2' ERR

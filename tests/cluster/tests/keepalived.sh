@@ -1,4 +1,4 @@
-# keepalived and HAProxy on the control-plane nodes fail over as they did before `prismesh enable`. worker-2 has no prismesh.
+# keepalived and HAProxy on the control-plane nodes fail over as they did before the redirect. worker-2 has no prismesh.
 source "$(dirname "$0")/../guides.sh"
 
 protected="$control_planes worker-1"
@@ -32,11 +32,10 @@ step "The virtual address leaves a dead HAProxy, without prismesh"
 fail_over_and_back
 
 step "It does the same with prismesh"
-each "$protected" install_package
-for node in $protected; do
-    quietly on "$node" prismesh enable --pods
-    within 60 redirect_is_active "$node" host
-done
+install_agents "$control_planes" worker-1
+each "$protected" follow redirect#turn-the-redirect-on "endpoint=$virtual_address:8443"
+# cp-1 has the virtual address, and so does not redirect it.
+for node in cp-2 cp-3 worker-1; do within 60 redirect_is_active $node host; done
 within 90 is_redirected worker-1 kubelet
 fail_over_and_back
 within 120 all_ready

@@ -1,4 +1,4 @@
-# `prismesh enable --pods` protects kubelet, kube-proxy and pods, and fails open. The arguments select parts; the default is all.
+# The redirects protect kubelet, kube-proxy and pods, and fail open. The arguments select parts; the default is all.
 #
 # worker-3 has no prismesh, for contrast.
 source "$(dirname "$0")/../guides.sh"
@@ -8,23 +8,18 @@ workers="worker-1 worker-2"
 protected="$control_planes $workers"
 leaders_per_node=4
 
-enable_everywhere() {
-    step "Install the package, and enable prismesh"
+redirect_everywhere() {
     local before
     before=$(state_of_kubernetes)
-    each "$protected" install_package
-    quietly on cp-1 prismesh enable --pods --dry-run
-    fails has_table cp-1
-    enable_node cp-1
-    each "${protected#cp-1}" enable_node
-    enable_node worker-1
+    install_agents "$control_planes" "$workers"
+    step "Turn the redirects on"
+    each "$protected" follow redirect#turn-the-redirect-on
     each "$protected" is_protected
+    within 60 prints 'ok +connections to the load balancer arrive' on worker-1 prismesh doctor
     diff <(echo "$before") <(state_of_kubernetes)
 }
 
-enable_node() { quietly on "$1" prismesh enable --pods; }
-
-# Prints what `enable` and `disable` must not change: Kubernetes' files and ConfigMaps, and the processes of the API's clients.
+# Prints what the redirects must not change: Kubernetes' files and ConfigMaps, and the processes of the API's clients.
 state_of_kubernetes() {
     for node in $protected; do
         on "$node" 'find /etc/kubernetes /etc/cni /var/lib/kubelet/config.yaml -type f -exec sha256sum {} + | sort; pgrep -x "kubelet|kube-proxy"'
@@ -90,7 +85,7 @@ outage() {
     [[ $(ready_since $protected) == "$before" && $(lost_leases $workers) == "$lost" ]]
 }
 
-# This part comes first, so that it would hit connections that are older than `enable`.
+# This part comes first, so that it would hit connections that are older than the redirect.
 load-balancer-silent() {
     step "The load balancer is silent for 70 s"
     outage links lb all down
@@ -154,17 +149,14 @@ agent-fails() {
     [[ $(ready_since $protected) == "$before" ]]
     on worker-1 "rm $drop_in; systemctl daemon-reload; systemctl reset-failed; systemctl restart prismesh"
     install_package worker-2
-    enable_node worker-2
+    on worker-2 systemctl start prismesh
     recover
 }
 
-key-rotation() {
-    step "One command rotates the keys"
-    keys_of() { on "$1" prismesh key list /etc/prismesh/keyring; }
-    for node in $protected; do keys_of "$node" >"keys.$node"; done
-    quietly on cp-1 timeout 15m prismesh key rotate
-    for node in $protected; do [[ $(keys_of "$node") != "$(<"keys.$node")" ]]; done
-    within 60 prints 'same keys' on cp-1 prismesh doctor
+flush() {
+    step "A table that was removed returns"
+    on worker-1 nft delete table ip prismesh
+    within 30 has_table worker-1
     recover
 }
 
@@ -177,22 +169,23 @@ upgrade() {
 }
 
 late-join() {
-    step "A worker joins as always, and then needs the same two commands"
+    step "A worker joins as always, and then needs the same steps"
     start_machine worker-4
     start_pod_network worker-4
     join_node worker-4
     install_package worker-4
-    enable_node worker-4
+    configure_and_start worker-4
+    follow worker-4 redirect#turn-the-redirect-on
     is_protected worker-4
     recover
 }
 
-disable() {
-    step "prismesh disable is the way back"
+turn-off() {
+    step "The way back"
     local before since
     before=$(state_of_kubernetes) since=$(ready_since $protected)
     for node in $workers $control_planes; do
-        quietly on "$node" prismesh disable
+        follow "$node" redirect#turn-the-redirect-off
         fails has_table "$node"
     done
     for node in $workers; do
@@ -203,12 +196,12 @@ disable() {
     [[ $(ready_since $protected) == "$since" ]]
 }
 
-(($#)) || set -- load-balancer-{silent,killed} policies power-loss hang etcd-stopped agent-fails key-rotation upgrade late-join disable
+(($#)) || set -- load-balancer-{silent,killed} policies power-loss hang etcd-stopped agent-fails flush upgrade late-join turn-off
 create_cluster "$workers worker-3"
 start_add_ons "$protected worker-3"
 each "$workers worker-3" start_client
 for node in $workers worker-3; do within 60 new_service_answers "$node" 5; done
-enable_everywhere
-# The redirect for pods leaves established connections alone, so the leaders start after it.
+# The leaders start first, so that their connections have to move to the agent.
 each "$workers worker-3" start_leaders $leaders_per_node
+redirect_everywhere
 for part in "$@"; do "$part"; done
