@@ -49,7 +49,7 @@ start_leaders() {
 }
 
 # all_lead NODE N
-all_lead() { [[ $(tail --quiet --lines 1 leader-"$1"-*.log | grep -c 'acquired$') == "$2" ]]; }
+all_lead() { [[ $(for log in leader-"$1"-*.log; do grep -E ' (acquired|lost)$' "$log" | tail -1; done | grep -c 'acquired$') == "$2" ]]; }
 
 # lost_leases NODE...: prints how often the leaders on these nodes have lost a lease so far.
 lost_leases() {
