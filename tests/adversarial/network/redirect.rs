@@ -145,7 +145,7 @@ impl Node {
             env,
             apiserver,
             agent,
-            accepted: accepted,
+            accepted,
         })
     }
 
