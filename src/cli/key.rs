@@ -11,6 +11,7 @@ use anyhow::{Context as _, anyhow};
 use clap::{Args, Subcommand};
 
 use super::admin::{AgentOptions, NoAgent, runtime};
+use super::enable::{Rotate, check_is_not_synced};
 use super::output::{Failure, print, print_error, printable};
 use crate::admin::{PeerStatus, Status};
 use crate::config::MAX_FILE_BYTES;
@@ -22,11 +23,16 @@ const MAX_NAMED_NODES: usize = 5;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Key {
+    /// Rotate the keys of all nodes that were enabled. Run it on one control-plane node.
+    ///
+    /// Waits in each step until all live nodes have followed, and names those that have not. Nodes
+    /// that are off follow when they return. Run the command again to continue after an interruption.
+    Rotate(Rotate),
     /// Print the reader keyring, for all nodes that are not core members.
     Public(KeyringFile),
     /// Print the IDs of the keys in a keyring, the one in use first.
     List(KeyringFile),
-    /// First step of a rotation: add a new key, which is accepted but not used yet.
+    /// First step of a rotation by hand: add a new key, which is accepted but not used yet.
     Add(KeyringFile),
     /// Second step: use a key; the others are still accepted.
     Promote(RotationStep),
@@ -64,6 +70,7 @@ struct Readiness {
 impl Key {
     pub(super) fn execute(self) -> Result<(), Failure> {
         match self {
+            Key::Rotate(rotate) => rotate.execute(),
             Key::Public(KeyringFile { file }) => print(&read_keyring(&file)?.reader_text()),
             Key::List(KeyringFile { file }) => {
                 let keyring = read_keyring(&file)?;
@@ -170,24 +177,37 @@ impl Readiness {
         if !status.core {
             return refuse("a worker does not know the keys of other nodes, so run this on a control-plane node".to_owned());
         }
-        let away = status
-            .peers
-            .iter()
-            .filter(|peer| !peer.alive && !ready(&peer.keys));
-        let away: Vec<&str> = away.map(|peer| &*peer.name).collect();
-        if !away.is_empty() {
-            print_error(&format!(
-                "warning: {} nodes that are away {problem}, and may return isolated; give them the keyring too: {}",
-                away.len(),
-                away.join(", ")
-            ));
-        }
+        warn_of_absent_nodes(&status, problem, &ready, "give them the keyring too");
         not_ready(&status, problem, ready).map_or(Ok(()), refuse)
     }
 }
 
+pub(super) fn warn_of_absent_nodes(
+    status: &Status,
+    problem: &str,
+    ready: impl Fn(&[String]) -> bool,
+    advice: &str,
+) {
+    let away = status
+        .peers
+        .iter()
+        .filter(|peer| !peer.alive && !ready(&peer.keys));
+    let away: Vec<&str> = away.map(|peer| &*peer.name).collect();
+    if !away.is_empty() {
+        print_error(&format!(
+            "warning: {} nodes that are away {problem}, and may return isolated; {advice}: {}",
+            away.len(),
+            away.join(", ")
+        ));
+    }
+}
+
 /// Describes the live nodes that are not ready, if there are any.
-fn not_ready(status: &Status, problem: &str, ready: impl Fn(&[String]) -> bool) -> Option<String> {
+pub(super) fn not_ready(
+    status: &Status,
+    problem: &str,
+    ready: impl Fn(&[String]) -> bool,
+) -> Option<String> {
     if status.isolated {
         return Some(
             "this node is isolated, so it does not know the keys of other nodes".to_owned(),
@@ -251,6 +271,7 @@ fn rewrite(
     path: &Path,
     change: impl FnOnce(&[u8]) -> Result<Edited, EditError>,
 ) -> anyhow::Result<Edited> {
+    check_is_not_synced(path)?;
     let name = path.display();
     let place = Place::of(path, None).with_context(|| format!("cannot read {name}"))?;
     let (file, old) = place

@@ -45,6 +45,8 @@ pub(super) enum SystemdFile {
     RedirectService,
     /// /etc/systemd/system/prismesh-redirect.path
     RedirectPath,
+    /// /etc/systemd/system/prismesh-sync.service, which starts this program from its present path
+    SyncService,
     /// /etc/sysusers.d/prismesh.conf
     Sysusers,
 }
@@ -86,6 +88,9 @@ impl SystemdFile {
             }
             SystemdFile::RedirectPath => {
                 include_str!("../../docs/deploy/systemd/prismesh-redirect.path")
+            }
+            SystemdFile::SyncService => {
+                include_str!("../../docs/deploy/systemd/prismesh-sync.service")
             }
             SystemdFile::Sysusers => include_str!("../../docs/deploy/systemd/sysusers.conf"),
         }

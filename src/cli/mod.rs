@@ -17,6 +17,7 @@ mod completions;
 mod config_check;
 mod doctor;
 mod drain;
+mod enable;
 pub(crate) mod explain;
 mod forget;
 mod key;
@@ -54,6 +55,15 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum CliCommand {
+    /// Turn prismesh on for this node of a kubeadm cluster. Begin with a control-plane node.
+    ///
+    /// Finds all settings, gets the keyring through the Kubernetes API, starts the agent, redirects
+    /// the load balancer's address to the agent, and tests that with a request. If the test fails,
+    /// all changes are undone. No file of Kubernetes changes. Can be repeated: the last line begins
+    /// with `changed:` or `unchanged:`.
+    Enable(enable::Enable),
+    /// Undo `enable` on this node.
+    Disable(enable::Disable),
     /// Run the agent of this node.
     Run(Box<run::Run>),
     /// Show this node's agent and the endpoints that it knows, best first.
@@ -98,9 +108,14 @@ enum CliCommand {
     Forget(forget::Forget),
     /// Make a new full keyring for gossip.
     Keygen(keygen::Keygen),
-    /// Print the reader keyring, or rotate the keys of gossip in three steps: add, promote, remove.
+    /// Rotate the keys of gossip, or print the reader keyring.
     #[command(subcommand)]
     Key(key::Key),
+    /// Keep the keyring and the seeds of an enabled node current. The package runs this command.
+    Sync,
+    /// Do the work of `enable` and `sync` in a pod of the Helm chart.
+    #[command(hide = true)]
+    Sidecar(enable::Sidecar),
     /// Inspect the configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -139,6 +154,10 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn execute(command: CliCommand) -> Result<(), Failure> {
     match command {
+        CliCommand::Enable(enable) => enable.execute(),
+        CliCommand::Disable(disable) => disable.execute(),
+        CliCommand::Sync => enable::sync(),
+        CliCommand::Sidecar(sidecar) => sidecar.execute(),
         CliCommand::Run(run) => run::run(*run),
         CliCommand::Status(status) => status.execute(),
         CliCommand::Peers(peers) => peers.execute(),

@@ -27,14 +27,16 @@ pub(super) async fn service_user(sources: &Sources) -> Option<u32> {
         .access(settings.text(Setting::StateDir)?.as_ref())
         .await;
     let is_packaged = sources.file.as_deref() == Some(Path::new(Sources::DEFAULT_FILE));
-    state.ok().map(|state| state.owner).or_else(|| {
-        let mut accounts = entries("/etc/passwd").into_iter();
-        Some(
-            accounts
-                .find(|(name, ..)| is_packaged && name == ACCOUNT)?
-                .1,
-        )
-    })
+    let account = || Some(service_account().ok().filter(|_| is_packaged)?.0);
+    state.ok().map(|state| state.owner).or_else(account)
+}
+
+/// The user and the group of the packages' account.
+pub(super) fn service_account() -> anyhow::Result<(u32, u32)> {
+    let mut accounts = entries("/etc/passwd").into_iter();
+    let account = accounts.find(|(name, ..)| name == ACCOUNT);
+    let ids = account.and_then(|(_, user, group)| Some((user, group.parse().ok()?)));
+    ids.with_context(|| format!("/etc/passwd has no user {ACCOUNT}; run `systemd-sysusers`"))
 }
 
 /// The users whose sockets may be those of the agent: root, the caller, and the service's user. A

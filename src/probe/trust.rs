@@ -187,6 +187,15 @@ impl Trust {
         })
     }
 
+    /// Accepts any certificate. Only for a request without credentials whose answer is verified in
+    /// another way.
+    pub(crate) fn config_without_verification(
+        wall: &Arc<dyn WallClock>,
+    ) -> Result<ClientConfig, rustls::Error> {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        Ok(config_builder(&CaState::NeverConfigured, &provider, wall)?.with_no_client_auth())
+    }
+
     /// Loads only the CA again, and keeps the rest.
     ///
     /// # Errors

@@ -19,7 +19,7 @@ const SERVER_NAME: &str = "tls-server-name";
 const MAX_TRIED_KEYS: usize = 64;
 
 /// A parsed kubeconfig.
-pub(super) struct Document {
+pub(in crate::cli) struct Document {
     pub(super) text: String,
     content: Value,
     /// Position of the current context's cluster in `clusters`.
@@ -47,7 +47,7 @@ struct Places {
 }
 
 impl Document {
-    pub(super) fn parse(text: String) -> Result<Document> {
+    pub(in crate::cli) fn parse(text: String) -> Result<Document> {
         let content: Value = parse(&text)?;
         let Clusters { clusters } = parse(&text)?;
         let cluster = position(&content["clusters"], &context(&content)["cluster"])
@@ -69,7 +69,7 @@ impl Document {
         })
     }
 
-    pub(super) fn target(&self) -> Target {
+    pub(in crate::cli) fn target(&self) -> Target {
         Target {
             server: self.server.value.clone(),
             server_name: self.server_name.as_ref().map(|name| name.value.clone()),
@@ -87,7 +87,7 @@ impl Document {
     }
 
     /// A field of the current context's cluster or user, unless it is empty.
-    pub(super) fn field(&self, name: &str) -> Option<&str> {
+    pub(in crate::cli) fn field(&self, name: &str) -> Option<&str> {
         let user = position(&self.content["users"], &context(&self.content)["user"]);
         let of_user = || self.content["users"][user?]["user"][name].as_str();
         self.content["clusters"][self.cluster]["cluster"][name]

@@ -33,7 +33,7 @@ pub(super) const BACKUP: &str = "before-prismesh";
 /// A kubeconfig on disk.
 pub(in crate::cli) struct KubeconfigFile {
     pub(super) path: PathBuf,
-    pub(super) document: Document,
+    pub(in crate::cli) document: Document,
     place: Place,
     file: File,
     /// Is beside the file itself, and not beside a link to the file. Its mtime is the mtime that
@@ -203,7 +203,7 @@ impl KubeconfigFile {
     }
 
     /// The content of a field that is either embedded or a path.
-    fn pem(&self, field: &str) -> Result<Option<Vec<u8>>> {
+    pub(in crate::cli) fn pem(&self, field: &str) -> Result<Option<Vec<u8>>> {
         if let Some(data) = self.document.field(&format!("{field}-data")) {
             let decoded = base64::prelude::BASE64_STANDARD
                 .decode(data.split_whitespace().collect::<String>());

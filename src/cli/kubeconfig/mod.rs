@@ -23,7 +23,7 @@ use crate::world::address::dialable;
 use crate::world::real;
 
 mod config_map;
-mod document;
+pub(super) mod document;
 pub(super) mod file;
 mod target;
 

@@ -19,7 +19,7 @@ pub(in crate::cli) struct Target {
 
 impl Target {
     /// [`None`] if the URL is invalid, or has a path or a password.
-    pub(super) fn address(&self) -> Option<HostPort> {
+    pub(in crate::cli) fn address(&self) -> Option<HostPort> {
         let authority = self
             .server
             .trim_start_matches("https://")

@@ -1,0 +1,219 @@
+//! This node's way to the Secret: as a machine of a kubeadm cluster, or as a pod of the chart.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::api::{Api, host_of, pod_file};
+use super::files::{self, CONFIG, ConfigFile};
+use super::secret::{SealingKey, Shared};
+use crate::admin::Status;
+use crate::cli::admin::AdminClient;
+use crate::cli::clients::kubelet_file;
+use crate::cli::kubeconfig::APISERVER_MANIFEST;
+use crate::cli::resolve::resolve;
+use crate::config::{HostPort, Layer, Setting, Sources};
+use crate::probe::Trust;
+use crate::world::real;
+
+const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
+/// All control-plane nodes of a kubeadm cluster have this key, also with an external CA.
+const SERVICE_ACCOUNT_KEY: &str = "/etc/kubernetes/pki/sa.key";
+/// kubeadm's annotation of the apiserver's static pod.
+const ADVERTISED_ADDRESS: &str = "kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint";
+/// Every apiserver's certificate covers this name, and that of a load balancer has no reason to.
+const APISERVER_NAME: &str = "kubernetes.default.svc";
+const GOSSIP_PORT: u16 = 7447;
+
+pub(super) struct Node {
+    /// [`None`] in a pod, which has a service account.
+    kubeconfig: Option<PathBuf>,
+    pub(super) namespace: String,
+    /// The name of the Secret.
+    pub(super) name: String,
+    /// Only control-plane nodes have this file.
+    sealing_key: Option<PathBuf>,
+    pub(super) apiserver: Option<SocketAddr>,
+}
+
+impl Node {
+    /// This machine, by the files of kubeadm.
+    pub(super) fn machine() -> Result<Node> {
+        let mut node = Node {
+            kubeconfig: Some(kubelet_file()),
+            namespace: "kube-system".to_owned(),
+            name: "prismesh".to_owned(),
+            sealing_key: None,
+            apiserver: None,
+        };
+        if let Some(manifest) = files::read(APISERVER_MANIFEST)? {
+            let pod: Value = serde_saphyr::from_slice(&manifest).unwrap_or_default();
+            let address = pod["metadata"]["annotations"][ADVERTISED_ADDRESS].as_str();
+            let address = address.and_then(|address| address.parse().ok());
+            node.apiserver = Some(address.with_context(|| {
+                format!("{APISERVER_MANIFEST} lacks the annotation {ADVERTISED_ADDRESS}")
+            })?);
+            node.become_control_plane();
+        }
+        Ok(node)
+    }
+
+    /// This machine, in the role that `enable` has found. kubeadm removes the apiserver's manifest
+    /// for a moment during an upgrade.
+    pub(super) async fn enabled_machine() -> Result<Node> {
+        let file = ConfigFile::read(CONFIG)?;
+        ensure!(
+            file.block.is_some(),
+            "this node is not enabled; run `prismesh enable`"
+        );
+        let mut node = Node::machine()?;
+        node.apiserver = file.config().await?.apiservers.first().copied();
+        match node.apiserver {
+            Some(_) => node.become_control_plane(),
+            None => node.sealing_key = None,
+        }
+        Ok(node)
+    }
+
+    fn become_control_plane(&mut self) {
+        self.kubeconfig = Some(ADMIN_KUBECONFIG.into());
+        self.sealing_key = Some(SERVICE_ACCOUNT_KEY.into());
+    }
+
+    pub(super) fn pod(secret: String, sealing_key: Option<PathBuf>) -> Result<Node> {
+        Ok(Node {
+            kubeconfig: None,
+            namespace: pod_file("namespace")?.trim().to_owned(),
+            name: secret,
+            sealing_key,
+            apiserver: None,
+        })
+    }
+
+    pub(super) fn has_joined(&self) -> bool {
+        self.kubeconfig.as_deref().is_none_or(Path::exists)
+    }
+
+    /// Reads the credentials anew, because certificates and tokens are renewed.
+    pub(super) fn api(&self) -> Result<Api> {
+        (self.kubeconfig.as_deref()).map_or_else(Api::of_pod, Api::of_kubeconfig)
+    }
+
+    pub(super) fn sealing_key(&self) -> Result<Option<SealingKey>> {
+        let path = self.sealing_key.as_deref();
+        path.map(SealingKey::read).transpose()
+    }
+
+    pub(super) fn secrets_path(&self) -> String {
+        format!("/api/v1/namespaces/{}/secrets", self.namespace)
+    }
+
+    /// The Secret; `null` if there is none.
+    pub(super) async fn secret(&self, api: &Api) -> Result<Value> {
+        let path = format!("{}/{}", self.secrets_path(), self.name);
+        let secret = api.get(&path).await;
+        let (namespace, name) = (&self.namespace, &self.name);
+        let secret = secret.with_context(|| format!("cannot read the Secret {namespace}/{name}"));
+        Ok(secret?.unwrap_or_default())
+    }
+
+    /// What the Secret should contain; [`None`] on a worker if the Secret has no keyring yet.
+    pub(super) fn wanted(&self, secret: &Value) -> Result<Option<Shared>> {
+        let current = Shared::parse(secret)?;
+        let Some(key) = self.sealing_key()? else {
+            return Ok(current);
+        };
+        let cluster = ConfigFile::read(CONFIG)?.value(Setting::Cluster);
+        let mut shared = Shared::repaired(current, &key, files::keyring()?, cluster.as_deref())?;
+        if shared.seeds.is_empty() {
+            let own = (self.apiserver).map(|own| SocketAddr::new(own.ip(), GOSSIP_PORT));
+            shared.seeds.extend(own);
+        }
+        Ok(Some(shared))
+    }
+
+    /// Writes `shared` unless `secret` has that content. Returns whether it has written.
+    ///
+    /// # Errors
+    /// The API refuses with 409 if another node has written the Secret since it was read.
+    pub(super) async fn store(&self, api: &Api, secret: &Value, shared: &Shared) -> Result<bool> {
+        if Shared::parse(secret)?.as_ref() == Some(shared) {
+            return Ok(false);
+        }
+        let (method, path, mut secret) = if secret.is_null() {
+            let new = json!({"metadata": {"name": self.name}});
+            (Method::POST, self.secrets_path(), new)
+        } else {
+            let path = format!("{}/{}", self.secrets_path(), self.name);
+            (Method::PUT, path, secret.clone())
+        };
+        secret["data"] = shared.to_data();
+        let written = api.request(method, &path, Some(&secret)).await;
+        written.context("cannot write the Secret").map(|_| true)
+    }
+
+    /// Says why the clients of `endpoint` need no redirect, or [`None`] if they can be redirected.
+    ///
+    /// # Errors
+    /// The redirect could break clients.
+    pub(super) async fn check_redirect(
+        &self,
+        ca: &[u8],
+        endpoint: &HostPort,
+        is_dedicated: bool,
+    ) -> Result<Option<&'static str>> {
+        let addresses = resolve(endpoint).await;
+        if addresses.iter().any(|address| address.ip().is_loopback()) {
+            return Ok(Some("it is a loopback address"));
+        }
+        if self.apiserver.is_some_and(|own| addresses == [own]) {
+            return Ok(Some("it is this node's apiserver"));
+        }
+        ensure!(
+            endpoint.port != 443 || is_dedicated,
+            "other sites may share port 443 of {endpoint}, and their clients on this node would reach an apiserver. \
+             If the address serves only this cluster, give --dedicated-port"
+        );
+        let (name, clock) = (host_of(endpoint), Arc::new(real::SystemClock));
+        let trust = Trust::of_client(clock, "the cluster's CA".as_ref(), ca, None, &name)?;
+        let mut inspection = Err(anyhow::anyhow!("its name cannot be resolved"));
+        for address in addresses {
+            if inspection.is_err() {
+                inspection = trust.inspect(&real::RealNet, address, None).await;
+            }
+        }
+        let inspection = inspection.with_context(|| format!("cannot check {endpoint}"))?;
+        ensure!(
+            inspection.names.contains(APISERVER_NAME),
+            "the certificate at {endpoint} is not an apiserver's, so the load balancer terminates TLS. Redirected \
+             clients would get another certificate, and lose what the load balancer adds to requests"
+        );
+        if let Some(problem) = inspection.rejection {
+            bail!("the certificate at {endpoint} is rejected: {problem}");
+        }
+        if let Some(own) = self.apiserver
+            && let Ok(inspection) = trust.inspect(&real::RealNet, own, None).await
+            && let Some(problem) = inspection.rejection
+        {
+            bail!("clients of {endpoint} would reject the apiserver at {own}: {problem}");
+        }
+        Ok(None)
+    }
+}
+
+/// The status of this node's agent.
+pub(super) async fn agent_status() -> Result<Status> {
+    let sources = Sources::from_process(Some(CONFIG.into()), Layer::default());
+    Ok(AdminClient::new(sources).status().await?.parsed)
+}
+
+/// The gossip addresses of the core members that run, by the agent's knowledge.
+pub(super) fn live_core_members(status: &Status) -> BTreeSet<SocketAddr> {
+    let peers = status.peers.iter().filter(|peer| peer.core && peer.alive);
+    (peers.map(|peer| peer.address).chain(status.gossip)).collect()
+}

@@ -1,0 +1,211 @@
+//! `prismesh sync`: keeps this node's keyring and seeds equal to the Secret.
+//!
+//! One watch lasts for 20 to 30 minutes, so a change arrives at once and a node at rest makes no
+//! other request. Control-plane nodes also correct the Secret. They do that only once a minute, and
+//! never in answer to an event: two nodes that disagree must not keep each other busy.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use hyper::Method;
+use serde_json::Value;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::api::Refusal;
+use super::files::{self, CA, CONFIG, Change, ConfigFile, KEYRING};
+use super::node::{Node, agent_status, live_core_members};
+use super::secret::Shared;
+use crate::admin::Status;
+use crate::cli::output::print_error;
+use crate::config::Setting;
+use crate::log::list;
+
+/// The duration of a watch in seconds. Nodes that start together do not stay in step.
+const WATCH_SECONDS: std::ops::Range<u64> = 1_200..1_800;
+/// How often a node looks at its files, and a control-plane node at its agent.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// A watch first sends the existing Secret. Without an event in this time, there is no Secret.
+const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(2);
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// The longest pause after the API has refused the credentials, which only an operator can mend.
+/// After other failures the longest pause is [`CHECK_INTERVAL`].
+const MAX_PAUSE: Duration = Duration::from_secs(600);
+
+/// Follows the Secret. `file` gives the configuration without what comes from the Secret, and
+/// `group` is the agent's group.
+pub(super) async fn run(
+    node: &Node,
+    group: u32,
+    file: impl Fn() -> Result<ConfigFile>,
+) -> Infallible {
+    let mut pause = MIN_PAUSE;
+    loop {
+        while !node.has_joined() {
+            sleep(MIN_PAUSE).await;
+        }
+        let began = Instant::now();
+        let mut limit = CHECK_INTERVAL;
+        if let Err(error) = watch(node, group, &file).await {
+            print_error(&format!("the watch of the Secret has ended: {error:#}"));
+            if Refusal::code_of(&error).is_some_and(|code| matches!(code.as_u16(), 401 | 403)) {
+                limit = MAX_PAUSE;
+            }
+        }
+        if began.elapsed() > CHECK_INTERVAL {
+            pause = MIN_PAUSE;
+        }
+        pause = (2 * pause).min(limit);
+        sleep(pause.mul_f64(rand::random_range(1.0..1.5))).await;
+    }
+}
+
+async fn watch(node: &Node, group: u32, file: impl Fn() -> Result<ConfigFile>) -> Result<()> {
+    let api = node.api()?;
+    let path = format!(
+        "{}?watch=true&fieldSelector=metadata.name%3D{}&timeoutSeconds={}",
+        node.secrets_path(),
+        node.name,
+        rand::random_range(WATCH_SECONDS)
+    );
+    let mut events = api.open(Method::GET, &path, None).await?;
+    let (mut secret, mut published) = (Value::Null, BTreeSet::new());
+    let mut check = Instant::now() + FIRST_EVENT_TIMEOUT;
+    let mut last_problem = None;
+    loop {
+        let mut result = Ok(());
+        match timeout_at(check, events.next()).await {
+            Ok(event) => {
+                let Some(mut event) = event? else {
+                    return Ok(());
+                };
+                secret = match event["type"].as_str() {
+                    Some("ADDED" | "MODIFIED") => event["object"].take(),
+                    Some("DELETED") => Value::Null,
+                    _ => bail!("the API has sent {}", event["object"]["message"]),
+                };
+            }
+            Err(_) => {
+                check = Instant::now() + CHECK_INTERVAL;
+                if node.apiserver.is_some() {
+                    result = correct(node, &secret, &mut published).await;
+                }
+            }
+        }
+        let followed = follow(node, &secret, group, &file).await;
+        let problem = result.and(followed).err().map(|error| format!("{error:#}"));
+        if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
+            print_error(problem);
+        }
+        last_problem = problem;
+    }
+}
+
+/// Corrects the Secret. `published` are the core members for which this node has last done so.
+async fn correct(node: &Node, secret: &Value, published: &mut BTreeSet<SocketAddr>) -> Result<()> {
+    let Some(mut shared) = node.wanted(secret)? else {
+        return Ok(());
+    };
+    let status = agent_status().await.ok();
+    let live = status.as_ref().map(live_core_members).unwrap_or_default();
+    if let Some(status) = status.filter(|_| live != *published || secret.is_null()) {
+        update_seeds(&mut shared.seeds, &status);
+    }
+    let api = node.api()?;
+    if node.store(&api, secret, &shared).await? {
+        print_error(&format!(
+            "has written the Secret, with the seeds {}",
+            list(&shared.seeds)
+        ));
+    }
+    *published = live;
+    Ok(())
+}
+
+/// A node that hears no other core member may be the one that is cut off, and removes no seed.
+fn update_seeds(seeds: &mut BTreeSet<SocketAddr>, status: &Status) {
+    let live = live_core_members(status);
+    if live.len() > 1 {
+        seeds.clear();
+    }
+    seeds.extend(live);
+}
+
+/// Writes the keyring and the seeds of the Secret to this node's files. The agent reloads them.
+pub(super) async fn follow(
+    node: &Node,
+    secret: &Value,
+    group: u32,
+    file: impl Fn() -> Result<ConfigFile>,
+) -> Result<()> {
+    let Some(shared) = Shared::parse(secret)? else {
+        bail!("the Secret has no keyring; waiting for a control-plane node to write it");
+    };
+    let keyring = shared.keyring(node.sealing_key()?.as_ref())?;
+    let _lock = files::lock()?;
+    let mut file = file()?;
+    file.follow(&shared)?;
+    // The copy of the CA served until the node joined. kubeadm's file follows a rotation of the CA.
+    let ca = files::read(CA)?.filter(|_| !node.has_joined());
+    if ca.is_none() && file.block.iter().any(|b| b.text(Setting::Ca) == Some(CA)) {
+        file.set(Setting::Ca, None::<&str>);
+    }
+    file.config().await?;
+    for change in Change::all(&file, Some(&keyring), ca.as_deref())? {
+        change.apply(group)?;
+        print_error(&match change.path {
+            CONFIG => format!(
+                "has written {CONFIG}, with the seeds {}",
+                list(&shared.seeds)
+            ),
+            KEYRING => format!(
+                "has written {KEYRING}, with the keys {}",
+                list(keyring.key_ids())
+            ),
+            path => format!("has removed {path}"),
+        });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::PeerStatus;
+    use crate::cli::admin::testing::{peer, status};
+    use crate::engine::event::Role;
+
+    #[test]
+    fn seeds_follow_the_live_core_members_unless_this_node_hears_none() {
+        let at = |host: u8| SocketAddr::from(([10, 0, 0, host], 7447));
+        let member = |host, role, alive| PeerStatus {
+            address: at(host),
+            alive,
+            ..peer("other", role)
+        };
+        let after = |peers| {
+            let mut seeds = BTreeSet::from([at(2), at(3)]);
+            let gossip = Some(at(1));
+            update_seeds(
+                &mut seeds,
+                &Status {
+                    gossip,
+                    ..status(peers)
+                },
+            );
+            Vec::from_iter(seeds)
+        };
+        let (gone, worker) = (
+            member(2, Role::ControlPlane, false),
+            member(9, Role::Worker, true),
+        );
+        let new = member(4, Role::ControlPlane, true);
+        assert_eq!(
+            after(vec![gone.clone(), worker.clone(), new]),
+            [at(1), at(4)]
+        );
+        assert_eq!(after(vec![gone, worker]), [at(1), at(2), at(3)]);
+    }
+}
