@@ -5,6 +5,7 @@
 
 use std::fs::{File, Permissions};
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::Path;
 
@@ -71,8 +72,8 @@ impl ConfigFile {
         block.set(setting, &Origin::Default, values);
     }
 
-    /// Takes the cluster's name and the seeds from the Secret.
-    pub(super) fn follow(&mut self, shared: &Shared) -> Result<()> {
+    /// Takes the cluster's name and the seeds from the Secret. `apiserver` is this node's.
+    pub(super) fn follow(&mut self, shared: &Shared, apiserver: Option<SocketAddr>) -> Result<()> {
         let own = self.own_settings()?;
         let name = own.text(Setting::Cluster).unwrap_or(&shared.cluster);
         ensure!(
@@ -87,7 +88,9 @@ impl ConfigFile {
         );
         self.set(Setting::Cluster, [&shared.cluster]);
         self.set(Setting::Keyring, [KEYRING]);
-        self.set(Setting::Seeds, &shared.seeds);
+        // An agent whose only seed is its own address would report that it is isolated.
+        let is_other = |seed: &&SocketAddr| apiserver.is_none_or(|own| own.ip() != seed.ip());
+        self.set(Setting::Seeds, shared.seeds.iter().filter(is_other));
         Ok(())
     }
 
@@ -221,7 +224,7 @@ mod tests {
 
     fn shared(cluster: &str) -> Shared {
         let key = SealingKey::derive(vec![b'a'; 40]).unwrap();
-        let mut shared = Shared::repaired(None, &key, None, Some(cluster)).unwrap();
+        let mut shared = Shared::new(Some(cluster), &Keyring::random(), &key).unwrap();
         shared.seeds.insert("10.0.0.1:7447".parse().unwrap());
         shared
     }
@@ -230,12 +233,12 @@ mod tests {
     async fn the_settings_of_the_operator_stay_and_win() {
         let (above, below) = ("# mine\nseeds: [cp:7447]\n", "admin: 0.0.0.0:7446\n");
         let mut file = ConfigFile::parse(above).unwrap();
-        file.follow(&shared("prod")).unwrap();
+        file.follow(&shared("prod"), None).unwrap();
         let text = file.text().unwrap();
         assert_eq!(ConfigFile::parse(&text).unwrap().text().unwrap(), text);
 
         let mut file = ConfigFile::parse(&(text + below)).unwrap();
-        file.follow(&shared("prod")).unwrap();
+        file.follow(&shared("prod"), None).unwrap();
         let config = file.config().await.unwrap();
         assert_eq!(config.cluster, "prod");
         assert_eq!(config.gossip.unwrap().seeds, ["cp:7447".parse().unwrap()]);
@@ -248,7 +251,7 @@ mod tests {
     async fn the_secret_cannot_add_a_setting() {
         for name in ["a\nredirect: 10.0.0.9:22", "a\"\nredirect: \"b:22", END] {
             let mut file = ConfigFile::default();
-            file.follow(&shared(name)).unwrap();
+            file.follow(&shared(name), None).unwrap();
             let config = file.config().await.ok();
             assert_eq!(config.and_then(|config| config.redirect), None);
             let read = file.text().map(|text| ConfigFile::parse(&text).unwrap());
@@ -260,7 +263,7 @@ mod tests {
     fn a_node_of_another_cluster_is_not_taken_over() {
         for own in ["cluster: test\n", "keyring: /root/keyring\n"] {
             let mut file = ConfigFile::parse(own).unwrap();
-            assert!(file.follow(&shared("prod")).is_err(), "{own}");
+            assert!(file.follow(&shared("prod"), None).is_err(), "{own}");
         }
     }
 }

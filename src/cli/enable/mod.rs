@@ -17,18 +17,17 @@ use tokio::time::{Instant, sleep};
 
 use self::api::{Api, Refusal, host_of};
 use self::files::{CA, CONFIG, Change, ConfigFile, KEYRING};
-use self::node::{Node, agent_status};
+use self::node::{CONTROL_PLANE_FIRST, Node, agent_status, check_certificates};
 pub(super) use self::rotate::Rotate;
 use self::secret::Shared;
 pub(super) use self::sidecar::Sidecar;
 use self::systemd::{AGENT, SYNC, UnitState, systemctl};
 use super::admin::runtime;
-use super::clients::kubelet_file;
+use super::clients::{kube_proxy_file, kubelet_file};
 use super::kubeconfig::file::KubeconfigFile;
 use super::output::{Failure, print, print_error};
 use super::redirect::{connect_through, load, redirects, unload};
 use super::user::service_account;
-use crate::admin::Status;
 use crate::admin::status::RedirectState;
 use crate::config::redirect::Clients;
 use crate::config::{Config, HostPort, Setting};
@@ -122,6 +121,8 @@ struct Plan {
     node: Node,
     api: Api,
     shared: Shared,
+    /// The keyring that the operator has put on this node.
+    by_hand: Option<Keyring>,
     config: Config,
     changes: Vec<Change>,
 }
@@ -142,10 +143,10 @@ impl Enable {
                     .extend((Shared::parse(&secret)? != Some(plan.shared)).then_some("the Secret"));
                 return report_dry_run(&plan.changes, &changed);
             }
-            let mut interrupt = signal(SignalKind::interrupt()).map_err(anyhow::Error::from)?;
+            let stop = stop_requested()?;
             let done = tokio::select! {
                 done = plan.carry_out(user, group, &mut changed) => done,
-                _ = interrupt.recv() => Err(anyhow!("interrupted")),
+                () = stop => Err(anyhow!("interrupted")),
             };
             let secret = match done {
                 Ok(secret) => secret,
@@ -174,34 +175,31 @@ impl Enable {
             ),
         };
         let mut file = ConfigFile::read(CONFIG)?;
-        let was_enabled = file.block.take().is_some();
+        let has_written_keyring =
+            (file.block.take()).is_some_and(|block| block.get(Setting::Keyring).is_some());
         let note = self.redirect.apply(&node, &api.ca, &api.server, &mut file);
         if let Some(note) = note.await? {
             print_error(&note);
         }
-        let first = "run `prismesh enable` on a control-plane node first";
         let secret = match node.secret(&api).await {
             Err(error) if node.apiserver.is_none() && is_forbidden(&error) => {
-                bail!("{first}: {error:#}")
+                bail!("{CONTROL_PLANE_FIRST}: {error:#}")
             }
             secret => secret?,
         };
-        let mut shared = node.wanted(&secret)?.context(first)?;
+        // Keys that an earlier `enable` has written may be those of another cluster, from before a
+        // `kubeadm reset`. They are replaced, and never published.
+        let by_hand = files::keyring()?.filter(|_| !has_written_keyring);
+        let mut shared = match node.shared(&secret)? {
+            Some(shared) => shared,
+            None => node.new_shared(&file, by_hand.clone())?,
+        };
         if node.apiserver.is_some() {
             shared.cluster_ip = cluster_ip(&api).await?;
         }
         let keyring = shared.keyring(node.sealing_key()?.as_ref())?;
-        let shares_a_key = |own: Keyring| {
-            own.key_ids()
-                .iter()
-                .any(|id| keyring.key_ids().contains(id))
-        };
-        ensure!(
-            was_enabled || files::keyring()?.is_none_or(shares_a_key),
-            "{KEYRING} has other keys than the Secret, and this node would lose the nodes that use them. Remove that \
-             file to go on"
-        );
-        file.follow(&shared)?;
+        check_keys_are_kept(by_hand.as_ref(), &shared)?;
+        file.follow(&shared, node.apiserver)?;
         file.set(Setting::Apiservers, node.apiserver);
         if self.redirect.pods {
             let address = shared.cluster_ip.context("the ClusterIP is unknown")?;
@@ -217,6 +215,7 @@ impl Enable {
         let changes = Change::all(&file, Some(&keyring), ca)?;
         Ok(Plan {
             node,
+            by_hand,
             api,
             shared,
             config,
@@ -234,12 +233,22 @@ impl Plan {
         UnitState::ON.apply(AGENT, !self.changes.is_empty())?;
         changed.extend(load(&self.config, user).await?.then_some("the rules"));
         let deadline = Instant::now() + PROOF_TIMEOUT;
-        let (status, proof) = loop {
+        let proved = loop {
             match self.prove(user).await {
                 Err(_) if Instant::now() < deadline => sleep(PROOF_INTERVAL).await,
-                proved => break proved?,
+                proved => break proved,
             }
         };
+        let status = agent_status().await?;
+        if let Some(endpoint) = &self.config.redirect {
+            let known: Vec<_> = status
+                .upstreams
+                .iter()
+                .map(|one| one.endpoint.addr())
+                .collect();
+            check_certificates(&self.api.ca, endpoint, &known).await?;
+        }
+        let proof = proved?;
         // An output that is closed is no reason to undo the changes.
         let _ = print(&proof);
         if self.node.apiserver.is_some() {
@@ -253,9 +262,9 @@ impl Plan {
         Ok(secret)
     }
 
-    /// Sends a request through each redirect, or else through the agent's listener. Returns the
-    /// agent's status, and lines that say what works.
-    async fn prove(&self, user: u32) -> Result<(Status, String)> {
+    /// Sends a request through each redirect, or else through the agent's listener. Returns
+    /// lines that say what works.
+    async fn prove(&self, user: u32) -> Result<String> {
         let status = agent_status().await?;
         let upstreams = status.upstreams.iter().filter(|one| one.can_serve());
         let apiservers = upstreams.filter(|one| one.sources != [Source::LoadBalancer]);
@@ -297,12 +306,12 @@ impl Plan {
             }
             proof += &result?;
         }
-        if status.isolated && status.seeds.len() > 1 {
+        if status.isolated {
             proof += &format!(
                 "Warning: no seed ({seeds}) has answered yet. Check that UDP reaches them.\n"
             );
         }
-        Ok((status, proof))
+        Ok(proof)
     }
 
     /// Lets nodes read the Secret. Returns whether that changed anything. Existing objects stay, so
@@ -332,7 +341,8 @@ impl Plan {
     async fn publish(&self, seed: Option<SocketAddr>) -> Result<bool> {
         for _ in 0..MAX_WRITES {
             let secret = self.node.secret(&self.api).await?;
-            let mut shared = self.node.wanted(&secret)?.context("the Secret is empty")?;
+            let mut shared = self.node.shared(&secret)?.unwrap_or(self.shared.clone());
+            check_keys_are_kept(self.by_hand.as_ref(), &shared)?;
             shared.cluster_ip = self.shared.cluster_ip;
             shared.seeds.extend(seed);
             match self.node.store(&self.api, &secret, &shared).await {
@@ -370,7 +380,7 @@ impl Disable {
         runtime()?.block_on(async {
             let _lock = (!self.dry_run).then(files::lock).transpose()?;
             let mut file = ConfigFile::read(CONFIG)?;
-            let enabled = file.config().await.ok();
+            let enabled = file.config().await;
             let Some(block) = file.block.take() else {
                 return print("unchanged: this node is not enabled\n");
             };
@@ -378,7 +388,7 @@ impl Disable {
             let is_by_hand = block.get(Setting::Keyring).is_none();
             let remaining = file.config().await.ok().filter(|_| is_by_hand);
             if remaining.is_none() {
-                check_kubelet_is_not_pointed(enabled.as_ref()).await?;
+                check_no_client_is_pointed(&enabled?).await?;
             }
             let keyring = files::keyring()?.filter(|_| is_by_hand);
             let changes = Change::all(&file, keyring.as_ref(), None)?;
@@ -409,17 +419,29 @@ impl Disable {
     }
 }
 
-async fn check_kubelet_is_not_pointed(config: Option<&Config>) -> Result<()> {
-    let path = kubelet_file();
-    let listeners = config.iter().flat_map(|config| &config.listen);
-    let listeners: Vec<_> = listeners.map(|listen| listen.addr).collect();
-    if let Ok(file) = KubeconfigFile::read(&path)
-        && file.target().is_one_of(&listeners).await
-    {
-        let path = path.display();
-        bail!(
-            "kubelet would lose the API; first run `prismesh kubeconfig restore {path}`, and restart kubelet"
-        );
+fn check_keys_are_kept(by_hand: Option<&Keyring>, shared: &Shared) -> Result<()> {
+    let ids = shared.keyring(None)?.key_ids();
+    ensure!(
+        by_hand.is_none_or(|own| own.key_ids().iter().any(|id| ids.contains(id))),
+        "{KEYRING} has other keys than the Secret, and this node would lose the nodes that use them. Remove that \
+         file to go on"
+    );
+    Ok(())
+}
+
+async fn check_no_client_is_pointed(config: &Config) -> Result<()> {
+    let listeners: Vec<_> = config.listen.iter().map(|listen| listen.addr).collect();
+    for (client, path) in [
+        ("kubelet", Some(kubelet_file())),
+        ("kube-proxy", kube_proxy_file()),
+    ] {
+        if let Some(Ok(file)) = path.as_deref().map(KubeconfigFile::read)
+            && file.target().is_one_of(&listeners).await
+        {
+            bail!(
+                "{client} is pointed at the agent, and would lose the API; see `prismesh kubeconfig restore --help`"
+            );
+        }
     }
     Ok(())
 }
@@ -450,6 +472,20 @@ pub(super) fn check_is_not_synced(keyring: &std::path::Path) -> Result<()> {
         "{KEYRING} follows the cluster's Secret; use `prismesh key rotate` on a control-plane node"
     );
     Ok(())
+}
+
+/// Completes at Ctrl-C, at SIGTERM, and when the terminal is lost.
+fn stop_requested() -> Result<impl Future<Output = ()>> {
+    let kinds = [
+        SignalKind::interrupt(),
+        SignalKind::terminate(),
+        SignalKind::hangup(),
+    ];
+    let [a, b, c] = kinds.map(signal);
+    let (mut a, mut b, mut c) = (a?, b?, c?);
+    Ok(async move {
+        tokio::select! { _ = a.recv() => {}, _ = b.recv() => {}, _ = c.recv() => {} }
+    })
 }
 
 fn check_is_root() -> Result<()> {

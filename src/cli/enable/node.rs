@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use futures_util::future::try_join_all;
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -18,6 +19,7 @@ use crate::cli::clients::kubelet_file;
 use crate::cli::kubeconfig::APISERVER_MANIFEST;
 use crate::cli::resolve::resolve;
 use crate::config::{HostPort, Layer, Setting, Sources};
+use crate::gossip::crypto::Keyring;
 use crate::probe::Trust;
 use crate::world::real;
 
@@ -29,6 +31,7 @@ const ADVERTISED_ADDRESS: &str = "kubeadm.kubernetes.io/kube-apiserver.advertise
 /// Every apiserver's certificate covers this name, and that of a load balancer has no reason to.
 const APISERVER_NAME: &str = "kubernetes.default.svc";
 const GOSSIP_PORT: u16 = 7447;
+pub(super) const CONTROL_PLANE_FIRST: &str = "run `prismesh enable` on a control-plane node first";
 
 pub(super) struct Node {
     /// [`None`] in a pod, which has a service account.
@@ -122,19 +125,38 @@ impl Node {
         Ok(secret?.unwrap_or_default())
     }
 
-    /// What the Secret should contain; [`None`] on a worker if the Secret has no keyring yet.
-    pub(super) fn wanted(&self, secret: &Value) -> Result<Option<Shared>> {
-        let current = Shared::parse(secret)?;
-        let Some(key) = self.sealing_key()? else {
-            return Ok(current);
-        };
-        let cluster = ConfigFile::read(CONFIG)?.value(Setting::Cluster);
-        let mut shared = Shared::repaired(current, &key, files::keyring()?, cluster.as_deref())?;
-        if shared.seeds.is_empty() {
-            let own = (self.apiserver).map(|own| SocketAddr::new(own.ip(), GOSSIP_PORT));
-            shared.seeds.extend(own);
+    /// The content of the Secret, which a control-plane node has repaired; [`None`] if the Secret
+    /// has no keyring.
+    pub(super) fn shared(&self, secret: &Value) -> Result<Option<Shared>> {
+        let mut shared = Shared::parse(secret)?;
+        if let (Some(shared), Some(key)) = (&mut shared, self.sealing_key()?) {
+            let cluster = ConfigFile::read(CONFIG)?.value(Setting::Cluster);
+            shared.repair(
+                &key,
+                cluster.zip(files::keyring()?.filter(Keyring::is_full)),
+            )?;
         }
-        Ok(Some(shared))
+        Ok(shared)
+    }
+
+    /// The content of a new Secret, with `keyring` if that is a full keyring, or else with new keys.
+    pub(super) fn new_shared(&self, file: &ConfigFile, keyring: Option<Keyring>) -> Result<Shared> {
+        let (Some(key), Some(apiserver)) = (self.sealing_key()?, self.apiserver) else {
+            bail!("{CONTROL_PLANE_FIRST}");
+        };
+        let keyring = keyring
+            .filter(Keyring::is_full)
+            .unwrap_or_else(Keyring::random);
+        let cluster = file.value(Setting::Cluster);
+        let mut shared = Shared::new(cluster.as_deref(), &keyring, &key)?;
+        shared
+            .seeds
+            .insert(SocketAddr::new(apiserver.ip(), GOSSIP_PORT));
+        Ok(shared)
+    }
+
+    pub(super) fn is_pod(&self) -> bool {
+        self.kubeconfig.is_none()
     }
 
     /// Writes `shared` unless `secret` has that content. Returns whether it has written.
@@ -179,8 +201,7 @@ impl Node {
             "other sites may share port 443 of {endpoint}, and their clients on this node would reach an apiserver. \
              If the address serves only this cluster, give --dedicated-port"
         );
-        let (name, clock) = (host_of(endpoint), Arc::new(real::SystemClock));
-        let trust = Trust::of_client(clock, "the cluster's CA".as_ref(), ca, None, &name)?;
+        let trust = trust(ca, endpoint)?;
         let mut inspection = Err(anyhow::anyhow!("its name cannot be resolved"));
         for address in addresses {
             if inspection.is_err() {
@@ -196,14 +217,51 @@ impl Node {
         if let Some(problem) = inspection.rejection {
             bail!("the certificate at {endpoint} is rejected: {problem}");
         }
-        if let Some(own) = self.apiserver
-            && let Ok(inspection) = trust.inspect(&real::RealNet, own, None).await
-            && let Some(problem) = inspection.rejection
-        {
-            bail!("clients of {endpoint} would reject the apiserver at {own}: {problem}");
-        }
         Ok(None)
     }
+}
+
+/// Fails if a client of `endpoint` would reject one of these apiservers of the cluster.
+pub(super) async fn check_certificates(
+    ca: &[u8],
+    endpoint: &HostPort,
+    apiservers: &[SocketAddr],
+) -> Result<()> {
+    let trust = &trust(ca, endpoint)?;
+    let check = async |&address| {
+        let rejection = async |name| {
+            Some(
+                trust
+                    .inspect(&real::RealNet, address, name)
+                    .await
+                    .ok()?
+                    .rejection,
+            )
+        };
+        // A server that is down, or belongs to another cluster, gets no clients anyway.
+        if let Some(Some(problem)) = rejection(None).await
+            && rejection(Some(APISERVER_NAME)).await == Some(None)
+        {
+            bail!(
+                "clients of {endpoint} would reject the apiserver at {address}: {problem}. Add the name to its \
+                 certificate, or give --no-redirect"
+            );
+        }
+        Ok(())
+    };
+    try_join_all(apiservers.iter().map(check)).await.map(drop)
+}
+
+/// What a client of `endpoint` accepts.
+fn trust(ca: &[u8], endpoint: &HostPort) -> Result<Trust> {
+    let (clock, name) = (Arc::new(real::SystemClock), host_of(endpoint));
+    Ok(Trust::of_client(
+        clock,
+        "the cluster's CA".as_ref(),
+        ca,
+        None,
+        &name,
+    )?)
 }
 
 /// The status of this node's agent.

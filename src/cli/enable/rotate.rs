@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 use hyper::StatusCode;
 use tokio::time::{Instant, sleep};
@@ -55,12 +55,17 @@ impl Rotate {
         let mut own_rotation = None;
         loop {
             let secret = node.secret(&node.api()?).await?;
-            let mut shared = node.wanted(&secret)?.context("the Secret is empty")?;
+            let mut shared = node
+                .shared(&secret)?
+                .context("the Secret is missing; run `prismesh enable`")?;
             let keyring = shared.keyring(Some(&key))?;
             let ids = keyring.key_ids();
             let rotation = shared.rotation.filter(|new| ids.contains(new));
-            // This command or another one has finished the rotation.
-            if own_rotation.is_some() && rotation != own_rotation {
+            if let Some(new) = own_rotation.filter(|new| rotation != Some(*new)) {
+                // This command or another one has ended the rotation, or etcd was restored.
+                if ids.first() != Some(&new) || (ids.len() > 1 && rotation.is_none()) {
+                    return Err(anyhow!("the Secret was replaced; run this command again").into());
+                }
                 return print(&format!("The rotation is complete. Keys: {}\n", list(ids)));
             }
             own_rotation = rotation;

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use chacha20poly1305::aead::{Aead as _, KeyInit as _};
+use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use hkdf::Hkdf;
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ use crate::gossip::crypto::{KeyId, Keyring};
 /// The name of a cluster whose first node has no setting `cluster`.
 const DEFAULT_CLUSTER: &str = "kubernetes";
 /// More seeds would only repeat what gossip tells.
-const MAX_SEEDS: usize = 16;
+pub(super) const MAX_SEEDS: usize = 16;
 const NONCE_BYTES: usize = 24;
 /// A sealing key of fewer characters could be guessed.
 const MIN_SEALING_KEY_BYTES: usize = 32;
@@ -76,47 +76,53 @@ impl Shared {
         })
     }
 
-    /// What a control-plane node publishes if it finds `current`. `local` is the keyring on its
-    /// disk, and `cluster` its setting of that name.
+    pub(super) fn new(
+        cluster: Option<&str>,
+        keyring: &Keyring,
+        key: &SealingKey,
+    ) -> Result<Shared> {
+        let cluster = cluster.unwrap_or(DEFAULT_CLUSTER);
+        Ok(Shared {
+            cluster: cluster.to_owned(),
+            seeds: BTreeSet::new(),
+            cluster_ip: None,
+            rotation: None,
+            reader: reader_of(keyring)?,
+            sealed: key.seal(keyring, cluster)?,
+        })
+    }
+
+    /// Makes the reader keyring fit the full keyring. If the seal does not open, the Secret was
+    /// forged or the sealing key was replaced, and the node's own cluster name and keyring count.
     ///
     /// # Errors
-    /// The node can neither open the full keyring nor has it.
-    pub(super) fn repaired(
-        current: Option<Shared>,
+    /// The node can neither open the full keyring nor has one.
+    pub(super) fn repair(
+        &mut self,
         key: &SealingKey,
-        local: Option<Keyring>,
-        cluster: Option<&str>,
-    ) -> Result<Shared> {
-        let local = local.filter(Keyring::is_full);
-        let Some(mut shared) = current else {
-            let keyring = local.unwrap_or_else(Keyring::random);
-            return Ok(Shared {
-                cluster: cluster.unwrap_or(DEFAULT_CLUSTER).to_owned(),
-                seeds: BTreeSet::new(),
-                cluster_ip: None,
-                rotation: None,
-                reader: reader_of(&keyring)?,
-                sealed: key.seal(&keyring)?,
-            });
-        };
-        match (key.open(&shared.sealed), local) {
-            (Ok(keyring), _) => shared.reader = reader_of(&keyring)?,
-            // The sealing key was replaced.
-            (Err(_), Some(local)) if reader_of(&local)? == shared.reader => {
-                shared.sealed = key.seal(&local)?;
+        own: Option<(String, Keyring)>,
+    ) -> Result<()> {
+        match (self.keyring(Some(key)), own) {
+            (Ok(keyring), _) => self.reader = reader_of(&keyring)?,
+            (Err(_), Some((cluster, keyring))) => {
+                self.cluster = cluster;
+                self.set_keyring(&keyring, key)?;
             }
-            (Err(error), _) => return Err(error),
+            (Err(error), None) => return Err(error),
         }
-        Ok(shared)
+        Ok(())
     }
 
     /// The keyring for a node with or without the sealing key.
     pub(super) fn keyring(&self, key: Option<&SealingKey>) -> Result<Keyring> {
-        key.map_or_else(|| Ok(self.reader.clone()), |key| key.open(&self.sealed))
+        key.map_or_else(
+            || Ok(self.reader.clone()),
+            |key| key.open(&self.sealed, &self.cluster),
+        )
     }
 
     pub(super) fn set_keyring(&mut self, keyring: &Keyring, key: &SealingKey) -> Result<()> {
-        (self.reader, self.sealed) = (reader_of(keyring)?, key.seal(keyring)?);
+        (self.reader, self.sealed) = (reader_of(keyring)?, key.seal(keyring, &self.cluster)?);
         Ok(())
     }
 }
@@ -144,16 +150,23 @@ impl SealingKey {
         Ok(SealingKey(XChaCha20Poly1305::new(&key.into())))
     }
 
-    fn seal(&self, keyring: &Keyring) -> Result<Vec<u8>> {
-        let nonce: [u8; NONCE_BYTES] = rand::random();
-        let sealed = self.0.encrypt(&nonce.into(), keyring.to_text().as_bytes());
+    fn seal(&self, keyring: &Keyring, cluster: &str) -> Result<Vec<u8>> {
+        let (nonce, text): ([u8; NONCE_BYTES], _) = (rand::random(), keyring.to_text());
+        let (msg, aad) = (text.as_bytes(), cluster.as_bytes());
+        let sealed = self.0.encrypt(&nonce.into(), Payload { msg, aad });
         Ok([&nonce[..], &sealed.map_err(|error| anyhow!("{error}"))?].concat())
     }
 
-    fn open(&self, sealed: &[u8]) -> Result<Keyring> {
+    fn open(&self, sealed: &[u8], cluster: &str) -> Result<Keyring> {
         let text = sealed
             .split_at_checked(NONCE_BYTES)
-            .and_then(|(nonce, body)| self.0.decrypt(XNonce::from_slice(nonce), body).ok());
+            .and_then(|(nonce, msg)| {
+                let aad = cluster.as_bytes();
+                (self
+                    .0
+                    .decrypt(XNonce::from_slice(nonce), Payload { msg, aad }))
+                .ok()
+            });
         let text = text.context(
             "the full keyring in the Secret was sealed with another key than this node's sa.key, or the chart's \
              sealing key. A control-plane node that has the keyring seals it anew within a minute; if there is none, \
@@ -172,7 +185,7 @@ mod tests {
     }
 
     fn published(keyring: &Keyring) -> Shared {
-        let mut shared = Shared::repaired(None, &key(b'a'), Some(keyring.clone()), None).unwrap();
+        let mut shared = Shared::new(None, keyring, &key(b'a')).unwrap();
         shared.seeds.insert("[fd00::1]:7447".parse().unwrap());
         shared.cluster_ip = "10.96.0.1:443".parse().ok();
         shared.rotation = Some(keyring.primary().id());
@@ -198,25 +211,29 @@ mod tests {
     }
 
     #[test]
-    fn a_correct_secret_is_left_alone_and_a_forged_reader_keyring_is_replaced() {
-        let shared = published(&Keyring::random());
-        let forged = Shared {
-            reader: reader_of(&Keyring::random()).unwrap(),
-            ..shared.clone()
-        };
-        for current in [shared.clone(), forged] {
-            let local = Some(Keyring::random());
-            let repaired = Shared::repaired(Some(current), &key(b'a'), local, Some("other"));
-            assert_eq!(repaired.unwrap(), shared);
-        }
-    }
-
-    #[test]
-    fn after_a_change_of_the_sealing_key_only_the_same_keyring_is_sealed_anew() {
+    fn a_control_plane_node_repairs_a_forged_secret_and_leaves_a_correct_one() {
         let keyring = Keyring::random();
-        let repair = |local| Shared::repaired(Some(published(&keyring)), &key(b'b'), local, None);
-        let repaired = repair(Some(keyring.clone())).unwrap();
-        assert_eq!(repaired.keyring(Some(&key(b'b'))).unwrap(), keyring);
-        assert!(repair(None).is_err() && repair(Some(Keyring::random())).is_err());
+        let correct = published(&keyring);
+        let other = Shared::new(None, &Keyring::random(), &key(b'b')).unwrap();
+        let forgeries: [&dyn Fn(&mut Shared); 4] = [
+            &|_| {},
+            &|shared| shared.reader = other.reader.clone(),
+            &|shared| shared.cluster = "other".to_owned(),
+            &|shared| (shared.reader, shared.sealed) = (other.reader.clone(), other.sealed.clone()),
+        ];
+        for (number, forge) in forgeries.into_iter().enumerate() {
+            let mut shared = correct.clone();
+            forge(&mut shared);
+            let own = (correct.cluster.clone(), keyring.clone());
+            shared.repair(&key(b'a'), Some(own)).unwrap();
+            assert_eq!(shared.keyring(Some(&key(b'a'))).unwrap(), keyring);
+            assert_eq!(
+                (&shared.cluster, &shared.reader),
+                (&correct.cluster, &correct.reader)
+            );
+            // A new seal has a new nonce, and would wake all nodes.
+            assert_eq!(shared == correct, number < 2);
+        }
+        assert!(other.clone().repair(&key(b'a'), None).is_err());
     }
 }

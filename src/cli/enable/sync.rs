@@ -7,9 +7,10 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use hyper::Method;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -17,8 +18,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::api::Refusal;
 use super::files::{self, CA, CONFIG, Change, ConfigFile, KEYRING};
 use super::node::{Node, agent_status, live_core_members};
-use super::secret::Shared;
+use super::secret::{MAX_SEEDS, Shared};
 use crate::admin::Status;
+use crate::cli::kubeconfig::APISERVER_MANIFEST;
 use crate::cli::output::print_error;
 use crate::config::Setting;
 use crate::log::list;
@@ -43,6 +45,11 @@ pub(super) async fn run(
 ) -> Infallible {
     let mut pause = MIN_PAUSE;
     loop {
+        if !node.has_joined() {
+            print_error(
+                "waiting until this node has joined; after `kubeadm reset`, run `prismesh disable`",
+            );
+        }
         while !node.has_joined() {
             sleep(MIN_PAUSE).await;
         }
@@ -90,7 +97,7 @@ async fn watch(node: &Node, group: u32, file: impl Fn() -> Result<ConfigFile>) -
             Err(_) => {
                 check = Instant::now() + CHECK_INTERVAL;
                 if node.apiserver.is_some() {
-                    result = correct(node, &secret, &mut published).await;
+                    result = async { correct(node, &secret, &file()?, &mut published).await }.await;
                 }
             }
         }
@@ -104,9 +111,17 @@ async fn watch(node: &Node, group: u32, file: impl Fn() -> Result<ConfigFile>) -
 }
 
 /// Corrects the Secret. `published` are the core members for which this node has last done so.
-async fn correct(node: &Node, secret: &Value, published: &mut BTreeSet<SocketAddr>) -> Result<()> {
-    let Some(mut shared) = node.wanted(secret)? else {
-        return Ok(());
+async fn correct(
+    node: &Node,
+    secret: &Value,
+    file: &ConfigFile,
+    published: &mut BTreeSet<SocketAddr>,
+) -> Result<()> {
+    let mut shared = match node.shared(secret)? {
+        Some(shared) => shared,
+        None if node.is_pod() => node.new_shared(file, files::keyring()?)?,
+        // After `kubeadm reset` the keys of this machine belong to another cluster.
+        None => return Ok(()),
     };
     let status = agent_status().await.ok();
     let live = status.as_ref().map(live_core_members).unwrap_or_default();
@@ -127,7 +142,7 @@ async fn correct(node: &Node, secret: &Value, published: &mut BTreeSet<SocketAdd
 /// A node that hears no other core member may be the one that is cut off, and removes no seed.
 fn update_seeds(seeds: &mut BTreeSet<SocketAddr>, status: &Status) {
     let live = live_core_members(status);
-    if live.len() > 1 {
+    if live.len() > 1 || seeds.len() >= MAX_SEEDS {
         seeds.clear();
     }
     seeds.extend(live);
@@ -141,12 +156,14 @@ pub(super) async fn follow(
     file: impl Fn() -> Result<ConfigFile>,
 ) -> Result<()> {
     let Some(shared) = Shared::parse(secret)? else {
-        bail!("the Secret has no keyring; waiting for a control-plane node to write it");
+        bail!(
+            "the Secret is missing or empty, and this node keeps its keys. A control-plane node makes the Secret in `prismesh enable`"
+        );
     };
     let keyring = shared.keyring(node.sealing_key()?.as_ref())?;
     let _lock = files::lock()?;
     let mut file = file()?;
-    file.follow(&shared)?;
+    file.follow(&shared, node.apiserver)?;
     // The copy of the CA served until the node joined. kubeadm's file follows a rotation of the CA.
     let ca = files::read(CA)?.filter(|_| !node.has_joined());
     if ca.is_none() && file.block.iter().any(|b| b.text(Setting::Ca) == Some(CA)) {
@@ -167,6 +184,10 @@ pub(super) async fn follow(
             path => format!("has removed {path}"),
         });
     }
+    ensure!(
+        node.is_pod() || node.apiserver.is_some() || !Path::new(APISERVER_MANIFEST).exists(),
+        "this node has become a control-plane node, and its apiserver is not announced; run `prismesh enable` again"
+    );
     Ok(())
 }
 
