@@ -570,10 +570,9 @@ mod tests {
     #[test]
     fn a_cache_with_the_maximum_number_of_workers_can_be_read_again() {
         let keyring = Keyring::random();
-        let key = keyring.key_ids()[0];
         let workers = (0..16_384_u32).map(|number| {
             let addr = SocketAddr::from((Ipv4Addr::from_bits(0x0a00_0000 + number), 7447));
-            (NodeId::of(&format!("node-{number}")), addr, key)
+            (NodeId::of(&format!("node-{number}")), addr, [0; 4])
         });
         let content = Content {
             gossip: SavedState {

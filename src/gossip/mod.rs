@@ -128,11 +128,14 @@ pub struct SavedState {
     pub peer_addrs: Vec<SocketAddr>,
     /// Cookies that other nodes have given to this node.
     pub cookies: Vec<(SocketAddr, Cookie)>,
-    /// The nodes that report to this core member, with the key that each uses.
-    pub workers: Vec<(NodeId, SocketAddr, KeyId)>,
+    /// The nodes that report to this core member.
+    pub workers: Vec<SavedWorker>,
     /// For how long this core member has found other members silent.
     pub silences: BTreeMap<NodeId, Duration>,
 }
+
+/// A worker, its address, and four unused bytes that belong to the format of the peer cache.
+pub(crate) type SavedWorker = (NodeId, SocketAddr, [u8; 4]);
 
 /// Another node, as `prismesh peers` shows it.
 #[derive(Clone, Debug, PartialEq)]

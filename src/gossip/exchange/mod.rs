@@ -714,14 +714,9 @@ impl Exchange {
             cookie,
             ..Update::new(self.me.node, self.me.config.core, from)
         };
-        let class = self.responder.classify(
-            now,
-            from,
-            &report,
-            datagram.key,
-            &self.me,
-            &mut self.workers,
-        );
+        let class = self
+            .responder
+            .classify(now, from, &report, &self.me, &mut self.workers);
         let is_copy = self.responder.is_copy(from, &datagram.plaintext);
         match class {
             ReportClass::Replayed | ReportClass::Behind(_) if is_copy => {
@@ -1051,20 +1046,16 @@ impl Exchange {
             return Vec::new();
         };
         let (digest, view) = (self.catalog.digest(), self.view(now));
-        let seal = |(to, key)| {
+        let seal = |to| {
             let mut update = Update {
                 digest,
                 view: view.clone(),
                 ..Update::new(self.me.node, true, to)
             };
-            Some((
-                to,
-                self.cipher.seal_with(
-                    key,
-                    DatagramKind::Update,
-                    &update.encode_with(&items, MAX_PLAINTEXT)?,
-                )?,
-            ))
+            let plaintext = update.encode_with(&items, MAX_PLAINTEXT)?;
+            // Not with the key of the worker's last Report, which may be forged. A worker needs the
+            // primary key anyway, to verify this node's view and record.
+            Some((to, self.cipher.seal(DatagramKind::Update, &plaintext)?))
         };
         receivers.into_iter().filter_map(seal).collect()
     }

@@ -17,7 +17,6 @@ use super::summary::VIEW_INTERVAL;
 use super::worker_table::Worker;
 use super::{Catalog, CoreTable, NodeId, WorkerTable, low_bits};
 use crate::engine::EndpointTag;
-use crate::gossip::KeyId;
 use crate::gossip::wire::MAX_TAGS;
 
 /// Pushes in a batch, and the time between two batches: 25,000 pushes a second.
@@ -56,9 +55,6 @@ pub(super) enum Audience {
     Everyone,
 }
 
-/// An address, and the key that the node there uses.
-type Receiver = (SocketAddr, KeyId);
-
 #[derive(Default)]
 pub(super) struct Pushes {
     round: Option<Round>,
@@ -76,7 +72,7 @@ struct Round {
     nodes: Vec<NodeId>,
     audience: Audience,
     /// The receivers that this repetition has not reached yet.
-    pending: Vec<Receiver>,
+    pending: Vec<SocketAddr>,
     repetition: u32,
     /// When this repetition began.
     began: Instant,
@@ -141,7 +137,7 @@ impl Pushes {
         catalog: &Catalog,
         core: &CoreTable,
         workers: &mut WorkerTable,
-    ) -> Option<(Vec<Receiver>, Vec<Vec<u8>>)> {
+    ) -> Option<(Vec<SocketAddr>, Vec<Vec<u8>>)> {
         if self.view_due.take_if(|due| now >= *due).is_some() {
             // The record of a new member comes with the view, so that a worker need not ask for
             // it. The tags of a Report show only a part of a large catalog, so a worker might need
@@ -169,15 +165,12 @@ impl Pushes {
             );
             // The unconfirmed push is counted now, and not when its batch is sent. By then the
             // worker's entry may have expired, and nothing would remove the counter.
-            for (to, _) in &round.pending {
+            for to in &round.pending {
                 workers.count_push(*to);
             }
             if round.audience == Audience::Everyone {
                 // Batches are taken from the end, so core members come first.
-                round.pending.extend(
-                    core.live_addresses()
-                        .map(|addr| (addr, catalog.keyring().primary().id())),
-                );
+                round.pending.extend(core.live_addresses());
                 round.audience = Audience::Workers;
             }
         }
@@ -206,7 +199,12 @@ impl Pushes {
 
     /// The workers whose last Report does not show that they hold what is pushed. That Report may be
     /// forged, so it prevents only repetitions.
-    fn outdated_workers(&self, round: &Round, digest: u64, workers: &WorkerTable) -> Vec<Receiver> {
+    fn outdated_workers(
+        &self,
+        round: &Round,
+        digest: u64,
+        workers: &WorkerTable,
+    ) -> Vec<SocketAddr> {
         let to_all = round.audience >= Audience::Workers;
         let is_receiver = |worker: &Worker| {
             to_all
@@ -224,15 +222,10 @@ impl Pushes {
             .iter()
             .filter(|worker| is_receiver(worker) && is_outdated(worker));
         // What a node holds is unknown until it has reported to this process.
-        let former = workers
-            .former()
-            .filter(|_| to_all)
-            .map(|(_, addr, key)| (addr, key));
-        let outdated = current
-            .map(|worker| (worker.addr, worker.key))
-            .chain(former);
+        let former = workers.former().filter(|_| to_all).map(|(_, addr)| addr);
+        let outdated = current.map(|worker| worker.addr).chain(former);
         outdated
-            .filter(|(addr, _)| {
+            .filter(|addr| {
                 round.repetition == 0 || workers.unconfirmed_pushes(*addr) <= MAX_REPETITIONS
             })
             .collect()

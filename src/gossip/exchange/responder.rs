@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::limiter::{REPORT_LIMIT, RateLimiter, STRICT_LIMIT};
 use super::summary::same_network;
 use super::{DropReason, LocalNode, WorkerTable};
-use crate::gossip::crypto::{Cookie, Cookies, KeyId};
+use crate::gossip::crypto::{Cookie, Cookies};
 use crate::gossip::wire::{MAX_SAMPLE, Report};
 
 /// The cost of a sample grows with the number of workers, and so does the time for which it is
@@ -111,13 +111,12 @@ impl Responder {
         !self.recent.insert(hash)
     }
 
-    /// Classifies a Report that `key` has sealed. A fresh Report is stored in the table of workers.
+    /// Classifies a Report. A fresh Report is stored in the table of workers.
     pub(super) fn classify(
         &self,
         now: Instant,
         from: SocketAddr,
         report: &Report,
-        key: KeyId,
         me: &LocalNode,
         workers: &mut WorkerTable,
     ) -> ReportClass {
@@ -135,7 +134,7 @@ impl Responder {
         {
             ReportClass::Refused(DropReason::NotAllowed)
         } else {
-            workers.record(now, from, report, key)
+            workers.record(now, from, report)
         }
     }
 

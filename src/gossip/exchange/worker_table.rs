@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{DropReason, NodeId, ReportClass};
 use crate::engine::event::Observation;
 use crate::engine::policy;
-use crate::gossip::crypto::KeyId;
+use crate::gossip::SavedWorker;
 use crate::gossip::wire::{AgentInfo, MAX_REPORTING_NODES, Report};
 
 /// Maximum number of entries. Existing entries stay; further nodes get answers, but no entry.
@@ -69,8 +69,6 @@ pub(super) struct Worker {
     /// The low 32 bits of the number of this core member's last view that the worker holds.
     pub(super) view: u32,
     pub(super) info: Option<AgentInfo>,
-    /// The key that sealed its last Report.
-    pub(super) key: KeyId,
     /// The worker has announced that it leaves.
     pub(super) left: bool,
     pub(super) behind_nat: bool,
@@ -99,9 +97,8 @@ pub(super) struct WorkerTable {
     expiry: Option<Instant>,
     /// Nodes whose last entry expired.
     departed: BTreeMap<NodeId, Worker>,
-    /// Nodes that reported to an earlier process and not yet to this one, with the key that they
-    /// used.
-    former: BTreeMap<(NodeId, SocketAddr), KeyId>,
+    /// Nodes that reported to an earlier process and not yet to this one.
+    former: BTreeSet<(NodeId, SocketAddr)>,
     former_until: Option<Instant>,
     /// Pushes to each address since the node there last confirmed a push.
     unconfirmed_pushes: BTreeMap<SocketAddr, u32>,
@@ -109,28 +106,24 @@ pub(super) struct WorkerTable {
 
 impl WorkerTable {
     /// Takes in the nodes that reported to an earlier process.
-    pub(super) fn restore(&mut self, now: Instant, nodes: &[(NodeId, SocketAddr, KeyId)]) {
+    pub(super) fn restore(&mut self, now: Instant, nodes: &[SavedWorker]) {
         self.former = nodes
             .iter()
-            .map(|(node, addr, key)| ((*node, *addr), *key))
+            .map(|(node, addr, _)| (*node, *addr))
             .take(MAX_WORKERS)
             .collect();
         self.former_until = Some(now + FORMER_LIFETIME).filter(|_| !self.former.is_empty());
     }
 
     /// The nodes to restore after the next start.
-    pub(super) fn to_restore(&self) -> impl Iterator<Item = (NodeId, SocketAddr, KeyId)> {
-        let current = self
-            .iter()
-            .map(|worker| (worker.node, worker.addr, worker.key));
-        current.chain(self.former()).take(MAX_WORKERS)
+    pub(super) fn to_restore(&self) -> impl Iterator<Item = SavedWorker> {
+        let places = self.entries.keys().chain(&self.former).take(MAX_WORKERS);
+        places.map(|(node, addr)| (*node, *addr, [0; 4]))
     }
 
     /// Nodes that reported to an earlier process and not yet to this one.
-    pub(super) fn former(&self) -> impl Iterator<Item = (NodeId, SocketAddr, KeyId)> {
-        self.former
-            .iter()
-            .map(|((node, addr), key)| (*node, *addr, *key))
+    pub(super) fn former(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
+        self.former.iter().copied()
     }
 
     /// Records a Report from an address that has shown that it receives.
@@ -139,7 +132,6 @@ impl WorkerTable {
         now: Instant,
         from: SocketAddr,
         report: &Report,
-        key: KeyId,
     ) -> ReportClass {
         let place = (report.node, from);
         let version = (report.generation, report.sequence);
@@ -150,7 +142,7 @@ impl WorkerTable {
         let before = self.entries.get(&place);
         let is_full = || {
             let held = self.by_address.get(&from.ip()).map_or(0, BTreeSet::len);
-            let others = self.former.len() - usize::from(self.former.contains_key(&place));
+            let others = self.former.len() - usize::from(self.former.contains(&place));
             self.entries.len() + others >= MAX_WORKERS || held >= policy::MAX_NODES_PER_ADDRESS
         };
         match before {
@@ -203,7 +195,6 @@ impl WorkerTable {
             digest: report.digest,
             view: report.view,
             info,
-            key,
             left: report.next_within_s == 0,
             behind_nat: report.behind_nat,
             is_overtaken,
@@ -274,7 +265,7 @@ impl WorkerTable {
     pub(super) fn expire(&mut self, now: Instant) -> bool {
         if self.former_until.is_some_and(|until| now >= until) {
             self.former_until = None;
-            for (_, addr) in std::mem::take(&mut self.former).into_keys() {
+            for (_, addr) in std::mem::take(&mut self.former) {
                 self.unconfirmed_pushes.remove(&addr);
             }
         }
@@ -393,7 +384,6 @@ mod tests {
     use crate::gossip::wire::EncodedObservation;
 
     const STORED: ReportClass = ReportClass::Fresh { namesake: None };
-    const KEY: KeyId = KeyId([1; 4]);
 
     fn addr(host: u8, port: u16) -> SocketAddr {
         SocketAddr::from(([10, 0, host / 100, host], port))
@@ -426,23 +416,23 @@ mod tests {
     fn an_old_report_changes_nothing_and_a_former_generation_is_reported() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         assert_eq!(
-            workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY),
+            workers.record(now, addr(1, 1), &report("w", 5, 9, &[])),
             STORED
         );
         assert_eq!(
-            workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY),
+            workers.record(now, addr(1, 1), &report("w", 5, 9, &[])),
             ReportClass::Replayed
         );
         assert_eq!(
-            workers.record(now, addr(1, 1), &report("w", 5, 8, &[]), KEY),
+            workers.record(now, addr(1, 1), &report("w", 5, 8, &[])),
             ReportClass::Replayed
         );
         assert_eq!(
-            workers.record(now, addr(1, 1), &report("w", 4, 99, &[]), KEY),
+            workers.record(now, addr(1, 1), &report("w", 4, 99, &[])),
             ReportClass::Behind(5)
         );
         assert_eq!(
-            workers.record(now, addr(1, 1), &report("w", 6, 1, &[]), KEY),
+            workers.record(now, addr(1, 1), &report("w", 6, 1, &[])),
             STORED
         );
         assert_eq!(workers.entries.len(), 1);
@@ -451,13 +441,13 @@ mod tests {
     #[test]
     fn a_node_that_runs_from_a_snapshot_is_behind() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
-        workers.record(now, addr(1, 1), &report("w", 5, 100, &[]), KEY);
+        workers.record(now, addr(1, 1), &report("w", 5, 100, &[]));
         assert_eq!(
-            workers.record(now, addr(1, 1), &report("w", 5, 83, &[]), KEY),
+            workers.record(now, addr(1, 1), &report("w", 5, 83, &[])),
             ReportClass::Behind(5)
         );
         assert_eq!(
-            workers.record(now, addr(1, 1), &report("w", 5, 84, &[]), KEY),
+            workers.record(now, addr(1, 1), &report("w", 5, 84, &[])),
             ReportClass::Replayed,
             "it may be late"
         );
@@ -469,12 +459,12 @@ mod tests {
         workers.restore(
             now,
             &[
-                (NodeId::of("a"), addr(1, 1), KEY),
-                (NodeId::of("b"), addr(2, 1), KEY),
+                (NodeId::of("a"), addr(1, 1), [0; 4]),
+                (NodeId::of("b"), addr(2, 1), [0; 4]),
             ],
         );
         assert!(workers.is_empty() && workers.former().count() == 2 && workers.count(4) == 0);
-        workers.record(now, addr(1, 1), &report("a", 5, 9, &[]), KEY);
+        workers.record(now, addr(1, 1), &report("a", 5, 9, &[]));
         assert_eq!(
             workers.former().map(|(node, ..)| node).collect::<Vec<_>>(),
             [NodeId::of("b")]
@@ -492,20 +482,14 @@ mod tests {
             now,
             addr(1, 1),
             &report("w", 5, 9, &[observation(1, HealthState::Ready, 1)]),
-            KEY,
         );
         let later = now + Duration::from_secs(4);
         assert_eq!(
-            workers.record(
-                later,
-                addr(2, 1),
-                &report("w", u64::MAX, u32::MAX, &[]),
-                KEY
-            ),
+            workers.record(later, addr(2, 1), &report("w", u64::MAX, u32::MAX, &[])),
             STORED
         );
         assert_eq!(workers.entries.len(), 2);
-        let result = workers.record(later, addr(1, 1), &report("w", 5, 10, &[]), KEY);
+        let result = workers.record(later, addr(1, 1), &report("w", 5, 10, &[]));
         assert_eq!(
             result,
             ReportClass::Fresh {
@@ -515,12 +499,7 @@ mod tests {
         );
         let later = later + Duration::from_secs(4);
         assert_eq!(
-            workers.record(
-                later,
-                addr(2, 1),
-                &report("w", u64::MAX, u32::MAX, &[]),
-                KEY
-            ),
+            workers.record(later, addr(2, 1), &report("w", u64::MAX, u32::MAX, &[])),
             ReportClass::Replayed
         );
     }
@@ -531,7 +510,7 @@ mod tests {
         for (sequence, host) in (1..).zip([1, 2, 1, 2, 1]) {
             let at = now + Duration::from_secs(sequence.into());
             assert_eq!(
-                workers.record(at, addr(host, 1), &report("w", 5, sequence, &[]), KEY),
+                workers.record(at, addr(host, 1), &report("w", 5, sequence, &[])),
                 STORED
             );
         }
@@ -545,7 +524,6 @@ mod tests {
                 now + Duration::from_secs(second),
                 addr(host, 1),
                 &report("w", 5, sequence, &[]),
-                KEY,
             )
         };
         record(0, 1, 20);
@@ -567,14 +545,14 @@ mod tests {
     #[test]
     fn an_entry_expires_after_twice_the_announced_time_and_6_s() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
-        workers.record(now, addr(1, 1), &report("w", 5, 9, &[]), KEY);
+        workers.record(now, addr(1, 1), &report("w", 5, 9, &[]));
         assert!(!workers.expire(now + Duration::from_millis(15_999)));
         assert!(workers.expire(now + Duration::from_secs(16)));
         let forever = Report {
             next_within_s: 255,
             ..report("w", 5, 10, &[])
         };
-        workers.record(now, addr(1, 1), &forever, KEY);
+        workers.record(now, addr(1, 1), &forever);
         assert!(workers.expire(now + Duration::from_secs(86)));
     }
 
@@ -582,7 +560,7 @@ mod tests {
     fn a_departed_node_is_listed_for_an_hour_or_until_it_returns() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         let seconds = Duration::from_secs;
-        workers.record(now, addr(1, 1), &report("away", 5, 1, &[]), KEY);
+        workers.record(now, addr(1, 1), &report("away", 5, 1, &[]));
         workers.record(
             now,
             addr(2, 1),
@@ -590,7 +568,6 @@ mod tests {
                 next_within_s: 0,
                 ..report("left", 5, 1, &[])
             },
-            KEY,
         );
         assert_eq!(workers.departed(now).count(), 0);
         assert!(workers.expire(now + seconds(16)));
@@ -603,12 +580,7 @@ mod tests {
         let both = BTreeMap::from([(NodeId::of("away"), false), (NodeId::of("left"), true)]);
         assert_eq!(gone(&workers, now + seconds(3_599)), both);
         assert!(gone(&workers, now + seconds(3_600)).is_empty());
-        workers.record(
-            now + seconds(20),
-            addr(3, 1),
-            &report("away", 6, 1, &[]),
-            KEY,
-        );
+        workers.record(now + seconds(20), addr(3, 1), &report("away", 6, 1, &[]));
         assert_eq!(
             gone(&workers, now + seconds(20)).len(),
             1,
@@ -626,7 +598,6 @@ mod tests {
                 now + Duration::from_millis(n.into()),
                 from,
                 &report(&format!("w-{n}"), 1, 1, &[]),
-                KEY,
             );
         }
         let later = now + Duration::from_secs(60);
@@ -651,17 +622,17 @@ mod tests {
                 SocketAddr::from(([10, 1, high, low], 7447))
             };
             assert_eq!(
-                workers.record(now, from, &report(&format!("w-{n}"), 1, 1, &[]), KEY),
+                workers.record(now, from, &report(&format!("w-{n}"), 1, 1, &[])),
                 STORED
             );
         }
         assert_eq!(
-            workers.record(now, addr(1, 1), &report("new", 1, 1, &[]), KEY),
+            workers.record(now, addr(1, 1), &report("new", 1, 1, &[])),
             ReportClass::Refused(DropReason::TableFull)
         );
         let inside = SocketAddr::from(([10, 1, 0, 0], 7447));
         assert_eq!(
-            workers.record(now, inside, &report("w-0", 1, 2, &[]), KEY),
+            workers.record(now, inside, &report("w-0", 1, 2, &[])),
             STORED
         );
         assert_eq!(workers.entries.len(), MAX_WORKERS);
@@ -670,12 +641,12 @@ mod tests {
     #[test]
     fn a_worker_keeps_its_place_in_a_full_table_across_a_restart() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
-        workers.restore(now, &[(NodeId::of("w"), addr(1, 1), KEY)]);
+        workers.restore(now, &[(NodeId::of("w"), addr(1, 1), [0; 4])]);
         for host in 0..u16::try_from(MAX_WORKERS).unwrap() {
             let from = SocketAddr::from(([0xfd00, 0, 0, 0, 0, 0, 0, host], 7447));
-            workers.record(now, from, &report("thief", 1, 1, &[]), KEY);
+            workers.record(now, from, &report("thief", 1, 1, &[]));
         }
-        let class = workers.record(now, addr(1, 1), &report("w", 1, 1, &[]), KEY);
+        let class = workers.record(now, addr(1, 1), &report("w", 1, 1, &[]));
         assert_eq!((class, workers.len()), (STORED, MAX_WORKERS));
     }
 
@@ -683,17 +654,17 @@ mod tests {
     fn one_address_does_not_fill_the_table() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         for n in 0..2 * u16::try_from(policy::MAX_NODES_PER_ADDRESS).unwrap() {
-            workers.record(now, addr(1, n), &report(&format!("w-{n}"), 1, 1, &[]), KEY);
+            workers.record(now, addr(1, n), &report(&format!("w-{n}"), 1, 1, &[]));
         }
         assert_eq!(workers.entries.len(), policy::MAX_NODES_PER_ADDRESS);
         assert_eq!(
-            workers.record(now, addr(2, 1), &report("other", 1, 1, &[]), KEY),
+            workers.record(now, addr(2, 1), &report("other", 1, 1, &[])),
             STORED
         );
         let later = now + Duration::from_secs(60);
         assert!(workers.expire(later) && workers.is_empty());
         assert_eq!(
-            workers.record(later, addr(1, 1), &report("w", 1, 1, &[]), KEY),
+            workers.record(later, addr(1, 1), &report("w", 1, 1, &[])),
             STORED
         );
     }
@@ -702,9 +673,9 @@ mod tests {
     fn many_names_of_one_address_count_as_four() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         for n in 0..100 {
-            workers.record(now, addr(1, n), &report(&format!("w-{n}"), 1, 1, &[]), KEY);
+            workers.record(now, addr(1, n), &report(&format!("w-{n}"), 1, 1, &[]));
         }
-        workers.record(now, addr(2, 1), &report("other", 1, 1, &[]), KEY);
+        workers.record(now, addr(2, 1), &report("other", 1, 1, &[]));
         assert_eq!(workers.count(4), 5);
     }
 
@@ -721,7 +692,6 @@ mod tests {
                     1,
                     &[observation(7, HealthState::Down, 1)],
                 ),
-                KEY,
             );
         }
         assert!(find_failing(workers.observations(), all()).is_empty());
@@ -729,7 +699,6 @@ mod tests {
             now,
             addr(2, 1),
             &report("other", 1, 1, &[observation(7, HealthState::Suspect, 1)]),
-            KEY,
         );
         assert_eq!(
             find_failing(workers.observations(), all()),
@@ -751,7 +720,6 @@ mod tests {
                 now,
                 addr(host, 1),
                 &report(&format!("w-{host}"), 1, 1, &seen),
-                KEY,
             );
         }
         let filter = || EndpointFilter::new(&known, 32);
@@ -770,14 +738,13 @@ mod tests {
     fn an_address_has_one_vote_for_a_prior() {
         let (now, mut workers) = (Instant::now(), WorkerTable::default());
         let lie = [observation(7, HealthState::Ready, 1); 5];
-        workers.record(now, addr(10, 1), &report("liar", 1, 1, &lie), KEY);
+        workers.record(now, addr(10, 1), &report("liar", 1, 1, &lie));
         for host in [1, 2] {
             let seen = [observation(7, HealthState::Ready, 40)];
             workers.record(
                 now,
                 addr(host, 1),
                 &report(&format!("w-{host}"), 1, 1, &seen),
-                KEY,
             );
         }
         let near = addr(9, 1).ip();
@@ -798,7 +765,6 @@ mod tests {
                     1,
                     &[observation(7, HealthState::Ready, 3)],
                 ),
-                KEY,
             );
         }
         for host in 101..=150 {
@@ -811,7 +777,6 @@ mod tests {
                     1,
                     &[observation(7, HealthState::Ready, 80)],
                 ),
-                KEY,
             );
         }
         let near = priors(workers.observations(), addr(9, 1).ip(), all())[&EndpointTag(7)];

@@ -160,6 +160,27 @@ fn a_forged_farewell_takes_no_worker_out_of_the_table() {
 }
 
 #[test]
+fn reports_forged_with_a_key_that_the_worker_lacks_hide_no_push() {
+    // The worker has not got the second key yet, or has removed it already.
+    let mut net = crowded();
+    let (first, second) = (net.full.to_text(), keyring(&mut net.rng));
+    let both = Keyring::parse(format!("{first}{}", second.to_text()).as_bytes()).unwrap();
+    let core = &mut net.nodes.get_mut(&1).unwrap().exchange;
+    core.set_keyring(net.now, both);
+    net.nodes.get_mut(&1).unwrap().record = net.exchange(1).catalog.record(node(1)).cloned();
+    net.run(ms(1_000));
+    net.reader = Keyring::parse(second.reader_text().as_bytes()).unwrap();
+    let forged = Report {
+        cookie: net.exchange(1).responder.cookie_for(net.now, addr(VICTIM)),
+        ..Report::new(node(VICTIM), 2, 1)
+    };
+    net.forge_report(addr(VICTIM), addr(1), &forged);
+    net.change(1, |record| record.apiserver = None);
+    net.run(ms(100));
+    assert!(net.knows(VICTIM, 1));
+}
+
+#[test]
 fn forged_answers_hide_no_news() {
     for cookie in [None, Some(UNSET), Some([1; 8])] {
         assert_learns(&move |net, to, report| {
