@@ -93,7 +93,7 @@ mod tests {
         begun.elapsed()
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn a_burst_needs_no_pause_and_a_suspension_only_a_short_one() {
         let budget = Budget::default();
         assert_eq!(pause_after(&budget, CREDIT / PRICE).await, Duration::ZERO);

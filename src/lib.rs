@@ -23,9 +23,12 @@ mod text;
 mod world;
 
 /// Makes a property test store its failing cases beside its source: those of `parse.rs` in
-/// `parse.regressions`.
+/// `parse.regressions`. Its cases derive from the seed of the tests.
 #[cfg(test)]
 fn proptest_config() -> proptest::test_runner::Config {
-    use proptest::test_runner::{Config, FileFailurePersistence};
-    Config::with_failure_persistence(FileFailurePersistence::WithSource("regressions"))
+    use proptest::test_runner::{Config, FileFailurePersistence, RngSeed};
+    Config {
+        rng_seed: RngSeed::Fixed(lab::seed::test_seed()),
+        ..Config::with_failure_persistence(FileFailurePersistence::WithSource("regressions"))
+    }
 }

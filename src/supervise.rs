@@ -305,7 +305,7 @@ impl Ended {
 mod tests {
     use super::*;
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn a_task_restarts_after_each_panic_until_it_returns() {
         let task = Supervised::new("panicking");
         let starts = Cell::new(0);
@@ -324,7 +324,7 @@ mod tests {
         );
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn pauses_between_restarts_double_up_to_a_minute() {
         let task = Supervised::new("names");
         assert_eq!((task.note(), task.restarts()), (None, 0));

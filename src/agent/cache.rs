@@ -403,7 +403,7 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn the_next_start_gets_the_last_changes_of_the_engine_and_of_gossip() {
         let machine = Machine::new();
         let (cache, task, _) = machine.start().await;
@@ -437,7 +437,7 @@ mod tests {
         );
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn new_endpoints_are_written_at_once_and_fresh_times_are_not() {
         let machine = Machine::new();
         let (cache, ..) = machine.start().await;
@@ -463,7 +463,7 @@ mod tests {
         );
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn a_slow_disk_delivers_the_endpoints_late_and_does_not_delay_gossip() {
         let machine = Machine::new();
         let (cache, ..) = machine.start().await;
@@ -478,7 +478,7 @@ mod tests {
         );
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn a_failed_write_keeps_the_old_file_and_later_ones_succeed() {
         let machine = Machine::new();
         let (cache, ..) = machine.start().await;
@@ -489,7 +489,7 @@ mod tests {
         assert_eq!(machine.save(&cache, 3).await, 3);
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn a_new_keyring_seals_the_file_at_once() {
         let (machine, next) = (Machine::new(), Keyring::random());
         let (cache, ..) = machine.start().await;
@@ -499,7 +499,7 @@ mod tests {
         assert!(machine.on_disk(&next).is_some() && machine.on_disk(&machine.keyring).is_none());
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn a_wrong_keyring_destroys_nothing_until_there_is_something_to_store() {
         let machine = Machine::new();
         machine.save(&machine.start().await.0, 1).await;
@@ -522,7 +522,7 @@ mod tests {
         assert_eq!(wrong.save(&cache, 2).await, 2);
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn an_unreadable_cache_is_treated_as_empty() {
         let machine = Machine::new();
         let content = Content {

@@ -209,7 +209,7 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn a_failed_write_is_reported_and_repeated_until_it_succeeds() {
         let disk = Arc::new(Disk::default());
         let store = Arc::new(RetryingStore::new(disk.clone()));
@@ -240,7 +240,7 @@ mod tests {
         retrying.abort();
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn a_write_that_its_caller_cancels_counts_as_failed() {
         let store = RetryingStore::new(Arc::new(Disk::default()));
         let writing = store.writing.lock().await;

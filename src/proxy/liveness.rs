@@ -327,7 +327,7 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn one_quiet_connection_is_checked_at_a_time_and_all_while_one_is_suspect() {
         for (state, expected) in [
             (Unacknowledged::Nothing, 1 + 1),
@@ -364,7 +364,7 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn a_lost_connection_that_is_never_the_sample_is_found_after_20_s() {
         let clock = Clock::start();
         let connection = |state| {
@@ -385,7 +385,7 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn a_stall_of_the_agent_does_not_erase_the_time_without_answers() {
         let clock = Clock::start();
         let connections = [Arc::new(ConnectionStats::new(clock))];
@@ -404,7 +404,7 @@ mod tests {
         assert!(reported.len() > 20 && reported.is_sorted(), "{reported:?}");
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn a_client_that_spoke_last_is_checked_until_it_is_acknowledged() {
         for (state, expected, is_quiet) in [
             (Unacknowledged::Nothing, 5 + 1, true),

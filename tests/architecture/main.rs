@@ -218,6 +218,24 @@ fn reserved_names_are_used_only_where_they_are_allowed() {
 }
 
 #[test]
+fn tests_in_virtual_time_have_a_seed() {
+    let mut findings = Vec::new();
+    for source in SOURCES
+        .iter()
+        .filter(|source| source.path.starts_with("src/"))
+    {
+        let lines = source.text.lines().zip(1..);
+        for (_, line) in lines.filter(|(text, _)| text.contains("start_paused")) {
+            findings.push(format!(
+                "{}:{line}: this test can pass by chance; use `#[tokio::test(crate = \"lab::virtual_time\")]`",
+                source.path
+            ));
+        }
+    }
+    assert_none(&findings);
+}
+
+#[test]
 fn links_in_the_documentation_lead_to_pages_and_headings() {
     let pages = pages();
     let root = fs::canonicalize(".").unwrap();

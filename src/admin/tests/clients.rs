@@ -5,7 +5,7 @@ use socket2::{Domain, Socket, Type};
 use super::*;
 use crate::world::real::RealListener;
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_without_a_complete_head_is_closed_after_2_s() {
     for sent in [
         "",
@@ -22,7 +22,7 @@ async fn a_client_without_a_complete_head_is_closed_after_2_s() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn idle_clients_delay_no_other_and_the_oldest_is_evicted_first() {
     let (clients, rejections) = served_at(address(), HEALTHY);
     let mut silent = Vec::new();
@@ -55,7 +55,7 @@ async fn idle_clients_delay_no_other_and_the_oldest_is_evicted_first() {
     assert_eq!(begun.elapsed(), Duration::ZERO);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_flood_of_requests_does_not_evict_a_check_that_is_on_its_way() {
     let clients = served(HEALTHY);
     let mut check = connect(&clients).await;
@@ -78,7 +78,7 @@ async fn a_flood_of_requests_does_not_evict_a_check_that_is_on_its_way() {
     assert!(answer.ends_with("ok\n"), "{answer}");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn clients_that_do_not_read_their_answer_delay_no_other() {
     let clients = served(HEALTHY);
     let mut stuck = Vec::new();
@@ -96,7 +96,7 @@ async fn clients_that_do_not_read_their_answer_delay_no_other() {
     assert_eq!(begun.elapsed(), Duration::ZERO);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn liveness_checks_of_others_are_evicted_like_any_connection() {
     let (clients, rejections) = served_at(
         address(),
@@ -120,14 +120,14 @@ async fn liveness_checks_of_others_are_evicted_like_any_connection() {
 
 const CHECK: &str = "GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn only_the_first_request_of_a_connection_is_answered() {
     let answer = ask(HEALTHY, &CHECK.repeat(10)).await;
     assert_eq!(answer.matches("200 OK").count(), 1, "{answer}");
     assert!(answer.contains("connection: close"), "{answer}");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn expensive_requests_get_a_fifth_of_the_thread_and_delay_no_check() {
     let cost = Duration::from_millis(20);
     for request in [
@@ -183,7 +183,7 @@ async fn answers_to_flood(backend: FakeBackend, requests: &[([u8; 4], &str)]) ->
     tokio::task::spawn_blocking(read).await.unwrap()
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn beyond_its_quota_a_flood_gets_answers_only_to_liveness_checks() {
     let (help, own, other) = ("GET / HTTP/1.0\r\n\r\n", [127, 0, 0, 1], [127, 0, 0, 2]);
     let mut requests = vec![(own, help); MAX_CONNECTIONS];
@@ -200,7 +200,7 @@ async fn beyond_its_quota_a_flood_gets_answers_only_to_liveness_checks() {
     assert_eq!(answers[MAX_CONNECTIONS + 1], "", "the agent is stuck");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_head_that_is_too_long_is_rejected() {
     let answer = ask(
         HEALTHY,
@@ -210,7 +210,7 @@ async fn a_head_that_is_too_long_is_rejected() {
     assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_failed_accept_does_not_end_the_listener() {
     let clients = served(HEALTHY);
     clients.send(None).await.unwrap();
@@ -224,7 +224,7 @@ async fn a_failed_accept_does_not_end_the_listener() {
     assert!(answer.ends_with("ok\n"), "{answer}");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_that_never_reads_is_closed() {
     let (mut near, far) = duplex(16);
     served(HEALTHY).send(Some(far)).await.unwrap();

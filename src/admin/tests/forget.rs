@@ -21,7 +21,7 @@ async fn forget(head: &str, body: &[u8]) -> (u16, String) {
 
 const REMOVAL_HEADERS: &str = "Host: localhost\r\nContent-Type: application/octet-stream\r\n";
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn only_a_signed_removal_is_accepted() {
     let length = |bytes: usize| format!("{REMOVAL_HEADERS}Content-Length: {bytes}\r\n");
     assert_eq!(
@@ -59,7 +59,7 @@ async fn only_a_signed_removal_is_accepted() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_large_a_slow_and_an_endless_removal_are_refused_in_time() {
     let begun = Instant::now();
     let megabyte = vec![b'x'; 1 << 20];
@@ -94,7 +94,7 @@ async fn a_large_a_slow_and_an_endless_removal_are_refused_in_time() {
     assert_eq!(begun.elapsed().as_secs(), 2);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn removals_that_never_arrive_delay_no_other_client() {
     let clients = served(HEALTHY);
     let mut slow = Vec::new();

@@ -269,7 +269,7 @@ async fn healthz(clients: &mpsc::Sender<Option<DuplexStream>>) -> String {
     answer
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn healthz_fails_if_the_agent_is_unhealthy_or_does_not_respond() {
     assert_eq!(get(HEALTHY, "/healthz").await, (200, "ok\n".to_owned()));
     let stuck = FakeBackend {
@@ -296,7 +296,7 @@ async fn healthz_fails_if_the_agent_is_unhealthy_or_does_not_respond() {
     assert_eq!(begun.elapsed(), HEALTH_TIMEOUT);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn readyz_fails_with_the_reason_while_no_apiserver_answers() {
     assert_eq!(get(HEALTHY, "/readyz").await.0, 200);
     let unready = FakeBackend {
@@ -309,7 +309,7 @@ async fn readyz_fails_with_the_reason_while_no_apiserver_answers() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_status_is_json_with_the_documented_fields() {
     let (code, body) = get(HEALTHY, "/status").await;
     assert_eq!(code, 200);
@@ -369,7 +369,7 @@ prismesh_dial_duration_seconds_sum{source="static"} 5.5
 prismesh_dial_duration_seconds_count{source="static"} 4
 "#;
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn metrics_are_openmetrics_if_the_request_accepts_it_else_classic_text() {
     let ready = "# HELP prismesh_ready Whether it is ready\n# TYPE prismesh_ready gauge\nprismesh_ready 1\n";
     let request = |accept: &str| {
@@ -396,7 +396,7 @@ async fn metrics_are_openmetrics_if_the_request_accepts_it_else_classic_text() {
     assert_eq!(body, format!("{ready}{dials}{SERIES}{DURATIONS}# EOF\n"));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn unknown_paths_get_404_and_other_methods_405() {
     assert_eq!(get(HEALTHY, "/secrets").await.0, 404);
     assert_eq!(get(HEALTHY, "/").await, (200, HELP.to_owned()));
@@ -411,7 +411,7 @@ async fn unknown_paths_get_404_and_other_methods_405() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_request_with_a_body_is_answered_without_reading_it() {
     let begun = Instant::now();
     let answer = ask(
@@ -435,7 +435,7 @@ async fn code(listener: &str, request: &str) -> (String, u64) {
     )
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn cluster_data_is_served_only_to_requests_that_name_this_agent() {
     let hosts = [
         ("127.0.0.1:7446", "127.0.0.1:7446", true),

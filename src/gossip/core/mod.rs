@@ -37,8 +37,8 @@ const OBSERVATIONS: &str = "o";
 const INFO: &str = "i";
 const ITEM: &str = "s";
 /// A member is dead when the time since its last heartbeat is this many times the mean interval.
-/// With one exchange in 256 ms a crash is detected after about 2 s, and with 30% loss no live member
-/// counts as dead.
+/// With one exchange in 256 ms a crash is detected after about 2 s, and with 30% loss a live
+/// member hardly ever counts as dead.
 const PHI_THRESHOLD: f64 = 7.8;
 /// Number of heartbeat intervals from which the mean is taken.
 const SAMPLING_WINDOW: usize = 100;

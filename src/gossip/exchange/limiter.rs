@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_flood_from_one_address_takes_nothing_from_others() {
-        let (now, mut rng) = (Instant::now(), rand::make_rng());
+        let (now, mut rng) = (Instant::now(), lab::seed::test_rng());
         let mut limiter = RateLimiter::new(now, STRICT_LIMIT);
         assert_eq!(
             (0..20_000)
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn a_flood_from_many_addresses_is_thinned_out() {
-        let (now, mut rng) = (Instant::now(), rand::make_rng());
+        let (now, mut rng) = (Instant::now(), lab::seed::test_rng());
         let mut limiter = RateLimiter::new(now, STRICT_LIMIT);
         let mut flood = |at| {
             (0..20_000_u32)

@@ -929,7 +929,7 @@ mod tests {
     #[test]
     fn every_core_member_gets_a_report_about_every_4_s() {
         let now = Instant::now();
-        let mut reporter = Reporter::new(now, rand::make_rng());
+        let mut reporter = Reporter::new(now, lab::seed::test_rng());
         reporter.set_core(now, &core(1..=3));
         let asked = run(&mut reporter, now, now + Duration::from_secs(400), |_| true);
         assert!((280..=330).contains(&asked.len()), "{}", asked.len());
@@ -938,7 +938,7 @@ mod tests {
     #[test]
     fn an_unanswered_report_is_sent_4_times_in_2_s_then_every_30_s() {
         let now = Instant::now();
-        let mut reporter = Reporter::new(now, rand::make_rng());
+        let mut reporter = Reporter::new(now, lab::seed::test_rng());
         reporter.set_core(now, &core(1..=2));
         let silent = |to: SocketAddr| to == addr(1);
         let asked = run(&mut reporter, now, now + Duration::from_secs(100), |to| {
@@ -962,7 +962,7 @@ mod tests {
     #[test]
     fn without_an_answer_two_addresses_are_asked_ever_less_often() {
         let now = Instant::now();
-        let mut reporter = Reporter::new(now, rand::make_rng());
+        let mut reporter = Reporter::new(now, lab::seed::test_rng());
         reporter.cluster_size = 1_000;
         let asked = run(&mut reporter, now, now + Duration::from_secs(60), |_| false);
         assert!(asked.iter().filter(|(at, _)| *at < 0.1).count() == 2);
@@ -972,7 +972,7 @@ mod tests {
     #[test]
     fn changes_are_reported_at_most_once_a_second() {
         let now = Instant::now();
-        let mut reporter = Reporter::new(now, rand::make_rng());
+        let mut reporter = Reporter::new(now, lab::seed::test_rng());
         reporter.set_core(now, &core(1..=1));
         run(&mut reporter, now, now + Duration::from_millis(1), |_| true);
         let mut asked = Vec::new();
@@ -992,7 +992,7 @@ mod tests {
     #[test]
     fn a_member_that_others_report_gone_is_asked_and_back_if_it_answers() {
         let now = Instant::now();
-        let mut reporter = Reporter::new(now, rand::make_rng());
+        let mut reporter = Reporter::new(now, lab::seed::test_rng());
         reporter.set_core(now, &core(1..=2));
         run(&mut reporter, now, now + Duration::from_secs(1), |_| true);
         let later = now + Duration::from_secs(1);
@@ -1012,7 +1012,7 @@ mod tests {
     fn reports_introduce_the_agent_until_one_with_a_cookie_is_answered() {
         let now = Instant::now();
         let ms = Duration::from_millis;
-        let mut reporter = Reporter::new(now, rand::make_rng());
+        let mut reporter = Reporter::new(now, lab::seed::test_rng());
         reporter.set_core(now, &core(1..=1));
         let known = BTreeSet::new();
         // Two without a cookie are under way.
@@ -1043,7 +1043,7 @@ mod tests {
             (Reporter::reintroduce, true),
         ] {
             let now = Instant::now();
-            let mut reporter = Reporter::new(now, rand::make_rng());
+            let mut reporter = Reporter::new(now, lab::seed::test_rng());
             reporter.set_core(now, &core(1..=1));
             run(&mut reporter, now, now + Duration::from_secs(1), |_| true);
             let now = reporter.next().unwrap();
@@ -1063,7 +1063,7 @@ mod tests {
     #[test]
     fn an_answer_counts_once_and_only_from_the_receiver() {
         let now = Instant::now();
-        let mut reporter = Reporter::new(now, rand::make_rng());
+        let mut reporter = Reporter::new(now, lab::seed::test_rng());
         reporter.set_core(now, &core(1..=1));
         let report = reporter.due(now, &BTreeSet::new()).remove(0);
         assert_eq!(

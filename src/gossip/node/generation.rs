@@ -146,7 +146,7 @@ impl Backoff {
 mod tests {
     use super::*;
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn pauses_after_failures_grow_from_1_to_60_s() {
         let now = Instant::now();
         let mut backoff = Backoff::new(now);
@@ -165,7 +165,7 @@ mod tests {
         );
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test(crate = "lab::virtual_time")]
     async fn after_a_planned_end_only_the_first_restart_is_immediate() {
         let now = Instant::now();
         let mut backoff = Backoff::new(now);

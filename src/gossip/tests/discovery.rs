@@ -36,7 +36,7 @@ async fn all_know(nodes: &mut [Node], machines: &[&Machine]) {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_worker_with_one_seed_knows_every_control_plane_within_3_s() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -60,7 +60,7 @@ async fn a_worker_with_one_seed_knows_every_control_plane_within_3_s() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_worker_measures_its_round_trip_to_every_core_member() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -80,7 +80,7 @@ async fn a_worker_measures_its_round_trip_to_every_core_member() {
     worker.until(2 * SECOND, "all round trips", measured).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_change_of_an_apiserver_is_known_before_the_next_gossip_round() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -104,7 +104,7 @@ async fn a_change_of_an_apiserver_is_known_before_the_next_gossip_round() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn chitchat_delivers_what_a_push_could_not() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -123,7 +123,7 @@ async fn chitchat_delivers_what_a_push_could_not() {
     nodes[2].until(4 * SECOND, "draining", draining).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_unchanged_state_is_not_published_again() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -163,7 +163,7 @@ fn seeing(machine: &Machine, seen: Observation) -> LocalState {
     state
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_endpoint_fails_if_two_other_live_nodes_report_it() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -218,7 +218,7 @@ async fn an_endpoint_fails_if_two_other_live_nodes_report_it() {
 }
 
 /// The engine publishes each change of a health state at once, so only gossip limits the rate.
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_endpoint_that_flaps_25_times_a_second_causes_little_gossip() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let workers = [8, 9].map(|host| Machine::new(&lan, host, Role::Worker));
@@ -276,7 +276,7 @@ async fn an_endpoint_that_flaps_25_times_a_second_causes_little_gossip() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_median_round_trip_of_other_nodes_is_reported() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -311,7 +311,7 @@ async fn the_median_round_trip_of_other_nodes_is_reported() {
         .await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn connections_are_summed_over_live_members_and_this_node() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -344,27 +344,28 @@ async fn connections_are_summed_over_live_members_and_this_node() {
         .await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_crash_is_detected_within_2_s_and_the_record_stays() {
-    let (lan, keyring) = (Lan::default(), Keyring::random());
-    let machines = control_planes(&lan);
-    let mut nodes: Vec<Node> = machines
-        .iter()
-        .map(|machine| machine.start(&keyring, &[at(1)]))
-        .collect();
-    all_know(&mut nodes, &machines.each_ref()).await;
-    // 40 rounds of chitchat. The time of the detection depends on when in a round the crash is.
-    nodes[0].idle(Duration::from_millis(40 * 256)).await;
-    drop(nodes.remove(2));
-    nodes[0]
-        .until(2 * SECOND, "node 3 is dead", |node| !node.sees("node-3"))
-        .await;
+#[tokio::test(crate = "lab::virtual_time")]
+async fn a_crash_is_detected_within_10_rounds_and_the_record_stays() {
+    const ROUND: Duration = Duration::from_millis(256);
+    let mut nodes = Vec::new();
+    for quarter in 0..4 {
+        let (lan, keyring) = (Lan::default(), Keyring::random());
+        nodes = Vec::from(control_planes(&lan).map(|machine| machine.start(&keyring, &[at(1)])));
+        nodes[0].idle(40 * ROUND + quarter * ROUND / 4).await;
+        assert!(nodes[0].sees("node-3"));
+        drop(nodes.remove(2));
+        // Node 2 may pass on the last heartbeat a round later. chitchat then waits for 7.8 mean
+        // intervals, which are at most 8 rounds, and looks once in a round.
+        nodes[0]
+            .until(10 * ROUND, "node 3 is dead", |node| !node.sees("node-3"))
+            .await;
+    }
     nodes[0].idle(2 * DEAD_MEMBER_GRACE).await;
     assert!(nodes[0].record("node-3").is_some() && !nodes[0].sees("node-3"));
     assert!(nodes[0].record("node-2").is_some() && nodes[0].sees("node-2"));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn with_30_percent_loss_no_live_core_member_counts_as_dead() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines: Vec<Machine> = (1..=3)
@@ -407,7 +408,7 @@ async fn with_30_percent_loss_no_live_core_member_counts_as_dead() {
     assert!(took <= 3 * SECOND, "{took:?}");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_core_member_that_was_stalled_declares_no_other_one_dead() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let mut nodes = control_planes(&lan).map(|machine| machine.start(&keyring, &[at(1)]));
@@ -425,7 +426,7 @@ async fn a_core_member_that_was_stalled_declares_no_other_one_dead() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_leaving_member_announces_it_and_its_record_stays() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -444,7 +445,7 @@ async fn a_leaving_member_announces_it_and_its_record_stays() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_worker_leaves_after_half_a_second_and_not_at_its_next_tick() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let _core = Machine::new(&lan, 1, Role::ControlPlane).start(&keyring, &[]);
@@ -459,7 +460,7 @@ async fn a_worker_leaves_after_half_a_second_and_not_at_its_next_tick() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_control_plane_at_a_new_address_is_known_within_5_s() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -482,7 +483,7 @@ async fn a_control_plane_at_a_new_address_is_known_within_5_s() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn gossip_waits_for_an_address_and_follows_it_when_it_changes() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -509,7 +510,7 @@ async fn gossip_waits_for_an_address_and_follows_it_when_it_changes() {
     assert!(late.gossip.state.exchange().me().generation > before);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_cache_leads_to_the_cluster_when_every_seed_is_dead() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -528,7 +529,7 @@ async fn the_cache_leads_to_the_cluster_when_every_seed_is_dead() {
         .await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_long_partition_heals_even_if_the_seed_is_dead() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines: Vec<Machine> = (1..=5)
@@ -551,7 +552,7 @@ async fn a_long_partition_heals_even_if_the_seed_is_dead() {
         .await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn chitchat_is_restarted_after_a_failure_and_nothing_is_lost() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = control_planes(&lan);
@@ -585,7 +586,7 @@ async fn chitchat_is_restarted_after_a_failure_and_nothing_is_lost() {
         .await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn twenty_nodes_know_one_another_within_ten_seconds_and_idle_cheaply() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines: Vec<Machine> = (1..=20)
@@ -607,7 +608,7 @@ async fn twenty_nodes_know_one_another_within_ten_seconds_and_idle_cheaply() {
     assert!(rate < 15_000, "{rate} bytes a second");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_partition_heals_after_both_sides_have_forgotten_each_other() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = [1, 2, 3, 4, 5].map(|host| Machine::new(&lan, host, Role::ControlPlane));
@@ -655,7 +656,7 @@ async fn a_partition_heals_after_both_sides_have_forgotten_each_other() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_worker_without_ipv4_reports_to_dual_stack_control_planes() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let ipv6 = |host: u16| std::net::IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, host]);

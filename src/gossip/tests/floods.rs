@@ -57,7 +57,7 @@ fn start_worker(lan: &Lan, keyring: &Keyring, seeds: &[SocketAddr]) -> (Node, Ar
     (machine.start_with(settings), socket)
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_worker_reserves_a_buffer_for_each_core_member_that_answers() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let _core = Machine::new(&lan, 2, Role::ControlPlane).start(&keyring, &[]);
@@ -66,7 +66,7 @@ async fn a_worker_reserves_a_buffer_for_each_core_member_that_answers() {
     assert_eq!(*socket.1.lock(), [at(2)].into());
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_flood_gets_short_turns_and_a_fifth_of_the_thread() {
     let lan = Lan::default();
     let (node, _) = start_worker(&lan, &Keyring::random(), &[]);
@@ -138,7 +138,7 @@ impl Attack {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_message_that_expands_too_far_does_not_reach_chitchat() {
     let mut attack = Attack::start().await;
     let set_version = [2, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -160,7 +160,7 @@ async fn a_message_that_expands_too_far_does_not_reach_chitchat() {
     assert!(attack.victim.sees("node-2"));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn chitchat_is_restarted_if_its_state_grows_too_large() {
     let mut attack = Attack::start().await;
     // The other member would be filled too, and pass the state back.

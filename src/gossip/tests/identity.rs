@@ -22,7 +22,7 @@ async fn started(machine: &Machine, keyring: &Keyring) -> Node {
     node
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn generations_grow_even_if_the_clock_or_the_disk_fails() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machine = Machine::new(&lan, 1, Role::Worker);
@@ -45,7 +45,7 @@ async fn generations_grow_even_if_the_clock_or_the_disk_fails() {
     assert!(fourth > third, "a node starts with a full disk");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_node_without_disk_and_clock_starts_above_its_former_generation() {
     for host in [2, 22] {
         returns_without_disk_and_clock(host).await;
@@ -84,7 +84,7 @@ async fn returns_without_disk_and_clock(host: u8) {
     assert_eq!(again.gossip.stats().name_conflict.get(), 0);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_name_conflict_is_reported_on_both_machines_until_it_is_over() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let one = Machine::new(&lan, 1, Role::ControlPlane);
@@ -143,7 +143,7 @@ async fn a_name_conflict_is_reported_on_both_machines_until_it_is_over() {
     assert_eq!(second.gossip.stats().name_conflict.get(), 0);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_seed_may_have_itself_in_its_list_of_seeds() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = [1, 2, 3].map(|host| {

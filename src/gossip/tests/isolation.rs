@@ -13,7 +13,7 @@ fn told(node: &Node, what: &str) -> bool {
     node.gossip.stats().isolated.get() == 1 && notes.len() == 1 && notes[0].contains(what)
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_worker_with_another_key_reports_its_isolation_within_12_s() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let cp = Machine::new(&lan, 1, Role::ControlPlane);
@@ -35,7 +35,7 @@ async fn a_worker_with_another_key_reports_its_isolation_within_12_s() {
     assert_eq!(worker.gossip.stats().isolated.get(), 0);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn core_members_with_different_keys_name_each_others_key() {
     let lan = Lan::default();
     let keyrings = [Keyring::random(), Keyring::random()];
@@ -52,7 +52,7 @@ async fn core_members_with_different_keys_name_each_others_key() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn core_members_of_different_clusters_report_it() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let mut one = Machine::new(&lan, 1, Role::ControlPlane).start(&keyring, &[at(2)]);
@@ -68,7 +68,7 @@ async fn core_members_of_different_clusters_report_it() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_node_whose_only_seed_is_itself_reports_it() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     for role in [Role::ControlPlane, Role::Worker] {
@@ -80,7 +80,7 @@ async fn a_node_whose_only_seed_is_itself_reports_it() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_single_control_plane_without_seeds_reports_no_isolation() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let mut node = Machine::new(&lan, 1, Role::ControlPlane).start(&keyring, &[]);

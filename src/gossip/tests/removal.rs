@@ -70,7 +70,7 @@ fn is_gone(node: &Node, name: &str) -> bool {
             .all(|member| member.name != name)
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_removal_ends_a_node_everywhere_from_any_node() {
     // The removal enters at a core member, or at a worker.
     for entry in [0, 3] {
@@ -99,7 +99,7 @@ async fn a_removal_ends_a_node_everywhere_from_any_node() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_core_member_that_was_away_or_lost_its_disk_learns_of_a_removal() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = machines(&lan);
@@ -139,7 +139,7 @@ async fn a_core_member_that_was_away_or_lost_its_disk_learns_of_a_removal() {
     .await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_restarted_node_returns_after_its_removal() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = machines(&lan);
@@ -197,7 +197,7 @@ async fn a_restarted_node_returns_after_its_removal() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_removal_of_a_later_machine_with_the_same_name_ends_no_node() {
     // A core member, and a worker.
     for (index, name) in [(2, "node-3"), (3, "node-4")] {
@@ -215,7 +215,7 @@ async fn the_removal_of_a_later_machine_with_the_same_name_ends_no_node() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_removed_node_whose_task_panics_stays_away() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = machines(&lan);
@@ -249,7 +249,7 @@ async fn a_removed_node_whose_task_panics_stays_away() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_restarted_worker_remembers_removals() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = machines(&lan);

@@ -32,7 +32,7 @@ async fn next_core_datagram(here: &LanSocket, keyring: &Keyring) -> Option<Vec<u
     timeout(SECOND, arrives).await.ok()
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_replayed_core_message_is_answered_at_the_signed_address_only() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let elsewhere = lan.bind(at(66));
@@ -85,7 +85,7 @@ async fn a_replayed_core_message_is_answered_at_the_signed_address_only() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_flood_of_one_replayed_syn_does_not_hide_its_senders_heartbeats() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let elsewhere = lan.bind(at(66));

@@ -23,7 +23,7 @@ async fn together(machines: &[Machine], keyring: &Keyring) -> Vec<Node> {
     nodes
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_key_rotation_node_by_node_loses_no_member() {
     let lan = Lan::default();
     let machines = [1, 2, 3].map(|host| Machine::new(&lan, host, Role::ControlPlane));
@@ -50,7 +50,7 @@ async fn a_key_rotation_node_by_node_loses_no_member() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_reload_with_the_same_keys_signs_no_new_record() {
     let (lan, keyring) = (Lan::default(), Keyring::random());
     let machines = [

@@ -136,7 +136,7 @@ fn addresses(names: &Names, target: &HostPort) -> Option<Vec<String>> {
     )
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_ip_address_is_available_at_once_and_a_name_once_it_resolves() {
     let script = Script::of([Answer::Addresses(&["10.0.0.2", "10.0.0.1", "fd00::1"], 60)]);
     let (_targets, watched) = watch::channel(vec![literal("10.1.1.1"), named("api")]);
@@ -153,7 +153,7 @@ async fn an_ip_address_is_available_at_once_and_a_name_once_it_resolves() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_name_is_looked_up_again_when_its_ttl_ends() {
     let script = Script::of([
         Answer::Addresses(&["10.0.0.1"], 60),
@@ -171,7 +171,7 @@ async fn a_name_is_looked_up_again_when_its_ttl_ends() {
     assert_eq!(script.lookup_times(), [0, 60]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn known_addresses_stay_while_dns_fails_and_retries_back_off() {
     let script = Script::of([Answer::Addresses(&["10.0.0.1"], 10)]);
     let (_targets, watched) = watch::channel(vec![named("api")]);
@@ -184,7 +184,7 @@ async fn known_addresses_stay_while_dns_fails_and_retries_back_off() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_name_without_an_address_is_looked_up_every_2_s() {
     let script = Script::of([]);
     let (_targets, watched) = watch::channel(vec![named("api")]);
@@ -193,7 +193,7 @@ async fn a_name_without_an_address_is_looked_up_every_2_s() {
     assert_eq!(script.lookup_times()[..6], [0, 1, 3, 5, 7, 9]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_look_up_that_hangs_delays_no_other_name() {
     let script = Script::of([
         Answer::Hangs,
@@ -209,7 +209,7 @@ async fn a_look_up_that_hangs_delays_no_other_name() {
     assert_eq!(addresses(&names, &named("a")).unwrap(), ["10.0.0.1:6443"]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_change_of_targets_causes_look_ups_of_new_names_only() {
     let script = Script::of([
         Answer::Addresses(&["10.0.0.1"], 600),
@@ -233,7 +233,7 @@ async fn a_change_of_targets_causes_look_ups_of_new_names_only() {
     assert_eq!(addresses(&names, &named("b")).unwrap(), ["10.0.0.2:6443"]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_answer_without_a_change_is_not_published() {
     let script = Script::of([
         Answer::Addresses(&["10.0.0.1", "10.0.0.2"], 10),
@@ -249,7 +249,7 @@ async fn an_answer_without_a_change_is_not_published() {
     assert!(!resolved.has_changed().unwrap());
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_addresses_of_a_family_do_not_wait_for_the_other_family() {
     let script = Script::of([Answer::OneFamily(&["10.0.0.1"], 600, 15)]);
     let (_targets, watched) = watch::channel(vec![named("api")]);
@@ -266,7 +266,7 @@ async fn the_addresses_of_a_family_do_not_wait_for_the_other_family() {
     assert_eq!(names.unresolved.borrow().failures, 1);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_family_that_fails_keeps_its_addresses_while_the_other_answers() {
     let one_family = || Answer::OneFamily(&["10.0.0.1"], 10, 0);
     let script = Script::of(
@@ -291,7 +291,7 @@ async fn a_family_that_fails_keeps_its_addresses_while_the_other_answers() {
     assert_eq!(script.lookup_times()[..8], [0, 10, 11, 13, 17, 25, 35, 45]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn empty_answers_remove_addresses_only_if_the_other_family_has_some() {
     let script = Script::of([
         Answer::Addresses(&["10.0.0.1", "fd00::1"], 400),
@@ -312,7 +312,7 @@ async fn empty_answers_remove_addresses_only_if_the_other_family_has_some() {
     assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.1:6443"]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_look_up_that_panics_is_repeated_and_affects_no_other_name() {
     let script = Script::of([
         Answer::Panics,
@@ -330,7 +330,7 @@ async fn a_look_up_that_panics_is_repeated_and_affects_no_other_name() {
     assert!(names.unresolved.borrow().names.is_empty());
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn rotating_answers_change_nothing_once_all_addresses_are_known() {
     let turns: [&[&str]; 3] = [
         &["10.0.0.1", "10.0.0.2"],
@@ -358,7 +358,7 @@ async fn rotating_answers_change_nothing_once_all_addresses_are_known() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_address_goes_after_5_minutes_and_3_answers_without_it() {
     for (ttl, goes) in [(5, 300..=306), (60, 300..=361), (200, 600..=601)] {
         let mut answers = vec![Answer::Addresses(&["10.0.0.1"], ttl)];
@@ -378,7 +378,7 @@ async fn an_address_goes_after_5_minutes_and_3_answers_without_it() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_complete_answer_replaces_all_addresses_at_once() {
     let script = Script::of([
         Answer::Addresses(&["10.0.0.1", "fd00::1"], 10),
@@ -393,7 +393,7 @@ async fn a_complete_answer_replaces_all_addresses_at_once() {
     assert_eq!(addresses(&names, &named("api")).unwrap(), ["10.0.0.3:6443"]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_number_of_addresses_is_bounded_in_each_family() {
     let many: Vec<String> = (0..40)
         .map(|n| format!("10.0.0.{n}"))

@@ -23,7 +23,7 @@ fn numbers(fixture: &mut Fixture) -> Vec<Event> {
         .collect()
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_engine_learns_of_changed_numbers_and_of_nothing_else() {
     let mut fixture = Fixture::new(&[(1, Answers), (2, Refuses)]);
     let client = fixture.served_client().await;
@@ -43,7 +43,7 @@ async fn the_engine_learns_of_changed_numbers_and_of_nothing_else() {
     assert_eq!(numbers(&mut fixture), [connections(&[])]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_thousand_connections_in_a_second_are_counted_twice() {
     let mut fixture = Fixture::with_limits(&[(1, Answers)], 2_000, 10_000);
     let mut clients = Vec::new();
@@ -57,7 +57,7 @@ async fn a_thousand_connections_in_a_second_are_counted_twice() {
     assert_eq!(numbers.last(), Some(&connections(&[(1, 1_000)])));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_engine_that_was_busy_learns_the_last_numbers() {
     let mut fixture = Fixture::with_limits(&[(1, Answers), (2, Refuses)], 100, 1);
     let mut served = vec![

@@ -18,7 +18,7 @@ async fn restart(old: &Fixture) -> Fixture {
     new
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn established_connections_continue_even_beyond_the_limit() {
     let old = Fixture::new(&[(1, Answers)]);
     let mut clients = [old.served_client().await.0, old.served_client().await.0];
@@ -31,7 +31,7 @@ async fn established_connections_continue_even_beyond_the_limit() {
     assert_eq!(new.net.dialled_ports(), [0; 0]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn clients_in_the_race_and_in_the_queue_get_an_upstream_from_the_successor() {
     for behaviour in [Silent, Refuses] {
         let old = Fixture::new(&[(1, behaviour)]);
@@ -48,7 +48,7 @@ async fn clients_in_the_race_and_in_the_queue_get_an_upstream_from_the_successor
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_successor_reads_the_rest_of_a_client_hello() {
     for sent in [0, 9] {
         let old = Fixture::new(&[(1, Answers)]);
@@ -60,7 +60,7 @@ async fn the_successor_reads_the_rest_of_a_client_hello() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn bytes_that_may_not_be_replayed_stay_with_their_upstream() {
     let old = Fixture::new(&[(1, AnswersAfter(ms(100)))]);
     let mut client = old.client_with_hello().await;

@@ -10,7 +10,7 @@ use super::*;
 use crate::engine::{Moment, policy};
 use crate::proxy::stats::RejectReason;
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn at_the_connection_limit_the_oldest_silent_client_is_evicted() {
     let fixture = Fixture::with_limits(&[(1, Answers)], 3, 100);
     let mut silent = Vec::new();
@@ -32,7 +32,7 @@ async fn at_the_connection_limit_the_oldest_silent_client_is_evicted() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_incomplete_hello_or_another_protocol_does_not_prevent_eviction() {
     for bytes in [&hello()[..25], b"G"] {
         let fixture = Fixture::with_limits(&[(1, Silent)], 3, 100);
@@ -64,7 +64,7 @@ async fn an_incomplete_hello_or_another_protocol_does_not_prevent_eviction() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_of_another_protocol_is_not_evicted_once_it_is_answered() {
     let fixture = Fixture::with_limits(&[(1, Echoes)], 1, 100);
     let mut client = fixture.client();
@@ -83,7 +83,7 @@ async fn a_client_of_another_protocol_is_not_evicted_once_it_is_answered() {
         .expect("still forwarded");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn at_the_limit_new_clients_are_reset_if_no_client_is_silent() {
     let fixture = Fixture::with_limits(&[(1, Answers)], 2, 100);
     let first = fixture.served_client().await;
@@ -109,7 +109,7 @@ async fn at_the_limit_new_clients_are_reset_if_no_client_is_silent() {
     assert_eq!(counts.clients, 1);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn accept_errors_are_counted_and_the_loop_continues() {
     let fixture = Fixture::new(&[(1, Answers)]);
     for kind in [
@@ -141,7 +141,7 @@ async fn accept_errors_are_counted_and_the_loop_continues() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_panic_is_counted_and_affects_only_its_own_client() {
     let fixture = Fixture::new(&[(1, Answers), (2, Answers)]);
     let mut bystander = fixture.served_client().await.0;
@@ -159,7 +159,7 @@ async fn a_panic_is_counted_and_affects_only_its_own_client() {
     assert_eq!((counts.panics, counts.clients), (1, 1));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_busy_engine_delays_no_client() {
     let mut fixture = Fixture::with_limits(&[(1, Refuses), (2, Answers)], 100, 1);
     assert_eq!(fixture.served_client().await.1, 2);
@@ -169,7 +169,7 @@ async fn a_busy_engine_delays_no_client() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn counts_of_former_upstreams_are_dropped() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let _client = fixture.served_client().await;

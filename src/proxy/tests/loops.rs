@@ -9,7 +9,7 @@ use crate::engine::event::HealthState::{Down, Ready};
 use crate::engine::policy;
 use crate::proxy::stats::RejectReason;
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_connection_that_comes_back_is_sent_to_another_upstream() {
     let fixture = Fixture::new(&[(1, Silent), (2, Answers), (3, Answers)]);
     let _first = fixture.client_with_hello().await;
@@ -38,7 +38,7 @@ async fn a_connection_that_comes_back_is_sent_to_another_upstream() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_connection_that_comes_back_is_not_sent_to_a_worse_upstream() {
     let fixture = Fixture::new(&[(1, Silent), (2, Refuses)]);
     fixture
@@ -52,7 +52,7 @@ async fn a_connection_that_comes_back_is_not_sent_to_a_worse_upstream() {
     assert_eq!(fixture.net.dialled_ports(), [1, 1]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn at_most_64_races_run_with_the_same_client_hello() {
     let fixture = Fixture::with_limits(&[(1, Silent)], 1_000, 10_000);
     let mut clients = Vec::new();

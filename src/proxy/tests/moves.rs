@@ -46,7 +46,7 @@ async fn order(fixture: &mut Fixture, older_than: Moment, condition: ResetCondit
     result.expect("a result")
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_order_moves_one_of_the_older_http2_connections() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let _old = [
@@ -66,7 +66,7 @@ async fn an_order_moves_one_of_the_older_http2_connections() {
     assert_eq!(fixture.connections(), [(endpoint(1), 2)].into());
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_connection_is_moved_only_after_both_sides_have_paused() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let mut client = http2_client(&fixture).await;
@@ -80,7 +80,7 @@ async fn a_connection_is_moved_only_after_both_sides_have_paused() {
     assert_eq!(read_to_close(&mut client).await, (vec![], StreamEnd::Reset));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_that_waits_for_an_answer_is_passed_over() {
     let mut fixture = Fixture::new(&[(1, AnswersOnce)]);
     let (mut waiting, mut idle) = (http2_client(&fixture).await, http2_client(&fixture).await);
@@ -93,7 +93,7 @@ async fn a_client_that_waits_for_an_answer_is_passed_over() {
     assert_eq!(order(&mut fixture, now, paused(1_000, 100)).await, (0, 1));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_that_has_not_read_its_answer_is_passed_over() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let mut slow = http2_client(&fixture).await;

@@ -12,7 +12,7 @@ use crate::engine::event::UpstreamEvent;
 use crate::engine::policy;
 use crate::proxy::DialOutcome;
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_best_upstream_serves_the_client_and_is_reported() {
     let mut fixture = Fixture::new(&[(1, Answers), (2, Answers)]);
     let (mut client, port) = fixture.served_client().await;
@@ -44,7 +44,7 @@ async fn the_best_upstream_serves_the_client_and_is_reported() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_silent_client_is_closed_after_10_s_without_any_dial() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let begun = Instant::now();
@@ -57,7 +57,7 @@ async fn a_silent_client_is_closed_after_10_s_without_any_dial() {
     assert!(fixture.net.dialled_ports().is_empty() && fixture.events().is_empty());
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn after_a_refusal_the_next_upstream_is_dialled_at_once() {
     let mut fixture = Fixture::new(&[(1, Refuses), (2, Refuses), (3, Answers)]);
     let begun = Instant::now();
@@ -80,7 +80,7 @@ async fn after_a_refusal_the_next_upstream_is_dialled_at_once() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_address_that_does_not_answer_costs_only_the_attempt_delay() {
     let mut fixture = Fixture::new(&[(1, DropsPackets), (2, DropsPackets), (3, Answers)]);
     let begun = Instant::now();
@@ -94,7 +94,7 @@ async fn an_address_that_does_not_answer_costs_only_the_attempt_delay() {
     assert_eq!(fixture.events()[1..3], overtaken);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_first_dial_to_connect_wins_and_a_later_one_is_not_blamed() {
     let mut fixture = Fixture::new(&[(1, ConnectsAfter(ms(80))), (2, ConnectsAfter(ms(80)))]);
     assert_eq!(fixture.served_client().await.1, 1);
@@ -117,7 +117,7 @@ async fn the_first_dial_to_connect_wins_and_a_later_one_is_not_blamed() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_dial_times_out_after_2_s() {
     let mut fixture = Fixture::new(&[(1, DropsPackets)]);
     let _client = fixture.client_with_hello().await;
@@ -137,14 +137,14 @@ async fn a_dial_times_out_after_2_s() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_overtaken_upstream_is_dialled_again_if_the_winner_fails() {
     let fixture = Fixture::new(&[(1, ConnectsAfter(ms(60))), (2, Closes)]);
     assert_eq!(fixture.served_client().await.1, 1);
     assert_eq!(fixture.net.dialled_ports(), [1, 2, 1]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_load_balancer_is_redialled_until_it_leads_to_a_working_backend() {
     let fixture = Fixture::new(&[(
         1,
@@ -159,7 +159,7 @@ async fn a_load_balancer_is_redialled_until_it_leads_to_a_working_backend() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_load_balancer_is_redialled_after_all_others_and_at_most_four_times() {
     let fixture = Fixture::new(&[(1, Closes), (2, Refuses), (3, Closes)]);
     fixture
@@ -174,7 +174,7 @@ async fn a_load_balancer_is_redialled_after_all_others_and_at_most_four_times() 
     assert_eq!(fixture.net.dialled_ports(), [1, 2, 3, 1, 1, 1, 1]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_load_balancer_that_does_not_answer_dials_is_dialled_once() {
     let fixture = Fixture::new(&[(1, DropsPackets)]);
     fixture.routing.send_replace(with_load_balancer(1, &[1]));
@@ -187,7 +187,7 @@ async fn a_load_balancer_that_does_not_answer_dials_is_dialled_once() {
     assert_eq!(fixture.net.dialled_ports(), [1]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_incomplete_client_hello_causes_neither_dials_nor_blame() {
     let mut fixture = Fixture::new(&[(1, Answers), (2, Answers)]);
     let mut client = fixture.client();
@@ -211,7 +211,7 @@ async fn an_incomplete_client_hello_causes_neither_dials_nor_blame() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_error_of_this_node_is_reported_as_a_local_error() {
     let mut fixture = Fixture::new(&[(1, LocalError), (2, Answers)]);
     assert_eq!(fixture.served_client().await.1, 2);
@@ -221,7 +221,7 @@ async fn an_error_of_this_node_is_reported_as_a_local_error() {
     ));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_that_closes_ends_its_race_and_blames_no_upstream() {
     let mut fixture = Fixture::new(&[(1, Silent), (2, Answers)]);
     let client = fixture.client_with_hello().await;
@@ -233,7 +233,7 @@ async fn a_client_that_closes_ends_its_race_and_blames_no_upstream() {
     assert_eq!(fixture.events(), [(1, UpstreamEvent::Connected(ms(0)))]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_dial_that_has_timed_out_still_serves_its_client() {
     let late = ConnectsAfter(ms(2_400));
     for (upstreams, winner, dials) in [
@@ -249,7 +249,7 @@ async fn a_dial_that_has_timed_out_still_serves_its_client() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_release_from_the_wait_queue_does_not_end_a_late_dial() {
     let fixture = Fixture::new(&[(1, ConnectsAfter(ms(4_500)))]);
     let (begun, mut client) = (Instant::now(), fixture.client_with_hello().await);

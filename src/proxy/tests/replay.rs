@@ -9,7 +9,7 @@ use super::Behaviour::{
 use super::*;
 use crate::engine::event::{HealthState, UpstreamEvent};
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_client_hello_of_a_hung_upstream_is_replayed_unchanged() {
     let mut fixture = Fixture::new(&[(1, Silent), (2, Answers)]);
     let begun = Instant::now();
@@ -41,7 +41,7 @@ async fn the_client_hello_of_a_hung_upstream_is_replayed_unchanged() {
     drop(client);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_hello_of_10_kb_is_replayed() {
     let long = hello_with(&(1_000..3_000).collect::<Vec<_>>());
     let fixture = Fixture::new(&[(1, Silent), (2, Answers)]);
@@ -51,7 +51,7 @@ async fn a_client_hello_of_10_kb_is_replayed() {
     assert_eq!(fixture.net.dials_to(2)[0].received, long);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_late_upstream_still_wins_if_it_answers_first() {
     let fixture = Fixture::new(&[(1, AnswersAfter(ms(550))), (2, AnswersAfter(ms(100)))]);
     assert_eq!(fixture.served_client().await.1, 1);
@@ -59,7 +59,7 @@ async fn a_late_upstream_still_wins_if_it_answers_first() {
     assert_eq!(fixture.net.dials_to(2)[0].end, Some(StreamEnd::Closed));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn after_two_replays_the_client_waits_without_a_limit() {
     let fixture = Fixture::new(&[
         (1, AnswersAfter(ms(60_000))),
@@ -75,7 +75,7 @@ async fn after_two_replays_the_client_waits_without_a_limit() {
     assert_eq!((counts.replays, counts.client_waits), (2, 0));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn replays_end_when_the_replay_budget_is_empty() {
     let fixture = Fixture::new(&[(1, Silent), (2, Silent), (3, Silent)]);
     let mut clients = Vec::new();
@@ -94,7 +94,7 @@ async fn replays_end_when_the_replay_budget_is_empty() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_limited_client_moves_on_when_the_replay_budget_allows_it() {
     let fixture = Fixture::new(&[(1, Silent), (2, Silent), (3, Silent)]);
     let mut clients = Vec::new();
@@ -120,7 +120,7 @@ async fn a_limited_client_moves_on_when_the_replay_budget_allows_it() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_first_byte_timeout_starts_when_the_client_hello_is_complete() {
     let fixture = Fixture::new(&[(1, Silent), (2, Answers)]);
     let mut client = fixture.client();
@@ -133,7 +133,7 @@ async fn the_first_byte_timeout_starts_when_the_client_hello_is_complete() {
     assert_eq!(whole.elapsed(), FIRST_BYTE_TIMEOUT);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn early_data_is_never_replayed() {
     let mut fixture = Fixture::new(&[(1, Silent), (2, Answers)]);
     let mut client = fixture.client();
@@ -146,7 +146,7 @@ async fn early_data_is_never_replayed() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn data_after_a_client_hello_is_never_replayed() {
     let fixture = Fixture::new(&[(1, Silent), (2, Answers)]);
     let mut client = fixture.client_with_hello().await;
@@ -159,7 +159,7 @@ async fn data_after_a_client_hello_is_never_replayed() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_that_sends_more_after_a_replay_keeps_the_newest_upstream() {
     let fixture = Fixture::new(&[(1, Silent), (2, AnswersAfter(ms(100)))]);
     let mut client = fixture.client_with_hello().await;
@@ -173,7 +173,7 @@ async fn a_client_that_sends_more_after_a_replay_keeps_the_newest_upstream() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn other_protocols_reach_one_upstream_and_any_answer_wins() {
     let mut fixture = Fixture::new(&[(1, Refuses), (2, Echoes), (3, Answers)]);
     let mut client = fixture.client();
@@ -196,7 +196,7 @@ async fn other_protocols_reach_one_upstream_and_any_answer_wins() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn other_protocols_may_send_any_amount_before_the_answer() {
     let fixture = Fixture::new(&[(1, Silent), (2, Answers)]);
     let mut client = fixture.client();
@@ -206,7 +206,7 @@ async fn other_protocols_may_send_any_amount_before_the_answer() {
     assert_eq!(fixture.net.dials()[0].received, sent);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_close_or_reset_is_forwarded_if_nothing_may_be_replayed() {
     for (play, ended) in [(Closes, StreamEnd::Closed), (Resets, StreamEnd::Reset)] {
         let mut fixture = Fixture::new(&[(1, play), (2, Answers)]);
@@ -221,7 +221,7 @@ async fn a_close_or_reset_is_forwarded_if_nothing_may_be_replayed() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_early_close_or_reset_moves_on_at_once_without_the_budget() {
     let mut fixture = Fixture::new(&[(1, Closes), (2, Resets), (3, Answers)]);
     let begun = Instant::now();
@@ -244,7 +244,7 @@ async fn an_early_close_or_reset_moves_on_at_once_without_the_budget() {
     assert_eq!(fixture.proxy.stats().replays, 0);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_tls_alert_is_forwarded_only_if_no_upstream_is_left() {
     let fixture = Fixture::new(&[(1, SendsAlert), (2, Answers)]);
     assert_eq!(fixture.served_client().await.1, 2);
@@ -264,7 +264,7 @@ async fn a_tls_alert_is_forwarded_only_if_no_upstream_is_left() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_tls_alert_is_forwarded_even_if_its_upstream_is_down_by_then() {
     let fixture = Fixture::new(&[(1, SendsAlert), (2, Silent)]);
     let mut client = fixture.client_with_hello().await;
@@ -280,7 +280,7 @@ async fn a_tls_alert_is_forwarded_even_if_its_upstream_is_down_by_then() {
     assert_eq!((bytes, fixture.net.dialled_ports()), (ALERT, vec![1, 2, 3]));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_answer_that_is_not_tls_moves_on_and_is_reported() {
     let mut fixture = Fixture::new(&[(1, SpeaksPlainText), (2, Answers)]);
     assert_eq!(fixture.served_client().await.1, 2);
@@ -300,7 +300,7 @@ async fn an_answer_that_is_not_tls_moves_on_and_is_reported() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn if_no_upstream_answers_with_tls_the_client_waits() {
     let fixture = Fixture::new(&[(1, SpeaksPlainText)]);
     let mut client = fixture.client();
@@ -312,7 +312,7 @@ async fn if_no_upstream_answers_with_tls_the_client_waits() {
     client.read_exact(&mut [0; 4]).await.expect("the handshake");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn moving_on_from_a_useless_answer_does_not_use_the_budget() {
     for play in [SendsAlert, SpeaksPlainText] {
         let fixture = Fixture::new(&[(1, play), (2, play), (3, play), (4, Answers)]);

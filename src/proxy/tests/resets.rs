@@ -36,7 +36,7 @@ fn results(fixture: &mut Fixture) -> Vec<(u32, u32)> {
         .collect()
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn if_a_hung_endpoint_sends_nothing_all_connections_are_reset() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let mut first = fixture.served_client().await.0;
@@ -73,7 +73,7 @@ async fn silent_and_lively_client(fixture: &Fixture) -> (MemStream, MemStream, M
 
 /// A process without free file descriptors behaves like this, and so does a load balancer at its
 /// connection limit.
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn no_connection_is_reset_for_a_hang_while_one_still_receives() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let (mut silent, mut lively, failed_probe) = silent_and_lively_client(&fixture).await;
@@ -93,7 +93,7 @@ async fn no_connection_is_reset_for_a_hang_while_one_still_receives() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn bytes_that_waited_for_a_slow_client_keep_only_its_connection() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let mut silent = fixture.served_client().await.0;
@@ -112,7 +112,7 @@ async fn bytes_that_waited_for_a_slow_client_keep_only_its_connection() {
     slow.read_exact(&mut [0; 96 * 1024]).await.expect("read");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn no_connection_is_reset_for_a_hang_if_a_closed_one_has_received() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let (mut silent, lively, failed_probe) = silent_and_lively_client(&fixture).await;
@@ -139,7 +139,7 @@ async fn no_connection_is_reset_for_a_hang_if_a_closed_one_has_received() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn withdrawn_trust_resets_connections_that_still_receive() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let mut lively = fixture.served_client().await.0;
@@ -153,7 +153,7 @@ async fn withdrawn_trust_resets_connections_that_still_receive() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_unanswered_client_is_reported_once_and_not_reset() {
     let mut fixture = Fixture::new(&[(1, AnswersOnce)]);
     let mut asks = fixture.served_client().await.0;
@@ -168,7 +168,7 @@ async fn an_unanswered_client_is_reported_once_and_not_reset() {
     assert_eq!(fixture.connections(), [(endpoint(1), 1)].into());
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn resets_are_spread_and_end_when_a_connection_receives() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let mut clients = Vec::new();
@@ -208,7 +208,7 @@ fn withdraw(fixture: &Fixture, upstream: u16) {
     });
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn withdrawn_trust_resets_only_connections_to_that_endpoint() {
     let fixture = Fixture::new(&[(1, Answers), (2, Answers)]);
     let (mut first, of_first) = fixture.served_client().await;
@@ -226,7 +226,7 @@ async fn withdrawn_trust_resets_only_connections_to_that_endpoint() {
     assert_eq!(counts.resets, [(ResetReason::TrustWithdrawn, 1)].into());
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_answer_after_trust_was_withdrawn_does_not_win_the_client() {
     let fixture = Fixture::new(&[(1, AnswersAfter(ms(100)))]);
     let mut client = fixture.client();
@@ -243,7 +243,7 @@ async fn an_answer_after_trust_was_withdrawn_does_not_win_the_client() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_that_sends_as_often_as_a_leader_is_reported_as_waiting() {
     for (interval, is_reported) in [(2_000, true), (10_000, false)] {
         let mut fixture = Fixture::new(&[(1, Answers)]);
@@ -263,7 +263,7 @@ async fn a_client_that_sends_as_often_as_a_leader_is_reported_as_waiting() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_client_that_sent_last_is_reset_first() {
     let mut fixture = Fixture::new(&[(1, AnswersOnce)]);
     let _idle = fixture.served_client().await.0;
@@ -279,7 +279,7 @@ async fn the_client_that_sent_last_is_reset_first() {
     assert_eq!(results(&mut fixture), [(2, 0)]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_order_for_silence_spares_a_connection_that_is_acknowledged() {
     let mut fixture = Fixture::new(&[(1, Answers)]);
     let _client = fixture.served_client().await.0;

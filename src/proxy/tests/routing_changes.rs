@@ -6,7 +6,7 @@ use super::Behaviour::{Answers, AnswersAfter, ConnectsAfter, DropsPackets, Refus
 use super::*;
 use crate::engine::event::HealthState;
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_upstream_that_becomes_down_is_left_at_once_without_the_budget() {
     let fixture = Fixture::new(&[(1, Silent), (2, Answers)]);
     let mut client = fixture.client_with_hello().await;
@@ -21,7 +21,7 @@ async fn an_upstream_that_becomes_down_is_left_at_once_without_the_budget() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_upstream_that_leaves_the_routing_is_left_at_once() {
     let fixture = Fixture::new(&[(1, Silent), (2, Answers)]);
     let mut client = fixture.client_with_hello().await;
@@ -30,7 +30,7 @@ async fn an_upstream_that_leaves_the_routing_is_left_at_once() {
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 2);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_upstream_that_becomes_down_is_kept_if_there_is_no_other() {
     let fixture = Fixture::new(&[(1, AnswersAfter(ms(3_000))), (2, Refuses)]);
     let mut client = fixture.client_with_hello().await;
@@ -41,7 +41,7 @@ async fn an_upstream_that_becomes_down_is_kept_if_there_is_no_other() {
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 1);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_recovering_upstream_is_not_left_for_one_that_refused() {
     let fixture = Fixture::new(&[(1, AnswersAfter(ms(1_000))), (2, Refuses)]);
     fixture
@@ -58,7 +58,7 @@ async fn a_recovering_upstream_is_not_left_for_one_that_refused() {
     assert_eq!(fixture.net.dialled_ports(), [2, 1], "each is dialled once");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_upstream_that_becomes_down_is_not_left_for_one_that_refused() {
     let fixture = Fixture::new(&[(1, Refuses), (2, AnswersAfter(ms(400)))]);
     let mut client = fixture.client_with_hello().await;
@@ -70,7 +70,7 @@ async fn an_upstream_that_becomes_down_is_not_left_for_one_that_refused() {
     assert_eq!(fixture.net.dialled_ports(), [1, 2]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_recovering_upstream_continues_beside_a_new_one() {
     for (late, winner) in [(ms(400), 1), (ms(800), 2)] {
         let fixture = Fixture::new(&[(1, AnswersAfter(late)), (2, AnswersAfter(ms(200)))]);
@@ -90,7 +90,7 @@ async fn a_recovering_upstream_continues_beside_a_new_one() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_upstream_that_refused_is_dialled_again_once_it_recovers() {
     let fixture = Fixture::new(&[(1, Refuses), (2, Silent)]);
     let mut client = fixture.client_with_hello().await;
@@ -108,7 +108,7 @@ async fn an_upstream_that_refused_is_dialled_again_once_it_recovers() {
     assert_eq!((begun.elapsed(), fixture.proxy.stats().replays), (ms(0), 0));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_upstream_that_leaves_the_routing_during_its_dial_gets_no_data() {
     let fixture = Fixture::new(&[(1, ConnectsAfter(ms(100)))]);
     let mut client = fixture.client_with_hello().await;
@@ -120,7 +120,7 @@ async fn an_upstream_that_leaves_the_routing_during_its_dial_gets_no_data() {
     assert!(fixture.net.dials_to(1)[0].received.is_empty());
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_race_follows_changes_of_the_routing() {
     let fixture = Fixture::new(&[(1, DropsPackets)]);
     let mut client = fixture.client_with_hello().await;
@@ -132,7 +132,7 @@ async fn a_race_follows_changes_of_the_routing() {
     assert_eq!(begun.elapsed(), ms(0));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_late_dial_to_an_upstream_that_left_the_routing_gets_no_data() {
     let fixture = Fixture::new(&[(1, ConnectsAfter(ms(2_400)))]);
     let mut client = fixture.client_with_hello().await;
@@ -143,7 +143,7 @@ async fn a_late_dial_to_an_upstream_that_left_the_routing_gets_no_data() {
     assert!(fixture.net.dials_to(1)[0].received.is_empty());
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn an_upstream_that_becomes_down_continues_beside_a_new_one() {
     let fixture = Fixture::new(&[(1, AnswersAfter(ms(400))), (2, DropsPackets)]);
     let mut client = fixture.client_with_hello().await;

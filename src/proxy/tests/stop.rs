@@ -8,7 +8,7 @@ use super::Behaviour::{Answers, Refuses, Silent};
 use super::*;
 use crate::engine::policy;
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn without_clients_the_proxy_stops_at_once() {
     let fixture = Fixture::new(&[(1, Answers)]);
     assert!(fixture.proxy.is_responsive().await);
@@ -25,7 +25,7 @@ async fn without_clients_the_proxy_stops_at_once() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn new_clients_are_served_until_the_drain_ends_and_for_some_time_after() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let mut old = fixture.served_client().await.0;
@@ -70,7 +70,7 @@ async fn new_clients_are_served_until_the_drain_ends_and_for_some_time_after() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn the_drain_ends_when_the_last_client_closes() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let client = fixture.served_client().await.0;
@@ -87,7 +87,7 @@ async fn the_drain_ends_when_the_last_client_closes() {
     assert_eq!(begun.elapsed(), ms(700));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn clients_in_the_backlog_are_served_when_the_listener_closes() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let mut clients: Vec<MemStream> = (0..10).map(|_| fixture.client()).collect();
@@ -102,7 +102,7 @@ async fn clients_in_the_backlog_are_served_when_the_listener_closes() {
     stopped.await.expect("stopped");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_forced_stop_resets_all_connections_at_once() {
     for after in [ms(300), ms(5_100)] {
         let fixture = Fixture::new(&[(1, Answers), (2, Silent)]);
@@ -129,7 +129,7 @@ async fn a_forced_stop_resets_all_connections_at_once() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn waiting_and_silent_clients_are_reset_when_the_drain_ends() {
     let fixture = Fixture::new(&[(1, Refuses)]);
     let proxy = fixture.proxy.clone();
@@ -151,7 +151,7 @@ async fn waiting_and_silent_clients_are_reset_when_the_drain_ends() {
     stopped.await.expect("stopped");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_young_connection_still_works_after_the_listener_has_closed() {
     let fixture = Fixture::new(&[(1, Answers)]);
     let mut client = fixture.served_client().await.0;

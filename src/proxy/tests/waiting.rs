@@ -8,7 +8,7 @@ use super::*;
 use crate::engine::{Moment, Routing, policy};
 use crate::proxy::stats::RejectReason;
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_waits_while_no_upstream_answers_and_is_served_when_released() {
     let fixture = Fixture::new(&[(1, Refuses), (2, Closes), (3, LocalError)]);
     let mut client = fixture.client_with_hello().await;
@@ -29,7 +29,7 @@ async fn a_client_waits_while_no_upstream_answers_and_is_served_when_released() 
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn with_an_empty_routing_clients_wait_until_they_are_released() {
     let fixture = Fixture::new(&[(1, Answers)]);
     fixture.routing.send_replace(Routing::default().into());
@@ -42,7 +42,7 @@ async fn with_an_empty_routing_clients_wait_until_they_are_released() {
     assert_eq!(read_answer(&mut client).await.expect("an answer"), 1);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_waiting_client_is_reset_8_s_after_its_client_hello() {
     let fixture = Fixture::new(&[(1, Refuses)]);
     let mut client = fixture.client();
@@ -66,7 +66,7 @@ async fn a_waiting_client_is_reset_8_s_after_its_client_hello() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn waiting_clients_are_released_in_order_in_batches_of_32() {
     let fixture = Fixture::with_limits(&[(1, Refuses)], 1_000, 10_000);
     let mut clients = Vec::new();
@@ -100,7 +100,7 @@ async fn waiting_clients_are_released_in_order_in_batches_of_32() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_does_not_miss_a_release_during_its_race() {
     let fixture = Fixture::new(&[(1, Refuses), (2, ConnectsAfter(ms(10_000)))]);
     let mut client = fixture.client_with_hello().await;
@@ -117,7 +117,7 @@ async fn a_client_does_not_miss_a_release_during_its_race() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_that_raced_during_a_release_releases_no_other_client() {
     let fixture = Fixture::with_limits(&[(1, Refuses), (2, Refuses)], 1_000, 10_000);
     let mut clients = Vec::new();
@@ -143,7 +143,7 @@ async fn a_client_that_raced_during_a_release_releases_no_other_client() {
     assert_eq!(*fixture.clients_waiting().borrow(), 221);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_release_does_not_apply_to_clients_that_arrive_later() {
     let fixture = Fixture::new(&[(1, Refuses)]);
     fixture.proxy.release_clients();
@@ -158,7 +158,7 @@ async fn a_release_does_not_apply_to_clients_that_arrive_later() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn at_most_1024_clients_wait_and_a_closed_one_frees_its_slot() {
     let fixture = Fixture::with_limits(&[(1, Refuses)], 10_000, 10_000);
     let mut clients = Vec::new();
@@ -193,7 +193,7 @@ async fn at_most_1024_clients_wait_and_a_closed_one_frees_its_slot() {
     );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(crate = "lab::virtual_time")]
 async fn a_client_whose_upstream_is_silent_does_not_enter_the_queue() {
     let fixture = Fixture::new(&[(1, Silent)]);
     let _client = fixture.client_with_hello().await;

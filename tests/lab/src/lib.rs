@@ -8,6 +8,7 @@
 //! | clients that measure | [`client`], [`load`], [`watcher`] |
 //! | lost or delayed packets | [`network`], inside a [`netns`] |
 //! | real API servers | [`kubernetes`] |
+//! | a test that takes the same course in each run | [`virtual_time`], [`seed`] |
 //!
 //! Each server and agent is a child process, so signals such as SIGKILL and SIGSTOP are real. Each
 //! has a loopback address of its own (127.A.B.x), which exists only on Linux.
@@ -24,16 +25,19 @@ pub mod load;
 mod load_balancer;
 pub mod netns;
 pub mod network;
+mod own_process;
 pub mod process;
 pub mod procfs;
 pub mod programs;
 pub mod request_log;
+pub mod seed;
 mod site;
 pub mod span;
 pub mod stats;
 pub mod status;
 pub mod subnet;
 pub mod time;
+pub mod virtual_time;
 pub mod watcher;
 
 pub use site::Lab;

@@ -8,11 +8,12 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::network::Direction;
 use crate::network::blackhole::{PREPARE, filter};
+use crate::own_process;
 use crate::process::output;
 
 /// With the value 1, a program fails if it cannot have a namespace, instead of leaving out what
@@ -62,56 +63,15 @@ pub fn run_long_test_inside(body: impl FnOnce() -> Result<()>) -> Result<()> {
     run_test(unshare, Stdio::inherit, body)
 }
 
-#[expect(
-    clippy::print_stderr,
-    reason = "the harness captures what the print macros print"
-)]
 fn run_test(
     unshare: fn(PathBuf) -> Command,
     output: fn() -> Stdio,
     body: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    // The test harness names each thread after its test.
-    let thread = std::thread::current();
-    let test = thread.name().context("this is not the thread of a test")?;
-    if let Some(started) = std::env::var_os(INSIDE) {
+    own_process::run_test(INSIDE, unshare, output, || {
         prepare()?;
-        std::fs::write(started, test)?;
-        return body();
-    }
-    // The harness succeeds without running anything if no test has this name, so the test has to
-    // record its start.
-    let started = tempfile::NamedTempFile::new()?;
-    let mut command = unshare(std::env::current_exe()?);
-    command
-        .args([
-            test,
-            "--exact",
-            "--include-ignored",
-            "--nocapture",
-            "--quiet",
-            "--test-threads=1",
-        ])
-        .env(INSIDE, started.path());
-    let output = command
-        .stdout(output())
-        .stderr(output())
-        .output()
-        .context("cannot run unshare")?;
-    eprint!(
-        "{}",
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
-    );
-    ensure!(
-        output.status.success(),
-        "{test} failed in its network namespace ({})",
-        output.status
-    );
-    ensure!(
-        std::fs::read_to_string(started.path())? == test,
-        "there is no test named {test}"
-    );
-    Ok(())
+        body()
+    })
 }
 
 pub fn is_inside() -> bool {

@@ -8,7 +8,6 @@ mod machine_faults;
 pub(crate) mod node;
 mod options;
 pub(crate) mod run;
-mod seed;
 mod single_thread;
 mod status_query;
 mod stolen_keyring;

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use super::cluster::LiveCluster;
 pub(crate) use super::options::{Forwarder, RunOptions};
 use super::single_thread::SingleThread;
-use super::{error_capture, seed, timeline};
+use super::{error_capture, timeline};
 use crate::sim::model::draw::Draw;
 use crate::sim::model::history::History;
 use crate::sim::model::log::{ClientEnd, Log};
@@ -61,7 +61,7 @@ impl RunResult {
 pub(crate) fn run(plan: &Plan, seed: u64, options: &RunOptions) -> anyhow::Result<RunResult> {
     error_capture::install(options.log.as_deref());
     let single_thread = SingleThread::begin();
-    seed::assert_controls_randomness();
+    lab::seed::assert_controls_randomness();
     let (mut plan, options) = (plan.clone(), options.clone());
     if options.by == Forwarder::Balancer {
         plan.cluster.balancer.get_or_insert(0);
@@ -70,7 +70,7 @@ pub(crate) fn run(plan: &Plan, seed: u64, options: &RunOptions) -> anyhow::Resul
         .name("simulation".to_owned())
         .stack_size(16 << 20)
         .spawn(move || {
-            seed::seed_thread(seed);
+            lab::seed::seed_thread(seed);
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_time()
                 .start_paused(true)

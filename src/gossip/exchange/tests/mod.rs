@@ -1,6 +1,6 @@
 //! Tests of many nodes that exchange Reports and Updates, with a simulated network and clock.
 //!
-//! All randomness derives from a seed, which a test prints. `PRISMESH_GOSSIP_SEED` repeats a run.
+//! All randomness derives from the seed of the tests.
 
 mod agents;
 mod blinding;
@@ -114,10 +114,7 @@ fn keyring(rng: &mut StdRng) -> Keyring {
 
 impl Net {
     pub(super) fn new() -> Net {
-        let seed = std::env::var("PRISMESH_GOSSIP_SEED");
-        let seed = seed.map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-        println!("PRISMESH_GOSSIP_SEED={seed}");
-        let mut rng = StdRng::seed_from_u64(seed);
+        let mut rng = lab::seed::test_rng();
         let full = keyring(&mut rng);
         let reader = Keyring::parse(full.reader_text().as_bytes()).unwrap();
         let now = Instant::now();

@@ -13,7 +13,6 @@ use super::recorder::StepWriter;
 use crate::sim::model::log::{GossipInput, HealthChange};
 use crate::sim::model::state::{MachineId, RunId};
 use crate::sim::model::world::Sim;
-use crate::sim::play::seed;
 
 /// More events than this at one instant are a livelock.
 const AT_ONCE: u64 = 100_000;
@@ -39,7 +38,7 @@ impl ObservedEngine {
         let mut core = self.sim.core();
         let at = core.now;
         assert!(
-            seed::is_seeded(),
+            lab::seed::is_seeded(),
             "an engine runs outside the simulation's thread"
         );
         core.trace.step(at, self.run, event, &effects);

@@ -1,7 +1,7 @@
-//! The source of all randomness in a simulation.
+//! The source of all randomness in a simulation, and in a repeatable test.
 //!
 //! The hash keys of `std`, `rand` and tokio's `select!` take their random bytes from the C
-//! library's `getrandom`. This binary replaces that function. Once a thread has a seed, its bytes
+//! library's `getrandom`. This crate replaces that function. Once a thread has a seed, its bytes
 //! are a function of the seed. All other threads get the kernel's bytes, and so does the demo,
 //! whose keys must not be predictable.
 #![expect(
@@ -12,6 +12,12 @@
 use std::cell::Cell;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
+
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+
+/// Replaces the fixed seed of the tests.
+const TEST_SEED: &str = "PRISMESH_TEST_SEED";
 
 thread_local! {
     static STREAM: Cell<Option<SeededRng>> = const { Cell::new(None) };
@@ -35,14 +41,46 @@ impl SeededRng {
 }
 
 /// From now on `seed` determines this thread's random bytes.
-pub(crate) fn seed_thread(seed: u64) {
+pub fn seed_thread(seed: u64) {
     STREAM.set(Some(SeededRng {
         state: seed,
         draws: 0,
     }));
 }
 
-pub(crate) fn is_seeded() -> bool {
+/// The seed of all repeatable tests. It is fixed, so that a change that has passed does not fail later
+/// by chance.
+///
+/// # Panics
+/// If the environment has a seed that is not a number.
+pub fn test_seed() -> u64 {
+    std::env::var(TEST_SEED).map_or(1, |seed| seed.parse().expect("a number as the seed"))
+}
+
+/// Gives this thread the seed of the tests.
+#[expect(
+    clippy::print_stdout,
+    reason = "the harness shows it if the test fails"
+)]
+pub(crate) fn seed_test() {
+    println!("{TEST_SEED}={}", test_seed());
+    seed_thread(test_seed());
+}
+
+/// A generator for a test without a runtime. The first call also gives the thread the seed of the
+/// tests, so it belongs at the start of a test.
+pub fn test_rng() -> StdRng {
+    if !is_seeded() {
+        seed_test();
+    }
+    // Not from `rand::rng`, which may have drawn its state before the thread had a seed.
+    let mut stream = STREAM.get().expect("a seed");
+    let rng = StdRng::seed_from_u64(stream.next());
+    STREAM.set(Some(stream));
+    rng
+}
+
+pub fn is_seeded() -> bool {
     STREAM.get().is_some()
 }
 
@@ -55,7 +93,7 @@ fn draws() -> u64 {
 ///
 /// # Panics
 /// If a source does not, because then no run could be repeated.
-pub(crate) fn assert_controls_randomness() {
+pub fn assert_controls_randomness() {
     let reached = |what: &str, draw: fn()| {
         let drawn = std::thread::spawn(move || {
             seed_thread(1);
@@ -64,7 +102,7 @@ pub(crate) fn assert_controls_randomness() {
         });
         assert!(
             drawn.join().is_ok_and(|draws| draws > 0),
-            "the simulation's seed does not control {what}"
+            "the seed does not control {what}"
         );
     };
     reached("std", || {

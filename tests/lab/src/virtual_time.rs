@@ -1,0 +1,55 @@
+//! Tests in virtual time that take the same course in each run:
+//! `#[tokio::test(crate = "lab::virtual_time")]`.
+//!
+//! A paused clock alone does not make a test repeatable. `select!`, hash tables and libraries such as
+//! chitchat draw random numbers, which the [seed](crate::seed) has to determine. tokio also mixes
+//! the number of earlier runtimes of the process into those of `select!`. Each test therefore runs
+//! in a process of its own.
+//!
+//! This module has the items of tokio that the code of the attribute uses.
+
+pub use tokio::pin;
+
+pub mod runtime {
+    use std::convert::Infallible;
+    use std::process::{Command, Stdio};
+
+    use crate::{own_process, seed};
+
+    /// Set in the process of a test.
+    const INSIDE: &str = "PRISMESH_INSIDE_VIRTUAL_TIME";
+
+    pub struct Builder;
+
+    impl Builder {
+        pub fn new_current_thread() -> Builder {
+            Builder
+        }
+
+        pub fn enable_all(self) -> Builder {
+            self
+        }
+
+        pub fn build(self) -> Result<Builder, Infallible> {
+            Ok(self)
+        }
+
+        /// # Panics
+        /// If the test fails.
+        pub fn block_on(self, test: impl Future<Output = ()>) {
+            let result = own_process::run_test(INSIDE, Command::new, Stdio::piped, || {
+                seed::assert_controls_randomness();
+                seed::seed_test();
+                tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .start_paused(true)
+                    .build()?
+                    .block_on(test);
+                Ok(())
+            });
+            if let Err(error) = result {
+                panic!("{error:#}");
+            }
+        }
+    }
+}
