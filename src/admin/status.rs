@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::redirect::Clients;
 use crate::engine::event::{AgentState, ApiserverState, HealthState, Role};
+pub(crate) use crate::engine::redirect::RedirectState;
 use crate::engine::{Endpoint, Source};
 
 /// A node, the endpoints that it knows and the other nodes that it knows.
@@ -121,20 +122,6 @@ pub(crate) struct RedirectStatus {
     pub address: SocketAddr,
     pub clients: Clients,
     pub state: RedirectState,
-}
-
-/// In all states but `Active`, clients connect as they would without prismesh.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum RedirectState {
-    Active,
-    Starting,
-    Stopping,
-    Local,
-    NoApiserver,
-    NoHeartbeat,
-    NoListener,
-    NoRoom,
 }
 
 impl RedirectStatus {

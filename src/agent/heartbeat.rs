@@ -4,7 +4,7 @@
 //! (`src/cli/redirect/rules.rs`) redirect an address only for [`HEARTBEAT_EXPIRY`] after a *heartbeat*:
 //! a TCP connection from the agent's user to that address, which the kernel leads back to the agent's
 //! listener. The heartbeat takes the path of a client, so a firewall that would stop clients stops
-//! the heartbeat too.
+//! the heartbeat too. A [`Schedule`] decides when to send heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -12,6 +12,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -22,11 +23,11 @@ use tracing::{info, warn};
 
 use super::backend::AdminBackend;
 use crate::admin::Backend as _;
-use crate::admin::status::{RedirectState, RedirectStatus};
+use crate::admin::status::RedirectStatus;
 use crate::config::redirect::{Clients, Redirect};
-use crate::engine::policy::{
-    HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL, MAX_HEARTBEAT_PAUSE, REDIRECT_HOLD_DOWN,
-};
+use crate::config::{Config, HostPort};
+use crate::engine::policy::{HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL};
+use crate::engine::redirect::{Schedule, Situation};
 use crate::mutex::Mutex;
 use crate::names::Resolved;
 use crate::world::address::{covers, wildcard_for};
@@ -38,8 +39,11 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(400);
 /// A change of this file in the unit's runtime directory makes systemd run the loader.
 const LOADER_TRIGGER: &str = "load-redirect";
 
-#[derive(Default)]
-pub(super) struct Heartbeat(Mutex<State>);
+pub(super) struct Heartbeat {
+    /// A redirect is configured. Otherwise accepts and dials do not look at `state`.
+    is_used: AtomicBool,
+    state: Mutex<State>,
+}
 
 #[derive(Default)]
 struct State {
@@ -53,62 +57,60 @@ struct State {
     is_stopping: bool,
 }
 
-/// What the heartbeats of one redirect have shown.
-struct Progress {
-    state: RedirectState,
-    /// When the first and the last of the heartbeats that have failed in a row were sent.
-    failures: Option<(Instant, Instant)>,
-    /// When the proxy last lacked room for these clients.
-    last_full: Option<Instant>,
-}
-
 impl Heartbeat {
+    pub(super) fn new(config: &Config) -> Heartbeat {
+        Heartbeat {
+            is_used: config.has_redirect().into(),
+            state: Mutex::default(),
+        }
+    }
+
     /// Wraps a listener of the proxy, so that heartbeats do not count as clients.
     pub(super) fn receive_at(self: &Arc<Self>, listener: Box<dyn Listener>) -> Box<dyn Listener> {
-        self.0.lock().listeners.extend(listener.local_addr());
+        self.state.lock().listeners.extend(listener.local_addr());
         Box::new(ClientListener(listener, self.clone()))
     }
 
-    /// Sends the heartbeats, and publishes the state of each redirect.
+    /// Sends the heartbeats, and publishes the state of each redirect. `reloads` changes with each
+    /// reload of the configuration.
     pub(super) async fn run(
         &self,
         backend: Arc<AdminBackend>,
         resolved: watch::Receiver<Resolved>,
+        mut reloads: watch::Receiver<Vec<HostPort>>,
     ) -> Infallible {
-        let mut all: BTreeMap<Redirect, Progress> = BTreeMap::new();
+        let mut all: BTreeMap<Redirect, Schedule> = BTreeMap::new();
         loop {
             let config = backend.config.load_full();
+            self.is_used.store(config.has_redirect(), Relaxed);
             let host = config.redirect.as_ref();
             let addresses = host.and_then(|host| resolved.borrow().get(host).cloned());
             let redirects = config.redirects(&addresses.unwrap_or_default());
             if !all.keys().eq(&redirects) {
                 all.retain(|redirect, _| redirects.contains(redirect));
-                for redirect in &redirects {
-                    all.entry(*redirect).or_insert(Progress {
-                        state: RedirectState::Starting,
-                        failures: None,
-                        last_full: None,
-                    });
+                for one in &redirects {
+                    let load_balancer = (one.clients == Clients::Host).then(|| one.address.into());
+                    all.entry(*one).or_insert(Schedule::new(load_balancer));
                 }
-                self.0.lock().redirected = redirects.iter().map(|one| one.address).collect();
+                self.state.lock().redirected = redirects.iter().map(|one| one.address).collect();
                 trigger_loader();
             }
             let beats = all
                 .iter_mut()
-                .map(|(redirect, progress)| self.beat(&backend, redirect, progress));
+                .map(|(redirect, schedule)| self.beat(&backend, redirect, schedule));
             let statuses = join_all(beats).await;
             backend.conditions.lock().redirects = statuses;
-            self.0.lock().expected.clear();
-            // An agent without a redirect wakes up no more often than it would anyway.
-            let interval = HEARTBEAT_INTERVAL * if all.is_empty() { 2 } else { 1 };
-            sleep_until(backend.world.clock.next_beat(interval)).await;
+            self.state.lock().expected.clear();
+            if config.has_redirect() || reloads.changed().await.is_err() {
+                sleep_until(backend.world.clock.next_beat(HEARTBEAT_INTERVAL)).await;
+            }
         }
     }
 
     /// Ends the heartbeats, and waits until the kernel sends no new client to this agent.
     pub(super) async fn stop(&self) {
-        self.0.lock().is_stopping = true;
-        let last_arrival = self.0.lock().last_arrival;
+        self.state.lock().is_stopping = true;
+        let last_arrival = self.state.lock().last_arrival;
         if let Some(last) = last_arrival {
             // One more heartbeat may be under way.
             sleep_until(last + HEARTBEAT_INTERVAL + HEARTBEAT_EXPIRY).await;
@@ -119,39 +121,30 @@ impl Heartbeat {
         &self,
         backend: &AdminBackend,
         redirect: &Redirect,
-        progress: &mut Progress,
+        schedule: &mut Schedule,
     ) -> RedirectStatus {
-        let (now, before) = (Instant::now(), progress.state);
-        // Without the rules, heartbeats reach the real load balancer, so they slow down.
-        let is_paused = |(first, last): (Instant, Instant)| {
-            now - last < ((last - first) / 2).min(MAX_HEARTBEAT_PAUSE)
+        let (now, before) = (backend.world.clock.now(), schedule.state());
+        let routing = backend.routing.borrow().clone();
+        let is_stopping = self.state.lock().is_stopping;
+        let situation = Situation {
+            is_stopping,
+            has_listener: redirect.listener.is_some_and(|addr| self.listens_at(addr)),
+            is_local: backend.has_address(redirect.address.ip()),
+            routing: &routing,
+            usage: backend.proxy.usage(),
         };
-        let reason = self.reason_to_rest(backend, redirect);
-        if reason == Some(RedirectState::NoRoom) {
-            progress.last_full = Some(now);
-        }
-        let was_full = (progress.last_full).is_some_and(|at| now - at < REDIRECT_HOLD_DOWN);
-        if let Some(state) = reason.or(was_full.then_some(RedirectState::NoRoom)) {
-            (progress.state, progress.failures) = (state, None);
-        } else if !progress.failures.is_some_and(is_paused) {
+        if schedule.handle_beat(now, &situation) {
             let sent = timeout(ARRIVAL_TIMEOUT, self.send(redirect.heartbeat_address())).await;
-            if matches!(sent, Ok(Ok(()))) {
-                (progress.state, progress.failures) = (RedirectState::Active, None);
-            } else {
+            let has_arrived = matches!(sent, Ok(Ok(())));
+            schedule.handle_heartbeat(now, has_arrived);
+            if !has_arrived {
                 trigger_loader();
-                let first = progress.failures.map_or(now, |(first, _)| first);
-                progress.failures = Some((first, now));
-                if now - first + HEARTBEAT_INTERVAL >= HEARTBEAT_EXPIRY {
-                    progress.state = RedirectState::NoHeartbeat;
-                } else if before != RedirectState::Active {
-                    progress.state = RedirectState::Starting;
-                }
             }
         }
         let status = RedirectStatus {
             address: redirect.address,
             clients: redirect.clients,
-            state: progress.state,
+            state: schedule.state(),
         };
         match status.note() {
             _ if status.state == before => {}
@@ -161,27 +154,9 @@ impl Heartbeat {
         status
     }
 
-    fn reason_to_rest(&self, backend: &AdminBackend, redirect: &Redirect) -> Option<RedirectState> {
-        let state = self.0.lock();
-        // Any user can listen at an address that the agent lacks, and would get the clients.
-        let is_own = |addr: SocketAddr| {
-            let mut own = state.listeners.iter();
-            own.any(|own| own.is_ipv4() == addr.is_ipv4() && covers(*own, addr))
-        };
-        let is_for_pods = redirect.clients == Clients::Pods;
-        if state.is_stopping {
-            Some(RedirectState::Stopping)
-        } else if !redirect.listener.is_some_and(is_own) {
-            Some(RedirectState::NoListener)
-        } else if !is_for_pods && backend.has_address(redirect.address.ip()) {
-            Some(RedirectState::Local)
-        } else if !backend.routing.borrow().has_available_apiserver() {
-            Some(RedirectState::NoApiserver)
-        } else if !backend.proxy.has_room(is_for_pods) {
-            Some(RedirectState::NoRoom)
-        } else {
-            None
-        }
+    fn listens_at(&self, addr: SocketAddr) -> bool {
+        let serves = |own: &SocketAddr| own.is_ipv4() == addr.is_ipv4() && covers(*own, addr);
+        self.state.lock().listeners.iter().any(serves)
     }
 
     /// Succeeds when one of this agent's listeners has accepted the heartbeat.
@@ -189,7 +164,7 @@ impl Heartbeat {
         let source = real::RealDatagram.source_address_for(to)?;
         let (source, dial) = real::dial_from(SocketAddr::new(source, 0), to)?;
         let (arrived, arrival) = oneshot::channel();
-        self.0.lock().expected.insert(source, arrived);
+        self.state.lock().expected.insert(source, arrived);
         let mut stream = dial.await?;
         stream.reset_on_drop();
         arrival.await.map_err(io::Error::other)?;
@@ -199,7 +174,7 @@ impl Heartbeat {
 
     /// Whether an accepted connection is a heartbeat.
     fn takes(&self, from: SocketAddr) -> bool {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
         let Some(arrived) = state.expected.remove(&from) else {
             return false;
@@ -219,7 +194,7 @@ impl Net for Heartbeat {
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        if !self.0.lock().redirected.contains(&to) {
+        if !self.is_used.load(Relaxed) || !self.state.lock().redirected.contains(&to) {
             return RealNet.connect(to);
         }
         Box::pin(async move { real::dial_from(wildcard_for(to), to)?.1.await })
@@ -239,6 +214,10 @@ impl Listener for ClientListener {
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
+        // If a reload adds a redirect during this accept, one heartbeat is taken for a client.
+        if !self.1.is_used.load(Relaxed) {
+            return self.0.accept();
+        }
         Box::pin(async {
             loop {
                 let (stream, from) = self.0.accept().await?;

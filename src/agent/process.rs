@@ -86,7 +86,7 @@ pub async fn run(
     let descriptors = service::raise_descriptor_limit();
     let store: Arc<dyn Store> = Arc::new(real::Files);
     let wall: Arc<dyn WallClock> = Arc::new(real::SystemClock);
-    let heartbeat = Arc::new(Heartbeat::default());
+    let heartbeat = Arc::new(Heartbeat::new(&loaded.config));
     let net: Arc<dyn Net> = heartbeat.clone();
     let clock = Clock::start().with_beat(real::BEATS.next_beat(FILE_CHECK_INTERVAL));
     let ca_copy = ca::previous(&loaded.config).await;
@@ -158,7 +158,11 @@ pub async fn run(
         status: String::new(),
     };
     process.report(&mut files, start == Start::Again);
-    let mut heartbeats = pin!(heartbeat.run(agent.backend.clone(), agent.names.resolved.clone()));
+    let (resolved, reloads) = (
+        agent.names.resolved.clone(),
+        agent.resolved_hosts.subscribe(),
+    );
+    let mut heartbeats = pin!(heartbeat.run(agent.backend.clone(), resolved, reloads));
     let served = tokio::select! {
         served = process.serve(&mut signals, files, has_gossip) => served,
         never = &mut heartbeats => match never {},

@@ -45,6 +45,10 @@ impl Redirect {
 }
 
 impl Config {
+    pub(crate) fn has_redirect(&self) -> bool {
+        self.redirect.is_some() || self.redirect_pods.is_some()
+    }
+
     /// All redirects, sorted. `resolved` are the addresses of [`Config::redirect`].
     pub(crate) fn redirects(&self, resolved: &[SocketAddr]) -> Vec<Redirect> {
         let listeners = self.listen.iter().map(|listen| dialable(listen.addr));

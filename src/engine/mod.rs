@@ -36,6 +36,7 @@ pub(crate) mod liveness;
 pub(crate) mod policy;
 mod probing;
 mod reason;
+pub(crate) mod redirect;
 mod reset;
 mod rules;
 pub(crate) mod selection;

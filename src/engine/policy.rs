@@ -420,5 +420,10 @@ pub(crate) const MAX_HEARTBEAT_PAUSE: Duration = Duration::from_secs(8);
 /// A redirect stays off for this time after the proxy lacked room, because each return resets the
 /// connections that went past the agent.
 pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(60);
+/// The redirect for pods rests while this percentage of `max-connections` is in use.
+pub(crate) const MAX_USAGE_TO_REDIRECT_PODS: usize = 50;
+/// Pods still arrive until their redirect has expired, and are rejected from this percentage on. The
+/// rest is the reserve for kubelet and the other clients of the node.
+pub(crate) const MAX_USAGE_TO_ADMIT_PODS: usize = 75;
 /// Further connections of a pod take kube-proxy's path. Most pods have one or two.
 pub(crate) const MAX_CONNECTIONS_PER_POD: usize = 128;

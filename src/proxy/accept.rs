@@ -12,6 +12,7 @@ use super::clients::ConnectionPermit;
 use super::handover::Connection;
 use super::stats::RejectReason;
 use super::{ProxyState, session};
+use crate::engine::policy::MAX_USAGE_TO_ADMIT_PODS;
 use crate::supervise::catch_panic;
 use crate::world::address::POD_LISTENERS;
 use crate::world::{Listener, Stream};
@@ -144,7 +145,7 @@ impl AcceptLoop {
 }
 
 fn admit(shared: &Arc<ProxyState>, mut client: Box<dyn Stream>, is_pod: bool) {
-    let has_room = !is_pod || shared.clients.admits_pods();
+    let has_room = !is_pod || shared.clients.usage() < MAX_USAGE_TO_ADMIT_PODS;
     match has_room.then(|| shared.clients.admit()).flatten() {
         Some(permit) => {
             let connection = Connection::of_client(client, Vec::new());

@@ -126,15 +126,9 @@ impl Clients {
         self.open() >= self.max_connections
     }
 
-    /// Whether the redirect for pods may stay active: less than half of the limit is in use.
-    pub(super) fn invites_pods(&self) -> bool {
-        self.open() < self.max_connections / 2
-    }
-
-    /// Whether a pod may connect while its redirect expires. The last quarter of the limit is
-    /// reserved for kubelet and the other clients of the node.
-    pub(super) fn admits_pods(&self) -> bool {
-        self.open() < self.max_connections - self.max_connections / 4
+    /// How much of the limit is in use, in percent.
+    pub(super) fn usage(&self) -> usize {
+        self.open() * 100 / self.max_connections.max(1)
     }
 
     /// Completes when a client is connected.

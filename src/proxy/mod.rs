@@ -158,10 +158,9 @@ impl Proxy {
         &self.watch_task
     }
 
-    /// Whether further clients may be redirected to the proxy.
-    pub(crate) fn has_room(&self, for_pods: bool) -> bool {
-        let clients = &self.shared.clients;
-        !clients.is_full() && (!for_pods || clients.invites_pods())
+    /// How much of the limit of connections is in use, in percent.
+    pub(crate) fn usage(&self) -> usize {
+        self.shared.clients.usage()
     }
 
     /// Releases the clients that wait now, [`policy::RELEASE_BATCH`] at a time. To be called when

@@ -32,6 +32,7 @@ mod publishing;
 mod ranking;
 mod reachability;
 mod recovery;
+mod redirect;
 mod removal;
 mod replay;
 mod resets;
