@@ -139,6 +139,7 @@ impl fmt::Display for RedirectStatus {
             RedirectState::Active => return write!(f, "{address} is redirected ({clients})"),
             RedirectState::Starting => "the first heartbeat has not arrived yet",
             RedirectState::Stopping => "the agent stops",
+            RedirectState::HeldDown => "it waits 30 s after a crash or a time without apiservers",
             RedirectState::Local => "this node has that address itself",
             RedirectState::NoApiserver => "no apiserver answers the agent directly",
             RedirectState::NoHeartbeat => {
@@ -146,7 +147,7 @@ impl fmt::Display for RedirectStatus {
             }
             RedirectState::NoListener => "the agent has no listener for it",
             RedirectState::NoRoom => {
-                "in the last minute, max-connections was reached, or half of it for pods"
+                "in the last 30 s, max-connections was reached, or half of it for pods"
             }
         };
         write!(f, "{address} is not redirected ({clients}): {reason}")

@@ -22,6 +22,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::backend::AdminBackend;
+use super::cache::DISK_TIMEOUT;
+use super::last_good;
 use crate::admin::Backend as _;
 use crate::admin::status::RedirectStatus;
 use crate::config::redirect::{Clients, Redirect};
@@ -38,9 +40,11 @@ use crate::world::{BoxFuture, Datagram as _, Listener, Net, Store as _, Stream};
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(400);
 /// A change of this file in the unit's runtime directory makes systemd run the loader.
 const LOADER_TRIGGER: &str = "load-redirect";
+/// This file in the state directory is not empty from the start of an agent to its orderly end.
+const RUNNING_FILE: &str = "running";
 
 pub(super) struct Heartbeat {
-    /// A redirect is configured. Otherwise accepts and dials do not look at `state`.
+    /// A redirect is or was configured. Otherwise accepts and dials do not look at `state`.
     is_used: AtomicBool,
     state: Mutex<State>,
 }
@@ -79,18 +83,20 @@ impl Heartbeat {
         resolved: watch::Receiver<Resolved>,
         mut reloads: watch::Receiver<Vec<HostPort>>,
     ) -> Infallible {
+        let has_crashed = self.note_running(&backend, true).await;
         let mut all: BTreeMap<Redirect, Schedule> = BTreeMap::new();
         loop {
             let config = backend.config.load_full();
-            self.is_used.store(config.has_redirect(), Relaxed);
+            self.is_used.fetch_or(config.has_redirect(), Relaxed);
             let host = config.redirect.as_ref();
             let addresses = host.and_then(|host| resolved.borrow().get(host).cloned());
-            let redirects = config.redirects(&addresses.unwrap_or_default());
+            let redirects = config.redirects(&real::routable(addresses.unwrap_or_default()));
             if !all.keys().eq(&redirects) {
                 all.retain(|redirect, _| redirects.contains(redirect));
                 for one in &redirects {
                     let load_balancer = (one.clients == Clients::Host).then(|| one.address.into());
-                    all.entry(*one).or_insert(Schedule::new(load_balancer));
+                    all.entry(*one)
+                        .or_insert(Schedule::new(load_balancer, has_crashed));
                 }
                 self.state.lock().redirected = redirects.iter().map(|one| one.address).collect();
                 trigger_loader();
@@ -105,6 +111,19 @@ impl Heartbeat {
                 sleep_until(backend.world.clock.next_beat(HEARTBEAT_INTERVAL)).await;
             }
         }
+    }
+
+    /// Tells the next agent whether this agent runs, if a redirect was configured. Returns the
+    /// previous value, or false if the disk fails.
+    pub(super) async fn note_running(&self, backend: &AdminBackend, is_running: bool) -> bool {
+        let file = backend.config.load().state_dir.join(RUNNING_FILE);
+        let swap = async {
+            let old = last_good::read(&file).await.unwrap_or_default();
+            let new: &[u8] = if is_running { b"yes\n" } else { b"" };
+            last_good::write(&*backend.store, &file, new).await;
+            !old.is_empty()
+        };
+        self.is_used.load(Relaxed) && timeout(DISK_TIMEOUT, swap).await == Ok(true)
     }
 
     /// Ends the heartbeats, and waits until the kernel sends no new client to this agent.
@@ -137,7 +156,8 @@ impl Heartbeat {
             let sent = timeout(ARRIVAL_TIMEOUT, self.send(redirect.heartbeat_address())).await;
             let has_arrived = matches!(sent, Ok(Ok(())));
             schedule.handle_heartbeat(now, has_arrived);
-            if !has_arrived {
+            // The loader cannot make a route.
+            if !has_arrived && real::has_route(redirect.address) {
                 trigger_loader();
             }
         }

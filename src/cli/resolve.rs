@@ -3,8 +3,10 @@
 use std::net::SocketAddr;
 use std::sync::mpsc;
 
+use tokio::time::timeout;
+
 use crate::config::{Host, HostPort};
-use crate::names::SystemResolver;
+use crate::names::{LOOKUP_TIMEOUT, SystemResolver};
 use crate::world::{Datagram as _, Resolver as _, real};
 
 /// All addresses of a host; none if its name cannot be resolved.
@@ -14,9 +16,12 @@ pub(super) async fn resolve(HostPort { host, port }: &HostPort) -> Vec<SocketAdd
         Host::Name(name) => name,
     };
     let (sender, answers) = mpsc::channel();
-    let _ = SystemResolver::default()
-        .lookup(name, &|_, answer| drop(sender.send(answer)))
-        .await;
+    let send = |_, answer| drop(sender.send(answer));
+    let _ = timeout(
+        LOOKUP_TIMEOUT,
+        SystemResolver::default().lookup(name, &send),
+    )
+    .await;
     answers
         .try_iter()
         .flatten()

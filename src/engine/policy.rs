@@ -417,9 +417,13 @@ pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) const HEARTBEAT_EXPIRY: Duration = Duration::from_secs(2);
 /// Caps the time between heartbeats that fail. Rules that were removed return within this time.
 pub(crate) const MAX_HEARTBEAT_PAUSE: Duration = Duration::from_secs(8);
-/// A redirect stays off for this time after the proxy lacked room, because each return resets the
-/// connections that went past the agent.
-pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(60);
+/// A redirect stays off for this time after a crash of the agent, and after the agent lacked an
+/// apiserver or room. Each return resets the connections that went past the agent, so a fault that
+/// repeats within this time must leave the clients on their old path.
+pub(crate) const REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(30);
+/// Replaces [`REDIRECT_HOLD_DOWN`] while the load balancer does not answer, because its connections
+/// have nothing to lose. A load balancer that returns with its apiserver answers within this time.
+pub(crate) const MIN_REDIRECT_HOLD_DOWN: Duration = Duration::from_secs(3);
 /// The redirect for pods rests while this percentage of `max-connections` is in use.
 pub(crate) const MAX_USAGE_TO_REDIRECT_PODS: usize = 50;
 /// Pods still arrive until their redirect has expired, and are rejected from this percentage on. The

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::policy::{
     HEARTBEAT_EXPIRY, HEARTBEAT_INTERVAL, MAX_HEARTBEAT_PAUSE, MAX_USAGE_TO_REDIRECT_PODS,
-    REDIRECT_HOLD_DOWN,
+    MIN_REDIRECT_HOLD_DOWN, REDIRECT_HOLD_DOWN,
 };
 use super::{Endpoint, Moment, Routing};
 
@@ -19,6 +19,7 @@ pub(crate) enum RedirectState {
     #[default]
     Starting,
     Stopping,
+    HeldDown,
     Local,
     NoApiserver,
     NoHeartbeat,
@@ -46,14 +47,19 @@ pub(crate) struct Schedule {
     state: RedirectState,
     /// When the first and the last of the heartbeats that have failed in a row were sent.
     failures: Option<(Moment, Moment)>,
-    /// When the proxy last lacked room for these clients.
+    last_arrival: Option<Moment>,
+    /// The last moment of the fault for which the redirect is held down.
     held_since: Option<Moment>,
+    /// When the clients' old path last worked. kube-proxy's path is assumed to work always.
+    old_path_worked: Moment,
 }
 
 impl Schedule {
-    pub(crate) fn new(load_balancer: Option<Endpoint>) -> Schedule {
+    /// `has_crashed` says that the previous agent did not end in an orderly way.
+    pub(crate) fn new(load_balancer: Option<Endpoint>, has_crashed: bool) -> Schedule {
         Schedule {
             load_balancer,
+            held_since: has_crashed.then_some(Moment::START),
             ..Schedule::default()
         }
     }
@@ -65,11 +71,8 @@ impl Schedule {
     /// To be called once in each [`HEARTBEAT_INTERVAL`]. Returns whether to send a heartbeat.
     pub(crate) fn handle_beat(&mut self, now: Moment, situation: &Situation<'_>) -> bool {
         let reason = self.reason_to_rest(situation);
-        if reason == Some(RedirectState::NoRoom) {
-            self.held_since = Some(now);
-        }
-        let is_held = (self.held_since).is_some_and(|at| now.since(at) < REDIRECT_HOLD_DOWN);
-        if let Some(state) = reason.or(is_held.then_some(RedirectState::NoRoom)) {
+        let held = self.hold_down(now, reason, situation.routing);
+        if let Some(state) = reason.or(held) {
             (self.state, self.failures) = (state, None);
             return false;
         }
@@ -82,15 +85,46 @@ impl Schedule {
     pub(crate) fn handle_heartbeat(&mut self, sent: Moment, has_arrived: bool) {
         if has_arrived {
             (self.state, self.failures) = (RedirectState::Active, None);
+            self.last_arrival = Some(sent);
             return;
         }
         let first = self.failures.map_or(sent, |(first, _)| first);
         self.failures = Some((first, sent));
-        if sent.since(first) + HEARTBEAT_INTERVAL >= HEARTBEAT_EXPIRY {
+        if expires(first, sent) {
             self.state = RedirectState::NoHeartbeat;
         } else if self.state != RedirectState::Active {
             self.state = RedirectState::Starting;
         }
+    }
+
+    /// Begins, extends or ends the hold-down. Returns the state to show while the hold-down lasts.
+    fn hold_down(
+        &mut self,
+        now: Moment,
+        reason: Option<RedirectState>,
+        routing: &Routing,
+    ) -> Option<RedirectState> {
+        use RedirectState::{HeldDown, NoApiserver, NoRoom};
+        // Before the first heartbeat, and in a gap that the kernel bridges, no client is sent away.
+        let has_expired = self.last_arrival.is_some_and(|at| expires(at, now));
+        if reason == Some(NoRoom) || reason == Some(NoApiserver) && has_expired {
+            self.held_since = Some(now);
+        }
+        if (self.load_balancer).is_none_or(|endpoint| routing.is_available(endpoint)) {
+            self.old_path_worked = now;
+        }
+        self.held_since = self.held_since.filter(|at| {
+            now.since(*at) < REDIRECT_HOLD_DOWN
+                && now.since(self.old_path_worked.max(*at)) < MIN_REDIRECT_HOLD_DOWN
+        });
+        // A usage near the limit must not change the state, and write to the log, at each beat.
+        self.held_since.map(|_| {
+            if self.state == NoRoom {
+                NoRoom
+            } else {
+                HeldDown
+            }
+        })
     }
 
     fn reason_to_rest(&self, situation: &Situation<'_>) -> Option<RedirectState> {
@@ -109,4 +143,9 @@ impl Schedule {
             return None;
         })
     }
+}
+
+/// Whether a redirect that was renewed at `renewed` expires before the beat that follows `now`.
+fn expires(renewed: Moment, now: Moment) -> bool {
+    now.since(renewed) + HEARTBEAT_INTERVAL >= HEARTBEAT_EXPIRY
 }

@@ -77,6 +77,10 @@ impl Routing {
         available.any(|upstream| Path::of(&upstream.sources) == Path::Direct)
     }
 
+    pub(super) fn is_available(&self, endpoint: Endpoint) -> bool {
+        (self.upstreams.iter()).any(|one| one.endpoint == endpoint && one.is_available())
+    }
+
     /// The health state of an endpoint; [`None`] if it is not eligible for new connections.
     pub fn state(&self, endpoint: Endpoint) -> Option<HealthState> {
         self.upstreams

@@ -32,7 +32,7 @@ use addresses::NameState;
 pub use resolver::SystemResolver;
 
 /// Time limit for a look-up. Answers that arrived before it count.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The sorted addresses of each host. Hosts without a known address are left out.
 pub(crate) type Resolved = BTreeMap<HostPort, Vec<SocketAddr>>;

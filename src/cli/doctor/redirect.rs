@@ -34,10 +34,13 @@ pub(super) async fn check(facts: &Facts, user: u32) -> Category {
 async fn arrives(facts: &Facts, clients: Clients, user: u32) -> Finding {
     let mut statuses = facts.status()?.redirects.clone();
     statuses.retain(|status| status.clients == clients);
+    let configured = match clients {
+        Clients::Host => redirects(facts.config()?).await.map_err(error)?,
+        Clients::Pods => facts.config()?.redirects(&[]),
+    };
     if statuses.is_empty() {
         return Err(skipped("nothing is redirected"));
     }
-    let configured = redirects(facts.config()?).await.map_err(error)?;
     for status in &statuses {
         match status.state {
             RedirectState::Active => {}

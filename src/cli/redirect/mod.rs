@@ -18,8 +18,8 @@ use super::output::{Failure, print};
 use super::resolve::resolve;
 use super::settings::Settings;
 use super::user::{check_is_dedicated, service_user};
-use crate::config::Config;
 use crate::config::redirect::{Clients, Redirect};
+use crate::config::{Config, Host, HostPort};
 use crate::engine::policy::MAX_CONNECTIONS_PER_POD;
 use crate::world::address::POD_LISTENERS;
 use crate::world::real::socket_table::peer_user;
@@ -79,24 +79,31 @@ pub(super) async fn redirects(config: &Config) -> Result<Vec<Redirect>> {
     let Some(host) = &config.redirect else {
         return Ok(config.redirects(&[]));
     };
-    let addresses = resolve(host).await;
+    let addresses = real::routable(resolve(host).await);
     ensure!(!addresses.is_empty(), "{host} cannot be resolved");
     Ok(config.redirects(&addresses))
 }
 
 /// Makes the kernel's rules fit the configuration of an agent that runs as `user`. Returns whether
-/// that changed anything.
+/// that changed anything. If the load balancer's name has no address, loads the other rules and fails.
 pub(super) async fn load(config: &Config, user: u32) -> Result<bool> {
-    let redirects = redirects(config).await?;
-    if !redirects.is_empty() {
+    if config.has_redirect() {
         check_is_dedicated(user)?;
     }
+    let resolved = redirects(config).await;
+    let mut redirects = config.redirects(&addresses_in_use(config));
+    redirects.extend(resolved.iter().flatten());
+    redirects.sort();
+    redirects.dedup();
     let pod_limit = config.max_connections.map_or(usize::MAX, |max| max / 8);
     let pod_limit = u32::try_from(pod_limit.clamp(1, MAX_CONNECTIONS_PER_POD))?;
     let mut has_changed = false;
     for listener in POD_LISTENERS {
         let table = rules::table(listener.ip(), &redirects, user, pod_limit);
-        has_changed |= table.apply().map_err(|error| explain(&error))?;
+        // Without an answer, the table may still be right, and established connections need it.
+        if resolved.is_ok() || !table.is_empty() {
+            has_changed |= table.apply().map_err(|error| explain(&error))?;
+        }
         // A route that is no longer needed stays, because established connections may use it.
         let needs_route =
             |one: &Redirect| one.clients == Clients::Pods && one.listener == Some(listener);
@@ -104,7 +111,24 @@ pub(super) async fn load(config: &Config, user: u32) -> Result<bool> {
             has_changed |= set_route(listener.ip(), true)?;
         }
     }
-    Ok(has_changed)
+    resolved.map(|_| has_changed)
+}
+
+/// The addresses that the load balancer's name had at earlier runs, and that still get heartbeats.
+/// They keep their rules, because one DNS answer may have only some of the addresses.
+fn addresses_in_use(config: &Config) -> Vec<SocketAddr> {
+    let Some(HostPort {
+        host: Host::Name(_),
+        port,
+    }) = config.redirect
+    else {
+        return Vec::new();
+    };
+    let active = |family: &SocketAddr| nftables::Table::new(family.ip()).elements(rules::ACTIVE);
+    (POD_LISTENERS.iter().flat_map(active))
+        .filter(|ip| config.redirect_pods.is_none_or(|pods| pods.ip() != *ip))
+        .map(|ip| SocketAddr::new(ip, port))
+        .collect()
 }
 
 /// Removes the rules and the routes. Returns whether there were any.

@@ -27,6 +27,7 @@ enum Message {
     GetRule = 7,
     DeleteRule = 8,
     NewSet = 9,
+    GetElements = 13,
 }
 
 #[derive(Clone, Copy)]
@@ -268,6 +269,24 @@ impl Table {
     pub(super) fn add(&mut self, chain: &str, comment: &'static str, rule: &Rule) {
         let rule = in_table().text(2, chain).nested(4, &rule.expressions);
         self.rules.push((rule, comment));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rules.is_empty()
+    }
+
+    /// The addresses in a set of the kernel's table; none if the set cannot be read.
+    pub(super) fn elements(&self, set: &str) -> Vec<IpAddr> {
+        let list = self.message(Message::GetElements, DUMP, &in_table().text(2, set));
+        let listed = netlink::exchange(libc::NETLINK_NETFILTER, &list).unwrap_or_default();
+        // No other attribute begins with the two headers that precede the key of an element.
+        let key = attributes().bytes(1, &data(&octets(self.family)).0).0;
+        let keys = listed.windows(key.len()).step_by(4);
+        keys.filter_map(|bytes| match *bytes.strip_prefix(&key[..8])? {
+            [a, b, c, d] => Some([a, b, c, d].into()),
+            ref ipv6 => <[u8; 16]>::try_from(ipv6).ok().map(IpAddr::from),
+        })
+        .collect()
     }
 
     /// Makes the kernel's table equal to this one, in one transaction. A table without rules is

@@ -13,7 +13,7 @@ use crate::config::redirect::{Clients, Redirect};
 use crate::engine::policy::HEARTBEAT_EXPIRY;
 
 /// The redirected addresses with a recent heartbeat.
-const ACTIVE: &str = "active";
+pub(super) const ACTIVE: &str = "active";
 /// The pods that use kube-proxy's path although the redirect is active.
 const BYPASS: &str = "bypass";
 /// The connections of each pod.

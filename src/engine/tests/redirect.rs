@@ -1,12 +1,15 @@
 //! When a redirect gets heartbeats. The routing comes from the engine.
 
 use super::*;
+use crate::engine::Routing;
 use crate::engine::redirect::{RedirectState, Schedule, Situation};
 
 /// A worker with one apiserver and a load balancer, and one redirect.
 struct Node {
     harness: Harness,
     schedule: Schedule,
+    /// The time of the harness that is [`Moment::START`] for the schedule.
+    started: Moment,
     usage: usize,
     is_local: bool,
     has_rules: bool,
@@ -14,8 +17,10 @@ struct Node {
 
 impl Node {
     fn new(schedule: Schedule) -> Node {
+        let (harness, _) = Harness::with_apiservers(1, 1).with_load_balancer();
         Node {
-            harness: Harness::with_apiservers(1, 1).with_load_balancer().0,
+            started: harness.now,
+            harness,
             schedule,
             usage: 0,
             is_local: false,
@@ -24,11 +29,17 @@ impl Node {
     }
 
     fn host() -> Node {
-        Node::new(Schedule::new(Some(apiserver(9))))
+        Node::new(Schedule::new(Some(apiserver(9)), false))
     }
 
     fn pods() -> Node {
-        Node::new(Schedule::new(None))
+        Node::new(Schedule::new(None, false))
+    }
+
+    /// Sets the apiserver's behaviour, and runs until the redirect has this state.
+    fn run_until(&mut self, server: Server, state: RedirectState) {
+        self.harness.set_server(apiserver(1), server);
+        assert!((0..120).any(|_| self.state_after(policy::HEARTBEAT_INTERVAL) == state));
     }
 
     /// Returns the times of the heartbeats, counted from the call.
@@ -36,20 +47,28 @@ impl Node {
         let (start, mut sent) = (self.harness.now, Vec::new());
         while self.harness.now < start + duration {
             self.harness.run_for(policy::HEARTBEAT_INTERVAL);
-            let situation = Situation {
-                is_stopping: false,
-                has_listener: true,
-                is_local: self.is_local,
-                routing: &self.harness.engine.routing,
-                usage: self.usage,
-            };
-            let now = self.harness.now;
-            if self.schedule.handle_beat(now, &situation) {
-                self.schedule.handle_heartbeat(now, self.has_rules);
-                sent.push(now.since(start));
+            if self.beat(&self.harness.engine.routing.clone()) {
+                sent.push(self.harness.now.since(start));
             }
         }
         sent
+    }
+
+    /// Returns whether a heartbeat was sent.
+    fn beat(&mut self, routing: &Routing) -> bool {
+        let situation = Situation {
+            is_stopping: false,
+            has_listener: true,
+            is_local: self.is_local,
+            routing,
+            usage: self.usage,
+        };
+        let now = at(self.harness.now.since(self.started));
+        let is_due = self.schedule.handle_beat(now, &situation);
+        if is_due {
+            self.schedule.handle_heartbeat(now, self.has_rules);
+        }
+        is_due
     }
 
     fn state_after(&mut self, duration: Duration) -> RedirectState {
@@ -108,4 +127,58 @@ fn failing_heartbeats_are_reported_and_slow_down() {
     node.has_rules = true;
     assert_eq!(node.state_after(secs(8)), RedirectState::Active);
     assert_eq!(node.run_for(secs(5)).len(), 10);
+}
+
+#[test]
+fn a_flapping_apiserver_leaves_the_clients_on_their_old_path() {
+    for mut node in [Node::host(), Node::pods()] {
+        node.run_for(secs(1));
+        for _ in 0..5 {
+            node.run_until(Server::Silent, RedirectState::NoApiserver);
+            assert_eq!(node.run_for(secs(5)).len(), 0);
+            node.run_until(Server::Status(200), RedirectState::HeldDown);
+            assert_eq!(node.run_for(secs(15)).len(), 0);
+        }
+        assert_eq!(node.state_after(secs(15)), RedirectState::Active);
+    }
+}
+
+#[test]
+fn the_first_apiserver_after_a_start_is_used_at_once() {
+    let mut node = Node::host();
+    node.harness.set_server(apiserver(1), Server::Silent);
+    node.harness.run_for(secs(10));
+    assert_eq!(node.state_after(secs(10)), RedirectState::NoApiserver);
+    node.harness.set_server(apiserver(1), Server::Status(200));
+    node.harness.run_for(secs(10));
+    assert_eq!(node.run_for(secs(1)).len(), 2);
+}
+
+#[test]
+fn a_gap_that_the_kernel_bridges_starts_no_hold_down() {
+    let mut node = Node::host();
+    node.run_for(secs(1));
+    for _ in 0..2 {
+        node.harness.run_for(policy::HEARTBEAT_INTERVAL);
+        assert!(!node.beat(&Routing::default()));
+    }
+    assert_eq!(node.run_for(secs(1)).len(), 2);
+}
+
+#[test]
+fn a_crash_holds_the_redirect_down() {
+    for load_balancer in [Some(apiserver(9)), None] {
+        let mut node = Node::new(Schedule::new(load_balancer, true));
+        assert_eq!(node.run_for(secs(40))[0], policy::REDIRECT_HOLD_DOWN);
+    }
+}
+
+#[test]
+fn a_dead_load_balancer_ends_the_hold_down_for_good() {
+    let mut node = Node::new(Schedule::new(Some(apiserver(9)), true));
+    assert_eq!(node.state_after(secs(5)), RedirectState::HeldDown);
+    node.harness.set_server(apiserver(9), Server::Silent);
+    assert_eq!(node.state_after(secs(8)), RedirectState::Active);
+    node.harness.set_server(apiserver(9), Server::Status(200));
+    assert_eq!(node.run_for(secs(30)).len(), 60);
 }

@@ -53,6 +53,18 @@ impl Datagram for RealDatagram {
     }
 }
 
+pub(crate) fn has_route(to: SocketAddr) -> bool {
+    RealDatagram.source_address_for(to).is_ok()
+}
+
+/// The addresses of one host without those that have no route, unless none has a route.
+pub(crate) fn routable(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    if addresses.iter().copied().any(has_route) {
+        addresses.retain(|addr| has_route(*addr));
+    }
+    addresses
+}
+
 #[derive(Debug)]
 pub struct RealDatagramSocket {
     socket: UdpSocket,

@@ -3,7 +3,8 @@
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::{PermissionsExt as _, chown};
-use std::sync::mpsc;
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+use std::sync::{Arc, mpsc};
 use std::{fs, io, thread};
 
 use lab::netns;
@@ -12,12 +13,16 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::commands::doctor::{checks, expect};
+use crate::support::name_server::{Etc, NameServer, Protocols, Question, Reply};
 use crate::support::*;
 
 /// No account has this number.
 const USER: u32 = 64_992;
 const LOAD_BALANCER: &str = "192.0.2.10:6443";
 const CLUSTER_IP: &str = "192.0.2.96:443";
+/// The certificates of the lab cover this name.
+const NAME: &str = "kubernetes.default.svc:6443";
 const NETWORK: &str = "mount -t tmpfs none /run
     for pair in servers:1 pod:2; do
         name=${pair%:*} n=${pair#*:}
@@ -149,6 +154,23 @@ impl Node {
         })
     }
 
+    /// Redirects [`NAME`], for which a name server gives these answers.
+    async fn redirect_name(
+        &mut self,
+        answer: impl Fn(&Question) -> Reply + Send + Sync + 'static,
+    ) -> Result<NameServer> {
+        self.agent = self.agent.clone().set_flag("--redirect", NAME);
+        Etc::mount(self.env.dir())?.write("resolv.conf", "nameserver 127.0.0.53\n")?;
+        NameServer::start("127.0.0.53:53".parse()?, Protocols::Both, answer).await
+    }
+
+    /// The server's end of a direct connection.
+    fn server_of(&self, client: &TcpStream) -> Result<std::net::TcpStream> {
+        let client = client.local_addr()?;
+        let is_peer = |end: &std::net::TcpStream| end.peer_addr().is_ok_and(|addr| addr == client);
+        self.accepted.iter().find(is_peer).context("not accepted")
+    }
+
     fn load(&self, flags: &[&str]) -> Result<String> {
         let mut load = command(&self.env.prismesh);
         output(
@@ -181,13 +203,7 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         // conntrack starts with the rules, and sees a packet of the server first, as on a watch.
         agent.process.suspend()?;
         ensure!(node.load(&[])?.contains("changed") && node.load(&[])?.contains("up to date"));
-        let client = older.local_addr()?;
-        let is_older = |end: &std::net::TcpStream| end.peer_addr().is_ok_and(|addr| addr == client);
-        let mut server = node
-            .accepted
-            .iter()
-            .find(is_older)
-            .context("not accepted")?;
+        let mut server = node.server_of(&older)?;
         io::Write::write_all(&mut server, b"e")?;
         timeout(TIMEOUT, older.read_u8()).await??;
         agent.process.resume()?;
@@ -209,6 +225,14 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         shell("nft flush ruleset")?;
         ensure!(node.load(&[])?.contains("changed"));
         wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+
+        // The load balancer answers no probe, so its clients do not wait for the hold-down.
+        agent.process.kill();
+        wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
+        let (_, older) = connect(false, LOAD_BALANCER).await?;
+        let agent = node.agent.start_ready(&[11]).await?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        check_is_reset(older).await?;
 
         node.apiserver.kill();
         let is_inactive = async || {
@@ -296,4 +320,152 @@ fn a_pod_uses_the_agent_unless_a_limit_or_a_filter_is_in_the_way() -> Result<()>
 #[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
 fn pods_are_redirected_with_ipv6_too() -> Result<()> {
     in_namespace_as_root(check_pods("[fd00:96::1]:443"))
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn an_agent_in_a_crash_loop_leaves_direct_connections_alone() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
+        node.load(&[])?;
+        let start = async |name| node.agent.clone().name(name).start_ready(&[11]).await;
+        let mut agent = start("first").await?;
+        wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
+        agent.process.kill();
+        wait_for_path(true, CLUSTER_IP, Path::Direct).await?;
+        let (_, mut direct) = connect(true, CLUSTER_IP).await?;
+        let mut server = node.server_of(&direct)?;
+        for name in ["second", "third"] {
+            agent.process.kill();
+            agent = start(name).await?;
+            agent.wait_for_log(&["a crash"], TIMEOUT).await?;
+            direct.write_all(b"more").await?;
+            io::Write::write_all(&mut server, b"e")?;
+            timeout(TIMEOUT, direct.read_u8()).await??;
+        }
+
+        agent.stop().await?;
+        let agent = start("after-a-stop").await?;
+        wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
+        agent.check_logged(0, &["a crash"])
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect", "0.0.0.0:6443").await?;
+        let host = Arc::new(AtomicU8::new(10));
+        let answered = host.clone();
+        let answer = move |question: &Question| match answered.load(Relaxed) {
+            0 => Reply::NxDomain,
+            _ if question.ipv6 => Reply::NoData,
+            host => Reply::Addresses(vec![[192, 0, 2, host].into()], 1),
+        };
+        let _dns = node.redirect_name(answer).await?;
+        let _agent = node.agent.start_ready(&[11]).await?;
+        let address = |host| format!("192.0.2.{host}:6443");
+        // Two rounds are enough, unless a busy machine lets the redirect expire.
+        let mut is_redirected = false;
+        for (next, previous) in [(10, 11), (11, 10)].repeat(2) {
+            host.store(next, Relaxed);
+            node.load(&[])?;
+            wait_for_path(false, &address(next), Path::Agent).await?;
+            is_redirected |= connect(false, &address(previous)).await?.0 == Path::Agent;
+        }
+        ensure!(is_redirected);
+
+        host.store(0, Relaxed);
+        ensure!(node.load(&[]).is_err());
+        shell("nft flush set ip prismesh active")?;
+        wait_for_path(false, &address(11), Path::Agent)
+            .await
+            .map(drop)
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn an_address_of_a_name_is_redirected_only_once_it_has_a_route() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect", LOAD_BALANCER).await?;
+        shell("ip -6 route del default")?;
+        let [ipv4, ipv6]: [SocketAddr; 2] = [LOAD_BALANCER.parse()?, "[fd00:96::1]:6443".parse()?];
+        let answer = move |_: &Question| Reply::Addresses(vec![ipv4.ip(), ipv6.ip()], 60);
+        let _dns = node.redirect_name(answer).await?;
+        node.agent = node
+            .agent
+            .flag("--listen", "127.0.0.1:7445")
+            .flag("--listen", "[::1]:7445");
+        let agent = node.agent.start_ready(&[11]).await?;
+        agent.wait_for_endpoint(ipv6, TIMEOUT).await?;
+        node.load(&[])?;
+        agent
+            .wait_for_log(&["is redirected (host)"], TIMEOUT)
+            .await?;
+        let redirects = agent.status().await?["redirects"].to_string();
+        ensure!(!redirects.contains("fd00"), "{redirects}");
+
+        shell("ip route add default via fd00:1::2")?;
+        node.load(&[])?;
+        wait_for_path(false, &ipv6.to_string(), Path::Agent)
+            .await
+            .map(drop)
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn pods_are_redirected_although_the_name_cannot_be_resolved() -> Result<()> {
+    in_namespace_as_root(async {
+        let mut node = Node::new("--redirect-pods", CLUSTER_IP).await?;
+        let _dns = node.redirect_name(|_| Reply::NxDomain).await?;
+        let error = node.load(&[]).err().context("no error")?;
+        ensure!(
+            format!("{error:#}").contains("cannot be resolved"),
+            "{error:#}"
+        );
+        let agent = node.agent.start_ready(&[11]).await?;
+        agent
+            .wait_for_log(&["is redirected (pods)"], TIMEOUT)
+            .await?;
+        wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
+        let checks = checks(&[], &node.agent)?;
+        expect(&checks, "redirect", "error", "cannot be resolved")?;
+        expect(&checks, "redirect-pods", "success", "is redirected")
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn doctor_warns_that_ebpf_leaves_pods_uncovered() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
+        shell("ip link add cilium_host type veth peer name cilium_net; mount -t sysfs none /sys")?;
+        let checks = checks(&[], &node.agent)?;
+        expect(&checks, "redirect-pods", "warning", "not covered: Cilium")
+    })
+}
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn pods_leave_a_quarter_of_the_connections_to_kubelet() -> Result<()> {
+    const POD_LISTENER: &str = "169.254.74.45:7445";
+    in_namespace_as_root(async {
+        // Without the rules, one pod can take the place of many, and its redirect never expires.
+        let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
+        shell("ip route add local 169.254.74.45 dev lo")?;
+        let agent = node.agent.flag("--max-connections", "8");
+        let agent = agent.start_ready(&[11]).await?;
+        let mut held = Vec::new();
+        for _ in 0..6 {
+            held.push(connect(true, POD_LISTENER).await?);
+        }
+        ensure!(connect(true, POD_LISTENER).await.is_err());
+        for _ in 0..2 {
+            held.push(connect(false, &agent.proxy.to_string()).await?);
+        }
+        agent.wait_for_note("max-connections").await.map(drop)
+    })
 }
