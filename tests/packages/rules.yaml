@@ -16,6 +16,8 @@ tests:
       - {series: 'prismesh_client_hello_replays_total', values: 0+5x30}
       - {series: 'prismesh_client_rejections_total{reason="evicted"}', values: 0+5x30}
       - {series: 'prismesh_waiting', values: 1+0x30}
+      - {series: 'prismesh_redirect_active{clients="host"}', values: 1+0x30}
+      - {series: 'prismesh_redirect_active{clients="pods"}', values: 0+0x30}
       - {series: 'prismesh_configuration_rejected', values: 1+0x30}
       - {series: 'prismesh_state_write_failing', values: 1+0x30}
       - {series: 'prismesh_names_unresolved', values: 1+0x30}
@@ -41,6 +43,7 @@ tests:
           - {labels: '{alertname="PrismeshSlowApiserver"}', value: 1}
           - {labels: '{alertname="PrismeshTooManyConnections"}', value: 1}
           - {labels: '{alertname="PrismeshWaiting"}', value: 1}
+          - {labels: '{alertname="PrismeshRedirectInactive"}', value: 1}
           - {labels: '{alertname="PrismeshReloadFailed"}', value: 1}
           - {labels: '{alertname="PrismeshStateNotWritable"}', value: 1}
           - {labels: '{alertname="PrismeshNameUnresolved"}', value: 1}
@@ -66,6 +69,7 @@ tests:
       - {series: 'prismesh_client_hello_replays_total', values: 7+0x30}
       - {series: 'prismesh_client_rejections_total{reason="evicted"}', values: 7+0x30}
       - {series: 'prismesh_waiting', values: 0+0x30}
+      - {series: 'prismesh_redirect_active', values: 0 1 1 0 0 1+0x30}
       - {series: 'prismesh_configuration_rejected', values: 0+0x30}
       - {series: 'prismesh_state_write_failing', values: 0+0x30}
       - {series: 'prismesh_names_unresolved', values: 0+0x30}

@@ -81,6 +81,13 @@ groups:
         annotations:
           summary: The agent waits for a file, a port, an address or a hostname
           description: "`prismesh status` says for what."
+      - alert: PrismeshRedirectInactive
+        expr: prismesh_redirect_active == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A configured redirect is not active, so its clients are not protected
+          description: "`prismesh status` says why. If heartbeats do not arrive, run `prismesh redirect load` there, and check the route and the firewall."
       - alert: PrismeshReloadFailed
         expr: prismesh_configuration_rejected == 1
         for: 1m
