@@ -112,11 +112,11 @@ impl Sources {
         {
             merged.set(Setting::LocalApiserver, &Origin::Default, [first.text]);
         }
-        if let Some(address) = merged.text(Setting::Redirect).map(str::to_owned) {
-            let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+        // An invalid address is reported when all settings are parsed.
+        if let Ok(Some(address)) = super::validate::redirect(&merged) {
             for (setting, value) in [
-                (Setting::LoadBalancers, &*address),
-                (Setting::ServerName, host.trim_matches(['[', ']'])),
+                (Setting::LoadBalancers, address.to_string()),
+                (Setting::ServerName, address.host.to_string()),
             ] {
                 if !merged.is_explicit(setting) {
                     merged.set(setting, &Origin::Default, [value]);

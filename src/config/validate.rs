@@ -311,24 +311,26 @@ fn check_not_own_listener(listen: &[Listen], addr: SocketAddr) -> Result<(), Inv
 
 /// Clients verify the name of the redirected address, whichever apiserver the agent chooses. Probes
 /// must verify the same name, so that an apiserver whose certificate lacks it gets no client.
-fn redirect(given: &Layer) -> Result<Option<HostPort>, ConfigError> {
+pub(super) fn redirect(given: &Layer) -> Result<Option<HostPort>, ConfigError> {
     let address = given.optional(Setting::Redirect, |text| {
         let address: HostPort = text.parse()?;
         check_not_heartbeat_port(address.port).map(|()| address)
     })?;
     let name = given.text(Setting::ServerName).unwrap_or_default();
-    let is_named = |address: &HostPort| match &address.host {
-        Host::Ip(ip) => name.parse() == Ok(*ip),
-        Host::Name(host) => name
-            .trim_end_matches('.')
-            .eq_ignore_ascii_case(host.trim_end_matches('.')),
+    let differs = |host: &Host| match host {
+        Host::Ip(ip) => name.parse() != Ok(*ip),
+        Host::Name(host) => {
+            !(name.trim_end_matches('.')).eq_ignore_ascii_case(host.trim_end_matches('.'))
+        }
     };
     match address {
-        Some(address) if !is_named(&address) => Err(given.error(
-            Setting::ServerName,
-            format!("redirected clients expect a certificate for the host of {address}"),
-            "leave it out",
-        )),
+        Some(address) if given.is_explicit(Setting::ServerName) && differs(&address.host) => {
+            Err(given.error(
+                Setting::ServerName,
+                format!("redirected clients expect a certificate for the host of {address}"),
+                "leave it out",
+            ))
+        }
         address => Ok(address),
     }
 }

@@ -22,10 +22,10 @@ use crate::config::redirect::{Clients, Redirect};
 use crate::config::{Config, Host, HostPort};
 use crate::engine::policy::MAX_CONNECTIONS_PER_POD;
 use crate::world::address::POD_LISTENERS;
+use crate::world::real::netlink;
 use crate::world::real::socket_table::peer_user;
 use crate::world::{Store as _, real};
 
-mod netlink;
 mod nftables;
 mod rules;
 

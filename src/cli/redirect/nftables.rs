@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 
-use super::netlink::{self, APPEND, Attributes, CREATE, DUMP, attributes, octets};
+use crate::world::real::netlink::{self, APPEND, Attributes, CREATE, DUMP, attributes, octets};
 
 const TABLE: &str = "prismesh";
 /// The number of nftables among the subsystems of netfilter.

@@ -7,10 +7,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::netlink::octets;
 use super::nftables::{Direction, Field, Hook, Rule, SetOperation, Table};
 use crate::config::redirect::{Clients, Redirect};
 use crate::engine::policy::HEARTBEAT_EXPIRY;
+use crate::world::real::netlink::octets;
 
 /// The redirected addresses with a recent heartbeat.
 pub(super) const ACTIVE: &str = "active";

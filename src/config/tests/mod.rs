@@ -483,6 +483,30 @@ fn the_local_apiserver_defaults_to_the_first_apiserver() {
 }
 
 #[test]
+fn the_redirect_is_the_default_load_balancer_and_server_name() {
+    for (address, name) in [
+        ("10.0.0.10:6443", "10.0.0.10"),
+        ("[fd00::10]:6443", "fd00::10"),
+        ("API.example:6443", "api.example"),
+    ] {
+        let config = good(&format!("--redirect {address}"));
+        assert_eq!(config.server_name, name);
+        assert_eq!(
+            Some(&config.load_balancers[0].address),
+            config.redirect.as_ref()
+        );
+        assert_eq!(
+            good(&format!("--redirect {address} --server-name {name}")),
+            config
+        );
+        let error = rejected(&format!("--redirect {address} --server-name other"));
+        assert!(error.contains("redirected clients expect"), "{error}");
+    }
+    assert!(rejected("--redirect api.example").contains("--redirect"));
+    assert!(rejected("--redirect api.example:7445").contains("heartbeats"));
+}
+
+#[test]
 fn more_than_64_endpoints_are_rejected() {
     let line = |number: usize| {
         (0..number)

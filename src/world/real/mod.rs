@@ -2,6 +2,7 @@
 
 mod datagram;
 mod net;
+pub(crate) mod netlink;
 mod place;
 mod process;
 pub(crate) mod socket_table;

@@ -1,13 +1,11 @@
 //! The sockets of this machine and the processes that hold them. All calls block.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::{fmt, fs};
+use std::{fmt, fs, io};
 
-use socket2::{Socket, Type};
-
+use super::netlink::{self, attributes, family, octets};
 use crate::text::printable;
 use crate::world::address::covers;
 
@@ -81,42 +79,28 @@ pub(crate) fn peer_user(own: SocketAddr, peer: SocketAddr) -> Option<u32> {
 
 /// Asks the kernel for one socket: see sock_diag(7).
 fn ask_for_peer_user(own: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
-    const SOCK_DIAG_BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const ESTABLISHED: u8 = 1;
-    let octets = |addr: SocketAddr| match addr.ip() {
-        IpAddr::V4(ip) => [&ip.octets()[..], &[0; 12]].concat(),
-        IpAddr::V6(ip) => ip.octets().into(),
-    };
-    let family = if own.is_ipv4() { 2 } else { 10 };
-    let request = [
-        // nlmsghdr: length, type, NLM_F_REQUEST, sequence number and port.
-        &72_u32.to_ne_bytes()[..],
-        &SOCK_DIAG_BY_FAMILY,
-        &1_u16.to_ne_bytes(),
-        &[0; 8],
+    let padded = |addr: SocketAddr| [octets(addr.ip()), vec![0; 12]].concat();
+    let header = [
         // inet_diag_req_v2: family, TCP, no extensions, all states.
-        &[family, 6, 0, 0, !0, !0, !0, !0],
+        &[family(own.ip()), 6, 0, 0, !0, !0, !0, !0][..],
         // inet_diag_sockid: ports, addresses, any interface, no cookie.
         &peer.port().to_be_bytes(),
         &own.port().to_be_bytes(),
-        &octets(peer),
-        &octets(own),
+        &padded(peer)[..16],
+        &padded(own)[..16],
         &[0; 4],
         &[!0; 8],
     ];
-    let mut socket = Socket::new(
-        libc::AF_NETLINK.into(),
-        Type::DGRAM.nonblocking(),
-        Some(libc::NETLINK_SOCK_DIAG.into()),
-    )?;
-    socket.send(&request.concat())?;
-    // nlmsghdr and inet_diag_msg. An error is followed by the request, and so is long enough too.
-    let mut answer = [0; 88];
-    socket.read_exact(&mut answer)?;
-    if answer[4..6] != SOCK_DIAG_BY_FAMILY {
-        return Err(io::ErrorKind::NotFound.into());
-    }
-    let (words, _) = answer.as_chunks();
+    let request = netlink::message(SOCK_DIAG_BY_FAMILY, 0, &header.concat(), &attributes());
+    let answer = netlink::exchange(libc::NETLINK_SOCK_DIAG, &request)?;
+    // nlmsghdr and inet_diag_msg.
+    let words = answer
+        .as_chunks()
+        .0
+        .get(..22)
+        .ok_or(io::ErrorKind::InvalidData)?;
     let [user, inode] = [words[20], words[21]].map(u32::from_ne_bytes);
     // Without such a connection, the kernel answers with the listener.
     Ok((answer[17] == ESTABLISHED && inode != 0).then_some(user))

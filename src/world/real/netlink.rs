@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use socket2::{Socket, Type};
 
-pub(super) const DUMP: u16 = 0x300;
-pub(super) const CREATE: u16 = 0x400;
-pub(super) const APPEND: u16 = 0x800;
+pub(crate) const DUMP: u16 = 0x300;
+pub(crate) const CREATE: u16 = 0x400;
+pub(crate) const APPEND: u16 = 0x800;
 const REQUEST: u16 = 1;
 const EXCLUSIVE: u16 = 0x200;
 const NESTED: u16 = 0x8000;
@@ -16,10 +16,10 @@ const HEADER_BYTES: usize = 16;
 
 /// A list of attributes, each with a number that says what it means.
 #[derive(Clone, Default)]
-pub(super) struct Attributes(pub(super) Vec<u8>);
+pub(crate) struct Attributes(pub(crate) Vec<u8>);
 
 impl Attributes {
-    pub(super) fn bytes(mut self, kind: u16, value: &[u8]) -> Attributes {
+    pub(crate) fn bytes(mut self, kind: u16, value: &[u8]) -> Attributes {
         let length = u16::try_from(4 + value.len()).expect("a rule is short");
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
@@ -29,25 +29,25 @@ impl Attributes {
     }
 
     /// In network byte order, as nftables expects.
-    pub(super) fn number(self, kind: u16, value: u32) -> Attributes {
+    pub(crate) fn number(self, kind: u16, value: u32) -> Attributes {
         self.bytes(kind, &value.to_be_bytes())
     }
 
-    pub(super) fn text(self, kind: u16, value: &str) -> Attributes {
+    pub(crate) fn text(self, kind: u16, value: &str) -> Attributes {
         self.bytes(kind, &[value.as_bytes(), &[0]].concat())
     }
 
-    pub(super) fn nested(self, kind: u16, value: &Attributes) -> Attributes {
+    pub(crate) fn nested(self, kind: u16, value: &Attributes) -> Attributes {
         self.bytes(kind | NESTED, &value.0)
     }
 }
 
-pub(super) fn attributes() -> Attributes {
+pub(crate) fn attributes() -> Attributes {
     Attributes::default()
 }
 
 /// `header` is the fixed part that the protocol puts before the attributes.
-pub(super) fn message(kind: u16, flags: u16, header: &[u8], attributes: &Attributes) -> Vec<u8> {
+pub(crate) fn message(kind: u16, flags: u16, header: &[u8], attributes: &Attributes) -> Vec<u8> {
     let length = HEADER_BYTES + header.len() + attributes.0.len();
     let length = u32::try_from(length).expect("a rule is short");
     let (kind, flags) = (kind.to_ne_bytes(), (flags | REQUEST).to_ne_bytes());
@@ -58,7 +58,7 @@ pub(super) fn message(kind: u16, flags: u16, header: &[u8], attributes: &Attribu
 
 /// Sends messages, and returns the answers or the first error. Does not wait: the kernel handles the
 /// messages during the call that sends them.
-pub(super) fn exchange(protocol: i32, messages: &[u8]) -> io::Result<Vec<u8>> {
+pub(crate) fn exchange(protocol: i32, messages: &[u8]) -> io::Result<Vec<u8>> {
     let kind = Type::DGRAM.nonblocking();
     let mut socket = Socket::new(libc::AF_NETLINK.into(), kind, Some(protocol.into()))?;
     socket.send(messages)?;
@@ -78,11 +78,11 @@ pub(super) fn exchange(protocol: i32, messages: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// The number of the address family, which netfilter and routing share.
-pub(super) fn family(ip: IpAddr) -> u8 {
+pub(crate) fn family(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 2 } else { 10 }
 }
 
-pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
+pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().into(),
         IpAddr::V6(ip) => ip.octets().into(),
@@ -90,7 +90,7 @@ pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
 }
 
 /// As `ip route add local IP dev lo`, or `ip route del`. Returns whether that changed anything.
-pub(super) fn set_local_route(ip: IpAddr, is_wanted: bool) -> io::Result<bool> {
+pub(crate) fn set_local_route(ip: IpAddr, is_wanted: bool) -> io::Result<bool> {
     let (kind, flags, unchanged) = match is_wanted {
         true => (libc::RTM_NEWROUTE, CREATE | EXCLUSIVE, libc::EEXIST),
         false => (libc::RTM_DELROUTE, 0, libc::ESRCH),
