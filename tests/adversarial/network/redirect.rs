@@ -469,3 +469,22 @@ fn pods_leave_a_quarter_of_the_connections_to_kubelet() -> Result<()> {
         agent.wait_for_note("max-connections").await.map(drop)
     })
 }
+
+#[test]
+#[cfg_attr(not(has_nftables), ignore = "needs root and nft")]
+fn a_reload_can_turn_the_redirect_on() -> Result<()> {
+    in_namespace_as_root(async {
+        let node = Node::new("--redirect", LOAD_BALANCER).await?;
+        node.load(&[])?;
+        // The reload changes no resolved address.
+        let settings = format!("load-balancers: [{LOAD_BALANCER}]\n");
+        let file = node.env.path("config.yaml");
+        fs::write(&file, &settings)?;
+        let agent = node.agent.without_flag("--redirect");
+        let mut agent = agent.flag("--config", &file).start_ready(&[11]).await?;
+        fs::write(&file, format!("{settings}redirect: {LOAD_BALANCER}\n"))?;
+        agent.reload("configuration reloaded").await?;
+        wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
+        agent.check_no_panic().await
+    })
+}
