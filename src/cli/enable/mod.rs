@@ -32,6 +32,7 @@ use crate::admin::status::RedirectState;
 use crate::config::redirect::Clients;
 use crate::config::{Config, HostPort, Setting};
 use crate::engine::Source;
+use crate::engine::policy::REDIRECT_HOLD_DOWN;
 use crate::gossip::crypto::Keyring;
 use crate::log::list;
 use crate::world::address::dialable;
@@ -45,8 +46,9 @@ mod sidecar;
 mod sync;
 mod systemd;
 
-/// An agent that works needs about 2 s to find the apiservers and to activate the redirect.
-const PROOF_TIMEOUT: Duration = Duration::from_secs(20);
+/// An agent that works needs about 2 s to find the apiservers and to activate the redirect. After a
+/// crash it holds the redirect down first.
+const PROOF_TIMEOUT: Duration = REDIRECT_HOLD_DOWN.saturating_add(Duration::from_secs(10));
 const PROOF_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the Secret is written while other control-plane nodes write it too.
 const MAX_WRITES: usize = 8;
