@@ -83,11 +83,20 @@ impl Heartbeat {
         resolved: watch::Receiver<Resolved>,
         mut reloads: watch::Receiver<Vec<HostPort>>,
     ) -> Infallible {
-        let has_crashed = self.note_running(&backend, true).await;
+        let marker = backend.config.load().state_dir.join(RUNNING_FILE);
+        let read = async || timeout(DISK_TIMEOUT, last_good::read(&marker)).await;
+        let has_crashed =
+            self.is_used.load(Relaxed) && matches!(read().await, Ok(Ok(text)) if !text.is_empty());
+        let mut marker = Some(marker);
         let mut all: BTreeMap<Redirect, Schedule> = BTreeMap::new();
         loop {
             let config = backend.config.load_full();
             self.is_used.fetch_or(config.has_redirect(), Relaxed);
+            if let Some(file) = marker.take_if(|_| config.has_redirect()) {
+                // After a handover, a slow disk must not delay the first heartbeat.
+                let backend = backend.clone();
+                tokio::spawn(async move { backend.store.write(&file, b"yes\n").await });
+            }
             let host = config.redirect.as_ref();
             let addresses = host.and_then(|host| resolved.borrow().get(host).cloned());
             let redirects = config.redirects(&real::routable(addresses.unwrap_or_default()));
@@ -113,17 +122,13 @@ impl Heartbeat {
         }
     }
 
-    /// Tells the next agent whether this agent runs, if a redirect was configured. Returns the
-    /// previous value, or false if the disk fails.
-    pub(super) async fn note_running(&self, backend: &AdminBackend, is_running: bool) -> bool {
-        let file = backend.config.load().state_dir.join(RUNNING_FILE);
-        let swap = async {
-            let old = last_good::read(&file).await.unwrap_or_default();
-            let new: &[u8] = if is_running { b"yes\n" } else { b"" };
-            last_good::write(&*backend.store, &file, new).await;
-            !old.is_empty()
-        };
-        self.is_used.load(Relaxed) && timeout(DISK_TIMEOUT, swap).await == Ok(true)
+    /// Tells the next agent that this agent has not crashed.
+    pub(super) async fn note_orderly_end(&self, backend: &AdminBackend) {
+        if self.is_used.load(Relaxed) {
+            let file = backend.config.load().state_dir.join(RUNNING_FILE);
+            // The store reports a failed write.
+            let _ = timeout(DISK_TIMEOUT, backend.store.write(&file, &[])).await;
+        }
     }
 
     /// Ends the heartbeats, and waits until the kernel sends no new client to this agent.

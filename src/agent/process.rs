@@ -196,7 +196,7 @@ async fn report_start(agent: &Agent, start: &Start, ca: CaStatus) {
 /// Hands over if that is asked for and possible, and drains otherwise. A second signal ends the
 /// drain at once.
 async fn end(agent: Agent, stop: Stop, mut signals: Signals, heartbeat: &Heartbeat) {
-    heartbeat.note_running(&agent.backend, false).await;
+    heartbeat.note_orderly_end(&agent.backend).await;
     if stop == Stop::HandOver {
         match handover::Sender::open().await {
             Ok(sender) => {

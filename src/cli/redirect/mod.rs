@@ -101,7 +101,7 @@ pub(super) async fn load(config: &Config, user: u32) -> Result<bool> {
     for listener in POD_LISTENERS {
         let table = rules::table(listener.ip(), &redirects, user, pod_limit);
         // Without an answer, the table may still be right, and established connections need it.
-        if resolved.is_ok() || !table.is_empty() {
+        if resolved.is_ok() || !table.is_loaded() {
             has_changed |= table.apply().map_err(|error| explain(&error))?;
         }
         // A route that is no longer needed stays, because established connections may use it.

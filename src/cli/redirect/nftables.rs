@@ -271,8 +271,16 @@ impl Table {
         self.rules.push((rule, comment));
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.rules.is_empty()
+    /// Whether the kernel has rules in this table, whichever they are.
+    pub(super) fn is_loaded(&self) -> bool {
+        // Each rule names its table.
+        let (name, rules) = (in_table().0, self.listed_rules().unwrap_or_default());
+        rules.windows(name.len()).any(|attribute| attribute == name)
+    }
+
+    fn listed_rules(&self) -> io::Result<Vec<u8>> {
+        let list = self.message(Message::GetRule, DUMP, &in_table());
+        netlink::exchange(libc::NETLINK_NETFILTER, &list)
     }
 
     /// The addresses in a set of the kernel's table; none if the set cannot be read.
@@ -304,8 +312,7 @@ impl Table {
         let mut hash = Sha256::new_with_prefix(&self.declarations);
         self.rules.iter().for_each(|(rule, _)| hash.update(&rule.0));
         let mark = &format!("{:x}", hash.finalize())[..8];
-        let list = self.message(Message::GetRule, DUMP, &in_table());
-        let listed = netlink::exchange(libc::NETLINK_NETFILTER, &list)?;
+        let listed = self.listed_rules()?;
         let marks = listed.windows(mark.len());
         if marks.filter(|text| *text == mark.as_bytes()).count() == self.rules.len() {
             return Ok(false);

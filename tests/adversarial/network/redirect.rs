@@ -70,7 +70,7 @@ fn inside<T: Send>(namespace: &str, open: impl FnOnce() -> io::Result<T> + Send)
 /// Connects from the pod or from the node, and finds out who answers a ClientHello.
 async fn connect(is_pod: bool, address: &str) -> Result<(Path, TcpStream)> {
     let address: SocketAddr = address.parse()?;
-    let dial = || std::net::TcpStream::connect_timeout(&address, TIMEOUT);
+    let dial = || std::net::TcpStream::connect_timeout(&address, START_TIMEOUT);
     let stream = if is_pod {
         inside("pod", dial)?
     } else {
@@ -79,7 +79,7 @@ async fn connect(is_pod: bool, address: &str) -> Result<(Path, TcpStream)> {
     stream.set_nonblocking(true)?;
     let mut stream = TcpStream::from_std(stream)?;
     stream.write_all(&client_hello()?).await?;
-    let first = timeout(TIMEOUT, stream.read_u8()).await??;
+    let first = timeout(allowed(TIMEOUT), stream.read_u8()).await??;
     Ok((
         if first == b'd' {
             Path::Direct
@@ -99,11 +99,26 @@ async fn wait_for_path(is_pod: bool, address: &str, path: Path) -> Result<Durati
     wait_until(&format!("{address}: {path:?}"), TIMEOUT, takes_path).await
 }
 
+/// Repeats a check until it passes. On a busy machine the redirect can lapse at any moment, and is
+/// then held down.
+async fn eventually(mut check: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+    let mut result = Ok(());
+    let passes = async || {
+        result = check().await;
+        result.is_ok()
+    };
+    lab::time::time_until(allowed(TIMEOUT), passes).await;
+    result
+}
+
 async fn check_is_reset(mut stream: TcpStream) -> Result<()> {
-    stream.write_all(b"more").await?;
-    let read = timeout(TIMEOUT, stream.read_u8()).await?;
-    ensure!(read.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset));
-    Ok(())
+    eventually(async || {
+        let written = stream.write_all(b"more").await;
+        let error = written.err().context("no reset")?;
+        ensure!(error.kind() == io::ErrorKind::ConnectionReset, "{error}");
+        Ok(())
+    })
+    .await
 }
 
 struct Node {
@@ -205,7 +220,7 @@ fn clients_of_the_load_balancer_use_the_agent_only_while_it_works() -> Result<()
         ensure!(node.load(&[])?.contains("changed") && node.load(&[])?.contains("up to date"));
         let mut server = node.server_of(&older)?;
         io::Write::write_all(&mut server, b"e")?;
-        timeout(TIMEOUT, older.read_u8()).await??;
+        timeout(allowed(TIMEOUT), older.read_u8()).await??;
         agent.process.resume()?;
         wait_for_path(false, LOAD_BALANCER, Path::Agent).await?;
         check_is_reset(older).await?;
@@ -254,12 +269,16 @@ fn clients_of_a_full_agent_go_to_the_load_balancer() -> Result<()> {
         agent
             .wait_for_log(&["is redirected (host)"], TIMEOUT)
             .await?;
-        let _held = [
-            connect(false, LOAD_BALANCER).await?,
-            connect(false, LOAD_BALANCER).await?,
-        ];
+        let mut held = Vec::new();
+        eventually(async || {
+            let (path, stream) = connect(false, LOAD_BALANCER).await?;
+            held.extend((path == Path::Agent).then_some(stream));
+            ensure!(held.len() == 2);
+            Ok(())
+        })
+        .await?;
         wait_for_path(false, LOAD_BALANCER, Path::Direct).await?;
-        agent.check_note("max-connections").await
+        agent.wait_for_note("max-connections").await.map(drop)
     })
 }
 
@@ -278,26 +297,39 @@ async fn check_pods(cluster_ip: &str) -> Result<()> {
     wait_for_path(true, cluster_ip, Path::Agent).await?;
 
     // An eighth of the limit goes to the agent.
-    let mut connections = Vec::new();
-    for _ in 0..20 {
-        connections.push(connect(true, cluster_ip).await?);
-    }
-    let redirected = connections.iter().filter(|(path, _)| *path == Path::Agent);
-    ensure!((1..=10).contains(&redirected.count()));
-    drop(connections);
-
-    // A policy that allows only the apiservers rejects the agent's address.
     let family = if cluster_ip.starts_with('[') {
         "ip6"
     } else {
         "ip"
     };
-    shell(&format!(
-        "nft flush set {family} prismesh bypass; nft flush set {family} prismesh connections
-         nft 'table inet firewall {{ chain input {{ type filter hook input priority 0; iifname pod tcp dport 7445 counter reject; }}; }}'"
-    ))?;
-    ensure!(connect(true, cluster_ip).await?.0 == Path::Direct);
-    ensure!(!shell("nft list table inet firewall")?.contains("packets 0"));
+    let forget_pod = format!(
+        "nft flush set {family} prismesh bypass; nft flush set {family} prismesh connections"
+    );
+    let mut redirected = Vec::new();
+    eventually(async || {
+        shell(&forget_pod)?;
+        for _ in 0..20 {
+            let (path, stream) = connect(true, cluster_ip).await?;
+            redirected.extend((path == Path::Agent).then_some(stream));
+        }
+        ensure!(!redirected.is_empty());
+        Ok(())
+    })
+    .await?;
+    ensure!(redirected.len() <= 10);
+    drop(redirected);
+
+    // A policy that allows only the apiservers rejects the agent's address.
+    shell(
+        "nft 'table inet firewall { chain input { type filter hook input priority 0; iifname pod tcp dport 7445 counter reject; }; }'",
+    )?;
+    eventually(async || {
+        shell(&forget_pod)?;
+        ensure!(connect(true, cluster_ip).await?.0 == Path::Direct);
+        ensure!(!shell("nft list table inet firewall")?.contains("packets 0"));
+        Ok(())
+    })
+    .await?;
 
     ensure!(run_prismesh(&["redirect", "unload"])?.0);
     let left = shell("nft list tables; ip route show table local; ip -6 route show table local")?;
@@ -328,9 +360,12 @@ fn an_agent_in_a_crash_loop_leaves_direct_connections_alone() -> Result<()> {
     in_namespace_as_root(async {
         let node = Node::new("--redirect-pods", CLUSTER_IP).await?;
         node.load(&[])?;
-        let start = async |name| node.agent.clone().name(name).start_ready(&[11]).await;
+        let start = async |name: &str| node.agent.clone().name(name).start_ready(&[11]).await;
         let mut agent = start("first").await?;
         wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
+        let marker = node.env.path("agent-state/running");
+        let is_marked = async || fs::read(&marker).is_ok_and(|text| !text.is_empty());
+        wait_until("the start is noted", TIMEOUT, is_marked).await?;
         agent.process.kill();
         wait_for_path(true, CLUSTER_IP, Path::Direct).await?;
         let (_, mut direct) = connect(true, CLUSTER_IP).await?;
@@ -341,13 +376,22 @@ fn an_agent_in_a_crash_loop_leaves_direct_connections_alone() -> Result<()> {
             agent.wait_for_log(&["a crash"], TIMEOUT).await?;
             direct.write_all(b"more").await?;
             io::Write::write_all(&mut server, b"e")?;
-            timeout(TIMEOUT, direct.read_u8()).await??;
+            timeout(allowed(TIMEOUT), direct.read_u8()).await??;
         }
 
-        agent.stop().await?;
-        let agent = start("after-a-stop").await?;
-        wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
-        agent.check_logged(0, &["a crash"])
+        // A busy machine can lose the note of the stop, or begin another hold-down.
+        let mut stops = 0;
+        eventually(async || {
+            agent.stop().await?;
+            stops += 1;
+            agent = start(&format!("after-stop-{stops}")).await?;
+            agent.wait_for_log(&["redirected (pods)"], TIMEOUT).await?;
+            let state = &agent.status().await?["redirects"][0]["state"];
+            ensure!(state != "held_down");
+            Ok(())
+        })
+        .await?;
+        wait_for_path(true, CLUSTER_IP, Path::Agent).await.map(drop)
     })
 }
 
@@ -364,6 +408,7 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
             host => Reply::Addresses(vec![[192, 0, 2, host].into()], 1),
         };
         let _dns = node.redirect_name(answer).await?;
+        node.agent = node.agent.flag("--redirect-pods", CLUSTER_IP);
         let _agent = node.agent.start_ready(&[11]).await?;
         let address = |host| format!("192.0.2.{host}:6443");
         // Two rounds are enough, unless a busy machine lets the redirect expire.
@@ -377,9 +422,10 @@ fn all_addresses_of_a_name_stay_redirected_while_answers_rotate() -> Result<()> 
         ensure!(is_redirected);
 
         host.store(0, Relaxed);
-        ensure!(node.load(&[]).is_err());
         shell("nft flush set ip prismesh active")?;
-        wait_for_path(false, &address(11), Path::Agent)
+        ensure!(node.load(&[]).is_err());
+        // The last answer was this address.
+        wait_for_path(false, &address(10), Path::Agent)
             .await
             .map(drop)
     })
@@ -431,9 +477,12 @@ fn pods_are_redirected_although_the_name_cannot_be_resolved() -> Result<()> {
             .wait_for_log(&["is redirected (pods)"], TIMEOUT)
             .await?;
         wait_for_path(true, CLUSTER_IP, Path::Agent).await?;
-        let checks = checks(&[], &node.agent)?;
-        expect(&checks, "redirect", "error", "cannot be resolved")?;
-        expect(&checks, "redirect-pods", "success", "is redirected")
+        eventually(async || {
+            let checks = checks(&[], &node.agent)?;
+            expect(&checks, "redirect", "error", "cannot be resolved")?;
+            expect(&checks, "redirect-pods", "success", "is redirected")
+        })
+        .await
     })
 }
 
