@@ -1,5 +1,45 @@
-# prismesh as DaemonSets, made from the Helm chart. Set the seeds, and create the two Secrets that the volumes name.
-# Do not point kubelet at these agents: after a reboot, kubelet needs the API to start them.
+# prismesh as DaemonSets: the Helm chart with its default values. The pods make their keys and find their seeds.
+# They cannot help a node that reboots while the load balancer is down, and kubelet's kubeconfig must not point at them.
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: prismesh-core
+  namespace: kube-system
+  labels:
+    app.kubernetes.io/name: prismesh
+    app.kubernetes.io/instance: prismesh
+automountServiceAccountToken: false
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: prismesh-worker
+  namespace: kube-system
+  labels:
+    app.kubernetes.io/name: prismesh
+    app.kubernetes.io/instance: prismesh
+automountServiceAccountToken: false
+---
+# Empty on purpose: the pods of the control-plane nodes fill this Secret.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: prismesh
+  namespace: kube-system
+  labels:
+    app.kubernetes.io/name: prismesh
+    app.kubernetes.io/instance: prismesh
+---
+# Empty on purpose: the pods of the control-plane nodes fill this Secret.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: prismesh-sealing-key
+  namespace: kube-system
+  labels:
+    app.kubernetes.io/name: prismesh
+    app.kubernetes.io/instance: prismesh
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -10,15 +50,56 @@ metadata:
     app.kubernetes.io/name: prismesh
     app.kubernetes.io/instance: prismesh
 data:
-  config.yaml: |
-    cluster: kubernetes
-    seeds:
-    - 10.0.0.11:7447
-    - 10.0.0.12:7447
-    - 10.0.0.13:7447
-    keyring: /etc/prismesh/keyring
-    ca: /etc/prismesh/ca.crt
+  settings.yaml: |
+    ca: /etc/prismesh-chart/ca.crt
     state-dir: /var/lib/prismesh/state
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: prismesh-core
+  namespace: kube-system
+  labels:
+    app.kubernetes.io/name: prismesh
+    app.kubernetes.io/instance: prismesh
+rules:
+  - {apiGroups: [""], resources: [secrets], resourceNames: [prismesh], verbs: [get, watch, update]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [prismesh-sealing-key], verbs: [get, update]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: prismesh-worker
+  namespace: kube-system
+  labels:
+    app.kubernetes.io/name: prismesh
+    app.kubernetes.io/instance: prismesh
+rules:
+  - {apiGroups: [""], resources: [secrets], resourceNames: [prismesh], verbs: [get, watch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: prismesh-core
+  namespace: kube-system
+  labels:
+    app.kubernetes.io/name: prismesh
+    app.kubernetes.io/instance: prismesh
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: prismesh-core}
+subjects:
+  - {kind: ServiceAccount, name: prismesh-core, namespace: kube-system}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: prismesh-worker
+  namespace: kube-system
+  labels:
+    app.kubernetes.io/name: prismesh
+    app.kubernetes.io/instance: prismesh
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: prismesh-worker}
+subjects:
+  - {kind: ServiceAccount, name: prismesh-worker, namespace: kube-system}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -29,6 +110,7 @@ metadata:
     app.kubernetes.io/name: prismesh
     app.kubernetes.io/instance: prismesh
 spec:
+  updateStrategy: {"type":"RollingUpdate"}
   selector:
     matchLabels:
       app.kubernetes.io/name: prismesh
@@ -37,8 +119,9 @@ spec:
   template:
     metadata:
       annotations:
+        kubectl.kubernetes.io/default-container: prismesh
         # Some settings need a restart.
-        checksum/config: "9a29a1ac0758cd9df49870e5b07dc96339c0aec6d54475fb7562e207fe1d0584"
+        checksum/config: "44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a"
       labels:
         app.kubernetes.io/name: prismesh
         app.kubernetes.io/instance: prismesh
@@ -46,12 +129,11 @@ spec:
     spec:
       hostNetwork: true
       priorityClassName: system-node-critical
+      serviceAccountName: prismesh-core
       automountServiceAccountToken: false
       enableServiceLinks: false
-      tolerations:
-        - operator: Exists
-      nodeSelector:
-        kubernetes.io/os: linux
+      tolerations: [{"operator":"Exists"}]
+      nodeSelector: {"kubernetes.io/os":"linux"}
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -60,24 +142,59 @@ spec:
                   - key: node-role.kubernetes.io/control-plane
                     operator: Exists
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
+        runAsGroup: 60745
         seccompProfile: {type: RuntimeDefault}
+      initContainers:
+        # Writes the agent's files, and loads the rules. kubelet starts this container before the agent, and stops it after the agent.
+        - name: sidecar
+          restartPolicy: Always
+          image: localhost/prismesh:0.1.0
+          imagePullPolicy: IfNotPresent
+          command:
+            - /prismesh
+            - sidecar
+            - --settings=/etc/prismesh-chart/settings.yaml
+            - --user=60745
+            - "--apiserver=$(HOST_IP):6443"
+          env:
+            - name: PRISMESH_NODE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: PRISMESH_ADMIN
+              value: "127.0.0.1:7446"
+            - name: PRISMESH_SECRET
+              value: prismesh
+            - name: HOST_IP
+              valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+          # An agent that starts before its files exist would use the configuration of the previous pod.
+          startupProbe:
+            exec: {command: [/prismesh, key, list, /etc/prismesh/keyring]}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 600
+          resources: {"requests":{"cpu":"5m","memory":"16Mi"}}
+          securityContext:
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [NET_ADMIN]}
+          volumeMounts:
+            - {name: chart, mountPath: /etc/prismesh-chart, readOnly: true}
+            - {name: config, mountPath: /etc/prismesh}
+            - {name: requests, mountPath: /run/prismesh, readOnly: true}
+            - {name: state, mountPath: /var/lib/prismesh}
+            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
       containers:
         - name: prismesh
           image: localhost/prismesh:0.1.0
+          imagePullPolicy: IfNotPresent
           command: [/prismesh, run, --config, /etc/prismesh/config.yaml]
           env:
             - name: PRISMESH_NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: PRISMESH_ADMIN
               value: "127.0.0.1:7446"
-            - name: HOST_IP
-              valueFrom: {fieldRef: {fieldPath: status.hostIP}}
-            - name: PRISMESH_APISERVERS
-              value: "$(HOST_IP):6443"
+            - name: RUNTIME_DIRECTORY
+              value: /run/prismesh
           ports:
             - {name: admin, containerPort: 7446}
           livenessProbe:
@@ -88,27 +205,38 @@ spec:
           readinessProbe:
             httpGet: {host: "127.0.0.1", port: admin, path: /readyz}
             periodSeconds: 3
-          resources:
-            requests:
-              cpu: 25m
-              memory: 64Mi
+          resources: {"requests":{"cpu":"25m","memory":"64Mi"}}
           securityContext:
+            runAsNonRoot: true
+            runAsUser: 60745
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts:
+            - {name: chart, mountPath: /etc/prismesh-chart, readOnly: true}
             - {name: config, mountPath: /etc/prismesh, readOnly: true}
+            - {name: requests, mountPath: /run/prismesh}
             - {name: state, mountPath: /var/lib/prismesh}
       volumes:
-        - name: config
+        - name: chart
           projected:
             defaultMode: 288 # 0440
             sources:
               - configMap: {name: prismesh}
-              - configMap: {name: kube-root-ca.crt}
-              - secret: {name: prismesh-full-keyring}
+              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt, mode: 292}]} # 0444
+        - name: config
+          emptyDir: {medium: Memory}
+        - name: requests
+          emptyDir: {medium: Memory}
+        # Outlasts the pod, and ends with a reboot, after which the pod needs the API anyway.
         - name: state
-          emptyDir: {}
+          hostPath: {path: /run/prismesh-chart, type: DirectoryOrCreate}
+        - name: token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+              - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -119,6 +247,7 @@ metadata:
     app.kubernetes.io/name: prismesh
     app.kubernetes.io/instance: prismesh
 spec:
+  updateStrategy: {"type":"RollingUpdate"}
   selector:
     matchLabels:
       app.kubernetes.io/name: prismesh
@@ -127,8 +256,9 @@ spec:
   template:
     metadata:
       annotations:
+        kubectl.kubernetes.io/default-container: prismesh
         # Some settings need a restart.
-        checksum/config: "9a29a1ac0758cd9df49870e5b07dc96339c0aec6d54475fb7562e207fe1d0584"
+        checksum/config: "44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a"
       labels:
         app.kubernetes.io/name: prismesh
         app.kubernetes.io/instance: prismesh
@@ -136,12 +266,11 @@ spec:
     spec:
       hostNetwork: true
       priorityClassName: system-node-critical
+      serviceAccountName: prismesh-worker
       automountServiceAccountToken: false
       enableServiceLinks: false
-      tolerations:
-        - operator: Exists
-      nodeSelector:
-        kubernetes.io/os: linux
+      tolerations: [{"operator":"Exists"}]
+      nodeSelector: {"kubernetes.io/os":"linux"}
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -150,20 +279,56 @@ spec:
                   - key: node-role.kubernetes.io/control-plane
                     operator: DoesNotExist
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
+        runAsGroup: 60745
         seccompProfile: {type: RuntimeDefault}
+      initContainers:
+        # Writes the agent's files, and loads the rules. kubelet starts this container before the agent, and stops it after the agent.
+        - name: sidecar
+          restartPolicy: Always
+          image: localhost/prismesh:0.1.0
+          imagePullPolicy: IfNotPresent
+          command:
+            - /prismesh
+            - sidecar
+            - --settings=/etc/prismesh-chart/settings.yaml
+            - --user=60745
+          env:
+            - name: PRISMESH_NODE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: PRISMESH_ADMIN
+              value: "127.0.0.1:7446"
+            - name: PRISMESH_SECRET
+              value: prismesh
+          # An agent that starts before its files exist would use the configuration of the previous pod.
+          startupProbe:
+            exec: {command: [/prismesh, key, list, /etc/prismesh/keyring]}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 600
+          resources: {"requests":{"cpu":"5m","memory":"16Mi"}}
+          securityContext:
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [NET_ADMIN]}
+          volumeMounts:
+            - {name: chart, mountPath: /etc/prismesh-chart, readOnly: true}
+            - {name: config, mountPath: /etc/prismesh}
+            - {name: requests, mountPath: /run/prismesh, readOnly: true}
+            - {name: state, mountPath: /var/lib/prismesh}
+            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
       containers:
         - name: prismesh
           image: localhost/prismesh:0.1.0
+          imagePullPolicy: IfNotPresent
           command: [/prismesh, run, --config, /etc/prismesh/config.yaml]
           env:
             - name: PRISMESH_NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: PRISMESH_ADMIN
               value: "127.0.0.1:7446"
+            - name: RUNTIME_DIRECTORY
+              value: /run/prismesh
           ports:
             - {name: admin, containerPort: 7446}
           livenessProbe:
@@ -174,24 +339,35 @@ spec:
           readinessProbe:
             httpGet: {host: "127.0.0.1", port: admin, path: /readyz}
             periodSeconds: 3
-          resources:
-            requests:
-              cpu: 25m
-              memory: 64Mi
+          resources: {"requests":{"cpu":"25m","memory":"64Mi"}}
           securityContext:
+            runAsNonRoot: true
+            runAsUser: 60745
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts:
+            - {name: chart, mountPath: /etc/prismesh-chart, readOnly: true}
             - {name: config, mountPath: /etc/prismesh, readOnly: true}
+            - {name: requests, mountPath: /run/prismesh}
             - {name: state, mountPath: /var/lib/prismesh}
       volumes:
-        - name: config
+        - name: chart
           projected:
             defaultMode: 288 # 0440
             sources:
               - configMap: {name: prismesh}
-              - configMap: {name: kube-root-ca.crt}
-              - secret: {name: prismesh-reader-keyring}
+              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt, mode: 292}]} # 0444
+        - name: config
+          emptyDir: {medium: Memory}
+        - name: requests
+          emptyDir: {medium: Memory}
+        # Outlasts the pod, and ends with a reboot, after which the pod needs the API anyway.
         - name: state
-          emptyDir: {}
+          hostPath: {path: /run/prismesh-chart, type: DirectoryOrCreate}
+        - name: token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+              - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}

@@ -15,8 +15,10 @@ use crate::world::{Store as _, real};
 
 /// The account that the packages create.
 const ACCOUNT: &str = "prismesh";
-/// The user of the shipped pods. Many other images have this user too.
-const POD_USER: u32 = 65_532;
+/// The user of the image and of the static pod. Many other images have this user too.
+const IMAGE_USER: u32 = 65_532;
+/// The default of the chart's value `user`.
+const DAEMON_SET_USER: u32 = 60_745;
 
 /// The owner of the state directory. Before the first start that directory does not exist; with the
 /// packages' configuration file, the packages' account is then assumed.
@@ -45,7 +47,7 @@ pub(super) async fn agent_users(sources: &Sources) -> [u32; 3] {
     [
         0,
         geteuid().as_raw(),
-        service_user(sources).await.unwrap_or(POD_USER),
+        service_user(sources).await.unwrap_or(DAEMON_SET_USER),
     ]
 }
 
@@ -56,7 +58,7 @@ pub(super) fn check_is_dedicated(user: u32) -> anyhow::Result<()> {
     let accounts = entries("/etc/passwd");
     let names = accounts.iter().filter(|(_, id, _)| *id == user).count();
     ensure!(
-        ![0, POD_USER, NOBODY].contains(&user) && names <= 1,
+        ![0, IMAGE_USER, NOBODY].contains(&user) && names <= 1,
         "the agent's user {user} is shared with other programs, which could turn the redirect on while the agent \
          is dead; run the agent as a user of its own, or use `prismesh kubeconfig point`"
     );

@@ -33,8 +33,10 @@ install_package() {
     follow "$1" install#install-the-package
 }
 
-# import_image MACHINE: gives the machine's containerd the image of the release, also under the name that the guides use.
-import_image() {
+# prepare_for_containers MACHINE: gives the machine the static binary, the chart, and the image under the name that the guides use. cp-1 gets helm too.
+prepare_for_containers() {
+    [[ $1 != cp-1 ]] || on "$1" 'cat >/usr/local/bin/helm; chmod +x /usr/local/bin/helm' <"$(command -v helm)"
+    on "$1" 'ln -s /shared/packages/prismesh-*-linux-amd64 /usr/local/bin/prismesh; cp -r /shared/chart .'
     quietly on "$1" 'export CONTAINERD_NAMESPACE=k8s.io
         ctr images import /shared/packages/*.oci.tar
         image=$(ctr images list --quiet | grep ^localhost/prismesh:)

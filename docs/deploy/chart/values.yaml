@@ -1,20 +1,26 @@
-# Settings of the agents, as in /etc/prismesh/config.yaml. The chart sets node, admin, keyring, ca, state-dir and apiservers.
-config:
-  cluster: kubernetes
-  # Required: the control-plane nodes, such as ["10.0.0.11:7447", "10.0.0.12:7447"].
-  seeds: []
-
 image:
   # No image is published. Push the one that you have built to your registry.
   repository: localhost/prismesh
   # The default is the chart's appVersion.
   tag: ""
+  # Such as sha256:0a1b... It replaces the tag.
+  digest: ""
+  pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Existing Secrets, each with the key `keyring`.
-keyringSecrets:
-  core: prismesh-full-keyring
-  worker: prismesh-reader-keyring
+# Redirects the load balancer's address, which kubelet and kube-proxy use, to the agent.
+redirect: true
+# Set this if the load balancer's port is 443, and no other site shares its address and port.
+dedicatedPort: false
+# Redirects the ClusterIP of the Service `kubernetes`, which pods use. Apiservers then see the node's address instead of the pod's.
+pods: false
+
+# Settings of the agents, as in /etc/prismesh/config.yaml. They replace what the pods find out, such as cluster, seeds and redirect.
+config: {}
+
+# Existing Secrets with keyrings that you make and rotate yourself, each under the key `keyring`. By default the pods make the keys.
+#   {core: prismesh-full-keyring, worker: prismesh-reader-keyring}
+keyringSecrets: {}
 
 # Nodes with this label run an apiserver at their node address and this port.
 controlPlaneLabel: node-role.kubernetes.io/control-plane
@@ -22,9 +28,20 @@ apiserverPort: 6443
 # The family of the nodes' primary addresses: IPv4 or IPv6.
 ipFamily: IPv4
 adminPort: 7446
+# The agent's user and group. No other program in a node's network may run as this user.
+user: 60745
 
+tolerations:
+  - operator: Exists
+nodeSelector:
+  kubernetes.io/os: linux
+# maxSurge is not possible, because a node has room for one agent.
+updateStrategy:
+  type: RollingUpdate
 resources:
   requests: {cpu: 25m, memory: 64Mi}
+sidecarResources:
+  requests: {cpu: 5m, memory: 16Mi}
 
 # Needs the Prometheus Operator. Opens the admin port on all addresses of each node.
 podMonitor:

@@ -187,12 +187,13 @@ impl KubeconfigFile {
     /// Fails if this is kubelet's file and kubelet needs the API server to start the agent. After a
     /// reboot, each would wait for the other.
     pub(in crate::cli) fn check_start_order(&self, agent: &Status) -> Result<()> {
-        // The sign is the agent's own configuration: kubelet makes the link `..data` in volumes that
+        // The sign is the volume with the chart's settings: kubelet makes the link `..data` in volumes that
         // it fills from the API, which a static pod cannot have.
         let is_daemon_set = || {
             let mut holders = listeners_at(agent.admin).into_iter();
             holders.any(|holder| {
-                Path::new(&format!("/proc/{}/root/etc/prismesh/..data", holder.pid)).exists()
+                let sign = format!("/proc/{}/root/etc/prismesh-chart/..data", holder.pid);
+                Path::new(&sign).exists()
             })
         };
         ensure!(

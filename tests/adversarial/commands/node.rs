@@ -15,7 +15,7 @@ use crate::support::*;
 /// Runs an agent with its own `/var/log`, and with a configuration in a volume that kubelet gets from
 /// the API.
 const IN_POD: &str = r#"exec unshare --mount sh -ec 'mount -t tmpfs none /etc; mount -t tmpfs none /var/log
-    mkdir -p /etc/prismesh/..data; exec "$@"' sh "$0" "$@""#;
+    mkdir -p /etc/prismesh-chart/..data; exec "$@"' sh "$0" "$@""#;
 
 async fn start() -> Result<(TestEnv, Vec<Process>, Agent)> {
     for directory in ["/var/lib", "/var/log"] {

@@ -21,8 +21,8 @@ use crate::trust::file_permissions::SharedDir;
 
 /// No account has this number.
 const OTHER: u32 = 64_991;
-/// The user of prismesh's pods, and of many other images.
-const POD: u32 = 65_532;
+/// The user of prismesh's DaemonSets.
+const POD: u32 = 60_745;
 
 /// Answers every request with this status, on sockets of this user. Returns the bodies of POSTs.
 fn impostor(addr: SocketAddr, user: u32, status: &Value) -> Result<mpsc::Receiver<Vec<u8>>> {

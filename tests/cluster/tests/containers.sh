@@ -1,4 +1,4 @@
-# The guide for the static pod, the DaemonSets and the Helm chart. Needs helm.
+# The guide for the static pod, the DaemonSets without Helm, and the chart with keyrings that were made by hand. Needs helm.
 source "$(dirname "$0")/../guides.sh"
 
 step "kubeadm $version creates a cluster"
@@ -6,25 +6,32 @@ each "cp-1 worker-1" start_machine
 quietly on cp-1 kubeadm init --kubernetes-version "$version"
 become_admin
 join_node worker-1
-each "cp-1 worker-1" import_image
-cp "$(command -v helm)" .
-each "cp-1 worker-1" on 'ln -s /shared/packages/prismesh-*-linux-amd64 /usr/local/bin/prismesh
-    ln -s /shared/helm /usr/local/bin; cp -r /shared/chart .'
+each "cp-1 worker-1" prepare_for_containers
 make_keyrings
 
 step "The apiserver accepts all manifests, also under the definitions of the Prometheus Operator"
 quietly kubectl create -f "$PROGRAMS/definitions"
 within 30 kubectl get podmonitors,prometheusrules
 dry_run() { kubectl apply --dry-run=server --validate=strict --warnings-as-errors -f -; }
-follow cp-1 containers#install-without-helm
-on cp-1 cat prismesh.yaml | dry_run
+on cp-1 prismesh manifest daemonset | dry_run
 on cp-1 prismesh manifest static-pod | dry_run
 helm template prismesh chart --namespace kube-system --set-json 'config.seeds=["[fd00::1]:7447"]' \
     --set ipFamily=IPv6,podMonitor.enabled=true,prometheusRule.enabled=true,dashboard.enabled=true | dry_run
 
-step "DaemonSets serve kube-proxy"
+step "The manifest needs no edit, and applying it again keeps the keys"
+follow cp-1 containers#install-without-helm
+for node in cp-1 worker-1; do within 120 ready_apiservers $node 1; done
+within 60 is_redirected worker-1 kubelet
+keys() { kubectl -n kube-system get secrets prismesh prismesh-sealing-key -o 'jsonpath={.items[*].data}'; }
+before=$(keys)
+follow cp-1 containers#install-without-helm
+quietly on cp-1 kubectl apply --server-side --force-conflicts -f prismesh.yaml
+[[ $(keys) == "$before" ]]
+quietly on cp-1 kubectl delete --cascade=foreground -f prismesh.yaml
+fails has_table worker-1
+
+step "DaemonSets with keyrings that were made by hand serve kube-proxy"
 follow cp-1 containers#create-the-secrets
-follow cp-1 containers#install-with-helm
 for node in cp-1 worker-1; do within 60 ready_apiservers $node 1; done
 prints 'runs as a DaemonSet' output_of worker-1 existing-cluster#point-kubelet
 follow cp-1 existing-cluster#point-kube-proxy

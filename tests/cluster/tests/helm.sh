@@ -1,0 +1,124 @@
+# One `helm install` protects kubelet, kube-proxy and pods of all nodes. The arguments select parts; the default is all. Needs helm.
+source "$(dirname "$0")/../guides.sh"
+source "$here/pods.sh"
+
+workers="worker-1 worker-2 worker-3"
+protected="$control_planes $workers"
+
+# is_protected NODE host|pods...: these redirects are active, and the clients of the load balancer use the agent.
+is_protected() {
+    wait_for_apiservers "$1"
+    for clients in "${@:2}"; do within 60 redirect_is_active "$1" "$clients"; done
+    within 90 is_redirected "$1" kube-proxy
+    [[ $1 == cp-* ]] || within 90 is_redirected "$1" kubelet
+}
+
+# process_of NODE run|sidecar
+process_of() { on "$1" pgrep --full "'^/prismesh $2'"; }
+
+keys_of() { on "$1" prismesh key list "/proc/$(process_of "$1" run)/root/etc/prismesh/keyring" | cut -d' ' -f1; }
+
+all_have_keys() { for node in $protected; do [[ $(keys_of "$node") == "$1" ]] || return; done; }
+
+may() { kubectl -n kube-system auth can-i --quiet --as "system:serviceaccount:kube-system:prismesh-$1" "${@:2}"; }
+
+privileges() {
+    step "The agent has no capability and no token, and a worker cannot get the full keyring"
+    local agent
+    for node in cp-1 worker-1; do
+        agent=/proc/$(process_of $node run)
+        prints '^CapBnd:\s0+$' on $node cat "$agent/status"
+        prints '^CapBnd:\s0+1000$' on $node cat "/proc/$(process_of $node sidecar)/status"
+        fails prints serviceaccount on $node cat "$agent/mounts"
+    done
+    agent=/proc/$(process_of worker-1 run)
+    on worker-1 "cd $agent/root/etc/prismesh; diff <(grep -v '^#' keyring) <(prismesh key public keyring | grep -v '^#')"
+    may worker get secret/prismesh
+    fails may worker update secret/prismesh
+    fails may worker get secret/prismesh-sealing-key
+    for verb in create list; do fails may core $verb secrets; done
+}
+
+# The marker in the state directory shows that the new pod has the directory of the old pod.
+rollout() {
+    local keys marker=var/lib/prismesh/state/marker
+    step "A rollout turns the redirect for pods on, and keeps the keys and the cache"
+    keys=$(keys_of cp-1)
+    on worker-1 touch "/proc/$(process_of worker-1 run)/root/$marker"
+    follow cp-1 containers#protect-pods-too
+    each "$protected" is_protected host pods
+    all_have_keys "$keys"
+    on worker-1 ls "/proc/$(process_of worker-1 run)/root/"{$marker,${marker%/*}/peers} >/dev/null
+}
+
+# outage BEGIN MEANWHILE END
+outage() {
+    local began=$SECONDS
+    $1
+    for node in $workers; do new_service_answers "$node" 5; done
+    $2
+    sleep $((began + 70 > SECONDS ? began + 70 - SECONDS : 0))
+    for node in $workers; do new_service_answers "$node" 5; done
+    fails in_pod client-worker-1 curl --silent --insecure --max-time 2 https://10.88.0.10:6443/version
+    $3
+}
+
+load-balancer-silent() {
+    step "The load balancer is silent for 70 s"
+    outage "links lb all down" true "links lb all"
+}
+
+load-balancer-killed() {
+    step "The load balancer is killed for 70 s. Meanwhile an agent and a sidecar crash, and a table is removed"
+    outage kill_load_balancer crash "on lb systemctl start haproxy"
+}
+
+crash() {
+    on worker-1 kill -KILL "$(process_of worker-1 run)"
+    on worker-2 "kill -KILL $(process_of worker-2 sidecar); nft delete table ip prismesh"
+    on worker-3 nft delete table ip prismesh
+    for node in worker-2 worker-3; do within 30 has_table $node; done
+    each "$workers" is_protected host pods
+}
+
+rotation() {
+    step "One command rotates the keys"
+    local old
+    old=$(keys_of cp-1)
+    follow cp-1 containers#rotate-the-keys
+    [[ $(keys_of cp-1) != *"$old"* ]]
+    within 30 all_have_keys "$(keys_of cp-1)"
+    each "$protected" is_protected host
+}
+
+uninstall() {
+    step "helm uninstall leaves no rule and no key"
+    follow cp-1 containers#uninstall-with-helm
+    for node in $protected; do
+        within 60 fails process_of "$node" sidecar
+        fails has_table "$node"
+        fails prints 169.254.74.45 on "$node" ip route show table local
+    done
+    for node in $workers; do
+        within 40 has_renewed_lease "$node" "$EPOCHSECONDS"
+        pod_reaches_api "client-$node"
+    done
+    fails prints prismesh kubectl get secrets,configmaps,serviceaccounts,roles,rolebindings,daemonsets --all-namespaces
+}
+
+(($#)) || set -- privileges rollout load-balancer-{silent,killed} rotation uninstall
+create_cluster "$workers"
+start_add_ons "$protected"
+each "$workers" start_client
+each "$protected" prepare_for_containers
+state=$(state_of_kubernetes) since=$(ready_since $protected)
+
+step "helm install"
+follow cp-1 containers#install-with-helm
+each "$protected" is_protected host
+prints 'is redirected' output_of cp-1 containers#check-the-pods
+for part in "$@"; do
+    "$part"
+    [[ $(ready_since $protected) == "$since" ]]
+    diff <(echo "$state") <(state_of_kubernetes)
+done
