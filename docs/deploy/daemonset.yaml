@@ -52,7 +52,7 @@ metadata:
 data:
   settings.yaml: |
     ca: /etc/prismesh-chart/ca.crt
-    state-dir: /var/lib/prismesh/state
+    state-dir: /var/lib/prismesh/60745
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -77,6 +77,18 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: [prismesh], verbs: [get, watch]}
 ---
+# The sidecars find the load balancer in this ConfigMap. kubeadm lets only anonymous users read it.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: prismesh
+  namespace: kube-public
+  labels:
+    app.kubernetes.io/name: prismesh
+    app.kubernetes.io/instance: prismesh
+rules:
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [cluster-info], verbs: [get]}
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
@@ -99,6 +111,19 @@ metadata:
     app.kubernetes.io/instance: prismesh
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: prismesh-worker}
 subjects:
+  - {kind: ServiceAccount, name: prismesh-worker, namespace: kube-system}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: prismesh
+  namespace: kube-public
+  labels:
+    app.kubernetes.io/name: prismesh
+    app.kubernetes.io/instance: prismesh
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: prismesh}
+subjects:
+  - {kind: ServiceAccount, name: prismesh-core, namespace: kube-system}
   - {kind: ServiceAccount, name: prismesh-worker, namespace: kube-system}
 ---
 apiVersion: apps/v1
@@ -163,6 +188,8 @@ spec:
               value: "127.0.0.1:7446"
             - name: PRISMESH_SECRET
               value: prismesh
+            - name: PRISMESH_SEALING_KEY
+              value: /etc/prismesh/sealing-key
             - name: HOST_IP
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
           # An agent that starts before its files exist would use the configuration of the previous pod.
@@ -187,8 +214,10 @@ spec:
         - name: prismesh
           image: localhost/prismesh:0.1.0
           imagePullPolicy: IfNotPresent
-          command: [/prismesh, run, --config, /etc/prismesh/config.yaml]
+          command: [/prismesh, run]
           env:
+            - name: PRISMESH_CONFIG
+              value: /etc/prismesh/config.yaml
             - name: PRISMESH_NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: PRISMESH_ADMIN
@@ -321,8 +350,10 @@ spec:
         - name: prismesh
           image: localhost/prismesh:0.1.0
           imagePullPolicy: IfNotPresent
-          command: [/prismesh, run, --config, /etc/prismesh/config.yaml]
+          command: [/prismesh, run]
           env:
+            - name: PRISMESH_CONFIG
+              value: /etc/prismesh/config.yaml
             - name: PRISMESH_NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: PRISMESH_ADMIN

@@ -188,6 +188,20 @@ run_kubeadm() {
 
 all_ready() { kubectl wait --for condition=Ready --timeout 5s nodes --all; }
 
+# The output changes when a node stops being Ready, however briefly.
+ready_since() { kubectl get nodes "$@" -o 'jsonpath={range .items[*]}{.status.conditions[?(@.type == "Ready")].lastTransitionTime} {end}'; }
+
+has_renewed_lease() { (($(date +%s -d "$(kubectl -n kube-node-lease get lease "$1" -o 'jsonpath={.spec.renewTime}')") > $2)); }
+
+# Prints what prismesh must not change on the nodes in $protected: Kubernetes' files and ConfigMaps, and the processes of the API's clients.
+state_of_kubernetes() {
+    for node in $protected; do
+        on "$node" 'find /etc/kubernetes /etc/cni /var/lib/kubelet/config.yaml -type f -exec sha256sum {} + | sort; pgrep -x "kubelet|kube-proxy"'
+    done
+    kubectl -n kube-system get configmap kube-proxy kubeadm-config -o 'jsonpath={.items[*].data}'
+    kubectl -n kube-public get configmap cluster-info -o 'jsonpath={.data.kubeconfig}'
+}
+
 # ready_apiservers MACHINE N: the machine's agent knows exactly N apiservers that are ready.
 ready_apiservers() {
     on "$1" prismesh status --json | jq -e "[.upstreams[] | select(.state == \"ready\" and .sources != [\"load_balancer\"])] | length == $2"

@@ -41,7 +41,7 @@ privileges() {
 
 # The marker in the state directory shows that the new pod has the directory of the old pod.
 rollout() {
-    local keys marker=var/lib/prismesh/state/marker
+    local keys marker=var/lib/prismesh/60745/marker
     step "A rollout turns the redirect for pods on, and keeps the keys and the cache"
     keys=$(keys_of cp-1)
     on worker-1 touch "/proc/$(process_of worker-1 run)/root/$marker"

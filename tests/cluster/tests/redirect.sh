@@ -19,15 +19,6 @@ redirect_everywhere() {
     diff <(echo "$before") <(state_of_kubernetes)
 }
 
-# Prints what the redirects must not change: Kubernetes' files and ConfigMaps, and the processes of the API's clients.
-state_of_kubernetes() {
-    for node in $protected; do
-        on "$node" 'find /etc/kubernetes /etc/cni /var/lib/kubelet/config.yaml -type f -exec sha256sum {} + | sort; pgrep -x "kubelet|kube-proxy"'
-    done
-    kubectl -n kube-system get configmap kube-proxy kubeadm-config -o 'jsonpath={.items[*].data}'
-    kubectl -n kube-public get configmap cluster-info -o 'jsonpath={.data.kubeconfig}'
-}
-
 # Both redirects are active, and the clients of the load balancer use the agent. On a control-plane node, kubelet is no such client.
 is_protected() {
     wait_for_apiservers "$1"
@@ -36,11 +27,6 @@ is_protected() {
     within 90 is_redirected "$1" kube-proxy
     [[ $1 == cp-* ]] || within 90 is_redirected "$1" kubelet
 }
-
-# The output changes when a node stops being Ready, however briefly.
-ready_since() { kubectl get nodes "$@" -o 'jsonpath={range .items[*]}{.status.conditions[?(@.type == "Ready")].lastTransitionTime} {end}'; }
-
-has_renewed_lease() { (($(date +%s -d "$(kubectl -n kube-node-lease get lease "$1" -o 'jsonpath={.spec.renewTime}')") > $2)); }
 
 # Waits until the cluster is as it was before a fault.
 recover() {

@@ -8,12 +8,9 @@ kind: ConfigMap
 {{ include "prismesh.metadata" (list $ "" dict) }}
 data:
   settings.yaml: |
-    {{- with .Values.config }}{{ toYaml . | nindent 4 }}{{ end }}
-    {{- if .Values.keyringSecrets }}
-    keyring: /etc/prismesh-chart/keyring
-    {{- end }}
+    {{- with omit .Values.config "cluster" }}{{ toYaml . | nindent 4 }}{{ end }}
     ca: /etc/prismesh-chart/ca.crt
-    state-dir: /var/lib/prismesh/state
+    state-dir: /var/lib/prismesh/{{ $user }}
 {{- range $role := list "core" "worker" }}
 ---
 apiVersion: apps/v1
@@ -72,7 +69,7 @@ spec:
             {{- if eq $role "core" }}
             - "--apiserver={{ ternary "[$(HOST_IP)]" "$(HOST_IP)" $ipv6 }}:{{ $.Values.apiserverPort }}"
             {{- end }}
-            {{- range $flag, $isSet := dict "pods" $.Values.pods "no-redirect" (not $.Values.redirect) "dedicated-port" $.Values.dedicatedPort }}
+            {{- range $flag, $isSet := dict "pods" $.Values.pods "no-redirect" (not $.Values.redirect) "dedicated-port" (and $.Values.redirect $.Values.dedicatedPort) }}
             {{- if $isSet }}
             - --{{ $flag }}
             {{- end }}
@@ -85,6 +82,8 @@ spec:
             - name: PRISMESH_SECRET
               value: {{ $.Release.Name }}
             {{- if eq $role "core" }}
+            - name: PRISMESH_SEALING_KEY
+              value: /etc/prismesh/sealing-key
             - name: HOST_IP
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
             {{- end }}
@@ -110,14 +109,25 @@ spec:
         - name: prismesh
           image: {{ $.Values.image.repository }}{{ $version }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
-          command: [/prismesh, run, --config, /etc/prismesh/config.yaml]
+          command: [/prismesh, run]
           env:
+            - name: PRISMESH_CONFIG
+              value: /etc/prismesh/config.yaml
             - name: PRISMESH_NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: PRISMESH_ADMIN
               value: "{{ $adminHost }}:{{ $.Values.adminPort }}"
             - name: RUNTIME_DIRECTORY
               value: /run/prismesh
+            {{- /* These variables replace what the sidecar takes from the Secret. */}}
+            {{- with $.Values.config.cluster }}
+            - name: PRISMESH_CLUSTER
+              value: {{ quote . }}
+            {{- end }}
+            {{- if $.Values.keyringSecrets }}
+            - name: PRISMESH_KEYRING
+              value: /etc/prismesh-chart/keyring
+            {{- end }}
           ports:
             - {name: admin, containerPort: {{ $.Values.adminPort }}}
           livenessProbe:
