@@ -16,7 +16,7 @@ is_protected() {
 # process_of NODE run|sidecar
 process_of() { on "$1" pgrep --full "'^/prismesh $2'"; }
 
-keys_of() { on "$1" prismesh key list "/proc/$(process_of "$1" run)/root/etc/prismesh/keyring" | cut -d' ' -f1; }
+keys_of() { on "$1" "cd /proc/$(process_of "$1" run)/root/etc/prismesh; prismesh key list keyring" | cut -d' ' -f1; }
 
 all_have_keys() { for node in $protected; do [[ $(keys_of "$node") == "$1" ]] || return; done; }
 

@@ -50,6 +50,7 @@ spec:
                   - key: {{ $.Values.controlPlaneLabel }}
                     operator: {{ ternary "Exists" "DoesNotExist" (eq $role "core") }}
       securityContext:
+        runAsUser: {{ $user }}
         runAsGroup: {{ $user }}
         {{- if $.Values.keyringSecrets }}
         fsGroup: {{ $user }}
@@ -141,7 +142,6 @@ spec:
           resources: {{ toJson $.Values.resources }}
           securityContext:
             runAsNonRoot: true
-            runAsUser: {{ $user }}
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
