@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use self::api::{Api, Refusal, host_of};
 use self::files::{CA, CONFIG, Change, ConfigFile, KEYRING};
-use self::node::{CONTROL_PLANE_FIRST, Node, agent_status, check_certificates};
+use self::node::{CONTROL_PLANE_FIRST, Node, agent_status, check_certificates, own_seed};
 pub(super) use self::rotate::Rotate;
 use self::secret::Shared;
 pub(super) use self::sidecar::Sidecar;
@@ -256,7 +256,7 @@ impl Plan {
         if self.node.apiserver.is_some() {
             let has_granted = self.grant_access().await?;
             changed.extend(has_granted.then_some("the Secret's Role"));
-            let has_written = self.publish(status.gossip).await?;
+            let has_written = self.publish(own_seed(&status)).await?;
             changed.extend(has_written.then_some("the Secret"));
         }
         let secret = self.node.secret(&self.api).await?;

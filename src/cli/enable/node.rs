@@ -273,5 +273,10 @@ pub(super) async fn agent_status() -> Result<Status> {
 /// The gossip addresses of the core members that run, by the agent's knowledge.
 pub(super) fn live_core_members(status: &Status) -> BTreeSet<SocketAddr> {
     let peers = status.peers.iter().filter(|peer| peer.core && peer.alive);
-    (peers.map(|peer| peer.address).chain(status.gossip)).collect()
+    (peers.map(|peer| peer.address).chain(own_seed(status))).collect()
+}
+
+/// The agent's gossip address; [`None`] while the agent knows only the wildcard on which it listens.
+pub(super) fn own_seed(status: &Status) -> Option<SocketAddr> {
+    status.gossip.filter(|own| !own.ip().is_unspecified())
 }

@@ -229,4 +229,15 @@ mod tests {
         );
         assert_eq!(after(vec![gone, worker]), [at(1), at(2), at(3)]);
     }
+
+    #[test]
+    fn an_agent_whose_gossip_has_not_started_is_no_seed() {
+        let mut seeds = BTreeSet::new();
+        let starting = Status {
+            gossip: "[::]:7447".parse().ok(),
+            ..status(Vec::new())
+        };
+        update_seeds(&mut seeds, &starting);
+        assert_eq!(seeds, BTreeSet::new());
+    }
 }
