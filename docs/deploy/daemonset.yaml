@@ -167,6 +167,7 @@ spec:
                   - key: node-role.kubernetes.io/control-plane
                     operator: Exists
       securityContext:
+        runAsUser: 60745
         runAsGroup: 60745
         seccompProfile: {type: RuntimeDefault}
       initContainers:
@@ -237,7 +238,6 @@ spec:
           resources: {"requests":{"cpu":"25m","memory":"64Mi"}}
           securityContext:
             runAsNonRoot: true
-            runAsUser: 60745
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
@@ -257,9 +257,9 @@ spec:
           emptyDir: {medium: Memory}
         - name: requests
           emptyDir: {medium: Memory}
-        # Outlasts the pod, and ends with a reboot, after which the pod needs the API anyway.
+        # Outlasts the pod, so that a rollout keeps the cache.
         - name: state
-          hostPath: {path: /run/prismesh-chart, type: DirectoryOrCreate}
+          hostPath: {path: /var/lib/prismesh-chart, type: DirectoryOrCreate}
         - name: token
           projected:
             sources:
@@ -308,6 +308,7 @@ spec:
                   - key: node-role.kubernetes.io/control-plane
                     operator: DoesNotExist
       securityContext:
+        runAsUser: 60745
         runAsGroup: 60745
         seccompProfile: {type: RuntimeDefault}
       initContainers:
@@ -373,7 +374,6 @@ spec:
           resources: {"requests":{"cpu":"25m","memory":"64Mi"}}
           securityContext:
             runAsNonRoot: true
-            runAsUser: 60745
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
@@ -393,9 +393,9 @@ spec:
           emptyDir: {medium: Memory}
         - name: requests
           emptyDir: {medium: Memory}
-        # Outlasts the pod, and ends with a reboot, after which the pod needs the API anyway.
+        # Outlasts the pod, so that a rollout keeps the cache.
         - name: state
-          hostPath: {path: /run/prismesh-chart, type: DirectoryOrCreate}
+          hostPath: {path: /var/lib/prismesh-chart, type: DirectoryOrCreate}
         - name: token
           projected:
             sources:

@@ -157,7 +157,7 @@ pub(super) async fn follow(
 ) -> Result<()> {
     let Some(shared) = Shared::parse(secret)? else {
         bail!(
-            "the Secret is missing or empty, and this node keeps its keys. A control-plane node makes the Secret in `prismesh enable`"
+            "the Secret is missing or empty, and this node keeps its keys. A control-plane node makes the Secret in `prismesh enable`, or in its sidecar"
         );
     };
     let keyring = shared.keyring(node.sealing_key()?.as_ref())?;

@@ -117,6 +117,7 @@ step "helm install"
 follow cp-1 containers#install-with-helm
 each "$protected" is_protected host
 prints 'is redirected' output_of cp-1 containers#check-the-pods
+within 60 prints 'Errors: 0. Warnings: 0.' kubectl -n kube-system exec daemonset/prismesh-worker -- /prismesh doctor
 for part in "$@"; do
     "$part"
     [[ $(ready_since $protected) == "$since" ]]

@@ -164,9 +164,9 @@ spec:
           emptyDir: {medium: Memory}
         - name: requests
           emptyDir: {medium: Memory}
-        # Outlasts the pod, and ends with a reboot, after which the pod needs the API anyway.
+        # Outlasts the pod, so that a rollout keeps the cache.
         - name: state
-          hostPath: {path: /run/prismesh-chart, type: DirectoryOrCreate}
+          hostPath: {path: /var/lib/prismesh-chart, type: DirectoryOrCreate}
         - name: token
           projected:
             sources:
