@@ -30,9 +30,15 @@ quietly on cp-1 kubectl apply --server-side --force-conflicts -f prismesh.yaml
 quietly on cp-1 kubectl delete --cascade=foreground -f prismesh.yaml
 fails has_table worker-1
 
-step "DaemonSets with keyrings that were made by hand serve kube-proxy"
+step "The chart takes keyrings that were made by hand"
 follow cp-1 containers#create-the-secrets
+within 60 prints "worker-1 .* $(on cp-1 prismesh key list full-keyring | cut -d' ' -f1)" on cp-1 prismesh peers
+
+step "Without the redirect, DaemonSets serve kube-proxy"
+quietly on cp-1 'helm upgrade prismesh ./chart --namespace kube-system --reuse-values --set redirect=false
+    kubectl -n kube-system rollout status daemonset prismesh-core prismesh-worker'
 for node in cp-1 worker-1; do within 60 ready_apiservers $node 1; done
+fails has_table worker-1
 prints 'runs as a DaemonSet' output_of worker-1 existing-cluster#point-kubelet
 follow cp-1 existing-cluster#point-kube-proxy
 within 60 uses_prismesh worker-1 kube-proxy
