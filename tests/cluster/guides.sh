@@ -22,7 +22,7 @@ output_of() {
 follow() { quietly output_of "$@"; }
 
 make_keyrings() {
-    follow cp-1 install#make-the-keyrings
+    follow cp-1 manual#make-the-keyrings
     on cp-1 cp full-keyring reader-keyring /shared
 }
 
@@ -46,21 +46,33 @@ prepare_for_containers() {
 configure_and_start() {
     on "$1" cp "$(keyring_of "$1")" .
     case $1 in
-        cp-*) follow "$1" install#configure-a-control-plane-node "ADDRESS=$(address "$1")" ;;
-        *) follow "$1" install#configure-a-worker ;;
+        cp-*) follow "$1" manual#configure-a-control-plane-node "ADDRESS=$(address "$1")" ;;
+        *) follow "$1" manual#configure-a-worker ;;
     esac
-    follow "$1" install#start-the-agent
+    follow "$1" manual#start-the-agent
 }
 
 # install_agents "CONTROL_PLANE..." "WORKER..."
 install_agents() {
-    step "Install the agents"
+    step "Configure the agents by hand"
     each "$1 $2" install_package
     make_keyrings
     each "$1" configure_and_start
     each "$2" configure_and_start
-    within 30 prints "${2##* }" output_of cp-1 install#check-the-agents
+    within 30 prints "${2##* }" output_of cp-1 manual#check-the-agents
 }
+
+# enable_nodes "WORKER..." [PAGE#ANCHOR]: the two commands of the install guide, on the control-plane nodes and these workers.
+enable_nodes() {
+    local section=${2-install#enable-prismesh}
+    step "Install the package, and enable prismesh"
+    each "$control_planes $1" install_package
+    each "$control_planes" enable_patiently "$section"
+    each "$1" enable_patiently "$section"
+}
+
+# `enable` has time limits, which a busy machine can exceed. It then undoes its changes. redirect.sh demands success at the first attempt.
+enable_patiently() { within 120 output_of "$@"; }
 
 join_by_guide() {
     local commands

@@ -81,8 +81,13 @@ start_machine() {
     within 120 on "$1" systemctl is-active containerd
 }
 
-# Kills all processes of the machine, and starts it again with its disk. Its network namespace stays, so that is emptied.
 reboot_machine() {
+    stop_machine "$1"
+    start_machine "$1"
+}
+
+# Kills all processes of the machine. Its disk stays. So does its network namespace, so that is emptied.
+stop_machine() {
     kill -KILL "$(head -1 "$TEST_BED/$1/cgroup.procs")"
     within 60 find "$TEST_BED/$1" -depth -type d -delete
     nsenter --net="/run/netns/$1" bash -ec '
@@ -91,7 +96,6 @@ reboot_machine() {
         ip route flush table local root 169.254.0.0/16
         nft flush ruleset
         conntrack --flush' 2>/dev/null
-    start_machine "$1"
 }
 
 # start_haproxy MACHINE PORT: HAProxy with health checks every two seconds.
@@ -226,12 +230,17 @@ redirect_is_active() { on "$1" prismesh status --json | jq -e "any(.redirects[];
 
 has_table() { prints '^table ip6? prismesh$' on "$1" nft list tables; }
 
-# Installs prismesh without a package, and starts it.
-start_agent() {
-    on "$1" "ln -s /shared/prismesh /usr/bin/prismesh
+# install_programs "MACHINE...": installs the program and its units, without a package.
+install_programs() {
+    cp "$PRISMESH_BINARY" prismesh
+    cp -r "$repository/docs/deploy/systemd" .
+    each "$1" on 'ln -s /shared/prismesh /usr/bin/prismesh
         systemd-sysusers /shared/systemd/sysusers.conf 2>/dev/null
-        cp /shared/systemd/prismesh* /etc/systemd/system
-        install -D -m 0640 -g prismesh /shared/keyring.${1%-*} /etc/prismesh/keyring
+        cp /shared/systemd/prismesh* /etc/systemd/system'
+}
+
+start_agent() {
+    on "$1" "install -D -m 0640 -g prismesh /shared/keyring.${1%-*} /etc/prismesh/keyring
         cat >/etc/prismesh/config.yaml
         systemctl --quiet enable --now prismesh" <<-EOF
 		cluster: test
@@ -254,8 +263,7 @@ create_halves() {
     even=$(seq -s ' ' -f worker-%g 2 2 "$1")
     create_cluster "$(seq -f worker-%g "$1")"
     step "The kubelets of $even are pointed at prismesh"
-    cp "${PRISMESH_BINARY}" prismesh
-    cp -r "$repository/docs/deploy/systemd" .
+    install_programs "$control_planes $even"
     ./prismesh keygen >keyring.cp
     ./prismesh key public keyring.cp >keyring.worker
     each "$control_planes $even" start_agent

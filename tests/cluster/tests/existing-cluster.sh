@@ -3,7 +3,7 @@ source "$(dirname "$0")/../guides.sh"
 
 create_cluster worker-1
 nodes="$control_planes worker-1"
-install_agents "$control_planes" worker-1
+enable_nodes worker-1 existing-cluster#start-the-agents
 
 # kubelet updates the volumes of a pod when the pod changes, or else within two minutes.
 refresh_kube_proxy() { quietly kubectl -n kube-system annotate --overwrite pods -l k8s-app=kube-proxy refresh=$RANDOM; }
@@ -33,12 +33,13 @@ is_healthy worker-1
 step "A worker joins later"
 each "worker-2 worker-3" start_machine
 each "worker-2 worker-3" install_package
-each "worker-2 worker-3" configure_and_start
 join_node worker-2
+follow worker-2 existing-cluster#start-the-agents
 follow worker-2 existing-cluster#point-kubelet
 clients_use_prismesh worker-2
 
 step "kube-proxy goes back to the load balancer"
+prints 'kubelet is pointed at the agent' output_of worker-1 uninstall#disable-prismesh
 follow cp-1 uninstall#restore-kube-proxy
 within 60 prints 'kube-proxy \(pid [0-9]+\) has a connection' on worker-1 prismesh doctor
 
@@ -68,6 +69,8 @@ each "$control_planes" follow migrate#point-the-administrators-kubeconfig
 each "$nodes" follow migrate#remove-the-fallback
 on lb systemctl stop haproxy
 quietly on cp-1 kubeadm upgrade node
+join=$(on cp-1 kubeadm token create --print-join-command)
+quietly on worker-3 prismesh enable --no-redirect 10.88.0.11:6443 "${join#*:7445}"
 join_by_guide worker-3
 clients_use_prismesh worker-3
 
@@ -79,6 +82,8 @@ kubectl -n kube-system get configmap kube-proxy -o yaml | sed $by_hand | quietly
 prints 'earlier server is unknown' output_of worker-3 uninstall#restore-the-files
 on worker-3 sed -i $by_hand /etc/kubernetes/kubelet.conf
 each "$nodes worker-2 worker-3" follow uninstall#restore-the-files
+refresh_kube_proxy
+for node in $nodes worker-2 worker-3; do within 120 follow "$node" uninstall#disable-prismesh; done
 each "$nodes worker-2 worker-3" follow uninstall#remove-the-package
 on worker-1 cmp /etc/kubernetes/kubelet.conf original.conf
 fails pgrep -x prismesh

@@ -32,8 +32,7 @@ step "The virtual address leaves a dead HAProxy, without prismesh"
 fail_over_and_back
 
 step "It does the same with prismesh"
-install_agents "$control_planes" worker-1
-each "$protected" follow redirect#turn-the-redirect-on "endpoint=$virtual_address:8443"
+enable_nodes worker-1
 # cp-1 has the virtual address, and so does not redirect it.
 for node in cp-2 cp-3 worker-1; do within 60 redirect_is_active $node host; done
 within 90 is_redirected worker-1 kubelet

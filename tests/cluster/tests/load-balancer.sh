@@ -3,16 +3,12 @@
 source "$(dirname "$0")/../guides.sh"
 
 create_cluster worker-1
-install_agents "$control_planes" worker-1
-
-step "Point kubelet"
-follow worker-1 existing-cluster#keep-the-load-balancer-as-a-fallback
-wait_for_apiservers worker-1
-follow worker-1 existing-cluster#point-kubelet
-within 120 uses_prismesh worker-1 kubelet
+enable_nodes worker-1
+within 120 is_redirected worker-1 kubelet
 
 step "The load balancer dies"
-load_balancer_answers() { on worker-1 curl --silent --insecure https://10.88.0.10:6443/readyz; }
+# On a node with prismesh, the agent would answer.
+load_balancer_answers() { on lb curl --silent --insecure https://10.88.0.10:6443/readyz; }
 within 60 load_balancer_answers
 kill_load_balancer
 fails load_balancer_answers

@@ -3,7 +3,7 @@ source "$(dirname "$0")/../guides.sh"
 
 install_package() {
     on "$1" 'ln -s /shared/packages/prismesh-*-linux-amd64 .'
-    follow "$1" install#without-a-package
+    follow "$1" manual#without-a-package
 }
 
 control_planes=cp-1

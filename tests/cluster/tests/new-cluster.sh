@@ -26,18 +26,18 @@ prints 'server: https://127.0.0.1:7445' kubectl -n kube-system get configmap kub
 step "Rotate the gossip keys"
 install_keyring() { on "$1" "install -m 0640 -g prismesh $(keyring_of "$1") /etc/prismesh/keyring"; }
 distribute() {
-    follow cp-1 maintenance#distribute-the-keyrings
+    follow cp-1 manual#distribute-the-keyrings
     on cp-1 mv full-keyring reader-keyring /shared
     each "${nodes#cp-1}" install_keyring
     within 60 prints 'same keys \(6 compared' on cp-1 prismesh doctor
 }
 second_key() { on cp-1 prismesh key list /etc/prismesh/keyring | awk 'NR == 2 { print $1 }'; }
-follow cp-1 maintenance#add-a-key
+follow cp-1 manual#add-a-key
 within 30 prints 'worker-1 has [0-9a-f]+; this node has' on cp-1 prismesh doctor
 distribute
-follow cp-1 maintenance#use-the-new-key "NEW=$(second_key)"
+follow cp-1 manual#use-the-new-key "NEW=$(second_key)"
 distribute
-follow cp-1 maintenance#remove-the-old-key "OLD=$(second_key)"
+follow cp-1 manual#remove-the-old-key "OLD=$(second_key)"
 distribute
 prints 'gossip keys changed' on worker-1 journalctl -u prismesh
 

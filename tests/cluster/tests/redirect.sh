@@ -1,23 +1,14 @@
-# The redirects protect kubelet, kube-proxy and pods, and fail open. The arguments select parts; the default is all.
+# `prismesh enable --pods` protects kubelet, kube-proxy and pods, and fails open. The arguments select parts; the default is all.
 #
 # worker-3 has no prismesh, for contrast.
 source "$(dirname "$0")/../guides.sh"
 source "$here/pods.sh"
+source "$here/tests/redirect/commands.sh"
+source "$here/tests/redirect/new-nodes.sh"
 
 workers="worker-1 worker-2"
 protected="$control_planes $workers"
 leaders_per_node=4
-
-redirect_everywhere() {
-    local before
-    before=$(state_of_kubernetes)
-    install_agents "$control_planes" "$workers"
-    step "Turn the redirects on"
-    each "$protected" follow redirect#turn-the-redirect-on
-    each "$protected" is_protected
-    within 60 prints 'ok +connections to the load balancer arrive' on worker-1 prismesh doctor
-    diff <(echo "$before") <(state_of_kubernetes)
-}
 
 # Both redirects are active, and the clients of the load balancer use the agent. On a control-plane node, kubelet is no such client.
 is_protected() {
@@ -71,7 +62,7 @@ outage() {
     [[ $(ready_since $protected) == "$before" && $(lost_leases $workers) == "$lost" ]]
 }
 
-# This part comes first, so that it would hit connections that are older than the redirect.
+# This part comes first, so that it would hit connections that are older than `enable`.
 load-balancer-silent() {
     step "The load balancer is silent for 70 s"
     outage links lb all down
@@ -117,11 +108,11 @@ etcd-stopped() { control_plane_fault "etcd is stopped on one node for 20 s" 'sto
 
 agent-fails() {
     step "For 70 s, the agent of worker-1 cannot start. The agent of worker-2 is frozen, and later removed"
-    local before began=$EPOCHSECONDS drop_in=/run/systemd/system/prismesh.service.d/broken.conf
-    before=$(ready_since $protected)
+    local before sync began=$EPOCHSECONDS drop_in=/run/systemd/system/prismesh.service.d/broken.conf
+    before=$(ready_since $protected) sync=$(on worker-1 systemctl show --property MainPID prismesh-sync)
     on worker-1 "mkdir -p ${drop_in%/*}; printf '[Service]\nExecStart=\nExecStart=/bin/false\n' >$drop_in
-        systemctl daemon-reload; pkill -KILL -x prismesh"
-    on worker-2 pkill -STOP -x prismesh
+        systemctl daemon-reload; systemctl kill --signal KILL prismesh"
+    on worker-2 systemctl kill --signal STOP prismesh
     sleep 4
     for node in $workers; do
         quietly on "$node" curl --silent --show-error --fail --insecure --max-time 3 https://10.88.0.10:6443/version
@@ -133,9 +124,12 @@ agent-fails() {
     sleep $((began + 70 > EPOCHSECONDS ? began + 70 - EPOCHSECONDS : 0))
     for node in $workers; do new_service_answers "$node" 5; done
     [[ $(ready_since $protected) == "$before" ]]
+    # Each start of `sync` would cost a request.
+    [[ $(on worker-1 systemctl show --property MainPID prismesh-sync) == "$sync" ]]
+    fails on worker-2 pgrep -x prismesh
     on worker-1 "rm $drop_in; systemctl daemon-reload; systemctl reset-failed; systemctl restart prismesh"
     install_package worker-2
-    on worker-2 systemctl start prismesh
+    follow worker-2 install#enable-prismesh
     recover
 }
 
@@ -154,40 +148,13 @@ upgrade() {
     recover
 }
 
-late-join() {
-    step "A worker joins as always, and then needs the same steps"
-    start_machine worker-4
-    start_pod_network worker-4
-    join_node worker-4
-    install_package worker-4
-    configure_and_start worker-4
-    follow worker-4 redirect#turn-the-redirect-on
-    is_protected worker-4
-    recover
-}
-
-turn-off() {
-    step "The way back"
-    local before since
-    before=$(state_of_kubernetes) since=$(ready_since $protected)
-    for node in $workers $control_planes; do
-        follow "$node" redirect#turn-the-redirect-off
-        fails has_table "$node"
-    done
-    for node in $workers; do
-        within 40 has_renewed_lease "$node" "$EPOCHSECONDS"
-        pod_reaches_api "client-$node"
-    done
-    diff <(echo "$before") <(state_of_kubernetes)
-    [[ $(ready_since $protected) == "$since" ]]
-}
-
-(($#)) || set -- load-balancer-{silent,killed} policies power-loss hang etcd-stopped agent-fails flush upgrade late-join turn-off
+(($#)) || set -- load-balancer-{silent,killed} policies power-loss hang etcd-stopped agent-fails flush \
+    refusals at-rest secret key-rotation upgrade late-join new-control-plane disable ansible
 create_cluster "$workers worker-3"
 start_add_ons "$protected worker-3"
 each "$workers worker-3" start_client
 for node in $workers worker-3; do within 60 new_service_answers "$node" 5; done
 # The leaders start first, so that their connections have to move to the agent.
 each "$workers worker-3" start_leaders $leaders_per_node
-redirect_everywhere
+enable_everywhere
 for part in "$@"; do "$part"; done

@@ -1,0 +1,222 @@
+# The parts of redirect.sh that try `enable`, `sync`, `key rotate` and `disable`.
+
+# Prints all that the commands may change on a machine.
+state_of_prismesh() {
+    on "$1" 'find /etc/prismesh /etc/systemd/system -not -type d -not -name .lock -printf "%p %l\n" | sort
+        find /etc/prismesh -type f -not -name .lock -exec sha256sum {} + | sort
+        systemctl show --property ActiveState,MainPID prismesh.service prismesh.socket prismesh-sync.service
+        nft list tables | grep prismesh || true'
+}
+
+# changes_nothing MACHINE COMMAND...
+changes_nothing() {
+    local before
+    before=$(state_of_prismesh "$1")
+    "${@:2}"
+    diff <(echo "$before") <(state_of_prismesh "$1")
+}
+
+# ends_with WORD COMMAND...: the command succeeds, and its last line begins with this word.
+ends_with() {
+    local output
+    output=$("${@:2}") && [[ ${output##*$'\n'} == "$1"* ]] || { printf 'expected %s after:\n%s\n' "$1" "$output" >&2 && return 1; }
+}
+
+# refuses MACHINE PATTERN: `enable` fails with this reason, and leaves the machine as it was.
+refuses() { changes_nothing "$1" prints "$2" on "$1" 'output=$(prismesh enable --pods 2>&1) || echo "$output"'; }
+
+enable_node() { ends_with changed: output_of "$1" install#enable-prismesh; }
+
+enable_everywhere() {
+    local before
+    before=$(state_of_kubernetes)
+    each "$protected" install_package
+    step "A worker cannot be the first node, and a dry run changes nothing"
+    refuses worker-1 'control-plane node'
+    changes_nothing cp-1 quietly on cp-1 prismesh enable --pods --dry-run
+    fails kubectl -n kube-system get secret prismesh
+    step "Enable prismesh"
+    for node in $control_planes; do enable_node "$node"; done
+    each "$workers" enable_node
+    step "All nodes are protected, and Kubernetes is as it was"
+    each "$protected" is_protected
+    for node in cp-1 worker-1; do within 90 prints 'Errors: 0. Warnings: 0.' output_of $node install#check-a-node; done
+    diff <(echo "$before") <(state_of_kubernetes)
+    step "A second enable changes nothing"
+    has_seeds cp-1 12 13
+    has_seeds worker-1 11 12 13
+    for node in cp-1 worker-1; do changes_nothing $node ends_with unchanged: output_of $node install#enable-prismesh; done
+}
+
+# has_seeds MACHINE NUMBER...: the seeds are exactly the machines with these last numbers in their addresses.
+has_seeds() { [[ $(on "$1" grep ^seeds: /etc/prismesh/config.yaml | grep -oP '\d+(?=:7447)' | sort | xargs) == "${*:2}" ]]; }
+
+refusals() {
+    step "enable refuses a load balancer that terminates TLS, and port 443"
+    install_package worker-3
+    quietly on cp-1 'cd /etc/kubernetes/pki; cat apiserver.{crt,key} >/shared/apiserver.pem
+        openssl req -x509 -CA ca.crt -CAkey ca.key -newkey rsa:2048 -noenc -keyout - -subj /CN=lb \
+            -addext subjectAltName=IP:10.88.0.10 -addext basicConstraints=CA:false >/shared/lb.pem'
+    on lb 'cat >/run/other.cfg; systemd-run --quiet --unit other haproxy -f /run/other.cfg' <<-EOF
+		defaults
+		  timeout connect 5s
+		  timeout client 1m
+		  timeout server 1m
+		listen terminating
+		  bind :8443 ssl crt /shared/lb.pem alpn h2
+		  bind :8444 ssl crt /shared/apiserver.pem alpn h2
+		  mode http
+		  server cp-1 10.88.0.11:6443 ssl verify none
+		listen shared
+		  bind :443
+		  server cp-1 10.88.0.11:6443
+	EOF
+    within 30 on worker-3 curl --silent --insecure https://10.88.0.10:8443/version
+    # kubelet does not read its file again.
+    use_port() { on worker-3 "sed -Ei 's/(10.88.0.10):[0-9]+/\1:$1/' /etc/kubernetes/kubelet.conf"; }
+    for port in 8443 8444; do
+        use_port $port
+        refuses worker-3 'terminates TLS'
+    done
+    use_port 443
+    refuses worker-3 --dedicated-port
+    quietly on worker-3 prismesh enable --dedicated-port --dry-run
+    use_port 6443
+    on lb systemctl stop other
+
+    step "enable undoes its changes if the agent reaches no apiserver"
+    local rule="OUTPUT -m iprange --dst-range 10.88.0.11-10.88.0.13 -j DROP"
+    on worker-3 iptables -I "$rule"
+    refuses worker-3 'can use no apiserver.*as it was before'
+    on worker-3 iptables -D "$rule"
+    within 40 has_renewed_lease worker-3 "$EPOCHSECONDS"
+    follow worker-3 uninstall#remove-the-package
+}
+
+secret() {
+    step "The Secret does not reveal the full keyring, and a kubelet can only read it"
+    local kubelet="kubectl --kubeconfig /etc/kubernetes/kubelet.conf -n kube-system" key
+    on worker-1 "$kubelet get secret prismesh -o json" | jq -r '.data[] | @base64d' >secret
+    keys() { on "$1" cat /etc/prismesh/keyring | grep -v '^#' | grep -oE '[A-Za-z0-9+/_-]{40,}' | sort -u; }
+    [[ $(comm -23 <(keys cp-1) <(keys worker-1)) ]]
+    for key in $(keys worker-1); do grep -qF -- "$key" secret; done
+    for key in $(comm -23 <(keys cp-1) <(keys worker-1)); do fails grep -qF -- "$key" secret; done
+    prints Forbidden on worker-1 "$kubelet annotate secret prismesh written=true"
+    prints Forbidden on worker-1 "$kubelet delete secret prismesh"
+}
+
+# Prints how many requests for single Secrets the apiservers have answered, without watches. The pods of this cluster mount no Secret.
+secret_requests() {
+    local node
+    for node in $control_planes; do kubectl --server "https://$(address "$node"):6443" get --raw /metrics; done |
+        awk '/^apiserver_request_total.*resource="secrets",scope="resource"/ { sum += $NF } END { print sum }' | grep .
+}
+
+# watch_of MACHINE: prints the local address of the connection of `sync`, which opens a new connection for each watch.
+watch_of() {
+    on "$1" 'ss -Htnp state established | grep "pid=$(systemctl show --value --property MainPID prismesh-sync),"' |
+        awk '/:6443 / { print $3 }' | grep .
+}
+
+at-rest() {
+    step "At rest for 70 s, each node keeps one watch, and makes no request"
+    local before
+    requests() { secret_requests && for node in $protected; do watch_of "$node" || return; done; }
+    within 90 requests
+    before=$(requests)
+    sleep 70
+    diff <(echo "$before") <(requests)
+}
+
+key_ids() { on "$1" prismesh key list /etc/prismesh/keyring | awk '{ print $1 }' | xargs; }
+
+has_keys() { [[ $(key_ids "$1") == "$2" ]]; }
+
+# is_rotated OLD_ID: all nodes have one key, which is not the old key.
+is_rotated() {
+    local new
+    new=$(key_ids cp-1)
+    [[ $new != "$1" && $new != *' '* ]]
+    each "$protected" has_keys "$new"
+    within 60 prints 'same keys \(5 compared' on cp-1 prismesh doctor
+}
+
+key-rotation() {
+    step "One command rotates the keys"
+    local old
+    old=$(key_ids cp-1)
+    follow cp-1 maintenance#rotate-the-gossip-keys
+    is_rotated "$old"
+
+    step "A rotation names the node that it waits for, and another node resumes it"
+    old=$(key_ids cp-1)
+    on worker-1 systemctl stop prismesh-sync
+    on cp-1 systemd-run --quiet --unit rotation prismesh key rotate
+    within 60 prints 'worker-1' on cp-1 journalctl --unit rotation --grep "'waiting: 1 of'"
+    on cp-1 systemctl kill --signal KILL rotation
+    has_keys worker-1 "$old"
+    local added
+    added=$(key_ids cp-1)
+    on worker-1 systemctl start prismesh-sync
+    follow cp-2 maintenance#rotate-the-gossip-keys
+    is_rotated "$old"
+    has_keys cp-1 "${added#"$old "}"
+
+    step "A node that is off during a rotation gets the keys when it returns"
+    old=$(key_ids cp-1)
+    stop_machine worker-2
+    follow cp-1 maintenance#rotate-the-gossip-keys
+    step "The node returns"
+    start_machine worker-2
+    within 120 has_keys worker-2 "$(key_ids cp-1)"
+    is_rotated "$old"
+    recover
+}
+
+disable() {
+    step "prismesh disable is the way back"
+    local before since
+    before=$(state_of_kubernetes) since=$(ready_since $protected)
+    changes_nothing worker-1 quietly on worker-1 prismesh disable --dry-run
+    for node in $workers $control_planes; do
+        ends_with changed: output_of "$node" uninstall#disable-prismesh
+        fails has_table "$node"
+        fails on "$node" pgrep -x prismesh
+    done
+    changes_nothing worker-1 ends_with unchanged: output_of worker-1 uninstall#disable-prismesh
+    for node in $workers; do
+        within 40 has_renewed_lease "$node" "$EPOCHSECONDS"
+        pod_reaches_api "client-$node"
+    done
+    each "$protected" follow uninstall#remove-the-package
+    follow cp-1 uninstall#delete-the-secret
+    diff <(echo "$before") <(state_of_kubernetes)
+    [[ $(ready_since $protected) == "$since" ]]
+}
+
+# After `disable`, this part begins with a cluster that has nothing of prismesh.
+ansible() {
+    step "The playbook enables prismesh on all nodes, and a second run changes nothing"
+    block automation#ansible yaml >packages/playbook.yaml
+    printf '%s\n' '[control_plane]' $control_planes '[workers]' $workers >inventory
+    # The last two arguments of ssh are the machine and the command.
+    printf '#!/bin/bash\nexec on "${@: -2}"\n' | install /dev/stdin ssh
+    cat >ansible.cfg <<-EOF
+		[defaults]
+		inventory = inventory
+		remote_user = root
+		interpreter_python = /usr/bin/python3
+		internal_poll_interval = 0.1
+		[ssh_connection]
+		ssh_executable = $PWD/ssh
+		transfer_method = piped
+		pipelining = true
+	EOF
+    # Each task of apt would spend ten seconds on reading these lists.
+    each "$protected" on 'rm -rf /var/lib/apt/lists/*'
+    play() { HOME=/run LC_ALL=C.UTF-8 ansible-playbook packages/playbook.yaml; }
+    quietly play
+    each "$protected" is_protected
+    within 90 has_seeds worker-1 11 12 13
+    [[ $(play 2>&1 | grep -c 'ok=3 *changed=0') == 5 ]]
+}

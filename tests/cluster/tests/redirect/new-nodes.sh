@@ -1,0 +1,75 @@
+# The parts of redirect.sh in which nodes come and go. Each part removes its nodes again.
+
+start_new_node() {
+    start_machine "$1"
+    start_pod_network "$1"
+}
+
+remove_worker() {
+    follow "$1" uninstall#disable-prismesh
+    stop_machine "$1"
+    quietly kubectl delete node "$1"
+}
+
+late-join() {
+    local join
+    join=$(on cp-1 kubeadm token create --print-join-command)
+    each "worker-4 worker-5" start_new_node
+
+    step "cloud-init joins a worker, and enables prismesh"
+    block automation#cloud-init yaml | sed "s|https://packages.example.com|file:///shared/packages|; s|kubeadm join .*|$join|" >user-data
+    run_cloud_init worker-4
+    is_protected worker-4
+
+    step "A worker enables prismesh with a bootstrap token, and joins while the load balancer is dead"
+    install_package worker-5
+    ends_with changed: output_of worker-5 automation#enable-a-node-before-it-joins "JOIN='${join#kubeadm join }'"
+    kill_load_balancer
+    quietly on worker-5 "$join"
+    is_protected worker-5
+    on lb systemctl start haproxy
+    # Each node must now follow the Secret with kubelet's credentials.
+    quietly on cp-1 kubeadm token delete "$(awk '{ print $5 }' <<<"$join")"
+    follow cp-1 maintenance#rotate-the-gossip-keys
+    for node in worker-4 worker-5; do within 30 has_keys $node "$(key_ids cp-1)"; done
+    each "worker-4 worker-5" remove_worker
+    recover
+}
+
+# run_cloud_init MACHINE: runs the stages of a first boot with the file `user-data`, and with only the modules for commands.
+run_cloud_init() {
+    cp -r "$repository/target/tools/cloud-init" .
+    quietly on "$1" 'export PYTHONPATH=/shared/cloud-init/usr/lib/python3/dist-packages PATH=$PATH:/shared/cloud-init/usr/bin
+        rm -rf /etc/cloud /var/lib/cloud
+        install -D /dev/stdin /etc/cloud/cloud.cfg
+        install -D -t /var/lib/cloud/seed/nocloud /shared/user-data
+        echo "instance-id: $HOSTNAME" >/var/lib/cloud/seed/nocloud/meta-data
+        cloud-init schema --config-file /shared/user-data
+        cloud-init init --local
+        cloud-init init
+        cloud-init modules --mode config
+        cloud-init modules --mode final' <<-EOF
+		datasource_list: [NoCloud]
+		network: {config: disabled}
+		cloud_config_modules: [runcmd]
+		cloud_final_modules: [scripts-user]
+	EOF
+}
+
+new-control-plane() {
+    step "The seeds follow a control-plane node that joins"
+    start_new_node cp-4
+    join_node cp-4
+    install_package cp-4
+    enable_node cp-4
+    within 120 ready_apiservers worker-1 4
+    within 120 has_seeds worker-1 11 12 13 14
+
+    step "The seeds follow a control-plane node that leaves"
+    follow cp-4 control-plane-nodes#remove-a-node
+    stop_machine cp-4
+    within 60 kubectl delete node cp-4
+    within 180 has_seeds worker-1 11 12 13
+    within 60 on cp-1 prismesh forget cp-4
+    recover
+}
