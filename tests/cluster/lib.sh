@@ -236,6 +236,7 @@ install_programs() {
     cp -r "$repository/docs/deploy/systemd" .
     each "$1" on 'ln -s /shared/prismesh /usr/bin/prismesh
         systemd-sysusers /shared/systemd/sysusers.conf 2>/dev/null
+        install -d /etc/prismesh
         cp /shared/systemd/prismesh* /etc/systemd/system'
 }
 

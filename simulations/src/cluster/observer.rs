@@ -33,7 +33,6 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 /// A kubelet renews its lease every 10 s.
 const NORMAL_LEASE_AGE: Duration = Duration::from_secs(12);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
@@ -55,9 +54,6 @@ pub struct Options {
     /// Seconds by which new pods may run later through prismesh
     #[arg(long, default_value_t = report::TOLERANCE.as_secs())]
     pod_tolerance: u64,
-    /// Print the state every ten seconds
-    #[arg(long)]
-    progress: bool,
 }
 
 /// The workers that use one path to the API. The first one also runs a watch and sends requests.
@@ -127,16 +123,12 @@ pub async fn observe(options: Options) -> Result<()> {
         .iter()
         .for_each(|half| half.state().worst = Figures::default());
     shell(&options.begin).await?;
-    let progress = options
-        .progress
-        .then(|| AbortOnDropHandle::new(tokio::spawn(print_progress(halves.clone()))));
     tokio::try_join!(
         shell(&options.end),
         halves[0].create_pods(&api, &label),
         halves[1].create_pods(&api, &label)
     )?;
     let recovered = wait_until_normal(&halves).await.context("after the fault");
-    drop(progress);
     let worst = halves.each_ref().map(|half| half.state().worst);
     report::compare(
         &worst,
@@ -169,16 +161,6 @@ async fn wait_until_normal(halves: &[Arc<Half>; 2]) -> Result<()> {
         sleep(INTERVAL).await;
     }
     Ok(())
-}
-
-async fn print_progress(halves: [Arc<Half>; 2]) {
-    let begun = Instant::now();
-    report::print_progress_heading();
-    loop {
-        sleep(PROGRESS_INTERVAL).await;
-        let now = halves.each_ref().map(|half| half.state().now);
-        report::print_progress(begun.elapsed(), &now, halves[0].nodes.len());
-    }
 }
 
 /// Changes the object that the watches follow, and reads nodes, leases and pods. Turns to the next

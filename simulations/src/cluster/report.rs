@@ -32,35 +32,6 @@ impl Figures {
     }
 }
 
-pub(super) fn print_progress_heading() {
-    const COLUMNS: &str = "Ready  lease age  new pods  watch ";
-    println!(
-        "\n{:7}{:37}through prismesh\n{:7}{COLUMNS}   {COLUMNS}",
-        "", "through the load balancer", ""
-    );
-}
-
-pub(super) fn print_progress(elapsed: Duration, halves: &[Figures; 2], nodes: usize) {
-    let [load_balancer, prismesh] = halves.map(|now| {
-        let pods = if now.pod_wait.is_zero() {
-            "running"
-        } else {
-            "pending"
-        };
-        let watch = if now.watch_silence < Duration::from_secs(3) {
-            "live"
-        } else {
-            "silent"
-        };
-        format!(
-            "{}/{nodes}    {:7} s  {pods:8}  {watch:6}",
-            nodes - now.not_ready,
-            now.lease_age.as_secs()
-        )
-    });
-    println!("{:3} s  {load_balancer}   {prismesh}", elapsed.as_secs());
-}
-
 /// Fails if a figure is worse through prismesh.
 pub(super) fn compare(halves: &[Figures; 2], nodes: usize, pod_tolerance: Duration) -> Result<()> {
     let count = |[one, other]: [(usize, usize); 2]| {

@@ -62,7 +62,7 @@ pub struct Options {
 pub enum Kubernetes {
     /// API servers and etcd
     Apiservers,
-    /// A whole kubeadm cluster whose load balancer dies. Needs root
+    /// A whole kubeadm cluster whose load balancer dies. Needs root and micromamba
     Cluster,
 }
 
@@ -83,7 +83,8 @@ pub fn main(options: &Options) -> ExitCode {
         return cluster::main(&cluster::Options {
             script: "demo".into(),
             arguments: vec![workers.to_string()],
-            kubernetes: None,
+            // conda-forge has this version ready-made, which saves a build of Kubernetes.
+            kubernetes: Some("1.34.3".into()),
         });
     }
     let runtime = match tokio::runtime::Runtime::new() {

@@ -1,7 +1,53 @@
-# `demo --kubernetes=cluster`. The argument is the number of workers.
+# `demo --kubernetes=cluster`. The argument is the number of workers. Those with even numbers have prismesh.
 source "$(dirname "$0")/../lib.sh"
+source "$here/pods.sh"
 
-create_halves "${1:-4}"
-step "The load balancer dies for 70 s, and each worker is given a new pod"
-"$SIMULATIONS" observe --workers "${1:-4}" --apiserver 10.88.0.11:6443 --progress \
-    kill_load_balancer 'sleep 70; on lb systemctl start haproxy'
+without=$(seq -s ' ' -f worker-%g 1 2 "${1:-2}")
+with=$(seq -s ' ' -f worker-%g 2 2 "${1:-2}")
+
+# column "WORKER...": prints how many of the workers are Ready, and what becomes of a new Service on the first worker.
+column() {
+    local ready service
+    service=$(new_service_answers "${1%% *}" 5) || true
+    ready=$(kubectl get nodes $1 --no-headers | awk '$2 == "Ready" { ready++ } END { print ready + 0 " of " NR }')
+    case ${service#*Service } in
+        answers*) service="yes       ${service#*answers }" ;;
+        "does not answer"*) service="yes       NO" ;;
+        *) service="NO        NO" ;;
+    esac
+    printf '%-8s %-25s' "$ready" "$service"
+}
+
+# row TITLE
+row() {
+    column "$without" >without &
+    column "$with" >with
+    wait $!
+    printf '%-8s %s %s\n' "$1" "$(<without)" "$(<with)"
+}
+
+create_cluster "$without $with"
+start_add_ons "$control_planes $without $with"
+each "worker-1 worker-2" start_client
+for node in worker-1 worker-2; do within 60 new_service_answers $node 5; done
+
+step "prismesh enable --pods, on the control-plane nodes and on $with"
+install_programs "$control_planes $with"
+for node in $control_planes; do quietly on "$node" prismesh enable --pods; done
+each "${with#worker-2}" on 'prismesh enable --pods >/dev/null'
+on worker-2 prismesh enable --pods
+within 90 is_redirected worker-2 kube-proxy
+
+step "The load balancer dies. Every 10 s, a new Service must resolve in CoreDNS and answer through a worker's ingress"
+printf '\n%-8s %-34s %s\n' '' 'without prismesh' 'with prismesh'
+printf '%-8s %-34s %s\n' '' 'Ready    resolves  answers'{,}
+row before
+kill_load_balancer
+began=$SECONDS
+for second in 10 20 30 40 50 60 70; do
+    sleep $((began + second > SECONDS ? began + second - SECONDS : 0))
+    row "$second s"
+    cat with >>outage
+done
+fails grep NO outage
+quietly kubectl wait --for condition=Ready --timeout 5s nodes $with
