@@ -149,15 +149,24 @@ impl Api {
     }
 
     /// Returns when the head of a successful answer has arrived.
+    ///
+    /// A request without an answer is repeated once, because a redirect that becomes active resets
+    /// its connection. The API refuses a write with 409 if the first attempt has arrived.
     pub(super) async fn open(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<Answer> {
-        let (stream, request) = (self.dial().await?, (method, path, body));
-        self.send(stream, self.tls()?, &self.server_name, request)
-            .await
+        let attempt = async || {
+            let (stream, request) = (self.dial().await?, (method.clone(), path, body));
+            self.send(stream, self.tls()?, &self.server_name, request)
+                .await
+        };
+        match attempt().await {
+            Err(error) if Refusal::code_of(&error).is_none() => attempt().await,
+            answer => answer,
+        }
     }
 
     /// Sends a request over this connection, as a client that expects a certificate for `name`.
@@ -364,5 +373,23 @@ mod tests {
         let trusted: Vec<_> = certificates(&trusted).collect();
         assert_eq!(trusted, [real.cert.der().clone()]);
         assert!(pinned(forged.cert.pem().as_bytes(), &pins).is_err());
+    }
+
+    #[tokio::test]
+    async fn a_request_whose_connection_breaks_is_repeated_once() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server = listener.local_addr().unwrap().to_string().parse().unwrap();
+        let api = Api::new(server, Vec::new());
+        let mut connections = 0;
+        let close_each = async {
+            while let Ok(_connection) = listener.accept().await {
+                connections += 1;
+            }
+        };
+        tokio::select! {
+            answer = api.get("/version") => assert!(answer.is_err()),
+            () = close_each => panic!("the listener has failed"),
+        }
+        assert_eq!(connections, 2);
     }
 }
