@@ -148,8 +148,16 @@ upgrade() {
     recover
 }
 
-(($#)) || set -- load-balancer-{silent,killed} policies power-loss hang etcd-stopped agent-fails flush \
-    refusals at-rest secret key-rotation upgrade late-join new-control-plane disable ansible
+run_parts() {
+    local part
+    for part in "$@"; do "$part"; done
+}
+
+faults() { run_parts load-balancer-{silent,killed} policies power-loss hang etcd-stopped agent-fails flush; }
+
+commands() { run_parts refusals at-rest secret key-rotation upgrade late-join new-control-plane disable ansible; }
+
+(($#)) || set -- faults commands
 create_cluster "$workers worker-3"
 start_add_ons "$protected worker-3"
 each "$workers worker-3" start_client
@@ -157,4 +165,4 @@ for node in $workers worker-3; do within 60 new_service_answers "$node" 5; done
 # The leaders start first, so that their connections have to move to the agent.
 each "$workers worker-3" start_leaders $leaders_per_node
 enable_everywhere
-for part in "$@"; do "$part"; done
+run_parts "$@"
