@@ -1,5 +1,7 @@
 //! Finds out which tests this machine can run. The others are compiled as `#[ignore]`, so that they
 //! are reported as ignored and not as passed: the test harness cannot skip a test that has started.
+//!
+//! Also makes a static program 1 MB smaller, if this machine's C library can read packed relocations.
 
 use std::process::Command;
 
@@ -17,17 +19,25 @@ const CAPABILITIES: [(&str, &str); 6] = [
     ("has_fuse", "test $(id -u) = 0 && unshare --mount true </dev/fuse"),
 ];
 
+/// With an older glibc the program would crash at its start. The C library of another target is unknown.
+const CAN_PACK_RELOCATIONS: &str = r#"echo "$CARGO_CFG_TARGET_FEATURE" | grep -q crt-static && test "$HOST" = "$TARGET" &&
+    getconf GNU_LIBC_VERSION | awk -F'[ .]' '{ is_new = $2 > 2 || $3 >= 36 } END { exit !is_new }'"#;
+
 #[expect(clippy::print_stdout, reason = "cargo reads these lines")]
 fn main() {
     println!("cargo::rerun-if-changed=tests/lab/capabilities.rs");
     for (name, command) in CAPABILITIES {
         println!("cargo::rustc-check-cfg=cfg({name})");
-        if Command::new("sh")
-            .args(["-c", command])
-            .output()
-            .is_ok_and(|output| output.status.success())
-        {
+        if succeeds(command) {
             println!("cargo::rustc-cfg={name}");
         }
     }
+    if succeeds(CAN_PACK_RELOCATIONS) {
+        println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
+    }
+}
+
+fn succeeds(command: &str) -> bool {
+    let output = Command::new("sh").args(["-c", command]).output();
+    output.is_ok_and(|output| output.status.success())
 }
