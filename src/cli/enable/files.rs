@@ -95,10 +95,10 @@ impl ConfigFile {
     }
 
     pub(super) fn text(&self) -> Result<String> {
-        let (Some(block), own) = (&self.block, self.own_settings()?) else {
+        let Some(block) = &self.block else {
             return Ok(self.own.clone());
         };
-        let mut text = self.own.clone();
+        let (own, mut text) = (self.own_settings()?, self.own.clone());
         if !text.is_empty() && !text.ends_with('\n') {
             text.push('\n');
         }

@@ -3,7 +3,7 @@
 //! These commands only write the files from which the agent starts. The agent itself never uses the
 //! API, and works as before if the Secret or `sync` is gone.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -28,6 +28,7 @@ use super::kubeconfig::file::KubeconfigFile;
 use super::output::{Failure, print, print_error};
 use super::redirect::{connect_through, load, redirects, unload};
 use super::user::service_account;
+use crate::admin::Status;
 use crate::admin::status::RedirectState;
 use crate::config::redirect::Clients;
 use crate::config::{Config, HostPort, Setting};
@@ -52,6 +53,11 @@ const PROOF_TIMEOUT: Duration = REDIRECT_HOLD_DOWN.saturating_add(Duration::from
 const PROOF_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the Secret is written while other control-plane nodes write it too.
 const MAX_WRITES: usize = 8;
+/// The addresses of the package's socket unit.
+const DEFAULT_LISTENERS: [SocketAddr; 2] = [
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7445),
+    SocketAddr::new(IpAddr::V6(Ipv6Addr::LOCALHOST), 7445),
+];
 /// The groups that may read the Secret: kubelets, and the bootstrap tokens of kubeadm.
 const READERS: [&str; 2] = [
     "system:nodes",
@@ -162,7 +168,14 @@ impl Enable {
             };
             // The Secret now has this node as a seed, or the keys of a node that was faster.
             drop(lock);
-            sync::follow(&plan.node, &secret, group, || ConfigFile::read(CONFIG)).await?;
+            sync::follow(
+                &plan.node,
+                &secret,
+                group,
+                || ConfigFile::read(CONFIG),
+                drop,
+            )
+            .await?;
             report(&changed)
         })
     }
@@ -177,6 +190,13 @@ impl Enable {
             ),
         };
         let mut file = ConfigFile::read(CONFIG)?;
+        let had_pods = file
+            .block
+            .iter()
+            .any(|block| block.get(Setting::RedirectPods).is_some());
+        if had_pods && !self.redirect.pods {
+            print_error("warning: pods will no longer be redirected; give --pods to keep that");
+        }
         let has_written_keyring =
             (file.block.take()).is_some_and(|block| block.get(Setting::Keyring).is_some());
         let note = self.redirect.apply(&node, &api.ca, &api.server, &mut file);
@@ -185,10 +205,14 @@ impl Enable {
         }
         let secret = match node.secret(&api).await {
             Err(error) if node.apiserver.is_none() && is_forbidden(&error) => {
-                bail!("{CONTROL_PLANE_FIRST}: {error:#}")
+                bail!("{CONTROL_PLANE_FIRST}, unless the Helm chart runs prismesh here: {error:#}")
             }
             secret => secret?,
         };
+        ensure!(
+            secret["metadata"]["labels"]["app.kubernetes.io/instance"].is_null(),
+            "the Helm chart or its DaemonSets run prismesh in this cluster; uninstall them first"
+        );
         // Keys that an earlier `enable` has written may be those of another cluster, from before a
         // `kubeadm reset`. They are replaced, and never published.
         let by_hand = files::keyring()?.filter(|_| !has_written_keyring);
@@ -374,6 +398,9 @@ pub(super) struct Disable {
     /// Print what would change, and change nothing
     #[arg(long)]
     dry_run: bool,
+    /// Go on although clients would lose the API
+    #[arg(long)]
+    force: bool,
 }
 
 impl Disable {
@@ -382,15 +409,18 @@ impl Disable {
         runtime()?.block_on(async {
             let _lock = (!self.dry_run).then(files::lock).transpose()?;
             let mut file = ConfigFile::read(CONFIG)?;
-            let enabled = file.config().await;
             let Some(block) = file.block.take() else {
                 return print("unchanged: this node is not enabled\n");
             };
             // An agent that was set up by hand goes on with the operator's settings and keyring.
             let is_by_hand = block.get(Setting::Keyring).is_none();
             let remaining = file.config().await.ok().filter(|_| is_by_hand);
-            if remaining.is_none() {
-                check_no_client_is_pointed(&enabled?).await?;
+            if !self.force {
+                let status = agent_status().await.ok();
+                status.iter().try_for_each(check_load_balancer_works)?;
+                if remaining.is_none() {
+                    check_no_client_is_pointed(status).await?;
+                }
             }
             let keyring = files::keyring()?.filter(|_| is_by_hand);
             let changes = Change::all(&file, keyring.as_ref(), None)?;
@@ -399,6 +429,7 @@ impl Disable {
             if self.dry_run {
                 return report_dry_run(&changes, &changed);
             }
+            print("Stopping, which takes about 10 s. After an interruption, run this command again.\n")?;
             // The block goes last, so that a command that was interrupted can be repeated.
             UnitState::OFF.apply(SYNC, false)?;
             if remaining.is_none() {
@@ -431,8 +462,30 @@ fn check_keys_are_kept(by_hand: Option<&Keyring>, shared: &Shared) -> Result<()>
     Ok(())
 }
 
-async fn check_no_client_is_pointed(config: &Config) -> Result<()> {
-    let listeners: Vec<_> = config.listen.iter().map(|listen| listen.addr).collect();
+/// Fails if clients reach the API only because they are redirected.
+fn check_load_balancer_works(status: &Status) -> Result<()> {
+    let active = status
+        .redirects
+        .iter()
+        .filter(|one| one.state == RedirectState::Active);
+    let addresses: Vec<_> = active
+        .filter(|one| one.clients == Clients::Host)
+        .map(|one| one.address)
+        .collect();
+    let is_down = |address: &SocketAddr| {
+        (status.upstreams.iter()).any(|one| one.endpoint.addr() == *address && !one.can_serve())
+    };
+    ensure!(
+        addresses.is_empty() || !addresses.iter().all(is_down),
+        "the load balancer {} is down, and this node would lose the API. Repair it first, or give --force",
+        list(&addresses)
+    );
+    Ok(())
+}
+
+/// `status` is that of the agent, if it runs.
+async fn check_no_client_is_pointed(status: Option<Status>) -> Result<()> {
+    let listeners = status.map_or(DEFAULT_LISTENERS.into(), |status| status.listen);
     for (client, path) in [
         ("kubelet", Some(kubelet_file())),
         ("kube-proxy", kube_proxy_file()),

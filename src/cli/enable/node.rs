@@ -208,7 +208,9 @@ impl Node {
                 inspection = trust.inspect(&real::RealNet, address, None).await;
             }
         }
-        let inspection = inspection.with_context(|| format!("cannot check {endpoint}"))?;
+        let inspection = inspection.with_context(|| {
+            format!("the load balancer {endpoint} must work, so that it can be checked")
+        })?;
         ensure!(
             inspection.names.contains(APISERVER_NAME),
             "the certificate at {endpoint} is not an apiserver's, so the load balancer terminates TLS. Redirected \

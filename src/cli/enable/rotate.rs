@@ -41,7 +41,9 @@ impl Rotate {
             let node = match self.secret.clone() {
                 Some(secret) => Node::pod(secret, self.sealing_key.clone())?,
                 None => {
-                    super::check_is_root()?;
+                    super::check_is_root().context(
+                        "with the chart, give `kubectl exec` the flag `-c sidecar`; on a machine",
+                    )?;
                     Node::enabled_machine().await?
                 }
             };
@@ -106,8 +108,10 @@ impl Rotate {
                 return print(&format!("  going on, although {behind}\n"));
             }
             // After the time that a working node needs, the message also says what to do.
-            let advice = match began.elapsed() > FORCED_WAIT {
-                true => ". See `journalctl -u prismesh-sync` there, or use --force",
+            let advice = match began.elapsed() > FORCED_WAIT / 2 {
+                true => {
+                    ". See `journalctl -u prismesh-sync` or the sidecar's log there, or use --force"
+                }
                 false => "",
             };
             let line = format!("  waiting: {behind}{advice}\n");

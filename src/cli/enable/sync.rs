@@ -101,7 +101,7 @@ async fn watch(node: &Node, group: u32, file: impl Fn() -> Result<ConfigFile>) -
                 }
             }
         }
-        let followed = follow(node, &secret, group, &file).await;
+        let followed = follow(node, &secret, group, &file, |line| print_error(&line)).await;
         let problem = result.and(followed).err().map(|error| format!("{error:#}"));
         if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
             print_error(problem);
@@ -154,10 +154,11 @@ pub(super) async fn follow(
     secret: &Value,
     group: u32,
     file: impl Fn() -> Result<ConfigFile>,
+    log: impl Fn(String),
 ) -> Result<()> {
     let Some(shared) = Shared::parse(secret)? else {
         bail!(
-            "the Secret is missing or empty, and this node keeps its keys. A control-plane node makes the Secret in `prismesh enable`, or in its sidecar"
+            "waiting for keys in the Secret, from `prismesh enable` or the sidecar on a control-plane node"
         );
     };
     let keyring = shared.keyring(node.sealing_key()?.as_ref())?;
@@ -172,7 +173,7 @@ pub(super) async fn follow(
     file.config().await?;
     for change in Change::all(&file, Some(&keyring), ca.as_deref())? {
         change.apply(group)?;
-        print_error(&match change.path {
+        log(match change.path {
             CONFIG => format!(
                 "has written {CONFIG}, with the seeds {}",
                 list(&shared.seeds)

@@ -178,6 +178,13 @@ disable() {
     local before since
     before=$(state_of_kubernetes) since=$(ready_since $protected)
     changes_nothing worker-1 quietly on worker-1 prismesh disable --dry-run
+    prints 'no longer be redirected' on worker-1 prismesh enable --dry-run
+    kill_load_balancer
+    within 60 prints 'load balancer .* is down' on worker-1 prismesh disable --dry-run
+    on lb systemctl start haproxy
+    for node in $protected; do within 90 quietly on "$node" prismesh disable --dry-run; done
+    # A mistake in the operator's settings does not block the way back.
+    on worker-2 "sed -i '1i max-conections: 1' /etc/prismesh/config.yaml; prismesh disable --dry-run >/dev/null; sed -i 1d /etc/prismesh/config.yaml"
     for node in $workers $control_planes; do
         ends_with changed: output_of "$node" uninstall#disable-prismesh
         fails has_table "$node"
