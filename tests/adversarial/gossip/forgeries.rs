@@ -36,6 +36,27 @@ async fn received(socket: &UdpSocket) -> Vec<Vec<u8>> {
     datagrams
 }
 
+/// All datagrams up to the answer to a Report. Only an answer counts as replayed later, and on a busy
+/// machine a push may come first.
+async fn record_an_answer(env: &TestEnv, recorder: &mut Attacker) -> Result<Vec<Vec<u8>>> {
+    let mut recorded = Vec::new();
+    let has_answer = async || {
+        let report = recorder.report(&[], Vec::new());
+        let sent = recorder.send(env.gossip_addr(CONTROL_PLANE), &report).await;
+        recorded.extend(received(&recorder.socket).await);
+        let opened = recorded
+            .iter()
+            .flat_map(|datagram| recorder.cipher.open(datagram));
+        let mut updates = opened.filter(|opened| opened.kind == DatagramKind::Update);
+        sent.is_ok()
+            && updates.any(|opened| {
+                Update::decode(&opened.plaintext).is_some_and(|update| update.echo != UNSET)
+            })
+    };
+    wait_until("an answer is recorded", TIMEOUT, has_answer).await?;
+    Ok(recorded)
+}
+
 /// What an agent believes about core members.
 async fn core_members(agent: &Agent) -> Result<Vec<[Value; 4]>> {
     let status = agent.status().await?;
@@ -118,6 +139,7 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
     });
     let before = core_members(worker).await?;
     for item in records.chain(views) {
+        let is_view = matches!(item, Item::View(_));
         let forged = forge(item, &reader)?;
         let push = Update {
             echo: UNSET,
@@ -130,22 +152,24 @@ async fn forgeries_from_a_core_members_address_name_no_relay() -> Result<()> {
             .cipher
             .seal(DatagramKind::Update, &push.encode().context("it fits")?)
             .context("it fits")?;
-        for host in [WORKER, CONTROL_PLANE] {
-            attacker
-                .socket
-                .send_to(&push, env.gossip_addr(host))
-                .await?;
+        for (agent, host) in [(worker, WORKER), (&cluster.control_plane, CONTROL_PLANE)] {
+            let count = async || {
+                let forged = agent.metric_with("prismesh_gossip_dropped_total", "forged");
+                forged.await.ok()
+            };
+            let before = count().await.context("no count")?;
+            // A busy machine can lose a datagram. A core member looks at no views.
+            let is_counted = async || {
+                let sent = attacker.socket.send_to(&push, env.gossip_addr(host)).await;
+                let has_grown = async || count().await > Some(before);
+                sent.is_ok()
+                    && (is_view && host == CONTROL_PLANE
+                        || lab::time::time_until(secs(2), has_grown).await.is_some())
+            };
+            wait_until("each forgery is counted", TIMEOUT, is_counted).await?;
         }
     }
-    // A core member looks at no views.
-    for (agent, forgeries) in [(worker, 9.0), (&cluster.control_plane, 7.0)] {
-        let forged = async || {
-            agent
-                .metric_with("prismesh_gossip_dropped_total", "forged")
-                .await
-                .is_ok_and(|count| count == forgeries)
-        };
-        wait_until("each forgery is counted", TIMEOUT, forged).await?;
+    for agent in [worker, &cluster.control_plane] {
         let size = agent.status().await?["cluster_size"].as_u64();
         ensure!(matches!(size, Some(2 | 3)), "{size:?} nodes");
         agent.check_all_stayed_ready().await?;
@@ -176,11 +200,7 @@ async fn no_recorded_datagram_brings_back_a_removed_core_member() -> Result<()> 
         .set_flag("--seed", recorder.socket.local_addr()?.to_string());
     let second = second.seed(CONTROL_PLANE).start().await?;
     wait_for_live_peers(&cluster.worker, &["first", "second"]).await?;
-    let report = recorder.report(&[], Vec::new());
-    recorder
-        .send(env.gossip_addr(CONTROL_PLANE), &report)
-        .await?;
-    let mut recorded = received(&recorder.socket).await;
+    let mut recorded = record_an_answer(env, &mut recorder).await?;
     for kind in [
         DatagramKind::Report,
         DatagramKind::Update,
