@@ -1,7 +1,8 @@
-//! Finds out which tests this machine can run. The others are compiled as `#[ignore]`, so that they
-//! are reported as ignored and not as passed: the test harness cannot skip a test that has started.
+//! The build script finds out what this machine can do. The program works without its results.
 //!
-//! Also makes a static program 1 MB smaller, if this machine's C library can read packed relocations.
+//! Tests that the machine cannot run are compiled as `#[ignore]`, so that they are reported as ignored
+//! and not as passed: the test harness cannot skip a test that has started. A static program gets
+//! packed relocations, which make it 1 MB smaller, if the C library can read them.
 
 use std::process::Command;
 
@@ -25,7 +26,7 @@ const CAN_PACK_RELOCATIONS: &str = r#"echo "$CARGO_CFG_TARGET_FEATURE" | grep -q
 
 #[expect(clippy::print_stdout, reason = "cargo reads these lines")]
 fn main() {
-    println!("cargo::rerun-if-changed=tests/lab/capabilities.rs");
+    println!("cargo::rerun-if-changed=build.rs");
     for (name, command) in CAPABILITIES {
         println!("cargo::rustc-check-cfg=cfg({name})");
         if succeeds(command) {
